@@ -1,5 +1,5 @@
 //! Tests `lockstep replay --gdb` with the real gdb: the example in docs/debugging.md, statically and dynamically
-//! linked.
+//! linked, and the way back from a crash at the end of a long run.
 
 use crate::recording::process::{lockstep, path, start, text};
 use std::fs;
@@ -14,26 +14,32 @@ fn block<'a>(page: &'a str, heading: &str, language: &str) -> &'a str {
     rest.split_once("```").expect("its end").0
 }
 
-fn debug(kind: &str) {
+fn debug_the_example(kind: &str) {
     let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/debugging.md")).expect("the page");
+    debug(block(&page, "## gdb", "c"), kind, 0, block(&page, "## gdb", "console"));
+}
+
+/// Records a program that ends with `status`, and types the commands of `session` into gdb. It must answer with the
+/// other lines, in their order.
+fn debug(code: &str, kind: &str, status: i32, session: &str) {
     let directory = tempfile::tempdir().expect("a directory");
     let [program, source, log] = ["sum", "sum.c", "log"].map(|name| directory.path().join(name));
-    fs::write(&source, block(&page, "## gdb", "c")).expect("a file");
+    fs::write(&source, code).expect("a file");
     let arguments = ["-g", "-pthread", kind, "-o", path(&program), path(&source)];
     let compiler = Command::new("gcc").args(arguments).output();
     assert!(compiler.as_ref().is_ok_and(|output| output.status.success()), "{compiler:?}");
     let record = ["record", "--digest-interval", "5", "--log", path(&log), "--", path(&program)];
     let output = lockstep(&record);
-    assert!(output.status.success(), "{}", text(&output));
+    assert_eq!(output.status.code(), Some(status), "{}", text(&output));
 
     // gdb tries again until the port is open. Both times are for busy hosts.
     let port = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port();
     let replay = start(&["replay", path(&log), "--gdb", &port.to_string()]);
     let mut gdb = Command::new("gdb");
     gdb.args(["-nx", "-batch", "-ex", "set tcp connect-timeout 300", "-ex", "set remotetimeout 300"]);
-    gdb.arg(&program);
+    gdb.arg(&program).current_dir(&directory);
     let mut expected = Vec::new();
-    for line in block(&page, "## gdb", "console").lines() {
+    for line in session.lines() {
         match line.strip_prefix("(gdb) ") {
             Some(command) => {
                 gdb.args(["-ex", &command.replace(":1234", &format!(":{port}"))]);
@@ -43,10 +49,11 @@ fn debug(kind: &str) {
     }
     let output = gdb.output().expect("gdb is installed");
     let told = String::from_utf8_lossy(&output.stdout).into_owned();
+    let mut rest = told.as_str();
     for line in expected {
         // Addresses and numbers of threads differ.
         let known = line.split("0x").next().expect("a part").trim_end();
-        assert!(told.contains(known), "gdb did not say `{known}`: {}", text(&output));
+        (_, rest) = rest.split_once(known).unwrap_or_else(|| panic!("gdb did not say `{known}`: {}", text(&output)));
     }
     // The debugged run was the recorded one, up to its end.
     let output = replay.output().expect("the replay");
@@ -56,10 +63,51 @@ fn debug(kind: &str) {
 
 #[test]
 fn a_static_program_is_debugged_forwards_and_backwards() {
-    debug("-static");
+    debug_the_example("-static");
 }
 
 #[test]
 fn a_dynamic_program_is_debugged_forwards_and_backwards() {
-    debug("-pie");
+    debug_the_example("-pie");
+}
+
+const CRASHES: &str = "
+long total, *nowhere;
+void early(void) {}
+void add(long number) { total += number; }
+int main(void) {
+    early();
+    for (long i = 1; i <= 50000000; i++)
+        add(i);
+    for (volatile long i = 0; i < 1000000; i++) {}
+    *nowhere = total;
+}";
+
+/// A search that stops at each call of `add` would take hours.
+#[test]
+fn gdb_goes_back_from_a_crash_to_the_last_of_many_calls() {
+    let session = "\
+(gdb) set trust-readonly-sections on
+(gdb) target remote :1234
+(gdb) continue
+(gdb) reverse-stepi
+*nowhere = total;
+(gdb) print total
+$1 = 1250000025000000
+(gdb) break add
+(gdb) reverse-continue
+add (number=50000000)
+(gdb) reverse-continue
+add (number=49999999)
+(gdb) delete
+(gdb) reverse-step
+add(i);
+(gdb) break early
+(gdb) reverse-continue
+early ()
+(gdb) print total
+$2 = 0
+(gdb) reverse-continue
+No more reverse-execution history.";
+    debug(CRASHES, "-static", 139, session);
 }

@@ -2,17 +2,21 @@
 //!
 //! A place in the execution is an execution point, and what the debugger did from there on: runs to the next of some
 //! addresses, and single steps. Repeating this leads to exactly the same place.
+#![allow(clippy::disallowed_methods, reason = "the host's time decides where snapshots are taken")]
+
+mod reverse;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 
+use super::snapshots::Snapshots;
 use crate::execution::Backends;
-use crate::execution::file_log::{FileSource, Watch};
+use crate::execution::file_log::{FileSource, Pause, Watch};
 use crate::execution::replayer::Replayer;
 use crate::host::replay::{Listener, Replayed, open};
 use crate::machine::execution_point::ExecutionPoint;
@@ -23,6 +27,13 @@ use crate::migration::snapshot;
 /// Two entries of the auxiliary vector: its end, and the program's own first instruction, before which `ld.so` runs.
 const AT_NULL: u64 = 0;
 const AT_ENTRY: u64 = 9;
+
+/// The replay runs at least this long between two snapshots, and this many times as long as the last one took.
+const SNAPSHOT_EVERY: Duration = Duration::from_millis(100);
+const RUN_PER_SNAPSHOT: u32 = 20;
+
+/// The pauses of a run that gdb has asked for.
+const INTERRUPTIBLE: Pause = Pause { at: None, after: None, on_request: true };
 
 /// Why the guest stands still.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,8 +65,23 @@ struct Place {
     /// `None`: the first instruction of the program.
     point: Option<ExecutionPoint>,
     moves: Vec<Move>,
-    /// The end of the log, whatever the rest says.
+    /// The log ends at this point.
     end: bool,
+}
+
+impl Place {
+    fn at(point: Option<ExecutionPoint>) -> Self {
+        Place { point, ..Place::default() }
+    }
+
+    fn is_beginning(&self) -> bool {
+        self.point.is_none() && self.moves.is_empty()
+    }
+
+    /// An execution point lies in the kernel or in a safepoint. All other places are instructions of a program.
+    fn is_in_program(&self) -> bool {
+        self.point.is_none() || !self.moves.is_empty()
+    }
 }
 
 /// A recorded run under a debugger.
@@ -65,6 +91,11 @@ pub struct Session {
     began: Instant,
     machine: Machine,
     replay: Replayer<FileSource<File>>,
+    snapshots: Snapshots,
+    snapshot_took: Duration,
+    snapshot_due: Instant,
+    /// The last execution point before the first instruction of the program.
+    beginning: ExecutionPoint,
     place: Place,
     /// How the guest has ended, if it has.
     end: Option<EndReason>,
@@ -76,13 +107,24 @@ pub struct Session {
 
 impl Session {
     /// Replays the log in `path` up to the first instruction of its program.
-    #[allow(clippy::disallowed_methods, reason = "to report how long the replay took")]
     pub fn open(path: &Path, watch: Arc<Watch>) -> anyhow::Result<Self> {
         let began = Instant::now();
         let (machine, replay) = boot(path, &watch)?;
-        let (place, end, breakpoints, auxiliary) = Default::default();
-        let path = path.into();
-        let mut session = Session { path, watch, began, machine, replay, place, end, breakpoints, auxiliary };
+        let mut session = Session {
+            path: path.into(),
+            watch,
+            began,
+            machine,
+            replay,
+            snapshots: Snapshots::default(),
+            snapshot_took: Duration::ZERO,
+            snapshot_due: began,
+            beginning: ExecutionPoint::BOOT,
+            place: Place::default(),
+            end: None,
+            breakpoints: Vec::new(),
+            auxiliary: Vec::new(),
+        };
         session.begin()?;
         Ok(session)
     }
@@ -94,6 +136,7 @@ impl Session {
             self.machine.run_to_program(&mut self.replay)?.is_none(),
             "the guest has ended before its program began"
         );
+        self.beginning = self.point();
         let mut stack = self.machine.program_registers()?[6];
         let mut next = || -> anyhow::Result<[u8; 8]> {
             let mut word = [0; 8];
@@ -124,7 +167,20 @@ impl Session {
     /// Starts again.
     fn restart(&mut self) -> anyhow::Result<()> {
         (self.machine, self.replay) = boot(&self.path, &self.watch)?;
+        self.snapshots.forget_machine();
         self.begin()
+    }
+
+    fn take_snapshot(&mut self) -> anyhow::Result<()> {
+        let began = Instant::now();
+        self.snapshots.take(&mut self.machine, &mut self.replay)?;
+        self.snapshot_took = began.elapsed();
+        self.postpone_snapshot();
+        Ok(())
+    }
+
+    fn postpone_snapshot(&mut self) {
+        self.snapshot_due = Instant::now() + SNAPSHOT_EVERY.max(RUN_PER_SNAPSHOT * self.snapshot_took);
     }
 
     /// The guest, to read its registers and memory.
@@ -150,12 +206,12 @@ impl Session {
 
     /// Runs to the next breakpoint.
     pub fn go_on(&mut self) -> anyhow::Result<Stop> {
-        self.advance(&self.breakpoints.clone())
+        self.advance(&self.breakpoints.clone(), INTERRUPTIBLE)
     }
 
     /// Executes one instruction of the program.
     pub fn step(&mut self) -> anyhow::Result<Stop> {
-        let stop = self.make(Move::Step)?;
+        let stop = self.make(Move::Step, INTERRUPTIBLE)?;
         Ok(if stop == Stop::Breakpoint { Stop::Step } else { stop })
     }
 
@@ -184,122 +240,31 @@ impl Session {
         Ok(has(&page.to_le_bytes()) || has(&[0x41, 0xff, 0xe3])) // jmp r11
     }
 
-    /// Goes back to the last breakpoint before this place.
-    pub fn back(&mut self) -> anyhow::Result<Stop> {
-        let (here, breakpoints) = (self.place.clone(), self.breakpoints.clone());
-        let mut last = None;
-        self.go_to(&here, &breakpoints, |place| last = Some(place.clone()))?;
-        match last {
-            Some(place) => self.go_to(&place, &[], |_| ()).map(|()| Stop::Breakpoint),
-            None => self.restart().map(|()| Stop::Beginning),
-        }
-    }
-
-    /// Takes the last instruction back.
-    pub fn step_back(&mut self) -> anyhow::Result<Stop> {
-        let (here, at) = (self.point(), self.at()?);
-        let mut before = self.place.clone();
-        let last = if std::mem::take(&mut before.end) { Some(Move::Step) } else { before.moves.pop() };
-        // An execution point may lie in the kernel. All other places are in the program.
-        let in_program = before.point.is_none() || !before.moves.is_empty();
-        match last {
-            None if in_program => return self.restart().map(|()| Stop::Beginning),
-            Some(Move::Step) if in_program => return self.go_to(&before, &[], |_| ()).map(|()| Stop::Step),
-            Some(Move::To(goals)) if in_program => {
-                let steps = self.count_steps(&before, |_, at| goals.contains(&at))?;
-                return self.go_and_step(&before, steps - 1);
-            }
-            _ => {}
-        }
-        // The program came here by itself, so begin a little earlier.
-        let polls = [0, 1, 8].map(|polls| ExecutionPoint::new(here.exits, here.polls.saturating_sub(polls)));
-        let exits = [1, 2, 4, 8].map(|exits| ExecutionPoint::new(here.exits.saturating_sub(exits), 0));
-        for point in polls.into_iter().chain(exits) {
-            let start = Place { point: Some(point), ..Place::default() };
-            let steps = self.count_steps(&start, |point, address| (point, address) == (here, at))?;
-            if steps > 1 {
-                return self.go_and_step(&start, steps - 1);
-            }
-        }
-        self.restart().map(|()| Stop::Beginning)
-    }
-
-    /// How many instructions the program executes from `start` until it has `reached` a place, by execution point and
-    /// address.
-    fn count_steps(&mut self, start: &Place, reached: impl Fn(ExecutionPoint, u64) -> bool) -> anyhow::Result<usize> {
-        self.go_to(start, &[], |_| ())?;
-        for steps in 1.. {
-            ensure!(self.make(Move::Step)? == Stop::Breakpoint, "the replay did not come to this place again");
-            if reached(self.point(), self.at()?) {
-                return Ok(steps);
-            }
-        }
-        unreachable!("the log ends")
-    }
-
-    fn go_and_step(&mut self, start: &Place, steps: usize) -> anyhow::Result<Stop> {
-        self.go_to(start, &[], |_| ())?;
-        for _ in 0..steps {
-            self.make(Move::Step)?;
-        }
-        Ok(Stop::Step)
-    }
-
     /// Replays the rest without breakpoints, and returns the result of the whole replay.
     pub fn finish(mut self) -> anyhow::Result<Replayed> {
-        while self.make(Move::To(Vec::new()))? != Stop::End {}
+        self.make(Move::To(Vec::new()), Pause::default())?;
         let source = self.replay.source_mut();
         let (complete, to) = (source.finish()?, source.taken());
         let (tally, took) = (self.replay.tally(), self.began.elapsed());
         Ok(Replayed { tally, from: 0, to, end: self.end, complete, stopped_at: None, took })
     }
 
-    /// Replays to `place` from the beginning. Also stops at `stops` on the way, and calls `seen` there.
-    fn go_to(&mut self, place: &Place, stops: &[u64], mut seen: impl FnMut(&Place)) -> anyhow::Result<()> {
-        self.restart()?;
-        if stops.contains(&self.at()?) && !(place.point.is_none() && place.moves.is_empty()) {
-            seen(&self.place);
-        }
-        if place.end || place.point.is_some() {
-            self.replay.source_mut().pause_at(place.point.filter(|_| !place.end));
-            loop {
-                match self.advance(stops)? {
-                    Stop::Breakpoint => seen(&self.place),
-                    Stop::Paused => break,
-                    Stop::End if place.end => return Ok(()),
-                    stop => bail!("the replay did not come to this place again: {stop:?}"),
-                }
-            }
-            self.replay.source_mut().pause_at(None);
-        }
-        for (index, step) in place.moves.iter().enumerate() {
-            let Move::To(goals) = step else {
-                self.make(Move::Step)?;
-                if index + 1 < place.moves.len() && stops.contains(&self.at()?) {
-                    seen(&self.place);
-                }
-                continue;
-            };
-            let all = [goals, stops].concat();
-            while self.advance(&all)? == Stop::Breakpoint && !goals.contains(&self.at()?) {
-                seen(&self.place);
-            }
-            if index + 1 < place.moves.len() && stops.contains(&self.at()?) {
-                seen(&self.place);
-            }
-        }
-        Ok(())
-    }
-
-    /// Runs to the next of these addresses. If the guest stands at one of them, it first leaves that.
-    fn advance(&mut self, stops: &[u64]) -> anyhow::Result<Stop> {
+    /// Runs to the next of these addresses, and takes snapshots on the way. If the guest stands at one of them, it
+    /// first leaves that.
+    fn advance(&mut self, stops: &[u64], pause: Pause) -> anyhow::Result<Stop> {
         if stops.contains(&self.at()?) {
-            let stop = self.make(Move::Step)?;
+            let stop = self.make(Move::Step, pause)?;
             if stop != Stop::Breakpoint || stops.contains(&self.at()?) {
                 return Ok(stop);
             }
         }
-        self.make(Move::To(stops.to_vec()))
+        loop {
+            let stop = self.make(Move::To(stops.to_vec()), Pause { after: Some(self.snapshot_due), ..pause })?;
+            if stop != Stop::Paused || pause.is_due(self.machine.at(), &self.watch) {
+                return Ok(stop);
+            }
+            self.take_snapshot()?;
+        }
     }
 
     /// The address of the next instruction.
@@ -313,28 +278,26 @@ impl Session {
     }
 
     /// Makes a move, and notes it. Returns [`Stop::Breakpoint`] after it.
-    fn make(&mut self, step: Move) -> anyhow::Result<Stop> {
+    fn make(&mut self, step: Move, pause: Pause) -> anyhow::Result<Stop> {
         if self.place.end {
             return Ok(Stop::End);
         }
         let before = self.point();
+        self.replay.source_mut().set_pause(pause);
         let moved = match &step {
             Move::To(stops) => self.machine.run_to(&mut self.replay, stops),
             Move::Step => self.step_machine(),
         };
         match moved {
             Ok(None) => {}
-            Ok(reason @ Some(_)) => {
-                (self.end, self.place.end) = (reason, true);
-                return Ok(Stop::End);
-            }
-            Err(Halt::EndOfLog(_)) => {
-                self.place.end = true;
+            Ok(Some(_)) | Err(Halt::EndOfLog(_)) => {
+                self.end = moved.ok().flatten();
+                self.place = Place { end: true, ..Place::at(Some(self.machine.at())) };
                 return Ok(Stop::End);
             }
             Err(Halt::Requested(_)) if self.watch.abandon.load(SeqCst) => bail!("stopped on request"),
             Err(Halt::Requested(at)) => {
-                self.place = Place { point: Some(at), ..Place::default() };
+                self.place = Place::at(Some(at));
                 return Ok(Stop::Paused);
             }
             Err(halt @ (Halt::Diverged(_) | Halt::Failed { .. })) => return Err(halt.into()),

@@ -5,13 +5,14 @@ use std::io::Read;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Instant;
 
 use crate::execution::captures::{Moment, When};
 use crate::execution::recorder::Log;
 use crate::execution::replayer::{Next, Source};
 use crate::log::codec::Encoder;
 use crate::log::entry::{Body, Entry};
-use crate::log::file::{LogError, LogReader, LogWriter};
+use crate::log::file::{Bookmark, LogError, LogReader, LogWriter};
 use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::Halt;
 use crate::machine::snapshot::MachineState;
@@ -91,8 +92,7 @@ pub struct FileSource<R: Read> {
     /// An entry to change, by its number, and the function that changes it.
     alteration: Option<(u64, Alteration)>,
     captures: Option<Captures>,
-    /// Where the replay pauses.
-    pause_at: Option<ExecutionPoint>,
+    pause: Pause,
     /// The place of the only capture that was wanted. The replay ends there, and the rest of the log is not read.
     stopped_at: Option<Moment>,
 }
@@ -124,10 +124,51 @@ type Alteration = Box<dyn FnMut(&mut Entry) + Send>;
 pub struct Watch {
     /// Set this to stop the replay.
     pub abandon: AtomicBool,
-    /// Set this to end the machine's run at the next execution point. The machine can go on from there.
+    /// Set this to pause a replay that allows it ([`Pause::on_request`]).
     pub pause: AtomicBool,
     /// Bytes of the log that were read so far.
     pub offset: AtomicU64,
+}
+
+/// When the machine's run ends with [`Halt::Requested`], at an execution point. The machine can go on from there.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Pause {
+    /// As soon as the guest has [reached](ExecutionPoint::has_reached) these counts.
+    pub at: Option<ExecutionPoint>,
+    /// After this time of the host.
+    pub after: Option<Instant>,
+    /// When [`Watch::pause`] is set.
+    pub on_request: bool,
+}
+
+impl Pause {
+    /// Whether a replay pauses now, at this execution point.
+    #[allow(clippy::disallowed_methods, reason = "a pause does not change the execution")]
+    pub fn is_due(&self, at: ExecutionPoint, watch: &Watch) -> bool {
+        self.at.is_some_and(|goal| at.has_reached(goal))
+            || self.after.is_some_and(|after| after <= Instant::now())
+            || self.on_request && watch.pause.load(SeqCst)
+    }
+}
+
+/// A place to which a [`FileSource`] can return.
+pub struct SourceBookmark {
+    reader: Bookmark,
+    next: Option<(u64, Entry)>,
+    taken: u64,
+}
+
+impl FileSource<File> {
+    /// The place before the entry that the machine takes next.
+    pub fn bookmark(&self) -> SourceBookmark {
+        SourceBookmark { reader: self.reader.bookmark(), next: self.next.clone(), taken: self.taken }
+    }
+
+    /// Goes on from a bookmark of the same file.
+    pub fn seek(&mut self, bookmark: &SourceBookmark) -> Result<(), LogError> {
+        (self.next, self.taken) = (bookmark.next.clone(), bookmark.taken);
+        self.reader.seek(&bookmark.reader)
+    }
 }
 
 impl<R: Read> FileSource<R> {
@@ -141,7 +182,7 @@ impl<R: Read> FileSource<R> {
             listener: Box::new(|_, _| ()),
             alteration: None,
             captures: None,
-            pause_at: None,
+            pause: Pause::default(),
             stopped_at: None,
         }
     }
@@ -174,9 +215,9 @@ impl<R: Read> FileSource<R> {
         self
     }
 
-    /// Makes the machine's run end with [`Halt::Requested`] at this execution point. The machine can go on from there.
-    pub fn pause_at(&mut self, point: Option<ExecutionPoint>) {
-        self.pause_at = point;
+    /// Sets when the replay pauses.
+    pub fn set_pause(&mut self, pause: Pause) {
+        self.pause = pause;
     }
 
     /// Where the replay has ended before the log, because only one capture was wanted.
@@ -197,10 +238,10 @@ impl<R: Read> FileSource<R> {
 
 impl<R: Read> Source for FileSource<R> {
     fn next(&mut self, at: ExecutionPoint) -> Result<Next<'_>, Halt> {
-        let pause = self.pause_at;
-        if pause.is_some_and(|pause| at >= pause) || self.watch.pause.load(SeqCst) {
+        if self.pause.is_due(at, &self.watch) {
             return Err(Halt::Requested(at));
         }
+        let pause = self.pause.at.map(|goal| ExecutionPoint::new(goal.exits.max(at.exits), goal.polls));
         self.next_entry(at).map(|(number, entry)| match pause {
             Some(pause) if pause < entry.at => Next::ClearUpTo(pause),
             _ => Next::Entry(number, entry),

@@ -92,6 +92,11 @@ impl<S: Source> Replayer<S> {
         self.tally
     }
 
+    /// Sets what was processed so far, because machine and source go on from another place.
+    pub fn set_tally(&mut self, tally: Tally) {
+        self.tally = tally;
+    }
+
     /// The source of the entries.
     pub fn source_mut(&mut self) -> &mut S {
         &mut self.source

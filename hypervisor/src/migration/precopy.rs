@@ -187,7 +187,7 @@ fn bytes_of(written: &[u64]) -> u64 {
 }
 
 /// The numbers of the pages whose bits are set in `written`.
-fn page_numbers(written: &[u64]) -> impl Iterator<Item = u32> + '_ {
+pub fn page_numbers(written: &[u64]) -> impl Iterator<Item = u32> + '_ {
     written.iter().enumerate().flat_map(|(index, &word)| {
         let mut bits = word;
         std::iter::from_fn(move || {

@@ -16,7 +16,7 @@ use super::stream::StreamError;
 mod read;
 mod write;
 
-pub use read::{Ending, LogReader, StateFrame};
+pub use read::{Bookmark, Ending, LogReader, StateFrame};
 pub use write::LogWriter;
 
 /// The most bytes of entries in one frame.

@@ -23,6 +23,11 @@ impl ExecutionPoint {
     pub const fn new(exits: u64, polls: u64) -> Self {
         ExecutionPoint { exits, polls }
     }
+
+    /// Whether both counts are at least those of `goal`. The guest need not ever have both counts of `goal` at once.
+    pub fn has_reached(self, goal: Self) -> bool {
+        self.exits >= goal.exits && self.polls >= goal.polls
+    }
 }
 
 /// `exits:polls`, as `lockstep log` prints it.

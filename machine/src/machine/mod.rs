@@ -26,4 +26,5 @@ pub mod vcpu;
 pub mod vcpu_state;
 
 pub use blank::Blank;
+pub use run::debug::DebuggedState;
 pub use run::{Machine, MachineError, Tracking};

@@ -45,7 +45,7 @@ impl Shown {
 }
 
 /// All threads that exist.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Threads {
     /// The address of the registers of each thread, by its number.
     known: BTreeMap<u32, u64>,

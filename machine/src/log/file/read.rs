@@ -75,7 +75,33 @@ pub struct LogReader<R: Read> {
     failed: bool,
 }
 
+/// A place between two entries, to which a [`LogReader`] can return.
+#[derive(Clone, Debug)]
+pub struct Bookmark {
+    stream: EntryStream,
+    offset: u64,
+    payload: Vec<u8>,
+    first: u64,
+    decoded: usize,
+    ending: Option<Ending>,
+}
+
 impl LogReader<File> {
+    /// The place before the next entry.
+    pub fn bookmark(&self) -> Bookmark {
+        let LogReader { offset, first, decoded, ending, .. } = *self;
+        Bookmark { stream: self.stream.clone(), offset, payload: self.payload.clone(), first, decoded, ending }
+    }
+
+    /// Goes on from a bookmark of the same file. Entries and snapshots that are read again count again in the totals.
+    pub fn seek(&mut self, bookmark: &Bookmark) -> Result<(), LogError> {
+        let Bookmark { stream, offset, payload, first, decoded, ending } = bookmark.clone();
+        self.input.seek(io::SeekFrom::Start(offset)).map_err(LogError::Read)?;
+        (self.stream, self.offset, self.ending) = (stream, offset, ending);
+        (self.payload, self.first, self.decoded) = (payload, first, decoded);
+        Ok(())
+    }
+
     /// Opens the file and reads what the log starts from.
     pub fn open(path: &Path) -> Result<Self, LogError> {
         let file = File::open(path).map_err(|source| LogError::Open { path: path.to_owned(), source })?;

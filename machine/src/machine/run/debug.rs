@@ -4,8 +4,10 @@
 use lockstep_abi::safepoint;
 use lockstep_abi::thread::{BEGINS_CALL, KERNEL, RETURNS, RIP};
 
-use super::{Access, Machine, failed};
+use super::{Access, Machine, MachineError, failed};
+use crate::machine::blank::Blank;
 use crate::machine::interface::{EndReason, Halt, Inputs, Outputs};
+use crate::machine::snapshot::MachineState;
 use crate::machine::threads::{Shown, Threads};
 use crate::machine::vcpu::{KvmError, traps};
 
@@ -25,6 +27,7 @@ enum Goal {
 
 /// A program. Others that a process runs instead of it can have the same virtual addresses, but not the same memory
 /// there.
+#[derive(Clone)]
 struct Program {
     /// The virtual address of an instruction.
     address: u64,
@@ -33,6 +36,7 @@ struct Program {
 }
 
 /// The state of a debugged guest.
+#[derive(Clone)]
 pub(in crate::machine) struct Debug {
     goal: Goal,
     threads: Threads,
@@ -45,7 +49,29 @@ pub(in crate::machine) struct Debug {
     reached: bool,
 }
 
+/// The state of a debugged machine without its memory, and what the debugger knows of its threads.
+pub struct DebuggedState {
+    machine: MachineState,
+    debug: Option<Debug>,
+}
+
+impl DebuggedState {
+    /// The machine that goes on from this state, with the memory of `blank`.
+    pub fn restore(&self, blank: Blank) -> Result<Machine, MachineError> {
+        let mut machine = blank.finish(&self.machine)?;
+        machine.safepoints.show(safepoint::THREADS);
+        machine.debug.clone_from(&self.debug);
+        Ok(machine)
+    }
+}
+
 impl Machine {
+    /// The state of a machine that pauses at an execution point. `None` elsewhere, and inside an instruction.
+    pub fn debugged_state(&mut self) -> Result<Option<DebuggedState>, KvmError> {
+        let state = if self.between_points { None } else { self.state()? };
+        Ok(state.map(|machine| DebuggedState { machine, debug: self.debug.clone() }))
+    }
+
     /// Prepares the machine for a debugger. Call it before the guest boots, because the debugger follows all threads.
     pub fn debug(&mut self) {
         self.safepoints.show(safepoint::THREADS);
