@@ -123,6 +123,12 @@ pub const MEASUREMENTS: &[Measurement] = &[
         run: net::run,
     },
     Measurement {
+        name: net::encryption::NAME,
+        about: "a protected server with TLS and in plain text (only if named; needs root and redis-server)",
+        by_name_only: true,
+        run: net::encryption::run,
+    },
+    Measurement {
         name: checkpoint::NAME,
         about: "databases protected by replay and by checkpoints (only if named; needs root, redis-server, postgresql)",
         by_name_only: true,

@@ -51,7 +51,8 @@ pub fn configure(settings: Settings) {
     *SETTINGS.write().unwrap_or_else(PoisonError::into_inner) = settings;
 }
 
-fn settings() -> Settings {
+/// How this process connects to other hosts.
+pub fn settings() -> Settings {
     SETTINGS.read().unwrap_or_else(PoisonError::into_inner).clone()
 }
 

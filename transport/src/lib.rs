@@ -30,7 +30,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, ToSocketAddrs};
 use tokio::time::timeout;
 
-pub use keys::{KeysError, configure, environment};
+pub use keys::{KeysError, configure, environment, settings};
 pub use socket::keep_alive;
 pub use stream::Stream;
 

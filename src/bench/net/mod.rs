@@ -6,6 +6,7 @@
 //! them. So each ratio is reported twice: by the CPU time that the primary's process uses for a request or a byte, and
 //! by wall-clock time.
 
+pub mod encryption;
 pub mod kills;
 pub mod loads;
 pub mod redis;
@@ -36,6 +37,7 @@ const REQUESTS: Load = Load { what: "50 clients, no pipeline", unit: ("requests/
 const PIPELINED: Load = Load { what: "50 clients, pipeline 16", unit: ("requests/s", 1.0), least: 0.75 };
 const TRANSMIT: Load = Load { what: "bulk transmit", unit: ("MB/s", 1e6), least: 0.95 };
 const RECEIVE: Load = Load { what: "bulk receive", unit: ("MB/s", 1e6), least: 0.92 };
+const LOADS: [Load; 4] = [REQUESTS, PIPELINED, TRANSMIT, RECEIVE];
 
 /// What the built-in servers print when clients can connect.
 pub const LISTENS: &str = "listening on port";
@@ -133,9 +135,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         Row::new(NAME, "start of the hypervisor to redis-server's first answer", median(&alone.first_answer_s), "s")
             .target(Target::AtMost(1.0)),
     );
-    for (load, (alone, protected)) in
-        [REQUESTS, PIPELINED, TRANSMIT, RECEIVE].iter().zip(alone.loads.iter().zip(&protected.loads))
-    {
+    for (load, (alone, protected)) in LOADS.iter().zip(alone.loads.iter().zip(&protected.loads)) {
         rows.extend(ratios(load, alone, protected));
     }
     rows.extend(latency(&alone.round_trips_us, &protected.round_trips_us, link_us));
