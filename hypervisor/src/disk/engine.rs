@@ -87,6 +87,8 @@ pub struct State {
     /// Kinds of errors that were already logged.
     reported: BTreeSet<(&'static str, i32)>,
     tasks: VecDeque<Task>,
+    /// How many threads [wait](Shared::wait) for the end of a request.
+    waiters: usize,
     closing: bool,
 }
 
@@ -123,6 +125,7 @@ impl State {
             counters: DiskStatus::default(),
             reported: BTreeSet::new(),
             tasks: VecDeque::new(),
+            waiters: 0,
             closing: false,
         }
     }
@@ -186,8 +189,11 @@ impl Shared {
     }
 
     /// Waits until a request has ended.
-    pub fn wait<'a>(&self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
-        self.progress.wait(state).unwrap_or_else(PoisonError::into_inner)
+    pub fn wait<'a>(&self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
+        state.waiters += 1;
+        state = self.progress.wait(state).unwrap_or_else(PoisonError::into_inner);
+        state.waiters -= 1;
+        state
     }
 
     /// Waits while `unfinished` returns true, or until the disk is closed.
@@ -370,17 +376,19 @@ impl Shared {
 
     /// Handles the result of a request. Returns whether there are completions for the guest.
     pub fn conclude(&self, state: &mut State, job: &Job, result: Result<Outcome, ImageError>) -> bool {
+        // A notification is a system call, also if nobody waits. Those who do go on when the caller unlocks the state.
+        if state.waiters > 0 {
+            self.progress.notify_all();
+        }
         let outcome = match result {
             Ok(outcome) => outcome,
             Err(ImageError::NotAllowed | ImageError::Unreachable) => {
                 state.queue.put_back(job);
-                self.progress.notify_all();
                 return false;
             }
             Err(ImageError::Fenced(generation)) => {
                 state.queue.put_back(job);
                 state.lose(generation);
-                self.progress.notify_all();
                 return false;
             }
             Err(ImageError::Io(what, error)) => {
@@ -396,7 +404,6 @@ impl Shared {
         if state.queue.finish(job, outcome) == Comparison::Differs {
             self.broke(state);
         }
-        self.progress.notify_all();
         state.queue.has_done()
     }
 
