@@ -174,7 +174,8 @@ impl Session {
     fn take_snapshot(&mut self) -> anyhow::Result<()> {
         let began = Instant::now();
         self.snapshots.take(&mut self.machine, &mut self.replay)?;
-        self.snapshot_took = began.elapsed();
+        // One that was not needed or not possible says nothing about the next one.
+        self.snapshot_took = began.elapsed().max(self.snapshot_took / 2);
         self.postpone_snapshot();
         Ok(())
     }

@@ -55,7 +55,7 @@ impl Snapshots {
         self.all.keys().copied().take_while(|at| !at.has_reached(goal)).last()
     }
 
-    /// Takes a snapshot of a machine that pauses at an execution point, unless that lies inside an instruction.
+    /// Takes a snapshot of a machine that pauses at an execution point, if it [has a state](Machine::debugged_state).
     pub fn take(&mut self, machine: &mut Machine, replay: &mut Replayer<FileSource<File>>) -> anyhow::Result<()> {
         if self.all.contains_key(&machine.at()) {
             return Ok(());

@@ -54,9 +54,12 @@ impl Session {
             return self.go_to(&before).map(|()| Stop::Step);
         }
         let (point, address, was_end) = (self.point(), self.at()?, self.place.end);
+        // A system call on the way may never return.
+        let beyond = ExecutionPoint::new(point.exits, point.polls.saturating_add(1));
+        let pause = Pause { at: Some(beyond), ..Pause::default() };
         // Executes an instruction, and returns whether the guest is still before the place where it is now.
         let step = |session: &mut Self| -> anyhow::Result<bool> {
-            let ended = session.make(Move::Step, Pause::default())? == Stop::End;
+            let ended = session.make(Move::Step, pause)? != Stop::Breakpoint;
             let is_earlier =
                 session.point() < point || session.point() == point && last.is_some() && session.at()? != address;
             Ok(!ended && (was_end || is_earlier))
@@ -78,6 +81,8 @@ impl Session {
         point: ExecutionPoint,
         step: impl Fn(&mut Self) -> anyhow::Result<bool>,
     ) -> anyhow::Result<Place> {
+        // A replay cannot pause at the point where it ends.
+        let (mut too_near, mut far) = (0, u64::from(self.place.end));
         let mut look = |distance: u64| -> anyhow::Result<Option<Place>> {
             let start = ExecutionPoint::new(point.exits.saturating_sub(distance), point.polls.saturating_sub(distance));
             if self.beginning.has_reached(start) {
@@ -86,15 +91,14 @@ impl Session {
             self.go_to(&Place::at(Some(start)))?;
             Ok(step(self)?.then(|| self.place.clone()))
         };
-        let (mut too_near, mut far) = (0, 1);
         let mut found = loop {
             match look(far)? {
                 Some(place) => break place,
-                None => (too_near, far) = (far, far.saturating_mul(2)),
+                None => (too_near, far) = (far, far.saturating_mul(2).max(1)),
             }
         };
         while far - too_near > FEW_SAFEPOINTS {
-            let middle = too_near.midpoint(far);
+            let middle = far.midpoint(too_near);
             match look(middle)? {
                 Some(place) => (found, far) = (place, middle),
                 None => too_near = middle,

@@ -47,6 +47,8 @@ pub(in crate::machine) struct Debug {
     program: Option<Program>,
     /// The guest has reached the goal.
     reached: bool,
+    /// The machine was reset, so its count of safepoints has begun again.
+    pub(super) was_reset: bool,
 }
 
 /// The state of a debugged machine without its memory, and what the debugger knows of its threads.
@@ -66,9 +68,11 @@ impl DebuggedState {
 }
 
 impl Machine {
-    /// The state of a machine that pauses at an execution point. `None` elsewhere, and inside an instruction.
+    /// The state of a machine that pauses at an execution point. `None` elsewhere, inside an instruction, and after a
+    /// reset: a debugger orders its snapshots by counts that only grow.
     pub fn debugged_state(&mut self) -> Result<Option<DebuggedState>, KvmError> {
-        let state = if self.between_points { None } else { self.state()? };
+        let was_reset = self.debug.as_ref().is_some_and(|debug| debug.was_reset);
+        let state = if self.between_points || was_reset { None } else { self.state()? };
         Ok(state.map(|machine| DebuggedState { machine, debug: self.debug.clone() }))
     }
 
@@ -77,7 +81,7 @@ impl Machine {
         self.safepoints.show(safepoint::THREADS);
         let goal = Goal::Return(Some(FIRST_THREAD));
         let threads = Threads::default();
-        self.debug = Some(Debug { goal, threads, in_kernel: false, program: None, reached: false });
+        self.debug = Some(Debug { goal, threads, in_kernel: false, program: None, reached: false, was_reset: false });
     }
 
     /// From now on, stops only in the program that has an instruction at this virtual address, and in its forks. Call

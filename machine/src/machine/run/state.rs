@@ -46,6 +46,9 @@ impl Machine {
         self.vcpu.set_state(&self.power_on_state).map_err(failed("reset the processor"))?;
         self.access = Access::None;
         self.safepoints.forget_page();
+        if let Some(debug) = &mut self.debug {
+            debug.was_reset = true;
+        }
         let reload = || -> Result<u64, Box<dyn std::error::Error + Send + Sync>> {
             memory::clear(&self.memory)?;
             Ok(boot::load(&self.boot, &self.memory)?)
