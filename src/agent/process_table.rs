@@ -3,8 +3,9 @@
 //! them again.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
+use std::os::unix::fs::{DirBuilderExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -95,6 +96,8 @@ pub struct Order {
     pub arguments: Vec<String>,
     /// The arbiter's URI with its password. It is passed through the environment, where other users cannot see it.
     pub arbiter: String,
+    /// The ID of the user that its arguments name, if they do.
+    pub user: Option<u32>,
 }
 
 /// The processes that the agent has started.
@@ -112,13 +115,13 @@ pub struct ProcessTable {
 /// are found by the `TMPDIR` in their environment, which is visible only for the caller's own user.
 pub fn processes_of(directory: &Path) -> io::Result<Vec<u32>> {
     let Ok(directory) = directory.canonicalize() else { return Ok(Vec::new()) };
-    let wanted = [b"TMPDIR=", directory.as_os_str().as_encoded_bytes()].concat();
+    let wanted = [b"TMPDIR=", directory.as_os_str().as_encoded_bytes(), b"/"].concat();
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
         let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
         // The process has ended, or belongs to another user. (A zombie's environment is empty.)
         let Ok(environment) = std::fs::read(format!("/proc/{pid}/environ")) else { continue };
-        if environment.split(|byte| *byte == 0).any(|variable| variable == wanted) {
+        if environment.split(|byte| *byte == 0).any(|variable| variable.starts_with(&wanted)) {
             found.push(pid);
         }
     }
@@ -161,9 +164,14 @@ impl ProcessTable {
         self.directory.join(format!("{}.{what}", escape(vm)))
     }
 
+    /// The only directory of the agent in which a VM's process may write. So it cannot change the agent's records.
+    fn own_directory(&self, vm: &str) -> PathBuf {
+        self.file(vm, "files")
+    }
+
     /// The file for a process's exit report.
     pub fn outcome(&self, vm: &str) -> PathBuf {
-        self.file(vm, "outcome")
+        self.own_directory(vm).join("outcome")
     }
 
     /// The file for the output of a VM's processes.
@@ -224,10 +232,14 @@ impl ProcessTable {
 
     /// Starts a process.
     pub fn start(&mut self, order: Order) -> Result<u32, ProcessTableError> {
-        let Order { vm, number, boot, primary, tap, arguments, arbiter } = order;
+        let Order { vm, number, boot, primary, tap, arguments, arbiter, user } = order;
+        let own = self.own_directory(&vm);
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(&own);
+        let given = made.and_then(|()| chown(&own, user, None));
+        given.map_err(|source| ProcessTableError::Directory { path: own.clone(), source })?;
         // Remove the exit report of the previous process.
         let _ = std::fs::remove_file(self.outcome(&vm));
-        let process = self.spawn(vm.clone(), self.log(&vm), arguments, arbiter)?;
+        let process = self.spawn(vm.clone(), self.log(&vm), &own, arguments, arbiter)?;
         let pid = process.pid;
         let entry = Entry { vm: vm.clone(), number, boot, primary, process, tap, end: None };
         // If this fails, the process can still be found through its record in the ensemble.
@@ -243,7 +255,8 @@ impl ProcessTable {
             return Ok(());
         }
         self.node.1 = Some(Instant::now());
-        self.node.0 = self.spawn(String::new(), self.directory.join(NODE_LOG), arguments, arbiter)?;
+        let (log, temporary) = (self.directory.join(NODE_LOG), self.directory.join(""));
+        self.node.0 = self.spawn(String::new(), log, &temporary, arguments, arbiter)?;
         let path = self.directory.join(NODE);
         let bytes = serde_json::to_vec(&self.node.0).expect("strings and numbers can be written");
         write_atomically(&path, &bytes).map_err(|source| ProcessTableError::Write { path, source })
@@ -254,6 +267,7 @@ impl ProcessTable {
         &self,
         name: String,
         log: PathBuf,
+        temporary: &Path,
         arguments: Vec<String>,
         arbiter: String,
     ) -> Result<Process, ProcessTableError> {
@@ -262,7 +276,7 @@ impl ProcessTable {
         let (output, again) = output.map_err(|source| ProcessTableError::Write { path: log, source })?;
         let program = std::env::current_exe().unwrap_or_else(|_| "lockstep".into());
         let mut command = Command::new(&program);
-        command.args(arguments).env("LOCKSTEP_ARBITER", arbiter).env("TMPDIR", &self.directory).current_dir("/");
+        command.args(arguments).env("LOCKSTEP_ARBITER", arbiter).env("TMPDIR", temporary).current_dir("/");
         command.envs(lockstep_transport::environment());
         command.stdin(Stdio::null()).stdout(output).stderr(again);
         // SAFETY: between fork and exec, the closure makes one system call, which does not touch the parent's memory.

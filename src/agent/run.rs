@@ -76,6 +76,8 @@ pub struct Settings {
     pub data: PathBuf,
     /// The directory of the host's storage node, if the agent runs one.
     pub store: Option<PathBuf>,
+    /// The user of its VMs; `None`: each process takes one of its own.
+    pub run_as: Option<nix::unistd::User>,
     /// The ensemble.
     pub arbiter: ArbiterUri,
 }

@@ -51,6 +51,9 @@ impl Agent {
         }
         add(&["--host", self.me(), "--control", &control, "--channel", &channel]);
         add(&["--outcome", &self.processes.outcome(vm).display().to_string()]);
+        if let Some(user) = &self.settings.run_as {
+            add(&["--run-as", &user.name]);
+        }
         if let Some(disk) = &spec.disk {
             add(&["--disk", disk]);
         }
@@ -90,7 +93,8 @@ impl Agent {
         }
         let primary = if let Origin::Primary { channel } = origin { channel.clone() } else { String::new() };
         let arbiter = self.settings.arbiter.with_password();
-        Ok(Order { vm: vm.into(), number, boot, primary, tap, arguments, arbiter })
+        let user = self.settings.run_as.as_ref().map(|user| user.uid.as_raw());
+        Ok(Order { vm: vm.into(), number, boot, primary, tap, arguments, arbiter, user })
     }
 
     /// The addresses at which a new replica listens. They use free ports of the configured range.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
+use nix::unistd::User;
 
 use super::cluster::ClusterArgs;
 use super::http::HttpArgs;
@@ -71,8 +72,16 @@ pub struct AgentArgs {
     /// Directory for the agent's records of its processes, and for their logs; by default /var/lib/lockstep/agent-NAME
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
+    /// Run the VMs as this user of the host, who needs access to /dev/kvm and to the directories of disk images. By
+    /// default each VM takes a user ID of its own, but still reads files as root
+    #[arg(long, value_name = "USER", value_parser = user)]
+    run_as: Option<User>,
     #[command(flatten)]
     http: HttpArgs,
+}
+
+fn user(name: &str) -> Result<User, String> {
+    User::from_name(name).map_err(|error| error.to_string())?.ok_or_else(|| "there is no such user".into())
 }
 
 /// Parses `KEY=VALUE`.
@@ -152,6 +161,7 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
         store: args.store.map(std::path::absolute).transpose().context("--store")?,
         #[cfg(not(feature = "store"))]
         store: None,
+        run_as: args.run_as,
         arbiter: args.cluster.arbiter.clone(),
     };
     let left = runtime()?.block_on(async {

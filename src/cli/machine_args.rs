@@ -199,14 +199,17 @@ pub fn open_disk(
     arbiter: Option<&ArbiterUri>,
 ) -> anyhow::Result<Option<Arc<DiskPort>>> {
     let Some(mut disk) = disk.clone() else { return Ok(None) };
-    if let Some(Remote::Chain(_)) = disk.remote {
-        disk.arbiter = match (arbiter, std::env::var("LOCKSTEP_ARBITER")) {
-            (Some(arbiter), _) => Some(arbiter.clone()),
-            (None, Ok(uri)) => Some(uri.parse().context("LOCKSTEP_ARBITER")?),
-            (None, Err(_)) => None,
-        };
-    }
+    disk.arbiter = volume_arbiter(&disk, arbiter)?;
     DiskPort::open_for(&disk, owner).map(Some).context("no disk for the guest (--disk)")
+}
+
+/// The arbiter that knows the storage nodes of a disk, if it is a volume: that of its pair, or `LOCKSTEP_ARBITER`.
+pub fn volume_arbiter(disk: &DiskSpec, of_pair: Option<&ArbiterUri>) -> anyhow::Result<Option<ArbiterUri>> {
+    match (&disk.remote, of_pair, std::env::var("LOCKSTEP_ARBITER")) {
+        (Some(Remote::Chain(_)), Some(arbiter), _) => Ok(Some(arbiter.clone())),
+        (Some(Remote::Chain(_)), None, Ok(uri)) => Ok(Some(uri.parse().context("LOCKSTEP_ARBITER")?)),
+        (Some(Remote::Chain(_)), None, Err(_)) | (Some(Remote::Nbd(_)) | None, ..) => Ok(None),
+    }
 }
 
 /// Opens the link of a network card, and starts the capture `pcap` if it is requested.

@@ -1,6 +1,6 @@
 //! `lockstep primary` and `lockstep backup`: run the two replicas of a pair.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use lockstep_transport::{Listener, Service};
 
 use super::events;
 use super::http::HttpArgs;
-use super::limits::{LimitArgs, directory_of};
+use super::limits::{LimitArgs, Writes};
 use super::listen::listen;
 use super::machine_args::{MachineArgs, TimeArgs, open_disk, plug_in};
 use super::name_in_use::{RUNS_PATIENCE, has_it, refuse_if_it_runs};
@@ -229,6 +229,12 @@ impl PairArgs {
         arbiter::open(&self.arbiter).with_context(|| format!("{} cannot serve as arbiter (--arbiter)", self.arbiter))
     }
 
+    /// Begins to limit the process. Call this before it starts a thread.
+    pub(super) fn begin(&self, disk: Option<&DiskSpec>) -> anyhow::Result<()> {
+        let files = [&self.log, &self.outcome].into_iter().flatten().map(PathBuf::as_path).collect();
+        self.limits.begin(Writes { disk, arbiter: Some(&self.arbiter), files })
+    }
+
     /// Prepares everything but the machine: the parameters of the drivers, and the console's listener. Then the process
     /// gives up the rights that it needed for this.
     pub(super) async fn site(
@@ -267,14 +273,7 @@ impl PairArgs {
         let bytes_per_s = self.transfer_rate.map(|mib| mib.saturating_mul(1 << 20));
         let transfer = source::Settings { bytes_per_s, ..source::Settings::default() };
         let (network, disk) = plugged;
-        let metadata = disk.as_ref().and_then(|disk| disk.metadata_directory());
-        let registers = match &self.arbiter {
-            ArbiterUri::File(directory) => Some(directory.as_path()),
-            ArbiterUri::ZooKeeper(_) | ArbiterUri::Etcd(_) => None,
-        };
-        let files = [&self.log, &self.outcome].into_iter().flatten().map(|file| directory_of(file));
-        let written: Vec<&Path> = metadata.into_iter().chain(registers).chain(files).collect();
-        self.limits.confine(network.as_ref().is_some_and(|port| port.has_offloads()), &written)?;
+        self.limits.confine(network.as_ref().is_some_and(|port| port.has_offloads()))?;
         let backends = HostBackends { console, network, disk };
         let rejoin = self.rejoin;
         let site = Site {
@@ -352,11 +351,11 @@ pub(super) fn with_exit_report(
 
 /// Runs the primary.
 pub fn run_primary(args: PrimaryArgs) -> anyhow::Result<ExitCode> {
-    args.pair.limits.begin();
     with_exit_report(args.pair.outcome.clone(), primary(args))
 }
 
 fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
+    args.pair.begin(args.machine.disk.as_ref())?;
     let mut settings = Settings {
         start_alone: args.start_alone,
         method: args.protect,
@@ -476,11 +475,11 @@ pub(super) async fn run_side(
 
 /// Runs the backup.
 pub fn run_backup(args: BackupArgs) -> anyhow::Result<ExitCode> {
-    args.pair.limits.begin();
     with_exit_report(args.pair.outcome.clone(), backup(args))
 }
 
 fn backup(args: BackupArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
+    args.pair.begin(args.disk.as_ref())?;
     args.root.as_deref().map(root_image::open).transpose()?;
     let cpu = cpuid::CpuKind::of(&cpuid::template(&vcpu::host_cpuid()?));
     channel_runtime()?.block_on(async {

@@ -11,7 +11,7 @@ use lockstep_transport::Service;
 
 use super::files::Overwrite;
 use super::http::HttpArgs;
-use super::limits::LimitArgs;
+use super::limits::{LimitArgs, Writes};
 use super::listen::listen;
 use super::machine_args::{MachineArgs, open_disk};
 use crate::console::buffer::ConsoleBuffer;
@@ -104,7 +104,7 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         super::print(&guest::APPS.iter().map(line).collect::<String>())?;
         return Ok(ExitCode::SUCCESS);
     }
-    args.solo.limits.begin();
+    args.solo.limits.begin(Writes { disk: args.machine.disk.as_ref(), ..Writes::default() })?;
     let disk = open_disk(&args.machine.disk, Owner::Alone(&args.machine.name), None)?;
     let (machine, from) = begin(&args.machine, &args.from, &disk, Tracking::Off)?;
     let log = |_: &mut From| Ok(NoLog);
@@ -134,7 +134,7 @@ pub fn run_copy(
 
 /// `lockstep record`.
 pub fn record(args: RecordArgs) -> anyhow::Result<ExitCode> {
-    args.solo.limits.begin();
+    args.solo.limits.begin(Writes { disk: args.machine.disk.as_ref(), ..Writes::default() })?;
     let disk = open_disk(&args.machine.disk, Owner::Alone(&args.machine.name), None)?;
     let (machine, from) = begin(&args.machine, &args.from, &disk, Tracking::On)?;
     let boot = machine.boot().clone();
@@ -240,8 +240,7 @@ fn with_console<L: Log + Send + 'static>(
         }
         // Creating the log destroys an older one with the same name. So this comes after everything else that can fail.
         let log = log(&mut from)?;
-        let metadata = disk.as_ref().and_then(|disk| disk.metadata_directory());
-        choice.limits.confine(network.as_ref().is_some_and(|port| port.has_offloads()), metadata.as_slice())?;
+        choice.limits.confine(network.as_ref().is_some_and(|port| port.has_offloads()))?;
         if choice.detached {
             note!("`{name}` runs detached; console {address}");
         }

@@ -12,7 +12,7 @@ use anyhow::{bail, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::files::{Overwrite, replace};
-use super::limits::{LimitArgs, directory_of};
+use super::limits::{LimitArgs, Writes};
 use crate::debug::server;
 use crate::execution::Backends;
 use crate::execution::captures::{Moment, When};
@@ -117,7 +117,7 @@ pub(super) fn until_signal() -> anyhow::Result<Arc<Watch>> {
 
 /// `lockstep replay`.
 pub fn run(args: ReplayArgs) -> anyhow::Result<ExitCode> {
-    args.limits.begin();
+    args.limits.begin(Writes { files: args.save.as_deref().into_iter().collect(), ..Writes::default() })?;
     args.root.as_deref().map(root_image::open).transpose()?;
     if let Some(port) = args.gdb {
         // The debugger opens the log and makes machines on the vCPU's thread.
@@ -129,8 +129,7 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<ExitCode> {
     }
     let near = if let Some(When::Entry(number)) = args.until { Some(number) } else { None };
     let reader = open(&args.file, args.from_entry.or(near))?;
-    let saved = args.save.as_deref().map(directory_of);
-    args.limits.confine(false, saved.as_slice())?;
+    args.limits.confine(false)?;
     let watch = until_signal()?;
     let bar = if std::io::stderr().is_terminal() && !args.show {
         let style = "{wide_bar} {bytes}/{total_bytes} {eta}";

@@ -81,7 +81,7 @@ pub struct RestoreArgs {
 
 /// Runs the host of a VM that is restored.
 pub fn run(args: RestoreArgs) -> anyhow::Result<ExitCode> {
-    args.pair.limits.begin();
+    args.pair.begin(args.disk.as_ref())?;
     if let (Some(at), Some(name)) = (args.at, &args.copy) {
         return run_copy(&args, at, name);
     }

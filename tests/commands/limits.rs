@@ -1,12 +1,13 @@
-//! Tests that every thread of a running VM's process has a filter of system calls, few capabilities, and its own user
-//! if there is one.
+//! Tests that every thread of a running VM's process has a filter of system calls, few capabilities, and a user of
+//! its own, and writes only in its own directories.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use lockstep::testbed::process::{lockstep, program};
+use lockstep::testbed::process::{confine, lockstep, program};
 
 /// CAP_DAC_OVERRIDE, to write files of other users, and CAP_SYS_NICE, for real-time priority.
 const FILES: u64 = 1 << 1;
@@ -69,10 +70,46 @@ fn every_thread_of_a_vm_is_limited() {
         };
         assert_eq!(capabilities(fields, "CapPrm") & !allowed, 0, "{name}: {fields:?}");
         assert_eq!(capabilities(fields, "CapBnd"), 0, "{name}");
+        // Real, effective and saved ID, and the one for files.
+        let own = 0x7000_0000 + vm.0.id();
+        let ids = format!("{own}\t{own}\t{own}\t0");
+        assert_eq!((&fields["Uid"], &fields["Gid"], fields["Groups"].trim()), (&ids, &ids, ""), "{name}");
     }
     drop(vm);
     let vm = Running::start(lockstep(["run", "--no-seccomp"]));
     assert!(vm.threads().values().all(|fields| fields["Seccomp"] == "0"));
+}
+
+/// The test leads the exit report to a file in another directory, as a thread under hostile control might.
+#[test]
+fn a_vm_of_root_writes_only_in_its_own_directories() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (own, foreign) = (directory.path().join("own"), directory.path().join("foreign"));
+    std::fs::create_dir_all(own.join("arbiter")).expect("a directory");
+    let run = |more: &[&str]| {
+        std::fs::write(&foreign, "untouched").expect("a file");
+        let _ = std::os::unix::fs::symlink(&foreign, own.join("outcome.new"));
+        let mut command = lockstep(["primary", "--name", "vm", "--start-alone", "--replace", "--guest", "compute"]);
+        command.args(["--control", "127.0.0.1:0", "--channel", "127.0.0.1:0"]).env("TMPDIR", &own).current_dir(&own);
+        command.args(["--outcome", "outcome", "--arbiter"]).arg(own.join("arbiter")).args(more).args(["--", "1"]);
+        let output = command.output().expect("it runs");
+        assert!(output.status.success(), "{output:?}");
+        std::fs::read_to_string(&foreign).expect("the file")
+    };
+    assert_eq!(run(&[]), "untouched");
+    assert_ne!(run(&["--no-seccomp"]), "untouched");
+}
+
+/// The kernel forgets this request when the user changes. The test bed and service managers rely on it.
+#[test]
+fn a_vm_that_is_to_end_with_its_parent_does_so() {
+    let mut command = lockstep(["run"]);
+    confine(&mut command, None).expect("no namespace is opened");
+    let starter = std::thread::spawn(|| Running::start(command));
+    let mut vm = starter.join().expect("it starts");
+    // `wait` would close the guest's input, which ends it, too.
+    let _input = vm.0.stdin.take();
+    assert_eq!(vm.0.wait().expect("it ends").signal(), Some(9));
 }
 
 /// Runs `lockstep run` as the user `nobody`, who may use /dev/kvm in this command's own view of the file system.

@@ -70,7 +70,7 @@ pub fn open(spec: &DiskSpec, owner: Owner) -> Result<Opened, DiskError> {
         (false, Mode::Separate, Owner::Pair(_)) | (false, _, Owner::Alone(_)) => Hold::Alone,
     };
     let path = &spec.file;
-    let metadata_path = spec.stamp.clone().unwrap_or_else(|| beside(path));
+    let metadata_path = spec.metadata_path();
     let locks = match nbd {
         None => files(spec).map(|path| hold_image(spec, path, hold)).collect::<Result<_, _>>()?,
         Some(_) if spec.read_only => Vec::new(),
@@ -145,12 +145,6 @@ fn hold_beside(image: &Path, metadata: &Path, hold: Hold) -> Result<Lock, DiskEr
     let file =
         File::options().read(true).write(true).create(true).truncate(false).open(&path).map_err(failed("lock"))?;
     lock::lock(file, hold).map_err(failed("lock"))?.ok_or_else(|| DiskError::InUse { path: image.into() })
-}
-
-fn beside(path: &Path) -> PathBuf {
-    let mut name = path.file_name().unwrap_or_default().to_os_string();
-    name.push(".lockstep");
-    path.with_file_name(name)
 }
 
 /// Reads or creates the metadata file, and returns the number of the newest metadata file of hosts that share the

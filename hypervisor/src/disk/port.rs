@@ -14,7 +14,7 @@ pub mod copying;
 mod role;
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
 
@@ -122,12 +122,6 @@ impl DiskPort {
     /// The image, or the address of a remote one as it was given.
     pub fn path(&self) -> PathBuf {
         self.shared.path.clone()
-    }
-
-    /// The directory in which this host creates metadata files, if there are any.
-    pub fn metadata_directory(&self) -> Option<&Path> {
-        let directory = self.metadata_path.parent().filter(|_| !self.read_only)?;
-        Some(if directory.as_os_str().is_empty() { Path::new(".") } else { directory })
     }
 
     fn failed(&self, error: ImageError) -> DiskError {

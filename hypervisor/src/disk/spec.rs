@@ -76,6 +76,18 @@ pub struct DiskSpec {
     pub faults: Option<FaultSpec>,
 }
 
+impl DiskSpec {
+    /// The path of the image's metadata file.
+    pub(super) fn metadata_path(&self) -> PathBuf {
+        self.stamp.clone().unwrap_or_else(|| self.file.with_added_extension("lockstep"))
+    }
+
+    /// The metadata file, if this host replaces it and creates others beside it.
+    pub fn written_metadata(&self) -> Option<PathBuf> {
+        (!self.read_only && !matches!(self.remote, Some(Remote::Chain(_)))).then(|| self.metadata_path())
+    }
+}
+
 /// An invalid `--disk` option.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum DiskSpecError {

@@ -1,12 +1,16 @@
 //! Files that a host leaves when it ends, for the process that started it: its result, and possibly a copy of the log.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use super::Outcome;
 use crate::replication::StopReason;
+
+/// An agent reads no more of a report, because a guest may have taken control of the process that wrote it.
+const MAX_BYTES: u64 = 64 << 10;
 
 /// How a host ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +40,7 @@ impl ExitReport {
 
     /// Reads a report; `None`: there is no valid one.
     pub fn read(file: &Path) -> Option<Self> {
-        serde_json::from_slice(&std::fs::read(file).ok()?).ok()
+        serde_json::from_reader(BufReader::new(File::open(file).ok()?.take(MAX_BYTES))).ok()
     }
 }
 

@@ -9,12 +9,15 @@
 //! /proc when it returns memory, for example, and musl uses older calls than glibc. The lists come from a trace of the
 //! tests (docs/security.md).
 
+mod files;
+
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{LazyLock, Once};
 
 use caps::{CapSet, Capability, CapsHashSet};
+pub use files::allow_writes_only_in;
 use nix::libc;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 use seccompiler::{
@@ -42,6 +45,12 @@ pub enum ConfinementError {
     /// The kernel takes no filter of system calls.
     #[error("cannot limit this process's system calls (--no-seccomp goes without the limit)")]
     Seccomp(#[source] seccompiler::Error),
+    /// The kernel takes no rules for files.
+    #[error("cannot limit where this process writes (--no-seccomp goes without the limit)")]
+    Landlock(#[from] landlock::RulesetError),
+    /// The rules for files cannot be passed to a thread.
+    #[error("cannot limit where a thread writes")]
+    FileRules(#[source] std::io::Error),
     /// Capabilities cannot be given up.
     #[error("cannot give up capabilities")]
     Capabilities(#[from] caps::errors::CapsError),
@@ -148,12 +157,12 @@ const DISK: &[Sysno] = &[
     Sysno::setresuid,
 ];
 
-/// Servers, threads and what limits them, signal handlers, the terminal.
+/// Servers, threads and what limits them, signal handlers, the terminal. `chmod` is missing because Landlock does not
+/// limit it to some directories.
 const GENERAL: &[Sysno] = &[
     Sysno::accept4,
     Sysno::capget,
     Sysno::capset,
-    Sysno::chmod,
     // A new process has the same limits. No list has `execve`.
     Sysno::clone,
     Sysno::clone3,
@@ -165,10 +174,9 @@ const GENERAL: &[Sysno] = &[
     Sysno::eventfd2,
     Sysno::faccessat,
     Sysno::faccessat2,
-    Sysno::fchmod,
-    Sysno::fchmodat,
     Sysno::fstatfs,
     Sysno::kill,
+    Sysno::landlock_restrict_self,
     Sysno::listen,
     Sysno::membarrier,
     Sysno::mkdir,
@@ -224,11 +232,16 @@ pub fn allow_all_calls() {
 }
 
 /// Limits the calling thread, and the threads that it starts from now on, to the system calls that threads of this kind
-/// need, and to those of the capabilities in `kept` that it has.
+/// need, to those of the capabilities in `kept` that it has, and to [some directories](allow_writes_only_in).
 ///
 /// A forbidden system call ends the process with a message that names the call and the thread.
 pub fn confine(kind: ThreadKind, kept: &[Capability]) -> Result<(), ConfinementError> {
     keep_capabilities(kept)?;
+    match kind {
+        ThreadKind::Disk | ThreadKind::General => files::restrict_thread()?,
+        // Their filters let them open no file for writing.
+        ThreadKind::Vcpu | ThreadKind::Timer => {}
+    }
     if !CALLS_ARE_LIMITED.load(Relaxed) {
         return Ok(());
     }
