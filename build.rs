@@ -49,6 +49,8 @@ fn main() {
     let status = cargo.status().unwrap_or_else(|error| panic!("cannot run cargo for the guest: {error}"));
     assert!(status.success(), "the guest does not build ({status}); see cargo's messages above");
 
+    // `lockstep bench` warns of figures from a build without optimization.
+    println!("cargo::rustc-env=LOCKSTEP_OPT_LEVEL={}", variable("OPT_LEVEL").display());
     let images = target_dir.join(TARGET).join("release");
     println!("cargo::rustc-env=LOCKSTEP_GUEST_ELF={}", images.join("lockstep-guest").display());
     println!("cargo::rustc-env=LOCKSTEP_LINUX_ELF={}", images.join("lockstep-linux").display());

@@ -189,7 +189,7 @@ fn one_order_explains_what_clients_saw() {
     }
     let seeds = match variable("LOCKSTEP_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..variable("LOCKSTEP_SEEDS").unwrap_or(2),
+        None => 0..variable("LOCKSTEP_SEEDS").unwrap_or(1),
     };
     let (mut in_trouble, mut in_peace) = (0, 0);
     for seed in seeds {

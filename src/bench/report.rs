@@ -126,7 +126,7 @@ impl Setting {
             load: first_line("/proc/loadavg").and_then(|l| Some(l.split(' ').next()?.to_owned())).unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION"),
             quick,
-            debug_build: cfg!(debug_assertions),
+            debug_build: env!("LOCKSTEP_OPT_LEVEL") == "0",
         }
     }
 }

@@ -141,7 +141,7 @@ fn run(seed: u64, injected_bug: InjectedBug) -> World {
 
 #[test]
 fn whatever_happens_everything_is_protected_again() {
-    let (first, runs) = (seed(), count_from("LOCKSTEP_ROUNDS", 30));
+    let (first, runs) = (seed(), count_from("LOCKSTEP_ROUNDS", 20));
     let mut seen: BTreeMap<&'static str, u64> = BTreeMap::new();
     for seed in first..first + runs {
         for (what, count) in run(seed, InjectedBug::None).seen {

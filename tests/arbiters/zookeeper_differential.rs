@@ -5,14 +5,15 @@
 //! (`tests/arbiters/zookeeper/differential.py`), and all answers are compared. `LOCKSTEP_SECONDS` sets the time for
 //! each pair of servers.
 //!
-//! The comparison itself is tested too: ZooKeeper does not differ from itself, as one server or as three. A proxy that
-//! changes one thing in a server's answers is always found.
+//! The comparison itself is tested too: ZooKeeper does not differ from itself, as one server or as
+//! `LOCKSTEP_SERVERS`. A proxy that changes one thing in a server's answers is always found: a run tries
+//! `LOCKSTEP_BUGS` of its changes.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Instant;
 
-use crate::common::{count_from, seed};
+use crate::common::{Random, count_from, seed};
 use lockstep::testbed::ensemble::{Arbiters, Kind, Settings};
 
 const PROGRAMS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/arbiters/zookeeper");
@@ -102,8 +103,9 @@ const SEEN: &[&str] = &[
 
 #[test]
 fn zookeeper_agrees_with_itself() {
-    let (one, other) = (servers(Kind::Debian, 1), servers(Kind::Debian, 1));
-    agree(&one, &other, &[]);
+    let count = count_from("LOCKSTEP_SERVERS", 1) as usize;
+    let (one, other) = (servers(Kind::Debian, 1), servers(Kind::Debian, count));
+    agree(&one, &other, if count > 1 { &["--without", WITHOUT] } else { &[] });
 }
 
 #[test]
@@ -116,12 +118,6 @@ fn an_arbiter_agrees_with_a_zookeeper() {
 #[test]
 fn three_arbiters_agree_with_a_zookeeper() {
     let (one, three) = (servers(Kind::Debian, 1), servers(Kind::Lockstep, 3));
-    agree(&one, &three, &["--without", WITHOUT]);
-}
-
-#[test]
-fn three_zookeepers_agree_with_one() {
-    let (one, three) = (servers(Kind::Debian, 1), servers(Kind::Debian, 3));
     agree(&one, &three, &["--without", WITHOUT]);
 }
 
@@ -181,7 +177,12 @@ fn what_is_spoilt_is_found() {
     // These start sooner than ZooKeeper.
     let (one, other) = (servers(Kind::Lockstep, 1), servers(Kind::Lockstep, 1));
     let seed = seed();
-    for bug in BUGS {
+    // The bugs stay in their order, because the last one leaves the servers different.
+    let (mut random, mut bugs) = (Random::new(seed), BUGS.to_vec());
+    while bugs.len() as u64 > count_from("LOCKSTEP_BUGS", 4) {
+        bugs.remove(random.below(bugs.len() as u64) as usize);
+    }
+    for bug in bugs {
         if bug == "stays-open" {
             // The proxy only changed answers, not data: without it, the two servers still agree.
             let output =

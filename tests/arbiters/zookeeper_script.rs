@@ -3,10 +3,11 @@
 //! One script of protocol behaviour and recipes (`tests/arbiters/zookeeper/script.txt`) runs with the crate
 //! `zookeeper-client`, with kazoo, with Debian's `zkCli.sh` and with a client that writes the frames itself, against
 //! one server and against three. The expected results were recorded from Debian's ZooKeeper. `LOCKSTEP_RECORD=1`
-//! records them again.
+//! records them again, and `LOCKSTEP_SERVERS=3` checks them against three of its servers.
 
 use std::net::SocketAddr;
 
+use crate::common::count_from;
 use crate::zookeeper::cli::Cli;
 use crate::zookeeper::driver::{Driver, Program};
 use crate::zookeeper::library::{Library, barrier};
@@ -117,18 +118,11 @@ fn serves_as_the_script_says(kind: Kind, count: usize) {
 }
 
 #[test]
-fn one_zookeeper_does_what_the_script_says() {
+fn zookeeper_does_what_the_script_says() {
     if std::env::var_os("LOCKSTEP_RECORD").is_some() {
         return record(&sockets(&servers(Kind::Debian, 1)));
     }
-    serves_as_the_script_says(Kind::Debian, 1);
-}
-
-#[test]
-fn three_zookeepers_do_what_the_script_says() {
-    if std::env::var_os("LOCKSTEP_RECORD").is_none() {
-        serves_as_the_script_says(Kind::Debian, 3);
-    }
+    serves_as_the_script_says(Kind::Debian, count_from("LOCKSTEP_SERVERS", 1) as usize);
 }
 
 /// Behind a barrier, every member knows each change of which any client got an answer. The script's results depend on

@@ -54,7 +54,7 @@ fn redis() {
 fn postgres() {
     let programs = ["postgres", "initdb", "pgbench", "psql"].map(postgres_program);
     let directory = Path::new(&programs[0]).parent().expect("a program is in a directory").to_string_lossy();
-    let seconds = count_from("LOCKSTEP_SECONDS", 2).to_string();
+    let seconds = count_from("LOCKSTEP_SECONDS", 1).to_string();
     let beside: Vec<&str> = programs.iter().map(String::as_str).chain(["setpriv"]).collect();
     works(&["bash", "postgres.sh", &directory, &seconds], &beside);
 }

@@ -5,13 +5,16 @@
 use std::fs::File;
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::chown;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use lockstep::testbed::process::{Process, lockstep, run};
+use lockstep::testbed::process::{Process, run};
 use lockstep::testbed::site::Site;
 use nix::unistd::User;
 
@@ -35,20 +38,21 @@ pub fn database(directory: &Path) -> String {
     disk
 }
 
+/// `initdb` runs on this host, where it is much faster. `tests/guests/programs.rs` runs it in a guest.
 fn empty_database() -> File {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
-    let disk = directory.path().join("disk.img").display().to_string();
+    let directory = tempfile::tempdir().expect("a directory that all users reach");
+    let (disk, files) = (directory.path().join("disk.img"), directory.path().join("files"));
+    let owner = User::from_name("postgres").ok().flatten().expect("Debian's package has made the user");
+    let (user, group) = (owner.uid.as_raw(), owner.gid.as_raw());
+    std::fs::create_dir(&files).and_then(|()| chown(&files, Some(user), Some(group))).expect("a directory of its own");
+    let script = "$0 -D pg --data-checksums --no-sync -A trust && echo host all all all trust >> pg/pg_hba.conf";
+    let mut initdb = Command::new("/bin/sh");
+    initdb.args(["-c", script, &postgres_program("initdb")]).env_clear().current_dir(&files).uid(user).gid(group);
+    Process::start("initdb", initdb, None).and_then(Process::succeeds).unwrap();
     let image = File::create(&disk).expect("a new file");
     image.set_len(512 << 20).expect("a sparse image");
-    let owner = User::from_name("postgres").ok().flatten().expect("Debian's package has made the user");
-    run(&format!("/usr/sbin/mke2fs -q -t ext4 -E root_owner={}:{} {disk}", owner.uid, owner.gid)).unwrap();
-    let script = format!(
-        "{} -D /data/pg --data-checksums -A trust && echo host all all all trust >> /data/pg/pg_hba.conf",
-        postgres_program("initdb")
-    );
-    let mut lockstep = lockstep(["run", "--user", "postgres", "--disk", &disk, "--root", &postgres_image()]);
-    lockstep.args(["--", "/bin/sh", "-c", &script]);
-    Process::start("initdb", lockstep, None).and_then(Process::succeeds).unwrap();
+    let (disk, files) = (disk.display(), files.display());
+    run(&format!("/usr/sbin/mke2fs -q -t ext4 -E root_owner={user}:{group} -d {files} {disk}")).unwrap();
     image
 }
 

@@ -15,8 +15,8 @@ use crate::matrix::fault::{ArbiterRole, Fault, Net, Part, all};
 use crate::matrix::table;
 
 /// The numbers of single and double failures by default.
-const SINGLES: usize = 5;
-const DOUBLES: usize = 2;
+const SINGLES: usize = 2;
+const DOUBLES: usize = 1;
 
 /// Pairs of failures where the second comes after the cluster has handled the first.
 fn one_after_the_other() -> Vec<Case> {

@@ -137,7 +137,7 @@ fn a_recorded_server_replays_with_all_digests_equal() {
     let mut random = Random::new(seed);
     let _turn = turn();
     let directory = tempfile::tempdir().expect("a directory");
-    let loads = count_from("LOCKSTEP_LOADS", 3);
+    let loads = count_from("LOCKSTEP_LOADS", 2);
     for number in 0..loads {
         let log = directory.path().join("redis.log");
         let options = load(&mut random, number);

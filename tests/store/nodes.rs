@@ -27,10 +27,10 @@ pub fn start_with(site: Option<&Site>, size: &str, options: &str) -> (MutexGuard
     (turn, Store::start_with(site, files, size, options).unwrap())
 }
 
-/// Copies an image to the volume `v`, from another host.
+/// Copies an image to the new volume `v`, from another host.
 #[track_caller]
 pub fn fill(store: &Store, host: &Namespace, image: &str) {
     let [keys, volume] = store.nbd_with_keys(0, store.files.path()).unwrap();
-    let convert = format!("convert {keys} -n -f raw --target-image-opts {image} {volume}");
+    let convert = format!("convert {keys} -n --target-is-zero -f raw --target-image-opts {image} {volume}");
     run(&format!("ip netns exec {host} qemu-img {convert}")).unwrap();
 }

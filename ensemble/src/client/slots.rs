@@ -150,9 +150,7 @@ impl Slots {
         self.send_replies(core);
         self.zxid = zxid;
         let Some(Waiting::Change { xid, sync_path, since, bytes }) = self.waiting.pop_front() else {
-            // Cannot happen: proposals are applied in order.
-            debug_assert!(false, "an answer to nothing");
-            return;
+            unreachable!("proposals are applied in order, so the oldest request is this change");
         };
         self.bytes -= bytes;
         core.statistics.note_latency(since.elapsed());

@@ -247,9 +247,9 @@ fn every_order_of_events_when_a_survivor_takes_a_new_backup_keeps_the_promises()
     check(Start::Survivor, 1);
 }
 
-/// Checks that the model violates this property with the injected bug.
+/// Checks that the model violates this property with the injected bug, within smaller bounds than those of `check`.
 fn finds(start: Start, bug: InjectedBug, property: &'static str) {
-    let model = Pair { bug, start, steps: if start == Start::Boot { 3 } else { 2 }, give_ups: ONCE };
+    let model = Pair { bug, start, steps: if start == Start::Switch { 1 } else { 2 }, give_ups: 0 };
     let checker = model.checker().threads(2).finish_when(HasDiscoveries::AllOf([property].into()));
     // This violation is a few events from the start, so a breadth-first search finds it sooner.
     if bug == InjectedBug::AckAfterSuspicion {

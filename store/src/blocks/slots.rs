@@ -99,7 +99,7 @@ impl Slots {
     /// Frees a slot that is in use.
     pub fn release(&mut self, slot: Slot) {
         let word = &mut self.used[(slot / WORD) as usize];
-        debug_assert!(*word & (1 << (slot % WORD)) != 0, "slot {slot} is free");
+        assert!(*word & (1 << (slot % WORD)) != 0, "slot {slot} is free");
         *word &= !(1 << (slot % WORD));
         self.free += 1;
     }

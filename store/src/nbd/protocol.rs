@@ -349,7 +349,7 @@ fn joined<const PARTS: usize, const N: usize>(parts: [&[u8]; PARTS]) -> [u8; N] 
         bytes[at..at + part.len()].copy_from_slice(part);
         at += part.len();
     }
-    debug_assert_eq!(at, N, "the parts fill the header");
+    assert_eq!(at, N, "the parts fill the header");
     bytes
 }
 

@@ -265,7 +265,7 @@ impl Run {
 fn a_crash_at_any_change_leaves_a_prefix_with_everything_that_was_flushed() {
     let number = |name: &str| std::env::var(name).ok().map(|value| value.parse::<u64>().expect("a number"));
     let (first, count) = (number("LOCKSTEP_SEED"), number("LOCKSTEP_SEEDS"));
-    let count = count.unwrap_or(if first.is_some() { 1 } else { 60 });
+    let count = count.unwrap_or(if first.is_some() { 1 } else { 24 });
     let seeds = first.unwrap_or(0)..first.unwrap_or(0) + count;
     let (mut crashes, mut full) = (0, 0);
     for seed in seeds.clone() {

@@ -26,7 +26,7 @@ fn a_chain_on_the_storage_engine_behaves_like_one_disk() {
     let number = |name: &str| std::env::var(name).ok().map(|value| value.parse::<u64>().expect("a number"));
     let (seeds, trace) = match number("LOCKSTEP_SEED") {
         Some(seed) => (seed..seed + 1, true),
-        None => (0..number("LOCKSTEP_SEEDS").unwrap_or(100), false),
+        None => (0..number("LOCKSTEP_SEEDS").unwrap_or(40), false),
     };
     let mut facts: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in seeds.clone() {

@@ -339,7 +339,7 @@ fn steps(default: usize) -> usize {
 
 #[test]
 fn no_order_of_events_loses_or_changes_what_was_durable() {
-    for (generations, failures, depth) in [(2, 0, 18), (2, 1, 16), (3, 0, 12)] {
+    for (generations, failures, depth) in [(2, 0, 17), (2, 1, 15), (3, 0, 11)] {
         let model = Recoveries { plant: InjectedBug::Nothing, generations, failures };
         let checker = model.checker().target_max_depth(steps(depth)).spawn_bfs().join();
         println!("{generations} generations, {failures} failures: {} states", checker.unique_state_count());

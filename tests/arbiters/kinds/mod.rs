@@ -176,7 +176,7 @@ pub fn a_claimant_killed_at_any_moment_leaves_a_register_that_works(place: &dyn 
             if generation >= before + 3 + round % 5 || claimant.try_wait().unwrap().is_some() {
                 break generation;
             }
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(1));
         };
         claimant.kill().unwrap();
         claimant.wait().unwrap();

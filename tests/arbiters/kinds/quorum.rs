@@ -44,7 +44,7 @@ pub fn registers_are_what_an_arbiter_promises(mut quorum: impl Quorum) {
             kinds::a_generation_won_for_two_is_told_from_one_won_alone,
         ),
         ("a_damaged_register_is_a_named_error_and_stays_as_it_is", |place| {
-            kinds::a_damaged_register_is_a_named_error_and_stays_as_it_is(place, 7)
+            kinds::a_damaged_register_is_a_named_error_and_stays_as_it_is(place, 29)
         }),
         (
             "names_are_kept_apart_and_those_that_are_none_are_errors",

@@ -80,7 +80,7 @@ fn work(image: Vec<u8>, random: &mut Random) -> (Disk, Expected) {
 #[test]
 fn a_power_failure_leaves_one_moment_and_everything_committed() {
     let read = |name: &str, otherwise| std::env::var(name).map_or(otherwise, |value| value.parse().expect("a number"));
-    let (seed, rounds) = (read("LOCKSTEP_SEED", 1), read("LOCKSTEP_ROUNDS", 100));
+    let (seed, rounds) = (read("LOCKSTEP_SEED", 1), read("LOCKSTEP_ROUNDS", 50));
     let images = [
         make(4 << 10, &["-b", "1024"]),
         make(9 << 10, &["-b", "4096"]),

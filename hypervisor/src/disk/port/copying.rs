@@ -10,9 +10,6 @@ use crate::disk::metadata::{ImageRole, hex};
 use crate::disk::spec::Mode;
 use crate::machine::blocks::{MAX_REQUEST, Operation, SECTOR};
 
-/// The most bytes that one request of a copy clears.
-const CLEAR_AT_ONCE: u64 = 1 << 30;
-
 /// A copy of an image for a new backup while the guest runs. Blocks that the guest changes are copied again, until this
 /// value is dropped.
 pub struct DiskCopy {
@@ -122,7 +119,6 @@ impl DiskPort {
         let mut buffer = Buffer::default();
         let sector = at / SECTOR;
         let operation = if bytes.is_empty() {
-            debug_assert!(length <= CLEAR_AT_ONCE * 4);
             Operation::WriteZeroes { sector, sectors: (length / SECTOR) as u32, may_unmap: true }
         } else {
             Operation::Write { sector, data: bytes.clone() }
