@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 
+use super::floor::{self, Messages};
 use super::report::{Row, Target};
 use super::window::{Comparison, Look, Window};
 use super::{Bench, pause};
@@ -75,6 +76,8 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         rows.push(Row::new(NAME, "  the same by wall clock", compared.by_wall_clock(), "").note(format!(
             "{unprotected:.0} operations/s unprotected, {protected:.0} protected; log {mbit:.2} Mbit/s"
         )));
+        let messages = if load.operation == "write" { Messages::Awaited(load.depth) } else { Messages::WithHorizons };
+        rows.push(floor::row(NAME, &compared.unprotected, &compared.protected, messages)?);
     }
     Ok(rows)
 }

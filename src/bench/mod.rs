@@ -14,6 +14,7 @@ mod cpu;
 mod curves;
 mod disk;
 mod failover;
+mod floor;
 mod heal;
 mod lag;
 mod log_rate;

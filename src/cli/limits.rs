@@ -9,7 +9,8 @@ use std::sync::OnceLock;
 use anyhow::{Context, ensure};
 use caps::{CapSet, Capability};
 use clap::builder::FalseyValueParser;
-use nix::sys::{prctl, statfs};
+use nix::sys::prctl;
+use nix::sys::statfs::statfs;
 use nix::unistd::{self, AccessFlags, Gid, Uid, User};
 
 use super::machine_args::volume_arbiter;
@@ -22,6 +23,10 @@ use crate::os::confinement::{self, ThreadKind};
 /// to no user and no container (<https://systemd.io/UIDS-GIDS>).
 const FIRST_USER: u32 = 0x7000_0000;
 
+/// The numbers by which statfs(2) names NFS, SMB (two), Ceph, GFS2, OCFS2, Lustre, 9P and FUSE.
+const SHARED: [u32; 9] =
+    [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x0116_1970, 0x7461_636f, 0x0bd0_0bd0, 0x0102_1997, 0x6573_5546];
+
 /// The directories in which this process creates files while its VM runs.
 static DIRECTORIES: OnceLock<Vec<PathBuf>> = OnceLock::new();
 
@@ -29,7 +34,8 @@ static DIRECTORIES: OnceLock<Vec<PathBuf>> = OnceLock::new();
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct LimitArgs {
     /// Go on as this user of the host as soon as everything is open (as root). By default, a process that root starts
-    /// takes a user ID of its own, but still reads files as root
+    /// takes a user ID of its own, but still reads files as root. A FUSE mount without `allow_other` needs
+    /// `--run-as root`
     #[arg(long, value_name = "USER")]
     run_as: Option<String>,
     /// Limit neither the system calls of this process nor where it writes, to find out whether the limits cause a
@@ -58,9 +64,13 @@ impl LimitArgs {
             Some(ArbiterUri::File(directory)) => Some(directory.clone()),
             Some(ArbiterUri::ZooKeeper(_) | ArbiterUri::Etcd(_)) | None => None,
         };
-        let metadata = writes.disk.and_then(DiskSpec::written_metadata);
-        let files = writes.files.iter().copied().chain(metadata.as_deref());
-        let mut directories: Vec<PathBuf> = files.map(|file| directory_of(file).into()).collect();
+        let metadata = writes.disk.and_then(DiskSpec::written_metadata).map(|file| directory_of(&file));
+        // Devices and pipes are only opened. Their directory may be /dev, with the disks of the host.
+        let is_special = |file: &&Path| file.metadata().is_ok_and(|found| !found.is_file());
+        let (special, files): (Vec<&Path>, Vec<&Path>) = writes.files.into_iter().partition(is_special);
+        let mut directories: Vec<_> = files.iter().map(|file| directory_of(file)).chain(metadata.clone()).collect();
+        let targets = files.iter().filter_map(|link| Some(directory_of(link).join(link.read_link().ok()?)));
+        directories.extend(targets.map(|target| directory_of(&target)));
         // Logs and snapshots of a pair pass through temporary files.
         directories.extend(writes.arbiter.map(|_| std::env::temp_dir()));
         if self.no_seccomp {
@@ -68,13 +78,9 @@ impl LimitArgs {
         } else {
             // A limit belongs to a directory, not to its name. A failover must still be possible after the arbiter's
             // directory was restored from a copy, or after shared storage was mounted again.
-            let mut shared: Vec<_> = registers.iter().map(|directory| directory.join("..")).collect();
-            shared.extend(metadata.as_deref().map(|file| directory_of(file).into()));
-            let mut allowed: Vec<_> = shared.into_iter().map(above_shared_storage).collect();
-            allowed.extend(directories.iter().cloned());
-            // These may be symbolic links that lead elsewhere.
-            allowed.extend(writes.files.iter().map(PathBuf::from));
-            confinement::allow_writes_only_in(&allowed)?;
+            let shared = registers.iter().map(|directory| directory.join("..")).chain(metadata);
+            let others = directories.iter().cloned().chain(special.into_iter().map(PathBuf::from));
+            limit_writes(shared.map(above_shared_storage).chain(others))?;
         }
         directories.extend(registers);
         let _ = DIRECTORIES.set(directories);
@@ -113,19 +119,31 @@ impl LimitArgs {
 }
 
 /// The directory in which a file is created.
-fn directory_of(file: &Path) -> &Path {
-    file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+fn directory_of(file: &Path) -> PathBuf {
+    file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")).into()
 }
 
-/// `directory` if it is on a file system of this host alone. Otherwise the directory that holds its mount point.
+fn limit_writes(allowed: impl Iterator<Item = PathBuf>) -> anyhow::Result<()> {
+    // This leaves out pipes without a name, such as `/dev/fd/63`. They need no rule, and can have none.
+    let allowed: Vec<_> = allowed.filter_map(|path| path.canonicalize().ok()).collect();
+    let is_wide = |path: &&PathBuf| ["/", "/dev", "/etc"].map(Path::new).contains(&path.as_path());
+    if let Some(wide) = allowed.iter().find(is_wide).filter(|_| unistd::geteuid().is_root()) {
+        note!("this VM's process may change all files in {}: see docs/security.md", wide.display());
+    }
+    Ok(confinement::allow_writes_only_in(&allowed)?)
+}
+
+/// The directory that holds the mount point of `directory`, if other hosts may share its file system. Otherwise
+/// `directory` itself.
 fn above_shared_storage(directory: PathBuf) -> PathBuf {
-    use statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC};
-    let local = [BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC];
-    let is_shared = statfs::statfs(&directory).is_ok_and(|found| !local.contains(&found.filesystem_type()));
+    let is_shared = statfs(&directory).is_ok_and(|found| SHARED.contains(&(found.filesystem_type().0 as u32)));
+    directory.canonicalize().ok().filter(|_| is_shared).and_then(|path| above_mount_point(&path)).unwrap_or(directory)
+}
+
+/// `None`: `path` is on the root file system.
+fn above_mount_point(path: &Path) -> Option<PathBuf> {
     let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
-    let path = directory.canonicalize().ok().filter(|_| is_shared);
-    let above = path.and_then(|path| Some(path.ancestors().find(|above| device(above) != device(&path))?.into()));
-    above.unwrap_or(directory)
+    path.ancestors().find(|above| device(above) != device(path)).map(PathBuf::from)
 }
 
 /// Changes from root to a user that no other process has, while there is only one thread. The capabilities stay until
@@ -146,7 +164,8 @@ fn become_own_user() -> anyhow::Result<()> {
         // and a file server knows nothing of capabilities.
         unistd::setfsgid(root_group);
         unistd::setfsuid(Uid::from_raw(0));
-        Ok(())
+        // A core dump would have the guest's memory.
+        Ok(prctl::set_dumpable(false)?)
     })
 }
 
@@ -194,8 +213,8 @@ mod tests {
 
     #[test]
     fn storage_that_may_be_mounted_again_is_allowed_by_the_directory_of_its_mount_point() {
-        assert_eq!(above_shared_storage("/dev/shm".into()), Path::new("/dev/shm"));
-        assert_eq!(above_shared_storage("/dev/pts".into()), Path::new("/dev"));
-        assert_eq!(above_shared_storage("/proc/sys/kernel".into()), Path::new("/"));
+        assert_eq!(above_shared_storage("/dev/pts".into()), Path::new("/dev/pts"));
+        assert_eq!(above_mount_point(Path::new("/dev/pts")), Some("/dev".into()));
+        assert_eq!(above_mount_point(Path::new("/proc/sys/kernel")), Some("/".into()));
     }
 }

@@ -38,10 +38,12 @@ pub const LOOK_EVERY: Duration = Duration::from_millis(20);
 pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
     let begun = Instant::now();
     loop {
+        let looked = Instant::now();
         if let Some(seen) = look() {
             return Ok(seen);
         }
         anyhow::ensure!(begun.elapsed() < PATIENCE, "waited {} s in vain: {what}", PATIENCE.as_secs());
-        std::thread::sleep(Duration::from_millis(2));
+        // A look that starts a program would otherwise take a whole processor from what it waits for.
+        std::thread::sleep((3 * looked.elapsed()).clamp(Duration::from_millis(2), Duration::from_millis(200)));
     }
 }

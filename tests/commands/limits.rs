@@ -2,7 +2,9 @@
 //! its own, and writes only in its own directories.
 
 use std::collections::BTreeMap;
+use std::fs::Permissions;
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -98,6 +100,25 @@ fn a_vm_of_root_writes_only_in_its_own_directories() {
     };
     assert_eq!(run(&[]), "untouched");
     assert_ne!(run(&["--no-seccomp"]), "untouched");
+    // A pipe needs no rule.
+    assert_eq!(run(&["--log", "/dev/stdout"]), "untouched");
+    // The operator's own link is followed.
+    let logs = directory.path().join("logs");
+    std::fs::create_dir(&logs).expect("a directory");
+    std::os::unix::fs::symlink("../logs/new", own.join("log")).expect("a link");
+    assert_eq!(run(&["--log", "log"]), "untouched");
+    assert!(logs.join("new").exists());
+}
+
+#[test]
+fn a_program_of_root_gets_files_that_only_root_can_read() {
+    let directory = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir().expect("a directory");
+    let (program, secret) = (directory.path().join("cat"), directory.path().join("secret"));
+    std::fs::copy("/bin/cat", &program).and_then(|_| std::fs::write(&secret, "of root\n")).expect("two files");
+    let mut command = lockstep(["run", "--add"]);
+    command.arg(&secret).arg("--").args([&program, &secret]).env("XDG_CACHE_HOME", directory.path());
+    let output = command.output().expect("it runs");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("of root"), "{output:?}");
 }
 
 /// The kernel forgets this request when the user changes. The test bed and service managers rely on it.

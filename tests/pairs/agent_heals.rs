@@ -330,3 +330,23 @@ fn an_agent_that_stands_still_or_starts_again_does_nothing_twice() {
     assert!(cluster.sees("a generation", generation) > after);
     cluster.does("stop vm");
 }
+
+/// `root` is the one user who may use /dev/kvm on every host.
+#[test]
+fn a_vm_runs_as_the_user_that_its_agent_names_or_as_one_of_its_own() {
+    needs_kvm();
+    let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cluster = Cluster { agents: Agents::start(1, &["alpha"], 40).unwrap(), _turn: turn };
+    cluster.agents.boot("beta", None, "--capacity 40 --run-as root").unwrap();
+    cluster.lists("beta");
+    cluster.does(PROTECT);
+    cluster.protected("vm", None);
+    let user_on = |host| {
+        let replica = cluster.agents.replicas(host)[0];
+        let status = std::fs::read_to_string(format!("/proc/{replica}/status")).expect("it runs");
+        let user = status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().next()?.parse().ok());
+        (user, replica.as_raw())
+    };
+    let (own, process) = user_on("alpha");
+    assert_eq!((own, user_on("beta").0), (Some(0x7000_0000 + process), Some(0)));
+}

@@ -37,6 +37,11 @@ use crate::machine::interface::{EndReason, Halt};
 use crate::os::clock::boot_clock_ns;
 use crate::replication::StopReason;
 
+/// Time between two horizons. A backup computes as fast as its primary, so when it has reached one horizon it needs all
+/// of this time for the way to the next. It therefore stays this far behind, unless the primary waits for it. Each
+/// horizon wakes up both hosts.
+pub const HORIZON_EVERY: Duration = Duration::from_micros(2500);
+
 /// How a host of a pair ended.
 #[derive(Debug)]
 pub enum Outcome {

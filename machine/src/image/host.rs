@@ -6,10 +6,9 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
-
-use nix::unistd::{AccessFlags, access};
 
 use super::program::{self, Program, ProgramError};
 use super::tree::{Data, Kind, Node, Tree, naming};
@@ -59,7 +58,7 @@ pub struct HostProgram {
 
 /// Finds a program as a shell does: by path, or by name in the directories of `path`.
 pub fn find(name: &str, directory: &Path, path: &OsStr) -> Option<PathBuf> {
-    let is_program = |path: &PathBuf| path.is_file() && access(path, AccessFlags::X_OK).is_ok();
+    let is_program = |path: &PathBuf| path.metadata().is_ok_and(|found| found.is_file() && found.mode() & 0o111 != 0);
     if name.contains('/') {
         let path = directory.join(name);
         return path.exists().then_some(path);
@@ -152,7 +151,7 @@ impl Host<'_> {
                 Some(_) => None,
                 None => {
                     let found = fs::symlink_metadata(&next)?;
-                    if found.is_file() && access(&next, AccessFlags::R_OK).is_err() {
+                    if found.is_file() && !is_readable(&next) {
                         return Err(io::ErrorKind::PermissionDenied.into());
                     }
                     let node = Node::of_host(&next, &found)?;
@@ -199,7 +198,7 @@ impl Host<'_> {
     fn add_program(&mut self, path: &Path) -> Result<(), ProgramError> {
         let cannot = |source| ProgramError::Read { path: path.into(), source };
         let real = fs::canonicalize(path).map_err(cannot)?;
-        if !real.is_file() || access(&real, AccessFlags::R_OK).is_err() {
+        if !real.is_file() || !is_readable(&real) {
             return Err(ProgramError::NotExecutable(path.into()));
         }
         let bytes = program::program_bytes(&Data::File(real.clone())).map_err(cannot)?;
@@ -288,6 +287,11 @@ impl Host<'_> {
             }
         }
     }
+}
+
+/// `access` would ask for the real user, and that of a VM's process is not the one with which it opens files.
+fn is_readable(file: &Path) -> bool {
+    File::open(file).is_ok()
 }
 
 /// Whether a file is a lockstep log. Such files are skipped: otherwise each recording would change the image, which

@@ -157,8 +157,8 @@ const DISK: &[Sysno] = &[
     Sysno::setresuid,
 ];
 
-/// Servers, threads and what limits them, signal handlers, the terminal. `chmod` is missing because Landlock does not
-/// limit it to some directories.
+/// Servers, threads and what limits them, signal handlers, the terminal. `chmod` and `utimensat` are missing because
+/// Landlock does not limit them to some directories.
 const GENERAL: &[Sysno] = &[
     Sysno::accept4,
     Sysno::capget,
@@ -189,7 +189,6 @@ const GENERAL: &[Sysno] = &[
     Sysno::rt_sigaction,
     Sysno::sched_getparam,
     Sysno::sched_getscheduler,
-    Sysno::sched_setscheduler,
     Sysno::seccomp,
     Sysno::sendfile,
     Sysno::set_robust_list,
@@ -202,7 +201,6 @@ const GENERAL: &[Sysno] = &[
     Sysno::timerfd_create,
     Sysno::timerfd_settime,
     Sysno::umask,
-    Sysno::utimensat,
 ];
 
 /// The type of KVM's `ioctl` requests, in bits 8 to 15.
@@ -315,7 +313,10 @@ fn filter(kind: ThreadKind) -> BpfProgram {
         ThreadKind::Disk => {
             rules.insert(number(Sysno::prctl), names().into());
         }
-        ThreadKind::General => {}
+        ThreadKind::General => {
+            // Only for the calling thread: `CAP_SYS_NICE` holds for all processes.
+            rules.insert(number(Sysno::sched_setscheduler), vec![when(0, SeccompCmpOp::Eq, 0)]);
+        }
     }
     if matches!(kind, ThreadKind::Disk | ThreadKind::General) {
         // These calls would type into the terminal of the user who has started the process.
@@ -415,13 +416,15 @@ mod tests {
 
     /// Tells a copy of this process which kind of thread is to make the call.
     const KIND: &str = "CONFINED_THREAD";
-    const FORBIDDEN: [(ThreadKind, Sysno); 6] = [
+    const FORBIDDEN: [(ThreadKind, Sysno); 8] = [
         (ThreadKind::Vcpu, Sysno::socket),
         (ThreadKind::Vcpu, Sysno::clone3),
         (ThreadKind::Vcpu, Sysno::ioctl),
         (ThreadKind::Timer, Sysno::ioctl),
         (ThreadKind::Disk, Sysno::listen),
         (ThreadKind::General, Sysno::ptrace),
+        (ThreadKind::General, Sysno::chmod),
+        (ThreadKind::General, Sysno::sched_setscheduler),
     ];
 
     #[test]

@@ -14,6 +14,7 @@ pub mod redis;
 use std::time::{Duration, Instant};
 
 use super::Bench;
+use super::floor::{self, Messages};
 use super::report::{Row, Target};
 use super::statistics::median;
 use super::window::{Window, of};
@@ -138,6 +139,8 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     for (load, (alone, protected)) in LOADS.iter().zip(alone.loads.iter().zip(&protected.loads)) {
         rows.extend(ratios(load, alone, protected));
     }
+    // This follows the rows of the bulk receive.
+    rows.push(floor::row(NAME, &alone.loads[3], &protected.loads[3], Messages::WithHorizons)?);
     rows.extend(latency(&alone.round_trips_us, &protected.round_trips_us, link_us));
     rows.extend(log(&protected.loads[3]));
     rows.extend(kills::at(bench, &site)?);

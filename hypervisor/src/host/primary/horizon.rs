@@ -3,21 +3,15 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::Driver;
-use crate::host::HostError;
 use crate::host::guest::Recording;
+use crate::host::{HORIZON_EVERY, HostError};
 use crate::replication::common::Replica;
 use crate::replication::input::Input;
 use crate::replication::phase::Phase;
-
-/// Time between two horizons. A backup computes as fast as its primary, so when it has reached one horizon it needs all
-/// of this time for the way to the next. It therefore stays this far behind, unless the primary waits for it. Each
-/// horizon wakes up both hosts.
-const EVERY: Duration = Duration::from_micros(2500);
 
 /// Two timers that take turns, so that one of them is always set. If a timer is set that ends before all others, tokio
 /// interrupts its own wait, and each horizon would cost two more system calls.
@@ -38,7 +32,7 @@ impl HorizonTimer {
     pub async fn due(&mut self) {
         let [next, after_next] = self.timers.get_or_insert_with(|| {
             let now = Instant::now();
-            [now + EVERY, now + 2 * EVERY].map(|at| Box::pin(sleep_until(at)))
+            [now + HORIZON_EVERY, now + 2 * HORIZON_EVERY].map(|at| Box::pin(sleep_until(at)))
         });
         poll_fn(|context| {
             // A timer is set when it is polled for the first time.
@@ -47,7 +41,7 @@ impl HorizonTimer {
         })
         .await;
         std::mem::swap(next, after_next);
-        after_next.set(sleep_until(next.deadline().max(Instant::now()) + EVERY));
+        after_next.set(sleep_until(next.deadline().max(Instant::now()) + HORIZON_EVERY));
     }
 
     /// Stops the timers, because no horizon is needed. The next wait begins anew. A timer that is only ignored, or
@@ -60,14 +54,14 @@ impl HorizonTimer {
     pub fn postpone(&mut self) {
         self.sent_at = Instant::now();
         // Not for each of many frames.
-        if self.timers.as_ref().is_some_and(|[next, _]| next.deadline() < self.sent_at + EVERY / 2) {
+        if self.timers.as_ref().is_some_and(|[next, _]| next.deadline() < self.sent_at + HORIZON_EVERY / 2) {
             self.stop();
         }
     }
 
     /// Whether the backup got no entries for a while.
     pub fn was_quiet(&self) -> bool {
-        self.sent_at.elapsed() > 2 * EVERY
+        self.sent_at.elapsed() > 2 * HORIZON_EVERY
     }
 }
 
