@@ -99,7 +99,6 @@ fn a_vm_of_root_writes_only_in_its_own_directories() {
         std::fs::read_to_string(&foreign).expect("the file")
     };
     assert_eq!(run(&[]), "untouched");
-    assert_ne!(run(&["--no-seccomp"]), "untouched");
     // A pipe needs no rule.
     assert_eq!(run(&["--log", "/dev/stdout"]), "untouched");
     // The operator's own link is followed.
@@ -108,6 +107,7 @@ fn a_vm_of_root_writes_only_in_its_own_directories() {
     std::os::unix::fs::symlink("../logs/new", own.join("log")).expect("a link");
     assert_eq!(run(&["--log", "log"]), "untouched");
     assert!(logs.join("new").exists());
+    assert_ne!(run(&["--no-seccomp"]), "untouched");
 }
 
 #[test]
