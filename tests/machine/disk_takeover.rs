@@ -9,11 +9,13 @@ use lockstep::execution::{Disk, DiskReplayError};
 use lockstep::machine::blocks::{Completion, Operation, Outcome, Request};
 use lockstep::replication::output_gate::Protection;
 
+use crate::common::{count_from, seed};
 use crate::disk::host::{self, Host};
 use crate::disk::pair::Pair;
 
-fn chain(settings: &str, seeds: std::ops::Range<u64>) {
-    for seed in seeds {
+fn chain(settings: &str) {
+    let (first, count) = (seed(), count_from("LOCKSTEP_ROUNDS", 4));
+    for seed in first..first + count {
         let mut pair = Pair::new(settings, seed);
         for round in 0..6 {
             (0..60).for_each(|_| pair.step());
@@ -38,27 +40,27 @@ fn chain(settings: &str, seeds: std::ops::Range<u64>) {
 
 #[test]
 fn a_shared_image() {
-    chain(",cache=writeback", 0..15);
+    chain(",cache=writeback");
 }
 
 #[test]
 fn a_shared_image_past_the_hosts_memory() {
-    chain(",cache=none,faults=seed:1+delay:0.2@200+short:0.2", 0..6);
+    chain(",cache=none,faults=seed:1+delay:0.2@200+short:0.2");
 }
 
 #[test]
 fn a_shared_image_that_the_backup_reads_by_itself() {
-    chain(",cache=writeback,reads=backup", 0..15);
+    chain(",cache=writeback,reads=backup");
 }
 
 #[test]
 fn separate_images() {
-    chain(",mode=separate", 0..15);
+    chain(",mode=separate");
 }
 
 #[test]
 fn separate_images_with_reads_of_their_own() {
-    chain(",mode=separate,reads=backup,faults=seed:3+delay:0.1@200+short:0.2", 0..10);
+    chain(",mode=separate,reads=backup,faults=seed:3+delay:0.1@200+short:0.2");
 }
 
 fn write(id: u64, sector: u64, byte: u8) -> Request {

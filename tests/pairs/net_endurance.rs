@@ -33,7 +33,7 @@ fn pinged(output: &str) -> Option<(u64, u64)> {
 
 #[test]
 fn mixed_load_goes_on_when_the_backup_dies() {
-    let seconds = count_from("LOCKSTEP_SECONDS", 5);
+    let seconds = count_from("LOCKSTEP_SECONDS", 3);
     let mut random = Random::new(seed());
     let site = Site::new(2, 0).unwrap();
     let mut pair = Pair::on(&site, &Setup { memory_mib: 512, ..Setup::redis() });

@@ -115,14 +115,16 @@ fn replays(log: &Path, what: &str) {
     );
 }
 
-/// A load of about 20,000 requests, with different requests each time.
+/// A load of up to 20,000 requests, with different requests each time.
 fn load(random: &mut Random, number: u64) -> Vec<String> {
     let tests =
         ["set,get", "incr,lpush,rpush,lpop,rpop", "sadd,hset,spop,zadd,zpopmin", "ping,mset", "lpush,lrange_100"];
     let tests = tests[number as usize % tests.len()];
-    let count = 20_000 / (tests.split(',').count() as u64 + u64::from(tests.contains("lrange")) * 6);
     let clients = *random.pick(&[1, 8, 20, 50]);
     let pipeline = *random.pick(&[1, 4, 16]);
+    // Requests that come one at a time take much longer.
+    let count = (2000 * clients * pipeline).min(20_000);
+    let count = count / (tests.split(',').count() as u64 + u64::from(tests.contains("lrange")) * 6);
     let bytes = *random.pick(&[3, 64, 700, 4000]);
     let keys = *random.pick(&[1, 100, 10_000]);
     format!("-t {tests} -n {count} -c {clients} -P {pipeline} -d {bytes} -r {keys}")

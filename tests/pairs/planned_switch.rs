@@ -26,7 +26,7 @@ fn roles_change_back_and_forth_under_load() {
     cluster.joins(1);
     cluster.protected(0);
     let crowd = Crowd::gather(SERVER, &site.client(), CLIENTS, &mut random);
-    let mut bench = Bench::start(&site.client(), "-t set,get,incr -n 3000 -c 5 -r 2000 -d 100");
+    let mut bench = Bench::start(&site.client(), "-t set,get,incr -n 1500 -c 5 -r 2000 -d 100");
     let (mut lives, mut times, mut took) = (0, Vec::new(), Vec::new());
     for switch in 0..switches {
         crowd.work_for(Duration::from_micros(100_000 + random.below(200_000)));

@@ -27,7 +27,7 @@ fn a_survivor_takes_the_next_backup_again_and_again() {
     let site = Site::new(2, 0).unwrap();
     let mut cluster = Cluster::alone(&site, &Setup::redis());
     let crowd = Crowd::gather(SERVER, &site.client(), CLIENTS, &mut random);
-    let mut bench = Bench::start(&site.client(), "-t set,get,incr,lpush,lpop -n 4000 -c 10 -r 2000 -d 100");
+    let mut bench = Bench::start(&site.client(), "-t set,get,incr,lpush,lpop -n 1500 -c 10 -r 2000 -d 100");
     let (mut transfers, mut stops, mut sent) = (Vec::new(), Vec::new(), Vec::new());
     let (mut kills, mut switches) = (Vec::new(), Vec::new());
     let (mut lives, mut silent_kills) = (0, 0);

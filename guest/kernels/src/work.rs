@@ -147,9 +147,10 @@ mod tests {
             let mut work = Work::new(seed);
             (0..2).map(|_| work.round_alone()).collect()
         };
-        assert_eq!(run(1), run(1));
-        assert_ne!(run(1)[0], run(2)[0]);
-        assert_ne!(run(1)[0], run(1)[1]);
+        let first = run(1);
+        assert_eq!(first, run(1));
+        assert_ne!(first[0], Work::new(2).round_alone());
+        assert_ne!(first[0], first[1]);
     }
 
     #[test]
