@@ -28,8 +28,8 @@ const START: &str = "start";
 const VOTE: &str = "vote";
 const PURGED: &str = "purged";
 
-/// The most bytes of entries that are cached in memory.
-const CACHE_BYTES: usize = 32 << 20;
+/// The most bytes of entries that are cached in memory: as many as the largest frame between members has.
+const CACHE_BYTES: usize = 8 << 20;
 /// The most bytes of entries that are read at a time, for a member that is behind.
 const READ_BYTES: usize = 4 << 20;
 
@@ -170,7 +170,11 @@ fn bytes_of(entry: &Entry) -> usize {
 }
 
 impl Known {
-    fn append(&mut self, entry: Entry) {
+    fn append(&mut self, mut entry: Entry) {
+        // A batch is a part of a larger buffer, all of which would stay in memory with it.
+        if let openraft::EntryPayload::Normal(batch) = &mut entry.payload {
+            batch.0 = Bytes::copy_from_slice(&batch.0);
+        }
         self.last = Some(entry.log_id);
         self.bytes += bytes_of(&entry);
         self.since_snapshot += bytes_of(&entry) as u64;
@@ -408,5 +412,21 @@ impl RaftLogStorage<Types> for LogStore {
         known.purged = Some(log_id);
         known.last = known.last.max(Some(log_id));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::{CommittedLeaderId, EntryPayload};
+
+    use super::*;
+    use crate::log::proposal::Batch;
+
+    #[test]
+    fn a_cached_entry_does_not_keep_the_buffer_in_which_it_arrived() {
+        let (mut known, buffer) = (Known::default(), Bytes::from(vec![0; 64 << 10]));
+        let log_id = LogId::new(CommittedLeaderId::new(1, MemberId { id: 1, incarnation: 1 }), 1);
+        known.append(Entry { log_id, payload: EntryPayload::Normal(Batch(buffer.slice(..100))) });
+        assert!(buffer.is_unique());
     }
 }
