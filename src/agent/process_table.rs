@@ -255,6 +255,7 @@ impl ProcessTable {
             return Ok(());
         }
         self.node.1 = Some(Instant::now());
+        // `processes_of` looks for the directory with a slash at its end.
         let (log, temporary) = (self.directory.join(NODE_LOG), self.directory.join(""));
         self.node.0 = self.spawn(String::new(), log, &temporary, arguments, arbiter)?;
         let path = self.directory.join(NODE);

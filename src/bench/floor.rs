@@ -11,6 +11,7 @@ use nix::time::{ClockId, clock_gettime};
 use super::report::Row;
 use super::window::{Window, of};
 use crate::host::HORIZON_EVERY;
+use crate::testbed::PATIENCE;
 
 /// How long the bare thread sends.
 const DURATION: Duration = Duration::from_secs(1);
@@ -44,8 +45,11 @@ fn cpu_ns_of_a_message(bytes: usize, period: Duration, is_awaited: bool) -> io::
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let mut sender = TcpStream::connect(listener.local_addr()?)?;
     let (mut receiver, _) = listener.accept()?;
-    sender.set_nodelay(true)?;
-    receiver.set_nodelay(true)?;
+    for end in [&sender, &receiver] {
+        end.set_nodelay(true)?;
+        end.set_read_timeout(Some(PATIENCE))?;
+        end.set_write_timeout(Some(PATIENCE))?;
+    }
     // It ends with the connection. If it ends earlier, the sender fails.
     std::thread::spawn(move || {
         let mut message = vec![0; bytes];

@@ -18,6 +18,8 @@ use lockstep::arbiter::{Arbiter, ArbiterError, Claim, Verdict};
 use lockstep::cluster::history::{self, History};
 use lockstep::host::events::Event;
 
+use crate::common::eventually;
+
 /// The VM name in these tests. It has characters that must be escaped in some paths.
 pub const VM: &str = "a vm, 100 %";
 
@@ -171,13 +173,10 @@ pub fn a_claimant_killed_at_any_moment_leaves_a_register_that_works(place: &dyn 
     let mut before = 0;
     for round in 0..rounds {
         let mut claimant = contender(place, round, u64::MAX - 1);
-        let reached = loop {
+        let reached = eventually("the claimant wins some generations", || {
             let generation = arbiter.read(VM).unwrap().map_or(0, |claim| claim.generation);
-            if generation >= before + 3 + round % 5 || claimant.try_wait().unwrap().is_some() {
-                break generation;
-            }
-            std::thread::sleep(Duration::from_millis(1));
-        };
+            (generation >= before + 3 + round % 5 || claimant.try_wait().unwrap().is_some()).then_some(generation)
+        });
         claimant.kill().unwrap();
         claimant.wait().unwrap();
         // Its last request may still be on the way. That is at most one generation.
