@@ -9,6 +9,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use lockstep::testbed::eventually;
 use lockstep::testbed::process::{confine, lockstep, program};
 
 /// CAP_DAC_OVERRIDE, to write files of other users, and CAP_SYS_NICE, for real-time priority.
@@ -128,9 +129,8 @@ fn a_vm_that_is_to_end_with_its_parent_does_so() {
     confine(&mut command, None).expect("no namespace is opened");
     let starter = std::thread::spawn(|| Running::start(command));
     let mut vm = starter.join().expect("it starts");
-    // `wait` would close the guest's input, which ends it, too.
-    let _input = vm.0.stdin.take();
-    assert_eq!(vm.0.wait().expect("it ends").signal(), Some(9));
+    let status = eventually("the VM ends with its parent", || vm.0.try_wait().expect("it is a child")).unwrap();
+    assert_eq!(status.signal(), Some(9));
 }
 
 /// Runs `lockstep run` as the user `nobody`, who may use /dev/kvm in this command's own view of the file system.
