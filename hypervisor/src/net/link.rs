@@ -37,7 +37,7 @@ pub enum Sent {
     Refused,
 }
 
-/// A file descriptor to wait for while the link is full or empty. It keeps the file open, but not the connection.
+/// A file descriptor to wait for while the link is full or empty. It keeps the file open.
 #[derive(Clone)]
 pub enum Handle {
     /// Of a TAP device.

@@ -218,14 +218,14 @@ fn an_output_that_was_sent_in_part_is_kept_at_a_handover() {
 #[test]
 fn a_machine_that_is_lost_within_a_frame_leaves_the_connection() {
     let (mut peer, carried) = connected();
-    carried.port.go_live(Protection::Unprotected);
+    carried.port.go_live(Protection::HeldFrom(0));
     // More data than a socket accepts at once.
     let mut long = Packets::new();
     let whole = frame(super::outside::GUEST_MAC, 1, Packets::MAX_PACKET - HEADER);
     while long.push(&[&[0; HEADER][..], &whole].concat()) {}
     (0..10).for_each(|entry| carried.port.sent(entry, long.clone()));
-    // The first packet that leaves may be a short one that announces the guest's address.
-    eventually("the socket is full", || (carried.port.counters().tx_bytes > 100_000).then_some(()));
+    // This thread sends until the socket is full. The port's own thread could still be between two outputs.
+    carried.port.release(10);
     carried.port.not_live();
     let mut read = 0;
     eventually("the connection ends", || match peer.read(100_000) {
