@@ -157,6 +157,8 @@ pub struct HostLog {
     catalogue: Arc<Catalogue>,
     log: Option<MachineLog>,
     progress: Option<watch::Receiver<Progress>>,
+    /// The progress in the last news. The writer's thread may be further.
+    reported: Progress,
     state: Option<watch::Receiver<LogState>>,
     steps: Option<mpsc::Receiver<News>>,
     /// They end with this.
@@ -180,13 +182,14 @@ impl HostLog {
                 known.follow(CATALOGUE_PAUSE).await;
             }
         }));
-        let (log, progress, state, steps, recent) = Default::default();
+        let (log, progress, reported, state, steps, recent) = Default::default();
         HostLog {
             vm: vm.into(),
             release_on,
             catalogue,
             log,
             progress,
+            reported,
             state,
             steps,
             tasks,
@@ -288,6 +291,7 @@ impl HostLog {
     /// received as a backup. Returns the number of the next entry.
     pub fn write(&mut self, log: MachineLog) -> u64 {
         self.steps = None;
+        self.reported = *log.progress().borrow();
         (self.progress, self.state) = (Some(log.progress()), Some(log.state()));
         self.keep(log.upkeep());
         self.log = Some(log);
@@ -370,7 +374,7 @@ impl HostLog {
 
     /// This host is not the writer any more.
     pub fn release(&mut self) {
-        (self.log, self.progress, self.state) = (None, None, None);
+        (self.log, self.progress, self.reported, self.state) = Default::default();
     }
 
     /// Waits until the entries below this number are durable, but not for longer than the nodes usually need. `false`:
@@ -396,9 +400,10 @@ impl HostLog {
         self.progress().durable.unwrap_or(0)
     }
 
-    /// What the writer has reached.
+    /// What the writer has reached. It changes only with [`News`], so that the protocol and the output gates see the
+    /// same. Otherwise a host could end with outputs that are durable and still held.
     pub fn progress(&self) -> Progress {
-        self.progress.as_ref().map(|progress| *progress.borrow()).unwrap_or_default()
+        self.reported
     }
 
     /// How far the nodes are, if this host writes the log.
@@ -490,11 +495,14 @@ async fn newest_snapshot(access: &LogAccess, end: u64) -> Result<(NamedTempFile,
 /// Waits for news of the machine log; forever without one. Cancelling the wait loses nothing.
 pub async fn news(log: &mut Option<HostLog>) -> News {
     let Some(log) = log else { return std::future::pending().await };
-    let HostLog { steps, progress, .. } = log;
+    let HostLog { steps, progress, reported, .. } = log;
     tokio::select! {
         biased;
         news = step(steps) => news,
-        progress = changed(progress) => News::Progress(progress),
+        progress = changed(progress) => {
+            *reported = progress;
+            News::Progress(progress)
+        }
     }
 }
 
@@ -532,5 +540,17 @@ mod tests {
         log.sent_at -= SEND_PAUSE;
         log.send_if_due();
         assert_eq!(log.unsent_bytes, 0);
+    }
+
+    #[tokio::test]
+    async fn entries_count_as_durable_only_with_the_news_that_releases_their_outputs() {
+        let mut log = HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap());
+        let (writer, progress) = watch::channel(Progress::default());
+        log.progress = Some(progress);
+        writer.send_modify(|progress| progress.durable = Some(7));
+        assert_eq!(log.durable(), 0);
+        let mut log = Some(log);
+        assert!(matches!(news(&mut log).await, News::Progress(_)));
+        assert_eq!(log.unwrap().durable(), 7);
     }
 }
