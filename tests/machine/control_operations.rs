@@ -89,7 +89,8 @@ impl Guest {
         assert_eq!(replayed.screen, self.terminal.screen());
         assert!(replayed.complete);
         // Each move copies the memory, so the number of moves does not grow with the length of the log.
-        let one_in = (entries.last().map_or(0, |entry| entry.at.exits) / 60).max(1);
+        // The machine may move at each exit and before each entry. A busy host logs many entries between two exits.
+        let one_in = ((entries.last().map_or(0, |entry| entry.at.exits) + entries.len() as u64) / 60).max(1);
         let (end, moves, tally, screen) = replay_moving(&self.file, 77, one_in);
         assert!(matches!(end, Ok(EndReason::Stopped)), "{end:?} {moves:?}");
         assert_eq!((tally.digests, &screen), (digests(entries), &self.terminal.screen()));
