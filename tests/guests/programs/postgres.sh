@@ -13,6 +13,8 @@ ask() { psql -h 127.0.0.1 -Atc "$1"; }
 serve
 pgbench -h /tmp -qi >>/tmp/log 2>&1
 pgbench -h /tmp -c 8 -T "$2" | grep -E 'processed|failed|tps'
+# On a busy host, that time may be over before the first transaction.
+pgbench -h /tmp -c 8 -n -t 2 | grep 'processed: 16/16'
 sums="select sum(abalance) from pgbench_accounts union all select sum(delta) from pgbench_history"
 ask "$sums" >/tmp/before
 # The server has not written its data yet, so it has to recover.
