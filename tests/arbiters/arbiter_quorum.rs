@@ -1,6 +1,6 @@
 //! Tests registers on several servers: Debian's ZooKeeper, Debian's etcd and lockstep's own arbiters, three of each.
 //!
-//! At most one claimant wins a generation, whatever fails in between. One dead or silent server does not delay an
+//! At most one claimant wins a generation, whatever fails in between. One dead or silent server does not prevent an
 //! answer. Without a majority there is no answer, and no claim is won.
 
 mod debians_zookeeper {

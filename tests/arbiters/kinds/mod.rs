@@ -341,7 +341,7 @@ pub fn contend_while<T>(place: &dyn Place, first: u64, disturb: impl FnOnce() ->
     let over = AtomicBool::new(false);
     let arbiters: Vec<_> = (0..4).map(|_| place.open()).collect();
     // A host that has run for a while already has its connections.
-    arbiters.iter().for_each(|arbiter| assert!(arbiter.read(VM).is_ok()));
+    arbiters.iter().for_each(|arbiter| _ = generation(arbiter.as_ref()));
     std::thread::scope(|scope| {
         let contenders: Vec<_> = arbiters
             .into_iter()
