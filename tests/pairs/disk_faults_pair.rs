@@ -75,10 +75,10 @@ fn a_backup_whose_own_image_fails_leaves_by_name_and_its_primary_goes_on() {
     let errors = format!(",faults=seed:{}+errors:0.002", random.below(1 << 30));
     chain.comes(None, &errors);
     let mut backup = chain.backup.take().expect("it has come");
-    // Now and then the flush after the copy fails. Then this host was no backup yet, and the guest still waits for one.
+    // Now and then a step of the copy fails. Then this host was no backup yet, and the guest still waits for one.
     let code = backup.side.ends().unwrap().code();
     let said = backup.side.said();
-    let how = if code == Some(1) { "lockstep: cannot flush" } else { "lockstep: stopped" };
+    let how = if code == Some(1) { "lockstep: cannot " } else { "lockstep: stopped" };
     let named = |line: &String| line.starts_with(how) && line.contains(&backup.image.display().to_string());
     assert!(matches!(code, Some(1 | 3)) && said.iter().any(named), "{code:?}: {said:?}");
     chain.live.waits_for("unprotected");
