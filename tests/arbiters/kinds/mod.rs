@@ -55,13 +55,14 @@ pub fn is_no_answer(error: &ArbiterError) -> bool {
 
 /// Repeats a claim until there is an answer, as the protocol does. Counts the attempts without one.
 pub fn claimed(arbiter: &dyn Arbiter, expected: Option<u64>, claim: &Claim, in_vain: &mut u64) -> Verdict {
-    loop {
-        match arbiter.compare_and_set(VM, expected, claim) {
-            Ok(verdict) => return verdict,
-            Err(error) if is_no_answer(&error) => *in_vain += 1,
-            Err(error) => panic!("{error}"),
+    eventually("the arbiter answers a claim", || match arbiter.compare_and_set(VM, expected, claim) {
+        Ok(verdict) => Some(verdict),
+        Err(error) if is_no_answer(&error) => {
+            *in_vain += 1;
+            None
         }
-    }
+        Err(error) => panic!("{error}"),
+    })
 }
 
 /// The result of a contender.
@@ -386,11 +387,8 @@ impl Place for Uri {
 
 /// The generation in the register. Repeats the request until there is an answer.
 pub fn generation(arbiter: &dyn Arbiter) -> u64 {
-    let mut answer = arbiter.read(VM);
-    while answer.as_ref().is_err_and(is_no_answer) {
-        answer = arbiter.read(VM);
-    }
-    answer.expect("a register").map_or(0, |claim| claim.generation)
+    let read = || Some(arbiter.read(VM)).filter(|answer| !answer.as_ref().is_err_and(is_no_answer));
+    eventually("the arbiter answers a read", read).expect("a register").map_or(0, |claim| claim.generation)
 }
 
 /// Waits until others have claimed the generation `reached`.

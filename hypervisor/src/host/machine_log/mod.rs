@@ -4,6 +4,7 @@
 //! first recovers the log, with the entries that it lacks. If it has no machine at all, because all hosts were lost, it
 //! also gets the newest snapshot.
 
+mod error;
 pub mod keeper;
 pub mod stream;
 
@@ -12,12 +13,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockstep_store::catalogue::{CatalogueError, Known};
-use lockstep_store::machine_log::archive::ArchiveError;
-use lockstep_store::machine_log::catalogue::CreateError;
-use lockstep_store::machine_log::client::{Fenced, Gone, LogAccess, LogState, MachineLog, Progress};
+use lockstep_store::catalogue::Known;
+use lockstep_store::machine_log::client::{Fenced, LogAccess, LogState, MachineLog, Progress};
 use lockstep_store::machine_log::configuration::Replicas;
-use lockstep_store::machine_log::snapshots::{SnapshotError, SnapshotRecord};
+use lockstep_store::machine_log::snapshots::SnapshotRecord;
 use lockstep_store::machine_log::upkeep::Upkeep;
 use lockstep_store::machine_log::writer::{NodeProgress, Settings};
 use lockstep_store::machine_log::{Batch, Token};
@@ -26,15 +25,16 @@ use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::arbiter::catalogue;
 use crate::arbiter::uri::ArbiterUri;
-use crate::arbiter::{ArbiterError, catalogue};
 use crate::console::status::{LogNodePart, LogNodeStatus, LogStatus};
-use crate::log::file::{LogError, LogWriter};
-use crate::log::stream::StreamError;
+use crate::log::file::LogWriter;
 use crate::machine::snapshot::Boot;
 use crate::os::clock::wall_clock_ns;
 use crate::os::task;
 use crate::replication::ReleaseOn;
+
+pub use error::MachineLogError;
 
 /// The machine log for a machine that boots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,73 +45,6 @@ pub struct NewLog {
     pub nodes: usize,
     /// The number of an earlier log of this machine, which is deleted.
     pub replaces: Option<u64>,
-}
-
-/// Why the machine log cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum MachineLogError {
-    /// The arbiter cannot be used.
-    #[error("the machine log cannot be found")]
-    Arbiter(#[from] ArbiterError),
-    /// The arbiter does not say where the log is.
-    #[error("the machine log cannot be found")]
-    Catalogue(#[from] CatalogueError),
-    /// There is none.
-    #[error("the store has no log of `{0}`")]
-    None(String),
-    /// It cannot be created.
-    #[error("the machine log cannot be created")]
-    Create(#[from] CreateError),
-    /// A snapshot cannot be stored or read.
-    #[error("a snapshot of the machine")]
-    Snapshot(#[from] SnapshotError),
-    /// An archive cannot be used.
-    #[error(transparent)]
-    Archive(#[from] ArchiveError),
-    /// No snapshot is left from which the machine could be made.
-    #[error("the storage nodes have no snapshot of this machine that they can reach")]
-    NoSnapshot,
-    /// The entries that this host lacks are gone.
-    #[error(transparent)]
-    Gone(#[from] Gone),
-    /// Entries cannot be decoded.
-    #[error("the entries of the machine log")]
-    Entries(#[from] StreamError),
-    /// The nodes lack entries that this host has not kept.
-    #[error("the machine log ends at entry {next}, and this host has only the entries from {entries} on")]
-    Gap {
-        /// The end of the log.
-        next: u64,
-        /// The end of the log that this host has executed.
-        entries: u64,
-    },
-    /// The file of a snapshot cannot be written or read here.
-    #[error("the file of a snapshot")]
-    File(#[from] LogError),
-    /// The same, from the system.
-    #[error("a temporary file")]
-    Temporary(#[from] std::io::Error),
-}
-
-impl MachineLogError {
-    /// Whether the same may succeed later.
-    fn is_passing(&self) -> bool {
-        match self {
-            MachineLogError::Arbiter(_)
-            | MachineLogError::Catalogue(_)
-            | MachineLogError::Create(CreateError::TooFew { .. })
-            | MachineLogError::Snapshot(_) => true,
-            MachineLogError::None(_)
-            | MachineLogError::Create(_)
-            | MachineLogError::Archive(_)
-            | MachineLogError::NoSnapshot
-            | MachineLogError::Gone(_)
-            | MachineLogError::Entries(_)
-            | MachineLogError::Gap { .. }
-            | MachineLogError::File(_)
-            | MachineLogError::Temporary(_) => false,
-        }
-    }
 }
 
 /// News for the driver of a host.
@@ -157,7 +90,7 @@ pub struct HostLog {
     catalogue: Arc<Catalogue>,
     log: Option<MachineLog>,
     progress: Option<watch::Receiver<Progress>>,
-    /// The progress in the last news. The writer's thread may be further.
+    /// The progress that the driver was last told. The writer's task may be further.
     reported: Progress,
     state: Option<watch::Receiver<LogState>>,
     steps: Option<mpsc::Receiver<News>>,
@@ -400,8 +333,8 @@ impl HostLog {
         self.progress().durable.unwrap_or(0)
     }
 
-    /// What the writer has reached. It changes only with [`News`], so that the protocol and the output gates see the
-    /// same. Otherwise a host could end with outputs that are durable and still held.
+    /// What the writer has reached. It changes only with [`News`], so that the protocol and the output gates agree.
+    /// Otherwise a host could end with outputs that are durable and still held.
     pub fn progress(&self) -> Progress {
         self.reported
     }
