@@ -91,7 +91,9 @@ pub fn check(guest: &[CpuidLeaf], host: &CpuId) -> Result<(), CpuMismatch> {
             let (needed, offered) = (wanted.registers[i], offered[i]);
             let fits = match (wanted.leaf, register) {
                 (0 | 0x8000_0000, "eax") => needed <= offered,
-                (0 | 0x8000_0000, _) | (1 | 0x8000_0001, "eax") => needed == offered,
+                (0, _) | (1, "eax") => needed == offered,
+                // AMD repeats vendor and model here, and so does the template. Intel reserves these registers.
+                (0x8000_0000, _) | (0x8000_0001, "eax") => needed == offered || offered == 0,
                 (0x8000_0008, "eax") => needed == offered & 0xffff,
                 (1, "ecx") => needed & !HYPERVISOR & !offered == 0,
                 (7, "ebx") => needed & !FSGSBASE & !offered == 0,
@@ -169,6 +171,19 @@ mod tests {
     fn a_host_offers_its_own_template() {
         check(&template(&host()), &host()).unwrap();
         assert_eq!(CpuKind::of(&template(&host())).0, "\u{1}\0\0\0\u{3}\0\0\0\u{2}\0\0\0 family 26 model 2 stepping 1");
+    }
+
+    #[test]
+    fn a_host_need_not_repeat_vendor_and_model_in_the_extended_leaves() {
+        let mut intel = host();
+        let [_, _, highest, features, _] = intel.as_mut_slice() else { panic!("five leaves") };
+        (highest.ebx, highest.ecx, highest.edx, features.eax) = (0, 0, 0, 0);
+        assert_eq!(template(&intel), template(&host()));
+        assert_eq!(check(&template(&intel), &intel), Ok(()));
+        // Leaf 0 still tells the vendors apart.
+        intel.as_mut_slice()[0].ebx += 1;
+        let refused = check(&template(&host()), &intel).unwrap_err();
+        assert_eq!((refused.leaf, refused.register), (0, "ebx"));
     }
 
     #[test]
