@@ -3,8 +3,10 @@
 //! them again.
 
 use std::collections::BTreeMap;
+use std::ffi::{CStr, OsStr};
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -28,6 +30,9 @@ const NODE_LOG: &str = "storage.node.log";
 
 /// Time between two starts of the storage node.
 const NODE_PAUSE: Duration = Duration::from_secs(3);
+
+/// The program that this process runs, even if its file was replaced or deleted.
+const OWN_PROGRAM: &str = "/proc/self/exe";
 
 /// Why a process cannot be started or recorded.
 #[derive(Debug, thiserror::Error)]
@@ -126,6 +131,20 @@ pub fn processes_of(directory: &Path) -> io::Result<Vec<u32>> {
         }
     }
     Ok(found)
+}
+
+/// The path by which this process was started. After an upgrade it leads to the new version, whether the file was
+/// replaced or a symbolic link was changed. (`current_exe` follows the old file instead.)
+fn installed_program() -> PathBuf {
+    // SAFETY: the kernel's entry is null, or a C string that lasts as long as the process.
+    let path = unsafe {
+        let path = nix::libc::getauxval(nix::libc::AT_EXECFN) as *const nix::libc::c_char;
+        (!path.is_null()).then(|| CStr::from_ptr(path))
+    };
+    let path = path.and_then(|path| std::path::absolute(OsStr::from_bytes(path.to_bytes())).ok());
+    // The name of a file descriptor, or of another process's program, may lead to anything by now.
+    let lasts = |path: &PathBuf| !path.starts_with("/proc") && !path.starts_with("/dev/fd");
+    path.filter(lasts).unwrap_or_else(|| OWN_PROGRAM.into())
 }
 
 impl ProcessTable {
@@ -263,7 +282,7 @@ impl ProcessTable {
         write_atomically(&path, &bytes).map_err(|source| ProcessTableError::Write { path, source })
     }
 
-    /// Starts this program as a process that outlives the agent. `name` is reported when it ends.
+    /// Starts the installed program as a process that outlives the agent. `name` is reported when it ends.
     fn spawn(
         &self,
         name: String,
@@ -272,22 +291,30 @@ impl ProcessTable {
         arguments: Vec<String>,
         arbiter: String,
     ) -> Result<Process, ProcessTableError> {
-        let open = OpenOptions::new().create(true).append(true).open(&log);
-        let output = open.and_then(|output| Ok((output.try_clone()?, output)));
-        let (output, again) = output.map_err(|source| ProcessTableError::Write { path: log, source })?;
-        let program = std::env::current_exe().unwrap_or_else(|_| "lockstep".into());
-        let mut command = Command::new(&program);
-        command.args(arguments).env("LOCKSTEP_ARBITER", arbiter).env("TMPDIR", temporary).current_dir("/");
-        command.envs(lockstep_transport::environment());
-        command.stdin(Stdio::null()).stdout(output).stderr(again);
-        // SAFETY: between fork and exec, the closure makes one system call, which does not touch the parent's memory.
-        unsafe {
-            command.pre_exec(|| {
-                nix::unistd::setsid()?;
-                Ok(())
-            })
+        let output = OpenOptions::new().create(true).append(true).open(&log);
+        let output = output.map_err(|source| ProcessTableError::Write { path: log, source })?;
+        let installed = installed_program();
+        let start = |program: &Path| {
+            let mut command = Command::new(program);
+            command.arg0(&installed).args(&arguments).current_dir("/");
+            command.env("LOCKSTEP_ARBITER", &arbiter).env("TMPDIR", temporary).envs(lockstep_transport::environment());
+            command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output.try_clone()?);
+            // SAFETY: between fork and exec, the closure makes one system call, which does not touch the parent's
+            // memory.
+            unsafe {
+                command.pre_exec(|| {
+                    nix::unistd::setsid()?;
+                    Ok(())
+                })
+            };
+            command.spawn()
         };
-        let mut child = command.spawn().map_err(|source| ProcessTableError::Start { path: program, source })?;
+        // During an upgrade the file may be missing, or still being written. A VM must not wait for its backup then.
+        let started = start(&installed).or_else(|error| {
+            note!("cannot start {}: {error}; starting this agent's own version", installed.display());
+            start(Path::new(OWN_PROGRAM))
+        });
+        let mut child = started.map_err(|source| ProcessTableError::Start { path: installed.clone(), source })?;
         let process = Process::of(child.id().unwrap_or_default());
         let ended = self.ended.clone();
         task::spawn(async move {

@@ -25,7 +25,10 @@ pub fn program() -> PathBuf {
     let Ok(this) = std::env::current_exe() else { return "/proc/self/exe".into() };
     match this.parent() {
         Some(directory) if directory.ends_with("deps") => directory.with_file_name("lockstep"),
-        _ if this.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"lockstep")) => this,
+        _ if this.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"lockstep")) => {
+            // If an upgrade has replaced the file, a demo or a benchmark goes on with its own version.
+            if this.exists() { this } else { format!("/proc/{}/exe", std::process::id()).into() }
+        }
         // A test's program that was moved. It must not start itself, because it would take the subcommand for the name
         // of a test.
         _ => this.with_file_name("lockstep"),

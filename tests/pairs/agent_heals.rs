@@ -5,6 +5,7 @@
 //! impossible requests, and takes the VM out of the agents' control. An agent that is stopped or restarted loses
 //! nothing and starts nothing twice.
 
+use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -15,6 +16,7 @@ use crate::common::pair::needs_kvm;
 use crate::common::{Random, eventually, seed};
 use lockstep::cluster::view::{Condition, View};
 use lockstep::testbed::agents::Agents;
+use lockstep::testbed::process::program;
 use lockstep::testbed::store::{Node, address};
 use nix::sys::signal::Signal;
 use tokio::sync::watch;
@@ -48,6 +50,14 @@ impl Cluster {
         needs_kvm();
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         Cluster { agents: Agents::start(arbiters, &HOSTS, capacity_mib).unwrap(), _turn: turn }
+    }
+
+    /// Starts an arbiter and an agent on each of these hosts.
+    #[track_caller]
+    fn of(hosts: &[&'static str], capacity_mib: u64) -> Cluster {
+        needs_kvm();
+        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        Cluster { agents: Agents::start(1, hosts, capacity_mib).unwrap(), _turn: turn }
     }
 
     /// Runs a command that must succeed, and returns its output.
@@ -334,9 +344,7 @@ fn an_agent_that_stands_still_or_starts_again_does_nothing_twice() {
 /// `root` is the one user who may use /dev/kvm on every host.
 #[test]
 fn a_vm_runs_as_the_user_that_its_agent_names_or_as_one_of_its_own() {
-    needs_kvm();
-    let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut cluster = Cluster { agents: Agents::start(1, &["alpha"], 40).unwrap(), _turn: turn };
+    let mut cluster = Cluster::of(&["alpha"], 40);
     cluster.agents.boot("beta", None, "--capacity 40 --run-as root").unwrap();
     cluster.lists("beta");
     cluster.does(PROTECT);
@@ -349,4 +357,33 @@ fn a_vm_runs_as_the_user_that_its_agent_names_or_as_one_of_its_own() {
     };
     let (own, process) = user_on("alpha");
     assert_eq!((own, user_on("beta").0), (Some(0x7000_0000 + process), Some(0)));
+}
+
+/// An upgrade replaces the program while agents run. They start the new one, and their own while there is none.
+#[test]
+fn an_agent_starts_processes_after_its_program_was_replaced() {
+    let mut cluster = Cluster::of(&["alpha"], 40);
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let [installed, new, used] = ["lockstep", "new", "used"].map(|name| directory.path().join(name));
+    std::fs::hard_link(program(), &installed).unwrap();
+    cluster.agents.boot_installed("beta", &installed, "--capacity 40").unwrap();
+    cluster.lists("beta");
+    cluster.does(&PROTECT.replace("--timeout", "--primary alpha --timeout"));
+    let gets_another_backup = || {
+        let before = cluster.sees("a generation", |view| Some(view.vms["vm"].generation()));
+        cluster.agents.signal_replicas("beta", Signal::SIGKILL);
+        cluster.sees("another backup", |view| {
+            let vm = &view.vms["vm"];
+            cluster.agents.hosts_of(vm).filter(|_| vm.generation() > before)
+        });
+    };
+    std::fs::remove_file(&installed).unwrap();
+    gets_another_backup();
+
+    let script = format!("#!/bin/sh\ntouch '{}'\nexec '{}' \"$@\"\n", used.display(), program().display());
+    std::fs::write(&new, script).unwrap();
+    // Another process writes the file: a thread of this one that forks could keep it open, and so busy.
+    assert!(Command::new("install").args([&new, &installed]).status().unwrap().success());
+    gets_another_backup();
+    assert!(used.exists(), "the new program was not started");
 }
