@@ -1,7 +1,7 @@
 //! A volume that a chain of nodes keeps, as its clients use it. Requests survive the loss of nodes and changes of the
 //! chain.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -48,6 +48,9 @@ pub struct LocalNode {
 /// See the module.
 pub struct ChainVolume {
     size: u64,
+    generation: u64,
+    /// How long a request may take.
+    patience: Duration,
     asks: mpsc::UnboundedSender<Ask>,
     window: Arc<Semaphore>,
     end: Arc<OnceLock<Refusal>>,
@@ -62,7 +65,15 @@ struct Ask {
 /// A request without an answer.
 struct Waiting {
     answer: oneshot::Sender<io::Result<Bytes>>,
+    /// The nodes that cannot read what it asks for.
+    unreadable_on: BTreeSet<NodeId>,
     _window: Option<OwnedSemaphorePermit>,
+}
+
+impl Waiting {
+    fn new(answer: oneshot::Sender<io::Result<Bytes>>, window: Option<OwnedSemaphorePermit>) -> Self {
+        Waiting { answer, unreadable_on: BTreeSet::new(), _window: window }
+    }
 }
 
 impl ChainVolume {
@@ -72,16 +83,31 @@ impl ChainVolume {
         Self::open_near(None, known, number, generation).await
     }
 
-    /// The same in the process of a storage node, which answers the reads if it has the volume.
+    /// Like [`open`](Self::open), but this call and all requests wait for the nodes however long that takes.
+    pub async fn open_without_timeout(known: Known, number: u64, generation: Option<u64>) -> io::Result<Self> {
+        Self::open_with(None, known, number, generation, Duration::MAX).await
+    }
+
+    /// Like [`open`](Self::open), in the process of a storage node, which answers the reads if it has the volume.
     pub async fn open_near(
         local: Option<LocalNode>,
         known: Known,
         number: u64,
         generation: Option<u64>,
     ) -> io::Result<Self> {
+        Self::open_with(local, known, number, generation, PATIENCE).await
+    }
+
+    async fn open_with(
+        local: Option<LocalNode>,
+        known: Known,
+        number: u64,
+        generation: Option<u64>,
+        patience: Duration,
+    ) -> io::Result<Self> {
         let mut attempt = generation.unwrap_or(0);
         loop {
-            match (Self::claim(local.clone(), &known, number, attempt).await, generation) {
+            match (Self::claim(local.clone(), &known, number, attempt, patience).await, generation) {
                 (Err(error), None) => match refusal(&error) {
                     Some(Refusal::Generation(newer)) => attempt = *newer,
                     Some(_) | None => return Err(error),
@@ -91,7 +117,13 @@ impl ChainVolume {
         }
     }
 
-    async fn claim(local: Option<LocalNode>, known: &Known, number: u64, generation: u64) -> io::Result<Self> {
+    async fn claim(
+        local: Option<LocalNode>,
+        known: &Known,
+        number: u64,
+        generation: u64,
+        patience: Duration,
+    ) -> io::Result<Self> {
         let newest = known.newest();
         let volume = newest.catalogue.volumes.values().find(|volume| volume.number == number);
         let volume = volume
@@ -106,15 +138,21 @@ impl ChainVolume {
         let chain = Reply::Refused(Refusal::Epoch(volume.chain.clone()));
         client.on_reply(now, 0, chain, &mut actions);
         let (answer, claimed) = oneshot::channel();
-        let waiting = BTreeMap::from([(CLAIM, Waiting { answer, _window: None })]);
+        let waiting = BTreeMap::from([(CLAIM, Waiting::new(answer, None))]);
         let (links, connected, end) = (BTreeMap::new(), Arc::default(), Arc::default());
         let (known, own_end) = (known.clone(), Arc::clone(&end));
         let mut task = Task { local, known, number, client, links, connected, received, waiting, end: own_end };
         task.act(actions);
         tokio::spawn(task.run(inbox, answers));
-        let volume = ChainVolume { size: volume.size, asks, window: Arc::new(Semaphore::new(WINDOW)), end };
-        timeout(PATIENCE, claimed).await?.map_err(|_| volume.ended())??;
+        let window = Arc::new(Semaphore::new(WINDOW));
+        let volume = ChainVolume { size: volume.size, generation, patience, asks, window, end };
+        timeout(patience, claimed).await?.map_err(|_| volume.ended())??;
         Ok(volume)
+    }
+
+    /// The generation for which it was opened.
+    pub fn generation(&self) -> u64 {
+        self.generation
     }
 
     /// Whether it can be used no more: another generation has the volume, or changes were lost.
@@ -159,7 +197,7 @@ impl ChainVolume {
             self.asks.send(Ask { wish, answer, window }).map_err(|_| self.ended())?;
             answered.await.map_err(|_| self.ended())?
         };
-        timeout(PATIENCE, work).await?
+        timeout(self.patience, work).await?
     }
 }
 
@@ -173,6 +211,7 @@ fn refused(refusal: &Refusal) -> io::Error {
             io::ErrorKind::InvalidInput
         }
         Refusal::Epoch(_) | Refusal::NotNow | Refusal::Lost { .. } => io::ErrorKind::Other,
+        Refusal::Unreadable { .. } => io::ErrorKind::InvalidData,
     };
     io::Error::new(kind, refusal.clone())
 }
@@ -244,11 +283,14 @@ impl Task {
                 ask = asks.recv() => match ask {
                     Some(Ask { wish, answer, window }) => {
                         let id = self.client.ask(boot_clock_ns(), wish, &mut actions);
-                        self.waiting.insert(id, Waiting { answer, _window: Some(window) });
+                        self.waiting.insert(id, Waiting::new(answer, Some(window)));
                     }
                     None => is_open = false,
                 },
                 Some((Answer { id, result }, _memory)) = answers.recv() => match result {
+                    Answered::Reply(Reply::Refused(ref refusal @ Refusal::Unreadable { node, .. })) => {
+                        self.on_unreadable(id, node, refusal);
+                    }
                     Answered::Reply(reply) => self.client.on_reply(boot_clock_ns(), id, reply, &mut actions),
                     Answered::Data(data) => {
                         if self.client.on_data(id) {
@@ -267,6 +309,16 @@ impl Task {
         if let Some(waiting) = self.waiting.remove(&id) {
             // The caller may have given up.
             let _ = waiting.answer.send(result);
+        }
+    }
+
+    /// A read fails when no node of the chain can make it.
+    fn on_unreadable(&mut self, id: u64, node: NodeId, refusal: &Refusal) {
+        let Some(waiting) = self.waiting.get_mut(&id) else { return };
+        waiting.unreadable_on.insert(node);
+        let mut complete = self.client.config().members.iter().filter(|member| member.complete);
+        if complete.all(|member| waiting.unreadable_on.contains(&member.node)) && self.client.on_data(id) {
+            self.answer(id, Err(refused(refusal)));
         }
     }
 

@@ -58,7 +58,7 @@ fn committed_transactions_survive_a_power_failure_of_both_hosts() {
     let disk = database(directory.path());
     let site = Site::new(2, 0).unwrap();
     // Data that was not flushed is lost.
-    let mut setup = setup(format!("{disk},faults=seed:{}+volatile", random.below(1 << 30)));
+    let mut setup = setup(format!("{disk},cache=writeback,faults=seed:{}+volatile", random.below(1 << 30)));
     // Write the database's log with O_DSYNC instead of a separate fdatasync after each write.
     setup.guest.extend(["-c", "wal_sync_method=open_datasync"].map(str::to_owned));
     let mut pair = Pair::on(&site, &setup);

@@ -33,18 +33,14 @@ enum Failure {
 
 const FAILURES: [Failure; 3] = [Failure::Together, Failure::OneAfterTheOther, Failure::DuringTransfer];
 
-/// Starts a pair. Both hosts lose unflushed data, if that is possible with this failure.
+/// Starts a pair. Both hosts lose unflushed data.
 fn start(site: Option<Site>, disks: Disks, failure: Failure, guest: &Setup, random: &mut Random) -> Chain {
-    let volatile = |random: &mut Random| format!(",faults=seed:{}+volatile+delay:0.05@3000", random.below(1 << 30));
-    // Shared storage survives the death of one host, and each host reads what the other has written. So data must not
-    // be volatile there.
-    let reads = disks == Disks::SharedBackupReads;
-    let kept = !disks.are_two() && failure != Failure::Together || reads;
-    let faults = if kept { String::new() } else { volatile(random) };
-    let mut chain = Chain::start(site, disks, guest, &faults);
-    let kept = reads && failure == Failure::DuringTransfer;
-    let faults = if kept { String::new() } else { volatile(random) };
-    chain.joins(None, &faults);
+    // A shared image is written through, so that the guest can outlive a host's cache. That would hide a missing flush,
+    // so it is cached where both hosts die together and only one of them reads.
+    let cache = if disks == Disks::Shared && failure == Failure::Together { ",cache=writeback" } else { "" };
+    let mut volatile = || format!("{cache},faults=seed:{}+volatile+delay:0.05@3000", random.below(1 << 30));
+    let mut chain = Chain::start(site, disks, guest, &volatile());
+    chain.joins(None, &volatile());
     chain
 }
 

@@ -15,6 +15,7 @@ mod guest;
 mod logged;
 mod machine_log;
 mod nodes;
+mod outage;
 mod owners;
 mod postgres;
 mod restored_postgres;

@@ -4,12 +4,18 @@
 //! this number at the nodes. From then on they refuse the changes of every host with a lower one, even those that are
 //! already on their way. So no check by this host's own clock or files is needed.
 //!
+//! A change is complete when it is on the stable storage of every node. Until then it is in flight, and whoever runs
+//! the guest makes it again. So the guest can outlive the memory of all nodes: it waits for them, and goes on.
+//!
 //! A volume has no locks, so the catalogue also keeps two machines apart. A host takes the volume only from a host of
 //! the same VM, or from the one that had it when this host opened it.
 
+mod calls;
+
+use std::cmp::Ordering;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,15 +25,14 @@ use lockstep_store::client::{ChainVolume, refusal};
 use lockstep_store::volume::Volume as _;
 use lockstep_store::wire::MAX_DATA;
 
+use self::calls::Calls;
 use super::DiskError;
 use super::fence::{Fencing, Right, passed_by};
-use super::image::Image;
 use super::medium::Medium;
 use super::metadata::{ImageMetadata, MetadataError, hex, random};
-use super::open::{Opened, Owner};
+use super::open::{Opened, Owner, with_faults};
 use super::spec::DiskSpec;
 use crate::arbiter::catalogue;
-use crate::arbiter::ensemble::Io;
 use crate::machine::blocks::SECTOR;
 use crate::os::task;
 
@@ -49,7 +54,7 @@ struct Volume {
     /// Held while this host claims the volume.
     claiming: Mutex<()>,
     /// The last field: its thread runs the connections.
-    io: Io,
+    calls: Calls,
 }
 
 #[derive(Clone, Default)]
@@ -72,17 +77,17 @@ fn is_fenced(error: &io::Error) -> bool {
     matches!(refusal(error), Some(Refusal::Generation(_)))
 }
 
-/// Runs `work` on the thread of the connections, and waits for it. This thread may have a runtime of its own.
-fn wait<T: Send + 'static>(io: &Io, work: impl Future<Output = T> + Send + 'static) -> io::Result<T> {
-    let (sender, receiver) = mpsc::sync_channel(1);
-    io.handle().spawn(task::any(async move {
-        // The caller waits for this, so the receiver exists.
-        let _ = sender.send(work.await);
-    }));
-    receiver.recv().map_err(io::Error::other)
+/// Whether the nodes know nothing of the client. They forget one that is silent while many others come and go.
+fn is_unknown(error: &io::Error) -> bool {
+    matches!(refusal(error), Some(Refusal::Lost { newest: 0, .. }))
 }
 
 impl Volume {
+    /// A new client for this generation. `None`: for the one that has the volume.
+    fn client(&self, generation: Option<u64>) -> io::Result<Arc<ChainVolume>> {
+        self.calls.wait(ChainVolume::open_without_timeout(self.known.clone(), self.number, generation)).map(Arc::new)
+    }
+
     fn reader(&self) -> io::Result<Arc<ChainVolume>> {
         if let Writer::Owns(client) = &*lock(&self.writer) {
             return Ok(client.clone());
@@ -91,7 +96,7 @@ impl Volume {
         if let Some(client) = reader.as_ref().filter(|client| !client.has_ended()) {
             return Ok(client.clone());
         }
-        let client = Arc::new(wait(&self.io, ChainVolume::open(self.known.clone(), self.number, None))??);
+        let client = self.client(None)?;
         *reader = Some(client.clone());
         Ok(client)
     }
@@ -104,8 +109,9 @@ impl Volume {
     {
         loop {
             let client = self.reader()?;
-            match wait(&self.io, request(client.clone()))? {
+            match self.calls.wait(request(client.clone())) {
                 Err(error) if is_fenced(&error) => self.lose(&client),
+                Err(error) if is_unknown(&error) => self.replace(&client, error)?,
                 result => return result,
             }
         }
@@ -118,13 +124,27 @@ impl Volume {
     {
         let writer = lock(&self.writer).clone();
         let Writer::Owns(client) = writer else { return Err(io::ErrorKind::Interrupted.into()) };
-        match wait(&self.io, change(client.clone()))? {
-            Err(error) if is_fenced(&error) => {
-                self.lose(&client);
-                Err(io::ErrorKind::Interrupted.into())
-            }
-            result => result,
+        match self.calls.wait(change(client.clone())) {
+            Err(error) if is_fenced(&error) => self.lose(&client),
+            Err(error) if is_unknown(&error) => self.replace(&client, error)?,
+            result => return result,
         }
+        Err(io::ErrorKind::Interrupted.into())
+    }
+
+    /// Replaces a client that the nodes do not know. If they lack its claim too, they have lost the volume's data, and
+    /// `error` stands.
+    fn replace(&self, old: &Arc<ChainVolume>, error: io::Error) -> io::Result<()> {
+        let new = self.client(None)?;
+        match new.generation().cmp(&old.generation()) {
+            Ordering::Less => return Err(error),
+            Ordering::Equal => match &mut *lock(&self.writer) {
+                Writer::Owns(client) if Arc::ptr_eq(client, old) => *client = new,
+                Writer::Owns(_) | Writer::None | Writer::Fenced => {}
+            },
+            Ordering::Greater => self.lose(old),
+        }
+        Ok(())
     }
 
     /// The volume was claimed since this client was opened: by another host, or by a newer client of this one.
@@ -194,26 +214,38 @@ impl Medium for Arc<Volume> {
 
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
         let data = Bytes::copy_from_slice(bytes);
-        self.change(|client| async move { client.write(at, data, false).await })?;
+        self.change(|client| async move { client.write(at, data, true).await })?;
         Ok(bytes.len())
     }
 
     fn sync(&self) -> io::Result<()> {
-        // Changes of the host that had the volume before may not be on stable storage yet.
+        // Changes of the client that had the volume before may not be on stable storage yet.
         self.look(|client| async move { client.flush().await })
     }
 
     fn punch(&self, at: u64, length: u64) -> io::Result<()> {
-        self.change(|client| async move { client.clear(at, length, true, false).await })
+        self.change(|client| async move { client.clear(at, length, true, true).await })
     }
 
     fn zero(&self, at: u64, length: u64) -> io::Result<()> {
-        self.change(|client| async move { client.clear(at, length, false, false).await })
+        self.change(|client| async move { client.clear(at, length, false, true).await })
     }
 
     fn data_from(&self, from: u64) -> io::Result<Option<(u64, u64)>> {
         let size = self.known.newest().catalogue.volume(&self.name).map_or(0, |volume| volume.size);
         Ok((from < size).then_some((from, size)))
+    }
+
+    fn writes_through(&self) -> bool {
+        true
+    }
+
+    fn set_timeout(&self, timeout: Option<Duration>) {
+        self.calls.set_timeout(timeout);
+    }
+
+    fn trouble(&self) -> Option<String> {
+        self.calls.trouble()
     }
 }
 
@@ -226,9 +258,8 @@ impl Right for Arc<Volume> {
 impl Fencing for Arc<Volume> {
     fn newest(&self) -> Result<Option<(u64, ImageMetadata)>, MetadataError> {
         let known = self.known.clone();
-        let renewed =
-            wait(&self.io, async move { known.renew().await }).map(|renewed| renewed.map_err(io::Error::other));
-        renewed.flatten().map_err(self.metadata_error("read"))?;
+        let renewed = self.calls.wait(async move { known.renew().await.map_err(io::Error::other) });
+        renewed.map_err(self.metadata_error("read"))?;
         let found = entry(&self.known.newest().catalogue, &self.name);
         found.map_err(io::Error::other).map_err(self.metadata_error("read"))
     }
@@ -238,18 +269,17 @@ impl Fencing for Arc<Volume> {
         let metadata = ImageMetadata { vm: self.vm.clone(), ..metadata.clone() };
         loop {
             let (known, name, metadata) = (self.known.clone(), self.name.clone(), metadata.clone());
-            let entered = wait(&self.io, async move {
+            let entered = self.calls.wait(async move {
                 let change = known.change(move |new| enter_live(&mut new.catalogue, &name, &metadata, seen));
                 change.await.map_err(io::Error::other)
             });
-            let number = match entered.flatten().map_err(self.metadata_error("write"))? {
+            let number = match entered.map_err(self.metadata_error("write"))? {
                 Ok(number) => number,
                 Err(generation) => return Ok(Err(generation)),
             };
-            let claimed = wait(&self.io, ChainVolume::open(self.known.clone(), self.number, Some(number))).flatten();
-            match claimed {
+            match self.client(Some(number)) {
                 Ok(client) => {
-                    *lock(&self.writer) = Writer::Owns(Arc::new(client));
+                    *lock(&self.writer) = Writer::Owns(client);
                     return Ok(Ok((number, Arc::new(self.clone()))));
                 }
                 // Yet another host has gone live. The catalogue says which.
@@ -265,7 +295,7 @@ pub(super) fn open(spec: &DiskSpec, owner: Owner, name: &str) -> Result<Opened, 
     let failed = |source| DiskError::Image { what: "open", path: spec.file.clone(), source };
     let arbiter = spec.arbiter.as_ref().ok_or_else(|| DiskError::NoArbiter { path: spec.file.clone() })?;
     let register = catalogue::open(arbiter).map_err(io::Error::other).map_err(failed)?;
-    let io = Io::start().map_err(failed)?;
+    let calls = Calls::start(spec.file.display().to_string()).map_err(failed)?;
     let (own_name, read_only) = (name.to_owned(), spec.read_only);
     let vm = entered_name(owner).map_err(failed)?;
     let new = ImageMetadata::new(&vm, spec.mode).map_err(failed)?;
@@ -284,7 +314,7 @@ pub(super) fn open(spec: &DiskSpec, owner: Owner, name: &str) -> Result<Opened, 
         task::spawn(known.clone().follow(CATALOGUE_PAUSE));
         Ok::<_, CatalogueError>((known, found))
     };
-    let (known, found) = wait(&io, read).and_then(|read| read.map_err(io::Error::other)).map_err(failed)?;
+    let (known, found) = calls.wait(async { read.await.map_err(io::Error::other) }).map_err(failed)?;
     let record = known.newest().catalogue.volume(name).map_err(io::Error::other).map_err(failed)?.clone();
     let is_live = record.owner.as_ref().is_some_and(|owner| owner.is_live);
     if let Some((_, metadata)) = &found
@@ -303,10 +333,10 @@ pub(super) fn open(spec: &DiskSpec, owner: Owner, name: &str) -> Result<Opened, 
         reader: Mutex::default(),
         writer: Mutex::default(),
         claiming: Mutex::default(),
-        io,
+        calls,
     });
     Ok(Opened {
-        image: Image::new(Box::new(volume.clone()), record.size, 1, false),
+        image: with_faults(spec, volume.clone(), record.size, 1),
         parts: vec![record.size / SECTOR],
         locks: Vec::new(),
         contents: metadata.as_ref().map_or(0, ImageMetadata::disk),

@@ -320,6 +320,7 @@ impl Shared {
     /// Ends the threads after their current requests.
     pub fn close(&self) {
         self.state().closing = true;
+        self.image.set_timeout(Some(Duration::ZERO));
         if let Some(remote) = self.image.remote() {
             remote.close();
         }

@@ -277,6 +277,18 @@ impl<M: Medium> Medium for Faulty<M> {
         })
     }
 
+    fn writes_through(&self) -> bool {
+        !self.spec.volatile && self.inner.writes_through()
+    }
+
+    fn set_timeout(&self, timeout: Option<Duration>) {
+        self.inner.set_timeout(timeout);
+    }
+
+    fn trouble(&self) -> Option<String> {
+        self.inner.trouble()
+    }
+
     fn remote(&self) -> Option<&Remote> {
         self.inner.remote()
     }

@@ -4,6 +4,8 @@
 //! medium only takes whole blocks, it first reads the rest of a block.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
 
 use lockstep_store::nbd::remote::{Remote, Unreachable};
 
@@ -63,6 +65,8 @@ pub struct Image {
     align: u64,
     /// Whether a discarded range must read as zeros, because another image must read the same.
     discards_are_zeros: bool,
+    /// Whether a flush follows each change: see [`Image::write_through`].
+    flushes_changes: AtomicBool,
 }
 
 /// Checks whether this host may change the image now. The error is the reason if it may not.
@@ -75,7 +79,23 @@ impl Image {
             align.is_power_of_two() && align <= MAX_ALIGN && size.is_multiple_of(align),
             "checked by whoever opens it"
         );
-        Image { medium, size, align, discards_are_zeros }
+        Image { medium, size, align, discards_are_zeros, flushes_changes: AtomicBool::new(false) }
+    }
+
+    /// From now on, a change is complete only when it is on stable storage. A guest that can outlive a cache below the
+    /// image needs this: it would not know that writes were lost with the cache, and its next flush would succeed.
+    pub fn write_through(&self) {
+        self.flushes_changes.store(!self.medium.writes_through(), SeqCst);
+    }
+
+    /// See [`Medium::set_timeout`].
+    pub fn set_timeout(&self, timeout: Option<Duration>) {
+        self.medium.set_timeout(timeout);
+    }
+
+    /// See [`Medium::trouble`].
+    pub fn trouble(&self) -> Option<String> {
+        self.medium.trouble()
     }
 
     /// Its length in bytes.
@@ -95,6 +115,14 @@ impl Image {
 
     /// Carries out a request.
     pub fn perform(&self, operation: &Operation, buffer: &mut Buffer, may: MayChange) -> Result<Outcome, ImageError> {
+        let outcome = self.execute(operation, buffer, may)?;
+        if operation.changes() && *operation != Operation::Flush && self.flushes_changes.load(SeqCst) {
+            self.execute(&Operation::Flush, buffer, may)?;
+        }
+        Ok(outcome)
+    }
+
+    fn execute(&self, operation: &Operation, buffer: &mut Buffer, may: MayChange) -> Result<Outcome, ImageError> {
         match operation {
             Operation::Read { bytes, .. } => {
                 let (at, _) = operation.extent().unwrap_or_default();
@@ -105,7 +133,7 @@ impl Image {
                 self.write(at, data, buffer, may).map(|()| Outcome::Done)
             }
             Operation::Flush => {
-                self.medium.sync().map_err(|error| ImageError::Io("flush", error))?;
+                self.medium.sync().map_err(|error| ImageError::of("flush", error))?;
                 Ok(Outcome::Done)
             }
             Operation::Discard { .. } => {

@@ -9,6 +9,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
 
 use lockstep_store::nbd::remote::Remote;
 use nix::fcntl::{FallocateFlags, fallocate};
@@ -42,6 +43,20 @@ pub trait Medium: Send + Sync {
 
     /// The first range at or after `from` that may contain data other than zeros: (begin, end).
     fn data_from(&self, from: u64) -> io::Result<Option<(u64, u64)>>;
+
+    /// Whether a change is on stable storage when its call returns.
+    fn writes_through(&self) -> bool {
+        false
+    }
+
+    /// Makes calls give up that have waited this long for storage nodes, also those that wait already. They fail with
+    /// [`Unreachable`](lockstep_store::nbd::remote::Unreachable). `None`, as at first: they wait until the nodes answer.
+    fn set_timeout(&self, _timeout: Option<Duration>) {}
+
+    /// What calls wait for, if storage on the network does not answer.
+    fn trouble(&self) -> Option<String> {
+        self.remote()?.trouble()
+    }
 
     /// The export that this medium is, if it is one.
     fn remote(&self) -> Option<&Remote> {

@@ -48,6 +48,10 @@ impl Medium for Export {
         Ok((from < size).then_some((from, size)))
     }
 
+    fn writes_through(&self) -> bool {
+        true
+    }
+
     fn remote(&self) -> Option<&Remote> {
         Some(&self.0)
     }

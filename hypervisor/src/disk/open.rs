@@ -101,6 +101,11 @@ pub fn open(spec: &DiskSpec, owner: Owner) -> Result<Opened, DiskError> {
         None => 0,
     };
     let is_fenced = spec.mode == Mode::Shared && !spec.read_only;
+    // The guest of a pair outlives its host, with what that host's file system has not recorded yet, and may outlive
+    // the storage's cache. With `cache=writeback` both hosts are one machine, and end with its cache.
+    if is_fenced && matches!(owner, Owner::Pair(_)) && spec.cache == Cache::None {
+        image.write_through();
+    }
     let fences = is_fenced.then(|| Box::new(fences) as Box<dyn Fencing>);
     Ok(Opened { image, parts, locks, metadata, metadata_path, fences, seen, contents })
 }

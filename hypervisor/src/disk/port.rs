@@ -17,8 +17,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
-
-use lockstep_store::nbd::remote::Remote;
+use std::time::Duration;
 
 use super::engine::{Flaw, Shared, State};
 use super::image::{Buffer, ImageError};
@@ -202,6 +201,16 @@ impl DiskPort {
         self.mode == Mode::Separate && !self.read_only
     }
 
+    /// See [`Image::write_through`](super::image::Image::write_through).
+    pub fn write_through(&self) {
+        self.shared.image.write_through();
+    }
+
+    /// Makes requests give up that have waited this long for storage nodes. They stay in flight.
+    pub fn set_timeout(&self, timeout: Duration) {
+        self.shared.image.set_timeout(Some(timeout));
+    }
+
     /// Sets the function to call when requests have ended.
     pub fn set_waker(&self, waker: Waker) {
         self.shared.set_waker(waker);
@@ -249,7 +258,7 @@ impl DiskPort {
 
     /// The current counters.
     pub fn counters(&self) -> DiskStatus {
-        let trouble = self.shared.image.remote().and_then(Remote::trouble);
+        let trouble = self.shared.image.trouble();
         let mut state = self.shared.state();
         let mut to_copy_bytes = 0;
         state.each_copy(|copy| to_copy_bytes += copy.left_bytes());

@@ -1,6 +1,7 @@
 //! The back ends (console, network and disk) of a machine on this host.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::console::buffer::ConsoleBuffer;
 use crate::console::status::Role;
@@ -15,10 +16,14 @@ use crate::replication::output_gate::{Gated, OutputGate, Protection};
 use super::HostError;
 use super::outgoing::Outgoing;
 
+/// How long a host whose guest has ended waits for storage nodes: longer than a chain needs to remove a dead node.
+const END_TIMEOUT: Duration = Duration::from_secs(6);
+
 /// Writes all data of a guest that has ended to its disk image, and marks the image as complete. If the storage fails
 /// (for example because it is full), the guest's result does not change and no flushed data is lost, but the image
 /// metadata (stamp) still says that data may be missing.
 pub(super) fn finish_disk(disk: &Arc<DiskPort>) {
+    disk.set_timeout(END_TIMEOUT);
     if let Err(error) = disk.on_own_thread(DiskPort::ended) {
         tracing::warn!(
             error = &error as &dyn std::error::Error,
@@ -151,7 +156,7 @@ impl Gated for HostBackends {
 #[cfg(test)]
 mod tests {
     use std::os::unix::net::UnixListener;
-    use std::time::{Duration, Instant};
+    use std::time::Instant;
 
     use super::*;
     use crate::console::buffer::{Admission, Step};

@@ -122,6 +122,10 @@ impl HostState {
             let arbiter = &self.arbiter;
             // Until this host runs the machine with a log.
             self.backends.set_durable(u64::MAX);
+            // Such a guest outlives all its hosts, and their caches.
+            if let (Some(disk), Some(_)) = (&self.backends.disk, release_on) {
+                disk.write_through();
+            }
             self.machine_log = release_on.map(|on| HostLog::new(self.me.vm(), on, arbiter.clone()));
         }
     }

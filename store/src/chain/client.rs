@@ -103,6 +103,11 @@ impl Client {
         self.near = Some(near);
     }
 
+    /// The chain as this client knows it.
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
     /// Asks for something, and returns the number of the request.
     pub fn ask(&mut self, now: u64, wish: Wish, out: &mut Vec<Action>) -> u64 {
         let counter = match wish {
@@ -143,6 +148,8 @@ impl Client {
                 }
             }
             Reply::Refused(Refusal::Full) => self.on_full(now, id, out),
+            // The next attempt goes to another node. The driver decides when to give up.
+            Reply::Refused(Refusal::Unreadable { .. }) => {}
             Reply::Refused(
                 refusal @ (Refusal::Lost { .. }
                 | Refusal::Generation(_)
@@ -167,7 +174,9 @@ impl Client {
         for (_, waiting) in self.waiting.range_mut(id..FIRST_OTHER_ID) {
             if waiting.needs_space() {
                 let change = Change::Clear { at: 0, length: 0, may_free: true };
-                *waiting = Waiting { wish: Wish::Change { change, stable: false }, sent_at: 0, is_full: true };
+                // A client whose answered changes are all stable can go on after a power failure of all nodes.
+                let stable = matches!(waiting.wish, Wish::Change { stable: true, .. });
+                *waiting = Waiting { wish: Wish::Change { change, stable }, sent_at: 0, is_full: true };
             }
         }
         self.send_again(now, 0, out);

@@ -197,4 +197,12 @@ pub enum Refusal {
     /// The request reads or writes more than [`MAX_DATA`](crate::wire::MAX_DATA) bytes.
     #[error("one request cannot read or write so many bytes")]
     TooLong,
+    /// This node cannot read the range, and got no copy of it from the others.
+    #[error("node {node} cannot read the range: {reason}")]
+    Unreadable {
+        /// The node that answers.
+        node: NodeId,
+        /// The error of its storage.
+        reason: String,
+    },
 }

@@ -17,7 +17,7 @@ use crate::blocks::error::StoreError;
 use crate::catalogue::{CatalogueError, Numbered, VolumeRecord};
 use crate::chain::config::{Config, NodeId};
 use crate::chain::manager::Manager;
-use crate::chain::message::{Envelope, Message, Request, Wish};
+use crate::chain::message::{Envelope, Message, Refusal, Reply, Request, Wish};
 use crate::chain::node::{Action, Input, Node, Settings, Status};
 use crate::chain::snapshots::Snapshots;
 use crate::chain::storage::{self, BLOCK_BYTES, Command, Storage, View};
@@ -245,7 +245,7 @@ impl Member {
         let Some((answers, memory)) = self.asked.remove(&(client, id)) else { return };
         self.state.send_modify(|state| state.reads += 1);
         let (done, storage, places) = (self.commands.done(), self.storage.clone(), self.places.clone());
-        let place = places.load(SeqCst);
+        let (place, node) = (places.load(SeqCst), self.shared.me);
         tokio::spawn(async move {
             if !done.await {
                 return;
@@ -253,8 +253,14 @@ impl Member {
             match spawn_blocking(move || storage.read(at, length, view)).await {
                 Ok(Ok(_)) if places.load(SeqCst) != place => {}
                 Ok(Ok(data)) => drop(answers.send((Answer { id, result: Answered::Data(data) }, memory))),
-                // The client asks another node.
-                Ok(Err(error)) => tracing::error!(error = &error as &dyn std::error::Error, "a read has failed"),
+                Ok(Err(error)) => {
+                    tracing::error!(error = &error as &dyn std::error::Error, "a read has failed");
+                    // Other errors pass, or end this node. The client asks again.
+                    if let StoreError::Corrupt(block) = error {
+                        let reply = Reply::Refused(Refusal::Unreadable { node, reason: block.to_string() });
+                        drop(answers.send((Answer { id, result: Answered::Reply(reply) }, memory)));
+                    }
+                }
                 Err(_) => {}
             }
         });

@@ -112,7 +112,7 @@ pub enum ExportError {
 
 /// The server cannot be reached for now. The caller makes the request again if it still may.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the NBD server cannot be reached")]
+#[error("the storage cannot be reached")]
 pub struct Unreachable;
 
 /// An export of a server, for several threads at the same time.

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,6 +79,19 @@ async fn a_volume_survives_the_loss_of_any_node_and_a_wiped_one_gets_a_new_copy(
     tokio::task::spawn_blocking(move || drop(store)).await.unwrap();
 }
 
+fn read_block(file: &File, at: u64) -> Vec<u8> {
+    let mut content = vec![0; 4096];
+    file.read_exact_at(&mut content, at).unwrap();
+    content
+}
+
+/// The file in which a node keeps this block, and the position there.
+fn find(data: &Path, content: &[u8]) -> (File, u64) {
+    let file = File::options().read(true).write(true).open(data.join("blocks")).unwrap();
+    let at = (0..).step_by(4096).find(|at| read_block(&file, *at) == content).unwrap();
+    (file, at)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_flipped_bit_on_one_disk_is_repaired_from_another_node() {
     let store = tokio::task::spawn_blocking(Store::start).await.unwrap();
@@ -92,19 +106,10 @@ async fn a_flipped_bit_on_one_disk_is_repaired_from_another_node() {
     }
     // Each disk loses another block.
     for (node, number) in store.nodes.iter().zip(1..) {
-        let path = node.data.path().join("blocks");
-        let file = File::options().read(true).write(true).open(path).unwrap();
-        let read = |slot: u64| {
-            let mut content = vec![0; 4096];
-            file.read_exact_at(&mut content, slot * 4096).unwrap();
-            content
-        };
-        let slot = (0..).find(|slot| read(*slot) == block(number)).unwrap();
-        let mut damaged = read(slot);
-        damaged[1234] ^= 8;
-        file.write_all_at(&damaged, slot * 4096).unwrap();
+        let (file, at) = find(node.data.path(), &block(number));
+        file.write_all_at(&[block(number)[1234] ^ 8], at + 1234).unwrap();
         let repaired = async {
-            while read(slot) != block(number) {
+            while read_block(&file, at) != block(number) {
                 sleep(Duration::from_millis(50)).await;
             }
         };
@@ -113,6 +118,13 @@ async fn a_flipped_bit_on_one_disk_is_repaired_from_another_node() {
     for number in 1..=3 {
         assert_eq!(volume.read(4096 * number, 4096).await.unwrap(), block(number));
     }
+    // A client that waits for nodes without end must not wait for a block that all of them have lost.
+    let guest = ChainVolume::open_without_timeout(known.clone(), number, None).await.unwrap();
+    let (files, slots): (Vec<_>, Vec<_>) = store.nodes.iter().map(|node| find(node.data.path(), &block(1))).unzip();
+    files.iter().zip(slots).for_each(|(file, at)| file.write_all_at(&block(9), at).unwrap());
+    let error = timeout(Duration::from_secs(60), guest.read(4096, 4096)).await.expect("an answer").unwrap_err();
+    assert!(error.to_string().contains("block 1 "), "{error}");
+    assert_eq!(guest.read(8192, 4096).await.unwrap(), block(2));
     tokio::task::spawn_blocking(move || drop(store)).await.unwrap();
 }
 

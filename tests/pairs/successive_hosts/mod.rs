@@ -83,7 +83,7 @@ impl Host {
 
     /// Runs a `lockstep` command for this host.
     #[track_caller]
-    fn operates(&self, command: &[&str]) {
+    pub fn operates(&self, command: &[&str]) {
         let command = lockstep(command.iter().copied().chain([&*self.side.control().unwrap()]));
         Process::start("command", command, self.side.namespace()).and_then(Process::succeeds).unwrap();
     }

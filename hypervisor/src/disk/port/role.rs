@@ -1,6 +1,7 @@
 //! Changes the disk's role: going live, handing over, ending, and the metadata files that record it.
 
 use std::sync::PoisonError;
+use std::time::Duration;
 
 use super::DiskPort;
 use crate::disk::DiskError;
@@ -213,7 +214,10 @@ impl DiskPort {
         state.unpublished = None;
         state.follows = true;
         state.is_copy = true;
+        // Storage nodes refuse this host's changes once the next one has claimed the volume, so none has to be awaited.
+        self.shared.image.set_timeout(Some(Duration::ZERO));
         drop(self.shared.wait_while(state, |state| state.queue.running() > 0));
+        self.shared.image.set_timeout(None);
     }
 
     /// After [`quiesce`](Self::quiesce): the other host runs the machine in `generation`, and this host is its backup.

@@ -249,6 +249,7 @@ impl World {
             | Refusal::Range
             | Refusal::Full
             | Refusal::TooLong
+            | Refusal::Unreadable { .. }
             | Refusal::Snapshot(SnapshotError::Name(_) | SnapshotError::Exists(_) | SnapshotError::TooMany) => {
                 unreachable!("{refusal}")
             }
