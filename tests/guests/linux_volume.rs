@@ -100,6 +100,35 @@ fn what_was_synced_survives_the_host_and_the_cache_of_its_disk() {
 }
 
 #[test]
+fn fsync_fails_if_and_only_if_data_or_journal_were_not_written() {
+    // Most requests are for the data of these files, so most errors hit those.
+    const WRITE: &str = r#"
+        PATH=; b=/bin/busybox; $b seq 500000 >/tmp/numbers
+        for i in 1 2 3 4 5 6; do $b dd if=/tmp/numbers of=/data/$i bs=1M conv=fsync 2>/dev/null && echo synced $i; done"#;
+    let numbers: String = (1..=500_000).map(|number| format!("{number}\n")).collect();
+    let directory = files(64);
+    let at = directory.path();
+    let (mut synced, mut failed_alone) = (0, 0);
+    for seed in 1..=4 {
+        disk(at, &format!("{seed}.img"), 64);
+        let faulty = format!("{seed}.img,cache=writeback,faults=seed:{seed}+full:0.03");
+        let said = text(&run(at, LOCKSTEP, &script(&["run"], &faulty, WRITE)).stdout);
+        run(at, "/usr/sbin/e2fsck", &["-E", "journal_only", "-y", &format!("{seed}.img")]);
+        let files: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("synced ")).collect();
+        for file in &files {
+            let found = succeed(at, "/usr/sbin/debugfs", &["-R", &format!("cat /{file}"), &format!("{seed}.img")]);
+            assert!(found == numbers, "file {file} with seed {seed} differs: {said}");
+        }
+        synced += files.len();
+        failed_alone += files.last().map_or(0, |last| last.parse::<usize>().unwrap() - files.len());
+    }
+    assert!(
+        synced > 0 && failed_alone > 0,
+        "{synced} files were synced; {failed_alone} failed, and later ones did not"
+    );
+}
+
+#[test]
 fn a_full_volume_refuses_writes_keeps_what_it_has_and_replays() {
     const FILL: &str = r#"
         PATH=; b=/bin/busybox; cd /data

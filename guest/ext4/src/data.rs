@@ -109,7 +109,7 @@ impl<D: Device> FileSystem<D> {
         let end = offset + length as u64;
         let from = &from[..length];
         if skip == 0 && length.is_multiple_of(block_bytes) {
-            self.store.write(extent.block, from)?;
+            self.store.write_data(number, extent.block, from)?;
         } else {
             // Everything that the file does not have is zero: before the new bytes and after them.
             let mut whole = vec![0; (skip + length).next_multiple_of(block_bytes)];
@@ -126,7 +126,7 @@ impl<D: Device> FileSystem<D> {
                 whole[valid..].fill(0);
             }
             whole[skip..skip + length].copy_from_slice(from);
-            self.store.write(extent.block, &whole)?;
+            self.store.write_data(number, extent.block, &whole)?;
         }
         if old != Some(false) {
             let length = (skip + length).div_ceil(block_bytes) as u32;

@@ -67,6 +67,11 @@ pub trait Device {
     fn read(&mut self, offset: u64, to: &mut [u8]) -> core::result::Result<(), DeviceError>;
     /// Writes bytes. Until `flush` has returned, a power failure may undo the write or any part of it.
     fn write(&mut self, offset: u64, from: &[u8]) -> core::result::Result<(), DeviceError>;
+    /// Writes data of the file with this inode. Nothing depends on it before the next `flush`, so a device may return at
+    /// once. It must then keep the order of overlapping requests, and report a failure to the file's user itself.
+    fn write_data(&mut self, _inode: u32, offset: u64, from: &[u8]) -> core::result::Result<(), DeviceError> {
+        self.write(offset, from)
+    }
     /// Makes all earlier writes durable.
     fn flush(&mut self) -> core::result::Result<(), DeviceError>;
     /// The size in bytes.

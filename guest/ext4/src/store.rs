@@ -93,6 +93,11 @@ impl<D: Device> Store<D> {
         self.device.write(first * self.block_bytes as u64, from)
     }
 
+    /// The same for blocks with the data of a file: see [`Device::write_data`].
+    pub(crate) fn write_data(&mut self, inode: u32, first: u64, from: &[u8]) -> core::result::Result<(), DeviceError> {
+        self.device.write_data(inode, first * self.block_bytes as u64, from)
+    }
+
     fn entry(&mut self, number: u64) -> Result<&mut Entry> {
         if !self.cache.contains_key(&number) {
             let mut bytes = vec![0; self.block_bytes];

@@ -1,6 +1,10 @@
 //! The machine's disk. Threads wait for it while others run.
+//!
+//! The data of files is written behind: nobody waits for it before the next flush. A write may take a round trip to the
+//! backup and a flush of the host's storage, and those in flight together share both. The disk keeps the order of
+//! requests that overlap.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::rc::Rc;
 use alloc::vec;
 use core::cell::{Cell, RefCell};
@@ -12,10 +16,24 @@ use lockstep_runtime::single::Single;
 
 use crate::sched::{self, WaitQueue};
 
+/// The most writes that are in flight behind their threads, and their bytes.
+const MOST_BEHIND: (usize, usize) = (32, 2 << 20);
+
+/// The inodes of a file system with data that could not be written.
+pub type FailedInodes = Rc<RefCell<BTreeSet<u32>>>;
+
+/// A write that no thread waits for.
+struct Behind {
+    bytes: usize,
+    inode: u32,
+    failed: FailedInodes,
+}
+
 struct Requests {
     disk: RefCell<lockstep_disk::Disk>,
     /// Completed requests, for the threads that have submitted them.
     done: RefCell<BTreeMap<u64, Result<Operation, DiskError>>>,
+    behind: RefCell<BTreeMap<u64, Behind>>,
     completed: WaitQueue,
     /// Whether there are new requests that the disk was not notified of. It checks for them by itself when the
     /// processor sleeps.
@@ -29,16 +47,17 @@ pub struct Disk {
     requests: Rc<Requests>,
     first: u64,
     sectors: u64,
+    failed: FailedInodes,
 }
 
 /// Finds the machine's disk, if it has one. Called once.
 pub fn find() -> Option<Disk> {
     let disk = RefCell::new(lockstep_disk::Disk::find()?);
-    let requests =
-        Rc::new(Requests { disk, done: RefCell::default(), completed: WaitQueue::new(), unseen: Cell::new(false) });
+    let (done, behind) = Default::default();
+    let requests = Rc::new(Requests { disk, done, behind, completed: WaitQueue::new(), unseen: Cell::new(false) });
     *REQUESTS.borrow_mut() = Some(requests.clone());
     let sectors = requests.disk.borrow().shape().sectors;
-    Some(Disk { requests, first: 0, sectors })
+    Some(Disk { requests, first: 0, sectors, failed: Rc::default() })
 }
 
 /// Wakes the threads whose requests are complete.
@@ -46,7 +65,14 @@ pub fn poll() {
     let Some(requests) = REQUESTS.borrow_mut().clone() else { return };
     let mut any = false;
     while let Some(done) = requests.disk.borrow_mut().poll() {
-        requests.done.borrow_mut().insert(done.number, done.result.map(|()| done.operation));
+        match (requests.behind.borrow_mut().remove(&done.number), done.result) {
+            (None, result) => drop(requests.done.borrow_mut().insert(done.number, result.map(|()| done.operation))),
+            (Some(_), Ok(())) => {}
+            (Some(Behind { inode, failed, .. }), Err(error)) => {
+                report!("linux: volume: cannot write inode {inode}: {error}");
+                failed.borrow_mut().insert(inode);
+            }
+        }
         any = true;
     }
     if any {
@@ -75,7 +101,12 @@ pub fn before_run() {
 impl Disk {
     /// The part that has this many sectors from `first` on.
     pub fn part(&self, first: u64, sectors: u64) -> Disk {
-        Disk { requests: self.requests.clone(), first: self.first + first, sectors }
+        Disk { requests: self.requests.clone(), first: self.first + first, sectors, failed: Rc::default() }
+    }
+
+    /// Where this part notes the files whose data it could not write. It is complete after a flush.
+    pub fn failed_inodes(&self) -> FailedInodes {
+        self.failed.clone()
     }
 
     /// Whether it is read-only.
@@ -87,10 +118,19 @@ impl Disk {
         self.requests.disk.borrow().shape().most_bytes as usize
     }
 
+    fn submit(&self, operation: Operation) -> Result<u64, DeviceError> {
+        self.requests.unseen.set(true);
+        self.requests.disk.borrow_mut().submit(operation).map_err(|(error, _)| fail(error))
+    }
+
+    /// Waits until `is_enough` holds of the writes behind.
+    fn wait_for_writes(&self, is_enough: impl Fn(&BTreeMap<u64, Behind>) -> bool) {
+        sched::wait_uninterrupted(&self.requests.completed, || is_enough(&self.requests.behind.borrow()).then_some(()));
+    }
+
     /// Executes one request. Other threads run meanwhile.
     fn carry_out(&self, operation: Operation) -> Result<Operation, DeviceError> {
-        let number = self.requests.disk.borrow_mut().submit(operation).map_err(|(error, _)| fail(error))?;
-        self.requests.unseen.set(true);
+        let number = self.submit(operation)?;
         let take = || self.requests.done.borrow_mut().remove(&number);
         sched::wait_uninterrupted(&self.requests.completed, take).map_err(fail)
     }
@@ -124,7 +164,24 @@ impl Device for Disk {
         Ok(())
     }
 
+    fn write_data(&mut self, inode: u32, offset: u64, from: &[u8]) -> Result<(), DeviceError> {
+        let (most, most_bytes) = MOST_BEHIND;
+        let mut sector = self.first + offset / SECTOR as u64;
+        for piece in from.chunks(self.most_bytes()) {
+            self.wait_for_writes(|behind| {
+                behind.len() < most && behind.values().map(|write| write.bytes).sum::<usize>() < most_bytes
+            });
+            let number = self.submit(Operation::Write { sector, buffer: piece.to_vec() })?;
+            let write = Behind { bytes: piece.len(), inode, failed: self.failed.clone() };
+            self.requests.behind.borrow_mut().insert(number, write);
+            sector += (piece.len() / SECTOR) as u64;
+        }
+        Ok(())
+    }
+
     fn flush(&mut self) -> Result<(), DeviceError> {
+        // The disk's flush covers only writes that are complete.
+        self.wait_for_writes(|behind| behind.values().all(|write| !Rc::ptr_eq(&write.failed, &self.failed)));
         // A disk without a cache completes a write only when it is on stable storage.
         if self.requests.disk.borrow().shape().flush {
             self.carry_out(Operation::Flush)?;

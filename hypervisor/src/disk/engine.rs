@@ -26,6 +26,8 @@ use super::port::Waker;
 
 /// How many threads carry out requests. The vCPU thread itself makes reads that need no waiting.
 const THREADS: usize = 4;
+/// The same for storage on the network, where more writes then share a round trip and a flush.
+const REMOTE_THREADS: usize = 16;
 
 /// Why an image is not a copy of the primary's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -181,7 +183,7 @@ impl Shared {
             let shared = self.clone();
             thread::Builder::new().name(format!("disk{index}")).spawn(move || shared.work())
         };
-        (0..THREADS).map(one).collect()
+        (0..if self.image.medium_writes_through() { REMOTE_THREADS } else { THREADS }).map(one).collect()
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {

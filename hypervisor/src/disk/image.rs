@@ -88,6 +88,11 @@ impl Image {
         self.flushes_changes.store(!self.medium.writes_through(), SeqCst);
     }
 
+    /// See [`Medium::writes_through`].
+    pub fn medium_writes_through(&self) -> bool {
+        self.medium.writes_through()
+    }
+
     /// See [`Medium::set_timeout`].
     pub fn set_timeout(&self, timeout: Option<Duration>) {
         self.medium.set_timeout(timeout);

@@ -16,8 +16,8 @@ use lockstep_runtime::report;
 use lockstep_runtime::single::Single;
 
 use super::{Attributes, Change, Dentry, Entry, New, Node, Space, TYPE, mode};
-use crate::disk::Disk;
-use crate::errno::{Answer, EINVAL, ENOTDIR, EXDEV, Errno};
+use crate::disk::{Disk, FailedInodes};
+use crate::errno::{Answer, EINVAL, EIO, ENOTDIR, EXDEV, Errno};
 use crate::frames::{self, PAGE};
 use crate::pages::{self, Pages, Source, Store, Stored};
 use crate::sched::{Lock, Locked, WaitQueue};
@@ -47,6 +47,8 @@ struct Volume {
     nodes: RefCell<BTreeMap<u32, Rc<VolumeNode>>>,
     /// Files without a name. Their space is freed when they are closed.
     unlinked: RefCell<Vec<u32>>,
+    /// Files whose data the disk could not write, which no program has been told yet.
+    failed: FailedInodes,
     /// Whether there is something to write back.
     changed: Cell<bool>,
     /// Woken when `changed` is set, in any volume.
@@ -73,7 +75,7 @@ pub fn mounts() -> Vec<(u64, Vec<u8>, bool)> {
 
 /// Mounts a file system.
 pub fn mount(disk: Disk, place: &Rc<Dentry>) -> Answer<()> {
-    let read_only = disk.is_read_only();
+    let (read_only, failed) = (disk.is_read_only(), disk.failed_inodes());
     let system = FileSystem::mount(disk, read_only).map_err(|error| {
         report!("linux: cannot mount the disk: {error}");
         errno(error)
@@ -86,6 +88,7 @@ pub fn mount(disk: Disk, place: &Rc<Dentry>) -> Answer<()> {
         system: Lock::new(system),
         nodes: RefCell::default(),
         unlinked: RefCell::default(),
+        failed,
         changed: Cell::new(false),
         changes: others.first().map(|first| first.changes.clone()).unwrap_or_default(),
     });
@@ -188,6 +191,7 @@ impl Volume {
             }
             let node = self.nodes.borrow_mut().remove(&number);
             drop(node);
+            self.failed.borrow_mut().remove(&number);
             if let Err(error) = system.release(number) {
                 report!("linux: volume: {error}");
             }
@@ -354,7 +358,8 @@ impl VolumeNode {
         let mut system = self.volume.lock();
         self.write_back(&mut system, !data);
         let committed = system.commit().map_err(errno);
-        self.error.take().map_or(committed, Err)
+        let failed = self.volume.failed.borrow_mut().remove(&self.number).then_some(EIO);
+        self.error.take().or(failed).map_or(committed, Err)
     }
 }
 
