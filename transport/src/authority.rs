@@ -99,7 +99,7 @@ impl Authority {
         for role in roles {
             parameters.subject_alt_names.push(SanType::DnsName(role.dns_name().try_into()?));
         }
-        parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        // No key usage is stated: QEMU 10.0 would demand key encipherment, which RFC 8813 forbids for these keys.
         parameters.use_authority_key_identifier_extension = true;
         parameters.not_before = (valid.start - CLOCK_DIFFERENCE).into();
         parameters.not_after = valid.end.into();
