@@ -143,7 +143,7 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
         capacity_mib,
         cpu,
         labels,
-        program: env!("CARGO_PKG_VERSION").into(),
+        program: lockstep_transport::program_version().into(),
         bridge: args.bridge.is_some(),
         name: name.clone(),
         ..Host::default()

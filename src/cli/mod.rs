@@ -46,6 +46,7 @@ pub mod store;
 pub mod table;
 #[cfg(feature = "top")]
 pub mod top;
+pub mod versions;
 pub mod volume;
 
 use std::ffi::OsString;
@@ -69,7 +70,7 @@ pub const DIVERGED: u8 = 3;
 
 /// A virtual machine that survives the death of its host, by deterministic replay.
 #[derive(Debug, clap::Parser)]
-#[command(name = "lockstep", version, about, max_term_width = 110)]
+#[command(name = "lockstep", version = lockstep_transport::program_version(), about, max_term_width = 110)]
 pub struct Cli {
     /// Read more options from this TOML file: `timeout = 100` stands for `--timeout 100`, and `rejoin = true` for
     /// `--rejoin`
@@ -113,6 +114,7 @@ enum Command {
     Events(events::EventsArgs),
     Hosts(cluster::HostsArgs),
     Vms(cluster::VmsArgs),
+    Versions(versions::VersionsArgs),
     #[cfg(feature = "top")]
     Top(top::TopArgs),
     Register(register::RegisterArgs),
@@ -203,6 +205,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Events(args) => events::run(args),
         Command::Hosts(args) => cluster::hosts(args),
         Command::Vms(args) => cluster::vms(args),
+        Command::Versions(args) => versions::run(args),
         #[cfg(feature = "top")]
         Command::Top(args) => top::run(args),
         Command::Register(args) => register::run(args),

@@ -262,7 +262,8 @@ impl PairArgs {
             let [control, channel] = addresses;
             let process = Process::this(number);
             let (vm, cpu) = (vm.into(), cpu.to_string());
-            Entry { side: Side { vm, host, process, control, channel, cpu, ..Side::default() }, sessions }
+            let program = lockstep_transport::program_version().into();
+            Entry { side: Side { vm, host, process, control, channel, cpu, program, ..Side::default() }, sessions }
         });
         let log_settings = LogSettings {
             digest_every_ns: self.digest_interval.saturating_mul(1_000_000),

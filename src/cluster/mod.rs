@@ -29,6 +29,7 @@
 //! | [`mod@write`] | writes what agents and people decide |
 //! | [`history`] | the events of a VM |
 //! | [`figures`] | asks the replicas for their status |
+//! | [`versions`] | finds out which version each process runs |
 #![allow(clippy::disallowed_methods, reason = "this module connects lockstep with the host")]
 
 pub mod figures;
@@ -42,6 +43,7 @@ pub mod records;
 pub mod side;
 pub mod spec;
 pub mod tree;
+pub mod versions;
 pub mod view;
 pub mod write;
 

@@ -46,6 +46,8 @@ pub struct Side {
     pub memory_mib: Option<u64>,
     /// The host's processor type.
     pub cpu: String,
+    /// The program's version; empty in records of the first release.
+    pub program: String,
 }
 
 /// A host whose agent runs.

@@ -5,19 +5,16 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
-use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use lockstep_transport::Service;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrIn, bind, getsockname, setsockopt, socket, sockopt::ReuseAddr,
 };
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
 
 use super::eventually;
 use super::process::{Process, program};
+use crate::cluster::versions;
 use crate::os::task::Runtime;
 
 /// A TCP port on loopback, reserved while this value exists. The port is bound but not listened on, so a server with
@@ -239,15 +236,7 @@ impl Arbiters {
 
 /// A server's answer to a four-letter command.
 pub fn four_letters(address: &str, word: &str) -> Option<String> {
-    let patience = Duration::from_secs(2);
-    let ask = async {
-        let mut stream = lockstep_transport::connect(address, Service::ArbiterClients, patience).await.ok()?;
-        stream.write_all(word.as_bytes()).await.ok()?;
-        let mut said = String::new();
-        stream.read_to_string(&mut said).await.ok()?;
-        Some(said)
-    };
-    let asking = || Runtime::single_threaded().ok()?.block_on(async { timeout(patience, ask).await.ok()? });
+    let asking = || Runtime::single_threaded().ok()?.block_on(versions::four_letters(address, word));
     // The caller's own thread may run tasks already.
     thread::scope(|scope| scope.spawn(asking).join().ok()?)
 }

@@ -13,6 +13,7 @@
 //! | a host or node that uses the log of a machine | [`Request`](crate::machine_log::message::Request)s | [`Reply`](crate::machine_log::message::Reply)s |
 //! | a host or node that uses the snapshots of a machine | the content of one | [answers](crate::machine_log::snapshots) |
 //! | whoever asks for the state | | one [`NodeState`] |
+//! | whoever asks for the program's version | | a text |
 //! | a node on which a block is damaged | | its content, or `None` |
 
 use std::collections::BTreeMap;
@@ -35,6 +36,8 @@ use crate::machine_log::snapshots::SnapshotRequest;
 
 /// The version of these formats. Format 1 had no snapshots of volumes: its copies and reports look different.
 pub const FORMAT: u32 = 2;
+/// The formats that a node accepts from callers. A new one is accepted one release before it is sent.
+pub const ACCEPTED: std::ops::RangeInclusive<u32> = 2..=2;
 /// The most bytes that one request reads or writes.
 pub const MAX_DATA: u32 = 1 << 20;
 /// The most bytes of a payload. The longest one has a change with [`MAX_DATA`] bytes.
@@ -94,6 +97,8 @@ pub enum Caller {
         /// What the node is to do.
         request: SnapshotRequest,
     },
+    /// Asks for the version of the node's program.
+    Version,
 }
 
 /// What a node tells another one about a volume.

@@ -20,3 +20,4 @@ mod limits;
 mod packaging;
 mod scripts_test;
 mod terminal;
+mod versions;

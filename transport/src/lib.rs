@@ -16,6 +16,7 @@ mod tls;
 mod tls;
 
 mod keys;
+mod program;
 mod socket;
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "there are no encrypted streams then"))]
 mod stream;
@@ -31,6 +32,7 @@ use tokio::net::{TcpListener, TcpStream, ToSocketAddrs};
 use tokio::time::timeout;
 
 pub use keys::{KeysError, configure, environment, settings};
+pub use program::program_version;
 pub use socket::keep_alive;
 pub use stream::Stream;
 

@@ -9,7 +9,9 @@ use crate::core::Core;
 
 /// The version of ZooKeeper whose protocol this member speaks, because clients check it. lockstep's own version
 /// follows.
-const VERSION: &str = concat!("3.8.0-lockstep-", env!("CARGO_PKG_VERSION"));
+fn version() -> String {
+    format!("3.8.0-lockstep-{}", lockstep_transport::program_version())
+}
 
 /// The answer, if the connection begins with a four-letter word.
 pub(super) fn answer<N>(core: &Core<N>, first: &[u8]) -> Option<String> {
@@ -21,7 +23,7 @@ pub(super) fn answer<N>(core: &Core<N>, first: &[u8]) -> Option<String> {
     };
     Some(match word {
         b"ruok" => "imok".into(),
-        b"envi" => format!("Environment:\nzookeeper.version={VERSION}\n"),
+        b"envi" => format!("Environment:\nzookeeper.version={}\n", version()),
         b"isro" => if serving { "rw" } else { "null" }.into(),
         b"srvr" => unless_serving(srvr),
         b"stat" => unless_serving(stat),
@@ -44,7 +46,7 @@ fn mode<N>(core: &Core<N>) -> &'static str {
 }
 
 fn stat<N>(core: &Core<N>) -> String {
-    let mut text = format!("Zookeeper version: {VERSION}\nClients:\n");
+    let mut text = format!("Zookeeper version: {}\nClients:\n", version());
     for (address, session) in core.replica.clients() {
         writeln!(text, " /{address}[1](queued=0,recved=0,sent=0,sid=0x{session:x})")
             .expect("a String takes everything");
@@ -75,9 +77,10 @@ fn srvr<N>(core: &Core<N>) -> String {
     let (connections, outstanding) = (core.replica.connection_count(), core.replica.pending().len());
     let state = core.replica.state();
     format!(
-        "Zookeeper version: {VERSION}\nLatency min/avg/max: {least}/{mean:.4}/{most}\nReceived: {received}\n\
+        "Zookeeper version: {}\nLatency min/avg/max: {least}/{mean:.4}/{most}\nReceived: {received}\n\
          Sent: {sent}\nConnections: {connections}\nOutstanding: {outstanding}\nZxid: 0x{:x}\n\
          Mode: {}\nNode count: {}\n",
+        version(),
         state.tree.zxid(),
         mode(core),
         state.tree.node_count(),
@@ -93,7 +96,7 @@ fn mntr<N>(core: &Core<N>) -> String {
     let mut row = |name: &str, value: &dyn std::fmt::Display| {
         writeln!(text, "zk_{name}\t{value}").expect("a String takes everything");
     };
-    row("version", &VERSION);
+    row("version", &version());
     row("server_state", &mode);
     row("avg_latency", &format_args!("{mean:.4}"));
     row("min_latency", &least);

@@ -9,8 +9,11 @@ use crate::member::{Address, MemberId};
 use crate::raft::{LogId, Types, Vote};
 use crate::wire::jute::{JuteError, Reader};
 
-/// The version of this protocol.
+/// The version of this protocol that a member sends.
 pub const VERSION: u32 = 1;
+
+/// The versions that a member accepts. A new one is accepted one release before it is sent.
+pub const ACCEPTED: std::ops::RangeInclusive<u32> = 1..=1;
 
 /// The greeting of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

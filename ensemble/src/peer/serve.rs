@@ -12,7 +12,7 @@ use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::frame::{self, Frame, FrameError, Kind};
-use super::message::{Hello, PreVote, Refusal, VERSION, Who, read_append};
+use super::message::{ACCEPTED, Hello, PreVote, Refusal, Who, read_append};
 use crate::core::Core;
 use crate::log::entry::{self, CodecError};
 use crate::member::MemberId;
@@ -138,7 +138,7 @@ async fn serve<N: Net>(core: Arc<Core<N>>, caller: Caller<N>) -> Result<(), Serv
 
 fn greeted<N>(core: &Core<N>, hello: Result<Hello, CodecError>) -> Result<Option<MemberId>, Refusal> {
     let hello = hello.map_err(|_| Refusal::Greeting)?;
-    if hello.version != VERSION {
+    if !ACCEPTED.contains(&hello.version) {
         return Err(Refusal::Version(hello.version));
     }
     match hello.to {

@@ -116,6 +116,8 @@ pub struct Status {
     /// The random number that identifies this process to the arbiter, 16 hexadecimal digits; empty where there is no
     /// pair.
     pub process: String,
+    /// The version of the program; empty in answers of the first release.
+    pub program: String,
     /// The role of this host for the machine.
     pub role: Role,
     /// The phase of the protocol.
@@ -260,6 +262,9 @@ impl fmt::Display for Status {
             ),
             ("uptime", duration(self.uptime_ms.saturating_mul(1_000_000))),
         ];
+        if !self.program.is_empty() {
+            rows.insert(rows.len() - 1, ("version", self.program.clone()));
+        }
         if let Some(arbiter) = &self.arbiter {
             rows.insert(4, ("arbiter", arbiter.to_string()));
             rows.insert(2, ("protection", self.method.to_string()));

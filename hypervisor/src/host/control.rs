@@ -248,6 +248,7 @@ impl ControlHandler for HostControl {
         status.console = self.console.console_status();
         status.outputs_held = status.console.outputs_held;
         status.uptime_ms = self.began.elapsed().as_millis() as u64;
+        status.program = lockstep_transport::program_version().into();
         status
     }
 

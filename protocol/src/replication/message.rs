@@ -22,8 +22,12 @@ mod codec;
 pub(super) use codec::clip;
 pub use codec::{ENTRIES_HEAD, Head, MessageError, TOKEN_BYTES};
 
-/// The version of this protocol.
+/// The version of this protocol that a replica sends.
 pub const VERSION: u32 = 9;
+
+/// The versions that a replica accepts. A new one is accepted one release before it is sent, so each release pairs with
+/// the one before it, in either role.
+pub const ACCEPTED: std::ops::RangeInclusive<u32> = 9..=9;
 
 /// The maximum size of a divergence report, in bytes.
 pub const MAX_TEXT: usize = 4096;
@@ -105,7 +109,7 @@ pub enum Message {
     /// Both ways, first message: the sender introduces itself. The backup sends its hello first. It has no generation
     /// yet, and takes the one in the primary's hello.
     Hello(Box<Hello>),
-    /// A hello of another version. Only the version can be read.
+    /// A hello of a version that is not [accepted](ACCEPTED). Only the version can be read.
     OtherVersion {
         /// The sender's version.
         version: u32,
@@ -344,7 +348,7 @@ impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Refusal::Version { ours, theirs } => {
-                write!(f, "protocol version {theirs} meets version {ours}; run the same lockstep on both hosts")
+                write!(f, "protocol version {theirs} meets version {ours}; upgrade one release at a time")
             }
             Refusal::Role(Role::Primary) => write!(f, "both sides are primaries; start one as `lockstep backup`"),
             Refusal::Role(Role::Backup) => write!(f, "both sides are backups; start one as `lockstep primary`"),

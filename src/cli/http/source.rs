@@ -153,6 +153,7 @@ fn side(address: &str, status: &Status) -> Side {
         peer: status.peer.clone(),
         control: address.into(),
         memory_mib: status.memory_mib,
+        program: status.program.clone(),
         ..Side::default()
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use lockstep_accept::{Acceptor, patient};
-use lockstep_transport::{Listener, Stream};
+use lockstep_transport::{Listener, Stream, program_version};
 use serde::Serialize;
 use tokio::io::{AsyncWrite, AsyncWriteExt, BufReader, split};
 use tokio::sync::{Semaphore, mpsc};
@@ -18,7 +18,7 @@ use crate::blocks::repair::DamagedBlock;
 use crate::chain::config::NodeId;
 use crate::chain::message::{Refusal, Reply, Request, Wish};
 use crate::chain::storage::Change;
-use crate::wire::{Answer, Answered, Caller, Content, FORMAT, FrameError, Hello, MAX_DATA, NodeFrame, put, read};
+use crate::wire::{ACCEPTED, Answer, Answered, Caller, Content, FrameError, Hello, MAX_DATA, NodeFrame, put, read};
 
 /// The most connections that are served at a time.
 const CONNECTIONS: usize = 1024;
@@ -42,7 +42,7 @@ pub async fn serve(listener: Listener, shared: Arc<Shared>) {
     let greet = |stream, _| async move {
         let mut stream = BufReader::new(stream);
         let (hello, _) = read::<Hello>(&mut stream).await.ok()?;
-        (hello.format == FORMAT).then_some((hello.caller, stream))
+        ACCEPTED.contains(&hello.format).then_some((hello.caller, stream))
     };
     loop {
         let (caller, stream) = tokio::select! {
@@ -68,6 +68,7 @@ pub async fn serve(listener: Listener, shared: Arc<Shared>) {
             | Caller::MachineLog { .. }
             | Caller::Snapshots { .. }
             | Caller::State
+            | Caller::Version
             | Caller::Block { .. }
                 if clients.len() >= CONNECTIONS =>
             {
@@ -103,6 +104,9 @@ pub async fn serve(listener: Listener, shared: Arc<Shared>) {
             Caller::State => {
                 let shared = shared.clone();
                 clients.spawn(async move { log(tell(stream, shared.state()).await) });
+            }
+            Caller::Version => {
+                clients.spawn(async move { log(tell(stream, Ok(program_version())).await) });
             }
             Caller::Block { volume, block, version } => {
                 let (store, wanted) =

@@ -83,7 +83,7 @@ impl Envelope {
     pub fn decode(head: Head, payload: &[u8]) -> Result<Envelope, MessageError> {
         let foreign = match head.kind {
             Kind::Refuse => true,
-            Kind::Hello => head.number != u64::from(VERSION),
+            Kind::Hello => !u32::try_from(head.number).is_ok_and(|version| ACCEPTED.contains(&version)),
             _ => false,
         };
         let (generation, payload) = if foreign {
@@ -190,7 +190,7 @@ impl Message {
         let bulk = Bytes::copy_from_slice;
         match kind {
             Kind::Hello => match u32::try_from(number).map_err(|_| wrong_head())? {
-                VERSION => {
+                version if ACCEPTED.contains(&version) => {
                     let hello: Hello = cold_back(kind, payload)?;
                     Identity::new(&hello.vm, hello.host, &hello.host_name, &hello.cpu)?;
                     if hello.control.as_deref().is_some_and(|control| !is_name(control)) {

@@ -45,7 +45,7 @@ fn bulk() -> impl Strategy<Value = Bytes> {
 fn message() -> impl Strategy<Value = Message> {
     prop_oneof![
         hello().prop_map(|hello| Message::Hello(Box::new(hello))),
-        (VERSION + 1..u32::MAX).prop_map(|version| Message::OtherVersion { version }),
+        (ACCEPTED.end() + 1..u32::MAX).prop_map(|version| Message::OtherVersion { version }),
         Just(Message::Welcome),
         refusal().prop_map(|refusal| Message::Refuse(Box::new(refusal))),
         bulk().prop_map(Message::Boot),
@@ -153,7 +153,7 @@ fn a_message_too_short_for_its_token_is_none_and_other_versions_need_none() {
         let short = matches!(decoded, Err(MessageError::Length { length: 7, .. }));
         assert!(short || kind == Kind::Refuse, "{kind:?}: {decoded:?}");
     }
-    for version in (1..VERSION).chain([VERSION + 1]) {
+    for version in (1..*ACCEPTED.start()).chain([ACCEPTED.end() + 1]) {
         let decoded = Envelope::decode(Head { kind: Kind::Hello, number: version.into(), count: 0 }, b"x").unwrap();
         let message = Message::OtherVersion { version };
         assert_eq!(decoded, Envelope { generation: 0, message });

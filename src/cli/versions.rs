@@ -1,0 +1,51 @@
+//! `lockstep versions`: lists the processes of a cluster with their versions.
+
+use std::process::ExitCode;
+
+use lockstep_transport::program_version;
+use serde_json::json;
+
+use super::cluster::{ClusterArgs, look_through};
+use super::table::Table;
+use super::volume::CatalogueArgs;
+use crate::cluster::versions::{self, ProcessVersion};
+use crate::process::runtime;
+
+/// List the arbiters, agents, storage nodes, primaries and backups of a cluster, with the version that each one runs.
+///
+/// A process keeps its version when the program's file is replaced. So this shows what an upgrade has left to do.
+#[derive(Clone, Debug, clap::Args)]
+pub struct VersionsArgs {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    /// Print one JSON object per line, for programs
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs `lockstep versions`.
+pub fn run(args: VersionsArgs) -> anyhow::Result<ExitCode> {
+    let all = runtime()?.block_on(ask(&args.cluster))?;
+    if args.json {
+        super::print(&all.iter().map(|process| format!("{}\n", json!(process))).collect::<String>())?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let mut table = Table::new(["PROCESS", "NAME", "HOST", "VERSION"]);
+    for ProcessVersion { kind, name, host, version } in all.iter().cloned() {
+        let (name, version) = (name.unwrap_or_else(|| "-".into()), version.unwrap_or_else(|| "unreachable".into()));
+        table.row([kind.as_str().into(), name, host, version]);
+    }
+    let own = program_version();
+    let same = all.iter().filter(|process| process.version.as_deref() == Some(own)).count();
+    super::print(&format!("{table}{same} of {} run the version of this command, {own}\n", all.len()))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn ask(cluster: &ClusterArgs) -> anyhow::Result<Vec<ProcessVersion>> {
+    let sessions = cluster.open()?;
+    let mut all = versions::of_records(&look_through(&sessions).await?);
+    let catalogue = CatalogueArgs { arbiter: cluster.arbiter.clone() }.read().await?.newest();
+    all.extend(versions::of_servers(cluster.arbiter.servers(), &catalogue.catalogue).await);
+    all.sort();
+    Ok(all)
+}

@@ -1,0 +1,41 @@
+//! Tests that this build tells its version, and speaks the protocols of the previous release.
+
+use std::ops::RangeInclusive;
+use std::process::Command;
+
+use lockstep::replication::message as pair;
+use lockstep::testbed::process::{Process, lockstep, program};
+use lockstep_ensemble::peer::message as arbiters;
+use lockstep_store::wire as storage;
+
+/// The version of a protocol that a program sends, and those that it accepts.
+type Spoken = (u32, RangeInclusive<u32>);
+
+#[test]
+fn this_build_and_the_previous_release_accept_what_the_other_sends() {
+    // The last column changes with each release, together with `released` in `scripts/campaign`.
+    let protocols: [(&str, Spoken, Spoken); 4] = [
+        ("the logging channel", (pair::VERSION, pair::ACCEPTED), (9, 9..=9)),
+        ("the arbiters' protocol", (arbiters::VERSION, arbiters::ACCEPTED), (1, 1..=1)),
+        ("the storage nodes' protocol", (storage::FORMAT, storage::ACCEPTED), (2, 2..=2)),
+        (
+            "the cluster's records",
+            (lockstep::cluster::records::VERSION, 1..=lockstep::cluster::records::VERSION),
+            (1, 1..=1),
+        ),
+    ];
+    for (name, (sends, accepts), (released_sends, released_accepts)) in protocols {
+        assert!(accepts.contains(&sends) && accepts.contains(&released_sends), "{name}: a version is not accepted");
+        assert!(released_accepts.contains(&sends), "{name}: accept version {sends} one release before sending it");
+    }
+}
+
+#[test]
+fn the_version_names_the_release_and_the_build() {
+    let output = |command| Process::start("command", command, None).and_then(Process::succeeds).unwrap();
+    let mut readelf = Command::new("readelf");
+    readelf.arg("--notes").arg(program()).env("LC_ALL", "C");
+    let notes = output(readelf);
+    let build = &notes.split_once("Build ID: ").expect("the linker writes one").1[..8];
+    assert_eq!(output(lockstep(["--version"])), format!("lockstep {}+{build}\n", env!("CARGO_PKG_VERSION")));
+}
