@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::ensemble::{Arbiters, Kind};
 use super::eventually;
-use super::process::{Process, lockstep};
+use super::process::{Process, lockstep_at, program};
 use super::site::Namespace;
 use crate::agent::process_table::processes_of;
 use crate::arbiter::uri::ArbiterUri;
@@ -64,10 +64,21 @@ impl Agents {
 
     /// Starts the agent of a new host with these further options. [`Process::restart`] starts it again.
     pub fn boot(&mut self, host: &'static str, namespace: Option<&Namespace>, options: &str) -> anyhow::Result<()> {
+        self.boot_at(&program(), host, namespace, options)
+    }
+
+    /// The same with another copy or release of the program.
+    pub fn boot_at(
+        &mut self,
+        program: &Path,
+        host: &'static str,
+        namespace: Option<&Namespace>,
+        options: &str,
+    ) -> anyhow::Result<()> {
         let data = self.data(host).display().to_string();
         let words = ["agent", "--arbiter", &self.uri, "--host", host, "--data", &data];
         let words = words.into_iter().chain(options.split_whitespace());
-        let agent = Process::lockstep(&format!("agent of {host}"), namespace, words)?;
+        let agent = Process::lockstep_at(program, &format!("agent of {host}"), namespace, words)?;
         self.agents.insert(host, agent);
         Ok(())
     }
@@ -135,7 +146,12 @@ impl Agents {
 
     /// Runs a `lockstep` command for this cluster.
     pub fn lockstep(&self, words: &str) -> anyhow::Result<Output> {
-        let mut command = lockstep(words.split(' '));
+        self.lockstep_at(&program(), words)
+    }
+
+    /// The same with another copy or release of the program.
+    pub fn lockstep_at(&self, program: &Path, words: &str) -> anyhow::Result<Output> {
+        let mut command = lockstep_at(program, words.split(' '));
         command.env("LOCKSTEP_ARBITER", &self.uri);
         Process::start(words, command, self.namespace.as_ref())?.output()
     }

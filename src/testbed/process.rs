@@ -4,7 +4,7 @@
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{Builder, JoinHandle};
@@ -37,7 +37,12 @@ pub fn program() -> PathBuf {
 
 /// A `lockstep` command. Variables that change what it prints are removed from its environment.
 pub fn lockstep(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Command {
-    let mut command = Command::new(program());
+    lockstep_at(&program(), arguments)
+}
+
+/// The same with another copy or release of the program.
+pub fn lockstep_at(program: &Path, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Command {
+    let mut command = Command::new(program);
     command.args(arguments).env_remove("LOCKSTEP_LOG").env_remove("RUST_BACKTRACE");
     command.envs(lockstep_transport::environment());
     command
@@ -133,7 +138,17 @@ impl Process {
         namespace: Option<&Namespace>,
         arguments: impl IntoIterator<Item = impl AsRef<OsStr>>,
     ) -> anyhow::Result<Self> {
-        let mut command = lockstep(arguments);
+        Self::lockstep_at(&program(), name, namespace, arguments)
+    }
+
+    /// The same with another copy or release of the program.
+    pub fn lockstep_at(
+        program: &Path,
+        name: &str,
+        namespace: Option<&Namespace>,
+        arguments: impl IntoIterator<Item = impl AsRef<OsStr>>,
+    ) -> anyhow::Result<Self> {
+        let mut command = lockstep_at(program, arguments);
         command.env("LOCKSTEP_LOG", "lockstep=info");
         Self::start(name, command, namespace)
     }

@@ -54,6 +54,11 @@ pub fn channel_address(host: usize) -> String {
     format!("10.9.1.{}", host + 1)
 }
 
+/// A host's address in the network of the arbiters.
+fn manage_address(host: usize) -> String {
+    format!("10.9.2.{}", host + 1)
+}
+
 /// An arbiter's address.
 pub fn arbiter_address(arbiter: usize) -> String {
     format!("10.9.2.{}", arbiter + 21)
@@ -170,6 +175,10 @@ pub enum Cable {
     Arbiter(usize),
     /// The path between two hosts on the network of the logging channels. Their paths to others are not affected.
     Between(usize, usize),
+    /// The same between two arbiters.
+    BetweenArbiters(usize, usize),
+    /// The same between a host and an arbiter.
+    HostToArbiter(usize, usize),
 }
 
 /// The switch's port for a host on the guests' network.
@@ -233,14 +242,15 @@ impl Site {
         for bridge in ["guests", "channel", "manage"] {
             run(&format!("ip -n {switch} link add {bridge} up type bridge mcast_snooping 0"))?;
         }
-        // The address of observers, whom no cut link affects.
+        // The addresses of observers, whom no cut link affects.
+        run(&format!("ip -n {switch} address add 10.9.1.254/24 dev channel"))?;
         run(&format!("ip -n {switch} address add 10.9.2.254/24 dev manage"))?;
         for machine in machines {
             match machine {
                 Machine::Host(host) => {
                     site.plug(machine, "guests", &guests_port(host), None)?;
                     site.plug(machine, "channel", &port(Cable::Channel(host)), Some(channel_address(host)))?;
-                    site.plug(machine, "manage", &port(Cable::Manage(host)), Some(format!("10.9.2.{}", host + 1)))?;
+                    site.plug(machine, "manage", &port(Cable::Manage(host)), Some(manage_address(host)))?;
                     let namespace = site.host(host);
                     run(&format!("ip -n {namespace} link add bridge up type bridge mcast_snooping 0"))?;
                     run(&format!("ip -n {namespace} tuntap add tap0 mode tap"))?;
@@ -301,12 +311,18 @@ impl Site {
     }
 
     fn change(&self, cable: Cable, how: &str, rule: &str) -> anyhow::Result<()> {
-        let Cable::Between(one, other) = cable else {
-            return run(&format!("ip -n {} link set {} {how}", self.switch(), port(cable)));
+        let on_channel = |host| (self.host(host), channel_address(host));
+        let arbiter = |arbiter| (self.namespace(Machine::Arbiter(arbiter)), arbiter_address(arbiter));
+        let (one, other) = match cable {
+            Cable::Between(one, other) => (on_channel(one), on_channel(other)),
+            Cable::BetweenArbiters(one, other) => (arbiter(one), arbiter(other)),
+            Cable::HostToArbiter(host, other) => ((self.host(host), manage_address(host)), arbiter(other)),
+            Cable::Guests(_) | Cable::Channel(_) | Cable::Manage(_) | Cable::Arbiter(_) => {
+                return run(&format!("ip -n {} link set {} {how}", self.switch(), port(cable)));
+            }
         };
-        for (here, there) in [(one, other), (other, one)] {
-            let (here, there) = (self.host(here), channel_address(there));
-            run(&format!("ip netns exec {here} iptables -w {rule} INPUT -i channel -s {there} -j DROP"))?;
+        for ((here, _), (_, there)) in [(&one, &other), (&other, &one)] {
+            run(&format!("ip netns exec {here} iptables -w {rule} INPUT -s {there} -j DROP"))?;
         }
         Ok(())
     }
@@ -339,6 +355,8 @@ fn port(cable: Cable) -> String {
         Cable::Channel(host) => format!("channel-{}", NAMES[host]),
         Cable::Manage(host) => format!("manage-{}", NAMES[host]),
         Cable::Arbiter(arbiter) => format!("manage-{}", arbiter + 1),
-        Cable::Between(..) => unreachable!("two hosts share no cable of their own"),
+        Cable::Between(..) | Cable::BetweenArbiters(..) | Cable::HostToArbiter(..) => {
+            unreachable!("two machines share no cable of their own")
+        }
     }
 }

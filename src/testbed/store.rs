@@ -59,6 +59,18 @@ pub fn address() -> String {
     format!("127.{}.{}.{count}", 1 + process / 250 % 250, 1 + process % 250)
 }
 
+/// The options with which `qemu-img` reaches the volume `v` at a node on another host: its keys, which are written to
+/// `directory`, and the image.
+#[cfg(feature = "tls")]
+pub fn nbd_with_keys(address: &str, directory: &std::path::Path) -> anyhow::Result<[String; 2]> {
+    super::keys::write_for_qemu(directory)?;
+    let server = format!("file.driver=nbd,file.host={address},file.port=10809,file.export=v");
+    Ok([
+        format!("--object tls-creds-x509,id=keys,endpoint=client,dir={}", directory.display()),
+        format!("driver=raw,{server},file.tls-creds=keys,file.tls-hostname=storage.lockstep"),
+    ])
+}
+
 impl Store {
     /// Starts the nodes, and creates the volume `v` on all of them. They are on loopback, or on the arbiters' machines
     /// of a site.
@@ -115,13 +127,7 @@ impl Store {
     /// The options of `qemu-img` for the same from another host. The keys are in `directory`.
     #[cfg(feature = "tls")]
     pub fn nbd_with_keys(&self, node: usize, directory: &std::path::Path) -> anyhow::Result<[String; 2]> {
-        super::keys::write_for_qemu(directory)?;
-        let (address, keys) = (&self.nodes[node].address, directory.display());
-        let server = format!("file.driver=nbd,file.host={address},file.port=10809,file.export=v");
-        Ok([
-            format!("--object tls-creds-x509,id=keys,endpoint=client,dir={keys}"),
-            format!("driver=raw,{server},file.tls-creds=keys,file.tls-hostname=storage.lockstep"),
-        ])
+        nbd_with_keys(&self.nodes[node].address, directory)
     }
 
     /// Waits until this many nodes have the whole volume `v`.

@@ -196,7 +196,7 @@ pub fn audit(site: &Site) -> Vec<u64> {
          high))");
     assert!(wrong.is_empty(), "balances that no transactions made: {wrong:?}");
     assert_eq!(ask("SELECT sum(balance) FROM account"), [["0"]], "money was made or lost");
-    ask("CREATE EXTENSION amcheck");
+    ask("CREATE EXTENSION IF NOT EXISTS amcheck");
     // An error is a damaged index.
     ask("SELECT bt_index_check(index.oid, true) FROM pg_class index JOIN pg_am ON pg_am.oid = relam \
          WHERE amname = 'btree' AND relkind = 'i'");

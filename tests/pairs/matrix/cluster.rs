@@ -1,16 +1,17 @@
 //! The processes of the seven machines: three arbiters, and an agent on each host with its VM processes. A client on
 //! the switch follows the cluster's records and every change of the VM's register.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use lockstep::cluster::view::{Condition, View};
 use lockstep::console::status::{Role, Status};
 use lockstep::testbed::agents::Agents;
 use lockstep::testbed::ensemble::four_letters;
-use lockstep::testbed::process::Process;
+use lockstep::testbed::process::{Process, program};
 use lockstep::testbed::site::{CLIENT, Cable, GUEST, MAC, Machine, NAMES, Site, arbiter_address, channel_address};
 use nix::sys::signal::Signal;
+use nix::unistd::Pid;
 use tempfile::TempDir;
 
 use super::fault::{Injection, Parts};
@@ -26,9 +27,11 @@ type Winners = Arc<Mutex<Vec<(u64, usize)>>>;
 
 pub struct Cluster {
     arbiters: Vec<Process>,
-    agents: Agents,
+    pub agents: Agents,
     winners: Winners,
-    _directory: TempDir,
+    has_storage: bool,
+    /// A directory for each machine, with its own copy of the program.
+    directory: TempDir,
     /// The machines and links. It is dropped last, because it ends all remaining processes.
     pub site: Site,
 }
@@ -43,10 +46,50 @@ fn uri() -> String {
     format!("zk://{}", addresses.join(","))
 }
 
+/// The command that boots the VM from a root image on the hosts a and b. `rest` ends with the guest's program.
+pub fn protect(root: &str, timeout_ms: u64, rest: &str) -> String {
+    format!(
+        "protect {VM} --root {root} --memory 512 --net mac={MAC},ip={GUEST}/24,gw={CLIENT} --timeout {timeout_ms} \
+         --primary a --backup b {rest}"
+    )
+}
+
+/// All machines that run lockstep.
+pub fn machines() -> impl Iterator<Item = Machine> {
+    (0..HOSTS).map(Machine::Host).chain((0..ARBITERS).map(Machine::Arbiter))
+}
+
+/// A machine's file or directory of this name.
+fn path_on(directory: &Path, machine: Machine, name: &str) -> PathBuf {
+    let machine = match machine {
+        Machine::Host(host) => NAMES[host].to_owned(),
+        Machine::Arbiter(arbiter) => (arbiter + 1).to_string(),
+        Machine::Client => "client".into(),
+    };
+    directory.join(machine).join(name)
+}
+
+/// Replaces the file `installed` by a program, as a package does.
+fn install(program: &Path, installed: &Path) {
+    let new = installed.with_extension("new");
+    std::fs::create_dir_all(installed.parent().expect("a machine's directory")).expect("a directory");
+    std::fs::hard_link(program, &new).or_else(|_| std::fs::copy(program, &new).map(drop)).expect("a copy");
+    std::fs::rename(new, installed).expect("a new name");
+}
+
 impl Cluster {
     /// Starts everything, and a protected VM that answers its clients.
     #[track_caller]
     pub fn start(timeout_ms: u64) -> Cluster {
+        let cluster = Cluster::without_vm(&program(), false);
+        cluster.does(&protect(&redis_image(), timeout_ms, "-- redis-server --protected-mode no"));
+        cluster
+    }
+
+    /// Installs a program on all machines, and starts the arbiters and agents. With `has_storage`, each agent also runs
+    /// a storage node.
+    #[track_caller]
+    pub fn without_vm(program: &Path, has_storage: bool) -> Cluster {
         let site = Site::new(HOSTS, ARBITERS).unwrap();
         let client = site.client();
         // Limit the client's time between TCP retransmissions, so that it does not add to the measured pause. Kernels
@@ -55,38 +98,79 @@ impl Cluster {
         within(Some(&client), || {
             if std::fs::exists(limit).is_ok_and(|there| there) {
                 std::fs::write(limit, "1000").expect("root may set it");
+                // With the usual number of retries, the client would now give a connection up after 15 s.
+                std::fs::write("/proc/sys/net/ipv4/tcp_retries2", "255").expect("root may set it");
             }
         });
-        let directory = tempfile::tempdir().expect("a temporary directory");
+        let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
+        let path = |machine, name| path_on(directory.path(), machine, name);
+        machines().for_each(|machine| install(program, &path(machine, "lockstep")));
         let peers: Vec<String> =
             (0..ARBITERS).map(|arbiter| format!("{}={}:7710", arbiter + 1, arbiter_address(arbiter))).collect();
         let start = |arbiter: usize| {
-            let (name, data) = (format!("arbiter {}", arbiter + 1), directory.path().join(format!("{arbiter}")));
-            let (id, data) = ((arbiter + 1).to_string(), data.display().to_string());
+            let (name, machine) = (format!("arbiter {}", arbiter + 1), Machine::Arbiter(arbiter));
+            let (id, data) = ((arbiter + 1).to_string(), path(machine, "data").display().to_string());
             let words = ["arbiter", "--id", &id, "--peers", &peers.join(","), "--data", &data];
-            Process::lockstep(&name, Some(&site.namespace(Machine::Arbiter(arbiter))), words).unwrap()
+            Process::lockstep_at(&path(machine, "lockstep"), &name, Some(&site.namespace(machine)), words).unwrap()
         };
         let arbiters = (0..ARBITERS).map(start).collect();
         let mut agents = Agents::follow(&uri(), Some(site.switch())).unwrap();
         let winners = Winners::default();
         watch_the_register(&agents, &winners);
         for (host, name) in NAMES.iter().enumerate() {
-            let address = channel_address(host);
-            let options = format!("--address {address} --bridge bridge --uplink guests --capacity 1024");
-            agents.boot(name, Some(&site.host(host)), &options).unwrap();
+            let (address, machine) = (channel_address(host), Machine::Host(host));
+            let mut options = format!("--address {address} --bridge bridge --uplink guests --capacity 1024");
+            if has_storage {
+                options += &format!(" --store {}", path(machine, "data").display());
+            }
+            agents.boot_at(&path(machine, "lockstep"), name, Some(&site.host(host)), &options).unwrap();
         }
-        let mut cluster = Cluster { arbiters, agents, winners, _directory: directory, site };
+        let mut cluster = Cluster { arbiters, agents, winners, has_storage, directory, site };
         eventually("all hosts are listed", || {
             // A daemon that cannot start has ended by now, and its host would never be listed.
             cluster.nothing_is_wrong();
             (cluster.view()?.hosts.len() == HOSTS).then_some(())
         });
-        cluster.does(&format!(
-            "protect {VM} --root {} --memory 512 --net mac={MAC},ip={GUEST}/24,gw={CLIENT} --timeout {timeout_ms} \
-             --primary a --backup b -- redis-server --protected-mode no",
-            redis_image()
-        ));
         cluster
+    }
+
+    /// A machine's file or directory of this name.
+    pub fn path(&self, machine: Machine, name: &str) -> PathBuf {
+        path_on(self.directory.path(), machine, name)
+    }
+
+    /// Replaces the program on a machine. Its processes go on.
+    pub fn install(&self, machine: Machine, program: &Path) {
+        install(program, &self.path(machine, "lockstep"));
+    }
+
+    /// The agent or the arbiter of a machine.
+    pub fn daemon(&mut self, machine: Machine) -> &mut Process {
+        match machine {
+            Machine::Host(host) => self.agents.agent(NAMES[host]),
+            Machine::Arbiter(arbiter) => &mut self.arbiters[arbiter],
+            Machine::Client => unreachable!("the client has no daemon"),
+        }
+    }
+
+    /// The processes of a host that were started as one of these subcommands.
+    pub fn processes(&self, host: usize, subcommands: &[&str]) -> Vec<Pid> {
+        let is_wanted = |pid: &Pid| {
+            let command = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            command.split('\0').nth(1).is_some_and(|subcommand| subcommands.contains(&subcommand))
+        };
+        self.site.host(host).processes().into_iter().filter(is_wanted).collect()
+    }
+
+    /// What `lockstep versions` lists: the kind and the version of each process.
+    #[track_caller]
+    pub fn versions(&self) -> Vec<(String, String)> {
+        let parse = |line: &str| {
+            let process: serde_json::Value = serde_json::from_str(line).expect("JSON");
+            let text = |field: &str| process[field].as_str().unwrap_or_default().to_owned();
+            (text("kind"), text("version"))
+        };
+        self.agents.does("versions --json").unwrap().lines().map(parse).collect()
     }
 
     /// Runs a `lockstep` command on the switch, which must succeed.
@@ -108,6 +192,12 @@ impl Cluster {
     /// The log of the VM's processes on a host.
     fn log(&self, host: usize) -> PathBuf {
         self.agents.data(NAMES[host]).join(format!("{VM}.log"))
+    }
+
+    /// The logs of all processes that a host's agent has started.
+    pub fn logs(&self, host: usize) -> Vec<PathBuf> {
+        let files = self.agents.data(NAMES[host]).read_dir().into_iter().flatten().flatten();
+        files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|kind| kind == "log")).collect()
     }
 
     /// The status of the newest VM process on a host. `None`: none answers.
@@ -168,7 +258,7 @@ impl Cluster {
         let spare = 3 - primary - backup;
         for (host, name) in NAMES.iter().enumerate() {
             let there = self.site.host(host).processes().len();
-            let wanted = if host == spare { 1 } else { 2 };
+            let wanted = 1 + usize::from(host != spare) + usize::from(self.has_storage);
             if there != wanted {
                 return Err(format!("{there} processes on {name}, not {wanted}"));
             }
@@ -192,11 +282,7 @@ impl Cluster {
                 while !self.site.namespace(machine).processes().is_empty() {
                     self.site.namespace(machine).signal(Signal::SIGKILL);
                 }
-                match machine {
-                    Machine::Host(host) => self.agents.agent(NAMES[host]).kill(),
-                    Machine::Arbiter(arbiter) => self.arbiters[arbiter].kill(),
-                    Machine::Client => {}
-                }
+                self.daemon(machine).kill();
             }
         }
     }
@@ -207,9 +293,9 @@ impl Cluster {
         match injection {
             Injection::Cut(cable) => self.site.mend(cable).unwrap(),
             Injection::Freeze(machine) => self.site.namespace(machine).signal(Signal::SIGCONT),
-            Injection::Kill(Machine::Host(host)) => self.agents.agent(NAMES[host]).restart().unwrap(),
-            Injection::Kill(Machine::Arbiter(arbiter)) => self.arbiters[arbiter].restart().unwrap(),
-            Injection::Kill(Machine::Client) => unreachable!("the client is not killed"),
+            // Two faults that overlap may have killed it, and the other one is repaired already.
+            Injection::Kill(machine) if !self.daemon(machine).is_over() => {}
+            Injection::Kill(machine) => self.daemon(machine).restart().unwrap(),
         }
     }
 
@@ -221,13 +307,27 @@ impl Cluster {
             let said = process.said();
             assert!(!said.iter().any(|line| line.contains("panicked")), "{said:?}");
         }
-        for (host, name) in NAMES.iter().enumerate() {
-            let log = self.log(host);
+        for log in (0..HOSTS).flat_map(|host| self.logs(host)) {
             let said = std::fs::read_to_string(&log).unwrap_or_default();
             let wrong: Vec<&str> =
                 said.lines().filter(|line| line.contains("panicked") || line.contains("diverge")).collect();
-            assert!(wrong.is_empty(), "a side on {name}: {wrong:?}");
+            assert!(wrong.is_empty(), "{}: {wrong:?}", log.display());
         }
+    }
+
+    /// Copies the output of all processes to a directory that stays.
+    fn keep_logs(&mut self) -> std::io::Result<PathBuf> {
+        let kept = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?.keep();
+        for machine in machines() {
+            let daemon = path_on(&kept, machine, "daemon.log");
+            std::fs::create_dir(daemon.parent().expect("a machine's directory"))?;
+            std::fs::write(&daemon, self.daemon(machine).said().join("\n"))?;
+            let Machine::Host(host) = machine else { continue };
+            for log in self.logs(host) {
+                std::fs::copy(&log, daemon.with_file_name(log.file_name().expect("a file")))?;
+            }
+        }
+        Ok(kept)
     }
 
     /// Prints the latest output of each host and its VM processes.
@@ -250,6 +350,10 @@ impl Drop for Cluster {
             // Continue all hosts first: commands that query a stopped host would hang.
             (0..HOSTS).for_each(|host| self.site.host(host).signal(Signal::SIGCONT));
             self.tell();
+            match self.keep_logs() {
+                Ok(kept) => eprintln!("the logs of all processes are kept in {}", kept.display()),
+                Err(error) => eprintln!("the logs cannot be kept: {error}"),
+            }
         }
         for cable in (0..ARBITERS).map(Cable::Arbiter) {
             self.site.mend(cable).unwrap();

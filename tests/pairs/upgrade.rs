@@ -1,0 +1,186 @@
+//! Tests that a cluster of the previous release is upgraded by the steps of `docs/guide/upgrading.md` while PostgreSQL
+//! runs on it: no connection breaks, no commit is lost, and no old process is left.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use lockstep::testbed::process::program;
+use lockstep::testbed::site::{Machine, NAMES};
+use nix::sys::signal::{Signal, kill};
+
+use crate::common::linux::{postgres_image_by, postgres_program};
+use crate::common::pair::{needs_kvm, turn};
+use crate::common::{Random, count_from, eventually, seed};
+use crate::matrix::cluster::{Cluster, VM, machines, protect};
+use crate::matrix::schedule::{Fault, Group};
+use crate::matrix::storage::STORED;
+use crate::matrix::{ARBITERS, HOSTS};
+use crate::net::tellers::{Tellers, audit, database};
+
+/// A cluster under load.
+struct Upgrade {
+    cluster: Cluster,
+    tellers: Tellers,
+    /// The previous release.
+    old: PathBuf,
+    /// The version of this build.
+    new_version: String,
+}
+
+impl Upgrade {
+    /// Waits until the cluster is complete and has served all sessions. Returns the hosts of the primary and the backup,
+    /// and the spare.
+    #[track_caller]
+    fn settles(&mut self, step: &str) -> [usize; HOSTS] {
+        println!("{step}");
+        self.tellers.go_on(3);
+        let hosts = self.cluster.heals().hosts;
+        self.cluster.nothing_is_wrong();
+        hosts
+    }
+
+    /// Runs a command of this build.
+    #[track_caller]
+    fn does(&mut self, command: &str) -> [usize; HOSTS] {
+        self.cluster.does(command);
+        self.settles(&format!("lockstep {command}"))
+    }
+
+    /// The number of processes of a kind that `lockstep versions` lists with this build's version.
+    #[track_caller]
+    fn new_ones(&self, kind: &str) -> usize {
+        self.cluster.versions().iter().filter(|listed| listed.0 == kind && listed.1 == self.new_version).count()
+    }
+
+    /// Whether the primary and the backup are of this build.
+    #[track_caller]
+    fn replicas_are_new(&self) -> [bool; 2] {
+        ["primary", "backup"].map(|kind| self.new_ones(kind) == 1)
+    }
+
+    /// Installs a program on a machine, and restarts the machine's daemon as systemd does.
+    #[track_caller]
+    fn installs(&mut self, machine: Machine, program: &Path) {
+        self.cluster.install(machine, program);
+        let daemon = self.cluster.daemon(machine);
+        daemon.signal(Signal::SIGTERM);
+        assert!(daemon.ends().unwrap().success(), "{:?}", daemon.said());
+        daemon.restart().unwrap();
+        if let Machine::Host(host) = machine {
+            let agents = &self.cluster.agents;
+            agents.sees("the agent is back", |view| agents.is_listed(view, NAMES[host]).then_some(())).unwrap();
+        }
+        self.settles(&format!("{machine:?} has {}", program.display()));
+    }
+
+    /// Ends the storage node of a host. Its agent starts the installed program in its place.
+    #[track_caller]
+    fn replaces_storage_node(&mut self, host: usize) {
+        let before = self.new_ones("store");
+        kill(self.cluster.processes(host, &["store"])[0], Signal::SIGTERM).expect("the node runs");
+        eventually("the new node answers", || (self.new_ones("store") > before).then_some(()));
+        self.settles(&format!("the storage node on {} is replaced", NAMES[host]));
+    }
+
+    /// Runs the commands that only read, with the programs of both releases.
+    #[track_caller]
+    fn both_command_lines_work(&self) {
+        let of_vm = ["status", "events", "history"].map(|command| format!("{command} {VM}"));
+        for program in [&self.old, &program()] {
+            for command in ["hosts", "vms", "volume status v"].into_iter().chain(of_vm.iter().map(String::as_str)) {
+                let output = self.cluster.agents.lockstep_at(program, command).unwrap();
+                assert!(output.status.success(), "{} {command}: {output:?}", program.display());
+            }
+        }
+    }
+}
+
+fn file_of(path: impl AsRef<Path>) -> (u64, u64) {
+    let file = path.as_ref().metadata().expect("a program");
+    (file.dev(), file.ino())
+}
+
+#[test]
+#[ignore = "needs the previous release: scripts/campaign upgrade"]
+fn a_cluster_is_upgraded_under_load() {
+    needs_kvm();
+    let _turn = turn();
+    let old = PathBuf::from(std::env::var_os("LOCKSTEP_RELEASED").expect("LOCKSTEP_RELEASED names the old program"));
+    let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
+    let (cluster, image) = (Cluster::without_vm(&old, true), PathBuf::from(database(files.path())));
+    cluster.create_volume(&old, &image);
+    let postgres =
+        format!("{STORED} --user postgres -- {} -D /data/pg -k /tmp -h 0.0.0.0", postgres_program("postgres"));
+    let boot = protect(&postgres_image_by(&old), count_from("LOCKSTEP_TIMEOUT_MS", 1000), &postgres);
+    let booted = cluster.agents.lockstep_at(&old, &boot).unwrap();
+    assert!(booted.status.success(), "{booted:?}");
+    let tellers = Tellers::begin(&cluster.site, &mut Random::new(seed()));
+    let new_version = cluster.agents.does("--version").unwrap().trim().trim_start_matches("lockstep ").into();
+    let mut upgrade = Upgrade { cluster, tellers, old: old.clone(), new_version };
+    upgrade.settles("the previous release runs PostgreSQL");
+    let versions = upgrade.cluster.versions();
+    assert!(versions.iter().all(|(_, version)| ![&*upgrade.new_version, ""].contains(&&**version)), "{versions:?}");
+
+    // The new command line controls the old VM.
+    upgrade.both_command_lines_work();
+    upgrade.cluster.does(&format!("pause {VM}"));
+    upgrade.does(&format!("resume {VM}"));
+    upgrade.does(&format!("switch {VM}"));
+
+    for arbiter in 0..ARBITERS {
+        upgrade.installs(Machine::Arbiter(arbiter), &program());
+        assert_eq!(upgrade.new_ones("arbiter"), arbiter + 1);
+    }
+    for host in 0..HOSTS {
+        upgrade.installs(Machine::Host(host), &program());
+        assert_eq!(upgrade.new_ones("agent"), host + 1);
+        upgrade.replaces_storage_node(host);
+        upgrade.both_command_lines_work();
+    }
+
+    // A new backup joins the old primary and takes over. The old process follows it.
+    let [_, _, spare] = upgrade.settles("only the VM's processes are left");
+    let [primary, ..] = upgrade.does(&format!("place {VM} --backup {}", NAMES[spare]));
+    assert_eq!(upgrade.replicas_are_new(), [false, true]);
+    let [_, backup, spare] = upgrade.does(&format!("switch {VM}"));
+    assert_eq!((backup, upgrade.replicas_are_new()), (primary, [true, false]));
+    upgrade.both_command_lines_work();
+
+    // Not a step of the guide: a host that is not upgraded yet protects the new primary, and can take over from it.
+    upgrade.installs(Machine::Host(spare), &old);
+    upgrade.does(&format!("place {VM} --backup {}", NAMES[spare]));
+    upgrade.does(&format!("switch {VM}"));
+    assert_eq!(upgrade.replicas_are_new(), [false, true]);
+    upgrade.installs(Machine::Host(spare), &program());
+    upgrade.does(&format!("switch {VM}"));
+    assert_eq!(upgrade.replicas_are_new(), [true, false]);
+
+    // The last old process is replaced, in the way that needs no third host.
+    upgrade.cluster.does(&format!("unprotect {VM}"));
+    upgrade.does(&format!("protect {VM} --backups 1"));
+    let versions = upgrade.cluster.versions();
+    assert!(versions.len() == 11 && versions.iter().all(|listed| listed.1 == upgrade.new_version), "{versions:?}");
+    for machine in machines() {
+        let installed = file_of(upgrade.cluster.path(machine, "lockstep"));
+        for process in upgrade.cluster.site.namespace(machine).processes() {
+            assert_eq!(file_of(format!("/proc/{process}/exe")), installed, "process {process} on {machine:?}");
+        }
+    }
+
+    // Both releases have written the log, and its guest has the old kernel.
+    Fault::KillAll(Group::Replicas).inject(&mut upgrade.cluster);
+    upgrade.settles("the VM is restored from its log");
+    let Upgrade { mut cluster, tellers, .. } = upgrade;
+    let committed: Vec<u64> = tellers.finish().iter().map(|ended| ended.len() as u64).collect();
+    assert_eq!(audit(&cluster.site), committed, "what is there, and what was committed");
+
+    // The old kernel boots again after a reset, and the new one finds the same data.
+    cluster.does(&format!("reset {VM}"));
+    assert_eq!(audit(&cluster.site), committed, "after a reset");
+    cluster.does(&format!("stop {VM}"));
+    cluster.read_volume(&image);
+    cluster.does(&format!("protect {VM} --boot-anew"));
+    assert_eq!(audit(&cluster.site), committed, "after a boot with the new kernel");
+    cluster.nothing_is_wrong();
+    println!("{} transactions: none lost, no connection broke, no old process is left", committed.iter().sum::<u64>());
+}
