@@ -78,14 +78,19 @@ pub fn stop(args: StopArgs) -> anyhow::Result<ExitCode> {
 
 /// Ends a machine: by itself, or by force after `grace_s` seconds.
 async fn stop_at(addresses: &[String], grace_s: u64) -> anyhow::Result<()> {
-    if grace_s > 0 {
-        let (asked, answer) = ask(addresses, Command::PowerButton, PATIENCE).await?;
-        super::print(&format!("{asked}: {answer}\n"))?;
-        if ends_within(addresses, asked, Duration::from_secs(grace_s)).await {
-            return Ok(());
-        }
+    if grace_s == 0 {
+        return tell(addresses, Command::Stop, PATIENCE).await;
     }
-    tell(addresses, Command::Stop, PATIENCE).await
+    let (asked, answer) = ask(addresses, Command::PowerButton, PATIENCE).await?;
+    super::print(&format!("{asked}: {answer}\n"))?;
+    if ends_within(addresses, asked, Duration::from_secs(grace_s)).await {
+        return Ok(());
+    }
+    match tell(addresses, Command::Stop, PATIENCE).await {
+        // It has ended by itself at the last moment.
+        Err(_) if !may_run(addresses, asked).await => Ok(()),
+        stopped => stopped,
+    }
 }
 
 /// Waits until the guest that the host `asked` is to end has ended, at most for `grace`. Returns whether it has.
