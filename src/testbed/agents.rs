@@ -78,7 +78,7 @@ impl Agents {
         let data = self.data(host).display().to_string();
         let words = ["agent", "--arbiter", &self.uri, "--host", host, "--data", &data];
         let words = words.into_iter().chain(options.split_whitespace());
-        let agent = Process::lockstep_at(program, &format!("agent of {host}"), namespace, words)?;
+        let agent = Process::daemon(program, &format!("agent of {host}"), namespace, words)?;
         self.agents.insert(host, agent);
         Ok(())
     }

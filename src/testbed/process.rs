@@ -138,11 +138,14 @@ impl Process {
         namespace: Option<&Namespace>,
         arguments: impl IntoIterator<Item = impl AsRef<OsStr>>,
     ) -> anyhow::Result<Self> {
-        Self::lockstep_at(&program(), name, namespace, arguments)
+        let mut command = lockstep(arguments);
+        command.env("LOCKSTEP_LOG", "lockstep=info");
+        Self::start(name, command, namespace)
     }
 
-    /// The same with another copy or release of the program.
-    pub fn lockstep_at(
+    /// The same for a daemon, from any copy or release of the program. It gets a session of its own, as the processes
+    /// of agents do: Linux divides the processors between sessions, so a busy VM would otherwise starve it.
+    pub fn daemon(
         program: &Path,
         name: &str,
         namespace: Option<&Namespace>,
@@ -150,6 +153,8 @@ impl Process {
     ) -> anyhow::Result<Self> {
         let mut command = lockstep_at(program, arguments);
         command.env("LOCKSTEP_LOG", "lockstep=info");
+        // SAFETY: between fork and exec, this makes one system call and does not touch the parent's memory.
+        unsafe { command.pre_exec(|| Ok(nix::unistd::setsid().map(drop)?)) };
         Self::start(name, command, namespace)
     }
 

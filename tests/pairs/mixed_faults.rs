@@ -76,7 +76,7 @@ fn no_acknowledged_byte_is_lost_and_the_cluster_heals() {
     eventually("all processes are listed", || (cluster.versions() == all).then_some(()));
 
     // The guest has answered from its memory so far. These two checks read the disk.
-    cluster.does(&format!("stop {VM}"));
+    cluster.stop_vm();
     cluster.read_volume(&image);
     let bytes = written.are_in(&image);
     cluster.does(&format!("protect {VM} --boot-anew"));

@@ -111,7 +111,10 @@ impl Cluster {
             let (name, machine) = (format!("arbiter {}", arbiter + 1), Machine::Arbiter(arbiter));
             let (id, data) = ((arbiter + 1).to_string(), path(machine, "data").display().to_string());
             let words = ["arbiter", "--id", &id, "--peers", &peers.join(","), "--data", &data];
-            Process::lockstep_at(&path(machine, "lockstep"), &name, Some(&site.namespace(machine)), words).unwrap()
+            // Storage nodes keep the processors and the disk busy, and needless elections would make commands fail.
+            let patient = ["--heartbeat", "100", "--election-timeout", "500"].into_iter().filter(|_| has_storage);
+            let words = words.into_iter().chain(patient);
+            Process::daemon(&path(machine, "lockstep"), &name, Some(&site.namespace(machine)), words).unwrap()
         };
         let arbiters = (0..ARBITERS).map(start).collect();
         let mut agents = Agents::follow(&uri(), Some(site.switch())).unwrap();

@@ -10,9 +10,9 @@ use lockstep::testbed::store::nbd_with_keys;
 use serde_json::Value;
 
 use super::HOSTS;
-use super::cluster::Cluster;
+use super::cluster::{Cluster, VM};
 use super::fault::{Injection, Parts};
-use crate::common::eventually;
+use crate::common::{PATIENCE, eventually};
 
 /// The options of `lockstep protect` for a VM whose disk and log are on the storage nodes.
 pub const STORED: &str = "--disk chain://v --log-quorum 2/3";
@@ -29,6 +29,12 @@ impl Cluster {
         let [keys, volume] = self.nbd(0);
         let image = image.display();
         self.qemu_img(&format!("convert {keys} -n --target-is-zero -f raw --target-image-opts {image} {volume}"));
+    }
+
+    /// Ends the guest, and gives it the time to unmount its disk.
+    #[track_caller]
+    pub fn stop_vm(&self) {
+        self.does(&format!("stop {VM} --grace {}", PATIENCE.as_secs()));
     }
 
     /// Copies the volume to a file. Checks that all nodes have the same bytes, and that the file system is sound.
