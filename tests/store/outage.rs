@@ -1,11 +1,10 @@
 //! Tests that a guest outlives every cache below its disk: no completed write is lost, and no request fails, when all
 //! storage nodes restart or all its hosts are lost.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
 use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{program, run};
+use lockstep::testbed::process::run;
 use lockstep::testbed::store::Store;
 use lockstep_store::catalogue::Known;
 use lockstep_store::chain::clients::MAX_CLIENTS;
@@ -17,10 +16,10 @@ use crate::common::pair::Setup;
 use crate::common::seed;
 use crate::logged::Logged;
 use crate::nodes;
-use crate::successive_hosts::{Chain, Disks};
+use crate::successive_hosts::{Chain, Disks, image};
 
-/// A little more than the eighth of its memory that a guest keeps dirty.
-const FILE_MIB: usize = 36;
+/// The least writes before and after a restore.
+const WRITES: u64 = 50;
 
 /// A guest that compares all that it reads with what it has written, and ends at the first I/O error.
 fn stress() -> Setup {
@@ -46,38 +45,30 @@ fn restart_nodes(store: &mut Store) {
     store.nodes.iter_mut().for_each(|node| node.process.restart().unwrap());
 }
 
-/// Lets a program write to `disk` without a flush, calls `lose_all`, and lets the restored program flush. Returns when
-/// the VM has ended.
-fn flushes_after_a_restore(store: &mut Store, disk: &str, lose_all: impl Fn(&mut Store, &mut Logged)) {
-    let script = format!(
-        "b=/bin/busybox; $b yes | $b head -c 1048576 >/tmp/part
-        for i in $($b seq {FILE_MIB}); do $b cat /tmp/part; done >/data/file; echo written; read line; $b sync"
-    );
-    let files = store.files.path().display().to_string();
-    run(&format!("install -D /bin/busybox {files}/root/bin/busybox")).unwrap();
-    run(&format!("{} image make {files}/root.img {files}/root", program().display())).unwrap();
-    let program =
-        Setup::program(format!("{files}/root.img"), ["/bin/busybox", "sh", "-c", &script].map(String::from).into());
-    let mut vm =
-        Logged::start(store, Setup { memory_mib: 272, options: words(&format!("--disk {disk}")), ..program }, "");
-    let console = vm.console();
-    console.shows("written");
+/// Lets a guest number the sectors of `disk` without a flush, calls `lose_all` meanwhile, and stops the restored guest.
+fn writes_through_a_restore(store: &mut Store, disk: &str, lose_all: impl Fn(&mut Store, &mut Logged)) {
+    let guest = Setup::of("disk bench write size=512 sequential=1 seconds=600");
+    let mut vm = Logged::start(store, Setup { options: words(&format!("--disk {disk}")), ..guest }, "");
+    let writes = |vm: &Logged| {
+        reports(&vm.hosts[0].1, "some writes", |status| (status.disk.as_ref()?.writes > WRITES).then_some(()));
+    };
+    writes(&vm);
     lose_all(store, &mut vm);
-    console.type_bytes(b"\n");
-    vm.hosts.pop_front().expect("the restored VM").1.succeeds().unwrap();
+    writes(&vm);
+    let (_, restored) = vm.hosts.pop_front().expect("the restored VM");
+    restored.signal(Signal::SIGTERM);
+    restored.output().unwrap();
 }
 
-/// An image with an empty file system.
-fn file_system(store: &Store) -> PathBuf {
-    let file = store.files.path().join("disk.img");
-    run(&format!("/usr/sbin/mke2fs -q -t ext4 {} 64M", file.display())).unwrap();
-    file
-}
-
-/// Checks the file that the program has flushed.
-fn has_the_file(image: &Path) {
-    let found = Command::new("/usr/sbin/debugfs").args(["-R", "cat /file"]).arg(image).output().unwrap().stdout;
-    assert!(found == b"y\n".repeat(FILE_MIB << 19), "its {} bytes are not those that were written", found.len());
+/// Checks that no sector is missing before the last one that this guest has numbered.
+fn has_no_gap(image: &Path) {
+    let bytes = std::fs::read(image).unwrap();
+    let sectors = bytes.len() as u64 / 512;
+    let mut numbers: Vec<u64> =
+        bytes.chunks(512).map(|sector| u64::from_le_bytes(*sector.first_chunk().unwrap()) % sectors).collect();
+    numbers.truncate(numbers.iter().rposition(|number| *number != 0).map_or(0, |last| last + 1));
+    assert!(numbers.len() as u64 > WRITES);
+    assert_eq!((0..).zip(numbers).find(|(sector, number)| sector != number), None, "a write is lost");
 }
 
 #[test]
@@ -102,26 +93,26 @@ fn a_guest_waits_for_its_nodes_and_can_be_switched_and_stopped_meanwhile() {
 
 #[test]
 fn a_vm_that_is_lost_together_with_all_nodes_finds_what_it_wrote() {
-    let (_turn, mut store) = nodes::start(None, "64M");
-    let (file, nbd) = (file_system(&store), store.nbd(0));
-    run(&format!("qemu-img convert -n --target-is-zero -f raw -O raw {} {nbd}", file.display())).unwrap();
-    flushes_after_a_restore(&mut store, "chain://v", |store, vm| {
+    let (_turn, mut store) = nodes::start(None, "16M");
+    writes_through_a_restore(&mut store, "chain://v", |store, vm| {
         vm.hosts.iter().for_each(|(_, host)| host.signal(Signal::SIGKILL));
         kill_nodes(store);
         restart_nodes(store);
         vm.loses_all(0);
     });
-    run(&format!("qemu-img convert -f raw -O raw {nbd} {}", file.display())).unwrap();
-    has_the_file(&file);
+    let file = store.files.path().join("disk.img");
+    run(&format!("qemu-img convert -f raw -O raw {} {}", store.nbd(0), file.display())).unwrap();
+    has_no_gap(&file);
 }
 
 #[test]
 fn a_vm_that_is_lost_together_with_the_cache_of_its_image_finds_what_it_wrote() {
     let (_turn, mut store) = nodes::start(None, "16M");
-    let file = file_system(&store);
+    let file = store.files.path().join("disk.img");
+    image(&file);
     let disk = format!("{},cache=writeback,faults=seed:1+volatile", file.display());
-    flushes_after_a_restore(&mut store, &disk, |_, vm| vm.loses_all(0));
-    has_the_file(&file);
+    writes_through_a_restore(&mut store, &disk, |_, vm| vm.loses_all(0));
+    has_no_gap(&file);
 }
 
 #[test]
