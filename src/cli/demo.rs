@@ -13,7 +13,7 @@ use super::demo_net::{self, NetArgs};
 use crate::console::client::What;
 use crate::output;
 use crate::process;
-use crate::testbed::pair::Vm;
+use crate::testbed::pair::{Pair, Vm};
 
 /// Watch a guest survive the loss of its host.
 ///
@@ -92,6 +92,11 @@ impl Screen {
 
 async fn show(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     let pair = Vm::loopback("--guest shell")?.pair()?;
+    pair.unless_one_fails(count(args, &pair)).await
+}
+
+/// Lets the guest count, and kills its primary halfway.
+async fn count(args: &DemoArgs, pair: &Pair) -> anyhow::Result<ExitCode> {
     for (role, replica) in [("primary", &pair.primary), ("backup", &pair.backup)] {
         tell(&format!("{role} started: process {}, console {}", replica.pid(), replica.control()?))?;
     }

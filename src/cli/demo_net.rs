@@ -55,6 +55,12 @@ pub async fn show(args: &NetArgs) -> anyhow::Result<ExitCode> {
     tell("two hosts and a client's, in network namespaces; the logging channel on a network of its own")?;
     let _visit = Visit::to(&site.client())?;
     let pair = Vm::on(&site, &format!("--guest {}", args.guest))?.pair()?;
+    pair.unless_one_fails(boot(&pair)).await?;
+    if args.keep { keep(&site, &pair).await } else { pair.unless_one_fails(fail_over(args, &pair)).await }
+}
+
+/// Waits until the server listens, and is protected.
+async fn boot(pair: &Pair) -> anyhow::Result<()> {
     for (role, replica) in [("primary on A", &pair.primary), ("backup on B", &pair.backup)] {
         tell(&format!("{role}: process {}, console {}", replica.pid(), replica.control()?))?;
     }
@@ -62,13 +68,14 @@ pub async fn show(args: &NetArgs) -> anyhow::Result<ExitCode> {
     let said = hear(&mut console, "listening on port").await?;
     tell(&format!("the guest at {GUEST}: {said}"))?;
     drop(console);
-    pair.primary.protected().await?;
-    if args.keep {
-        return keep(&site, &pair).await;
-    }
+    pair.primary.protected().await
+}
+
+/// Kills the primary under load, and shows what the clients saw.
+async fn fail_over(args: &NetArgs, pair: &Pair) -> anyhow::Result<ExitCode> {
     tell(&state("A", &pair.primary).await?)?;
     tell(&state("B", &pair.backup).await?)?;
-    let findings = load(args, &pair).await.with_context(|| pair.said())?;
+    let findings = load(args, pair).await.with_context(|| pair.said())?;
     super::print(&format!("\n{findings}\n\n"))?;
     match findings.broken() {
         None => {

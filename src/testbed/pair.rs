@@ -4,13 +4,13 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use tempfile::TempDir;
 
-use super::PATIENCE;
 use super::process::Process;
 use super::proxy::Proxy;
 use super::site::{Namespace, Site, channel_address, guests_address, net_option};
+use super::{LOOK_EVERY, PATIENCE};
 use crate::console::client::{Client, Options, What};
 use crate::console::control::Watch;
 use crate::console::status::{Role, Status};
@@ -175,6 +175,28 @@ impl Pair {
     /// Opens a console that knows both replicas.
     pub async fn console(&self) -> anyhow::Result<Client> {
         console([&self.primary, &self.backup]).await
+    }
+
+    /// Does `work`. If a replica [fails](Process::failure) meanwhile, its error is the result: `work` would only find
+    /// that nobody answers.
+    pub async fn unless_one_fails<T>(&self, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+        let mut failure = std::pin::pin!(async {
+            loop {
+                if let Some(why) = self.primary.failure().or_else(|| self.backup.failure()) {
+                    return anyhow!(why);
+                }
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+        });
+        let error = tokio::select! {
+            failure = &mut failure => return Err(failure),
+            done = work => match done {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            },
+        };
+        // A replica closes its connections before it ends.
+        Err(tokio::time::timeout(SETTLE, failure).await.unwrap_or(error))
     }
 
     /// What both processes have written to standard error, for error messages.

@@ -241,6 +241,21 @@ impl Process {
         self.ended.is_some() || waitid(Id::Pid(self.pid()), flags).is_ok_and(|status| status != WaitStatus::StillAlive)
     }
 
+    /// Why it has failed, if it has ended with an error or a crash: its last message. SIGKILL is no failure.
+    pub fn failure(&self) -> Option<String> {
+        let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+        let is_read = self.stderr.reader.as_ref().is_none_or(JoinHandle::is_finished);
+        let why = match waitid(Id::Pid(self.pid()), flags).ok().filter(|_| is_read)? {
+            WaitStatus::Exited(_, status @ 1..) => {
+                let last = self.said().pop().unwrap_or_else(|| format!("exit status {status}"));
+                last.trim_start_matches("lockstep: ").to_owned()
+            }
+            WaitStatus::Signaled(_, signal, _) if signal != Signal::SIGKILL => signal.to_string(),
+            _ => return None,
+        };
+        Some(format!("the {} has failed: {why}", self.name))
+    }
+
     /// The exit status, if it has ended.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         if self.ended.is_none() {
