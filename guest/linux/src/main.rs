@@ -263,5 +263,6 @@ fn search(name: &[u8], environment: &[Vec<u8>]) -> Answer<Vec<u8>> {
 fn end(status: u32) -> ! {
     fs::volume::unmount();
     console::flush();
+    net::shut_down();
     gate::exit(if status & 0x7f == 0 { (status >> 8) as u8 } else { 128 + (status & 0x7f) as u8 })
 }

@@ -17,6 +17,10 @@ use smoltcp::wire::{IpAddress, IpCidr, IpEndpoint};
 use crate::errno::{Answer, EADDRNOTAVAIL, ENETUNREACH, ENOBUFS};
 use crate::socket::Socket;
 
+mod shutdown;
+
+pub use shutdown::shut_down;
+
 /// Bytes of a TCP connection's buffer, in each direction.
 const BUFFER: usize = 64 << 10;
 /// Maximum number of connections at a port that the program has not accepted yet.
@@ -26,6 +30,9 @@ const LISTENING: usize = 4;
 
 /// How long a closed connection is kept if the peer does not respond.
 const ORPHAN_NS: u64 = 60_000_000_000;
+
+/// How long the datagrams of a closed socket wait for their neighbour's hardware address, as on Linux.
+const NEIGHBOUR_NS: u64 = 3_000_000_000;
 
 /// The address families that a socket accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -116,6 +123,8 @@ struct Network {
     sockets: Vec<Weak<Socket>>,
     listeners: BTreeMap<u16, Listener>,
     orphans: Vec<Orphan>,
+    /// UDP sockets that were closed before all their datagrams had left, and when that was.
+    closed_senders: Vec<(SocketHandle, u64)>,
     /// Whether there are new packets in the card's queues that the card was not notified of.
     unseen: bool,
 }
@@ -130,7 +139,20 @@ impl Network {
             true
         });
         self.unseen |= changed;
+        self.remove_closed_senders(|socket| socket.send_queue() == 0);
         changed
+    }
+
+    /// Removes the closed UDP sockets that are `done`, or have waited too long.
+    fn remove_closed_senders(&mut self, done: impl Fn(&udp::Socket) -> bool) {
+        let sockets = self.net.sockets();
+        self.closed_senders.retain(|&(handle, since_ns)| {
+            let stays = !done(sockets.get(handle)) && time::coarse_clock_ns() - since_ns < NEIGHBOUR_NS;
+            if !stays {
+                sockets.remove(handle);
+            }
+            stays
+        });
     }
 }
 
@@ -148,6 +170,7 @@ pub fn init(args: &Args) {
                 sockets: Vec::new(),
                 listeners: BTreeMap::new(),
                 orphans: Vec::new(),
+                closed_senders: Vec::new(),
                 unseen: false,
             });
         }
@@ -322,6 +345,8 @@ pub fn connect(remote: IpEndpoint, port: u16) -> Answer<SocketHandle> {
 /// Creates a UDP socket at a port.
 pub fn datagrams(port: u16) -> Answer<SocketHandle> {
     with(|network| {
+        // A closed socket would take the new one's datagrams.
+        network.remove_closed_senders(|socket| socket.endpoint().port == port);
         let buffer = || udp::PacketBuffer::new(vec![udp::PacketMetadata::EMPTY; 64], vec![0; BUFFER]);
         let mut socket = udp::Socket::new(buffer(), buffer());
         socket.bind(port).map_err(|_| ENOBUFS)?;
@@ -352,7 +377,10 @@ pub fn close(handle: SocketHandle, reset: bool) {
     });
 }
 
-/// Removes a UDP socket.
+/// Removes a UDP socket, as soon as its datagrams have left.
 pub fn remove(handle: SocketHandle) {
-    let _ = with(|network| network.net.sockets().remove(handle));
+    let _ = with(|network| {
+        network.closed_senders.push((handle, time::coarse_clock_ns()));
+        network.remove_closed_senders(|socket| socket.send_queue() == 0);
+    });
 }

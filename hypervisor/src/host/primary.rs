@@ -485,6 +485,7 @@ impl RoleDriver for Driver<'_> {
         // may leave: the protocol lets a guest end only when its backup has everything, or when there is no backup.
         if clean && let Some(network) = &self.host.backends.network {
             network.release(u64::MAX);
+            network.drain().await;
         }
         self.host.stop_outputs(clean);
         if clean && let Some(log) = &self.host.machine_log {

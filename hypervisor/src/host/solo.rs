@@ -141,6 +141,9 @@ pub async fn run<L: Log + Send + 'static>(
         }
     };
     events.end();
+    if let (Some(network), Some((Ok(_), ..))) = (&backends.network, &ended) {
+        network.drain().await;
+    }
     if let Some(disk) = &backends.disk {
         if matches!(&ended, Some((Ok(_), ..))) {
             backends::finish_disk(disk);

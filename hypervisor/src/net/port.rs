@@ -15,6 +15,7 @@
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::Notify;
 
@@ -39,6 +40,9 @@ pub type Reminder = Box<dyn Fn() + Send>;
 
 /// The most bytes that wait to be sent, released or not. Further packets are dropped, as by a congested switch.
 const MAX_HELD_BYTES: usize = 16 << 20;
+
+/// How long the link may take for the last packets of a guest that has ended.
+const DRAIN_TIME: Duration = Duration::from_secs(1);
 
 /// The state shared by the vCPU thread and the network.
 #[derive(Default)]
@@ -201,6 +205,19 @@ impl Port {
         let more = wire.send(self);
         if more || wire.full || openings != (wire.openings, wire.is_open()) {
             self.changed.notify_one();
+        }
+    }
+
+    /// After the guest's end: waits until [`run`](Self::run) has sent its last packets, but not for a link that takes
+    /// none.
+    pub async fn drain(&self) {
+        let sent = async {
+            while self.counters().tx_held > 0 {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        if tokio::time::timeout(DRAIN_TIME, sent).await.is_err() {
+            tracing::warn!(packets = self.counters().tx_held, "the network link did not take the guest's last packets");
         }
     }
 

@@ -1,0 +1,116 @@
+//! Tests that what a Linux program has sent before its end reaches its peers, and that the machine also ends if they do
+//! not take it.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{TcpStream, UdpSocket};
+use std::os::fd::AsRawFd;
+use std::process::Command;
+
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, connect, setsockopt, socket, sockopt};
+use tempfile::TempDir;
+
+use crate::common::PATIENCE;
+use lockstep::os::task::Runtime;
+use lockstep::testbed::pair::{Vm, console, hear, words};
+use lockstep::testbed::process::{self, Process};
+use lockstep::testbed::site::{CLIENT, SERVER, Site, Visit, guests_address, net_option};
+
+/// A network on which this thread is the client, and a root image with `programs/last_words.c`.
+struct Bed {
+    _visit: Visit,
+    site: Site,
+    image: String,
+    _directory: TempDir,
+}
+
+impl Bed {
+    fn new() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let (root, image) = (directory.path().join("root"), directory.path().join("root.img"));
+        std::fs::create_dir(&root).unwrap();
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/guests/programs/last_words.c");
+        let built = Command::new("gcc").args(["-static", "-o", "last_words", source]).current_dir(&root).status();
+        assert!(built.expect("gcc is installed").success());
+        assert!(process::lockstep(["image", "make"]).args([&image, &root]).status().unwrap().success());
+        let site = Site::new(2, 0).unwrap();
+        let (_visit, image) = (Visit::to(&site.client()).unwrap(), image.display().to_string());
+        Bed { _visit, site, image, _directory: directory }
+    }
+
+    /// Runs the program without a backup.
+    fn run(&self, arguments: &str) -> Process {
+        let (net, control) = (net_option(), guests_address(0));
+        let line = format!("run --detached --control {control}:0 --net {net} --root {} -- /last_words", self.image);
+        Process::lockstep("host", Some(&self.site.host(0)), words(&format!("{line} {arguments}"))).unwrap()
+    }
+}
+
+/// Waits until the guest of this host has said something.
+fn has_said(host: &Process, what: &str) {
+    let listen = async { hear(&mut console([host]).await?, what).await };
+    Runtime::single_threaded().unwrap().block_on(listen).unwrap();
+}
+
+/// Asks the program. The client's buffer is so small that most of the answer stays in the guest until it is read.
+fn ask(host: &Process) -> TcpStream {
+    has_said(host, "listening");
+    let client = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None).unwrap();
+    setsockopt(&client, sockopt::RcvBuf, &4096).unwrap();
+    connect(client.as_raw_fd(), &SockaddrStorage::from(SERVER)).unwrap();
+    let mut client = TcpStream::from(client);
+    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.write_all(b"?").unwrap();
+    client
+}
+
+#[track_caller]
+fn gets_the_whole_answer(mut client: TcpStream, host: &mut Process) {
+    let mut answer = Vec::new();
+    client.read_to_end(&mut answer).expect("the end of the connection");
+    assert!(answer == [b'x'; 60_000], "{} bytes", answer.len());
+    assert_eq!(host.ends().unwrap().code(), Some(0));
+}
+
+#[test]
+fn a_client_gets_the_last_answer_and_the_end_of_its_connection() {
+    let bed = Bed::new();
+    let mut host = bed.run("answer");
+    gets_the_whole_answer(ask(&host), &mut host);
+
+    let mut vm = Vm::on(&bed.site, "--timeout 60000 -- /last_words answer").unwrap();
+    vm.options = vec!["--root".into(), bed.image.clone()];
+    let mut pair = vm.pair().unwrap();
+    gets_the_whole_answer(ask(&pair.primary), &mut pair.primary);
+}
+
+#[test]
+fn a_client_gets_what_a_program_sends_when_it_is_stopped() {
+    let bed = Bed::new();
+    let mut host = bed.run("farewell");
+    let client = ask(&host);
+    has_said(&host, "asked");
+    let stop = Process::lockstep("stop", None, ["stop", "--grace", "100", &host.control().unwrap()]).unwrap();
+    gets_the_whole_answer(client, &mut host);
+    stop.succeeds().unwrap();
+}
+
+#[test]
+fn a_client_that_takes_nothing_gets_a_reset_and_the_machine_ends() {
+    let bed = Bed::new();
+    let mut host = bed.run("answer");
+    let mut client = ask(&host);
+    assert_eq!(host.ends().unwrap().code(), Some(0));
+    assert_eq!(client.read_to_end(&mut Vec::new()).map_err(|error| error.kind()), Err(ErrorKind::ConnectionReset));
+}
+
+#[test]
+fn a_datagram_is_sent_although_its_socket_was_closed() {
+    let bed = Bed::new();
+    let receiver = UdpSocket::bind((CLIENT, SERVER.port())).unwrap();
+    receiver.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut host = bed.run(&format!("datagram {CLIENT}"));
+    let mut datagram = [0; 16];
+    let length = receiver.recv(&mut datagram).unwrap();
+    assert_eq!(&datagram[..length], b"last words");
+    assert_eq!(host.ends().unwrap().code(), Some(0));
+}
