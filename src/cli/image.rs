@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use crate::image::container::Config;
+use crate::image::container::{self, Config};
 use crate::image::tree::{Data, Kind, Tree};
 use crate::image::{self, cache};
 
@@ -95,6 +95,7 @@ fn show(path: &Path, all: bool) -> anyhow::Result<String> {
     config.working_dir.iter().filter(|directory| !directory.is_empty()).for_each(|value| line("directory", value));
     config.user.iter().filter(|user| !user.is_empty()).for_each(|value| line("user", value));
     config.exposed_ports.iter().flat_map(|ports| ports.keys()).for_each(|value| line("port", value));
+    container::volumes(&tree)?.iter().for_each(|value| line("volume", value));
     config.env.iter().flatten().for_each(|value| line("environment", value));
     for (bytes, path) in largest.into_iter().take(DIRECTORIES).filter(|(bytes, _)| *bytes > 0) {
         text += &format!("{:>8.1} MiB {}\n", bytes as f64 / f64::from(1 << 20), path.display());

@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
-use crate::image::container::Config;
+use crate::cluster::spec::{Guest, Spec};
+use crate::disk::spec::DiskSpec;
+use crate::image::container::{self, Config};
 use crate::image::program::{ProgramError, USUAL_PATH, check};
 use crate::image::tree::Tree;
 use crate::image::{self, cache, host};
@@ -124,7 +126,7 @@ impl LinuxArgs {
         let name = start.program.first().context("the root image has no entry point: name a program after `--`")?;
         let path = start.environment.iter().find_map(|variable| variable.strip_prefix("PATH="));
         // The disk's contents are unknown here, so paths on it are not checked.
-        let volumes: Vec<String> = (0..disk.len()).map(|index| self.volume(index)).collect();
+        let volumes: Vec<String> = (0..disk.len()).map(|index| mount_point(&self.volume, index)).collect();
         let is_on_disk = |path: &Path| volumes.iter().any(|volume| path.starts_with(volume));
         ensure!(
             self.volume.len() <= disk.len(),
@@ -141,6 +143,9 @@ impl LinuxArgs {
             "there is no directory {} in the root image (--workdir)",
             start.directory
         );
+        if self.root.is_some() {
+            warn_of_data_in_memory(&files, &volumes)?;
+        }
         Ok(Some(LinuxBoot { root, command_line: self.command_line(&start, disk) }))
     }
 
@@ -184,12 +189,6 @@ impl LinuxArgs {
         Ok((root, files, Start { program: words.to_vec(), environment, directory }))
     }
 
-    /// The mount point of an image's file system.
-    fn volume(&self, index: usize) -> String {
-        let usual = || if index == 0 { "/data".into() } else { format!("/data{}", index + 1) };
-        self.volume.get(index).cloned().unwrap_or_else(usual)
-    }
-
     /// The command line of the kernel that runs the program.
     fn command_line(&self, start: &Start, disk: &[u64]) -> String {
         let mut line = format!("tty={}", u8::from(std::io::stdin().is_terminal()));
@@ -197,7 +196,7 @@ impl LinuxArgs {
             line += &format!(" strace={calls}");
         }
         for (index, sectors) in disk.iter().enumerate() {
-            line += &format!(" volume={sectors}:{}", encode(&self.volume(index)));
+            line += &format!(" volume={sectors}:{}", encode(&mount_point(&self.volume, index)));
         }
         if let Some(user) = &self.user {
             line += &format!(" user={}", encode(user));
@@ -207,6 +206,45 @@ impl LinuxArgs {
         start.program.iter().for_each(|word| line += &format!(" {}", encode(word)));
         line
     }
+}
+
+/// The mount point of the file system on a disk's image number `index`. `named`: the values of `--volume`.
+fn mount_point(named: &[String], index: usize) -> String {
+    let usual = || if index == 0 { "/data".into() } else { format!("/data{}", index + 1) };
+    named.get(index).cloned().unwrap_or_else(usual)
+}
+
+/// Warns of each `VOLUME` of a root image that is not on the disk, if there is a disk.
+fn warn_of_data_in_memory(image: &Tree, mount_points: &[String]) -> anyhow::Result<()> {
+    let absolute = |path: &str| Path::new("/").join(path);
+    let is_on_disk = |volume: &str| mount_points.iter().any(|point| absolute(volume).starts_with(absolute(point)));
+    for volume in container::volumes(image)?.iter().filter(|volume| !mount_points.is_empty() && !is_on_disk(volume)) {
+        note!(
+            "warning: the image declares VOLUME {volume}, but the disk is at {}. What the program writes to {volume} \
+             stays in memory, and is lost when the guest ends: use --volume {volume}",
+            mount_points.join(" and ")
+        );
+    }
+    Ok(())
+}
+
+/// The same warning for a VM that an agent will boot. This computer need not have its root image.
+pub fn warn_of_data_in_memory_for(spec: &Spec) -> anyhow::Result<()> {
+    let (Some(Guest { root: Some(root), options, .. }), Some(disk)) = (&spec.guest, &spec.disk) else { return Ok(()) };
+    let named = options.windows(2).filter(|option| option[0] == "--volume").map(|option| option[1].clone());
+    let named: Vec<String> = named.collect();
+    let images = 1 + disk.parse::<DiskSpec>().context("--disk")?.also.len();
+    let mount_points: Vec<String> = (0..images).map(|index| mount_point(&named, index)).collect();
+    match image::open(Path::new(root)) {
+        Ok((_, files)) => warn_of_data_in_memory(&files, &mount_points)?,
+        Err(_) if named.is_empty() => note!(
+            "the disk will be at {}. {root} cannot be read here: if its program keeps data elsewhere (VOLUME), name \
+             that directory with --volume",
+            mount_points.join(" and ")
+        ),
+        Err(_) => {}
+    }
+    Ok(())
 }
 
 /// Sets a variable, `NAME=VALUE`, and removes an earlier one with the same name.

@@ -322,6 +322,7 @@ async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Result<Written>
         None => Spec::default(),
     };
     args.change(&mut spec)?;
+    super::linux_args::warn_of_data_in_memory_for(&spec)?;
     // What the running guest's outputs wait for decides whether another host may restore it.
     ensure!(
         spec.log == before.and_then(|before| before.is.log.clone()) || args.boot_anew || (before.is_none() && !runs),

@@ -24,6 +24,24 @@ fn image_of(maker: &Path, name: &str, program: &str) -> String {
     image.display().to_string()
 }
 
+/// Makes a root image of a container image that declares a `VOLUME`. Its program ends at once.
+pub fn image_with_volume(directory: &Path, volume: &str) -> String {
+    let (saved, image) = (directory.join("saved"), directory.join("volume.img"));
+    fs::create_dir(&saved).expect("a directory");
+    let mut layer = tar::Builder::new(Vec::new());
+    layer.append_path_with_name("/bin/busybox", "busybox").expect("busybox-static is installed");
+    let config = serde_json::json!({ "config": { "Cmd": ["/busybox", "true"], "Volumes": { volume: {} } } });
+    for (name, bytes) in [
+        ("layer.tar", layer.into_inner().expect("an archive")),
+        ("config.json", config.to_string().into()),
+        ("manifest.json", br#"[{"Config":"config.json","Layers":["layer.tar"]}]"#.into()),
+    ] {
+        fs::write(saved.join(name), bytes).expect("a file");
+    }
+    assert!(process::lockstep(["image", "make"]).args([&image, &saved]).status().expect("lockstep runs").success());
+    image.display().to_string()
+}
+
 /// The root image of Debian's redis-server.
 pub fn redis_image() -> String {
     static IMAGE: OnceLock<String> = OnceLock::new();

@@ -10,6 +10,9 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use tar::{Builder, EntryType, Header};
 
+use lockstep::testbed::agents::Agents;
+use lockstep::testbed::process;
+
 fn lockstep(arguments: &[&Path]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep"));
     // Without these variables, no image is cached on this host.
@@ -217,6 +220,39 @@ fn a_container_image_has_its_layers_one_on_the_other_and_its_configuration() {
     {
         assert!(shown.contains(line), "no `{line}` in {shown}");
     }
+}
+
+#[test]
+fn a_volume_of_the_image_that_is_not_on_the_disk_is_named() {
+    let directory = tempfile::tempdir().unwrap();
+    let image = crate::common::linux::image_with_volume(directory.path(), "/var/lib/db");
+    assert!(text(&lockstep!("image", "show", image).stdout).contains("volume       /var/lib/db\n"));
+    let disk = directory.path().join("disk.img");
+    File::create(&disk).unwrap().set_len(8 << 20).unwrap();
+    assert!(Command::new("mke2fs").args(["-q", "-t", "ext4"]).arg(&disk).status().unwrap().success());
+    let warns = |command: &str| {
+        let mut host = process::lockstep(command.split(' '));
+        let ran = host.args(["--root", &image]).current_dir(&directory).stdin(Stdio::null()).output().unwrap();
+        assert!(ran.status.success(), "{command}: {}", text(&ran.stderr));
+        text(&ran.stderr).contains("is lost when the guest ends: use --volume /var/lib/db\n")
+    };
+    let ports = "--control 127.0.0.1:0 --channel 127.0.0.1:0";
+    assert!(warns("run --disk disk.img"));
+    assert!(warns("record --log log --disk disk.img --volume /var/lib/db/below"));
+    assert!(warns(&format!("primary --name vm --start-alone --arbiter . {ports} --disk disk.img")));
+    assert!(!warns("run --disk disk.img,force --volume /var/lib/"));
+    assert!(!warns("run"));
+
+    let cluster = Agents::start(1, &["alpha"], 4096).unwrap();
+    let protects = |vm: &str, options: &str| {
+        let disk = disk.display();
+        let asked = cluster.lockstep(&format!("protect {vm} --no-wait --disk {disk} {options}")).unwrap();
+        assert!(asked.status.success(), "{}", text(&asked.stderr));
+        text(&asked.stderr)
+    };
+    assert!(protects("one", &format!("--root {image}")).contains("use --volume /var/lib/db\n"));
+    assert!(!protects("two", &format!("--root {image} --volume /var/lib/db")).contains("--volume"));
+    assert!(protects("three", &format!("--root {image}.of-the-hosts")).contains("name that directory with --volume"));
 }
 
 #[test]

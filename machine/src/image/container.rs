@@ -46,12 +46,29 @@ impl Config {
     }
 }
 
+/// The content of [`CONFIG`].
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Stored {
+    #[serde(flatten)]
+    config: Config,
+    /// Left out if there are none, so that such images keep their digests.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    volumes: Option<BTreeMap<String, serde_json::Value>>,
+}
+
+/// The directories in which an image's program keeps data that must outlive it (`VOLUME`).
+pub fn volumes(image: &Tree) -> anyhow::Result<Vec<String>> {
+    let stored: Stored = find(image, CONFIG)?.unwrap_or_default();
+    Ok(stored.volumes.unwrap_or_default().into_keys().collect())
+}
+
 /// The OCI image configuration: `config` and the platform.
 #[derive(Deserialize)]
 struct ImageConfig {
     architecture: Option<String>,
     os: Option<String>,
-    config: Option<Config>,
+    config: Option<Stored>,
 }
 
 /// An OCI index or an OCI manifest.
