@@ -11,8 +11,10 @@ use std::process::Command;
 const MACHINE: [&str; 12] =
     ["bash", "dirname", "env", "mktemp", "tee", "awk", "rm", "cat", "gcc", "unshare", "ip", "true"];
 /// Commands that are already installed. They do nothing here.
-const INSTALLED: [&str; 23] = [
+const INSTALLED: [&str; 26] = [
     "chrt",
+    "bochs-bin",
+    "xorriso",
     "busybox",
     "strip",
     "tc",
@@ -33,6 +35,7 @@ const INSTALLED: [&str; 23] = [
     "node",
     "etcd",
     "etcdctl",
+    "openssl",
     "chromium",
     "gdb",
 ];
@@ -44,7 +47,7 @@ fn program(directory: &Path, name: &str, text: &str) {
 }
 
 /// Runs the script in an environment without QEMU in which `cargo` is this program. Returns the output and the exit
-/// status. The tests on the other kind of KVM use the same program. The script runs it once to build, and then once for
+/// status. The tests on the other kinds of KVM use the same program. The script runs it once to build, and then once for
 /// each part of the tests.
 fn run(cargo: &str) -> (String, Option<i32>) {
     let machine = tempfile::tempdir().expect("a directory");
@@ -74,7 +77,7 @@ fn run(cargo: &str) -> (String, Option<i32>) {
     std::fs::create_dir(&scripts).expect("a directory");
     let script = scripts.join("test");
     std::fs::copy(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/test"), &script).expect("a copy");
-    program(&scripts, "test-amd-v", cargo);
+    program(&scripts, "test-emulated", cargo);
     let output = Command::new("/bin/bash").arg(script).env("PATH", here).output().expect("bash");
     let said = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     (said, output.status.code())

@@ -29,7 +29,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Makes a root image with busybox.
-fn image(directory: &Path) -> String {
+pub fn image(directory: &Path) -> String {
     let root = directory.join("root");
     fs::create_dir_all(root.join("bin")).unwrap();
     fs::copy(BUSYBOX, root.join("bin/busybox")).expect("busybox-static is installed");
