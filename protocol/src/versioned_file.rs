@@ -26,9 +26,12 @@
 //! has already created the name. So a host that finds the version taken checks whether the content is its own.
 
 use std::fmt;
-use std::fs::{self, File};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 /// How often a version may disappear between the listing and the read. Each time a higher version has been published.
 const LOOKS: usize = 64;
@@ -77,6 +80,17 @@ fn unique() -> io::Result<u64> {
     getrandom::u64().map_err(io::Error::other)
 }
 
+/// Opens a file without an NFS delegation. If the host that has one dies, nobody can remove the file until the server
+/// revokes it, some 90 s later. Linux asks for none (from NFS 4.1 on) if a file is opened for direct I/O. `None`: the
+/// file system has no direct I/O, so it is not NFS.
+fn open_undelegated(options: &mut OpenOptions, path: &Path) -> Option<io::Result<File>> {
+    match options.custom_flags(OFlag::O_DIRECT.bits()).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => None,
+        // Direct I/O itself would need aligned buffers.
+        opened => Some(opened.and_then(|file| Ok(fcntl(&file, FcntlArg::F_SETFL(OFlag::empty())).map(|_| file)?))),
+    }
+}
+
 impl Directory for Folder {
     fn list(&self) -> io::Result<Vec<String>> {
         // Skip names that are not UTF-8: lockstep does not create such names.
@@ -85,7 +99,8 @@ impl Directory for Folder {
     }
 
     fn read(&self, name: &str, limit: u64) -> io::Result<Option<Vec<u8>>> {
-        let file = match File::open(self.0.join(name)) {
+        let path = self.0.join(name);
+        let file = match open_undelegated(File::options().read(true), &path).unwrap_or_else(|| File::open(&path)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
@@ -98,7 +113,9 @@ impl Directory for Folder {
     fn make(&self, begin: &str, end: &str, bytes: &[u8]) -> io::Result<String> {
         let name = format!("{begin}{:016x}{end}", unique()?);
         let path = self.0.join(&name);
-        let mut file = File::create_new(&path)?;
+        // An attempt that is refused for its direct I/O has already created the file.
+        let created = open_undelegated(File::options().write(true).create_new(true), &path);
+        let mut file = created.unwrap_or_else(|| File::create(&path))?;
         let written = file.write_all(bytes).and_then(|()| file.sync_all());
         if let Err(error) = written {
             // Remove the partial file, because the disk may be full.

@@ -254,3 +254,32 @@ fn a_damaged_newest_stamp_is_not_passed_over() {
     drop(open(&format!("{SHARED},force")).unwrap());
     drop(open(SHARED).unwrap());
 }
+
+/// An NFS server keeps a lease on a file that a client has open, also after that client's death. The survivor could not
+/// remove the file. A write lease shows whether a file is open.
+#[test]
+fn a_live_host_does_not_keep_its_metadata_file_open() {
+    use lockstep::disk::fence::{Fences, Fencing};
+    use lockstep::disk::metadata::ImageMetadata;
+    use nix::libc;
+    use std::os::fd::AsRawFd;
+
+    let directory = tempfile::tempdir().unwrap();
+    let fences = Fences::of(&directory.path().join("image.lockstep"));
+    let take = |generation| {
+        let metadata = ImageMetadata::new("vm", lockstep::disk::spec::Mode::Shared).unwrap();
+        fences.take(&ImageMetadata { generation, ..metadata }, 0).unwrap().expect("it is the newest")
+    };
+    let (number, right) = take(1);
+    // A process that another test is starting may have a descriptor of the new file for a moment.
+    lockstep::testbed::eventually("nobody has the file open", || {
+        let file = std::fs::File::open(fences.path(number)).unwrap();
+        // SAFETY: the descriptor is open, and the calls take only numbers.
+        let lease = |kind: i32| unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, kind) } == 0;
+        (lease(libc::F_WRLCK) && lease(libc::F_UNLCK)).then_some(())
+    })
+    .unwrap();
+    assert!(right.holds().unwrap());
+    let (_, next) = take(2);
+    assert!(!right.holds().unwrap() && next.holds().unwrap());
+}

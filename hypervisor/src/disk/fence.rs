@@ -15,14 +15,17 @@
 //! host of the same VM has published a newer generation since this host last looked, this host does not publish its own
 //! metadata file. So a host that is late cannot replace a newer metadata file.
 //!
-//! The check is one `statx` call on an open file. A removed file has a link count of 0, and any change to a file
-//! updates its ctime. If the ctime has changed and the name still exists, the file was changed in another way, and its
-//! new state becomes the reference.
+//! The check is one `statx` call on a descriptor of the file. A removed file has a link count of 0, and any change to a
+//! file updates its ctime. If the ctime has changed and the name still exists, the file was changed in another way, and
+//! its new state becomes the reference.
+//!
+//! The descriptor does not open the file (`O_PATH`). NFS 4 gives a delegation for an open file. If its host died, the
+//! survivor could not remove the file, and so not change the image, until the server revokes the delegation.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -175,7 +178,7 @@ pub struct Fence {
 impl Fence {
     /// Opens the metadata file at `path`, which this host published. `None`: it is already gone.
     pub fn open(path: &Path) -> io::Result<Option<Self>> {
-        let metadata = match File::open(path) {
+        let metadata = match File::options().read(true).custom_flags(libc::O_PATH).open(path) {
             Ok(metadata) => metadata,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
@@ -217,8 +220,8 @@ fn look(file: &File) -> io::Result<Option<Shown>> {
     let result = unsafe { libc::statx(file.as_raw_fd(), c"".as_ptr(), flags, wanted, &mut found) };
     if result != 0 {
         let error = io::Error::last_os_error();
-        // An NFS server returns this for a removed file.
-        return if error.raw_os_error() == Some(libc::ESTALE) { Ok(None) } else { Err(error) };
+        // NFS returns the first for a removed file, and file systems that know files only by their names the second.
+        return if matches!(error.raw_os_error(), Some(libc::ESTALE | libc::ENOENT)) { Ok(None) } else { Err(error) };
     }
     let changed = (found.stx_ctime.tv_sec, found.stx_ctime.tv_nsec);
     let shown = Shown { names: found.stx_nlink, changed, inode: found.stx_ino };
