@@ -9,6 +9,7 @@ mod arbiter_files;
 mod arbiter_pairs;
 mod arbiter_quorum;
 mod arbiter_register;
+mod etcd_keys;
 mod kinds;
 mod server_limits;
 mod zookeeper;

@@ -50,6 +50,9 @@ impl Etcd {
                 "50".into(),
                 "--election-timeout".into(),
                 "500".into(),
+                // With the default, a busy machine takes seconds for each password.
+                "--bcrypt-cost".into(),
+                "4".into(),
                 "--log-level".into(),
                 "warn".into(),
                 "--logger".into(),

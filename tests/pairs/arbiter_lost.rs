@@ -4,10 +4,13 @@
 use std::process::Command;
 use std::time::Duration;
 
+use nix::sched::{CloneFlags, unshare};
+
 use crate::common::load::{Job, Load};
 use crate::common::pair::Pair;
 use crate::common::{Random, seed};
 use lockstep::console::status::{ArbiterStatus, RegisterStatus};
+use lockstep::testbed::process::run;
 
 /// The arbiter's status on both hosts, when it is as wanted.
 #[track_caller]
@@ -117,7 +120,7 @@ fn a_pair_whose_register_is_gone_says_so_before_anybody_dies_and_goes_on_when_it
     both_say(&pair, "that it is back", |arbiter| arbiter.register == RegisterStatus::Held);
     let (ok, text) = lockstep(&["register", &consoles, "--arbiter", &arbiter]);
     assert!(!ok && text.contains("the register is not lost"), "{text}");
-    std::fs::remove_dir_all(&here).expect("and lost again");
+    std::fs::rename(&here, here.with_extension("lost")).expect("and lost again");
     std::fs::create_dir(&here).expect("an empty one in its place");
     both_say(&pair, "that it is gone", |arbiter| arbiter.register == gone);
 
@@ -130,4 +133,24 @@ fn a_pair_whose_register_is_gone_says_so_before_anybody_dies_and_goes_on_when_it
     std::fs::rename(&away, &here).expect("and back");
     pair.waits_for(1, "unprotected");
     load.finish(&mut random);
+}
+
+#[test]
+fn a_pair_whose_arbiter_is_read_only_says_that_it_cannot_fail_over() {
+    // The mounts are those of this thread and of its processes alone.
+    let test = std::thread::spawn(|| {
+        unshare(CloneFlags::CLONE_NEWNS).expect("this test needs root");
+        run("mount --make-rprivate /").unwrap();
+        let mut pair = Pair::start(&Job::Idle.setup());
+        let here = pair.vm.directory.path().join("arbiter").display().to_string();
+        both_say(&pair, "that the register is there", |arbiter| arbiter.register == RegisterStatus::Held);
+        run(&format!("mount --bind -o ro {here} {here}")).unwrap();
+        let why = |arbiter: &ArbiterStatus| arbiter.trouble.clone().unwrap_or_default();
+        both_say(&pair, "why", |arbiter| arbiter.forbids_failover() && why(arbiter).contains("Read-only file system"));
+        run(&format!("umount --lazy {here}")).unwrap();
+        both_say(&pair, "that it can fail over", |arbiter| !arbiter.forbids_failover());
+        pair.primary.kill();
+        pair.waits_for(1, "unprotected");
+    });
+    test.join().expect("the test has passed");
 }

@@ -53,7 +53,7 @@ impl Authority {
         // named as such.
         let number: String = key.public_key_raw().iter().skip(1).take(8).map(|byte| format!("{byte:02x}")).collect();
         let mut parameters = CertificateParams::default();
-        parameters.distinguished_name = common_name(&format!("lockstep site {number}"));
+        parameters.distinguished_name = subject(DnType::CommonName, &format!("lockstep site {number}"));
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         Authority { issuer: Issuer::new(parameters.clone(), key), parameters }
@@ -94,7 +94,8 @@ impl Authority {
             Err(_) => return Err(invalid()),
         };
         let mut parameters = CertificateParams::default();
-        parameters.distinguished_name = common_name(name);
+        // An etcd with passwords refuses every request whose certificate has a common name.
+        parameters.distinguished_name = subject(DnType::OrganizationalUnitName, name);
         parameters.subject_alt_names.push(own);
         for role in roles {
             parameters.subject_alt_names.push(SanType::DnsName(role.dns_name().try_into()?));
@@ -109,8 +110,8 @@ impl Authority {
     }
 }
 
-fn common_name(name: &str) -> DistinguishedName {
+fn subject(kind: DnType, name: &str) -> DistinguishedName {
     let mut names = DistinguishedName::new();
-    names.push(DnType::CommonName, name);
+    names.push(kind, name);
     names
 }

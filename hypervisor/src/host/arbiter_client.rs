@@ -1,10 +1,11 @@
 //! Asks the arbiter without blocking the channel thread: a separate thread makes the calls, and the arbiter counts as
 //! unreachable after a deadline. While a call hangs on failed storage, no second one is started.
 //!
-//! Another thread *probes*: it reads the register regularly and compares it with what this host expects. So the status
-//! and the log of a healthy pair show in time that no failover is possible: the arbiter does not answer, the register
-//! is gone, or another VM uses the name. The two threads share only the data about the arbiter's health. A hanging
-//! probe does not delay a question, and no decision depends on the result of a probe.
+//! Another thread *probes*: it reads the register regularly, compares it with what this host expects, and checks that
+//! this host could write it. So the status and the log of a healthy pair show in time that no failover is possible: the
+//! arbiter does not answer or takes no writes, the register is gone, or another VM uses the name. The two threads share
+//! only the data about the arbiter's health. A hanging probe does not delay a question, and no decision depends on the
+//! result of a probe.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -71,7 +72,7 @@ impl ArbiterClient {
             loop {
                 // Read the expected value before the register: the register's generation may grow meanwhile.
                 let expected = watched.known().expected;
-                if let Ok(held) = watched.time(Caller::Prober, || probed.read(&vm)) {
+                if let Ok(held) = watched.time(Caller::Prober, || probe(probed.as_ref(), &vm)) {
                     watched.compare(expected.map(|expected| expected.compared_with(held.as_ref(), number)));
                 }
                 if stop.recv_timeout(times.probe_every) != Err(RecvTimeoutError::Timeout) {
@@ -137,6 +138,16 @@ impl ArbiterClient {
             }
         }
     }
+}
+
+/// Reads the register, and fails if no claim could replace what it holds.
+fn probe(arbiter: &dyn Arbiter, vm: &str) -> Result<Option<Claim>, ArbiterError> {
+    let held = arbiter.read(vm)?;
+    // An empty register may be a mount point without its storage, where nothing should be written.
+    if held.is_some() {
+        arbiter.check_writable(vm)?;
+    }
+    Ok(held)
 }
 
 fn ask(arbiter: &dyn Arbiter, me: &Identity, question: Question, health: &Health) -> Answer {

@@ -49,6 +49,10 @@ const MAX_IDLE: usize = 4;
 /// default, and base64 makes it a third longer.
 const MAX_ANSWER: usize = 4 << 20;
 
+/// Why the gateway refuses keys that an earlier version has issued.
+const COMMON_NAME: &str = "an etcd with passwords refuses a certificate with a common name, which older keys have: \
+                           issue this host's keys again (lockstep keys issue)";
+
 type Connection = SendRequest<Full<Bytes>>;
 
 /// One server.
@@ -188,13 +192,17 @@ impl Member {
                 Ok(body) => body.to_bytes(),
                 Err(_) => return Err(Silence::Lost.into()),
             };
+            // The connection is not kept, because the next one may have new keys.
+            if body.starts_with(b"CommonName of client") {
+                return Err(Failed::Refused(Refused { message: COMMON_NAME.into(), code: code::PERMISSION_DENIED }));
+            }
             self.keep(connection);
             if status.is_success() {
                 return Ok(body);
             }
             return Err(match serde_json::from_slice::<Refused>(&body) {
                 Ok(refused) => Failed::Refused(refused),
-                Err(_) => Silence::Reported(format!("HTTP status {status}")).into(),
+                Err(_) => Silence::Reported(format!("HTTP status {status}{}", first_line(&body))).into(),
             });
         }
     }
@@ -282,6 +290,13 @@ impl Refused {
     }
 }
 
+/// The beginning of an answer in plain text, for the end of a message.
+fn first_line(body: &[u8]) -> String {
+    let line = body.iter().take(200).take_while(|byte| byte.is_ascii_graphic() || **byte == b' ');
+    let line: String = line.map(|&byte| char::from(byte)).collect();
+    if line.is_empty() { line } else { format!(": {line}") }
+}
+
 fn parsed<T: for<'a> Deserialize<'a>>(body: &[u8]) -> Result<T, Silence> {
     serde_json::from_slice(body).map_err(|_| Silence::Unreadable)
 }
@@ -350,6 +365,19 @@ impl Arbiter for Etcd {
         self.ensemble.ask(move |member| {
             let register = register.clone();
             async move { Ok(register.held(&member).await?.map(|(claim, _)| claim)) }
+        })
+    }
+
+    /// Writes on a condition that never holds. A server checks the permission and its quota first.
+    fn check_writable(&self, vm: &str) -> Result<(), ArbiterError> {
+        let key = encoded(self.register(vm)?.key);
+        let body = json!({
+            "compare": [{ "key": key, "target": "VERSION", "result": "LESS", "version": "0" }],
+            "success": [{ "request_put": { "key": key } }],
+        });
+        self.ensemble.ask(move |member| {
+            let body = body.clone();
+            async move { member.request::<Txn>("/v3/kv/txn", body).await.map(drop) }
         })
     }
 

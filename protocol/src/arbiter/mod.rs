@@ -144,11 +144,16 @@ pub enum ArbiterError {
 /// Holds one register for each VM.
 ///
 /// Calls may block for as long as the storage does (for ever with a dead NFS server). Callers therefore use a thread of
-/// their own and a deadline, after which the outcome is unknown. Repeating a call is safe. A second thread reads now
+/// their own and a deadline, after which the outcome is unknown. Repeating a call is safe. A second thread probes now
 /// and then, to check that the arbiter answers; a call of that thread that hangs must not block one of the first.
 pub trait Arbiter: Send + Sync {
     /// Reads the register of `vm`.
     fn read(&self, vm: &str) -> Result<Option<Claim>, ArbiterError>;
+
+    /// Checks that this process could write the register of `vm`, which must hold a claim. Does not change it.
+    fn check_writable(&self, _vm: &str) -> Result<(), ArbiterError> {
+        Ok(())
+    }
 
     /// Sets the register of `vm` to `claim` if it holds the generation `expected`. `claim` must have the next
     /// generation. With `expected` = `None`, the register must be empty, and the claim has generation 1, or the one

@@ -10,7 +10,7 @@
 //! | --- | --- |
 //! | `VM.<generation>` | a generation and its winner; the newest four are kept |
 //! | `VM.register` | a marker for programs of format 1. In format 1 it held the newest generation (still read) |
-//! | `.VM.<generation>.<number>.new` | an interrupted claim; later claims delete it |
+//! | `.VM.<generation>.<number>.new` | an interrupted claim or probe; later claims delete it |
 //! | `events/VM.<number>` | the VM's newest events, for people |
 //!
 //! `VM.register` tells programs of format 1 that a newer format is in use here. If it exists without any generation, it
@@ -182,6 +182,21 @@ impl<D: Directory + Clone> Arbiter for RegisterFile<D> {
     fn read(&self, vm: &str) -> Result<Option<Claim>, ArbiterError> {
         let versions = self.versions(vm)?;
         self.look(&versions, vm).map(|(held, _)| held)
+    }
+
+    /// Does what a claim does, under names that count for nothing. If they are left behind, a later claim deletes them.
+    fn check_writable(&self, vm: &str) -> Result<(), ArbiterError> {
+        check_vm(vm)?;
+        let new = self.directory.make(&format!(".{vm}.0."), ".new", MARKER.as_bytes());
+        let new = new.map_err(self.storage("write a file in", ""))?;
+        let second = format!("{new}.new");
+        let linked = self.directory.link(&new, &second);
+        let removed = self.directory.remove(&new).and(self.directory.remove(&second));
+        match linked {
+            // Otherwise a claim has deleted the file meanwhile.
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.storage("link", &second)(error)),
+            _ => removed.map_err(self.storage("remove", &new)),
+        }
     }
 
     fn compare_and_set(&self, vm: &str, expected: Option<u64>, claim: &Claim) -> Result<Verdict, ArbiterError> {

@@ -329,6 +329,15 @@ impl Arbiter for ZooKeeper {
         })
     }
 
+    /// Writes on a condition that never holds. A server checks the permission first.
+    fn check_writable(&self, vm: &str) -> Result<(), ArbiterError> {
+        let node = self.register(vm)?.node;
+        self.sessions.ensemble.ask(move |link| {
+            let node = node.clone();
+            async move { link.during(async |session| node.write(session, Some(i32::MAX), &[]).await.map(drop)).await }
+        })
+    }
+
     fn compare_and_set(&self, vm: &str, expected: Option<u64>, claim: &Claim) -> Result<Verdict, ArbiterError> {
         check_claim(expected, claim)?;
         let (register, claim) = (self.register(vm)?, claim.clone());

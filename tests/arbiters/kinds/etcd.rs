@@ -127,6 +127,10 @@ fn whoever_lacks_the_password_is_told_so_and_changes_nothing() {
         "role grant-permission lockstep --prefix=true readwrite /some/where/",
         "user grant-role lock lockstep",
         "user add other:other",
+        "user add reader:reader",
+        "role add readers",
+        "role grant-permission readers --prefix=true read /some/where/",
+        "user grant-role reader readers",
         "auth enable",
     ] {
         servers.ctl(&command.split(' ').collect::<Vec<_>>());
@@ -138,6 +142,10 @@ fn whoever_lacks_the_password_is_told_so_and_changes_nothing() {
             assert!(matches!(error, Some(ArbiterError::Denied { .. })), "{error:?}");
         }
     }
+    let reader = open("reader:reader@");
+    assert_eq!(reader.read(VM).unwrap(), Some(claim(2, 1)));
+    assert!(matches!(reader.check_writable(VM), Err(ArbiterError::Denied { .. })));
+    owner.check_writable(VM).unwrap();
     assert_eq!(open("lock:s%40fe@").read(VM).unwrap(), Some(claim(2, 1)));
     // A change of permissions makes all tokens invalid. The client gets a new one by itself.
     servers.ctl(&["--user", "root:r00t", "user", "add", "third:third"]);

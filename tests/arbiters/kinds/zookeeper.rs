@@ -182,6 +182,15 @@ pub fn whoever_lacks_the_password_is_told_so_and_changes_nothing(kind: Kind) {
         let refused = ensemble.runtime.block_on(ensemble.client.get_acl(path));
         assert_eq!(refused.unwrap_err(), zk::Error::NoAuth, "{path}");
     }
+
+    // A register that everybody may read.
+    let public = kinds::open(&format!("zk://{}/public", ensemble.servers.addresses()));
+    assert_eq!(public.compare_and_set("vm", None, &claim(1, 1)).unwrap(), Verdict::Won);
+    public.check_writable("vm").unwrap();
+    let read_only = zk::Acls::anyone_read();
+    ensemble.runtime.block_on(ensemble.client.set_acl("/public/vms/vm/generation", &read_only, None)).unwrap();
+    assert!(matches!(public.check_writable("vm"), Err(ArbiterError::Denied { .. })));
+    assert_eq!(public.read("vm").unwrap(), Some(claim(1, 1)));
 }
 
 /// Defines all tests for one kind of server.
