@@ -1,7 +1,8 @@
 //! `lockstep arbiter`: a member of the group of servers that decides which host may run a VM.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::os::unix::fs::{MetadataExt, chown, lchown};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,6 +15,7 @@ use lockstep_ensemble::peer::message::{ChangeError, Who};
 use lockstep_ensemble::raft::group::{self, Beginning};
 use lockstep_ensemble::server::{End, Member, Plan, Storage};
 use lockstep_ensemble::settings::{Environment, Settings};
+use nix::unistd::User;
 use tokio::sync::watch;
 
 use super::http::{HttpArgs, Metrics, Report, Source};
@@ -62,6 +64,10 @@ pub struct ArbiterArgs {
     /// /var/lib/lockstep/arbiter-N
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
+    /// Only create that directory, give it and its files to this user, and end. For root, before the arbiter starts as
+    /// that user
+    #[arg(long, value_name = "USER")]
+    prepare_for: Option<String>,
     /// Join an existing group as a new arbiter. --peers then names this arbiter and some of the group
     #[arg(long)]
     join: bool,
@@ -185,12 +191,32 @@ fn environment() -> Environment {
     Environment { wall_ms: Arc::new(wall_ms), random: Arc::new(random) }
 }
 
+/// Creates an arbiter's directory, and makes a user the owner of it and of its files.
+fn give(directory: &Path, user: &str) -> anyhow::Result<()> {
+    let user = User::from_name(user)?.context("there is no such user")?;
+    let (uid, gid) = (Some(user.uid.as_raw()), Some(user.gid.as_raw()));
+    std::fs::create_dir_all(directory)?;
+    for entry in directory.read_dir()? {
+        let entry = entry?;
+        // The user may have left links to what is not theirs. The arbiter has only plain files.
+        let found = entry.metadata()?;
+        if found.is_file() && found.nlink() == 1 {
+            lchown(entry.path(), uid, gid)?;
+        }
+    }
+    Ok(chown(directory, uid, gid)?)
+}
+
 fn serve(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
     let plan = plan(&args)?;
     let id = plan.id;
     let others = plan.beginning.peers.iter().filter(|(other, _)| **other != id);
     let others: Vec<(u32, String)> = others.map(|(id, address)| (*id, address.clone())).collect();
     let data = args.data.unwrap_or_else(|| format!("/var/lib/lockstep/arbiter-{id}").into());
+    if let Some(user) = &args.prepare_for {
+        give(&data, user).with_context(|| format!("cannot give {} to the user `{user}`", data.display()))?;
+        return Ok(ExitCode::SUCCESS);
+    }
     let storage = Storage::open(&data).context("choose another directory with --data")?;
     runtime(args.threads)?.block_on(async {
         let member = Member::start_on_tcp(plan, storage).await?;

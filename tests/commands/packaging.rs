@@ -1,11 +1,15 @@
 //! Tests that the other files in a package match the program: systemd units, their configuration files, the manual and
 //! shell completions.
 
+use std::fs;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::Path;
 use std::process::Command;
 
 use lockstep::cli;
 
 const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
+const UNITS: [&str; 3] = ["arbiter", "arbiter-data", "agent"];
 
 #[test]
 fn an_installation_is_whole() {
@@ -15,15 +19,17 @@ fn an_installation_is_whole() {
     assert!(output.status.success(), "{output:?}");
     let read = |file: &str| {
         let path = directory.path().join(file);
-        std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+        fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
     };
     assert!(read("usr/share/man/man1/lockstep-record.1").contains("overwrite"));
     for completions in ["bash-completion/completions/lockstep", "zsh/site-functions/_lockstep"] {
         assert!(read(&format!("usr/share/{completions}")).contains("digest-interval"));
     }
-    for unit in ["arbiter", "agent"] {
+    assert!(read("usr/lib/sysusers.d/lockstep.conf").starts_with("u lockstep-arbiter "));
+    for unit in UNITS {
         let text = read(&format!("usr/lib/systemd/system/lockstep-{unit}.service"));
-        let line = text.lines().find_map(|line| line.strip_prefix("ExecStart=")).expect("a command");
+        let mut commands = text.lines().filter_map(|line| line.strip_prefix("ExecStart="));
+        let line = commands.next_back().expect("a command");
         let root = directory.path().to_str().expect("UTF-8");
         // systemd copies the files that only root can read to the directory `%d`.
         let line = line.replace("%d/", "/etc/lockstep/");
@@ -33,12 +39,43 @@ fn an_installation_is_whole() {
     }
 }
 
+/// At each start, systemd gives a unit's `StateDirectory` to the unit's user, with everything in it.
+#[test]
+fn no_unit_takes_the_directory_of_another_one() {
+    for unit in UNITS {
+        let text = fs::read_to_string(format!("packaging/systemd/lockstep-{unit}.service")).expect("the unit");
+        let has = |setting: &str| text.lines().any(|line| line.starts_with(setting));
+        assert!(!(has("StateDirectory=") && (has("User=") || has("DynamicUser="))), "{unit}");
+    }
+}
+
+#[test]
+fn an_arbiter_s_user_gets_its_directory_and_nothing_else() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (data, other) = (directory.path().join("arbiter-1"), directory.path().join("of-the-agent"));
+    let prepare = |user: &str| {
+        let mut arbiter = Command::new(LOCKSTEP);
+        arbiter.args(["arbiter", "--id", "1", "--peers", "1=127.0.0.1:7710", "--prepare-for", user, "--data"]);
+        arbiter.arg(&data).output().expect("it runs")
+    };
+    assert!(String::from_utf8_lossy(&prepare("no-such-user").stderr).contains("there is no such user"));
+    assert!(prepare("root").status.success() && data.is_dir());
+    fs::write(data.join("log.redb"), "decided").expect("a file");
+    fs::write(&other, "").expect("a file");
+    symlink(&other, data.join("soft")).and_then(|()| fs::hard_link(&other, data.join("hard"))).expect("links");
+    assert!(prepare("nobody").status.success());
+    let is_roots = |path: &Path| path.metadata().expect("it exists").uid() == 0;
+    assert!(!is_roots(&data) && !is_roots(&data.join("log.redb")));
+    assert!(is_roots(directory.path()) && is_roots(&other));
+    assert_eq!(fs::read_to_string(data.join("log.redb")).expect("the log"), "decided");
+}
+
 #[test]
 fn a_file_of_options_counts_less_than_the_command_line() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("options.toml");
     let run = |text: &str, arguments: &[&str]| {
-        std::fs::write(&file, text).expect("a file");
+        fs::write(&file, text).expect("a file");
         let output = Command::new(LOCKSTEP).arg("--config").arg(&file).args(arguments).output().expect("it runs");
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
