@@ -4,9 +4,13 @@
 
 use std::time::Duration;
 
+use crate::common::linux::postgres_image;
 use crate::common::load::{Job, Load, kills};
+use crate::common::pair::{Pair, Setup};
 use crate::common::{Random, seed};
 use crate::net::cluster::Cluster;
+use lockstep::console::status::Status;
+use lockstep::testbed::process::{Process, lockstep};
 use lockstep::testbed::site::Site;
 
 /// Under constant load, a backup joins and the primary dies, `LOCKSTEP_KILLS` times.
@@ -55,6 +59,26 @@ fn while_the_guest_waits() {
 #[test]
 fn while_the_guest_computes() {
     joins_under(Job::Computing, 1);
+}
+
+/// With shadow paging, the primary's KVM has translations from the first boot that the backup's has never made.
+#[test]
+fn before_a_linux_guest_is_reset() {
+    let program = ["/bin/sh", "-c", "/bin/true; echo booted; read line"].map(str::to_owned).to_vec();
+    let mut pair = Pair::start(&Setup { relay: false, ..Setup::program(postgres_image(), program) });
+    let console = pair.console();
+    console.shows("booted");
+    pair.lose_backup();
+    pair.join_backup(&[]);
+    pair.waits_for(0, "protected");
+    Process::start("reset", lockstep(["reset", &pair.consoles[0]]), None).unwrap().succeeds().unwrap();
+    console.sees("the second boot", |seen| (seen.text().matches("booted").count() == 2).then_some(()));
+    let digests = |status: &Status| Some(status.log_kinds.iter().find(|kind| kind.kind == "digest")?.entries);
+    let before = pair.says(0, "a digest", digests);
+    pair.says(0, "another digest", |status| digests(status).filter(|now| *now > before));
+    console.type_bytes(b"\n");
+    // The backup replays the whole log before it ends.
+    assert!(pair.backup.ends().unwrap().success(), "{:?}", pair.backup.said());
 }
 
 #[test]

@@ -177,6 +177,7 @@ fn a_cluster_is_upgraded_under_load() {
     // The old kernel boots again after a reset, and the new one finds the same data.
     cluster.does(&format!("reset {VM}"));
     assert_eq!(audit(&cluster.site), committed, "after a reset");
+    cluster.nothing_is_wrong();
     cluster.stop_vm();
     cluster.read_volume(&image);
     cluster.does(&format!("protect {VM} --boot-anew"));

@@ -160,6 +160,27 @@ impl Vm {
         unsafe { self.fd.set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))
     }
 
+    /// Gives the guest its root image, if it has one, or takes it away.
+    fn map_root_image(&self, is_mapped: bool) -> Result<(), KvmError> {
+        let Some(root) = &self.root else { return Ok(()) };
+        let region = kvm_userspace_memory_region {
+            slot: 1,
+            flags: KVM_MEM_READONLY,
+            guest_phys_addr: root_image::BASE,
+            memory_size: if is_mapped { root.id().bytes } else { 0 },
+            userspace_addr: root.address(),
+        };
+        // SAFETY: the region is empty or the whole mapping of the image, which `self` keeps alive.
+        unsafe { self.fd.set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))
+    }
+
+    /// Makes KVM forget its translations to the root image. Call it after the host has erased the guest's page tables:
+    /// shadow page tables follow only the guest's own writes, so they would still map pages that the guest has not.
+    pub fn forget_root_image_mappings(&self) -> Result<(), KvmError> {
+        self.map_root_image(false)?;
+        self.map_root_image(true)
+    }
+
     /// The pages that the guest has written since the last call, one bit each. May include pages that were not written.
     pub fn take_written_pages(&self) -> Result<Vec<u64>, KvmError> {
         self.fd.get_dirty_log(0, self.bytes() as usize).map_err(failed("KVM_GET_DIRTY_LOG"))
@@ -203,21 +224,11 @@ impl Vcpu {
         let ranges = GUEST_MSRS.map(|(base, msr_count)| MsrFilterRange { flags, base, msr_count, bitmap: &allow_all });
         vm.set_msr_filter(MsrFilterDefaultAction::DENY, &ranges).map_err(failed("KVM_X86_SET_MSR_FILTER"))?;
 
-        if let Some(root) = &root {
-            if !kvm.check_extension(Cap::ReadonlyMem) {
-                return Err(KvmError::Missing("KVM_CAP_READONLY_MEM"));
-            }
-            let region = kvm_userspace_memory_region {
-                slot: 1,
-                flags: KVM_MEM_READONLY,
-                guest_phys_addr: root_image::BASE,
-                memory_size: root.id().bytes,
-                userspace_addr: root.address(),
-            };
-            // SAFETY: the region is the whole mapping of the image, which the new `Vm` keeps alive.
-            unsafe { vm.set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))?;
+        if root.is_some() && !kvm.check_extension(Cap::ReadonlyMem) {
+            return Err(KvmError::Missing("KVM_CAP_READONLY_MEM"));
         }
         let vm = Arc::new(Vm { fd: vm, memory, root });
+        vm.map_root_image(true)?;
         vm.log_written_pages(track)?;
         let fd = vm.fd.create_vcpu(0).map_err(failed("KVM_CREATE_VCPU"))?;
         let leaves = cpuid::to_kvm(cpu).ok_or(KvmError::Missing("room for the guest's CPUID leaves"))?;

@@ -54,6 +54,8 @@ impl Machine {
             Ok(boot::load(&self.boot, &self.memory)?)
         };
         let entry = reload().map_err(|source| Halt::Failed { what: "load the guest's image again", source })?;
+        // KVM has dropped its translations to the memory when that was cleared.
+        self.vcpu.vm().forget_root_image_mappings().map_err(failed("map the root image again"))?;
         self.vcpu.enter_at(entry).map_err(failed("reset the processor"))?;
         if self.devices.pv.new_code {
             processors::stay_on_first(false);
