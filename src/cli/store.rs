@@ -5,28 +5,28 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use lockstep_store::blocks::error::StoreError;
-use lockstep_store::blocks::store::{Options, Store};
-use lockstep_store::catalogue::{CatalogueError, Known, NodeRecord};
+use lockstep_store::catalogue::{CatalogueError, Known};
 use lockstep_store::chain::config::NodeId;
-use lockstep_store::daemon::{self, DaemonError, Plan};
+use lockstep_store::daemon::number::{self, Number};
+use lockstep_store::daemon::{self, Plan};
 use lockstep_store::link;
 use lockstep_store::machine_log::archive::Archive;
-use lockstep_store::machine_log::files;
 use lockstep_store::nbd::protocol;
 use lockstep_transport::Service;
 use nix::libc;
-use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::http::{HttpArgs, Metrics, Report, Source};
 use super::listen::listen;
 use super::remote::address;
-use super::volume::{CatalogueArgs, NODE_PATIENCE};
+use super::volume::{CatalogueArgs, NODE_PATIENCE, state_of};
 use crate::cluster::side::reachable;
 use crate::host::machine_log::keeper::{self, Policy};
 use crate::os::task::AnyFuture;
 use crate::process::{raise_descriptor_limit, runtime};
+
+/// The time between two attempts of a new disk to replace a lost one.
+const NUMBER_PAUSE: Duration = Duration::from_secs(1);
 
 /// Run a storage node. The nodes keep volumes (disks that no single host holds) and the logs of VMs.
 ///
@@ -39,13 +39,14 @@ use crate::process::{raise_descriptor_limit, runtime};
 ///
 /// Then run `lockstep volume create NAME …`. Every node serves every volume by NBD: nbd://10.0.0.1/NAME
 ///
-/// If a node has lost its disk, start it again with its old number (--id) and an empty directory: it
-/// gets new copies of its volumes from the others. Logs of running VMs get another node by themselves,
-/// at once, or after ten minutes if a node is only gone. `--remove` does not wait.
+/// If a node has lost its disk, start it again with an empty directory, at its old address or with its
+/// old number (--id): it gets new copies of its volumes from the others. Logs of running VMs get another
+/// node by themselves, at once, or after ten minutes if a node is only gone. `--remove` does not wait.
 #[derive(Clone, Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct StoreArgs {
-    /// Number of this node; by default the one that its data belong to, or a free one if there are none yet
+    /// Number of this node; by default the one that its data belong to. Without data: that of the node that had this
+    /// address, or a free one
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     id: Option<u32>,
     /// Address of this node, where other nodes and clients reach it: HOST:PORT
@@ -109,7 +110,7 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
     raise_descriptor_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().thread_name("store").enable_all().build();
     runtime.context("cannot start the I/O runtime")?.block_on(async {
-        let stopped = crate::process::signalled();
+        let mut stopped = std::pin::pin!(crate::process::signalled());
         let servers = args.catalogue.arbiter.servers();
         let listener = listen(&listen_at, "--listen", Service::Storage).await?;
         let address = reachable(listener.local_addr()?, &servers);
@@ -117,7 +118,13 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
         let nbd_address = reachable(nbd.local_addr()?, &servers);
         let id = match args.id {
             Some(id) => id,
-            None => own_number(&args.catalogue.read().await?, &data, (&address, &nbd_address, &site)).await?,
+            None => {
+                let known = args.catalogue.read().await?;
+                tokio::select! {
+                    id = own_number(&known, &data, [&address, &nbd_address, &site]) => id?,
+                    _ = &mut stopped => return Ok(ExitCode::SUCCESS),
+                }
+            }
         };
         note!("storage node {id} at {address}, NBD at {nbd_address}, data in {}", data.display());
         let (own, arbiter) = (address.clone(), args.catalogue.arbiter.clone());
@@ -164,6 +171,7 @@ async fn report(address: String) -> Report {
         let uncommitted = status.last.number.saturating_sub(status.committed.number);
         let help = "Writes that not all nodes of the volume have";
         metrics.gauge("lockstep_store_uncommitted_writes", help, &of, uncommitted as f64);
+        metrics.gauge("lockstep_store_copies", "Nodes that have the whole volume", &of, volume.chain.copies() as f64);
         metrics.counter("lockstep_store_reads", "Reads that the node has answered", &of, volume.reads);
     }
     let ready = if state.is_full { Err("the node's disk has no room for writes".into()) } else { Ok(()) };
@@ -174,53 +182,35 @@ async fn report(address: String) -> Report {
 fn remove(catalogue: &CatalogueArgs, node: NodeId) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(async {
         let known = catalogue.read().await?;
-        let address = known.newest().catalogue.nodes.get(&node).map(|record| record.address.clone());
-        if let Some(address) = address
-            && timeout(NODE_PATIENCE, link::state(Some(address.clone()))).await.is_ok_and(|state| state.is_ok())
+        if let Some(record) = known.newest().catalogue.nodes.get(&node)
+            && state_of(record).await.is_some()
         {
-            return Err(CatalogueError::NodeRuns(node, address).into());
+            return Err(CatalogueError::NodeRuns(node, record.address.clone()).into());
         }
         known.change(move |new| new.catalogue.remove_node(node)).await?;
         Ok(ExitCode::SUCCESS)
     })
 }
 
-/// The number of the node with this data. If it has none yet, it gets a free one, with these addresses and this site.
-async fn own_number(known: &Known, data: &Path, (address, nbd, site): (&str, &str, &str)) -> anyhow::Result<u32> {
-    // `store/src/blocks/open.rs` has the names. A node makes this file only after the catalogue knows it.
-    if known.newest().number == 0 && data.join("blocks").exists() {
-        return Err(DaemonError::NoCatalogue.into());
-    }
-    // It is made with the directory, and the catalogue knows the node by it.
-    let log_node = files::identity(&data.join("logs"))?;
-    // A node that was removed from the catalogue comes back with the number of its data.
-    let is_listed = known.newest().catalogue.nodes.values().any(|node| node.log_node == log_node);
-    let earlier = if is_listed { None } else { earlier_number(data).await? };
-    let (address, nbd, site) = (address.to_owned(), nbd.to_owned(), site.to_owned());
-    let record = NodeRecord { address, nbd, process: 0, log_node, site, archive: None };
-    let number = known.change(move |new| {
-        let nodes = &mut new.catalogue.nodes;
-        if let Some((number, _)) = nodes.iter().find(|(_, node)| node.log_node == log_node) {
-            return Ok(*number);
+/// The number of the node with this data. If it has none yet, it gets one, with these addresses and this site.
+async fn own_number(known: &Known, data: &Path, place: [&str; 3]) -> anyhow::Result<u32> {
+    let mut said = None;
+    loop {
+        let found = number::find(known, data, place).await?;
+        match &found {
+            Number::Own(node) => return Ok((*node).try_into()?),
+            Number::Inherited(node) => {
+                note!("{} is empty: it replaces the disk of storage node {node}, and gets new copies", data.display());
+                return Ok((*node).try_into()?);
+            }
+            Number::Withheld(..) if said.as_ref() == Some(&found) => {}
+            Number::Withheld(node, needed) => note!(
+                "{} is empty, and waits to replace the disk of storage node {node}: {needed}. If that disk is not \
+                 mounted, mount it. To give it up: lockstep store --remove {node}",
+                data.display()
+            ),
         }
-        let free = (1..).find(|number| !nodes.contains_key(number)).expect("there are fewer nodes than numbers");
-        let number = earlier.filter(|number| !nodes.contains_key(number)).unwrap_or(free);
-        nodes.insert(number, record.clone());
-        Ok(number)
-    });
-    Ok(number.await?.try_into()?)
-}
-
-/// The number of the node that these data belong to. `None`: there are none yet.
-async fn earlier_number(data: &Path) -> anyhow::Result<Option<NodeId>> {
-    if std::fs::metadata(data.join("blocks")).map_or(0, |file| file.len()) == 0 {
-        return Ok(None);
-    }
-    let data = data.to_owned();
-    // No node has the number of these options, 0. So the store is not opened, and the error names its node.
-    match spawn_blocking(move || Store::open(&data, Options::default())).await? {
-        Err(StoreError::OtherNode { found, .. }) => Ok(Some(found.into())),
-        Err(error) => Err(error.into()),
-        Ok(_) => Ok(None),
+        said = Some(found);
+        sleep(NUMBER_PAUSE).await;
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lockstep_store::catalogue::{Catalogue, Known, Register, VolumeRecord};
+use lockstep_store::catalogue::{Catalogue, Known, NodeRecord, Register, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::chain::node::Standing;
 use lockstep_store::chain::snapshots::Snapshot;
@@ -190,11 +190,25 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The nodes that keep the fewest volumes.
-fn least_used(catalogue: &Catalogue) -> Vec<NodeId> {
+/// The state of a node. `None`: it does not answer.
+pub async fn state_of(node: &NodeRecord) -> Option<NodeState> {
+    timeout(NODE_PATIENCE, link::state_of(node)).await.ok()?
+}
+
+/// The nodes that do not answer.
+async fn unreachable(catalogue: &Catalogue) -> Vec<NodeId> {
+    let mut asked = JoinSet::new();
+    for (node, record) in catalogue.nodes.clone() {
+        asked.spawn(async move { state_of(&record).await.is_none().then_some(node) });
+    }
+    asked.join_all().await.into_iter().flatten().collect()
+}
+
+/// The nodes that keep the fewest volumes. Those that are `unreachable` come last.
+fn least_used(catalogue: &Catalogue, unreachable: &[NodeId]) -> Vec<NodeId> {
     let uses = |node: &NodeId| catalogue.volumes.values().filter(|volume| volume.nodes.contains(node)).count();
     let mut nodes: Vec<NodeId> = catalogue.nodes.keys().copied().collect();
-    nodes.sort_by_key(uses);
+    nodes.sort_by_key(|node| (unreachable.contains(node), uses(node)));
     nodes.truncate(COPIES);
     nodes
 }
@@ -207,9 +221,10 @@ async fn create(args: &CatalogueArgs, name: String, size: u64, chain: Vec<NodeId
         "there are {nodes} storage nodes, and {COPIES} are usual: name those that shall keep the volume with --chain"
     );
     let created = name.clone();
+    let unreachable = if chain.is_empty() { unreachable(&known.newest().catalogue).await } else { Vec::new() };
     known
         .change(move |new| {
-            let nodes = if chain.is_empty() { least_used(&new.catalogue) } else { chain.clone() };
+            let nodes = if chain.is_empty() { least_used(&new.catalogue, &unreachable) } else { chain.clone() };
             new.catalogue.create(&created, size, &nodes)
         })
         .await?;
@@ -217,8 +232,7 @@ async fn create(args: &CatalogueArgs, name: String, size: u64, chain: Vec<NodeId
         loop {
             let newest = known.newest();
             let volume = newest.catalogue.volume(&name)?;
-            let complete = volume.chain.members.iter().filter(|member| member.complete).count();
-            if complete == volume.nodes.len() {
+            if volume.chain.copies() == volume.nodes.len() {
                 return anyhow::Ok(());
             }
             sleep(POLL_PAUSE).await;
@@ -319,7 +333,14 @@ async fn list(args: &CatalogueArgs, json: bool) -> anyhow::Result<()> {
 fn part(volume: &VolumeRecord, node: NodeId, state: &VolumeState) -> String {
     let done = |next: u64, blocks: u64| next * 100 / blocks.max(1);
     match state.status.standing {
-        Standing::Outside => "outside of the chain".into(),
+        Standing::Outside => {
+            let mut silent = state.status.silent.clone();
+            silent.retain(|node| state.chain.member(*node).is_some());
+            match silent.is_empty() {
+                true => "outside of the chain".into(),
+                false => format!("outside of the chain, does not hear {}", numbers(silent)),
+            }
+        }
         Standing::Entering { .. } => "enters the chain".into(),
         Standing::Copying { kept, next, .. } => match volume.snapshots.after(kept) {
             Some((name, snapshot)) => format!("copies @{name}, {} % done", done(next, snapshot.blocks)),
@@ -341,10 +362,13 @@ async fn status(args: &CatalogueArgs, name: &str, json: bool) -> anyhow::Result<
     let mut states: BTreeMap<NodeId, NodeState> = BTreeMap::new();
     let mut table = Table::new(["NODE", "ADDRESS", "PART", "UNCOMMITTED", "READS", "DISK"]);
     for node in nodes.iter().copied() {
-        let address = newest.catalogue.nodes.get(&node).map(|record| record.address.clone());
-        let asked = timeout(NODE_PATIENCE, link::state(address.clone())).await;
-        let address = address.unwrap_or_else(|| "-".into());
-        let Some(state) = asked.ok().and_then(Result::ok) else {
+        let record = newest.catalogue.nodes.get(&node);
+        let address = record.map_or_else(|| "-".into(), |record| record.address.clone());
+        let state = match record {
+            Some(record) => state_of(record).await,
+            None => None,
+        };
+        let Some(state) = state else {
             table.row([node.to_string(), address, "unreachable".into(), "-".into(), "-".into(), "-".into()]);
             continue;
         };
@@ -371,7 +395,29 @@ async fn status(args: &CatalogueArgs, name: &str, json: bool) -> anyhow::Result<
     let epoch = volume.chain.epoch;
     let names: Vec<&str> = volume.snapshots.0.keys().map(String::as_str).collect();
     let snapshots = if names.is_empty() { String::new() } else { format!("snapshots: {}\n", names.join(", ")) };
-    Ok(super::print(&format!("{name}: {}, epoch {epoch}\n{table}{snapshots}", shown(volume.size)))?)
+    let (size, copies, wanted) = (shown(volume.size), volume.chain.copies(), volume.nodes.len());
+    let advice = advice(name, volume, &states);
+    Ok(super::print(&format!(
+        "{name}: {size}, epoch {epoch}, {copies} of {wanted} copies\n{table}{snapshots}{advice}"
+    ))?)
+}
+
+/// What to do about the copies that a volume lacks, a line for each. `states` has the nodes that answer.
+fn advice(name: &str, volume: &VolumeRecord, states: &BTreeMap<NodeId, NodeState>) -> String {
+    if let Some(node) = volume.chain.head().filter(|_| volume.chain.copies() == 0) {
+        return format!(
+            "the last copy was on a disk that node {node} has lost. If you find it: stop the node, run `lockstep store \
+             --remove {node}`, and start it with that disk. Otherwise: lockstep volume delete {name}\n"
+        );
+    }
+    let silent = volume.nodes.iter().filter(|node| !states.contains_key(node));
+    let line = |node| {
+        format!(
+            "if node {node} does not come back: run `lockstep store --remove {node}`, and start a node with `--id \
+             {node}` and an empty directory\n"
+        )
+    };
+    silent.map(line).collect()
 }
 
 #[cfg(test)]

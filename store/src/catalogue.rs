@@ -231,9 +231,25 @@ impl Catalogue {
         }))
     }
 
-    /// Removes a node that does not come back. The hosts that write logs on it choose other nodes.
+    /// Removes a node that does not come back. The hosts that write logs on it choose other nodes, and chains with other
+    /// copies wait for it no more.
     pub fn remove_node(&mut self, node: NodeId) -> Result<(), CatalogueError> {
-        self.nodes.remove(&node).map(drop).ok_or(CatalogueError::NoNode(node))
+        self.nodes.remove(&node).ok_or(CatalogueError::NoNode(node))?;
+        self.forget_copies(node, |volume| {
+            volume.chain.members.iter().any(|other| other.complete && other.node != node)
+        });
+        Ok(())
+    }
+
+    /// Takes a node out of the chains of the volumes that it has lost. This begins a new epoch, so no change that rests
+    /// on a report of the lost disk can follow. Returns the names of the volumes, with their new chains.
+    pub fn forget_copies(&mut self, node: NodeId, is_lost: impl Fn(&VolumeRecord) -> bool) -> Vec<(String, Config)> {
+        let lost = self.volumes.iter_mut().filter(|(_, volume)| is_lost(volume));
+        let changed = lost.filter_map(|(name, volume)| {
+            volume.chain = volume.chain.without_disk(node)?;
+            Some((name.clone(), volume.chain.clone()))
+        });
+        changed.collect()
     }
 
     /// Makes a volume larger. Its nodes learn this with the next epoch of their chain, so all of them do so before any

@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
+use crate::catalogue::NodeRecord;
 use crate::wire::{Caller, FORMAT, FrameError, Hello, NodeState, put, read};
 
 /// How long a node may take to accept a connection.
@@ -85,6 +86,11 @@ async fn connect(address: Option<String>) -> io::Result<Stream> {
 /// Asks the node at `address` for its state.
 pub async fn state(address: Option<String>) -> Result<NodeState, FrameError> {
     ask(address, Caller::State).await
+}
+
+/// Asks a node for its state. `None`: it does not answer, or another node has its address now.
+pub async fn state_of(node: &NodeRecord) -> Option<NodeState> {
+    state(Some(node.address.clone())).await.ok().filter(|state| state.log_node == node.log_node)
 }
 
 /// Asks the node at `address` for what it tells this caller.

@@ -62,7 +62,7 @@ pub enum Caller {
         node: NodeId,
         /// The random number of its process.
         process: u64,
-        /// Counts the connections of this process to the same node. The highest one counts.
+        /// Grows with each connection of this process. The highest one counts.
         connection: u64,
     },
     /// A client of this volume.
@@ -115,7 +115,7 @@ pub struct NodeFrame {
 pub enum Content {
     /// For the other node's part of the chain.
     Chain(Envelope),
-    /// For the other node's manager.
+    /// For the other node's manager: the report of this node, which is the sender or one that the sender hears.
     Status(NodeId, Status),
 }
 

@@ -10,6 +10,7 @@ mod net;
 #[allow(dead_code, reason = "every test program uses the part it needs")]
 mod successive_hosts;
 
+mod cut_link;
 mod failed_switch;
 mod guest;
 mod logged;

@@ -1,10 +1,13 @@
 //! Tests that only one machine has a volume, and that a machine stops when its volume is taken away.
 
+use std::process::Command;
+
 use lockstep::testbed::pair::words;
-use lockstep::testbed::process::{Process, lockstep};
+use lockstep::testbed::process::{Process, lockstep, run};
 use lockstep::testbed::store::Store;
 
 use crate::common::console::Console;
+use crate::common::eventually;
 use crate::common::pair::{Pair, Setup};
 use crate::nodes::start;
 
@@ -46,4 +49,28 @@ fn a_released_volume_is_not_taken_back_and_has_one_new_owner() {
     assert_eq!(owner.ended(), None, "{:?}", owner.said());
     store.volume("release v").unwrap();
     loses_disk(&mut owner);
+}
+
+#[test]
+fn nbd_clients_can_write_as_soon_as_a_machine_has_given_up_the_volume() {
+    let (_turn, store) = start(None, "16M");
+    let qemu_io = |command: &str, node| {
+        let mut qemu = Command::new("qemu-io");
+        qemu.args(["-f", "raw", "-c", command, &store.nbd(node)]);
+        let said = Process::start("qemu-io", qemu, None).unwrap().succeeds().unwrap();
+        assert!(!said.contains("failed"), "{command}: {said}");
+    };
+    let (write, read) = (|node| qemu_io("write -P 7 0 4k", node), |node| qemu_io("read -P 7 0 4k", node));
+    (0..3).for_each(write);
+    let mut owner = machine(&store);
+    Console::attach(&[owner.control().unwrap()], None).shows("operations, ok");
+    // The nodes know of the machine.
+    eventually("the volume can only be read", || {
+        let is_read_only = |node| run(&format!("nbdinfo --is read-only {}", store.nbd(node))).is_ok();
+        (0..3).all(is_read_only).then_some(())
+    });
+    store.volume("release v").unwrap();
+    (0..3).for_each(write);
+    loses_disk(&mut owner);
+    (0..3).for_each(read);
 }

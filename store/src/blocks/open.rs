@@ -28,7 +28,7 @@ const MAGIC: &[u8; 16] = b"lockstep blocks\0";
 const HEADER: usize = 40;
 
 /// The names of the files.
-const BLOCKS: &str = "blocks";
+pub(crate) const BLOCKS: &str = "blocks";
 const INDEX: &str = "index.redb";
 /// The directory beside them in which a node keeps the logs of virtual machines.
 pub const LOGS: &str = "logs";

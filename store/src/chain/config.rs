@@ -59,6 +59,24 @@ impl Config {
         self.members.get(index + 1).map(|member| member.node)
     }
 
+    /// How many members have the whole volume.
+    pub fn copies(&self) -> usize {
+        self.members.iter().filter(|member| member.complete).count()
+    }
+
+    /// The next chain when the disk of this node is lost. `None`: the chain does not count on it.
+    ///
+    /// If no other member has the volume, the node stays as the only member, and is not complete. No manager starts the
+    /// volume from an empty disk then.
+    pub fn without_disk(&self, node: NodeId) -> Option<Config> {
+        let lost = self.member(node)?;
+        let mut members: Vec<Member> = self.members.iter().copied().filter(|member| *member != lost).collect();
+        if !members.iter().any(|member| member.complete) {
+            members = vec![Member { complete: false, ..lost }];
+        }
+        Some(Config { epoch: self.epoch + 1, members, blocks: self.blocks })
+    }
+
     /// All members but this node.
     pub fn others(&self, node: NodeId) -> impl Iterator<Item = NodeId> {
         self.members.iter().map(|member| member.node).filter(move |other| *other != node)

@@ -1,144 +1,286 @@
-//! Changes the chain at the arbiter when nodes fail or return. Any number of managers may work at the same time, with
-//! old knowledge: the arbiter's compare-and-set lets one change of each epoch win, and every change that a manager
-//! proposes is safe, however old the reports are that it rests on.
+//! Changes the chain at the arbiter when nodes or links fail or return. Any number of managers may work at the same
+//! time, with old knowledge: the arbiter's compare-and-set lets one change of each epoch win, and every change that a
+//! manager proposes is safe, however old the reports are that it rests on.
+//!
+//! A manager removes nobody for not being heard by itself. Only members say which links are broken, and the chain keeps
+//! the largest set of them that reach each other. A node is added when it and all members hear each other.
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | `reports` | keeps the reports of the nodes, and finds the sets that reach each other |
+//! | `backoff` | delays a node that drops out again and again |
+//! | `reason` | says why a chain changes |
 
+mod backoff;
+mod reason;
+mod reports;
+
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::config::{Config, Member, NodeId};
 use super::node::{Standing, Status};
 use super::storage::Version;
+use backoff::Backoff;
+pub use reason::Reason;
+use reports::Reports;
+
+/// The usual patience of a manager, ns: three leases. All its times are parts of it.
+pub const PATIENCE_NS: u64 = 3_000_000_000;
+
+/// A change of a chain. The register must be set to it only if it still holds the chain that it was made for.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Proposal {
+    /// The next chain.
+    pub config: Config,
+    /// Why.
+    pub reason: Reason,
+}
 
 /// What a manager knows of one volume.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Manager {
+    /// The node that it runs on.
+    me: Option<NodeId>,
     /// The nodes that shall keep the volume.
     nodes: Vec<NodeId>,
-    /// Silence after which a node is removed, ns. It is longer than a lease.
+    /// See [`PATIENCE_NS`].
     patience_ns: u64,
-    started_at: u64,
-    reports: BTreeMap<NodeId, (u64, Status)>,
-    /// The node that copies the volume, as of the last call of [`Manager::propose`].
-    copying: Option<NodeId>,
-    /// Nodes that were removed before they had copied the volume, and until when they are not added again.
-    barred: BTreeMap<NodeId, u64>,
+    reports: Reports,
+    backoffs: BTreeMap<NodeId, Backoff>,
+    /// The epoch in which a link between members is broken, and since when this manager knows it, ns.
+    broken: Option<(u64, u64)>,
+    /// The last call of [`Manager::decide`], ns.
+    decided_at: u64,
 }
 
 impl Manager {
-    /// A manager for a volume that these nodes shall keep.
+    /// A manager that runs on no node, for a volume that these nodes shall keep.
     pub fn new(now: u64, nodes: Vec<NodeId>, patience_ns: u64) -> Self {
-        Manager {
-            nodes,
-            patience_ns,
-            started_at: now,
-            reports: BTreeMap::new(),
-            copying: None,
-            barred: BTreeMap::new(),
-        }
+        let (reports, backoffs) = Default::default();
+        Manager { me: None, nodes, patience_ns, reports, backoffs, broken: None, decided_at: now }
+    }
+
+    /// The manager of node `me`.
+    pub fn on_node(me: NodeId, now: u64, nodes: Vec<NodeId>, patience_ns: u64) -> Self {
+        Manager { me: Some(me), ..Self::new(now, nodes, patience_ns) }
     }
 
     /// A node has reported.
     pub fn on_status(&mut self, now: u64, node: NodeId, status: Status) {
-        self.reports.insert(node, (now, status));
+        self.reports.on_direct(now, node, status);
+    }
+
+    /// Another node has passed on the report of this one.
+    pub fn on_relayed(&mut self, now: u64, node: NodeId, status: Status) {
+        // It may be older than what has come directly.
+        if !self.reports.is_direct(self.fresh_since(now), node) {
+            self.reports.on_relayed(now, node, status);
+        }
+    }
+
+    /// To whom the report that has just come from `node` itself is passed on: to those that may not have got it. Nodes
+    /// of earlier releases do not say whom they miss while they are outside, and remove whom they do not hear.
+    pub fn relays(&self, config: &Config, node: NodeId) -> Vec<NodeId> {
+        let others = self.nodes.iter().copied().filter(|other| *other != node && Some(*other) != self.me);
+        others.filter(|other| config.member(*other).is_none() || !self.reports.are_linked(node, *other)).collect()
+    }
+
+    /// Makes the report to all managers from the status of this manager's own node. The pings of a node show only which
+    /// members are silent, so this adds the links to and from nodes outside of the chain.
+    pub fn report(&mut self, now: u64, config: &Config, mut status: Status) -> Status {
+        let Some(me) = self.me else { return status };
+        let is_outside = |node| config.member(node).is_none();
+        let heard_since = now.saturating_sub(self.patience_ns / 3);
+        let unpinged = self.nodes.iter().filter(|node| **node != me && (is_outside(me) || is_outside(**node)));
+        status.silent.extend(unpinged.filter(|node| !self.reports.is_direct(heard_since, **node)));
+        self.on_status(now, me, status.clone());
+        self.follow_members(now, config);
+        if is_outside(me) && !self.may_join(now, config, me) {
+            // Managers of earlier releases add every node that knows the present epoch.
+            status.epoch = 0;
+        }
+        status
     }
 
     /// The next chain, if `config`, which the arbiter's register holds, should change. The register must be set to it
     /// only if it still holds `config`.
     pub fn propose(&mut self, now: u64, config: &Config) -> Option<Config> {
-        // A node that cannot reach all others would delay the writes each time that it is added.
-        if let Some(node) = self.copying
-            && config.member(node).is_none()
-        {
-            self.barred.insert(node, now + 10 * self.patience_ns);
-        }
-        self.copying = config.members.iter().find(|member| !member.complete).map(|member| member.node);
-        let next = |members: Vec<Member>| Some(Config { epoch: config.epoch + 1, members, blocks: config.blocks });
-        let complete = || config.members.iter().filter(|member| member.complete);
-        let gone: Vec<NodeId> = self.gone(now, config);
-        if complete().any(|member| !gone.contains(&member.node)) {
-            if !gone.is_empty() {
-                return next(config.members.iter().copied().filter(|member| !gone.contains(&member.node)).collect());
-            }
-        } else {
-            let source = self.source(now, config)?;
-            return next(vec![Member { node: source, since: config.epoch + 1, complete: true }]);
-        }
-        match config.members.iter().position(|member| !member.complete) {
-            Some(index) => {
-                let (_, status) = self.reports.get(&config.members[index].node)?;
-                let mut members = config.members.clone();
-                members[index].complete = true;
-                let is_ready = status.standing == Standing::Complete { since: members[index].since };
-                if is_ready { next(members) } else { None }
-            }
-            None => {
-                // A node must know the present epoch, so that it does not take an old membership for the new one.
-                let may_join = |node: &&NodeId| {
-                    config.member(**node).is_none()
-                        && self.barred.get(*node).is_none_or(|end| now >= *end)
-                        && self.is_heard(now, **node)
-                        && self.reports.get(*node).is_some_and(|(_, status)| {
-                            // A full disk would stop the writes.
-                            status.epoch == config.epoch && !status.is_full
-                        })
-                };
-                let node = *self.nodes.iter().find(may_join)?;
-                let mut members = config.members.clone();
-                members.push(Member { node, since: config.epoch + 1, complete: false });
-                next(members)
-            }
-        }
+        self.decide(now, config).map(|proposal| proposal.config)
     }
 
-    fn is_heard(&self, now: u64, node: NodeId) -> bool {
-        now <= self.reports.get(&node).map_or(self.started_at, |(at, _)| *at) + self.patience_ns
+    /// The same, with the reason.
+    pub fn decide(&mut self, now: u64, config: &Config) -> Option<Proposal> {
+        self.follow_members(now, config);
+        let (members, reason) = self.next_members(now, config)?;
+        Some(Proposal { config: Config { epoch: config.epoch + 1, members, blocks: config.blocks }, reason })
     }
 
-    /// Whether the process that has this membership is known to have ended.
+    fn next_members(&mut self, now: u64, config: &Config) -> Option<(Vec<Member>, Reason)> {
+        let (since, mut members) = (config.epoch + 1, config.members.clone());
+        let silent = self.silent_pairs(now, config);
+        let broken_ns = self.time_broken(now, config, !silent.is_empty());
+        // Nobody is removed unless a member is known to serve. Otherwise nodes that restart one after another would
+        // leave the volume to the last one, which may not come back.
+        if !members.iter().any(|member| member.complete && self.serves(now, config, member)) {
+            let node = self.source(now, config)?;
+            let reason = if members.is_empty() { Reason::Created(node) } else { Reason::Recovered(node) };
+            return Some((vec![Member { node, since, complete: true }], reason));
+        }
+        if let Some(reason) = members.iter().find_map(|member| self.must_leave(config, member)) {
+            members.retain(|member| self.must_leave(config, member).is_none());
+            return Some((members, reason));
+        }
+        if !silent.is_empty() {
+            let (kept, size) = self.largest_set(now, config, &silent)?;
+            let is_due = broken_ns >= self.delay_ns(now, config, &kept, size);
+            members.retain(|member| kept.contains(&member.node));
+            return is_due.then_some((members, Reason::Silent(silent)));
+        }
+        if let Some(member) = members.iter_mut().find(|member| !member.complete) {
+            member.complete = self.reports.of(member.node)?.standing == Standing::Complete { since: member.since };
+            let Member { node, complete, .. } = *member;
+            return complete.then_some((members, Reason::Copied(node)));
+        }
+        // A member leaves it to the nodes outside, which know their own links best.
+        if self.me.is_some_and(|me| config.member(me).is_some()) {
+            return None;
+        }
+        let mut candidates = self.nodes.iter().copied();
+        let node = candidates.find(|node| config.member(*node).is_none() && self.may_join(now, config, *node))?;
+        members.push(Member { node, since, complete: false });
+        Some((members, Reason::Joins(node)))
+    }
+
+    /// Reports from this moment on show the present. It is less than a lease ago, so the report of a node that has died
+    /// is stale when the others say that it is silent.
+    fn fresh_since(&self, now: u64) -> u64 {
+        now.saturating_sub(self.patience_ns / 4)
+    }
+
+    fn fresh(&self, now: u64, node: NodeId) -> Option<&Status> {
+        self.reports.since(self.fresh_since(now), node)
+    }
+
+    /// Whether the process that has this membership is known to run.
+    fn serves(&self, now: u64, config: &Config, member: &Member) -> bool {
+        self.fresh(now, member.node)
+            .is_some_and(|status| status.epoch == config.epoch && status.standing.since() == Some(member.since))
+    }
+
+    /// Whether it is known to have ended.
     fn has_restarted(&self, config: &Config, member: &Member) -> bool {
         self.reports
-            .get(&member.node)
-            .is_some_and(|(_, status)| status.epoch == config.epoch && status.standing.since() != Some(member.since))
+            .of(member.node)
+            .is_some_and(|status| status.epoch == config.epoch && status.standing.since() != Some(member.since))
     }
 
-    /// The members that should be removed.
-    fn gone(&self, now: u64, config: &Config) -> Vec<NodeId> {
-        // A disk without room for the copy would stop the writes.
-        let has_no_room = |member: &Member| {
-            !member.complete && self.reports.get(&member.node).is_some_and(|(_, status)| status.is_full)
-        };
-        let is_gone = |member: &&Member| {
-            !self.is_heard(now, member.node) || self.has_restarted(config, member) || has_no_room(member)
-        };
-        let gone: Vec<NodeId> = config.members.iter().filter(is_gone).map(|member| member.node).collect();
-        if !gone.is_empty() {
-            return gone;
+    /// Why a member cannot stay, whatever its links are.
+    fn must_leave(&self, config: &Config, member: &Member) -> Option<Reason> {
+        if self.has_restarted(config, member) {
+            return Some(Reason::Restarted(member.node));
         }
-        // All report, but some do not reach each other: the one that most others miss goes, of several the last.
-        let misses = |node: NodeId| {
-            let reports = config.members.iter().filter_map(|member| self.reports.get(&member.node));
-            reports.filter(|(_, status)| status.epoch == config.epoch && status.silent.contains(&node)).count()
+        // A disk without room for the copy would stop the writes.
+        (!member.complete && self.reports.of(member.node)?.is_full).then_some(Reason::Full(member.node))
+    }
+
+    /// Notes which nodes have joined the chain, and which have dropped out.
+    fn follow_members(&mut self, now: u64, config: &Config) {
+        for node in &self.nodes {
+            let serves = config.member(*node).map(|member| self.serves(now, config, &member));
+            let backoff = self.backoffs.entry(*node).or_default();
+            match serves {
+                Some(true) => backoff.on_member(now),
+                Some(false) => {}
+                None => backoff.on_outside(now, self.patience_ns),
+            }
+        }
+    }
+
+    fn may_join(&self, now: u64, config: &Config, node: NodeId) -> bool {
+        // A node must know the present epoch, so that it does not take an old membership for the new one. A full disk
+        // would stop the writes, and so would a broken link.
+        self.fresh(now, node).is_some_and(|status| status.epoch == config.epoch && !status.is_full)
+            && config.members.iter().all(|member| self.reports.are_linked(node, member.node))
+            && self.backoffs.get(&node).is_none_or(|backoff| backoff.is_over(now))
+    }
+
+    /// The members that serve, each with a member that does not answer it.
+    fn silent_pairs(&self, now: u64, config: &Config) -> Vec<(NodeId, NodeId)> {
+        let serving = config.members.iter().filter(|member| self.serves(now, config, member));
+        let pairs = serving.flat_map(|member| config.others(member.node).map(move |other| (member.node, other)));
+        pairs.filter(|(node, other)| self.reports.misses(*node, *other)).collect()
+    }
+
+    /// For how long a link has been broken in this epoch, ns. Time in which this process was stopped does not count.
+    fn time_broken(&mut self, now: u64, config: &Config, is_broken: bool) -> u64 {
+        let was_stopped = now > std::mem::replace(&mut self.decided_at, now) + self.patience_ns / 2;
+        let before = self.broken.filter(|(epoch, _)| *epoch == config.epoch && !was_stopped);
+        self.broken = is_broken.then(|| before.unwrap_or((config.epoch, now)));
+        self.broken.map_or(0, |(_, since)| now - since)
+    }
+
+    /// The members to keep, and how many nodes the chain has when those that reach them have joined. It is the set
+    /// with the most copies; of several, the one that can grow most, then the one that is missed least, then the one
+    /// nearest to the head.
+    fn largest_set(&self, now: u64, config: &Config, silent: &[(NodeId, NodeId)]) -> Option<(Vec<NodeId>, usize)> {
+        let serving = config.members.iter().filter(|member| self.serves(now, config, member));
+        let serving: Vec<NodeId> = serving.map(|member| member.node).collect();
+        let with_size = |kept: Vec<NodeId>| {
+            let could_join = |node: &NodeId| {
+                config.member(*node).is_none()
+                    && self.fresh(now, *node).is_some_and(|status| !status.is_full)
+                    && kept.iter().all(|member| self.reports.are_linked(*node, *member))
+            };
+            let outside: Vec<NodeId> = self.nodes.iter().copied().filter(could_join).collect();
+            let size = kept.len() + self.reports.cliques(&outside).iter().map(Vec::len).max().unwrap_or(0);
+            (kept, size)
         };
-        let worst = config.members.iter().max_by_key(|member| misses(member.node));
-        worst.filter(|member| misses(member.node) > 0).map(|member| member.node).into_iter().collect()
+        let copies = |kept: &[NodeId]| {
+            config.members.iter().filter(|member| member.complete && kept.contains(&member.node)).count()
+        };
+        let sets = self.reports.cliques(&serving).into_iter().filter(|kept| copies(kept) > 0);
+        sets.map(with_size).max_by_key(|(kept, size)| {
+            let missed = silent.iter().filter(|(_, other)| kept.contains(other)).count();
+            let places: Vec<bool> = serving.iter().map(|node| kept.contains(node)).collect();
+            (copies(kept), *size, Reverse(missed), places)
+        })
+    }
+
+    /// How long a link must be broken before this manager keeps only these members, ns.
+    fn delay_ns(&self, now: u64, config: &Config, kept: &[NodeId], size: usize) -> u64 {
+        let mut dropped = config.members.iter().filter(|member| !kept.contains(&member.node));
+        if dropped.clone().all(|member| !member.complete) {
+            return 0;
+        }
+        // A node that is cut off cannot tell this from the death of all others. The fewer nodes a manager would keep,
+        // the longer it waits, so that one who knows a larger set is first.
+        let rank = self.nodes.len().saturating_sub(size + 1) as u64;
+        // Links that fail together are reported one after another.
+        let settling = if dropped.any(|member| self.serves(now, config, member)) { self.patience_ns / 6 } else { 0 };
+        rank * self.patience_ns / 2 + settling
     }
 
     /// The node whose disk the volume starts from: a new volume, or one whose nodes have all restarted. Each of them
     /// has every change that was flushed. The one with the newest record has the most.
     fn source(&self, now: u64, config: &Config) -> Option<NodeId> {
-        if config.members.is_empty() {
-            return self.nodes.iter().copied().find(|node| self.reports.contains_key(node));
-        }
-        let complete = config.members.iter().filter(|member| member.complete);
+        let Some(head) = config.members.first() else {
+            return self.nodes.iter().copied().find(|node| self.reports.of(*node).is_some());
+        };
         // A disk may have been replaced since an old report.
-        let is_ready = |member: &Member| self.is_heard(now, member.node) && self.has_restarted(config, member);
-        if !complete.clone().all(is_ready) {
-            return None;
+        let last = |member: &Member| {
+            let status = self.reports.since(now.saturating_sub(self.patience_ns), member.node)?;
+            self.has_restarted(config, member).then_some((member.node, status.last))
+        };
+        if !head.complete {
+            // See `Config::without_disk`. A new disk has got no record since, so one with records is the lost one.
+            return last(head).filter(|(_, last)| *last > Version::ZERO).map(|(node, _)| node);
         }
-        let source = complete.map(|member| member.node).max_by_key(|node| self.reports[node].1.last)?;
+        let lasts: Option<Vec<_>> = config.members.iter().filter(|member| member.complete).map(last).collect();
+        let (source, last) = lasts?.into_iter().max_by_key(|(_, last)| *last)?;
         // Every client begins with a change that is flushed. If only other nodes have records, this disk is a new one,
         // and the volume would start empty.
-        let has_records = |(_, status): &(u64, Status)| status.last > Version::ZERO;
-        let is_new = !has_records(&self.reports[&source]) && self.reports.values().any(has_records);
+        let is_new = last == Version::ZERO && self.reports.all().any(|status| status.last > Version::ZERO);
         if is_new { None } else { Some(source) }
     }
 }
@@ -189,5 +331,25 @@ mod tests {
         assert_eq!(manager.propose(20, &config), None);
         manager.on_status(20, 1, status(7, 3));
         assert_eq!(manager.propose(20, &config), Some(Config::parse(8, "2@8").unwrap()));
+    }
+
+    #[test]
+    fn nodes_that_restart_together_stay_in_the_chain_until_all_are_back() {
+        let config = Config::parse(7, "1@2 2@2 3@2").unwrap();
+        let mut manager = Manager::on_node(1, 0, vec![1, 2, 3], 12);
+        manager.on_status(0, 1, status(7, 5));
+        manager.on_status(0, 2, status(7, 5));
+        assert_eq!(manager.propose(0, &config), None, "node 3 may have lost its disk");
+    }
+
+    #[test]
+    fn a_volume_whose_last_disk_is_lost_starts_only_if_that_disk_returns() {
+        let config = Config::parse(7, "1@2").unwrap().without_disk(1).unwrap();
+        assert_eq!(config, Config::parse(8, "1@2?").unwrap());
+        let mut manager = Manager::on_node(1, 0, vec![1, 2], 12);
+        manager.on_status(0, 1, Status { last: Version::ZERO, ..status(8, 0) });
+        assert_eq!(manager.propose(0, &config), None);
+        manager.on_status(0, 1, status(8, 5));
+        assert_eq!(manager.propose(0, &config), Some(Config::parse(9, "1@9").unwrap()));
     }
 }

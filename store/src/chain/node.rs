@@ -192,7 +192,8 @@ pub struct Status {
     pub generation: u64,
     /// Whether its disk has no room for writes.
     pub is_full: bool,
-    /// Members that do not answer it.
+    /// Members that do not answer it. Its [manager](super::manager::Manager::report) adds other nodes that it does not
+    /// hear.
     pub silent: Vec<NodeId>,
 }
 

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use bytes::Bytes;
 use tokio::sync::{Mutex, watch};
@@ -26,6 +27,10 @@ pub struct Export {
     reader: Client,
     /// Changes the volume while no virtual machine has it.
     writer: Client,
+    /// Counts the changes that were completed without being stable.
+    unstable: AtomicU64,
+    /// How many of them a flush has covered.
+    flushed: AtomicU64,
 }
 
 type Client = Mutex<Option<Arc<ChainVolume>>>;
@@ -43,8 +48,9 @@ pub fn renew(exports: &watch::Sender<Arc<Exports<Export>>>, local: &LocalNode, k
         let same =
             old.get(&name).filter(|export| (export.number, export.size, export.snapshot) == (number, size, snapshot));
         let export = same.cloned().unwrap_or_else(|| {
-            let (reader, writer) = Default::default();
-            Arc::new(Export { number, size, snapshot, local: local.clone(), known: known.clone(), reader, writer })
+            let (reader, writer, unstable, flushed) = Default::default();
+            let (local, known) = (local.clone(), known.clone());
+            Arc::new(Export { number, size, snapshot, local, known, reader, writer, unstable, flushed })
         });
         (name, export)
     });
@@ -72,9 +78,9 @@ impl Export {
     ) -> io::Result<T> {
         loop {
             match request(self.open(&self.reader, None).await?).await {
-                // A virtual machine has opened the volume since this client was opened. The next client is for its
-                // generation.
-                Err(error) if matches!(refusal(&error), Some(Refusal::Generation(_))) => {}
+                // A virtual machine has opened the volume since this client was opened, or the chain has forgotten this
+                // client, which has changed nothing. The next one is new.
+                Err(error) if matches!(refusal(&error), Some(Refusal::Generation(_) | Refusal::Lost { .. })) => {}
                 result => return result,
             }
         }
@@ -87,9 +93,45 @@ impl Export {
         self.open(&self.writer, Some(generation)).await
     }
 
+    /// Makes a change.
+    async fn change<F: Future<Output = io::Result<()>>>(
+        &self,
+        stable: bool,
+        request: impl Fn(Arc<ChainVolume>) -> F,
+    ) -> io::Result<()> {
+        match request(self.writer().await?).await {
+            Err(error) if self.is_only_forgotten(&error) => request(self.writer().await?).await?,
+            result => result?,
+        }
+        self.unstable.fetch_add(u64::from(!stable), SeqCst);
+        Ok(())
+    }
+
+    /// Whether the chain has forgotten the writer, which was idle for long, and no change of it can be lost.
+    fn is_only_forgotten(&self, error: &io::Error) -> bool {
+        matches!(refusal(error), Some(Refusal::Lost { newest: 0, .. }))
+            && self.flushed.load(SeqCst) == self.unstable.load(SeqCst)
+    }
+
+    /// Only the client that has made changes learns that they were lost.
+    async fn flush_as_writer(&self) -> io::Result<()> {
+        let writer = self.writer.lock().await.clone();
+        if let Some(writer) = writer.filter(|writer| !writer.has_ended()) {
+            match writer.flush().await {
+                // The claim of the later generation was flushed, with all changes before it.
+                Err(error) if matches!(refusal(&error), Some(Refusal::Generation(_))) => {}
+                Err(error) if self.is_only_forgotten(&error) => {}
+                result => return result,
+            }
+        }
+        self.look(|volume| async move { volume.flush().await }).await
+    }
+
     async fn open(&self, client: &Client, generation: Option<u64>) -> io::Result<Arc<ChainVolume>> {
         let mut client = client.lock().await;
-        if let Some(client) = client.as_ref().filter(|client| !client.has_ended()) {
+        // A client does not learn that its generation is over before one of its requests fails.
+        let is_current = |client: &ChainVolume| generation.is_none_or(|wanted| wanted == client.generation());
+        if let Some(client) = client.as_ref().filter(|client| is_current(client) && !client.has_ended()) {
             return Ok(client.clone());
         }
         let opened = Arc::new(
@@ -115,22 +157,21 @@ impl Volume for Export {
     }
 
     async fn write(&self, at: u64, data: Bytes, stable: bool) -> io::Result<()> {
-        self.writer().await?.write(at, data, stable).await
+        let data = &data;
+        self.change(stable, |volume| async move { volume.write(at, data.clone(), stable).await }).await
     }
 
     async fn clear(&self, at: u64, length: u64, may_free: bool, stable: bool) -> io::Result<()> {
-        self.writer().await?.clear(at, length, may_free, stable).await
+        self.change(stable, |volume| async move { volume.clear(at, length, may_free, stable).await }).await
     }
 
     async fn flush(&self) -> io::Result<()> {
         if self.snapshot.is_some() {
             return Ok(());
         }
-        // Only the client that has made changes learns that they were lost.
-        let writer = self.writer.lock().await.clone();
-        match writer.filter(|writer| !writer.has_ended()) {
-            Some(writer) => writer.flush().await,
-            None => self.look(|volume| async move { volume.flush().await }).await,
-        }
+        let unstable = self.unstable.load(SeqCst);
+        self.flush_as_writer().await?;
+        self.flushed.fetch_max(unstable, SeqCst);
+        Ok(())
     }
 }

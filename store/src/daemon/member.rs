@@ -12,11 +12,12 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::Shared;
 use super::commands::{Commands, Memory};
+use super::history::History;
 use crate::blocks::access::StoredVolume;
 use crate::blocks::error::StoreError;
 use crate::catalogue::{CatalogueError, Numbered, VolumeRecord};
 use crate::chain::config::{Config, NodeId};
-use crate::chain::manager::Manager;
+use crate::chain::manager::{Manager, PATIENCE_NS};
 use crate::chain::message::{Envelope, Message, Refusal, Reply, Request, Wish};
 use crate::chain::node::{Action, Input, Node, Settings, Status};
 use crate::chain::snapshots::Snapshots;
@@ -29,8 +30,6 @@ use crate::wire::{Answer, Answered, Content, NodeFrame, VolumeState};
 const TICK: Duration = Duration::from_millis(50);
 /// The time between two reports to the managers, ns. Changes are reported at once.
 const REPORT_NS: u64 = 200_000_000;
-/// Silence after which a manager removes a node, ns.
-const PATIENCE_NS: u64 = 3_000_000_000;
 
 /// The most blocks that one message of a copy has. The pings and acknowledgements of all volumes wait behind it.
 const COPIED_BLOCKS: usize = 16;
@@ -49,6 +48,8 @@ pub enum Event {
     Managed(Option<Config>),
     /// Another node's report.
     Status(NodeId, Status),
+    /// The same, passed on by a third node.
+    Relayed(NodeId, Status),
     /// This node keeps the volume no more.
     End,
 }
@@ -73,6 +74,7 @@ pub struct Member {
     shared: Arc<Shared>,
     node: Node,
     manager: Manager,
+    history: History,
     /// An attempt to change the catalogue is under way.
     is_managing: bool,
     storage: Arc<StoredVolume>,
@@ -100,12 +102,17 @@ impl Member {
         let now = boot_clock_ns();
         let node = Node::new(now, shared.me, Settings::new(storage.size()? / BLOCK_BYTES), storage.contents()?);
         let state = VolumeState { chain: node.config().clone(), status: node.status(now), reads: 0 };
+        let manager = Manager::on_node(shared.me, now, volume.nodes.clone(), PATIENCE_NS);
+        let newest = shared.known.newest();
+        let name = newest.catalogue.volumes.iter().find(|(_, listed)| listed.number == volume.number);
+        let history = History::new(name.map_or("", |(name, _)| name), volume.nodes.len(), &volume.chain);
         Ok(Member {
             number: volume.number,
             nodes: volume.nodes.clone(),
             shared,
             node,
-            manager: Manager::new(now, volume.nodes.clone(), PATIENCE_NS),
+            manager,
+            history,
             is_managing: false,
             storage,
             commands,
@@ -143,12 +150,21 @@ impl Member {
                 Some(Event::Managed(chain)) => {
                     self.is_managing = false;
                     if let Some(chain) = chain {
+                        self.history.on_chain(&chain);
                         self.on(Input::Config(chain), None);
                     }
                 }
-                Some(Event::Status(node, status)) => self.manager.on_status(boot_clock_ns(), node, status),
+                Some(Event::Status(node, status)) => self.on_status(node, status),
+                Some(Event::Relayed(node, status)) => self.manager.on_relayed(boot_clock_ns(), node, status),
                 Some(Event::End) | None => return self.commands.end().await,
             }
+        }
+    }
+
+    fn on_status(&mut self, node: NodeId, status: Status) {
+        self.manager.on_status(boot_clock_ns(), node, status.clone());
+        for other in self.manager.relays(self.node.config(), node) {
+            self.send(other, Outgoing::Now(self.frame(Content::Status(node, status.clone()))));
         }
     }
 
@@ -166,6 +182,7 @@ impl Member {
     fn on(&mut self, input: Input, mut memory: Memory) {
         let mut actions = Vec::new();
         self.node.on(boot_clock_ns(), input, &mut actions);
+        self.history.on_chain(self.node.config());
         let last_command = actions.iter().rposition(|action| matches!(action, Action::Store(_)));
         for (index, action) in actions.into_iter().enumerate() {
             match action {
@@ -206,8 +223,8 @@ impl Member {
     }
 
     fn send(&self, to: NodeId, frame: Outgoing<NodeFrame>) {
-        if let Some(link) = self.shared.links().get(&to) {
-            link.send(frame);
+        if let Some(peer) = self.shared.links().get(&to) {
+            peer.link.send(frame);
         }
     }
 
@@ -269,8 +286,8 @@ impl Member {
     /// Tells the managers of all nodes how this one is, and lets its own manager work.
     fn report(&mut self) {
         let now = boot_clock_ns();
-        let status = self.node.status(now);
         let chain = self.node.config().clone();
+        let status = self.manager.report(now, &chain, self.node.status(now));
         let is_known = self.reported.as_ref().is_some_and(|(old, at)| {
             (old.epoch, old.standing, &old.silent) == (status.epoch, status.standing, &status.silent)
                 && now < at + REPORT_NS
@@ -281,15 +298,16 @@ impl Member {
                 self.send(*node, Outgoing::Now(self.frame(content)));
             }
             self.reported = Some((status.clone(), now));
-            self.state.send_modify(|state| (state.chain, state.status) = (chain.clone(), status.clone()));
+            let status = Status { epoch: chain.epoch, ..status };
+            self.state.send_modify(|state| (state.chain, state.status) = (chain.clone(), status));
         }
-        self.manager.on_status(now, self.shared.me, status);
         if self.is_managing {
             return;
         }
         let number = self.number;
-        if let Some(next) = self.manager.propose(now, &chain) {
-            tracing::info!(volume = number, "the chain `{chain}` shall become `{next}`");
+        if let Some(proposal) = self.manager.decide(now, &chain) {
+            let next = proposal.config.clone();
+            self.history.on_proposal(proposal);
             self.manage(move |new| new.catalogue.change_chain(number, &chain, next.clone()));
         } else if let Some(snapshots) = self.unlisted_snapshots() {
             self.manage(move |new| new.catalogue.list_snapshots(number, &chain, &snapshots));

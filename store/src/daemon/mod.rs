@@ -5,6 +5,8 @@
 //! | --- | --- |
 //! | [`member`] | runs one node's part of one volume |
 //! | [`commands`] | carries out the commands to a volume's storage |
+//! | `history` | logs the changes of a volume's chain |
+//! | [`number`] | finds the number of a node that is started without one |
 //! | [`serve`] | accepts connections of other nodes and of clients |
 //! | [`export`] | a volume as NBD clients get it |
 //! | [`repair`] | finds damaged blocks, and gets them from other nodes |
@@ -17,7 +19,9 @@
 
 pub mod commands;
 pub mod export;
+mod history;
 pub mod member;
+pub mod number;
 pub mod repair;
 pub mod serve;
 
@@ -31,7 +35,7 @@ use lockstep_transport::Listener;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::blocks::error::StoreError;
 use crate::blocks::open::LOGS;
@@ -51,6 +55,8 @@ use member::{Asked, Event, Member};
 
 /// The time between two looks at the catalogue.
 const CATALOGUE_PAUSE: Duration = Duration::from_millis(500);
+/// How long a new NBD client waits for a look at the catalogue. After that, it gets what this node knows.
+const CATALOGUE_PATIENCE: Duration = Duration::from_secs(1);
 /// The pause after a log could not be deleted.
 const DELETION_PAUSE: Duration = Duration::from_secs(10);
 /// The most bytes of messages from other nodes, and of requests and answers of clients, that wait for the disk or for
@@ -113,15 +119,24 @@ pub struct Shared {
     store: Arc<Store>,
     logs: Logs,
     known: Known,
-    links: RwLock<BTreeMap<NodeId, Link<NodeFrame>>>,
+    links: RwLock<BTreeMap<NodeId, Peer>>,
+    /// Counts the connections to other nodes.
+    connections: Arc<AtomicU64>,
     volumes: RwLock<BTreeMap<u64, Running>>,
     memory_for_nodes: Arc<Semaphore>,
     memory_for_clients: Arc<Semaphore>,
     /// Whoever has this reads the catalogue for a client. So clients cause one read at a time.
-    reads_catalogue: Mutex<()>,
+    reads_catalogue: Arc<Mutex<()>>,
     failures: mpsc::UnboundedSender<DaemonError>,
     /// See [`NodeState::catalogue`].
-    served: AtomicU64,
+    served: watch::Sender<u64>,
+}
+
+/// Another node.
+struct Peer {
+    /// See [`NodeRecord::process`].
+    process: u64,
+    link: Link<NodeFrame>,
 }
 
 /// A volume that this node keeps.
@@ -132,7 +147,7 @@ struct Running {
 }
 
 impl Shared {
-    fn links(&self) -> RwLockReadGuard<'_, BTreeMap<NodeId, Link<NodeFrame>>> {
+    fn links(&self) -> RwLockReadGuard<'_, BTreeMap<NodeId, Peer>> {
         self.links.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -157,11 +172,24 @@ impl Shared {
         is_known() || (self.known.renew().await.is_ok() && is_known())
     }
 
+    /// Waits until this node serves what the arbiter holds now. A volume may have been created, resized or given up by
+    /// its virtual machine a moment ago.
+    async fn catch_up(self: Arc<Self>) {
+        let current = async {
+            let (turn, known) = (self.reads_catalogue.clone().lock_owned().await, self.known.clone());
+            // The turn lasts as long as the read, even if nobody waits for it any more.
+            let _ = spawn_blocking(move || (known.renew_blocking(), drop(turn))).await;
+            let number = self.known.newest().number;
+            let _ = self.served.subscribe().wait_for(|served| *served >= number).await;
+        };
+        let _ = timeout(CATALOGUE_PATIENCE, current).await;
+    }
+
     /// The state of the node, for people.
     fn state(&self) -> Result<NodeState, StoreError> {
         let volumes =
             self.volumes().iter().map(|(number, running)| (*number, running.state.borrow().clone())).collect();
-        let (log_node, catalogue) = (self.logs.identity(), self.served.load(SeqCst));
+        let (log_node, catalogue) = (self.logs.identity(), *self.served.borrow());
         Ok(NodeState { is_full: self.store.is_full()?, volumes, log_node, catalogue })
     }
 }
@@ -190,7 +218,21 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     }
     let (address, nbd, log_node) = (plan.listener.1, plan.nbd.1, logs.identity());
     let record = NodeRecord { address, nbd, process, log_node, site: plan.site, archive: plan.archive };
-    known.change(move |new| Ok(new.catalogue.nodes.insert(me, record.clone()))).await?;
+    let kept: Vec<String> = store.volumes()?.into_iter().map(|(name, _)| name).collect();
+    let enter = known.change(move |new| {
+        new.catalogue.nodes.insert(me, record.clone());
+        // A node makes a volume on its disk before it joins the chain. So these places were those of another disk.
+        Ok(new.catalogue.forget_copies(me, |volume| !kept.contains(&volume.number.to_string())))
+    });
+    for (name, chain) in enter.await? {
+        match chain.copies() {
+            0 => tracing::error!("volume `{name}` has no copy left: node {me} has lost its disk"),
+            _ => tracing::warn!(
+                epoch = chain.epoch,
+                "volume `{name}` has the chain `{chain}`: node {me} has lost its disk"
+            ),
+        }
+    }
     let (failures, mut failed) = mpsc::unbounded_channel();
     let shared = Arc::new(Shared {
         me,
@@ -198,12 +240,13 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
         logs,
         known: known.clone(),
         links: RwLock::default(),
+        connections: Arc::default(),
         volumes: RwLock::default(),
         memory_for_nodes: Arc::new(Semaphore::new(MEMORY)),
         memory_for_clients: Arc::new(Semaphore::new(MEMORY)),
-        reads_catalogue: Mutex::new(()),
+        reads_catalogue: Arc::default(),
         failures,
-        served: AtomicU64::new(0),
+        served: watch::Sender::default(),
     });
     let asked = shared.clone();
     let ask = move |volume, request, answers| {
@@ -215,7 +258,8 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     let mut tasks = JoinSet::new();
     tasks.spawn(known.clone().follow(CATALOGUE_PAUSE));
     tasks.spawn(serve::serve(plan.listener.0, shared.clone()));
-    tasks.spawn(nbd::server::serve(plan.nbd.0, exports.subscribe()));
+    let asked = shared.clone();
+    tasks.spawn(nbd::server::serve_after(plan.nbd.0, exports.subscribe(), move || asked.clone().catch_up()));
     tasks.spawn(repair::repair(shared.clone()));
     tasks.spawn(shared.clone().delete_logs());
     tasks.spawn(snapshots(known.clone(), log_node));
@@ -233,7 +277,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
         shared.connect(process, &newest);
         shared.keep_volumes(&newest).await?;
         export::renew(&exports, &local, &known, &newest);
-        shared.served.store(newest.number, SeqCst);
+        shared.served.send_replace(newest.number);
         tokio::select! {
             _ = changes.changed() => {}
             Some(error) = failed.recv() => return Err(error),
@@ -263,15 +307,17 @@ impl Shared {
         }
     }
 
-    /// Connects to the nodes that are new.
+    /// Connects to the nodes that are new, or have a new process. The connection to the earlier one may lead to another
+    /// node by now, or to a host that is gone.
     fn connect(self: &Arc<Self>, process: u64, newest: &Numbered) {
         let mut links = self.links.write().unwrap_or_else(PoisonError::into_inner);
-        links.retain(|node, _| newest.catalogue.nodes.contains_key(node));
-        for node in newest.catalogue.nodes.keys().copied().filter(|node| *node != self.me) {
+        links
+            .retain(|node, peer| newest.catalogue.nodes.get(node).is_some_and(|record| record.process == peer.process));
+        for (&node, record) in newest.catalogue.nodes.iter().filter(|(node, _)| **node != self.me) {
             links.entry(node).or_insert_with(|| {
-                let (me, known) = (self.me, self.known.clone());
-                let address = move || known.newest().catalogue.nodes.get(&node).map(|record| record.address.clone());
-                Link::new(address, move |connection| Caller::Node { node: me, process, connection }, |(): ()| ())
+                let (me, address, connections) = (self.me, record.address.clone(), self.connections.clone());
+                let caller = move |_| Caller::Node { node: me, process, connection: connections.fetch_add(1, SeqCst) };
+                Peer { process: record.process, link: Link::new(move || Some(address.clone()), caller, |(): ()| ()) }
             });
         }
     }

@@ -61,7 +61,7 @@ pub async fn serve(listener: Listener, shared: Arc<Shared>) {
                     let _ = old.task.await;
                 }
                 let shared = shared.clone();
-                let task = tokio::spawn(async move { log(hear_node(stream, &shared).await) });
+                let task = tokio::spawn(async move { log(hear_node(stream, node, &shared).await) });
                 nodes.insert(node, FromNode { process, connection, task });
             }
             Caller::Client { .. }
@@ -132,12 +132,13 @@ async fn take(memory: &Arc<Semaphore>, bytes: u32) -> Memory {
 }
 
 /// Hands on what a node says.
-async fn hear_node(mut stream: Connection, shared: &Shared) -> Result<(), FrameError> {
+async fn hear_node(mut stream: Connection, sender: NodeId, shared: &Shared) -> Result<(), FrameError> {
     loop {
         let (NodeFrame { volume, content }, length) = read(&mut stream).await?;
         let event = match content {
             Content::Chain(envelope) => Event::Message(envelope, take(&shared.memory_for_nodes, length).await),
-            Content::Status(node, status) => Event::Status(node, status),
+            Content::Status(node, status) if node == sender => Event::Status(node, status),
+            Content::Status(node, status) => Event::Relayed(node, status),
         };
         // A node that does not know the volume yet gets everything again.
         shared.tell(volume, event);

@@ -160,14 +160,13 @@ async fn usable(catalogue: &Catalogue) -> (Vec<Member>, Vec<String>) {
     let mut asked = JoinSet::new();
     for (number, record) in catalogue.nodes.clone() {
         asked.spawn(async move {
-            let state = timeout(ANSWER_TIME, link::state(Some(record.address.clone()))).await;
+            let state = timeout(ANSWER_TIME, link::state_of(&record)).await;
             match state {
-                // Another node may have its address now.
-                Ok(Ok(state)) if state.log_node == record.log_node => match state.is_full {
+                Ok(Some(state)) => match state.is_full {
                     false => Ok(Member { node: record.log_node, site: record.site }),
                     true => Err(format!("the disk of node {number} is full")),
                 },
-                Ok(_) | Err(_) => Err(format!("node {number} does not answer at {}", record.address)),
+                Ok(None) | Err(_) => Err(format!("node {number} does not answer at {}", record.address)),
             }
         });
     }

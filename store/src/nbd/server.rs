@@ -33,11 +33,22 @@ const SILENCE: Duration = Duration::from_secs(60);
 
 /// Serves the volumes in `exports` until it is cancelled. A change of `exports` concerns later connections.
 pub async fn serve<V: Volume>(listener: TcpListener, exports: watch::Receiver<Arc<Exports<V>>>) {
+    serve_after(listener, exports, || async {}).await;
+}
+
+/// The same, and each new client waits for `update`, which brings the exports up to date.
+pub async fn serve_after<V: Volume, F: Future<Output = ()> + Send + 'static>(
+    listener: TcpListener,
+    exports: watch::Receiver<Arc<Exports<V>>>,
+    update: impl Fn() -> F,
+) {
     let mut acceptor = Acceptor::new("NBD clients");
     let mut connections = JoinSet::new();
     let greet = |stream, from| {
-        let exports = exports.borrow().clone();
+        let (updated, exports) = (update(), exports.clone());
         async move {
+            updated.await;
+            let exports = exports.borrow().clone();
             let greeted = greet(stream, from, &exports).await;
             greeted.inspect_err(|error| tracing::debug!(%error, %from, "a handshake has failed")).ok().flatten()
         }

@@ -2,6 +2,7 @@
 
 mod disk;
 mod history;
+mod links;
 mod model;
 mod network;
 mod requests;

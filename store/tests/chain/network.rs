@@ -34,9 +34,10 @@ pub enum Packet {
     Request(Request),
     Reply(u64, Reply),
     Data(u64, Vec<u64>),
-    /// A manager asks a node for its status, and tells it what the register holds.
-    Poll(Config),
-    Status(Box<Status>),
+    /// What the arbiter's register holds.
+    Register(Config),
+    /// The report of this node.
+    Status(NodeId, Box<Status>),
 }
 
 /// One direction of a connection.
@@ -51,6 +52,7 @@ struct Connection {
 #[derive(Default)]
 pub struct Network {
     connections: BTreeMap<(NodeId, NodeId), Connection>,
+    /// From whom to whom nothing arrives.
     cuts: BTreeSet<(NodeId, NodeId)>,
     /// How long a message may take, ns.
     delay_ns: u64,
@@ -63,7 +65,7 @@ impl Network {
 
     /// When a message that is sent now arrives, and the number of its connection. `None`: the cable is cut.
     pub fn send(&mut self, now: u64, from: NodeId, to: NodeId, rng: &mut Rng) -> Option<(u64, u64)> {
-        if self.cuts.contains(&(from.min(to), from.max(to))) {
+        if !self.works(from, to) {
             return None;
         }
         let connection = self.connections.entry((from, to)).or_default();
@@ -92,8 +94,17 @@ impl Network {
     }
 
     pub fn cut(&mut self, one: NodeId, other: NodeId) {
-        self.break_off(one, other);
-        self.cuts.insert((one.min(other), one.max(other)));
+        self.cut_one_way(one, other);
+        self.cut_one_way(other, one);
+    }
+
+    pub fn cut_one_way(&mut self, from: NodeId, to: NodeId) {
+        self.break_off(from, to);
+        self.cuts.insert((from, to));
+    }
+
+    pub fn works(&self, from: NodeId, to: NodeId) -> bool {
+        !self.cuts.contains(&(from, to))
     }
 
     pub fn is_whole(&self) -> bool {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use crate::history::Broken;
 use crate::world::{Bug, World};
 
-fn from_environment(name: &str) -> Option<u64> {
+pub fn from_environment(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}={value} is no number")))
 }
 
@@ -49,6 +49,9 @@ fn a_chain_behaves_like_one_disk() {
         "a node is stopped for a while",
         "a node is cut off from the others",
         "a cable between two nodes is cut",
+        "a cable between two nodes is cut in one direction",
+        "some nodes run the previous release",
+        "all nodes lose their power, and one its disk",
         "a connection breaks",
         "the network falls apart",
         "a disk is replaced",

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lockstep_store::catalogue::{Catalogue, Known, Owner};
+use lockstep_store::chain::clients::MAX_CLIENTS;
 use lockstep_store::chain::message::{Refusal, Reply, Request, Wish};
 use lockstep_store::chain::storage::Change;
 use lockstep_store::client::{ChainVolume, LocalNode};
@@ -166,6 +167,59 @@ async fn an_nbd_client_cannot_write_to_the_disk_of_a_machine_that_its_node_does_
     export.write(0, block(4), false).await.unwrap();
     let error = machine.write(0, block(5), false).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::PermissionDenied, "{error}");
+    tokio::task::spawn_blocking(move || drop(store)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn the_first_write_and_flush_by_nbd_succeed_after_others_have_had_the_volume() {
+    let store = tokio::task::spawn_blocking(Store::start).await.unwrap();
+    let known = store.known().await;
+    until(&known, "three nodes", |catalogue| catalogue.nodes.len() == 3).await;
+    known.change(|new| new.catalogue.create("v", 1 << 20, &[1, 2, 3])).await.unwrap();
+    let number = known.newest().catalogue.volumes["v"].number;
+    let exports = watch::Sender::default();
+    export::renew(&exports, &LocalNode { node: 4, ask: Arc::new(|_, _, _| ()) }, &known, &known.newest());
+    let export = exports.borrow()["v"].clone();
+    let machine_comes_and_goes = async |generation| {
+        let enter = known.change(move |new| {
+            let owner = Owner { number: generation, is_live: false, metadata: serde_json::Value::Null };
+            new.catalogue.volume_mut("v")?.owner = Some(owner);
+            Ok(())
+        });
+        enter.await.unwrap();
+        ChainVolume::open(known.clone(), number, Some(generation)).await.unwrap();
+    };
+    export.write(0, block(1), false).await.unwrap();
+    machine_comes_and_goes(1).await;
+    export.write(0, block(2), false).await.unwrap();
+    machine_comes_and_goes(2).await;
+    export.flush().await.unwrap();
+    assert_eq!(export.read(0, 4096).await.unwrap(), block(2));
+    export.write(0, block(3), true).await.unwrap();
+    // So many other clients claim the volume that the chain forgets those of the export.
+    until(&known, "a whole chain", |catalogue| complete(catalogue) == 3).await;
+    let mut claimed = 0;
+    while claimed < MAX_CLIENTS {
+        let newest = known.newest();
+        let chain = &newest.catalogue.volumes["v"].chain;
+        let mut stream = TcpStream::connect(&newest.catalogue.nodes[&chain.head().unwrap()].address).await.unwrap();
+        let mut frames = Vec::new();
+        wire::put(&mut frames, &Hello { format: FORMAT, caller: Caller::Client { volume: number } });
+        for client in 0..MAX_CLIENTS as u64 {
+            let wish = Wish::Change { change: Change::Claim, stable: false };
+            wire::put(&mut frames, &Request { client, epoch: chain.epoch, generation: 2, id: 1, answered: 0, wish });
+        }
+        stream.write_all(&frames).await.unwrap();
+        // The head refuses them while it does not know this chain yet.
+        claimed = 0;
+        for _ in 0..MAX_CLIENTS {
+            if wire::read::<Answer>(&mut stream).await.unwrap().0.result == Answered::Reply(Reply::Done) {
+                claimed += 1;
+            }
+        }
+    }
+    export.write(0, block(4), false).await.unwrap();
+    assert_eq!(export.read(0, 4096).await.unwrap(), block(4));
     tokio::task::spawn_blocking(move || drop(store)).await.unwrap();
 }
 

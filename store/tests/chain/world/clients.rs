@@ -8,7 +8,7 @@ use lockstep_store::chain::message::{Consistency, Refusal, Reply, Wish};
 use lockstep_store::chain::snapshots::SnapshotError;
 use lockstep_store::chain::storage::{BLOCK_BYTES, Change};
 
-use super::{Bug, FIRST_CLIENT, MS, NODES, What, World};
+use super::{Bug, FIRST_CLIENT, MS, What, World};
 use crate::disk::{CELL_BYTES, bytes_of};
 use crate::history::{Broken, NEVER, Operation};
 use crate::network::{Packet, Rng};
@@ -66,7 +66,7 @@ impl World {
     pub(super) fn add_client(&mut self, generation: u64) -> NodeId {
         let id = FIRST_CLIENT + self.clients.len() as u64;
         let mut out = Vec::new();
-        let mut client = Client::new(self.now, id, generation, (1..=NODES).collect(), 400 * MS, &mut out);
+        let mut client = Client::new(self.now, id, generation, self.ids(), 400 * MS, &mut out);
         // The size belongs to a chain, so a client knows both from the register.
         let chain = Reply::Refused(Refusal::Epoch(self.register.clone()));
         client.on_reply(self.now, 0, chain, &mut out);

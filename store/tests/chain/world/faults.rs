@@ -5,15 +5,22 @@ use lockstep_store::chain::message::{Consistency, Wish};
 use lockstep_store::chain::node::{Node, Settings, Standing};
 use lockstep_store::chain::storage::BLOCK_BYTES;
 
-use super::{BLOCKS, Bug, CALM, FIRST_CLIENT, FIRST_MANAGER, MAX_BLOCKS, MS, NODES, What, World};
+use super::managers::Managing;
+use super::{ARBITER, BLOCKS, Bug, CALM, FIRST_CLIENT, MAX_BLOCKS, MS, NODES, What, World};
 use crate::disk::Disk;
 
 impl World {
     pub(super) fn start(&mut self, id: NodeId) {
-        let now = self.clock(id);
+        let (now, ids, blocks) = (self.clock(id), self.ids(), self.blocks());
         let node = self.nodes.get_mut(&id).unwrap();
         if node.node.is_some() {
             return;
+        }
+        if std::mem::take(&mut node.is_wiped) {
+            if let Some(chain) = self.register.without_disk(id).filter(|_| !node.is_released) {
+                self.register = chain;
+            }
+            node.disk = Disk::new(blocks, self.register.epoch);
         }
         let mut contents = node.disk.contents();
         let blocks = node.disk.newest().len() as u64;
@@ -22,6 +29,7 @@ impl World {
             contents.since = 0;
         }
         node.node = Some(Node::new(now, id, settings, contents));
+        node.managing = Some(Managing::new(id, now, ids, node.is_released));
         let process = node.process;
         self.at(self.now, What::Tick(id, process));
     }
@@ -34,6 +42,7 @@ impl World {
         if node.node.take().is_none() {
             return;
         }
+        node.managing = None;
         (node.process, node.reads) = (node.process + 1, node.reads + 1);
         (node.paused_until, node.synced_at) = (0, 0);
         self.network.break_all(id);
@@ -45,7 +54,8 @@ impl World {
             return;
         }
         let (one, other) = (self.rng.range(1, NODES + 1), self.rng.range(1, NODES + 1));
-        match self.rng.range(0, 18) {
+        // A missing lease shows only on a node that is cut off.
+        match if self.bug == Bug::NoLease { 7 } else { self.rng.range(0, 20) } {
             0..3 => {
                 self.fact("a node dies");
                 self.say(|| format!("node {one}"));
@@ -76,10 +86,9 @@ impl World {
                 for id in (1..=NODES).filter(|id| *id != one) {
                     self.network.cut(one, id);
                 }
-                // Clients still reach it. The managers may.
+                // Clients still reach it. The arbiter may.
                 if !self.rng.one_in(3) {
-                    self.network.cut(one, FIRST_MANAGER);
-                    self.network.cut(one, FIRST_MANAGER + 1);
+                    self.network.cut(one, ARBITER);
                 }
             }
             9 if one != other => {
@@ -108,14 +117,13 @@ impl World {
             }
             13 => {
                 self.fact("the network falls apart");
-                // Each half has a manager. Clients reach both.
+                // Clients and the arbiter reach both halves.
                 let half = self.rng.range(1, (1 << NODES) - 1);
                 self.say(|| format!("halves {half:b}"));
-                let side = |id: NodeId| if id < FIRST_MANAGER { half >> (id - 1) & 1 } else { id - FIRST_MANAGER };
-                let ends: Vec<NodeId> = (1..=NODES).chain([FIRST_MANAGER, FIRST_MANAGER + 1]).collect();
-                for (index, from) in ends.iter().enumerate() {
-                    for to in ends[index + 1..].iter().filter(|to| side(**to) != side(*from)) {
-                        self.network.cut(*from, *to);
+                let side = |id: NodeId| half >> (id - 1) & 1;
+                for from in 1..=NODES {
+                    for to in (1..=NODES).filter(|to| side(*to) != side(from)) {
+                        self.network.cut_one_way(from, to);
                     }
                 }
             }
@@ -123,12 +131,25 @@ impl World {
                 self.fact("a disk is replaced");
                 self.say(|| format!("node {one}"));
                 self.kill(one, true);
-                self.nodes.get_mut(&one).unwrap().disk = Disk::new(self.blocks(), self.register.epoch);
+                self.nodes.get_mut(&one).unwrap().is_wiped = true;
             }
             15 if self.blocks() < MAX_BLOCKS => {
                 self.fact("the volume grows");
                 let blocks = self.blocks() + self.rng.range(1, 4);
                 self.register = Config { epoch: self.register.epoch + 1, blocks, ..self.register.clone() };
+            }
+            16 if one != other => {
+                self.fact("a cable between two nodes is cut in one direction");
+                self.network.cut_one_way(one, other);
+            }
+            // Managers of the previous release may leave the volume to the node that restarts last.
+            17 if self.is_well() && self.nodes.values().all(|node| !node.is_released) => {
+                self.fact("all nodes lose their power, and one its disk");
+                self.say(|| format!("node {one}"));
+                for id in 1..=NODES {
+                    self.kill(id, true);
+                }
+                self.nodes.get_mut(&one).unwrap().is_wiped = true;
             }
             _ => self.network.mend(),
         }
@@ -159,6 +180,6 @@ impl World {
             let (at, length, consistency) = (block * BLOCK_BYTES, BLOCK_BYTES as u32, Consistency::Strong);
             self.ask(reader, Wish::Read { at, length, consistency });
         }
-        self.final_reader = Some(reader);
+        self.final_reader = Some((reader, self.now));
     }
 }

@@ -2,12 +2,13 @@
 
 mod clients;
 mod faults;
+mod managers;
+mod released;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use lockstep_store::chain::config::{Config, NodeId};
-use lockstep_store::chain::manager::Manager;
 use lockstep_store::chain::message::{Envelope, Message};
 use lockstep_store::chain::node::{Action, Input, Node};
 use lockstep_store::chain::snapshots::{Snapshot, Snapshots};
@@ -17,6 +18,7 @@ use crate::disk::Disk;
 use crate::history::{Broken, History, NEVER};
 use crate::network::{Network, Packet, Rng};
 use clients::{SimulatedClient, Workload};
+use managers::Managing;
 
 /// An error in an implementation, which the checks must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,23 +54,30 @@ pub enum Bug {
     SnapshotOfCopy,
 }
 
+/// The nodes of a schedule with random faults.
 const NODES: u64 = 4;
 const BLOCKS: u64 = 6;
 /// A volume that has so many does not grow any more.
 const MAX_BLOCKS: u64 = 12;
 const FIRST_CLIENT: NodeId = 100;
-const FIRST_MANAGER: NodeId = 200;
+const ARBITER: NodeId = 200;
 const MS: u64 = 1_000_000;
-/// The faults end here, and the run ends at the latest at [`END`].
+/// Random faults end here.
 const CALM: u64 = 12_000 * MS;
-const END: u64 = 60_000 * MS;
-/// Whatever was under way when the faults ended has arrived.
-const SETTLED: u64 = CALM + 5_000 * MS;
+/// So long after the faults, whatever was under way has arrived.
+const SETTLING: u64 = 5_000 * MS;
+/// So long after the faults, the chain is whole. A manager of the previous release keeps a node out for 30 seconds.
+const RECOVERY: u64 = 48_000 * MS;
 
 struct SimulatedNode {
     /// `None`: the process has ended.
     node: Option<Node>,
+    managing: Option<Managing>,
+    /// Whether it runs the previous release.
+    is_released: bool,
     disk: Disk,
+    /// Its next process finds an empty disk.
+    is_wiped: bool,
     /// Counts what ends the reads under way: a new process, or a new membership.
     reads: u64,
     /// Counts its processes.
@@ -86,8 +95,8 @@ enum What {
     Read { node: NodeId, reads: u64, action: Action },
     ClientTick(NodeId),
     ClientAsks(NodeId),
-    ManagerActs(NodeId),
-    Propose(Config),
+    // `None`: the node does not reach the arbiter.
+    Propose { node: NodeId, process: u64, config: Option<Config> },
     Fault,
     Start(NodeId),
     Calm,
@@ -105,9 +114,10 @@ pub struct World {
     nodes: BTreeMap<NodeId, SimulatedNode>,
     clients: BTreeMap<NodeId, SimulatedClient>,
     workload: Workload,
-    managers: BTreeMap<NodeId, (Manager, Config)>,
-    register: Config,
-    network: Network,
+    pub register: Config,
+    /// What the managers have set the register to since the last [`World::run_for`].
+    chains: Vec<Config>,
+    pub network: Network,
     history: History,
     next_value: u64,
     /// The record that a node gets now, for [`Bug::UncutRecord`].
@@ -118,17 +128,35 @@ pub struct World {
     claims: BTreeMap<u64, u64>,
     pub facts: BTreeMap<&'static str, u64>,
     pub broken: Option<Broken>,
-    final_reader: Option<NodeId>,
+    /// The client that reads everything after the faults, and when they ended.
+    final_reader: Option<(NodeId, u64)>,
 }
 
 impl World {
+    /// A schedule with random faults. In every fourth one, some nodes run the previous release.
     pub fn new(seed: u64, bug: Bug, trace: bool) -> Self {
+        let mut rng = Rng(!seed);
+        let released: Vec<NodeId> = (1..=NODES).filter(|_| seed % 4 == 3 && rng.one_in(2)).collect();
+        let mut world = World { bug, ..Self::without_faults(seed, NODES, &released, trace) };
+        if !released.is_empty() {
+            world.fact("some nodes run the previous release");
+        }
+        for _ in 0..world.rng.range(1, 4) {
+            world.add_client(1);
+        }
+        world.at(3_000 * MS, What::Fault);
+        world.at(CALM, What::Calm);
+        world
+    }
+
+    /// So many nodes, without clients. Those in `released` run the previous release.
+    pub fn without_faults(seed: u64, nodes: u64, released: &[NodeId], trace: bool) -> Self {
         let mut rng = Rng(seed);
         let delay_ns = [MS, 5 * MS, 40 * MS][rng.range(0, 3) as usize];
         let workload = Workload::new(&mut rng);
         let mut world = World {
             now: 0,
-            bug,
+            bug: Bug::Nothing,
             trace,
             rng,
             queue: BinaryHeap::new(),
@@ -137,8 +165,8 @@ impl World {
             nodes: BTreeMap::new(),
             clients: BTreeMap::new(),
             workload,
-            managers: BTreeMap::new(),
             register: Config::default(),
+            chains: Vec::new(),
             network: Network::new(delay_ns),
             history: History::default(),
             next_value: 0,
@@ -149,50 +177,66 @@ impl World {
             broken: None,
             final_reader: None,
         };
-        for id in 1..=NODES {
-            let drift = world.rng.range(0, 80_000) as i64 - 40_000;
-            let (node, disk) = (None, Disk::new(BLOCKS, 0));
-            let node = SimulatedNode { node, disk, reads: 0, process: 0, paused_until: 0, drift, synced_at: 0 };
+        for id in 1..=nodes {
+            let node = SimulatedNode {
+                node: None,
+                managing: None,
+                is_released: released.contains(&id),
+                disk: Disk::new(BLOCKS, 0),
+                is_wiped: false,
+                reads: 0,
+                process: 0,
+                paused_until: 0,
+                drift: world.rng.range(0, 80_000) as i64 - 40_000,
+                synced_at: 0,
+            };
             world.nodes.insert(id, node);
-            world.start(id);
         }
-        for id in [FIRST_MANAGER, FIRST_MANAGER + 1] {
-            world.managers.insert(id, (Manager::new(0, (1..=NODES).collect(), 1_500 * MS), Config::default()));
-            world.at(id, What::ManagerActs(id));
-        }
-        for _ in 0..world.rng.range(1, 4) {
-            world.add_client(1);
-        }
-        world.at(2_000 * MS, What::Fault);
-        world.at(CALM, What::Calm);
+        (1..=nodes).for_each(|id| world.start(id));
         world
     }
 
+    /// Runs until the chain is whole after the faults, and checks the history.
     pub fn run(&mut self) {
-        while self.broken.is_none()
-            && let Some(Reverse((at, sequence))) = self.queue.pop()
-        {
-            self.now = at;
-            let what = self.events.remove(&sequence).unwrap();
-            if at > END {
+        while self.broken.is_none() && !self.is_over() {
+            self.step();
+            if self.final_reader.is_some_and(|(_, calm)| self.now > calm + RECOVERY) {
                 self.broken = Some(Broken::NoProgress);
                 return;
-            }
-            if let Some(node) = self.node_of(&what)
-                && self.nodes[&node].paused_until > at
-            {
-                // It keeps its place in the order.
-                self.queue.push(Reverse((self.nodes[&node].paused_until, sequence)));
-                self.events.insert(sequence, what);
-                continue;
-            }
-            self.handle(what);
-            if self.is_over() {
-                break;
             }
         }
         self.note_unanswered();
         self.broken = self.broken.or_else(|| self.history.check());
+    }
+
+    /// Runs for so long, and returns the chains that the managers have set.
+    pub fn run_for(&mut self, duration_ns: u64) -> Vec<Config> {
+        let end = self.now + duration_ns;
+        while self.now < end {
+            self.step();
+        }
+        std::mem::take(&mut self.chains)
+    }
+
+    /// Ends a schedule without random faults: a client uses the volume for a moment, and another reads everything.
+    pub fn finish(&mut self) {
+        self.add_client(1);
+        self.later(500 * MS, 600 * MS, What::Calm);
+        self.run();
+    }
+
+    fn step(&mut self) {
+        let Reverse((at, sequence)) = self.queue.pop().expect("time goes on");
+        self.now = at;
+        let what = self.events.remove(&sequence).unwrap();
+        match self.node_of(&what).map(|node| self.nodes[&node].paused_until).filter(|until| *until > at) {
+            // It keeps its place in the order.
+            Some(until) => {
+                self.queue.push(Reverse((until, sequence)));
+                self.events.insert(sequence, what);
+            }
+            None => self.handle(what),
+        }
     }
 
     fn node_of(&self, what: &What) -> Option<NodeId> {
@@ -205,15 +249,19 @@ impl World {
     }
 
     /// Whether all nodes have the volume.
-    fn is_whole(&self) -> bool {
-        self.register.members.len() as u64 == NODES && self.register.members.iter().all(|member| member.complete)
+    pub fn is_whole(&self) -> bool {
+        self.register.copies() == self.nodes.len()
+    }
+
+    pub fn ids(&self) -> Vec<NodeId> {
+        self.nodes.keys().copied().collect()
     }
 
     /// Whether the last reader has seen every cell, in a chain that is whole. Then all nodes must have the same blocks.
     fn is_over(&mut self) -> bool {
-        let Some(reader) = self.final_reader else { return false };
+        let Some((reader, calm)) = self.final_reader else { return false };
         let all_answered = || self.clients.values().all(|client| client.has_failed || client.waiting.is_empty());
-        if self.now < SETTLED || !self.is_whole() || !all_answered() {
+        if self.now < calm + SETTLING || !self.is_whole() || !all_answered() {
             return false;
         }
         let snapshots = self.nodes[&1].disk.snapshots();
@@ -234,7 +282,7 @@ impl World {
     /// Checks that all nodes have the same snapshots, and none too few.
     fn check_snapshots(&mut self, snapshots: &Snapshots) {
         for (name, Snapshot { version, blocks }) in &snapshots.0 {
-            for node in 1..=NODES {
+            for node in self.ids() {
                 let length = (blocks * BLOCK_BYTES) as u32;
                 let values = self.nodes[&node].disk.read(0, length, View::Snapshot(*version));
                 self.note_image(name, *version, &values.unwrap_or_default());
@@ -297,6 +345,7 @@ impl World {
             What::Tick(node, process) => {
                 if self.nodes[&node].process == process {
                     self.node_on(node, Input::Tick);
+                    self.manage(node);
                     self.later(30 * MS, 60 * MS, What::Tick(node, process));
                 }
             }
@@ -320,12 +369,13 @@ impl World {
                 }
             }
             What::ClientAsks(id) => self.client_asks(id),
-            What::ManagerActs(id) => self.manager_acts(id),
-            What::Propose(config) => {
-                let is_next = config.epoch == self.register.epoch + 1;
-                if is_next || (self.bug == Bug::UnconditionalSet && config.epoch >= self.register.epoch) {
+            What::Propose { node, process, config } => {
+                let (epoch, is_blind) = (self.register.epoch, self.bug == Bug::UnconditionalSet);
+                if let Some(config) = config.filter(|next| next.epoch == epoch + 1 || (is_blind && next.epoch >= epoch))
+                {
                     self.set_register(config);
                 }
+                self.on_proposed(node, process);
             }
             What::Fault => self.fault(),
             What::Start(node) => self.start(node),
@@ -335,6 +385,7 @@ impl World {
 
     fn set_register(&mut self, config: Config) {
         self.say(|| format!("epoch {}: {config}", config.epoch));
+        self.chains.push(config.clone());
         let before = std::mem::replace(&mut self.register, config);
         let (old, new) = (before.members.len(), self.register.members.len());
         if self.register.members.iter().any(|m| m.complete && m.since == self.register.epoch) {
@@ -353,22 +404,6 @@ impl World {
         } else if new == old {
             self.fact("a node has copied the volume");
         }
-    }
-
-    fn manager_acts(&mut self, id: NodeId) {
-        for node in 1..=NODES {
-            let config = self.managers[&id].1.clone();
-            self.send(id, node, Packet::Poll(config));
-        }
-        // A read of the register may be old.
-        if !self.rng.one_in(4) {
-            self.managers.get_mut(&id).unwrap().1 = self.register.clone();
-        }
-        let (manager, config) = self.managers.get_mut(&id).unwrap();
-        if let Some(next) = manager.propose(self.now, config) {
-            self.later(MS, 300 * MS, What::Propose(next));
-        }
-        self.later(100 * MS, 300 * MS, What::ManagerActs(id));
     }
 
     fn deliver(&mut self, from: NodeId, to: NodeId, packet: Packet) {
@@ -392,17 +427,8 @@ impl World {
                     self.on_data(to, id, &values);
                 }
             }
-            Packet::Poll(config) => {
-                self.node_on(to, Input::Config(config));
-                let now = self.clock(to);
-                if let Some(node) = &self.nodes[&to].node {
-                    let status = Box::new(node.status(now));
-                    self.send(to, from, Packet::Status(status));
-                }
-            }
-            Packet::Status(status) => {
-                self.managers.get_mut(&to).unwrap().0.on_status(self.now, from, *status);
-            }
+            Packet::Register(config) => self.node_on(to, Input::Config(config)),
+            Packet::Status(origin, status) => self.on_report(to, from, origin, *status),
         }
     }
 

@@ -1,0 +1,100 @@
+//! The manager of each node, as the daemon runs it: it reports, hears the others, and changes the register.
+
+use lockstep_store::chain::config::NodeId;
+use lockstep_store::chain::manager::{Manager, PATIENCE_NS};
+use lockstep_store::chain::node::Status;
+
+use super::released::ReleasedManager;
+use super::{ARBITER, MS, What, World};
+use crate::network::Packet;
+
+enum Kind {
+    Present(Manager),
+    Released(ReleasedManager),
+}
+
+/// What a node's process has besides its part of the chain.
+pub(super) struct Managing {
+    manager: Kind,
+    /// A proposal is on its way to the arbiter.
+    is_busy: bool,
+    reported: Option<(Status, u64)>,
+    /// When the register is read next.
+    reads_at: u64,
+}
+
+impl Managing {
+    pub fn new(me: NodeId, now: u64, nodes: Vec<NodeId>, is_released: bool) -> Self {
+        let manager = match is_released {
+            true => Kind::Released(ReleasedManager::new(now, nodes, PATIENCE_NS)),
+            false => Kind::Present(Manager::on_node(me, now, nodes, PATIENCE_NS)),
+        };
+        Managing { manager, is_busy: false, reported: None, reads_at: 0 }
+    }
+}
+
+impl World {
+    pub(super) fn manage(&mut self, id: NodeId) {
+        let (now, reaches_arbiter) = (self.clock(id), self.network.works(id, ARBITER));
+        let simulated = self.nodes.get_mut(&id).unwrap();
+        let (Some(node), Some(managing)) = (&simulated.node, &mut simulated.managing) else { return };
+        let (chain, mut status) = (node.config(), node.status(now));
+        match &mut managing.manager {
+            Kind::Present(manager) => status = manager.report(now, chain, status),
+            Kind::Released(manager) => manager.on_status(now, id, status.clone()),
+        }
+        let next = match &mut managing.manager {
+            _ if managing.is_busy => None,
+            Kind::Present(manager) => manager.propose(now, chain),
+            Kind::Released(manager) => manager.propose(now, chain),
+        };
+        managing.is_busy |= next.is_some();
+        let is_known = managing.reported.as_ref().is_some_and(|(old, at)| {
+            (old.epoch, old.standing, &old.silent) == (status.epoch, status.standing, &status.silent)
+                && now < at + 200 * MS
+        });
+        if !is_known {
+            managing.reported = Some((status.clone(), now));
+        }
+        let reads = now >= managing.reads_at;
+        if reads {
+            managing.reads_at = now + 500 * MS;
+        }
+        let process = simulated.process;
+        for other in self.ids().into_iter().filter(|other| *other != id && !is_known) {
+            self.send(id, other, Packet::Status(id, Box::new(status.clone())));
+        }
+        if let Some(config) = next {
+            self.later(MS, 300 * MS, What::Propose { node: id, process, config: reaches_arbiter.then_some(config) });
+        }
+        if reads {
+            self.send(ARBITER, id, Packet::Register(self.register.clone()));
+        }
+    }
+
+    /// The arbiter has answered a proposal, or the node has given up.
+    pub(super) fn on_proposed(&mut self, id: NodeId, process: u64) {
+        let simulated = self.nodes.get_mut(&id).unwrap();
+        if let Some(managing) = simulated.managing.as_mut().filter(|_| simulated.process == process) {
+            managing.is_busy = false;
+            self.send(ARBITER, id, Packet::Register(self.register.clone()));
+        }
+    }
+
+    /// Node `id` gets the report of `origin` from `sender`.
+    pub(super) fn on_report(&mut self, id: NodeId, sender: NodeId, origin: NodeId, status: Status) {
+        let now = self.clock(id);
+        let simulated = self.nodes.get_mut(&id).unwrap();
+        let (Some(node), Some(managing)) = (&simulated.node, &mut simulated.managing) else { return };
+        match &mut managing.manager {
+            Kind::Released(manager) => manager.on_status(now, origin, status),
+            Kind::Present(manager) if sender != origin => manager.on_relayed(now, origin, status),
+            Kind::Present(manager) => {
+                manager.on_status(now, origin, status.clone());
+                for other in manager.relays(node.config(), origin) {
+                    self.send(id, other, Packet::Status(origin, Box::new(status.clone())));
+                }
+            }
+        }
+    }
+}
