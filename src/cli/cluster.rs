@@ -224,7 +224,7 @@ pub fn vms_table(view: &View, figures: &Figures) -> Table<10> {
         let figure = |figure: &dyn Fn(&Status) -> String| status.map_or_else(|| "-".into(), figure);
         table.row([
             name.clone(),
-            vm.condition().to_string(),
+            vm.state(),
             vm.generation().to_string(),
             runs_on(vm, figures, Room::Wide),
             backups(vm, figures, Room::Wide),
@@ -258,7 +258,11 @@ fn wanted(vm: &Vm) -> String {
 /// Advice for VMs that have a problem, one line for each.
 fn advices(view: &View) -> String {
     let lines = view.vms.keys().filter_map(|name| Some(format!("{name}: {}\n", advice(view, name)?)));
-    lines.collect()
+    let disks = view.vms.iter().filter_map(|(name, vm)| {
+        let volume = vm.degraded_volume()?;
+        Some(format!("{name}: its {volume} (lockstep volume status {})\n", volume.name))
+    });
+    lines.chain(disks).collect()
 }
 
 /// The used and the total memory of a host, as text.
@@ -321,6 +325,8 @@ pub fn vm_json(view: &View, name: &str, vm: &Vm, figures: &Figures) -> Value {
     json!({
         "name": name,
         "condition": vm.condition(),
+        "degraded": vm.degraded_volume().is_some(),
+        "volume": vm.runner().and_then(|side| side.volume.as_ref()),
         "generation": vm.generation(),
         "runs_on": vm.runner().map(|side| &side.host),
         "backups": vm.backups().map(|side| &side.host).collect::<Vec<_>>(),

@@ -94,12 +94,14 @@ pub async fn print_events(
         let generation = event.generation;
         if event.leaves_unprotected() {
             tracing::warn!(generation, "`{vm}` {event}. To protect it: {advice}");
-        } else if alarmed || event.what == What::PeerLost {
+        } else if alarmed || event.what == What::PeerLost || event.volume.is_some() {
             tracing::warn!(generation, "`{vm}` {event}");
         } else {
             tracing::info!(generation, "`{vm}` {event}");
         }
-        alarmed = event.leaves_unprotected() || event.what == What::PeerLost;
+        if event.volume.is_none() {
+            alarmed = event.leaves_unprotected() || event.what == What::PeerLost;
+        }
         // If the queue is full, the event is left out. The history keeps no more events than the queue holds.
         let _ = keep.try_send(event);
     }

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::process::Process;
-use crate::console::status::Role;
+use crate::console::status::{Role, VolumeStatus};
 use crate::replication::phase::Phase;
 
 /// The version of the records that this program writes, and the newest that it reads.
@@ -48,6 +48,8 @@ pub struct Side {
     pub cpu: String,
     /// The program's version; empty in records of the first release.
     pub program: String,
+    /// The volume of storage nodes that is the guest's disk. Only the replica that runs the VM tells it.
+    pub volume: Option<VolumeStatus>,
 }
 
 /// A host whose agent runs.

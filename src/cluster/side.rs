@@ -54,14 +54,14 @@ impl Listed {
 }
 
 fn record(side: &Side, summary: &Summary) -> Side {
-    let Summary { role, state, generation, peer, memory_mib } = summary.clone();
+    let Summary { role, state, generation, peer, memory_mib, volume } = summary.clone();
     let protected = match role {
         Role::Primary => true,
         Role::Backup => matches!(state, Phase::Following | Phase::Finishing | Phase::HandedOver),
         Role::Unprotected | Role::Waiting | Role::Retired => false,
     };
     let memory_mib = memory_mib.or(side.memory_mib);
-    Side { version: VERSION, role, state, generation, peer, memory_mib, protected, ..side.clone() }
+    Side { version: VERSION, role, state, generation, peer, memory_mib, protected, volume, ..side.clone() }
 }
 
 /// The address at which other hosts reach a listener on `address` of this host. If it listens on all interfaces, this

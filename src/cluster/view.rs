@@ -13,7 +13,7 @@ use super::tree::Tree;
 use crate::arbiter::Claim;
 use crate::arbiter::register::from_text;
 use crate::arbiter::zookeeper::{Session, Sessions};
-use crate::console::status::Role;
+use crate::console::status::{Role, VolumeStatus};
 use crate::replication::phase::Phase;
 
 /// The hosts and VMs of a cluster.
@@ -115,6 +115,22 @@ impl Vm {
     /// The replicas that protect the VM, or are joining.
     pub fn backups(&self) -> impl Iterator<Item = &Side> {
         self.sides.iter().filter(|side| side.role == Role::Backup)
+    }
+
+    /// The volume that is its disk, if it has fewer copies than it shall have.
+    pub fn degraded_volume(&self) -> Option<&VolumeStatus> {
+        self.runner()?.volume.as_ref().filter(|volume| volume.is_degraded())
+    }
+
+    /// Whether it has its backup, but its disk lacks copies. The agents have nothing to do then, so this is no
+    /// [`Condition`]. People are told instead of "protected".
+    pub fn is_degraded(&self) -> bool {
+        self.condition() == Condition::Protected && self.degraded_volume().is_some()
+    }
+
+    /// Its state, for people.
+    pub fn state(&self) -> String {
+        if self.is_degraded() { "degraded".into() } else { self.condition().to_string() }
     }
 
     /// The VM's condition.

@@ -12,6 +12,7 @@ pub mod pair;
 pub mod qemu;
 pub mod relay;
 pub mod valve;
+pub mod web;
 
 use std::time::Duration;
 

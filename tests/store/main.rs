@@ -22,3 +22,4 @@ mod postgres;
 mod restored_postgres;
 mod usage;
 mod volume;
+mod wiped;

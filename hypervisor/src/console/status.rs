@@ -10,7 +10,7 @@ mod backends;
 mod log;
 
 pub use arbiter::{ArbiterStatus, RegisterStatus};
-pub use backends::{ConsoleStatus, DiskStatus, LogKindStatus, NetStatus};
+pub use backends::{ConsoleStatus, DiskStatus, LogKindStatus, NetStatus, VolumeStatus};
 pub use log::{LogNodePart, LogNodeStatus, LogStatus};
 
 /// The role of a host for its machine.

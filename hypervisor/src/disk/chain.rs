@@ -33,11 +33,12 @@ use super::metadata::{ImageMetadata, MetadataError, hex, random};
 use super::open::{Opened, Owner, with_faults};
 use super::spec::DiskSpec;
 use crate::arbiter::catalogue;
+use crate::console::status::VolumeStatus;
 use crate::machine::blocks::SECTOR;
 use crate::os::task;
 
-/// The time between two looks at the catalogue, which has the addresses of the nodes.
-const CATALOGUE_PAUSE: Duration = Duration::from_secs(5);
+/// The time between two looks at the catalogue, which has the addresses of the nodes and the copies of the volume.
+const CATALOGUE_PAUSE: Duration = Duration::from_secs(2);
 
 /// A volume as this host uses it.
 struct Volume {
@@ -246,6 +247,12 @@ impl Medium for Arc<Volume> {
 
     fn trouble(&self) -> Option<String> {
         self.calls.trouble()
+    }
+
+    fn volume(&self) -> Option<VolumeStatus> {
+        let newest = self.known.newest();
+        let volume = newest.catalogue.volume(&self.name).ok().filter(|volume| volume.number == self.number)?;
+        Some(VolumeStatus { name: self.name.clone(), copies: volume.chain.copies(), wanted: volume.nodes.len() })
     }
 }
 

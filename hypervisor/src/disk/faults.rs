@@ -28,6 +28,7 @@ use lockstep_store::nbd::remote::Remote;
 use nix::libc;
 
 use super::medium::Medium;
+use crate::console::status::VolumeStatus;
 use crate::machine::blocks::SECTOR;
 
 /// The faults and their probabilities (0 to 1).
@@ -287,6 +288,10 @@ impl<M: Medium> Medium for Faulty<M> {
 
     fn trouble(&self) -> Option<String> {
         self.inner.trouble()
+    }
+
+    fn volume(&self) -> Option<VolumeStatus> {
+        self.inner.volume()
     }
 
     fn remote(&self) -> Option<&Remote> {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use lockstep_store::nbd::remote::{Remote, Unreachable};
 
 use super::medium::Medium;
+use crate::console::status::VolumeStatus;
 use crate::machine::blocks::{MAX_REQUEST, Operation, Outcome};
 
 /// The largest block size that a medium may require, bytes.
@@ -111,6 +112,11 @@ impl Image {
     /// The medium only takes whole blocks of this size.
     pub fn align(&self) -> u64 {
         self.align
+    }
+
+    /// The volume of storage nodes that the image is, if it is one.
+    pub fn volume(&self) -> Option<VolumeStatus> {
+        self.medium.volume()
     }
 
     /// The export that the image is, if it is one.

@@ -16,6 +16,8 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::libc;
 use nix::unistd::{Whence, lseek};
 
+use crate::console::status::VolumeStatus;
+
 /// Storage that is addressed by byte position. Any number of threads may call it at the same time.
 pub trait Medium: Send + Sync {
     /// Reads at `at`. Returns the number of bytes read.
@@ -56,6 +58,11 @@ pub trait Medium: Send + Sync {
     /// What calls wait for, if storage on the network does not answer.
     fn trouble(&self) -> Option<String> {
         self.remote()?.trouble()
+    }
+
+    /// The volume of storage nodes that this medium is, if it is one.
+    fn volume(&self) -> Option<VolumeStatus> {
+        None
     }
 
     /// The export that this medium is, if it is one.

@@ -267,6 +267,7 @@ impl DiskPort {
             held: if self.mode == Mode::Shared && state.queue.is_live() { state.queue.held() as u64 } else { 0 },
             to_copy_bytes,
             lost_to_generation: state.lost,
+            volume: self.shared.image.volume(),
             trouble,
             ..state.counters.clone()
         }

@@ -11,7 +11,7 @@ use super::events::Event;
 use super::outgoing::Totals;
 use crate::console::buffer::ConsoleBuffer;
 use crate::console::server::{ControlError, ControlHandler, Pending, Requester};
-use crate::console::status::{GuestState, Role, Status};
+use crate::console::status::{GuestState, Role, Status, VolumeStatus};
 use crate::console::wire::{Answer, Command};
 use crate::log::summary::Total;
 use crate::machine::safepoint::Safepoints;
@@ -69,14 +69,21 @@ pub struct Summary {
     pub peer: Option<String>,
     /// Memory of the guest, in MiB.
     pub memory_mib: Option<u64>,
+    /// The volume that is the guest's disk, as this host saw it last while it ran the guest.
+    pub volume: Option<VolumeStatus>,
 }
 
 impl Summary {
     /// Copies the values from `status`. Returns whether any of them changed.
     fn follow(&mut self, status: &Status) -> bool {
         let Status { role, state, generation, peer, memory_mib, .. } = status;
-        let same = (self.role, self.state, self.generation, &self.peer, self.memory_mib)
-            == (*role, *state, *generation, peer, *memory_mib);
+        let volume = match role {
+            Role::Primary | Role::Unprotected => status.disk.as_ref().and_then(|disk| disk.volume.as_ref()),
+            Role::Waiting => self.volume.as_ref(),
+            Role::Backup | Role::Retired => None,
+        };
+        let same = (self.role, self.state, self.generation, &self.peer, self.memory_mib, self.volume.as_ref())
+            == (*role, *state, *generation, peer, *memory_mib, volume);
         if !same {
             *self = Summary {
                 role: *role,
@@ -84,6 +91,7 @@ impl Summary {
                 generation: *generation,
                 peer: peer.clone(),
                 memory_mib: *memory_mib,
+                volume: volume.cloned(),
             };
         }
         !same
@@ -139,7 +147,9 @@ impl HostControl {
         self.summary.send_if_modified(|summary| {
             let before = summary.clone();
             let differs = summary.follow(&status);
-            if let Some(event) = Event::between(&before, summary, &status.host, wall_clock_ns() / 1_000_000) {
+            let at_ms = wall_clock_ns() / 1_000_000;
+            let events = [Event::between, Event::of_volume].map(|event| event(&before, summary, &status.host, at_ms));
+            for event in events.into_iter().flatten() {
                 // This fails if there is no receiver.
                 let _ = self.events.send(event);
             }

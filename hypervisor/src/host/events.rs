@@ -7,6 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::control::Summary;
+use crate::console::status::VolumeStatus;
 use crate::replication::phase::Phase;
 
 /// An event of a VM, as one of its hosts has seen it.
@@ -23,6 +24,9 @@ pub struct Event {
     pub what: What,
     /// The other host.
     pub peer: Option<String>,
+    /// The volume that the event is about.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub volume: Option<VolumeStatus>,
 }
 
 /// The kind of event.
@@ -41,6 +45,10 @@ pub enum What {
     TookOver,
     /// This host has taken over on an operator's request, and the other one is now its backup.
     Switched,
+    /// The volume that is the VM's disk has fewer copies than it shall have, and not as many as before.
+    DiskDegraded,
+    /// It has all its copies again.
+    DiskProtected,
     /// An event of a later version of this program.
     #[default]
     #[serde(other)]
@@ -71,7 +79,18 @@ impl Event {
     pub fn between(before: &Summary, now: &Summary, host: &str, at_ms: u64) -> Option<Self> {
         let what = What::between(before.state, now.state)?;
         let peer = now.peer.clone().or_else(|| before.peer.clone());
-        Some(Event { at_ms, host: host.into(), generation: now.generation, what, peer })
+        Some(Event { at_ms, host: host.into(), generation: now.generation, what, peer, ..Event::default() })
+    }
+
+    /// The same for a change of the copies of the VM's volume.
+    pub fn of_volume(before: &Summary, now: &Summary, host: &str, at_ms: u64) -> Option<Self> {
+        let volume = now.volume.as_ref().filter(|_| now.volume != before.volume)?;
+        let what = match volume.is_degraded() {
+            true => What::DiskDegraded,
+            false => before.volume.as_ref().map(|_| What::DiskProtected)?,
+        };
+        let (host, volume) = (host.into(), Some(volume.clone()));
+        Some(Event { at_ms, host, generation: now.generation, what, volume, ..Event::default() })
     }
 
     /// Whether the VM would be lost if this host failed after this event.
@@ -83,6 +102,7 @@ impl Event {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let peer = self.peer.as_deref().unwrap_or("the other host");
+        let volume = self.volume.as_ref().map(|volume| format!(": {volume}")).unwrap_or_default();
         match self.what {
             What::Started => f.write_str("started, unprotected"),
             What::Protected => write!(f, "protected by {peer}"),
@@ -91,6 +111,8 @@ impl fmt::Display for Event {
             What::TookOver if self.peer.is_none() => f.write_str("restored from its log, unprotected"),
             What::TookOver => write!(f, "took over from {peer}, unprotected"),
             What::Switched => write!(f, "took over from {peer} as asked, protected by it"),
+            What::DiskDegraded => write!(f, "has a degraded disk{volume}"),
+            What::DiskProtected => write!(f, "has a protected disk again{volume}"),
             What::Unknown => f.write_str("an event that this version of lockstep does not know"),
         }
     }

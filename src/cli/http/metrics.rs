@@ -161,6 +161,12 @@ pub fn of_replica(metrics: &mut Metrics, status: &Status) {
             metrics.counter("lockstep_vm_disk_bytes", "Bytes of these requests", &of, bytes);
         }
         metrics.counter("lockstep_vm_disk_errors", "Disk requests that failed", &of, disk.errors);
+        if let Some(volume) = &disk.volume {
+            let of = with("volume", &volume.name);
+            let (copies, wanted) = (volume.copies as f64, volume.wanted as f64);
+            metrics.gauge("lockstep_vm_disk_copies", "Storage nodes that have the whole disk", &of, copies);
+            metrics.gauge("lockstep_vm_disk_copies_wanted", "Storage nodes that shall have it", &of, wanted);
+        }
     }
 }
 

@@ -154,6 +154,7 @@ fn side(address: &str, status: &Status) -> Side {
         control: address.into(),
         memory_mib: status.memory_mib,
         program: status.program.clone(),
+        volume: status.disk.as_ref().and_then(|disk| disk.volume.clone()),
         ..Side::default()
     }
 }

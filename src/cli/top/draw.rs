@@ -15,6 +15,9 @@ use crate::console::status::duration;
 /// Lines of the box with details of the selected VM.
 const DETAIL: u16 = 6;
 
+/// The style of a VM whose disk lacks copies.
+const DEGRADED: Style = Style::new().fg(Color::Yellow);
+
 fn colour(condition: Condition) -> Style {
     Style::new().fg(match condition {
         Condition::Protected => Color::Green,
@@ -71,11 +74,15 @@ fn draw_summary(frame: &mut Frame, screen: &Screen, area: Rect) {
         let all =
             [Condition::Protected, Condition::Joining, Condition::Unprotected, Condition::Waiting, Condition::Down];
         for condition in all {
-            let count = view.vms.values().filter(|vm| vm.condition() == condition).count();
+            let count = view.vms.values().filter(|vm| vm.condition() == condition && !vm.is_degraded()).count();
             if count > 0 {
                 counts.push(Span::raw("   "));
                 counts.push(Span::styled(format!("{count} {condition}"), colour(condition)));
             }
+        }
+        let degraded = view.vms.values().filter(|vm| vm.is_degraded()).count();
+        if degraded > 0 {
+            counts.push(Span::styled(format!("   {degraded} degraded"), DEGRADED));
         }
         if !view.unreadable.is_empty() {
             counts.push(Span::styled(format!("   {} unreadable", view.unreadable.len()), Style::new().fg(Color::Red)));
@@ -97,12 +104,12 @@ fn draw_vms(frame: &mut Frame, screen: &mut Screen, area: Rect) {
     let figures = &screen.figures;
     let vms = screen.vms();
     let row = |(name, vm): &(&str, &Vm)| {
-        let condition = vm.condition();
+        let style = if vm.is_degraded() { DEGRADED } else { colour(vm.condition()) };
         let status = screen.status(vm);
         let figure = |figure: Option<String>| Cell::from(figure.unwrap_or_else(|| "-".into()));
         Row::new([
             Cell::from((*name).to_owned()),
-            Cell::from(Span::styled(condition.to_string(), colour(condition))),
+            Cell::from(Span::styled(vm.state(), style)),
             Cell::from(vm.generation().to_string()),
             Cell::from(runs_on(vm, figures, Room::Narrow)),
             Cell::from(backups(vm, figures, Room::Narrow)),
@@ -171,6 +178,7 @@ fn draw_about(frame: &mut Frame, screen: &Screen, area: Rect) {
         let text = format!(" {:<12} {:<11} {state:<12} gen {:<3} ", side.host, side.role, side.generation);
         lines.push(Line::from(vec![Span::raw(text), answer, Span::raw(format!("  {}", side.control))]));
     }
+    lines.extend(vm.degraded_volume().map(|volume| Line::styled(format!(" disk: {volume}"), DEGRADED)));
     if let Some(status) = screen.status(&vm) {
         lines.push(Line::raw(format!(
             " {} entries, {} clients, slow-down {:.1} %, memory {} MiB",
@@ -221,8 +229,9 @@ fn draw_hosts(frame: &mut Frame, screen: &mut Screen, area: Rect) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::screen::tests::screen;
+    use super::super::screen::tests::{cluster, screen};
     use super::*;
+    use crate::console::status::VolumeStatus;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
@@ -265,6 +274,19 @@ mod tests {
             assert!(text.contains(line), "`{line}` is missing in\n{text}");
         }
         assert!(shown[23].starts_with(" q quit"));
+    }
+
+    #[test]
+    fn a_vm_whose_disk_lacks_copies_does_not_count_as_protected() {
+        let (mut screen, (mut view, _)) = (screen(), cluster());
+        view.vms.get_mut("web").unwrap().sides[0].volume =
+            Some(VolumeStatus { name: "v".into(), copies: 2, wanted: 3 });
+        screen.on_view(Ok(view.into()));
+        screen.on_key(ratatui::crossterm::event::KeyCode::End, ratatui::crossterm::event::KeyModifiers::NONE);
+        let text = picture(&mut screen, 80, 24).join("\n");
+        for part in ["1 protected", "1 degraded", "web          degraded ", " disk: volume `v` has 2 of 3 copies"] {
+            assert!(text.contains(part), "`{part}` is missing in\n{text}");
+        }
     }
 
     #[test]

@@ -200,7 +200,10 @@ impl Screen {
         vms.sort_by(|(one_name, one), (other_name, other)| {
             let order = match column {
                 Column::Name => turned(one_name.cmp(other_name)),
-                Column::Condition => turned(one.condition().cmp(&other.condition())),
+                Column::Condition => {
+                    let rank = |vm: &Vm| (vm.condition(), vm.degraded_volume().is_none());
+                    turned(rank(one).cmp(&rank(other)))
+                }
                 Column::Generation => turned(one.generation().cmp(&other.generation())),
                 Column::Host => turned(shown(&runs_on, one).cmp(&shown(&runs_on, other))),
                 Column::Backup => turned(shown(&backups, one).cmp(&shown(&backups, other))),

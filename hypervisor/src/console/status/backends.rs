@@ -109,6 +109,33 @@ pub struct DiskStatus {
     pub lost_to_generation: Option<u64>,
     /// What requests wait for, if the server of the image has a problem.
     pub trouble: Option<String>,
+    /// The volume of storage nodes that the disk is, if it is one.
+    pub volume: Option<VolumeStatus>,
+}
+
+/// The copies of a volume, as the store's catalogue has them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeStatus {
+    /// The volume's name.
+    pub name: String,
+    /// Storage nodes that have all of it.
+    pub copies: usize,
+    /// Storage nodes that shall have it.
+    pub wanted: usize,
+}
+
+impl VolumeStatus {
+    /// Whether it has fewer copies than it shall have.
+    pub fn is_degraded(&self) -> bool {
+        self.copies < self.wanted
+    }
+}
+
+impl fmt::Display for VolumeStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "volume `{}` has {} of {} copies", self.name, self.copies, self.wanted)
+    }
 }
 
 impl fmt::Display for DiskStatus {
@@ -129,6 +156,9 @@ impl fmt::Display for DiskStatus {
         }
         if let Some(generation) = self.lost_to_generation {
             write!(f, ", lost to generation {generation}")?;
+        }
+        if let Some(volume) = &self.volume {
+            write!(f, ", {volume}")?;
         }
         if let Some(trouble) = &self.trouble {
             write!(f, ", {trouble}")?;
