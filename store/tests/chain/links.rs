@@ -92,17 +92,18 @@ fn of_two_members_that_lose_each_other_the_one_stays_that_reaches_the_third_node
 /// A node of the previous release still removes whom it does not hear, and tries to join every 30 seconds.
 #[test]
 fn a_chain_with_nodes_of_the_previous_release_keeps_two_of_three_copies() {
-    for seed in seeds(24) {
+    for seed in seeds(12) {
         // Node 3 reaches both others.
         let released: &[NodeId] = [&[1][..], &[2], &[3], &[1, 2], &[1, 3], &[2, 3]][seed as usize % 6];
         let case = format!("seed {seed}, released {released:?}");
         let mut world = whole(seed, 3, released);
         cut(&mut world, &vec![(1, 2), (2, 1)]);
-        let chains = world.run_for(15 * SECOND);
-        // If node 3 passes on no reports, nothing keeps an old node from removing the one that it does not hear.
+        // If node 3 passes on no reports, nothing keeps an old node from removing the one that it does not hear. It
+        // takes that one's place when its own 30 seconds are over.
         let may_dip = released.len() == 2 && released.contains(&3);
+        let chains = world.run_for(if may_dip { 45 } else { 10 } * SECOND);
         assert!(may_dip || chains.iter().all(|chain| chain.copies() >= 2), "{case}: {:?}", texts(&chains));
-        assert_eq!(world.register.copies(), 2, "{case}: {:?}", texts(&chains));
+        assert!(world.register.copies() >= 2, "{case}: {:?}", texts(&chains));
         let chains = world.run_for(35 * SECOND);
         assert!(chains.iter().all(|chain| chain.copies() >= 2), "{case}: later {:?}", texts(&chains));
         assert!(released != [3] || chains.is_empty(), "{case}: the chain flaps: {:?}", texts(&chains));

@@ -54,8 +54,7 @@ impl World {
             return;
         }
         let (one, other) = (self.rng.range(1, NODES + 1), self.rng.range(1, NODES + 1));
-        // A missing lease shows only on a node that is cut off.
-        match if self.bug == Bug::NoLease { 7 } else { self.rng.range(0, 20) } {
+        match self.rng.range(0, 20) {
             0..3 => {
                 self.fact("a node dies");
                 self.say(|| format!("node {one}"));
