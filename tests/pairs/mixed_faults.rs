@@ -14,7 +14,7 @@ use crate::common::{Random, count_from, eventually, seed};
 use crate::matrix::cluster::{Cluster, VM, protect};
 use crate::matrix::schedule::{Step, round};
 use crate::matrix::storage::STORED;
-use crate::matrix::writers::{PROGRAM, Writers};
+use crate::matrix::writers::{PROGRAM, Pace, Writers};
 
 /// The fewest and the most faults of a round.
 const ROUND: (u64, u64) = (3, 8);
@@ -31,7 +31,8 @@ fn no_acknowledged_byte_is_lost_and_the_cluster_heals() {
     let (mut random, faults) = (Random::new(seed()), count_from("LOCKSTEP_FAULTS", 6));
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
     let image = files.path().join("disk.img");
-    run(&format!("/usr/sbin/mke2fs -q -t ext4 -b 4096 {} {}M", image.display(), 64 + faults)).unwrap();
+    // A node that returns compares the whole volume, so a larger one would only make the rounds longer.
+    run(&format!("/usr/sbin/mke2fs -q -t ext4 -b 4096 {} {}M", image.display(), 32 + faults / 3)).unwrap();
     let mut cluster = Cluster::without_vm(&program(), true);
     cluster.create_volume(&program(), &image);
     let timeout_ms = count_from("LOCKSTEP_TIMEOUT_MS", 1000);
@@ -43,6 +44,7 @@ fn no_acknowledged_byte_is_lost_and_the_cluster_heals() {
     let (mut injected, mut healing) = (0, Vec::new());
     while injected < faults {
         let count = (ROUND.0 + random.below(ROUND.1 - ROUND.0 + 1)).min(faults - injected);
+        writers.set_pace(Pace::Fast);
         for step in round(&mut random, count) {
             match step {
                 Step::Inject(fault) => {
@@ -59,6 +61,7 @@ fn no_acknowledged_byte_is_lost_and_the_cluster_heals() {
             }
         }
         let repaired = Instant::now();
+        writers.set_pace(Pace::Slow);
         writers.go_on();
         let [primary, backup, _] = cluster.heals().hosts.map(|host| NAMES[host]);
         cluster.nothing_is_wrong();

@@ -23,10 +23,16 @@ const FILE: &str = "appendonlydir/appendonly.aof.1.incr.aof";
 const WRITERS: usize = 2;
 /// Each writer uses its keys in turn.
 const KEYS: u64 = 32;
-/// The longest value, in bytes. Most of them cover more than one block.
-const MAX_BYTES: u64 = 12 << 10;
+/// The longest value, in bytes. Many of them cover more than one block.
+const MAX_BYTES: u64 = 8 << 10;
+
 /// The pause after each write. It bounds the size of the file.
-const PAUSE: Duration = Duration::from_millis(40);
+#[derive(Clone, Copy)]
+pub enum Pace {
+    /// A fault is likely to meet a write in flight.
+    Fast = 25,
+    Slow = 250,
+}
 
 fn key(writer: usize, number: u64) -> String {
     format!("{writer}:{}", number % KEYS)
@@ -62,6 +68,7 @@ fn connect(site: &Site) -> Connection {
 struct Shared {
     /// The number of each writer's acknowledged writes.
     written: [AtomicU64; WRITERS],
+    pause_ms: AtomicU64,
     ends: AtomicBool,
 }
 
@@ -70,7 +77,7 @@ fn write(writer: usize, mut connection: Connection, shared: &Shared) -> Result<(
         connection.expect(&["SET", &key(writer, number), &value(writer, number)], &Reply::Simple("OK".into()))?;
         shared.written[writer].store(number + 1, Relaxed);
         read_back(&mut connection, writer, number.saturating_sub(KEYS - 1))?;
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(Duration::from_millis(shared.pause_ms.load(Relaxed)));
     }
     Ok(())
 }
@@ -88,12 +95,16 @@ pub struct Written([u64; WRITERS]);
 impl Writers {
     #[track_caller]
     pub fn begin(site: &Site) -> Writers {
-        let shared = Arc::<Shared>::default();
+        let shared = Arc::new(Shared { pause_ms: (Pace::Slow as u64).into(), ..Shared::default() });
         let start = |writer| {
             let (connection, shared) = (connect(site), shared.clone());
             std::thread::spawn(move || write(writer, connection, &shared))
         };
         Writers { threads: (0..WRITERS).map(start).collect(), shared }
+    }
+
+    pub fn set_pace(&self, pace: Pace) {
+        self.shared.pause_ms.store(pace as u64, Relaxed);
     }
 
     pub fn written(&self) -> Written {
