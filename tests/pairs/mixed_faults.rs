@@ -10,7 +10,7 @@ use lockstep::testbed::site::NAMES;
 
 use crate::common::linux::redis_image;
 use crate::common::pair::{needs_kvm, turn};
-use crate::common::{Random, count_from, eventually, seed};
+use crate::common::{Random, count_from, eventually};
 use crate::matrix::cluster::{Cluster, VM, protect};
 use crate::matrix::schedule::{Step, round};
 use crate::matrix::storage::STORED;
@@ -18,6 +18,10 @@ use crate::matrix::writers::{PROGRAM, Pace, Writers};
 
 /// The fewest and the most faults of a round.
 const ROUND: (u64, u64) = (3, 8);
+
+/// The seed of the short version. Its six faults wipe a host and an arbiter, kill everything, stop a host and a storage
+/// node, and cut a link between two hosts.
+const SEED: u64 = 73;
 
 /// Prints a line with the time, as the logs of the processes have it.
 fn report(what: std::fmt::Arguments) {
@@ -28,7 +32,9 @@ fn report(what: std::fmt::Arguments) {
 fn no_acknowledged_byte_is_lost_and_the_cluster_heals() {
     needs_kvm();
     let _turn = turn();
-    let (mut random, faults) = (Random::new(seed()), count_from("LOCKSTEP_FAULTS", 6));
+    let (seed, faults) = (count_from("LOCKSTEP_SEED", SEED), count_from("LOCKSTEP_FAULTS", 6));
+    println!("LOCKSTEP_SEED={seed}");
+    let mut random = Random::new(seed);
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
     let image = files.path().join("disk.img");
     // A node that returns compares the whole volume, so a larger one would only make the rounds longer.
