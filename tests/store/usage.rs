@@ -1,10 +1,20 @@
-//! Tests the commands that `docs/store.md` and `docs/machine-log.md` show.
+//! Tests the commands that `docs/guide/first-steps.md`, `docs/store.md` and `docs/machine-log.md` show.
 
 use std::process::{Command, Stdio};
 
 use lockstep::testbed::process::{lockstep, program};
 
 use crate::nodes::turn;
+
+#[test]
+fn the_first_steps_work() {
+    let output = commands_work("guide/first-steps");
+    let lines: Vec<&str> = output.lines().map(str::trim).collect();
+    assert!(lines.contains(&"7919"), "the 1000th prime: {output}");
+    assert!(lines.iter().any(|line| line.starts_with("equivalent, ")), "the replay's verdict: {output}");
+    let session = ["lockstep> host", "alpha", "lockstep> host", "beta", "lockstep> exit"];
+    assert!(lines.ends_with(&session), "one session on both hosts: {output}");
+}
 
 #[test]
 fn the_commands_for_volumes_work() {
@@ -16,8 +26,9 @@ fn the_commands_for_logs_work() {
     commands_work("machine-log");
 }
 
+/// Runs the first `bash` block of a document, and returns its standard output.
 #[track_caller]
-fn commands_work(document: &str) {
+fn commands_work(document: &str) -> String {
     let _turn = turn();
     let path = format!("{}/docs/{document}.md", env!("CARGO_MANIFEST_DIR"));
     let document = std::fs::read_to_string(path).expect("a document");
@@ -36,7 +47,9 @@ fn commands_work(document: &str) {
         .output()
         .expect("there is `unshare`");
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{}\n{said}", String::from_utf8_lossy(&output.stdout));
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "{printed}\n{said}");
+    printed
 }
 
 #[test]
