@@ -92,8 +92,12 @@ impl Manager {
         let Some(me) = self.me else { return status };
         let is_outside = |node| config.member(node).is_none();
         let heard_since = now.saturating_sub(self.patience_ns / 3);
-        let unpinged = self.nodes.iter().filter(|node| **node != me && (is_outside(me) || is_outside(**node)));
-        status.silent.extend(unpinged.filter(|node| !self.reports.is_direct(heard_since, **node)));
+        // A node that has joined without a link is missed at once, before it can have a complete member removed.
+        let is_new = |node| config.member(node).is_none_or(|member| !member.complete);
+        let watched = self.nodes.iter().filter(|node| **node != me && (is_outside(me) || is_new(**node)));
+        status.silent.extend(watched.filter(|node| !self.reports.is_direct(heard_since, **node)));
+        status.silent.sort_unstable();
+        status.silent.dedup();
         self.on_status(now, me, status.clone());
         self.follow_members(now, config);
         if is_outside(me) && !self.may_join(now, config, me) {

@@ -92,12 +92,18 @@ fn of_two_members_that_lose_each_other_the_one_stays_that_reaches_the_third_node
 /// A node of the previous release still removes whom it does not hear, and tries to join every 30 seconds.
 #[test]
 fn a_chain_with_nodes_of_the_previous_release_keeps_two_of_three_copies() {
-    for seed in seeds(12) {
+    for seed in seeds(18) {
         // Node 3 reaches both others.
         let released: &[NodeId] = [&[1][..], &[2], &[3], &[1, 2], &[1, 3], &[2, 3]][seed as usize % 6];
         let case = format!("seed {seed}, released {released:?}");
         let mut world = whole(seed, 3, released);
         cut(&mut world, &vec![(1, 2), (2, 1)]);
+        // Two old nodes displace each other, whatever the third one does.
+        if released == [1, 2] {
+            world.run_for(20 * SECOND);
+            mend(world, 35, &case);
+            continue;
+        }
         // If node 3 passes on no reports, nothing keeps an old node from removing the one that it does not hear. It
         // takes that one's place when its own 30 seconds are over.
         let may_dip = released.len() == 2 && released.contains(&3);
