@@ -19,9 +19,9 @@ use crate::execution::Backends;
 use crate::execution::file_log::{FileSource, Pause, Watch};
 use crate::execution::replayer::Replayer;
 use crate::host::replay::{Listener, Replayed, open};
+use crate::machine::Machine;
 use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{EndReason, Halt};
-use crate::machine::{Machine, Tracking};
 use crate::migration::snapshot;
 
 /// Two entries of the auxiliary vector: its end, and the program's own first instruction, before which `ld.so` runs.
@@ -320,7 +320,7 @@ fn boot(path: &Path, watch: &Arc<Watch>) -> anyhow::Result<(Machine, Replayer<Fi
     let mut reader = open(path, None)?;
     ensure!(reader.boot().root.is_some(), "the recorded guest is no Linux program, which gdb could debug");
     ensure!(!reader.from_snapshot(), "this log begins with a snapshot: gdb needs the log of the whole run");
-    let (mut machine, _) = snapshot::restore(&mut reader, Tracking::On)?;
+    let (mut machine, _) = snapshot::restore_for_replay(&mut reader)?;
     machine.debug();
     let nobody = Backends::console(Arc::new(Listener(|_, _: &[u8]| ())));
     Ok((machine, Replayer::new(FileSource::new(reader, watch.clone()), nobody)))

@@ -97,7 +97,7 @@ impl Snapshots {
         for (&number, page) in &snapshot.memory {
             blank.put_page(number, Some(&page.bytes));
         }
-        *machine = snapshot.state.restore(blank)?;
+        *machine = snapshot.state.restore(blank)?.with_revision(machine.revision());
         let written = machine.pages().dirty_log()?;
         written.take()?;
         self.base = Some((snapshot.memory.clone(), written));

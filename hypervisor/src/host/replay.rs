@@ -13,8 +13,8 @@ use crate::execution::file_log::{FileSource, Watch};
 use crate::execution::replayer::{Replayer, Tally};
 use crate::execution::{Backends, Console};
 use crate::log::file::{LogError, LogReader};
+use crate::machine::Machine;
 use crate::machine::interface::{ConsoleInput, EndReason, Halt};
-use crate::machine::{Machine, Tracking};
 use crate::migration::snapshot;
 use crate::migration::state::GuestState;
 
@@ -86,7 +86,7 @@ pub fn replay_from<R: Read + Send + 'static>(
     watch: Arc<Watch>,
     progress: impl Fn(u64),
 ) -> anyhow::Result<Replayed> {
-    let (machine, state) = snapshot::restore(&mut reader, Tracking::On)?;
+    let (machine, state) = snapshot::restore_for_replay(&mut reader)?;
     let source = prepare(FileSource::new(reader, watch.clone()));
     run(machine, state.as_ref(), source, backends, &watch, progress)
 }

@@ -11,7 +11,6 @@ use crate::execution::Backends;
 use crate::execution::captures::{Moment, When};
 use crate::execution::file_log::{FileSource, Watch};
 use crate::log::file::LogReader;
-use crate::machine::Tracking;
 use crate::machine::interface::Halt;
 use crate::machine::pages::Pages;
 use crate::machine::snapshot::Boot;
@@ -48,7 +47,7 @@ pub fn make<R: Read + Send + 'static>(
     progress: impl Fn(u64),
     each: impl FnMut(Snapshot<'_>) -> anyhow::Result<()>,
 ) -> anyhow::Result<Replayed> {
-    let (machine, state) = snapshot::restore(&mut reader, Tracking::On)?;
+    let (machine, state) = snapshot::restore_for_replay(&mut reader)?;
     let (boot, pages) = (machine.boot().clone(), machine.pages());
     let console = Arc::new(ConsoleBuffer::new(&boot.name, "this host", MAX_OUTPUT));
     if let Some(state) = &state {

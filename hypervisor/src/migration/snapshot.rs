@@ -16,7 +16,7 @@ use crate::execution::file_log::SharedLog;
 use crate::log::file::{LogError, LogReader, LogWriter, StateFrame};
 use crate::machine::pages::Pages;
 use crate::machine::snapshot::Boot;
-use crate::machine::{Machine, Tracking};
+use crate::machine::{Machine, Revision, Tracking};
 use crate::os::priority::set_ordinary_priority;
 
 /// The machine is paused for the last round when at most this many bytes are left.
@@ -134,12 +134,25 @@ pub fn restore<R: Read>(
     reader: &mut LogReader<R>,
     tracking: Tracking,
 ) -> Result<(Machine, Option<GuestState>), RestoreError> {
+    restore_as(Revision::CURRENT, reader, tracking)
+}
+
+/// The same for a machine that only replays the log: it behaves as the revision that recorded it.
+pub fn restore_for_replay<R: Read>(reader: &mut LogReader<R>) -> Result<(Machine, Option<GuestState>), RestoreError> {
+    restore_as(reader.revision(), reader, Tracking::On)
+}
+
+fn restore_as<R: Read>(
+    revision: Revision,
+    reader: &mut LogReader<R>,
+    tracking: Tracking,
+) -> Result<(Machine, Option<GuestState>), RestoreError> {
     if !reader.state_comes() {
-        return Ok((Machine::new(reader.boot(), tracking)?, None));
+        return Ok((Machine::of_revision(revision, reader.boot(), tracking)?, None));
     }
     let mut target = Target::new(reader.boot(), tracking, None)?;
     let state = read(reader, |chunk| target.apply(chunk))?;
-    Ok((target.finish(&state)?, Some(state)))
+    Ok((target.finish(&state)?.with_revision(revision), Some(state)))
 }
 
 /// Skips the snapshot with which the log in `reader` starts, if there is one.

@@ -4,7 +4,9 @@
 //! because the bytes can come from outside.
 
 use super::frame::FrameKind;
+use crate::machine::Revision;
 use crate::machine::snapshot::Boot;
+use bincode::Decode;
 use bincode::config::{Configuration, Fixint, LittleEndian, standard};
 
 /// Why a boot record cannot be encoded or decoded.
@@ -42,6 +44,21 @@ pub fn encode_boot(boot: &Boot) -> Result<Vec<u8>, BootError> {
 
 /// Decodes a boot record, which must fill all of `bytes`. Allocates at most 128 KiB or sixteen times their length.
 pub fn decode_boot(bytes: &[u8]) -> Result<Boot, BootError> {
+    decode(bytes)
+}
+
+/// The same for the boot record that this revision of the machine wrote.
+pub(super) fn decode_stored_boot(revision: Revision, bytes: &[u8]) -> Result<Boot, BootError> {
+    match revision {
+        Revision::V3 => {
+            let (name, memory_bytes, command_line, boot_time_ns, net, disk, cpuid, image) = decode(bytes)?;
+            Ok(Boot { name, memory_bytes, command_line, boot_time_ns, net, disk, root: None, cpuid, image })
+        }
+        Revision::V4 => decode(bytes),
+    }
+}
+
+fn decode<T: Decode<()>>(bytes: &[u8]) -> Result<T, BootError> {
     // bincode's limit is the only protection from allocating whatever length false data claims. It is a type parameter,
     // and counts slightly more than the encoded bytes (list elements at their size in memory). So this picks the
     // smallest of a few limits that valid data cannot reach.

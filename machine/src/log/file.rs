@@ -85,6 +85,12 @@ pub enum LogError {
         /// Its kind.
         kind: FrameKind,
     },
+    /// A frame of another version of the format than the first one.
+    #[error("the frame at byte {offset} has another format version than the start of the log")]
+    OtherVersion {
+        /// Where the frame begins.
+        offset: u64,
+    },
     /// The frames do not describe their entries correctly.
     #[error("in the log's entries")]
     Stream(#[from] StreamError),

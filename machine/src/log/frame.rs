@@ -15,7 +15,10 @@
 use zerocopy::byteorder::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Version of the frame header, of the entry format, and of all payloads.
+use crate::machine::Revision;
+
+/// Version of the frame header, of the entry format, and of all payloads. Files of earlier releases are also read: see
+/// [`Revision`].
 pub const VERSION: u16 = 4;
 
 /// The first four bytes of every frame, and so of every log file.
@@ -209,14 +212,21 @@ pub struct Header {
 impl Header {
     /// Reads and checks the first [`HEADER_BYTES`] of a frame.
     pub fn parse(bytes: &[u8; HEADER_BYTES]) -> Result<Header, FrameError> {
+        Self::parse_if(bytes, |version| (version == VERSION).then_some(())).map(|(header, ())| header)
+    }
+
+    /// The same for a frame of a file, which may be of an earlier release. Also returns which revision wrote it.
+    pub(super) fn parse_stored(bytes: &[u8; HEADER_BYTES]) -> Result<(Header, Revision), FrameError> {
+        Self::parse_if(bytes, Revision::of_log_version)
+    }
+
+    fn parse_if<T>(bytes: &[u8; HEADER_BYTES], known: fn(u16) -> Option<T>) -> Result<(Header, T), FrameError> {
         let raw: Raw = zerocopy::transmute!(*bytes);
         if raw.magic != MAGIC {
             return Err(FrameError::Magic(raw.magic));
         }
         // Before the checksum, which may be elsewhere in other versions.
-        if raw.version != VERSION {
-            return Err(FrameError::Version(raw.version.get()));
-        }
+        let version = known(raw.version.get()).ok_or(FrameError::Version(raw.version.get()))?;
         if raw.header_crc != crc32fast::hash(&bytes[..HEADER_CRC_AT]) {
             return Err(FrameError::HeaderChecksum);
         }
@@ -229,7 +239,7 @@ impl Header {
             return Err(FrameError::TooLong { kind, length });
         }
         let (number, count, payload_crc) = (raw.number.get(), raw.count.get(), raw.payload_crc.get());
-        Ok(Header { kind, number, count, length, payload_crc })
+        Ok((Header { kind, number, count, length, payload_crc }, version))
     }
 
     /// Checks the frame's payload, all [`Header::length`] bytes of it.

@@ -13,6 +13,7 @@ use super::memory::{self, Memory};
 use super::memory_digest::MemoryDigest;
 use super::packets::Packets;
 use super::pages::Pages;
+use super::revision::Revision;
 use super::root_image;
 use super::run::{Access, Machine, MachineError, Tracking};
 use super::safepoint::{PAGE, Safepoints};
@@ -121,11 +122,11 @@ impl Blank {
     }
 
     /// The machine, ready to run the first instruction of its image.
-    pub(super) fn boot(mut self) -> Result<Machine, MachineError> {
-        let entry = boot::load(&self.boot, &self.memory)?;
+    pub(super) fn boot(mut self, revision: Revision) -> Result<Machine, MachineError> {
+        let entry = boot::load_as(revision, &self.boot, &self.memory)?;
         self.vcpu.enter_at(entry)?;
         let devices = Devices::new(self.boot.boot_time_ns, self.boot.net, self.boot.disk);
-        Ok(self.machine(devices))
+        Ok(self.machine(devices).with_revision(revision))
     }
 
     fn machine(self, devices: Devices) -> Machine {
@@ -141,6 +142,7 @@ impl Blank {
             access: Access::None,
             digest: self.digest,
             boot: self.boot,
+            revision: Revision::CURRENT,
             power_on_state: self.power_on_state,
             pages: self.pages,
             paused: false,

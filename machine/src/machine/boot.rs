@@ -11,12 +11,12 @@ use linux_loader::loader::{Elf, KernelLoader};
 use vm_memory::{ByteValued, Bytes, GuestAddress};
 
 use super::memory::Memory;
+use super::revision::Revision;
 use super::snapshot::Boot;
 use lockstep_abi::root_image;
 
 const START_INFO: u64 = 0x6000;
 const MEMORY_MAP: u64 = 0x6100;
-const COMMAND_LINE: u64 = 0x1_0000;
 /// The longest command line, in bytes, without its final NUL.
 pub const MAX_COMMAND_LINE: usize = (64 << 10) - 1;
 const LOW_MEMORY_END: u64 = 0xa_0000;
@@ -63,6 +63,15 @@ unsafe impl ByteValued for MemoryMapEntry {}
 
 /// Loads the image and the boot structures into zeroed memory. Returns the entry point.
 pub fn load(boot: &Boot, memory: &Memory) -> Result<u64, BootError> {
+    load_as(Revision::CURRENT, boot, memory)
+}
+
+/// [`load`], as this revision of the machine does it.
+pub(super) fn load_as(revision: Revision, boot: &Boot, memory: &Memory) -> Result<u64, BootError> {
+    let command_line = match revision {
+        Revision::V3 => 0x7000,
+        Revision::V4 => 0x1_0000,
+    };
     if boot.command_line.len() > MAX_COMMAND_LINE {
         return Err(BootError::CommandLine(boot.command_line.len()));
     }
@@ -78,11 +87,11 @@ pub fn load(boot: &Boot, memory: &Memory) -> Result<u64, BootError> {
     for (i, entry) in map.iter().enumerate() {
         memory.write_obj(*entry, GuestAddress(MEMORY_MAP + (i * size_of::<MemoryMapEntry>()) as u64))?;
     }
-    memory.write_slice(boot.command_line.as_bytes(), GuestAddress(COMMAND_LINE))?;
+    memory.write_slice(boot.command_line.as_bytes(), GuestAddress(command_line))?;
     let info = hvm_start_info {
         magic: 0x336e_c578, // "xEn3" with the high bit of the E set
         version: 1,
-        cmdline_paddr: COMMAND_LINE,
+        cmdline_paddr: command_line,
         memmap_paddr: MEMORY_MAP,
         memmap_entries: map.len() as u32,
         ..Default::default()

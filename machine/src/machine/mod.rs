@@ -16,6 +16,7 @@ pub mod memory_digest;
 pub mod packets;
 pub mod pages;
 pub mod processors;
+pub mod revision;
 pub mod root_image;
 pub mod run;
 pub mod safepoint;
@@ -26,5 +27,6 @@ pub mod vcpu;
 pub mod vcpu_state;
 
 pub use blank::Blank;
+pub use revision::Revision;
 pub use run::debug::DebuggedState;
 pub use run::{Machine, MachineError, Tracking};

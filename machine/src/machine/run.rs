@@ -26,6 +26,7 @@ use super::memory_digest::MemoryDigest;
 use super::packets::Packets;
 use super::pages::Pages;
 use super::processors;
+use super::revision::Revision;
 use super::root_image::RootImageError;
 use super::safepoint::{NO_LIMIT, Safepoints};
 use super::snapshot::{Boot, StateError};
@@ -103,6 +104,7 @@ pub struct Machine {
     pub(super) digest: Option<MemoryDigest>,
     /// What it boots from, also after every reset.
     pub(super) boot: Arc<Boot>,
+    pub(super) revision: Revision,
     /// The processor state after power-on, for resets.
     pub(super) power_on_state: VcpuState,
     pub(super) pages: Pages,
@@ -127,7 +129,22 @@ pub struct Machine {
 impl Machine {
     /// Makes the machine that `boot` describes, ready to run its first instruction.
     pub fn new(boot: &Boot, tracking: Tracking) -> Result<Self, MachineError> {
-        Blank::new(boot, tracking)?.boot()
+        Self::of_revision(Revision::CURRENT, boot, tracking)
+    }
+
+    /// The same for the replay of a log that this revision of the machine has recorded.
+    pub fn of_revision(revision: Revision, boot: &Boot, tracking: Tracking) -> Result<Self, MachineError> {
+        Blank::new(boot, tracking)?.boot(revision)
+    }
+
+    /// Makes a machine that was restored from a state behave as this revision, to replay the log after that state.
+    pub fn with_revision(self, revision: Revision) -> Self {
+        Machine { revision, ..self }
+    }
+
+    /// The revision as which it behaves.
+    pub fn revision(&self) -> Revision {
+        self.revision
     }
 
     /// Sets the wall clock at boot, which the guest can read, in nanoseconds since 1970 UTC. Call it before the first
@@ -311,6 +328,7 @@ impl Machine {
 
     /// Runs the guest to its next execution point. `Some` if it has ended.
     fn execute<D: Inputs + Outputs>(&mut self, interface: &mut D) -> Result<Option<EndReason>, Halt> {
+        let least_count = self.least_count();
         loop {
             self.set_traps().map_err(failed("set breakpoints"))?;
             let exit = self.vcpu.run().map_err(failed("run the vCPU"))?;
@@ -326,7 +344,7 @@ impl Machine {
                 }
                 Exit::MmioWrite { address, .. } if address == pv::BASE + pv::DOORBELL => {
                     self.access = Access::Pending;
-                    let count = self.safepoints.count_or(self.at.polls);
+                    let count = self.safepoints.count_or(least_count);
                     if count < self.at.polls {
                         return Ok(Some(self.safepoints_went_back()));
                     }
@@ -340,7 +358,9 @@ impl Machine {
                     return Ok(None);
                 }
                 // These are no execution points either, because they depend on what the host wants to see.
-                Exit::MmioWrite { address, data } if address == pv::BASE + pv::THREAD => {
+                Exit::MmioWrite { address, data }
+                    if address == pv::BASE + pv::THREAD && self.revision >= Revision::V4 =>
+                {
                     let shown = data.try_into().map_or(0, u64::from_le_bytes);
                     self.access = Access::Pending;
                     if let Some(line) = self.thread_shown(shown).map_err(failed("follow a thread"))? {
@@ -354,7 +374,7 @@ impl Machine {
                 }
                 _ => {}
             }
-            let count = self.safepoints.count_or(self.at.polls);
+            let count = self.safepoints.count_or(least_count);
             if count < self.at.polls {
                 return Ok(Some(self.safepoints_went_back()));
             }
@@ -408,15 +428,16 @@ impl Machine {
                             self.send_out(interface)?;
                         }
                     } else if let Some(offset) = offset_in(address, pv::BASE, pv::SIZE) {
-                        if let Some(text) = self.devices.pv.report_text(offset, data, &self.memory) {
-                            interface.report(&text);
-                        }
-                        match self.devices.pv.new_safepoint_page(offset, data) {
-                            Some(page) => self.name_safepoint_page(page),
-                            None => self.devices.pv.write(at, offset, data, &self.memory, interface)?,
-                        }
-                        if offset == pv::NEW_CODE {
-                            processors::stay_on_first(self.devices.pv.new_code);
+                        if let Some(page) = self.devices.pv.new_safepoint_page(offset, data) {
+                            self.name_safepoint_page(page);
+                        } else if self.revision >= Revision::V4 {
+                            if let Some(text) = self.devices.pv.report_text(offset, data, &self.memory) {
+                                interface.report(&text);
+                            }
+                            self.devices.pv.write(at, offset, data, &self.memory, interface)?;
+                            if offset == pv::NEW_CODE {
+                                processors::stay_on_first(self.devices.pv.new_code);
+                            }
                         }
                     }
                 }
@@ -471,9 +492,14 @@ impl Machine {
         EndReason::SafepointsWentBack
     }
 
+    /// The safepoint count of a guest without a safepoint page, and the least one in a new page.
+    fn least_count(&self) -> u64 {
+        if self.revision >= Revision::V4 { self.at.polls } else { 0 }
+    }
+
     /// The guest sets its safepoint page. Any address that is not a page of guest memory is ignored.
     fn name_safepoint_page(&mut self, page: u64) {
-        if self.safepoints.set_page(page, self.at.polls) {
+        if self.safepoints.set_page(page, self.least_count()) {
             // Digests include the old page again, and exclude the new one.
             self.pages.mark([self.devices.pv.safepoint_page, page]);
             self.devices.pv.safepoint_page = page;

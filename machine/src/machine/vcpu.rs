@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::cpuid;
 use super::memory::Memory;
+use super::revision::Revision;
 use super::root_image::RootImage;
 use super::snapshot::CpuidLeaf;
 use super::vcpu_state::{self, VcpuState};
@@ -363,8 +364,23 @@ impl Vcpu {
 
     /// Hash of segment, control, debug and model-specific registers, and of pending events.
     pub fn system_hash(&self) -> Result<u64, KvmError> {
+        self.system_hash_as(Revision::CURRENT)
+    }
+
+    /// The [hash](Self::system_hash) that this revision of the machine takes.
+    pub(super) fn system_hash_as(&self, revision: Revision) -> Result<u64, KvmError> {
         let mut hash = Xxh3Default::new();
-        let (s, e) = (self.sregs()?, self.events()?);
+        let (s, e) = match revision {
+            Revision::V3 => (
+                self.fd.get_sregs().map_err(failed("KVM_GET_SREGS"))?,
+                self.fd.get_vcpu_events().map_err(failed("KVM_GET_VCPU_EVENTS"))?,
+            ),
+            Revision::V4 => {
+                let mut events = self.events()?;
+                events.interrupt.shadow = vcpu_state::shadow(&events);
+                (self.sregs()?, events)
+            }
+        };
         for segment in [s.cs, s.ds, s.es, s.fs, s.gs, s.ss, s.tr, s.ldt] {
             hash.update(&segment.base.to_le_bytes());
             hash.update(&segment.limit.to_le_bytes());
@@ -385,7 +401,7 @@ impl Vcpu {
             hash.update(&word.to_le_bytes());
         }
         hash.update(&[e.exception.injected, e.exception.nr, e.exception.pending, e.nmi.pending, e.nmi.masked]);
-        hash.update(&[e.interrupt.injected, e.interrupt.nr, e.interrupt.soft, vcpu_state::shadow(&e)]);
+        hash.update(&[e.interrupt.injected, e.interrupt.nr, e.interrupt.soft, e.interrupt.shadow]);
         for (_, value) in self.msrs()? {
             hash.update(&value.to_le_bytes());
         }

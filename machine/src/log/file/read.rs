@@ -6,11 +6,12 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::{BATCH_BYTES, LogError};
-use crate::log::boot::decode_boot;
+use crate::log::boot::decode_stored_boot;
 use crate::log::codec::Encoder;
 use crate::log::entry::Entry;
 use crate::log::frame::{self, FrameKind, HEADER_BYTES, Header};
 use crate::log::stream::{EntryStream, StreamError};
+use crate::machine::Revision;
 use crate::machine::snapshot::Boot;
 
 /// A part of a snapshot.
@@ -49,6 +50,8 @@ pub enum Ending {
 #[derive(Debug)]
 pub struct LogReader<R: Read> {
     input: BufReader<R>,
+    /// The revision of the first frame, and so of all.
+    revision: Revision,
     boot: Boot,
     /// Bytes of the boot, or of the snapshot that the log starts from.
     boot_bytes: u64,
@@ -122,7 +125,7 @@ impl LogReader<File> {
                 Err(error) => return Err(LogError::Read(error)),
             }
             // Stop here without an error: reading on reports the invalid frame when it gets there.
-            let Ok(header) = Header::parse(&header) else { break };
+            let Ok((header, _)) = Header::parse_stored(&header) else { break };
             match header.kind {
                 FrameKind::Chunk => {
                     first_chunk =
@@ -161,7 +164,7 @@ impl<E: Read> LogReader<Chain<Take<File>, E>> {
         let close_at = length.checked_sub(HEADER_BYTES as u64).ok_or(LogError::CutState)?;
         let mut last = [0; HEADER_BYTES];
         file.read_exact_at(&mut last, close_at).map_err(LogError::Read)?;
-        if !matches!(Header::parse(&last), Ok(Header { kind: FrameKind::Close, .. })) {
+        if !matches!(Header::parse_stored(&last), Ok((Header { kind: FrameKind::Close, .. }, _))) {
             return Err(LogError::CutState);
         }
         let mut reader = Self::new(file.take(close_at).chain(entries))?;
@@ -175,15 +178,16 @@ impl<R: Read> LogReader<R> {
     pub fn new(input: R) -> Result<Self, LogError> {
         let mut input = BufReader::with_capacity(BATCH_BYTES, input);
         let mut payload = Vec::new();
-        let from_snapshot = match read_frame(&mut input, 0, &mut payload)? {
-            Next::Frame(Header { kind: FrameKind::Boot, .. }) => false,
-            Next::Frame(Header { kind: FrameKind::Transfer, .. }) => true,
-            Next::Frame(Header { kind, .. }) => return Err(LogError::Unexpected { offset: 0, kind }),
+        let (from_snapshot, revision) = match read_frame(&mut input, 0, &mut payload)? {
+            Next::Frame(Header { kind: FrameKind::Boot, .. }, revision) => (false, revision),
+            Next::Frame(Header { kind: FrameKind::Transfer, .. }, revision) => (true, revision),
+            Next::Frame(Header { kind, .. }, _) => return Err(LogError::Unexpected { offset: 0, kind }),
             Next::Cut(bytes) => return Err(LogError::CutBoot(bytes)),
         };
-        let (boot, boot_bytes) = (decode_boot(&payload)?, (HEADER_BYTES + payload.len()) as u64);
+        let (boot, boot_bytes) = (decode_stored_boot(revision, &payload)?, (HEADER_BYTES + payload.len()) as u64);
         Ok(LogReader {
             input,
+            revision,
             boot,
             boot_bytes,
             coming: from_snapshot.then_some(Coming { snapshot: 0, on_the_way: false, before: None }),
@@ -206,6 +210,11 @@ impl<R: Read> LogReader<R> {
     /// The boot that the log starts from.
     pub fn boot(&self) -> &Boot {
         &self.boot
+    }
+
+    /// The revision of the machine that wrote the log, and on which it replays.
+    pub fn revision(&self) -> Revision {
+        self.revision
     }
 
     /// The next entry; its number was [`entries`](Self::entries) before the call. `None` at the end of the log (see
@@ -251,7 +260,7 @@ impl<R: Read> LogReader<R> {
         };
         loop {
             let offset = self.offset;
-            let Next::Frame(header) = read_frame(&mut self.input, offset, &mut self.payload)? else {
+            let Next::Frame(header, _) = self.next_frame()? else {
                 return Err(LogError::CutState);
             };
             self.offset += (HEADER_BYTES + header.length) as u64;
@@ -307,11 +316,21 @@ impl<R: Read> LogReader<R> {
         }
     }
 
+    /// Reads a frame after the first one.
+    fn next_frame(&mut self) -> Result<Next, LogError> {
+        match read_frame(&mut self.input, self.offset, &mut self.payload)? {
+            Next::Frame(_, revision) if revision != self.revision => {
+                Err(LogError::OtherVersion { offset: self.offset })
+            }
+            next => Ok(next),
+        }
+    }
+
     /// Reads the next frame of entries, or the end of the log.
     fn begin_frame(&mut self) -> Result<(), LogError> {
         let offset = self.offset;
-        let header = match read_frame(&mut self.input, offset, &mut self.payload)? {
-            Next::Frame(header) => header,
+        let header = match self.next_frame()? {
+            Next::Frame(header, _) => header,
             Next::Cut(cut_bytes) => {
                 self.payload.clear();
                 self.decoded = 0;
@@ -363,12 +382,12 @@ impl<R: Read> LogReader<R> {
         if header.length != 0 {
             return Err(StreamError::Leftover { number: found, bytes: header.length }.into());
         }
-        match read_frame(&mut self.input, self.offset, &mut self.payload)? {
+        match self.next_frame()? {
             Next::Cut(0) => {}
             Next::Cut(bytes) => {
                 return Err(StreamError::Leftover { number: found, bytes: bytes as usize }.into());
             }
-            Next::Frame(Header { kind, .. }) => return Err(LogError::Unexpected { offset: self.offset, kind }),
+            Next::Frame(Header { kind, .. }, _) => return Err(LogError::Unexpected { offset: self.offset, kind }),
         }
         self.ending = Some(Ending::Closed);
         Ok(())
@@ -430,7 +449,7 @@ impl<R: Read> Iterator for LogReader<R> {
 
 /// What comes next in a file.
 enum Next {
-    Frame(Header),
+    Frame(Header, Revision),
     /// The end of the file, after this many bytes of a frame.
     Cut(u64),
 }
@@ -446,12 +465,12 @@ fn read_frame(input: &mut impl Read, offset: u64, payload: &mut Vec<u8>) -> Resu
             Err(source) => Err(named(source)),
         };
     };
-    let header = Header::parse(header).map_err(named)?;
+    let (header, revision) = Header::parse_stored(header).map_err(named)?;
     payload.clear();
     let length = input.take(header.length as u64).read_to_end(payload).map_err(LogError::Read)?;
     if length < header.length {
         return Ok(Next::Cut((HEADER_BYTES + length) as u64));
     }
     header.check(payload).map_err(named)?;
-    Ok(Next::Frame(header))
+    Ok(Next::Frame(header, revision))
 }

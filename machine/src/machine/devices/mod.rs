@@ -9,6 +9,8 @@ pub mod pv;
 pub mod uart;
 pub mod virtio;
 
+use bincode::de::Decoder;
+use bincode::error::DecodeError;
 use bincode::{Decode, Encode};
 use lockstep_abi::virtio::{DISK_SLOT, FIRST_IRQ, MMIO_STRIDE, NET_SLOT};
 use lockstep_abi::{irq, port};
@@ -19,6 +21,7 @@ use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{Halt, Inputs, Question};
 use crate::machine::memory::Memory;
 use crate::machine::packets::{Offloads, Packets};
+use crate::machine::revision::Revision;
 use crate::machine::snapshot::{DiskConfig, NicConfig};
 
 /// All devices of the machine, and the address decoding in front of them.
@@ -41,9 +44,11 @@ pub struct Devices {
 
 /// Version of [`DevicesState`]; included in digests.
 const STATE_VERSION: u32 = 6;
+/// The version that [`Revision::V3`] wrote. Of the paravirtual page, it has only the safepoint page and the wall clock.
+const V3_STATE_VERSION: u32 = 4;
 
 /// The state of all devices, for digests and snapshots.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode)]
 pub struct DevicesState {
     version: u32,
     pic: pic::Pic,
@@ -54,6 +59,24 @@ pub struct DevicesState {
     blk: Option<virtio::blk::BlkState>,
     exit_code: Option<u8>,
 }
+
+/// Decodes a state of a released version as one of the current version.
+impl<Context> Decode<Context> for DevicesState {
+    fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let (version, pic, pit, uart) = Decode::decode(decoder)?;
+        let (version, pv) = if version == V3_STATE_VERSION {
+            let (safepoint_page, wall_offset_ns) = Decode::decode(decoder)?;
+            let mut pv = pv::Pv::new(wall_offset_ns);
+            pv.safepoint_page = safepoint_page;
+            (STATE_VERSION, pv)
+        } else {
+            (version, Decode::decode(decoder)?)
+        };
+        let (nic, blk, exit_code) = Decode::decode(decoder)?;
+        Ok(DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code })
+    }
+}
+bincode::impl_borrow_decode!(DevicesState);
 
 /// The state of the devices is not valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -322,7 +345,20 @@ impl Devices {
 
     /// Hash of the state of all devices.
     pub fn digest(&self) -> u64 {
-        let bytes = bincode::encode_to_vec(self.state(), bincode::config::standard()).expect("encoding to memory");
-        xxh3_64(&bytes)
+        self.digest_as(Revision::CURRENT)
+    }
+
+    /// The [hash](Self::digest) that this revision of the machine takes.
+    pub(super) fn digest_as(&self, revision: Revision) -> u64 {
+        let (state, config) = (self.state(), bincode::config::standard());
+        let bytes = match revision {
+            Revision::V3 => {
+                let DevicesState { version: _, pic, pit, uart, pv, nic, blk, exit_code } = state;
+                let pv = (pv.safepoint_page, pv.wall_offset_ns());
+                bincode::encode_to_vec((V3_STATE_VERSION, pic, pit, uart, pv, nic, blk, exit_code), config)
+            }
+            Revision::V4 => bincode::encode_to_vec(state, config),
+        };
+        xxh3_64(&bytes.expect("encoding to memory"))
     }
 }

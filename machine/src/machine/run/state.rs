@@ -51,7 +51,7 @@ impl Machine {
         }
         let reload = || -> Result<u64, Box<dyn std::error::Error + Send + Sync>> {
             memory::clear(&self.memory)?;
-            Ok(boot::load(&self.boot, &self.memory)?)
+            Ok(boot::load_as(self.revision, &self.boot, &self.memory)?)
         };
         let entry = reload().map_err(|source| Halt::Failed { what: "load the guest's image again", source })?;
         // KVM has dropped its translations to the memory when that was cleared.
@@ -85,9 +85,9 @@ impl Machine {
         Ok(Digest {
             memory,
             registers: self.vcpu.registers()?,
-            system: self.vcpu.system_hash()?,
+            system: self.vcpu.system_hash_as(self.revision)?,
             fpu: self.vcpu.fpu_hash()?,
-            devices: self.devices.digest(),
+            devices: self.devices.digest_as(self.revision),
             pages,
         })
     }
