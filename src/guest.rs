@@ -122,6 +122,36 @@ pub fn find(name: &str) -> Option<&'static App> {
     APPS.iter().find(|app| app.name == name)
 }
 
+/// An application that an earlier release had, with what replaces it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Removed {
+    /// The web server.
+    #[error(
+        "the guest `http` is gone: run a real web server instead (`lockstep run --net … -- nginx …`), or the earlier \
+         release's image with `--guest FILE -- http`"
+    )]
+    Http,
+    /// The append-only file of the key-value server.
+    #[error(
+        "the guest `kv` keeps no data on a disk any more: run Redis instead (`lockstep run --disk … -- redis-server \
+         --appendonly yes`), or the earlier release's image with `--guest FILE -- kv persist=1`"
+    )]
+    KvPersist,
+}
+
+/// Refuses an application, or a setting of one, that an earlier release had.
+pub fn check_not_removed(name: &str, arguments: &[String]) -> Result<(), Removed> {
+    let mut settings =
+        arguments.iter().flat_map(|words| words.split_whitespace()).filter_map(|word| word.split_once('='));
+    match name {
+        "http" => Err(Removed::Http),
+        "kv" if settings.any(|(setting, _)| ["persist", "fsync", "format"].contains(&setting)) => {
+            Err(Removed::KvPersist)
+        }
+        _ => Ok(()),
+    }
+}
+
 /// An argument that an application does not accept.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ArgumentError {

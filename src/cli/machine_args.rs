@@ -1,6 +1,6 @@
 //! Options of all subcommands that boot a guest.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
@@ -127,6 +127,10 @@ impl MachineArgs {
 
     /// The boot data for these options, on this host's CPU. `disk`: the guest's disk.
     pub fn boot(&self, disk: &Option<Arc<DiskPort>>) -> anyhow::Result<Boot> {
+        // A file may have the name of a guest that is gone.
+        if guest::find(self.guest()).is_some() || !Path::new(self.guest()).is_file() {
+            guest::check_not_removed(self.guest(), &self.arguments)?;
+        }
         let addresses = self.net.as_ref().map(NetSpec::arguments).unwrap_or_default();
         let arguments = self.arguments.join(" ") + &addresses;
         let linux =

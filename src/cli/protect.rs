@@ -187,6 +187,7 @@ impl ProtectArgs {
             let arguments = self.arguments.clone();
             spec.guest = Some(Guest { name: String::new(), root: Some(root), options, arguments });
         } else if let Some(name) = &self.guest {
+            guest::check_not_removed(name, &self.arguments)?;
             if guest::find(name).is_none() {
                 ensure!(
                     name.contains('/'),
