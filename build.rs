@@ -9,13 +9,14 @@ const TARGET: &str = "x86_64-unknown-linux-gnu";
 
 /// Settings of the outer build that the guest's build must not inherit: compiler flags, target directories, and
 /// wrappers and job servers of the outer workspace.
-const NOT_INHERITED: [&str; 8] = [
+const NOT_INHERITED: [&str; 9] = [
     "RUSTFLAGS",
     "CARGO_ENCODED_RUSTFLAGS",
     "CARGO_BUILD_RUSTFLAGS",
     "CARGO_TARGET_DIR",
     "CARGO_BUILD_TARGET_DIR",
     "RUSTC_WRAPPER",
+    "CARGO_BUILD_RUSTC_WRAPPER",
     "RUSTC_WORKSPACE_WRAPPER",
     "CARGO_MAKEFLAGS",
 ];
