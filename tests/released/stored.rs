@@ -1,0 +1,104 @@
+//! The files of each release, and commands that run among them.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use lockstep::testbed::process::{self, Process};
+use lockstep::testbed::site::Namespace;
+use lockstep_kernels::fnv::Fnv1a;
+use serde_json::Value;
+use tempfile::TempDir;
+
+/// A release.
+#[derive(Clone, Copy, Debug)]
+pub struct Release {
+    pub commit: &'static str,
+    /// The version of its logs.
+    pub log_version: u16,
+    /// Whether it had Linux programs, storage nodes and keys.
+    pub has_store: bool,
+}
+
+/// All releases, the oldest first.
+pub const RELEASES: [Release; 2] = [
+    Release { commit: "2fd78f2", log_version: 3, has_store: false },
+    Release { commit: "5b437f14", log_version: 4, has_store: true },
+];
+
+/// A path below the root of the project.
+pub fn in_project(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
+}
+
+impl Release {
+    pub fn archive(&self) -> PathBuf {
+        in_project(&format!("tests/released/{}.tar.xz", self.commit))
+    }
+
+    /// A new copy of its files. Commands run in this network namespace, if any.
+    pub fn unpack(self, namespace: Option<Namespace>) -> Stored {
+        println!("release {}", self.commit);
+        let directory = tempfile::tempdir().unwrap();
+        let mut tar = Command::new("tar");
+        tar.args(["--no-same-owner", "-mxJf"]).arg(self.archive()).current_dir(directory.path());
+        Process::start("tar", tar, None).unwrap().succeeds().unwrap();
+        Stored { release: self, directory, namespace }
+    }
+}
+
+/// The files of a release.
+pub struct Stored {
+    pub release: Release,
+    directory: TempDir,
+    pub namespace: Option<Namespace>,
+}
+
+impl Stored {
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// Starts `lockstep` in their directory. `@` in the words stands for that directory.
+    pub fn start(&self, words: &str) -> Process {
+        let words = words.replace("@", self.directory.path().to_str().unwrap());
+        let mut command = Command::new(process::program());
+        command.args(words.split_whitespace()).current_dir(self.directory.path());
+        // Not the keys of the test bed or of the user, nor the images that this host knows.
+        command.env_clear().env("HOME", self.directory.path());
+        Process::start(&format!("lockstep {words}"), command, self.namespace.as_ref()).unwrap()
+    }
+
+    /// The output of a command that must succeed.
+    #[track_caller]
+    pub fn run(&self, words: &str) -> String {
+        self.start(words).succeeds().unwrap()
+    }
+
+    /// The output of a command that succeeds as soon as its server is ready.
+    #[track_caller]
+    pub fn run_when_ready(&self, words: &str) -> String {
+        crate::common::eventually(words, || self.start(words).succeeds().inspect_err(|error| println!("{error}")).ok())
+    }
+
+    /// The JSON lines that a command prints.
+    #[track_caller]
+    pub fn json(&self, words: &str) -> Vec<Value> {
+        self.run(words).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+}
+
+/// What the guest `transcript` prints for the last of these lines.
+pub fn transcript(lines: &[&str]) -> String {
+    let mut sum = Fnv1a::default();
+    lines.iter().flat_map(|line| line.bytes().chain(*b"\n")).for_each(|byte| sum.push(byte));
+    format!("{}: {} sum={:016x}", lines.len(), lines[lines.len() - 1], sum.value())
+}
+
+#[test]
+fn no_release_is_forgotten() {
+    let files = fs::read_dir(in_project("tests/released")).unwrap().map(|entry| entry.unwrap().path());
+    for archive in files.filter(|file| file.extension().is_some_and(|kind| kind == "xz")) {
+        assert!(RELEASES.iter().any(|release| release.archive() == archive), "{} is not listed", archive.display());
+    }
+}

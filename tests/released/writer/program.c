@@ -1,0 +1,22 @@
+/* The Linux program in the stored files: prints /greeting, then every line of its input with the number of lines so
+ * far. It has no C library, so that the files hold only the project's own code. */
+
+enum { READ = 0, WRITE = 1, OPEN = 2, EXIT = 60 };
+
+static long call(long number, long first, long second, long third) {
+    __asm__ volatile("syscall" : "+a"(number) : "D"(first), "S"(second), "d"(third) : "rcx", "r11", "memory");
+    return number;
+}
+
+void _start(void) {
+    static char line[256];
+    long length = call(READ, call(OPEN, (long)"/greeting", 0, 0), (long)line, sizeof line);
+    call(WRITE, 1, (long)line, length);
+    line[0] = '0';
+    line[1] = ' ';
+    while ((length = call(READ, 0, (long)(line + 2), sizeof line - 2)) > 0) {
+        line[0]++;
+        call(WRITE, 1, (long)line, length + 2);
+    }
+    call(EXIT, 0, 0, 0);
+}

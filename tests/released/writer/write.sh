@@ -1,0 +1,151 @@
+#!/bin/sh
+# Has `lockstep` write one small example of everything that it stores, into /stored. scripts/keep-release runs this on
+# the emulated AMD-V, with `program` in the PATH. tests/released expects these contents.
+set -eu
+mkdir /stored
+cd /stored
+trap 'tail -n 20 /tmp/*.said' EXIT
+
+has() { lockstep help "$1" >/dev/null 2>&1; }
+# waits COMMAND...: repeats it until it succeeds.
+waits() {
+    for _ in $(seq 100); do
+        if "$@" >/dev/null 2>&1; then return; fi
+        sleep 0.2
+    done
+    echo "gave up on: $*"
+    return 1
+}
+# start NAME ARGUMENT...: runs lockstep in the background.
+start() {
+    name=$1
+    shift
+    echo "$name"
+    lockstep "$@" >"/tmp/$name.said" 2>&1 &
+    started="$started $!"
+}
+# crash PID...: ends these processes at the same moment.
+crash() {
+    kill -STOP "$@"
+    kill -KILL "$@"
+    wait
+}
+started=
+control=127.0.0.1:7701
+# guest NAME ARGUMENT...: the same for a command that runs a guest.
+guest() {
+    name=$1 command=$2
+    shift 2
+    start "$name" "$command" --control $control "$@"
+    running=$!
+    waits lockstep status $control
+}
+shows() { sleep 1 | lockstep console --from start --eof-quit $control | grep -F "$1"; }
+types() { echo "$1" | lockstep console --eof-quit $control >/dev/null; }
+stop() {
+    lockstep stop $control
+    wait "$running" || true
+}
+
+# Keyboard input, an operator's commands, and snapshots between the entries.
+guest transcript record --detached --log transcript.log --digest-interval 200 --snapshot-every 8 --memory 16 \
+    --guest transcript
+types before
+waits shows '1: before'
+lockstep pause $control
+lockstep resume $control
+waits sh -c 'lockstep log --summary --json transcript.log | grep "\"snapshots\":[1-9]"'
+lockstep reset $control
+types one
+waits shows '1: one'
+lockstep snapshot $control transcript.snapshot
+types two
+waits shows '2: two'
+stop
+
+# Accesses to registers that later releases have given a meaning.
+lockstep record --detached --log probe-pv.log --digest-interval 50 --memory 16 --guest probe-pv
+
+# A network card.
+ip tuntap add tap0 mode tap
+ip address add 10.9.0.1/24 dev tap0
+ip link set tap0 up
+guest kv record --detached --log kv.log --digest-interval 200 --guest kv --net tap=tap0,ip=10.9.0.2/24
+# shellcheck disable=SC2016
+set_key() { { printf '*3\r\n$3\r\nSET\r\n$3\r\nkey\r\n$4\r\nkept\r\n'; sleep 1; } | nc -w 2 10.9.0.2 6379 | grep OK; }
+waits set_key
+lockstep snapshot $control kv.snapshot
+stop
+
+# A disk in use, and the image at that moment.
+truncate -s 1M busy.img
+guest busy run --detached --memory 16 --disk busy.img,cache=writeback --guest disk -- \
+    seed=1 size=65536 operations=1000000 report=20
+waits shows 'operations, ok'
+lockstep pause $control
+lockstep snapshot $control busy.snapshot
+stop
+
+# A pair: its register, the metadata of its disk, and its log.
+mkdir registers
+truncate -s 1M pair.img
+pair='--name pair --arbiter /stored/registers --disk pair.img,cache=writeback'
+# shellcheck disable=SC2086
+{
+    start backup backup $pair --host beta --primary 127.0.0.1:7700 --control 127.0.0.1:7702
+    backup=$!
+    lockstep primary $pair --host alpha --timeout 5000 --log pair.log --digest-interval 50 --memory 16 \
+        --guest disk -- seed=2 size=65536 operations=30 </dev/null
+    wait $backup
+}
+
+# A cluster whose hosts all fail at once: the arbiter's directory with the records of a VM, and those of its agents.
+arbiter=zk://127.0.0.1:2181 started=
+start arbiter arbiter --id 1 --peers 1=127.0.0.1:2888 --client 127.0.0.1:2181 --data arbiter
+waits lockstep hosts --arbiter $arbiter
+for host in alpha beta; do
+    start $host agent --arbiter $arbiter --host $host --address 127.0.0.1 --capacity 256 --label rack=7 \
+        --data /stored/agent-$host
+    waits sh -c "lockstep hosts --arbiter $arbiter | grep $host"
+done
+lockstep protect web --arbiter $arbiter --guest transcript --memory 16 --timeout 5000 --require rack=7 --restart \
+    --primary alpha -- hz=50
+# shellcheck disable=SC2046,SC2086
+crash $started $(grep -rhoE '"pid": ?[0-9]+' agent-* | grep -oE '[1-9][0-9]*')
+
+if has image; then
+    mkdir /tmp/root
+    cp "$(command -v program)" /tmp/root/
+    echo 'from the root image' >/tmp/root/greeting
+    lockstep image make root.img /tmp/root
+    guest linux record --detached --log linux.log --memory 272 --root root.img -- /program
+    waits shows 'from the root image'
+    types one
+    waits shows '1 one'
+    lockstep snapshot $control linux.snapshot
+    stop
+fi
+
+# A storage node, its catalogue, a volume with a snapshot, and the log of a VM whose only host fails.
+if has store; then
+    mkdir catalogue
+    export LOCKSTEP_ARBITER=/stored/catalogue
+    start node store --id 1 --listen 127.0.0.1:7720 --data node --snapshot-every 5
+    node=$!
+    waits lockstep volume create data --size 1M --chain 1
+    lockstep run --memory 16 --disk chain://data --guest disk -- seed=3 size=65536 operations=30 </dev/null
+    lockstep volume snapshot data first
+    guest logged primary --name logged --host alpha --start-alone --log-quorum 1/1 --memory 16 --guest transcript
+    types one
+    waits sh -c 'find node -name "*.snapshot" | sed -n 2p | grep .'
+    types two
+    waits shows '2: two'
+    crash "$running" "$node"
+fi
+
+if has keys; then
+    lockstep keys init keys
+    lockstep keys issue --directory keys --role host,storage,arbiter alpha
+    lockstep keys issue --directory keys --role operator me
+fi
+trap - EXIT
