@@ -63,11 +63,15 @@ fn no_acknowledged_byte_is_lost_and_the_cluster_heals() {
                     fault.repair(&mut cluster);
                 }
                 Step::Wait(time) => std::thread::sleep(time),
-                Step::Serve => writers.go_on(),
+                Step::Serve => {
+                    cluster.runs_the_guest();
+                    writers.go_on();
+                }
             }
         }
         let repaired = Instant::now();
         writers.set_pace(Pace::Slow);
+        cluster.runs_the_guest();
         writers.go_on();
         let [primary, backup, _] = cluster.heals().hosts.map(|host| NAMES[host]);
         cluster.nothing_is_wrong();

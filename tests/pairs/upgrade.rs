@@ -33,6 +33,7 @@ impl Upgrade {
     #[track_caller]
     fn settles(&mut self, step: &str) -> [usize; HOSTS] {
         println!("{step}");
+        self.cluster.runs_the_guest();
         self.tellers.go_on(3);
         let hosts = self.cluster.heals().hosts;
         self.cluster.nothing_is_wrong();

@@ -1,8 +1,9 @@
 //! The storage nodes of a cluster, one on each host: the volume `v`, which is the VM's disk, and the VM's log.
 
 use std::path::Path;
+use std::time::Duration;
 
-use lockstep::console::status::{LogNodePart, LogNodeStatus};
+use lockstep::console::status::{LogNodePart, LogNodeStatus, Role, Status};
 use lockstep::testbed;
 use lockstep::testbed::process::run;
 use lockstep::testbed::site::{Machine, NAMES, channel_address};
@@ -68,6 +69,26 @@ impl Cluster {
         let files = self.agents.data(NAMES[host]).read_dir().expect("the agent's directory").flatten();
         for path in files.map(|file| file.path()).filter(|path| !logs.contains(path)) {
             std::fs::remove_file(&path).or_else(|_| std::fs::remove_dir_all(&path)).expect("it is removed");
+        }
+    }
+
+    /// Waits until a host runs the guest. A restore replays minutes of the log, which takes as long as the machine is
+    /// busy, so the time limit begins anew whenever the replay has come further.
+    #[track_caller]
+    pub fn runs_the_guest(&self) {
+        let mut exits = 0;
+        loop {
+            let (is_live, further) = eventually("a host runs the guest, or replays its log", || {
+                let all: Vec<Status> = (0..HOSTS).filter_map(|host| self.status(host)).collect();
+                let is_live = all.iter().any(|status| matches!(status.role, Role::Primary | Role::Unprotected));
+                let further = all.iter().map(|status| status.instant_exits).max()?;
+                (is_live || further > exits).then_some((is_live, further))
+            });
+            if is_live {
+                return;
+            }
+            exits = further;
+            std::thread::sleep(Duration::from_millis(200));
         }
     }
 
