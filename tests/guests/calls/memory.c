@@ -22,6 +22,13 @@ static int touch(volatile char *at, int write) {
     return 0;
 }
 
+// Has a loop, and uses nothing outside of itself.
+static int sum(int last) {
+    int total = 0;
+    for (int number = 1; number <= last; number++) total += number;
+    return total;
+}
+
 void memory(void) {
     struct sigaction handler = {.sa_sigaction = caught, .sa_flags = SA_SIGINFO}, before[2];
     sigaction(SIGSEGV, &handler, &before[0]);
@@ -153,6 +160,16 @@ void memory(void) {
     CASE(shmdt(shared));
     CASE(shmdt(shared));
     CASE(shmctl(id, IPC_STAT, &found));
+
+    // Code of a file, at an address that the program has wished for.
+    extern char __executable_start[], etext[];
+    char *const wish = (char *)0x200000000;
+    int program = open("/proc/self/exe", O_RDONLY);
+    char *code = mmap(wish, etext - __executable_start, PROT_READ | PROT_EXEC, MAP_PRIVATE, program, 0x1000);
+    close(program);
+    CASE(code == wish);
+    int (*moved_sum)(int) = (void *)(code + ((char *)sum - __executable_start - 0x1000));
+    CHILD(CASE(moved_sum(100)));
 
     // The heap.
     char *end;

@@ -77,10 +77,8 @@ pub fn mmap(r: &mut Registers) -> Answer {
     }
     // Without MAP_FIXED, the address is only a hint.
     let wish = address & !(PAGE - 1);
-    if wish != 0 && memory.is_free(wish, bytes) {
-        return memory.map(Some((wish, false)), bytes, 0, area);
-    }
-    let start = memory.map(None, bytes, spare, area)?;
+    let place = (wish != 0 && memory.is_free(wish, bytes.saturating_add(spare))).then_some((wish, false));
+    let start = memory.map(place, bytes, spare, area)?;
     if let Some((text, belongs)) = code {
         text.map_stubs(&mut memory, start.wrapping_sub(belongs), false).or_else(|error| {
             memory.unmap(start, bytes)?;
