@@ -26,6 +26,7 @@ use crate::cluster::spec::Spec;
 use crate::cluster::view::{View, Vm};
 use crate::console::status::Role;
 use crate::replication::ReleaseOn;
+use crate::replication::phase::Phase;
 
 /// An action for a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,6 +114,8 @@ impl<'a> Case<'a> {
 
     fn decide(mut self) -> Option<Act> {
         let switch = match self.vm.runner() {
+            // A backup has just gone live. Only its next record says whether the old primary protects it.
+            Some(side) if side.state == Phase::Live => None,
             Some(side) => self.it_runs(side),
             None => {
                 self.is_not_running();

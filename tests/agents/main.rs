@@ -6,3 +6,4 @@ mod common;
 
 mod agent_simulator;
 mod agents;
+mod switching;
