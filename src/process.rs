@@ -1,20 +1,23 @@
 //! The I/O runtime and the signal handling that every command needs.
 //!
 //! SIGINT (Ctrl-C), SIGTERM and SIGHUP (terminal closed) all request an orderly end. A second signal ends the process
-//! at once.
+//! at once. So does the end of [`DEADLINE`], whatever the process waits for.
 #![allow(clippy::disallowed_methods, reason = "this module reads the host's clock")]
 
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, Once, mpsc};
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::{SIGHUP, SIGINT, SIGTERM, SigSet, SigmaskHow};
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::{Instant, timeout};
 
 use crate::console::terminal;
 use crate::host::control::HostControl;
+use crate::os::confinement::{ThreadKind, confine_thread};
 use crate::os::task::{self, Runtime};
 
 /// A single-threaded runtime for a command that uses the network.
@@ -33,6 +36,9 @@ pub fn raise_descriptor_limit() -> usize {
 /// whole process group.
 const SAME_REQUEST: Duration = Duration::from_millis(300);
 
+/// How long an orderly end may take: [`GRACE`] for a guest, and time to write files.
+pub const DEADLINE: Duration = Duration::from_secs(30);
+
 /// Receives the signals that arrive after [`Signals::catch`].
 pub struct Signals(Vec<(SignalKind, Signal)>);
 
@@ -45,6 +51,18 @@ impl Signals {
     /// Installs the handlers. Call this before the process becomes visible to others, because they may signal it as
     /// soon as they see it.
     pub fn catch() -> anyhow::Result<Self> {
+        // A signal that arrives meanwhile waits until both listen: each would miss one from before.
+        let ending = SigSet::from_iter([SIGHUP, SIGINT, SIGTERM]);
+        let before = ending.thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+        static WATCHDOG: Once = Once::new();
+        let mut started = Ok(());
+        WATCHDOG.call_once(|| started = start_watchdog());
+        let signals = started.and_then(|()| Self::listen());
+        before.thread_set_mask()?;
+        signals
+    }
+
+    fn listen() -> anyhow::Result<Self> {
         let kinds = [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::terminate()];
         // `nohup` starts the process with SIGHUP ignored, so that it continues without its terminal.
         let kinds = kinds.into_iter().filter(|kind| *kind != SignalKind::hangup() || !is_ignored(*kind));
@@ -64,24 +82,50 @@ impl Signals {
         .await
     }
 
-    /// Calls `stop` at the first signal, and ends the process at the second.
-    async fn stop_at_first(mut self, stop: impl FnOnce()) -> ! {
+    /// Calls `stop` at the first signal.
+    async fn stop_at_first(mut self, stop: impl FnOnce()) {
         self.next().await;
         stop();
-        self.exit_at_next().await
     }
 
-    /// Ends the process at the next signal that does not belong to the first request.
-    async fn exit_at_next(mut self) -> ! {
+    /// Ends the process at the second request, or [`DEADLINE`] after the first.
+    async fn enforce(mut self) -> ! {
+        let mut kind = self.next().await;
         let first = Instant::now();
-        loop {
-            let kind = self.next().await;
-            if first.elapsed() > SAME_REQUEST {
-                terminal::restore();
-                std::process::exit(128 + kind.as_raw_value());
+        let second = async {
+            while first.elapsed() <= SAME_REQUEST {
+                kind = self.next().await;
             }
+        };
+        if timeout(DEADLINE, second).await.is_err() {
+            let tell = || note!("no orderly end within {} s of the signal: ending now", DEADLINE.as_secs());
+            // Standard error may be what the process waits for.
+            let _ = timeout(Duration::from_secs(1), tokio::task::spawn_blocking(tell)).await;
         }
+        terminal::restore();
+        // SAFETY: this only ends the process. Unlike `exit`, it flushes nothing, which could block.
+        unsafe { nix::libc::_exit(128 + kind.as_raw_value()) }
     }
+}
+
+/// Starts the thread that ends the process if it does not end by itself. A handler takes away a signal's default
+/// effect, and the thread that is to act on the signal may hang in a system call, or wait for something else.
+fn start_watchdog() -> anyhow::Result<()> {
+    let (ready, is_ready) = mpsc::channel();
+    let watch = move || {
+        // `run` and `record` start this thread before the process as a whole has limits.
+        confine_thread(ThreadKind::General);
+        let failed = runtime().and_then(|runtime| {
+            runtime.block_on(async {
+                let signals = Signals::listen()?;
+                let _ = ready.send(Ok(()));
+                signals.enforce().await
+            })
+        });
+        let _ = ready.send(failed);
+    };
+    std::thread::Builder::new().name("watchdog".into()).spawn(watch).context("cannot start the signals' thread")?;
+    is_ready.recv().context("the signals' thread has panicked")?
 }
 
 /// Whether this process was started with the signal ignored. Call this before installing a handler, which would change
@@ -99,9 +143,7 @@ pub fn signalled() -> impl Future<Output = SignalKind> {
     async {
         // Without handlers, the signals have their default effect.
         let Ok(mut signals) = signals else { return std::future::pending().await };
-        let kind = signals.next().await;
-        task::spawn(signals.exit_at_next());
-        kind
+        signals.next().await
     }
 }
 
@@ -134,9 +176,7 @@ pub const GRACE: Duration = Duration::from_secs(10);
 pub fn on_signal(stop: impl FnOnce() + Send + 'static) -> anyhow::Result<()> {
     let runtime = runtime()?;
     let signals = runtime.block_on(async { Signals::catch() })?;
-    let body = move || {
-        runtime.block_on(signals.stop_at_first(stop));
-    };
+    let body = move || runtime.block_on(signals.stop_at_first(stop));
     std::thread::Builder::new().name("signals".into()).spawn(body).context("cannot start the signal thread")?;
     Ok(())
 }

@@ -161,6 +161,35 @@ fn every_signal_ends_a_recording_in_an_orderly_way() {
     }
 }
 
+/// The thread that is to act on the signal hangs in a system call: it opens a pipe that nobody reads.
+#[test]
+fn a_signal_ends_a_process_that_hangs() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let pipe = directory.path().join("pipe");
+    nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).expect("a pipe");
+    let hanging = || {
+        let process = process::start(&["record", "--detached", "--guest", "idle", "--overwrite", "--log", path(&pipe)]);
+        eventually("it catches SIGTERM", || {
+            let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid())).ok()?;
+            let caught =
+                u64::from_str_radix(status.lines().find_map(|line| line.strip_prefix("SigCgt:\t"))?, 16).ok()?;
+            (caught >> (Signal::SIGTERM as i32 - 1) & 1 == 1).then_some(())
+        });
+        process
+    };
+    let (once, again) = (hanging(), hanging());
+    once.signal(Signal::SIGTERM);
+    eventually("a further signal ends it", || {
+        again.signal(Signal::SIGINT);
+        again.has_ended().then_some(())
+    });
+    for (process, status, has_waited) in [(again, 130, false), (once, 143, true)] {
+        let output = process.output().unwrap();
+        let end = (output.status.code(), text(&output).contains("no orderly end"));
+        assert_eq!(end, (Some(status), has_waited), "{}", text(&output));
+    }
+}
+
 /// `nohup` starts programs with SIGHUP ignored, and lockstep must not change that.
 #[test]
 fn nohup_outlives_its_terminal() {
@@ -244,7 +273,8 @@ fn no_escape_codes_where_they_are_not_wanted() {
     assert!(told.contains("── kill -9") && !told.contains('\x1b'), "{told:?}");
 }
 
-/// Every process that waits reports what it waits for: both hosts of a pair, an arbiter, an agent, a console.
+/// Every process that waits reports what it waits for: both hosts of a pair, an arbiter, an agent, a console. Each
+/// ends by itself on a signal.
 #[test]
 fn nobody_waits_in_silence() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -264,6 +294,9 @@ fn nobody_waits_in_silence() {
     ];
     for (process, says) in waiting.map(|(arguments, says)| (process::start(&arguments), says)) {
         process.hears(says, |line| (line.contains("waiting for ") && line.contains(says)).then_some(())).unwrap();
+        process.signal(Signal::SIGTERM);
+        let output = process.output().unwrap();
+        assert!(!text(&output).contains("no orderly end"), "{}", text(&output));
     }
 }
 

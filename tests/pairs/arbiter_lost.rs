@@ -11,6 +11,7 @@ use crate::common::pair::Pair;
 use crate::common::{Random, seed};
 use lockstep::console::status::{ArbiterStatus, RegisterStatus};
 use lockstep::testbed::process::run;
+use nix::sys::signal::Signal;
 
 /// The arbiter's status on both hosts, when it is as wanted.
 #[track_caller]
@@ -153,4 +154,16 @@ fn a_pair_whose_arbiter_is_read_only_says_that_it_cannot_fail_over() {
         pair.waits_for(1, "unprotected");
     });
     test.join().expect("the test has passed");
+}
+
+#[test]
+fn a_primary_that_waits_for_a_lost_register_ends_on_a_signal() {
+    let mut pair = Pair::start(&Job::Typing.setup());
+    let (here, away) = (pair.vm.directory.path().join("arbiter"), pair.vm.directory.path().join("away"));
+    std::fs::rename(&here, &away).expect("a directory can be renamed");
+    std::fs::create_dir(&here).expect("an empty one in its place");
+    pair.backup.kill();
+    pair.waits_for(0, "asking");
+    pair.primary.signal(Signal::SIGTERM);
+    assert_eq!(pair.primary.ends().unwrap().code(), Some(0), "{:?}", pair.primary.said());
 }

@@ -10,7 +10,7 @@ use super::channel::{ChannelEvent, Connection};
 use super::control::{Reply, Request};
 use super::guest::{Guest, VcpuReport};
 use super::machine_log::News;
-use super::state::{Event, HostState, NODES_PATIENCE, NextRole};
+use super::state::{Event, HostState, NextRole, STOP_PATIENCE};
 use crate::log::stream::StreamError;
 use crate::os::clock::boot_clock_ns;
 use crate::replication::common::Replica;
@@ -122,7 +122,7 @@ where
         match event {
             Event::Refresh => {
                 self.report();
-                self.host.stop_without_nodes();
+                self.host.stop_without_answer(self.protocol.phase() == Phase::Asking);
                 self.refresh()
             }
             Event::Arrived(Ok(ChannelEvent::Drained)) => Ok(()),
@@ -138,7 +138,7 @@ where
             Event::Time => self.on_time(),
             Event::Accepted(connection) => self.on_accepted(connection),
             Event::Requested(Request::End) => {
-                self.host.stop_by = Some(Instant::now() + NODES_PATIENCE);
+                self.host.stop_by = Some(Instant::now() + STOP_PATIENCE);
                 self.feed(Input::StopRequested)
             }
             Event::Requested(Request::Switch(reply)) => self.on_switch(reply),

@@ -26,8 +26,8 @@ use crate::replication::message::{Envelope, Message, Operation, Refusal};
 use crate::replication::output_gate::Gated;
 use crate::replication::{Identity, Method, ReleaseOn, Settings, StopReason};
 
-/// How long a host that is to stop waits for storage nodes that do not answer.
-pub(super) const NODES_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a host that is to stop waits for storage nodes or an arbiter that do not answer.
+pub(super) const STOP_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Time between two updates of the status, ns. They follow other events, to save wake-ups.
 const REFRESH_NS: u64 = 20_000_000;
@@ -80,7 +80,7 @@ pub(super) struct HostState {
     pub heartbeats_sent: u64,
     pub divergence: Option<Box<Divergence>>,
     pub stopped: Option<StopReason>,
-    /// The operator wants to stop this host. It waits until then for storage nodes.
+    /// The operator wants to stop this host. It waits until then for storage nodes and the arbiter.
     pub stop_by: Option<Instant>,
     /// Accepted requests of operators that have not been carried out. They belong to the machine: the driver of this
     /// host's role at that time carries them out, here or through the other host.
@@ -144,16 +144,21 @@ impl HostState {
         if for_the_log { u64::MAX - 1 } else { below }
     }
 
-    /// Stops this host if its operator wants that, and it waits for storage nodes that do not answer.
-    pub fn stop_without_nodes(&mut self) {
-        let (now, waits) = (Instant::now(), self.machine_log.as_ref().is_some_and(HostLog::waits));
-        match &mut self.stop_by {
-            Some(stop_by) if !waits => *stop_by = now + NODES_PATIENCE,
-            Some(stop_by) if *stop_by <= now => {
-                tracing::warn!("too few storage nodes answer: stopping without them, and the last outputs are lost");
+    /// Stops this host if its operator wants that, and it waits for storage nodes or an arbiter that do not answer.
+    /// `asks`: it waits for the arbiter.
+    pub fn stop_without_answer(&mut self, asks: bool) {
+        let silent = if asks {
+            Some("the arbiter gives no verdict")
+        } else {
+            self.machine_log.as_ref().is_some_and(HostLog::waits).then_some("too few storage nodes answer")
+        };
+        match (&mut self.stop_by, silent) {
+            (Some(stop_by), None) => *stop_by = Instant::now() + STOP_PATIENCE,
+            (Some(stop_by), Some(silent)) if *stop_by <= Instant::now() => {
+                tracing::warn!("{silent}: stopping now, and the last outputs are lost");
                 self.stop(StopReason::Operator);
             }
-            Some(_) | None => {}
+            (Some(_) | None, _) => {}
         }
     }
 
