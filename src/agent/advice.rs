@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use super::filter::{Fitting, Wanted};
-use super::times::{Times, boots};
+use super::times::{Times, boots, restart_pause_ns};
+use crate::cluster::spec::Spec;
 use crate::cluster::view::{View, Vm};
 use crate::console::status::Role;
 use crate::replication::ReleaseOn;
@@ -28,7 +29,13 @@ pub fn advice(view: &View, name: &str) -> Option<String> {
     let times = Times::default();
     let fitting = Fitting { view, times: &times };
     let anew = format!("lockstep protect {name} --boot-anew");
-    if let Some(end) = placement.and_then(|placement| placement.ended.as_ref()) {
+    if let Some(placement) = placement
+        && let Some(end) = &placement.ended
+    {
+        if placement.has_crashed() && spec.restarts() {
+            let (crashes, pause_s) = (placement.crashes, restart_pause_ns(placement.crashes) / 1_000_000_000);
+            return Some(format!("{end}; crash {crashes} in a row, so it is booted again after {pause_s} s"));
+        }
         return Some(format!("{end}; to boot it again: {anew}"));
     }
     let Some(runner) = vm.runner() else {
@@ -44,13 +51,25 @@ pub fn advice(view: &View, name: &str) -> Option<String> {
             return Some(format!("no host can be its backup: {reasons}"));
         }
     }
-    placement.note.clone()
+    placement.note.clone().or_else(|| pending(spec))
+}
+
+/// What waits for the next boot.
+fn pending(spec: &Spec) -> Option<String> {
+    spec.next_boot.as_ref().map(|_| format!("its next boot changes the {}", spec.pending_changes().join(", ")))
 }
 
 fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Option<String> {
     let placement = vm.placement.as_ref().map(|placement| &placement.is);
     let held = vm.register.as_ref().map_or(0, |claim| claim.generation);
     let booting = boots(vm);
+    if let Some(placement) = placement.filter(|placement| placement.boot == Some(held) && placement.asked) {
+        let hosts = placement.hosts().chain(placement.out.iter().map(|out| &out.host));
+        let silent = list(hosts.filter(|host| fitting.view.hosts.get(*host).is_none_or(|host| host.record.is_none())));
+        return (!silent.is_empty()).then(|| {
+            format!("it boots with its new settings when {silent} are back. Only if they do not boot it: {anew}")
+        });
+    }
     if booting || placement.map_or(held == 0, |placement| placement.boot == Some(held)) {
         let backup = placement.and_then(|placement| placement.backup.as_ref());
         let primary = placement.and_then(|placement| placement.primary.as_deref());
@@ -58,7 +77,7 @@ fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Op
             return None;
         }
         let reasons = fitting.choose(&Wanted { other: primary, ..*wanted }, None).err()?;
-        let what = if primary.is_some() { "be its first backup, for which it waits" } else { "for it" };
+        let what = if primary.is_some() { "be its first backup, for which it waits" } else { "boot it" };
         return Some(format!("no host can {what}: {reasons}"));
     }
     let asking = vm.sides.iter().filter(|side| side.role == Role::Waiting);
@@ -82,7 +101,7 @@ fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Op
             Ok(_) => format!("lost with its hosts ({hosts}); another one restores it from its log"),
         });
     }
-    if wanted.spec.guest.is_none() {
+    if wanted.spec.at_next_boot().guest.is_none() {
         return Some(format!("lost with its hosts ({hosts}); it was booted by hand, and can only be booted so again"));
     }
     if wanted.spec.restart {

@@ -216,8 +216,7 @@ impl ProcessTable {
             .collect();
         for (vm, report) in report {
             let Some(entry) = self.entries.get_mut(&vm) else { continue };
-            entry.end =
-                Some(report.unwrap_or_else(|| ExitReport { ended: false, text: "the process was killed".into() }));
+            entry.end = Some(report.unwrap_or_else(|| ExitReport::failure("the process was killed".into())));
             if let Some(tap) = entry.tap.take() {
                 plug::unplug(&tap).await;
             }
@@ -236,7 +235,8 @@ impl ProcessTable {
         let started = |entry: &Entry| {
             let state = match &entry.end {
                 None => State::Runs,
-                Some(end) => State::Ended { guest: end.ended, text: end.text.clone() },
+                Some(end) if end.crashed => State::Crashed { text: end.summary() },
+                Some(end) => State::Ended { guest: end.ended, text: end.summary() },
             };
             let Entry { number, boot, primary, .. } = entry.clone();
             Started { number, boot, primary, pid: entry.process.pid, state }
@@ -328,7 +328,7 @@ impl ProcessTable {
     /// Records that a process could not be started.
     pub fn failed(&mut self, order: (String, u64, Option<u64>), text: String) {
         let (vm, number, boot) = order;
-        let end = Some(ExitReport { ended: false, text });
+        let end = Some(ExitReport::failure(text));
         let entry = Entry { vm: vm.clone(), number, boot, end, ..Entry::default() };
         self.entries.insert(vm, entry);
     }

@@ -39,6 +39,11 @@ pub enum Process {
         /// How it ended, as text.
         text: String,
     },
+    /// It has ended because its guest has failed, although nobody had asked it to end.
+    Crashed {
+        /// How the guest ended, as text.
+        text: String,
+    },
 }
 
 /// The processes on this host that its agent has started, by VM.
@@ -322,8 +327,14 @@ pub fn host_record(view: &View, me: &str, here: &Here, before: &Host) -> Host {
             host.without.insert(name.clone(), placement.number);
         }
         match started {
-            Some(Started { boot, state: Process::Ended { guest: true, text }, .. }) => {
-                host.ended.insert(name.clone(), GuestEnd { boot: *boot, text: text.clone() });
+            // Only while it is news: the record's size is limited, and it is for all VMs.
+            Some(Started {
+                boot,
+                state: state @ (Process::Ended { guest: true, text } | Process::Crashed { text }),
+                ..
+            }) if *boot == placement.boot && placement.ended.is_none() => {
+                let crashed = matches!(state, Process::Crashed { .. });
+                host.ended.insert(name.clone(), GuestEnd { boot: *boot, text: text.clone(), crashed });
             }
             Some(Started { number, state: Process::Ended { guest: false, text }, .. })
                 if *number == placement.number =>

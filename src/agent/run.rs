@@ -16,13 +16,15 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::plug;
 use super::process_table::{ProcessTable, ProcessTableError};
-use super::reconciler::{Action, What, host_record, reconcile};
+use super::reconciler::{Action, Process, What, host_record, reconcile};
 use super::scheduler::{Act, Place, decide};
 use super::times::Times;
 use crate::arbiter::uri::ArbiterUri;
 use crate::arbiter::zookeeper::Sessions;
+use crate::arbiter::zookeeper::value::Value;
 use crate::cluster::ClusterError;
 use crate::cluster::follow::{Following, Seen, ViewResult};
+use crate::cluster::history;
 use crate::cluster::paths::Paths;
 use crate::cluster::placement::Placement;
 use crate::cluster::publish::Publication;
@@ -31,7 +33,8 @@ use crate::cluster::view::View;
 use crate::cluster::write::{Placing, Writer, Written};
 use crate::console::control;
 use crate::console::wire::Command;
-use crate::os::clock::boot_clock_ns;
+use crate::host::events::{self, Event};
+use crate::os::clock::{boot_clock_ns, wall_clock_ns};
 use crate::os::task;
 use crate::output::wait::Wait;
 
@@ -267,8 +270,8 @@ impl Agent {
         self.keep_storage_node();
         for vm in self.processes.look().await {
             let text = match self.processes.here().get(&vm).map(|started| started.state.clone()) {
-                Some(super::reconciler::Process::Ended { text, .. }) => text,
-                _ => continue,
+                Some(Process::Ended { text, .. } | Process::Crashed { text }) => text,
+                Some(Process::Runs) | None => continue,
             };
             note!("the process of `{vm}` has ended: {text}");
         }
@@ -321,7 +324,7 @@ impl Agent {
         let mut reservations: BTreeMap<String, i32> = view.reservations.clone();
         for act in acts {
             let goes_on = match act {
-                Act::Place(place) => self.place(&place, &mut reservations).await,
+                Act::Place(place) => self.place(&view, &place, &mut reservations).await,
                 Act::Switch { vm, control, version } => {
                     self.have(&vm, version, &control, Command::Switch, SWITCH_PATIENCE).await
                 }
@@ -361,13 +364,21 @@ impl Agent {
     }
 
     /// Writes a placement. Returns false if the agent must first read what others have written.
-    async fn place(&mut self, place: &Place, reservations: &mut BTreeMap<String, i32>) -> bool {
-        let Place { vm, instead_of, spec_version, placement, added } = place;
+    async fn place(&mut self, view: &View, place: &Place, reservations: &mut BTreeMap<String, i32>) -> bool {
+        let Place { vm, instead_of, spec_version, placement, added, spec } = place;
         let (instead_of, spec_version) = (*instead_of, *spec_version);
         let versions = added.iter().map(|host| (host.as_str(), reservations.get(host).copied())).collect();
         let placing = Placing { vm, instead_of, spec_version, placement, added: versions };
-        match self.writer.place(&placing).await {
+        let written = match spec {
+            Some(spec) => self.writer.specify(vm, (spec, Some(spec_version)), Some((placement, instead_of))).await,
+            None => self.writer.place(&placing).await,
+        };
+        match written {
             Ok(Written::Done) => {
+                let known = view.vms[vm].placement.as_ref().and_then(|before| before.is.lost);
+                if placement.lost != known {
+                    self.report_loss(view, vm);
+                }
                 for host in added {
                     let version = reservations.get(host).map_or(0, |version| version + 1);
                     reservations.insert(host.clone(), version);
@@ -386,6 +397,29 @@ impl Agent {
                 false
             }
         }
+    }
+
+    /// Writes the event of a VM that was lost, because none of its own processes is left to do so.
+    fn report_loss(&self, view: &View, vm: &str) {
+        let Some(claim) = &view.vms[vm].register else { return };
+        let reason = match view.hosts.get(&claim.host_name).and_then(|host| host.record.as_ref()) {
+            Some(agent) => agent.failed.get(vm).map_or("its process is gone", |failure| &failure.text),
+            None => "its host does not answer",
+        };
+        let event = Event {
+            at_ms: wall_clock_ns() / 1_000_000,
+            host: claim.host_name.clone(),
+            generation: claim.generation,
+            what: events::What::Lost,
+            reason: Some(reason.into()),
+            ..Event::default()
+        };
+        let events = Value::at(Paths::below(self.sessions.root()).events(vm), self.sessions.clone());
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = history::append(&events, &event) {
+                tracing::warn!(error = &error as &dyn std::error::Error, "an event is not kept");
+            }
+        });
     }
 
     /// Whether a majority confirms that the placement still has this version.
@@ -465,7 +499,7 @@ impl Agent {
 /// Describes a placement for the log.
 fn describe(placement: &Placement) -> String {
     if let Some(end) = &placement.ended {
-        return format!("not starting it again: {end}");
+        return format!("it has ended: {end}");
     }
     let on = |host: &Option<String>| host.clone().unwrap_or_else(|| "nobody".into());
     if let (Some(_), Some(primary)) = (placement.restore, &placement.primary) {

@@ -7,6 +7,7 @@
 //!                    └─ no host runs it ─► has it never run? ──► choose where it boots
 //!                                          has every host lost it? ──► choose where it is restored from its log
 //!                                          has it no log, and is it to be restarted? ──► choose where it boots
+//!                                          has its guest crashed, and is it to be restarted? ──► the same, after a pause
 //! ```
 //!
 //! One agent is responsible for each VM: that of the host which runs it, or else the first one by name. Agents that see
@@ -19,9 +20,9 @@
 use std::collections::BTreeSet;
 
 use super::filter::{Fitting, Wanted};
-use super::times::{Times, boots};
+use super::times::{Times, boots, is_somewhere};
 use crate::cluster::placement::{Out, Placement, Why};
-use crate::cluster::records::{Host, Side};
+use crate::cluster::records::{GuestEnd, Host, Side};
 use crate::cluster::spec::Spec;
 use crate::cluster::view::{View, Vm};
 use crate::console::status::Role;
@@ -57,6 +58,8 @@ pub struct Place {
     pub placement: Placement,
     /// The hosts that were not in the old placement.
     pub added: Vec<String>,
+    /// The specification that is written with it, if the settings for the next boot take effect. Then no host is added.
+    pub spec: Option<Spec>,
 }
 
 /// The host whose agent is responsible for a VM.
@@ -96,6 +99,8 @@ struct Case<'a> {
     spec_version: i32,
     before: Placement,
     next: Placement,
+    /// Whether the settings for the next boot take effect.
+    changes_spec: bool,
 }
 
 /// The VM's replica on a host.
@@ -109,7 +114,7 @@ impl<'a> Case<'a> {
         let spec = vm.spec.as_ref()?;
         let before = vm.placement.as_ref().map(|placement| placement.is.clone()).unwrap_or_default();
         let (fitting, next) = (Fitting { view, times }, before.clone());
-        Some(Case { fitting, name, vm, spec: &spec.is, spec_version: spec.version, before, next })
+        Some(Case { fitting, name, vm, spec: &spec.is, spec_version: spec.version, before, next, changes_spec: false })
     }
 
     fn decide(mut self) -> Option<Act> {
@@ -138,6 +143,7 @@ impl<'a> Case<'a> {
             instead_of: known.map(|placement| placement.version),
             spec_version: self.spec_version,
             added,
+            spec: self.changes_spec.then(|| self.spec.at_next_boot()),
             placement: self.next,
         })))
     }
@@ -149,6 +155,10 @@ impl<'a> Case<'a> {
     /// Decides for a VM that `side` runs. Returns `side` if it is to hand the VM over to its backup now.
     fn it_runs(&mut self, side: &'a Side) -> Option<&'a Side> {
         (self.next.ended, self.next.asked, self.next.restore) = (None, false, None);
+        self.next.boot_error = None;
+        if self.fitting.times.is_stable(self.name, &self.before) {
+            self.next.crashes = 0;
+        }
         let protector = side.peer.clone().filter(|_| side.role == Role::Primary);
         if self.next.primary.as_ref() != Some(&side.host) {
             self.changed_hands(side, protector.as_ref());
@@ -296,14 +306,19 @@ impl<'a> Case<'a> {
         if !self.before.names(host) {
             return None;
         }
-        let failed = self.agent(host).and_then(|agent| agent.failed.get(self.name));
-        if let Some(failure) = failed.filter(|failure| failure.number == self.before.number) {
-            return Some((Why::Failed, failure.text.clone()));
+        if let Some(failure) = self.failure(host) {
+            return Some((Why::Failed, failure));
         }
         if self.fitting.times.is_gone(host) && side_on(self.vm, host).is_none() {
             return Some((Why::Lost, "its agent is gone".into()));
         }
         (deadline && self.fitting.times.is_late(self.name)).then(|| (Why::Failed, "it did not start in time".into()))
+    }
+
+    /// The error that a host reports for its part in this placement.
+    fn failure(&self, host: &str) -> Option<String> {
+        let failure = self.agent(host)?.failed.get(self.name)?;
+        (failure.number == self.before.number).then(|| failure.text.clone())
     }
 
     fn leave_out(&mut self, host: &str, why: Why, text: String) {
@@ -327,9 +342,12 @@ impl<'a> Case<'a> {
             self.next.boot = Some(0);
         }
         if self.next.ended.is_some() {
-            return;
+            return self.it_has_ended(held);
         }
         let (may_boot, booting) = (self.next.boot == Some(held), boots(self.vm));
+        if may_boot && self.spec.next_boot.is_some() {
+            return self.it_is_corrected(held);
+        }
         if may_boot || booting {
             return self.it_is_to_boot(booting);
         }
@@ -337,11 +355,48 @@ impl<'a> Case<'a> {
         if self.vm.sides.iter().any(|side| side.role == Role::Waiting) {
             return;
         }
-        if let Some(text) = self.its_end() {
+        if let Some((text, crashed)) = self.its_end() {
             (self.next.ended, self.next.wish, self.next.leaving) = (Some(text), None, None);
-        } else if self.vm.placement.is_none() {
-            // It was booted by hand.
-        } else if self.before.restore == Some(held) {
+            self.next.crashes = if crashed { self.before.crashes.saturating_add(1) } else { 0 };
+        } else if self.vm.placement.is_some() {
+            self.it_is_missing(held);
+        }
+    }
+
+    /// Boots a guest that has crashed again, if its owner wants that.
+    fn it_has_ended(&mut self, held: u64) {
+        // A backup may still win a generation, to send the guest's last outputs.
+        if !self.before.has_crashed() || !self.spec.restarts() || is_somewhere(self.vm) {
+            return;
+        }
+        if self.spec.next_boot.is_some() || self.fitting.times.may_restart(self.name, &self.before) {
+            self.boot_anew(held);
+        }
+    }
+
+    /// The specification has changed before the guest could boot. It takes effect when no process is left that could
+    /// still boot the old one. If one is faster, the change waits for the boot after that.
+    fn it_is_corrected(&mut self, held: u64) {
+        self.next.boot_error = None;
+        if self.none_has_it(None) {
+            self.boot_anew(held);
+        }
+    }
+
+    /// Allows a new guest to boot, with the settings for the next boot. The next decision chooses its hosts.
+    fn boot_anew(&mut self, held: u64) {
+        self.changes_spec = self.spec.next_boot.is_some();
+        let crashes = if self.changes_spec { 0 } else { self.before.crashes };
+        let Placement { number, lost, .. } = self.next;
+        self.next = Placement { number, boot: Some(held), crashes, lost, ..Placement::default() };
+    }
+
+    /// No replica runs the VM, and no agent has reported the end of its guest.
+    fn it_is_missing(&mut self, held: u64) {
+        if held > 0 && self.fitting.times.is_lost(self.name, self.spec.timeout_ms) {
+            self.next.lost = Some(held);
+        }
+        if self.before.restore == Some(held) {
             self.it_is_to_be_restored(held);
         } else if let Some(log) = &self.spec.log {
             let is_lost = match log.release_on {
@@ -354,7 +409,16 @@ impl<'a> Case<'a> {
             if is_lost {
                 self.it_is_to_be_restored(held);
             }
-        } else if self.spec.restart && self.spec.guest.is_some() && self.nobody_has_it() {
+        } else if self.spec.restarts() && self.nobody_has_it() {
+            self.next.lost = Some(held);
+            if self.spec.next_boot.is_some() {
+                return self.boot_anew(held);
+            }
+            // Its processes may die whenever the guest starts.
+            if !self.fitting.times.may_restart(self.name, &self.before) {
+                return;
+            }
+            self.next.crashes = self.before.crashes.saturating_add(1);
             (self.next.boot, self.next.primary, self.next.backup) = (Some(held), None, None);
             (self.next.protected, self.next.leaving) = (false, None);
             self.it_is_to_boot(false);
@@ -374,7 +438,7 @@ impl<'a> Case<'a> {
             self.leave_out(&primary, why, trouble);
             self.next.primary = None;
         }
-        self.next.restore = Some(held);
+        (self.next.restore, self.next.lost) = (Some(held), Some(held));
         if self.next.primary.is_none() {
             let question = Wanted { vm: self.name, spec: self.spec, other: None };
             self.next.primary = self.choose(&question, None);
@@ -383,9 +447,13 @@ impl<'a> Case<'a> {
 
     fn it_is_to_boot(&mut self, booting: bool) {
         self.next.asked = false;
+        let mut error = None;
         if let Some(primary) = self.next.primary.clone().filter(|_| !booting)
             && let Some((why, trouble)) = self.trouble(&primary, true)
         {
+            // The cause of a first failure may pass: storage nodes that are still starting, for example.
+            let again = self.before.out(&primary).is_some_and(|out| out.why == Why::Failed);
+            error = self.failure(&primary).filter(|_| again).map(|text| format!("{primary}: {text}"));
             self.leave_out(&primary, why, trouble);
             self.next.primary = None;
         }
@@ -393,10 +461,16 @@ impl<'a> Case<'a> {
             let question = Wanted { vm: self.name, spec: self.spec, other: None };
             self.next.primary = self.choose(&question, self.spec.primary.as_deref());
             if self.next.primary.is_none() {
-                // Write nothing. `advice` tells the operator why no host is suitable.
-                self.next = self.before.clone();
+                if self.next.out == self.before.out {
+                    // Write nothing. `advice` tells the operator why no host is suitable.
+                    self.next = self.before.clone();
+                } else {
+                    // The exclusion must be written, because the time until the next attempt counts from then.
+                    (self.next.backup, self.next.boot_error) = (None, error);
+                }
                 return;
             }
+            self.next.boot_error = None;
             self.next.backup.take_if(|backup| Some(&*backup) == self.next.primary.as_ref());
         }
         if self.spec.backups == 0 {
@@ -414,20 +488,25 @@ impl<'a> Case<'a> {
         }
     }
 
-    /// How the guest has ended, if an agent has reported it.
-    fn its_end(&self) -> Option<String> {
+    /// How the guest has ended, if an agent has reported it, and whether all reports call that a crash.
+    fn its_end(&self) -> Option<(String, bool)> {
         let agents = self.fitting.view.hosts.values().filter_map(|host| host.record.as_ref());
         let ends = agents.filter_map(|agent| agent.ended.get(self.name)).filter(|end| end.boot == self.before.boot);
-        ends.map(|end| end.text.clone()).next()
+        let ends: Vec<&GuestEnd> = ends.collect();
+        Some((ends.first()?.text.clone(), ends.iter().all(|end| end.crashed)))
     }
 
     /// Whether no host has a process of the VM. First asks all hosts that may have one. All of them must answer.
     fn nobody_has_it(&mut self) -> bool {
+        self.none_has_it(self.vm.register.as_ref().map(|claim| &claim.host_name))
+    }
+
+    /// The same for the hosts that the placement has or had, and `holder`.
+    fn none_has_it(&mut self, holder: Option<&String>) -> bool {
         if !self.before.asked {
             self.next.asked = true;
             return false;
         }
-        let holder = self.vm.register.iter().map(|claim| &claim.host_name);
         let out = self.before.out.iter().map(|out| &out.host);
         let involved: BTreeSet<&String> = self.before.hosts().chain(holder).chain(out).collect();
         let without = |host: &String| {

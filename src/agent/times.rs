@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::placement::Out;
+use crate::cluster::placement::{Out, Placement};
 use crate::cluster::records::Side;
 use crate::cluster::view::{Condition, View, Vm};
 use crate::console::status::Role;
@@ -36,6 +36,21 @@ pub const CUT_OFF_NS: u64 = 300_000_000;
 
 /// How long a replica may take to leave before the agent checks whether to kill it.
 pub const LEAVING_NS: u64 = 3_000_000_000;
+
+/// How long after a crash a guest is booted again. The time doubles with each further crash in a row, up to
+/// [`RESTART_DOUBLINGS`] times.
+pub const RESTART_NS: u64 = 1_000_000_000;
+
+/// The most doublings of [`RESTART_NS`].
+pub const RESTART_DOUBLINGS: u32 = 6;
+
+/// How long a guest must run before its next crash counts as the first one.
+pub const STABLE_NS: u64 = 60_000_000_000;
+
+/// The pause before a guest is booted again after this number of crashes in a row.
+pub fn restart_pause_ns(crashes: u32) -> u64 {
+    RESTART_NS << crashes.saturating_sub(1).min(RESTART_DOUBLINGS)
+}
 
 /// The progress of a VM's placement, while it has this number.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,6 +88,9 @@ pub struct Times {
     /// VMs that no host has.
     lost: BTreeMap<String, u64>,
     cut_off: BTreeMap<String, u64>,
+    /// Guests that run, and guests that have ended, by VM and the placement's `boot` value.
+    running: BTreeMap<(String, Option<u64>), u64>,
+    ended: BTreeMap<(String, Option<u64>), u64>,
     /// When replicas on this host were first told to leave, by VM and process ID.
     leaving: BTreeMap<(String, u32), u64>,
 }
@@ -85,7 +103,7 @@ pub fn boots(vm: &Vm) -> bool {
 }
 
 /// Whether a replica of the VM is listed that runs it, or could take it over.
-fn is_somewhere(vm: &Vm) -> bool {
+pub fn is_somewhere(vm: &Vm) -> bool {
     vm.sides.iter().any(|side| match side.role {
         Role::Primary | Role::Unprotected => !vm.is_over(side),
         Role::Backup => side.state != Phase::Connecting,
@@ -146,6 +164,15 @@ impl Times {
         self.lost = kept(&self.lost, lost.collect(), now_ns);
         let cut_off = view.hosts.keys().filter(|host| agent(host).is_some_and(|agent| agent.uplink == Some(false)));
         self.cut_off = kept(&self.cut_off, cut_off.cloned().collect(), now_ns);
+        let guests = |wanted: fn(&Vm, &Placement) -> bool| {
+            let placed = view.vms.iter().filter_map(|(name, vm)| Some((name, vm, &vm.placement.as_ref()?.is)));
+            placed
+                .filter(|(_, vm, placement)| wanted(vm, placement))
+                .map(|(name, _, of)| (name.clone(), of.boot))
+                .collect()
+        };
+        self.running = kept(&self.running, guests(|vm, _| vm.runner().is_some()), now_ns);
+        self.ended = kept(&self.ended, guests(|_, placement| placement.ended.is_some()), now_ns);
     }
 
     /// Updates the times of the replicas on this host that are to leave.
@@ -173,6 +200,20 @@ impl Times {
     /// Whether no host has had a VM for so long that none will take it over. `timeout_ms`: the pair's time-out.
     pub fn is_lost(&self, vm: &str, timeout_ms: u64) -> bool {
         self.long(self.lost.get(vm), timeout_ms.saturating_mul(1_000_000).saturating_add(LOST_NS))
+    }
+
+    /// Whether a VM's guest has run for so long that earlier crashes no longer count.
+    pub fn is_stable(&self, vm: &str, placement: &Placement) -> bool {
+        self.long(self.running.get(&(vm.to_owned(), placement.boot)), STABLE_NS)
+    }
+
+    /// Whether the pause after a crash or a loss is over. There is none after the first loss.
+    pub fn may_restart(&self, vm: &str, placement: &Placement) -> bool {
+        let since = match placement.ended {
+            Some(_) => self.ended.get(&(vm.to_owned(), placement.boot)),
+            None => self.lost.get(vm),
+        };
+        placement.crashes == 0 || self.long(since, restart_pause_ns(placement.crashes))
     }
 
     /// Whether a host's uplink has been down for too long.

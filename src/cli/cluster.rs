@@ -16,7 +16,8 @@ use crate::arbiter::zookeeper::{Session, Sessions};
 use crate::cluster::ClusterError;
 use crate::cluster::figures::{self, Figures};
 use crate::cluster::records::Side;
-use crate::cluster::view::{Condition, HostView, View, Vm};
+use crate::cluster::spec::Spec;
+use crate::cluster::view::{Condition, HostView, Versioned, View, Vm};
 use crate::console::status::{LogStatus, Role, Status, duration};
 use crate::process::runtime;
 use crate::replication::phase::Phase;
@@ -249,6 +250,7 @@ fn wanted(vm: &Vm) -> String {
     };
     let placement = &placement.is;
     match (&placement.ended, &placement.wish) {
+        (Some(_), _) if placement.has_crashed() => "ended (crashed)".into(),
         (Some(_), _) => "ended".into(),
         (None, Some(wish)) => format!("{} (moving)", pair(Some(&wish.primary), wish.backup.as_ref())),
         (None, None) => pair(placement.primary.as_ref(), placement.backup.as_ref()),
@@ -322,6 +324,7 @@ pub fn vm_json(view: &View, name: &str, vm: &Vm, figures: &Figures) -> Value {
             "shared_with": claim.shared_with.map(|process| format!("{process:016x}")),
         })
     });
+    let running = |spec: &Versioned<Spec>| Spec { next_boot: None, ..spec.is.clone() };
     json!({
         "name": name,
         "condition": vm.condition(),
@@ -333,7 +336,8 @@ pub fn vm_json(view: &View, name: &str, vm: &Vm, figures: &Figures) -> Value {
         "lag_ns": lag(vm, figures),
         "machine_log": vm.runner().and_then(|side| status_of(figures, side)?.machine_log.as_ref()),
         "register": register,
-        "spec": vm.spec.as_ref().map(|spec| &spec.is),
+        "spec": vm.spec.as_ref().map(|spec| spec.is.at_next_boot()),
+        "running_spec": vm.spec.as_ref().filter(|spec| spec.is.next_boot.is_some()).map(running),
         "placement": vm.placement.as_ref().map(|placement| &placement.is),
         "advice": advice(view, name),
         "sides": vm.sides.iter().map(side).collect::<Vec<_>>(),

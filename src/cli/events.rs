@@ -19,7 +19,8 @@ use crate::host::events::{Event, What};
 /// How long it may take to write a host's last events into the VM's history.
 const LAST_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Show the history of a VM: when it was protected, which hosts were lost, and which host took over.
+/// Show the history of a VM: when it was protected, which hosts were lost, which host took over, and how its guest
+/// ended, with the last lines of its output.
 ///
 /// Shows the newest events from all its hosts, the oldest first. Each time comes from the clock of the host that
 /// reported the event.
@@ -57,6 +58,9 @@ pub fn run(args: EventsArgs) -> anyhow::Result<ExitCode> {
         let at = UNIX_EPOCH + Duration::from_millis(event.at_ms);
         let time = humantime::format_rfc3339_millis(at).to_string();
         table.row([time, event.host.clone(), event.generation.to_string(), event.to_string()]);
+        for line in &event.output {
+            table.row([String::new(), String::new(), String::new(), format!("| {line}")]);
+        }
     }
     super::print(&table.to_string())?;
     Ok(ExitCode::SUCCESS)

@@ -99,6 +99,22 @@ impl LinuxArgs {
         words.chain(self.strace.iter().map(|calls| format!("--strace={calls}"))).collect()
     }
 
+    /// The reverse of [`options`](Self::options).
+    pub fn from_options(words: &[String]) -> anyhow::Result<Self> {
+        let (mut args, mut words) = (LinuxArgs::default(), words.iter().cloned());
+        while let Some(word) = words.next() {
+            match (word.as_str(), word.strip_prefix("--strace=")) {
+                ("--env", _) => args.env.extend(words.next()),
+                ("--volume", _) => args.volume.extend(words.next()),
+                ("--workdir", _) => args.workdir = words.next(),
+                ("--user", _) => args.user = words.next(),
+                (_, Some(calls)) => args.strace = Some(calls.parse().map_err(|error| anyhow::anyhow!("{error}"))?),
+                (_, None) => anyhow::bail!("this version of lockstep does not know the program's option {word}"),
+            }
+        }
+        Ok(args)
+    }
+
     /// Prepares the Linux program that these options and the arguments after `--` name; `None`: the guest is not a
     /// Linux program. `disk`: the number of sectors of each disk image. If the first argument is a setting (`hz=1000`),
     /// the arguments are for the built-in guest; any other first argument is a program.

@@ -8,20 +8,26 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use tokio::time::{Instant, timeout};
 
-use super::cluster::ClusterArgs;
+use super::cluster::{ClusterArgs, SIDE_PATIENCE};
 use crate::agent::advice::advice;
 use crate::agent::times::boots;
 use crate::arbiter::ensemble::PATIENCE;
 use crate::cluster::follow::Following;
 use crate::cluster::placement::Placement;
+use crate::cluster::records::Side;
 use crate::cluster::spec::Spec;
 use crate::cluster::view::{Condition, Versioned, View, Vm};
 use crate::cluster::write::{Writer, Written};
-use crate::console::status::Role;
+use crate::console::control;
+use crate::console::status::{GuestState, Role};
 use crate::process::runtime;
 
 /// How long a VM must be down without an explanation before it is reported as lost.
 const SURE_AFTER: Duration = Duration::from_millis(500);
+
+/// How long a guest that has just booted must run before the command succeeds. Most programs that cannot start have
+/// ended by then.
+const STARTED_AFTER: Duration = Duration::from_secs(1);
 
 /// A cluster whose VMs are managed by agents.
 pub struct Managed {
@@ -38,8 +44,8 @@ pub enum Until {
     AsSpecified,
     /// The VM runs on the hosts that the user wants.
     Moved,
-    /// The VM has neither a primary nor a backup.
-    Stopped,
+    /// The VM has neither a primary nor a backup, or a guest runs that has booted after this generation.
+    Stopped(u64),
 }
 
 /// Writes an order for the agents (see [`Managed::write`]). Waits until the VM is in the wanted state, if there is one.
@@ -51,9 +57,10 @@ pub fn order(
 ) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(async {
         let managed = Managed::open(cluster).await?;
+        let before = managed.view()?.vms.get(vm).cloned().unwrap_or_default();
         managed.write(attempt).await?;
         match until {
-            Some(until) => managed.wait(vm, until).await,
+            Some(until) => managed.wait(vm, &before, until).await,
             None => Ok(ExitCode::SUCCESS),
         }
     })
@@ -117,11 +124,13 @@ impl Managed {
     }
 
     /// Waits until a VM is in the wanted state, and prints what happens meanwhile. Ctrl-C ends only the waiting.
-    pub async fn wait(&self, name: &str, until: Until) -> anyhow::Result<ExitCode> {
+    /// `before`: the VM before the order was given.
+    pub async fn wait(&self, name: &str, before: &Vm, until: Until) -> anyhow::Result<ExitCode> {
         // The state must include what was just written.
         self.renewed().await?;
         let mut views = self.following.views();
         let (mut reported, mut silent, mut down) = (String::new(), false, None);
+        let (mut boots, mut arrived_at) = (before.runner().is_none(), None);
         let mut interrupted = std::pin::pin!(crate::process::signalled());
         loop {
             let now = views.borrow_and_update().clone();
@@ -136,12 +145,20 @@ impl Managed {
                     let is_down = vm.condition() == Condition::Down && vm.register.is_some() && !ended;
                     down = is_down.then(|| down.unwrap_or_else(Instant::now));
                     let is_sure = down.is_none_or(|since| since.elapsed() >= SURE_AFTER);
-                    if line != reported && is_sure {
+                    let has_arrived = arrived(vm, before, name, until)?;
+                    boots |= vm.runner().is_none();
+                    let runner = vm.runner().filter(|_| has_arrived && boots && until == Until::AsSpecified);
+                    arrived_at = runner.map(|_| arrived_at.unwrap_or_else(Instant::now));
+                    let is_young = match runner.zip(arrived_at) {
+                        Some((runner, at)) => at.elapsed() < STARTED_AFTER || has_ended(runner).await,
+                        None => false,
+                    };
+                    if line != reported && is_sure && !is_young {
                         super::print(&format!("{line}\n"))?;
                         reported = line;
                     }
-                    if let Some(status) = arrived(vm, name, until)? {
-                        return Ok(status);
+                    if has_arrived && !is_young {
+                        return Ok(ExitCode::SUCCESS);
                     }
                 }
                 Err(error) if !std::mem::replace(&mut silent, true) => note!("{error}; waiting"),
@@ -150,7 +167,7 @@ impl Managed {
             // Changes at the same moment are printed as one line.
             tokio::time::sleep(Duration::from_millis(20)).await;
             tokio::select! {
-                () = tokio::time::sleep(SURE_AFTER), if down.is_some() => {}
+                () = tokio::time::sleep(SURE_AFTER), if down.is_some() || arrived_at.is_some() => {}
                 changed = views.changed() => changed.context("the connection to the cluster was closed")?,
                 _ = &mut interrupted => {
                     note!("stopped waiting; the agents continue (see the progress with lockstep vms)");
@@ -161,16 +178,44 @@ impl Managed {
     }
 }
 
+/// Whether a replica says that its guest has ended. Its record changes only when the last outputs have left.
+async fn has_ended(runner: &Side) -> bool {
+    let status = control::status(&runner.control, SIDE_PATIENCE).await;
+    status.is_ok_and(|status| matches!(status.guest, GuestState::Ended(_)))
+}
+
 /// Whether the wanted state is reached. An error means that it cannot be reached any more.
-fn arrived(vm: &Vm, name: &str, until: Until) -> anyhow::Result<Option<ExitCode>> {
+fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until) -> anyhow::Result<bool> {
     let placement = vm.placement.as_ref().map(|placement| &placement.is);
-    if until == Until::Stopped {
-        return Ok(vm.sides.is_empty().then_some(ExitCode::SUCCESS));
-    }
-    if let Some(end) = placement.and_then(|placement| placement.ended.as_ref()) {
-        bail!("`{name}` no longer runs: {end}");
+    if let Until::Stopped(generation) = until {
+        let boot = placement.and_then(|placement| placement.boot).unwrap_or(0);
+        return Ok(vm.sides.is_empty() || (vm.runner().is_some() && boot >= generation));
     }
     let Some(spec) = &vm.spec else { bail!("`{name}` is no longer managed by the agents") };
+    if let Some(placement) = placement {
+        // A failure from before the order, or with settings that are replaced since, says nothing about the next boot.
+        let is_old = before.placement.as_ref().is_some_and(|before| before.is.number >= placement.number)
+            || spec.is.next_boot.is_some();
+        let restarts = placement.has_crashed() && spec.is.restarts();
+        match (&placement.ended, &placement.boot_error) {
+            (Some(_), _) if restarts && is_old && until == Until::AsSpecified => return Ok(false),
+            (Some(end), _) if restarts => bail!("`{name}` has crashed: {end}. The agents boot it again (--restart)"),
+            (Some(end), _) => {
+                bail!("`{name}` no longer runs: {end}. To boot it again: lockstep protect {name} --boot-anew")
+            }
+            (None, Some(error)) if !is_old => {
+                bail!(
+                    "`{name}` does not boot: {error}. The agents keep trying; to correct it: lockstep protect {name} …"
+                )
+            }
+            (None, _) => {}
+        }
+        let was_booted = before.runner().is_none() && placement.boot == Some(before.generation());
+        let is_lost = vm.runner().is_none() && placement.lost == Some(vm.generation());
+        if was_booted && is_lost && placement.lost > placement.boot && spec.is.log.is_none() {
+            bail!("`{name}` was lost right after its boot (lockstep events {name})");
+        }
+    }
     let settled = match (spec.is.backups, vm.runner()) {
         (_, None) => false,
         // The other host may not know yet that it is not wanted.
@@ -181,7 +226,7 @@ fn arrived(vm: &Vm, name: &str, until: Until) -> anyhow::Result<Option<ExitCode>
     let refused = placement.and_then(|placement| placement.note.as_ref()).filter(|_| until == Until::Moved);
     match (placed, refused) {
         (true, Some(note)) => bail!("`{name}`: {note}"),
-        (placed, _) => Ok((settled && (placed || until == Until::AsSpecified)).then_some(ExitCode::SUCCESS)),
+        (placed, _) => Ok(settled && (placed || until == Until::AsSpecified)),
     }
 }
 
@@ -207,7 +252,7 @@ fn describe(view: &View, name: &str, vm: &Vm) -> String {
         }
         (None, Condition::Waiting) => "no host runs it at the moment".into(),
         (None, _) => match placement.and_then(|placement| placement.primary.as_ref()) {
-            Some(primary) if placement.is_some_and(|placement| placement.boot.is_some()) && vm.register.is_none() => {
+            Some(primary) if placement.is_some_and(|placement| placement.boot == Some(vm.generation())) => {
                 format!("starts on {primary}")
             }
             _ => "no host runs it".into(),

@@ -150,28 +150,35 @@ async fn stop_by_name(name: &str, cluster: ClusterArgs, args: &StopArgs) -> anyh
             stop_at(&args.hosts.addresses().await?, args.grace).await?;
             return Ok(ExitCode::SUCCESS);
         };
-        let runs = managed.view()?.vms.get(name).is_some_and(|vm| vm.runner().is_some());
-        if runs {
+        let before = managed.view()?.vms.get(name).cloned().unwrap_or_default();
+        let runs = before.runner().map(|runner| runner.generation);
+        if runs.is_some() {
             // The agents record how it ended.
             stop_at(&args.hosts.addresses().await?, args.grace).await?;
-            break;
+        } else {
+            let ended = Some("stopped by an operator".to_owned());
+            let number = placement.is.number + 1;
+            let stopped = Placement { ended, crashes: 0, number, wish: None, asked: false, ..placement.is };
+            let placing = Placing {
+                vm: name,
+                instead_of: Some(placement.version),
+                spec_version: spec.version,
+                placement: &stopped,
+                added: BTreeMap::new(),
+            };
+            if managed.writer.place(&placing).await? == Written::Overtaken {
+                managed.renewed().await?;
+                continue;
+            }
         }
-        let ended = Some("stopped by an operator".to_owned());
-        let number = placement.is.number + 1;
-        let stopped = Placement { ended, number, wish: None, asked: false, ..placement.is };
-        let placing = Placing {
-            vm: name,
-            instead_of: Some(placement.version),
-            spec_version: spec.version,
-            placement: &stopped,
-            added: BTreeMap::new(),
-        };
-        match managed.writer.place(&placing).await? {
-            Written::Done => break,
-            Written::Overtaken => managed.renewed().await?,
+        let status = managed.wait(name, &before, Until::Stopped(runs.unwrap_or(0))).await?;
+        // A guest may have booted meanwhile. Or the one that ran has crashed just before it was asked to end, and would
+        // be booted again.
+        let has_booted = managed.view()?.vms.get(name).is_some_and(|vm| vm.runner().is_some());
+        if status != ExitCode::SUCCESS || !(has_booted || (runs.is_some() && spec.is.restart)) {
+            return Ok(status);
         }
     }
-    managed.wait(name, Until::Stopped).await
 }
 
 /// `lockstep pause`.

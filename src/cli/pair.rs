@@ -95,7 +95,7 @@ pub struct PairArgs {
     #[arg(long, value_name = "MS", default_value_t = 1000)]
     pub digest_interval: u64,
     /// Write the reason to this file when this process ends, for programs: a JSON object with `ended` (whether the
-    /// guest has ended) and `text`
+    /// guest has ended), `crashed`, `text` and `output` (the guest's last lines)
     #[arg(long, value_name = "FILE")]
     pub outcome: Option<PathBuf>,
     /// Its web page.
@@ -339,7 +339,7 @@ pub(super) fn with_exit_report(
 ) -> anyhow::Result<ExitCode> {
     let report = match &end {
         Ok((report, _)) => report.clone(),
-        Err(error) => ExitReport { ended: false, text: format!("{error:#}") },
+        Err(error) => ExitReport::failure(format!("{error:#}")),
     };
     if let Some(file) = file
         && let Err(error) = report.write(&file)
@@ -466,12 +466,11 @@ pub(super) async fn run_side(
         listed.end().await;
     }
     let end = end??;
-    let report = ExitReport::from(&end.outcome);
-    note!("{}", report.text);
+    note!("{}", end.report.summary());
     if let (Some(_), Some(log)) = (&end.divergence, &end.log) {
         note!("the log was kept: lockstep replay {}", log.display());
     }
-    Ok((report, exit_status(&end.outcome)))
+    Ok((end.report, exit_status(&end.outcome)))
 }
 
 /// Runs the backup.

@@ -1,30 +1,30 @@
 //! `lockstep protect`, `unprotect` and `forget`: let the cluster's agents manage a VM, or stop them from doing so.
 
-use std::collections::BTreeSet;
-use std::path::Path;
+mod change;
+
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
+use clap::builder::Resettable;
 
+use self::change::Setting;
 use super::agent::label;
 use super::cluster::{ClusterArgs, SIDE_PATIENCE};
-use super::linux_args::{LinuxArgs, check_memory};
+use super::linux_args::{LinuxArgs, warn_of_data_in_memory_for};
 use super::managed::{Managed, Until, order};
-use super::protection::{self, Quorum, ReleaseArgs};
+use super::protection::{Quorum, ReleaseArgs};
 use crate::agent::filter::{Fitting, Wanted};
 use crate::agent::times::Times;
 use crate::arbiter;
 use crate::cluster::placement::Placement;
-use crate::cluster::spec::{Card, Guest, Log, Spec};
+use crate::cluster::records::{Document, Host, MAX_BYTES};
+use crate::cluster::spec::{Card, Spec};
 use crate::cluster::view::{View, Vm};
 use crate::cluster::write::Written;
 use crate::console::control;
 use crate::console::status::Role;
-use crate::disk::spec::DiskSpec;
-use crate::guest;
-use crate::net::spec::NetSpec;
 use crate::process::runtime;
-use crate::replication::{Method, Settings};
+use crate::replication::Method;
 
 /// Let the cluster's agents manage a VM: they start it, protect it, and restore its protection after every loss.
 ///
@@ -35,17 +35,21 @@ use crate::replication::{Method, Settings};
 /// starts a backup for it, and a new one whenever that is lost. (If the VM has a disk, use `--disk` to tell where a
 /// backup finds it.)
 ///
-/// For a VM that the agents manage already: changes the given options and keeps the others. Changes to the guest itself
-/// take effect at its next boot.
+/// For a VM that the agents manage already: changes the given options and keeps the others. `--env` changes one
+/// variable, and `--unset` removes a setting. Changes to the guest, its devices and its times take effect at its next
+/// boot.
 ///
 /// With `--log-quorum`, storage nodes keep the VM's log. If all hosts of the VM are lost, another one restores it from
 /// there, and it goes on where it was.
 ///
-/// The agents boot a VM only once. If all its hosts are lost and it has no log, they do not boot it again (unless it
-/// has `--restart`). First find out whether its disk is intact and whether none of the hosts still runs it. Then boot
-/// it with `--boot-anew`.
+/// Without `--restart`, the agents boot a VM only once. If all its hosts are lost and it has no log, first find out
+/// whether its disk is intact and whether none of the hosts still runs it. Then boot it with `--boot-anew`.
+///
+/// The command fails if the guest cannot boot, or ends within its first second.
 #[derive(Clone, Debug, clap::Args)]
-#[command(mut_arg("release_on", |what| what.requires("log_quorum")))]
+// The VM may have its root image and its disk already.
+#[command(mut_arg("user", |user| user.requires(Resettable::Reset)))]
+#[command(mut_arg("volume", |volume| volume.requires(Resettable::Reset)))]
 pub struct ProtectArgs {
     /// Name of the VM
     #[arg(value_name = "VM")]
@@ -104,10 +108,19 @@ pub struct ProtectArgs {
     /// Use only hosts with this label (`lockstep agent --label`); may be given several times
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
     require: Vec<(String, String)>,
-    /// Boot the VM again automatically after it was lost, as soon as all hosts that may have it are back and report
-    /// that they do not have it
+    /// Boot the VM again automatically after its guest has crashed, or after it was lost
+    ///
+    /// A crash is any end with a status other than 0 that no `lockstep stop` has asked for. The pause before the next
+    /// boot is 1 s, and doubles with each crash in a row up to 64 s. A lost VM boots when all hosts that may have it
+    /// are back and report that they do not have it.
     #[arg(long, value_name = "YES|NO", num_args = 0..=1, default_missing_value = "yes", value_parser = ["yes", "no"])]
     restart: Option<String>,
+    /// Remove settings, before the other options take effect
+    ///
+    /// `program` (then the image's entry point runs), `env=NAME`, `env` (all variables), `workdir`, `user`, `volume`,
+    /// `strace`, `disk`, `net`, `log-quorum`, `primary`, `backup`, `avoid` or `require`.
+    #[arg(long, value_name = "SETTING,…", value_delimiter = ',')]
+    unset: Vec<Setting>,
     /// Boot the guest again after it has ended or was lost. You must be sure that none of its hosts still runs it
     #[arg(long)]
     boot_anew: bool,
@@ -131,6 +144,10 @@ pub struct UnprotectArgs {
     vm: String,
     #[command(flatten)]
     cluster: ClusterArgs,
+    /// Keep the backup, and only end the VM's management by the agents. Unlike `lockstep forget`, this also keeps the
+    /// generation and the events of a VM that does not run
+    #[arg(long)]
+    forget: bool,
     /// Do not wait until the backup is gone
     #[arg(long)]
     no_wait: bool,
@@ -149,114 +166,7 @@ pub struct ForgetArgs {
     cluster: ClusterArgs,
 }
 
-/// Parses the `--net` option.
-fn card(text: &str) -> anyhow::Result<Card> {
-    let (taps, settings): (Vec<&str>, Vec<&str>) = text.split(',').partition(|setting| setting.starts_with("tap="));
-    let tap = taps.first().map(|tap| tap["tap=".len()..].to_owned());
-    let settings = settings.join(",");
-    // Checks the settings in the same way as the host that will use them.
-    let device = if taps.is_empty() { "tap=x".into() } else { taps.join(",") };
-    let whole = if settings.is_empty() { device } else { format!("{device},{settings}") };
-    whole.parse::<NetSpec>().context("--net")?;
-    Ok(Card { tap, settings })
-}
-
-fn on_each_host(what: &str, path: &str) -> anyhow::Result<()> {
-    ensure!(Path::new(path).is_absolute(), "{what}: `{path}` must be an absolute path, which each host has");
-    Ok(())
-}
-
 impl ProtectArgs {
-    /// Applies the given options to `spec`.
-    fn change(&self, spec: &mut Spec) -> anyhow::Result<()> {
-        let options = self.linux.options();
-        ensure!(
-            self.linux.add.is_empty(),
-            "--add is for a program of this host: make a root image that each host gets (lockstep image make), and \
-                 name it with --root"
-        );
-        ensure!(
-            self.linux.root.is_some() || options.is_empty(),
-            "{} is for a Linux program: give its root image as well (--root)",
-            options[0]
-        );
-        if let Some(root) = &self.linux.root {
-            ensure!(self.guest.is_none(), "--root and --guest exclude each other");
-            let root = root.display().to_string();
-            on_each_host("--root", &root)?;
-            let arguments = self.arguments.clone();
-            spec.guest = Some(Guest { name: String::new(), root: Some(root), options, arguments });
-        } else if let Some(name) = &self.guest {
-            guest::check_not_removed(name, &self.arguments)?;
-            if guest::find(name).is_none() {
-                ensure!(
-                    name.contains('/'),
-                    "there is no guest application `{name}`: see `lockstep run --guest list`, or give the path of an \
-                         ELF image"
-                );
-                on_each_host("--guest", name)?;
-            }
-            spec.guest = Some(Guest { name: name.clone(), arguments: self.arguments.clone(), ..Guest::default() });
-        } else if !self.arguments.is_empty() {
-            let Some(guest) = &mut spec.guest else {
-                bail!("a program needs its root image (--root), and arguments need a guest (--guest)")
-            };
-            guest.arguments.clone_from(&self.arguments);
-        }
-        if (self.guest.is_some() || !self.arguments.is_empty())
-            && let Some(guest) = &spec.guest
-            && let Some(app) = guest::find(&guest.name)
-        {
-            app.check(&guest.arguments)?;
-        }
-        if let Some(disk) = &self.disk {
-            let parsed: DiskSpec = disk.parse().context("--disk")?;
-            for file in [&parsed.file].into_iter().filter(|_| parsed.remote.is_none()).chain(&parsed.also) {
-                on_each_host("--disk", &file.display().to_string())?;
-            }
-            spec.disk = Some(disk.clone());
-        }
-        if let Some(net) = &self.net {
-            spec.net = Some(card(net)?);
-        }
-        let usual = if self.linux.root.is_some() { 1024 } else { spec.memory_mib };
-        spec.memory_mib = self.memory.unwrap_or(usual);
-        if spec.guest.as_ref().is_some_and(|guest| guest.root.is_some()) {
-            check_memory(spec.memory_mib)?;
-        }
-        spec.heartbeat_ms = self.heartbeat.unwrap_or(spec.heartbeat_ms);
-        spec.timeout_ms = self.timeout.unwrap_or(spec.timeout_ms);
-        if !Settings::times_are_sane(spec.heartbeat_ms, spec.timeout_ms) {
-            bail!("--timeout must be at least twice --heartbeat, and both above 0");
-        }
-        spec.backups = self.backups.unwrap_or(spec.backups);
-        spec.method = self.protect.unwrap_or(spec.method);
-        if let Some(quorum) = self.log_quorum {
-            spec.log = Some(Log { quorum: quorum.to_string(), release_on: self.release.release_on() });
-        }
-        let disk = spec.disk.as_ref().map(|disk| disk.parse::<DiskSpec>()).transpose().context("--disk")?;
-        protection::check(spec.method, spec.log.as_ref().map(|log| log.release_on), disk.as_ref())?;
-        for (part, option) in [(&mut spec.primary, &self.primary), (&mut spec.backup, &self.backup)] {
-            if option.is_some() {
-                part.clone_from(option);
-            }
-        }
-        if spec.primary.is_some() && spec.primary == spec.backup {
-            bail!("the primary and its backup cannot be on the same host");
-        }
-        if !self.avoid.is_empty() {
-            spec.avoid = self.avoid.iter().filter(|vm| !vm.is_empty()).cloned().collect::<BTreeSet<_>>();
-            ensure!(!spec.avoid.contains(&self.vm), "a VM cannot avoid itself");
-        }
-        if !self.require.is_empty() {
-            spec.require = self.require.iter().cloned().collect();
-        }
-        if let Some(restart) = &self.restart {
-            spec.restart = restart == "yes";
-        }
-        Ok(())
-    }
-
     /// The specification of a VM that was started by hand.
     async fn as_it_runs(&self, vm: &Vm) -> anyhow::Result<Spec> {
         ensure!(
@@ -279,8 +189,13 @@ impl ProtectArgs {
 
 /// Checks whether there are suitable hosts, including those that the user has named, for a VM that does not run yet.
 fn check(view: &View, vm: &str, spec: &Spec) -> anyhow::Result<()> {
+    // Failures with an earlier specification exclude no host.
+    let mut view = view.clone();
+    if let Some(vm) = view.vms.get_mut(vm) {
+        vm.placement = None;
+    }
     let times = Times::default();
-    let fitting = Fitting { view, times: &times };
+    let fitting = Fitting { view: &view, times: &times };
     let wanted = |other| Wanted { vm, spec, other };
     for (named, other) in [(&spec.primary, None), (&spec.backup, spec.primary.as_deref())] {
         if let Some(host) = named {
@@ -317,48 +232,77 @@ async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Result<Written>
     let held = vm.register.as_ref().map_or(0, |claim| claim.generation);
     let runs = vm.runner().is_some() || vm.sides.iter().any(|side| side.role == Role::Waiting);
     let before = vm.spec.as_ref();
-    let mut spec = match before {
-        Some(before) => before.is.clone(),
-        None if runs => args.as_it_runs(vm).await?,
-        None => Spec::default(),
+    let mut running = match before {
+        Some(before) => Some(before.is.clone()),
+        None if runs => Some(args.as_it_runs(vm).await?),
+        None => None,
     };
-    args.change(&mut spec)?;
-    super::linux_args::warn_of_data_in_memory_for(&spec)?;
-    // What the running guest's outputs wait for decides whether another host may restore it.
-    ensure!(
-        spec.log == before.and_then(|before| before.is.log.clone()) || args.boot_anew || (before.is_none() && !runs),
-        "`{name}` gets a log only when it boots: use --log-quorum together with --boot-anew, when it does not run"
-    );
+    let mut wanted = running.as_ref().map(Spec::at_next_boot).unwrap_or_default();
+    args.change(&mut wanted)?;
+    warn_of_data_in_memory_for(&wanted)?;
     let placement = vm.placement.as_ref();
-    let booted = if args.boot_anew {
+    let is_to_boot = vm.runner().is_none()
+        && placement
+            .map_or(!runs && held == 0, |placement| placement.is.boot == Some(held) && placement.is.ended.is_none());
+    let mut booted = None;
+    if args.boot_anew && !(is_to_boot && (runs || is_starting(&view, name, vm))) {
         ensure!(!runs, "`{name}` runs: there is nothing to boot (lockstep vms)");
-        ensure!(spec.guest.is_some(), "`{name}` has no guest: use --root or --guest");
+        ensure!(wanted.guest.is_some(), "`{name}` has no guest: use --root or --guest");
         let number = placement.map_or(0, |placement| placement.is.number) + 1;
-        let anew = Placement { number, boot: Some(held), ..Placement::default() };
-        Some((anew, placement.map(|placement| placement.version)))
-    } else {
-        match (before, vm.register.as_ref()) {
-            (None, Some(claim)) if !runs => bail!(
+        (running, booted) = (None, Some(Placement { number, boot: Some(held), ..Placement::default() }));
+    } else if running.is_none() {
+        if let Some(claim) = &vm.register {
+            bail!(
                 "{} ran `{name}` before (generation {held}), and no host seems to run it now: if this is true, boot \
                      it with --boot-anew and --root or --guest",
                 claim.host_name
-            ),
-            (None, None) if !runs => {
-                ensure!(spec.guest.is_some(), "there is no VM `{name}` yet: name its guest with --root or --guest")
-            }
-            _ => {}
+            );
         }
-        None
-    };
-    if (before.is_none() && !runs) || args.boot_anew {
-        check(&view, name, &spec)?;
+        ensure!(wanted.guest.is_some(), "there is no VM `{name}` yet: name its guest with --root or --guest");
     }
-    let booted = booted.as_ref().map(|(placement, version)| (placement, *version));
+    if running.is_none() || (is_to_boot && !runs) {
+        check(&view, name, &wanted)?;
+    }
+    let spec = match running {
+        None => wanted,
+        Some(mut running) => {
+            // Its owner would believe that the VM survives the loss of all its hosts.
+            ensure!(
+                is_to_boot || wanted.log == running.at_next_boot().log,
+                "`{name}` gets or loses a log only when it boots: use --log-quorum together with --boot-anew, when it \
+                     does not run"
+            );
+            if wanted.guest.is_none() {
+                // It was booted by hand, and these options tell its backups where its devices are.
+                (running.disk, running.net) = (wanted.disk.clone(), wanted.net.clone());
+            }
+            running.until_boot_of(&wanted)
+        }
+    };
+    ensure!(spec.to_bytes().len() <= MAX_BYTES, "the specification of `{name}` is longer than {MAX_BYTES} bytes");
+    let booted = booted.as_ref().map(|booted| (booted, placement.map(|placement| placement.version)));
     Ok(managed.writer.specify(name, (&spec, before.map(|before| before.version)), booted).await?)
+}
+
+/// Whether an agent may be starting the VM's first primary, which is not listed yet. It would boot the old guest, so
+/// only the agents can put a new specification into effect.
+fn is_starting(view: &View, name: &str, vm: &Vm) -> bool {
+    let Some(placement) = vm.placement.as_ref().map(|placement| &placement.is) else { return false };
+    let agent = placement.primary.as_ref().and_then(|primary| view.hosts.get(primary)?.record.as_ref());
+    let has_failed = |agent: &Host| agent.failed.get(name).is_some_and(|failure| failure.number == placement.number);
+    !placement.asked && agent.is_some_and(|agent| !has_failed(agent))
 }
 
 /// Runs `lockstep unprotect`.
 pub fn unprotect(args: UnprotectArgs) -> anyhow::Result<ExitCode> {
+    if args.forget {
+        order(&args.cluster, &args.vm, None, async |managed| {
+            let (spec, placement) = managed.specified(&args.vm)?;
+            Ok(managed.writer.unspecify(&args.vm, spec.version, placement.map(|placement| placement.version)).await?)
+        })?;
+        super::print(&format!("{}: forgotten; its processes keep running, without management\n", args.vm))?;
+        return Ok(ExitCode::SUCCESS);
+    }
     let until = (!args.no_wait).then_some(Until::AsSpecified);
     order(&args.cluster, &args.vm, until, async |managed| {
         let (spec, _) = managed.specified(&args.vm)?;

@@ -12,17 +12,23 @@ use crate::replication::{Method, ReleaseOn};
 /// What the outputs of a VM wait for, if storage nodes keep its log.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReleaseArgs {
-    /// What an output waits for if storage nodes keep the VM's log: `backup`, `quorum` (of the nodes) or `both`
+    /// What an output waits for if storage nodes keep the VM's log: `backup`, `quorum` (of the nodes) or, by default,
+    /// `both`
     ///
     /// With `backup`, a VM that is restored from its log may lack its last moments. This is not possible with a disk,
     /// which could be newer than the VM.
-    #[arg(long, value_name = "WHAT", default_value = "both")]
-    release_on: ReleaseOn,
+    #[arg(long, value_name = "WHAT")]
+    release_on: Option<ReleaseOn>,
 }
 
 impl ReleaseArgs {
     /// What an output waits for.
     pub fn release_on(&self) -> ReleaseOn {
+        self.release_on.unwrap_or(ReleaseOn::Both)
+    }
+
+    /// The same, if the option was given.
+    pub fn given(&self) -> Option<ReleaseOn> {
         self.release_on
     }
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use lockstep_store::catalogue::Known;
 use tempfile::NamedTempFile;
 
@@ -120,11 +120,16 @@ fn restore(args: RestoreArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
         // Without a log, the next generation would only take the VM away from a host that may still run it.
         let known = Known::read(catalogue::open(&args.pair.arbiter)?).await?;
         match known.newest().catalogue.logs.get(name) {
-            Some(log) => ensure!(
-                !log.has_ended,
-                "`{name}` has ended: boot it again with `lockstep primary`. `lockstep restore {name} --at … --as …` \
-                 starts a copy of it as it was before"
-            ),
+            Some(log) if log.has_ended => {
+                note!(
+                    "`{name}` has ended: boot it again with `lockstep primary`. `lockstep restore {name} --at … --as …` \
+                     starts a copy of it as it was before"
+                );
+                // An agent must not try again.
+                let text = "the guest has ended, and its hosts were lost before they told how".into();
+                return Ok((ExitReport { ended: true, text, ..ExitReport::default() }, ExitCode::from(super::FAILED)));
+            }
+            Some(_) => {}
             None => bail!("the storage nodes have no log of a VM `{name}` (lockstep primary --log-quorum)"),
         }
         let settings = Settings {

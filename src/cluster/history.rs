@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::records::{Document, RecordError, VERSION};
+use super::records::{Document, MAX_BYTES, RecordError, VERSION};
 use crate::arbiter::SharedValue;
 use crate::host::events::Event;
 
@@ -67,6 +67,13 @@ impl History {
         let too_many = (self.events.len() + 1).saturating_sub(KEPT);
         self.events.drain(..too_many);
         self.events.push(event.clone());
+        // Nobody could read a longer record. The output of old ends goes first.
+        while self.to_bytes().len() > MAX_BYTES {
+            match self.events.iter_mut().find(|event| !event.output.is_empty()) {
+                Some(oldest) => oldest.output.clear(),
+                None => drop(self.events.remove(0)),
+            }
+        }
     }
 }
 
@@ -86,7 +93,8 @@ pub fn keep(history: &dyn SharedValue, events: &mpsc::Receiver<Event>) {
     }
 }
 
-fn append(events: &dyn SharedValue, event: &Event) -> Result<(), HistoryError> {
+/// Writes one event into a VM's history. May block for seconds.
+pub fn append(events: &dyn SharedValue, event: &Event) -> Result<(), HistoryError> {
     loop {
         let (number, mut history) = History::read(events)?;
         history.append(event);
@@ -115,5 +123,15 @@ mod tests {
             Event { host: "\"".repeat(200), peer: Some("\"".repeat(200)), at_ms: u64::MAX, ..Event::default() };
         let longest = History { events: vec![Event { generation: u64::MAX, ..longest }; KEPT], ..history };
         assert!(History::from_bytes(&longest.to_bytes()).is_ok(), "the longest names fit");
+    }
+
+    #[test]
+    fn a_guest_that_crashes_again_and_again_leaves_a_readable_history() {
+        let (mut history, output) = (History::default(), vec!["ä".repeat(200); 10]);
+        for at_ms in 0..KEPT as u64 {
+            history.append(&Event { at_ms, output: output.clone(), ..Event::default() });
+        }
+        let events = History::from_bytes(&history.to_bytes()).unwrap().events;
+        assert_eq!((events.len(), &events[KEPT - 1].output), (KEPT, &output));
     }
 }

@@ -39,6 +39,13 @@ pub struct Placement {
     pub asked: bool,
     /// How the guest ended, if it has.
     pub ended: Option<String>,
+    /// How many guests in a row have crashed, or were lost and booted again. If it is not 0, the one that has `ended`
+    /// is among them.
+    pub crashes: u32,
+    /// The last generation that was lost with all its replicas. Each such loss is one event.
+    pub lost: Option<u64>,
+    /// Why the guest does not boot, when a host has failed at it repeatedly and no other one is left to try.
+    pub boot_error: Option<String>,
     /// A message for the operator about the last change.
     pub note: Option<String>,
 }
@@ -94,6 +101,9 @@ impl Default for Placement {
             out: Vec::new(),
             asked: false,
             ended: None,
+            crashes: 0,
+            lost: None,
+            boot_error: None,
             note: None,
         }
     }
@@ -109,6 +119,11 @@ impl Placement {
     /// The hosts that run or protect the VM, or are to.
     pub fn hosts(&self) -> impl Iterator<Item = &String> {
         [&self.primary, &self.backup, &self.leaving].into_iter().flatten()
+    }
+
+    /// Whether the guest has ended by a crash.
+    pub fn has_crashed(&self) -> bool {
+        self.ended.is_some() && self.crashes > 0
     }
 
     /// Whether the placement uses a host.

@@ -87,7 +87,8 @@ pub struct Host {
     pub sides: Vec<String>,
     /// Failed starts, by VM.
     pub failed: BTreeMap<String, Failure>,
-    /// Guests that ended on the host, by themselves or on an operator's request, by VM.
+    /// Guests that ended on the host, by themselves or on an operator's request, by VM. An end is listed until the
+    /// VM's placement has it.
     pub ended: BTreeMap<String, GuestEnd>,
     /// VMs that have no process on the host, with the number of the placement that asked. Nothing was started for them
     /// since.
@@ -112,6 +113,8 @@ pub struct GuestEnd {
     pub boot: Option<u64>,
     /// How it ended, as text.
     pub text: String,
+    /// Whether it failed although nobody had asked it to end.
+    pub crashed: bool,
 }
 
 /// What is wrong with a record.

@@ -8,6 +8,9 @@ use super::records::{Document, VERSION};
 use crate::replication::{Method, ReleaseOn};
 
 /// A VM that the cluster's agents run and protect.
+///
+/// Its [`BootSettings`] are those of the guest that runs, or that was last to boot: backups, restores and the choice of
+/// hosts depend on them. Changes to them wait in `next_boot`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Spec {
@@ -40,8 +43,25 @@ pub struct Spec {
     pub primary: Option<String>,
     /// The preferred host for the first backup.
     pub backup: Option<String>,
-    /// Whether the agents boot the VM again when it is certain that all its hosts have lost it.
+    /// Whether the agents boot the VM again after its guest has crashed, and when it is certain that all its hosts have
+    /// lost it.
     pub restart: bool,
+    /// The settings for the next boot, if they differ.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_boot: Option<Box<BootSettings>>,
+}
+
+/// The part of a [`Spec`] that cannot change while a guest lives.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BootSettings {
+    guest: Option<Guest>,
+    memory_mib: u64,
+    disk: Option<String>,
+    net: Option<Card>,
+    heartbeat_ms: u64,
+    timeout_ms: u64,
+    method: Method,
+    log: Option<Log>,
 }
 
 /// How a guest is booted.
@@ -105,7 +125,57 @@ impl Default for Spec {
             primary: None,
             backup: None,
             restart: false,
+            next_boot: None,
         }
+    }
+}
+
+impl Spec {
+    fn boot_settings(&self) -> BootSettings {
+        let Spec { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log, .. } = self.clone();
+        BootSettings { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log }
+    }
+
+    fn with(&self, settings: BootSettings, next_boot: Option<Box<BootSettings>>) -> Spec {
+        let BootSettings { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log } = settings;
+        Spec { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log, next_boot, ..self.clone() }
+    }
+
+    /// The specification from the next boot on.
+    pub fn at_next_boot(&self) -> Spec {
+        self.with(self.next_boot.as_deref().cloned().unwrap_or_else(|| self.boot_settings()), None)
+    }
+
+    /// The specification that is `wanted` from the next boot on, and keeps this one's boot settings until then.
+    pub fn until_boot_of(&self, wanted: &Spec) -> Spec {
+        let (now, next) = (self.boot_settings(), wanted.boot_settings());
+        let next_boot = (next != now).then(|| Box::new(next));
+        wanted.with(now, next_boot)
+    }
+
+    /// Whether the agents are to boot the VM again by themselves, and know how.
+    pub fn restarts(&self) -> bool {
+        self.restart && self.next_boot.as_ref().map_or(&self.guest, |next| &next.guest).is_some()
+    }
+
+    /// What the next boot changes, for people.
+    pub fn pending_changes(&self) -> Vec<&'static str> {
+        let Some(next) = &self.next_boot else { return Vec::new() };
+        let [old, new] = [&self.guest, &next.guest].map(|guest| guest.clone().unwrap_or_default());
+        let changes = [
+            ("guest", old.name != new.name),
+            ("root image", old.root != new.root),
+            ("program", old.arguments != new.arguments),
+            ("program's options", old.options != new.options),
+            ("memory", self.memory_mib != next.memory_mib),
+            ("disk", self.disk != next.disk),
+            ("network card", self.net != next.net),
+            ("heartbeat", self.heartbeat_ms != next.heartbeat_ms),
+            ("time-out", self.timeout_ms != next.timeout_ms),
+            ("method of protection", self.method != next.method),
+            ("log", self.log != next.log),
+        ];
+        changes.into_iter().filter_map(|(what, differs)| differs.then_some(what)).collect()
     }
 }
 
@@ -133,5 +203,15 @@ mod tests {
         assert_eq!(short, Spec { memory_mib: 7, ..Spec::default() });
         // A record without a version has this program's version: no other was ever written.
         assert!(Spec::from_bytes(br#"{"version":2}"#).is_err());
+    }
+
+    #[test]
+    fn a_reader_that_knows_no_next_boot_sees_the_running_guest() {
+        let running = Spec { disk: Some("/old".into()), ..Spec::default() };
+        let wanted = Spec { disk: Some("/new".into()), memory_mib: 128, backups: 0, ..running.clone() };
+        let both = Spec::from_bytes(&running.until_boot_of(&wanted).to_bytes()).unwrap();
+        assert_eq!(Spec { next_boot: None, ..both.clone() }, Spec { backups: 0, ..running.clone() });
+        assert_eq!((both.at_next_boot(), both.pending_changes()), (wanted, vec!["memory", "disk"]));
+        assert_eq!(both.until_boot_of(&running), running, "a change that is taken back");
     }
 }

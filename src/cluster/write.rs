@@ -184,6 +184,20 @@ impl Writer {
         .await
     }
 
+    /// Deletes these versions of a VM's specification and placement, and nothing else.
+    pub async fn unspecify(&self, vm: &str, spec: i32, placement: Option<i32>) -> Result<Written, ClusterError> {
+        let path = self.paths.spec(vm);
+        self.ask(&path, async |session| {
+            let mut transaction = session.client.new_multi_writer();
+            transaction.add_delete(&path, Some(spec))?;
+            if let Some(version) = placement {
+                transaction.add_delete(&self.paths.placement(vm), Some(version))?;
+            }
+            commit(transaction).await
+        })
+        .await
+    }
+
     /// Deletes a VM's specification and placement. If the VM has no replicas, deletes all its data, unless a replica
     /// has appeared or the register has changed since `vm` was read.
     pub async fn forget(&self, name: &str, vm: &Vm) -> Result<Written, ClusterError> {

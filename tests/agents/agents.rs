@@ -8,6 +8,8 @@
 //! - an agent never selects a host that was just lost or has another kind of processor;
 //! - only one agent acts for a VM;
 //! - a VM is never booted again while a host still has its state;
+//! - a guest that has ended is booted again only after a crash, if its owner wants that, and after a pause;
+//! - new backups get the settings of the guest that runs, whatever was changed for its next boot;
 //! - a VM is not restored from its log while a host runs it whose outputs do not wait for the log.
 //!
 //! When all hosts are back, every VM is protected again, and then the agents do nothing more.
@@ -17,7 +19,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::agent_simulator::world::{InjectedBug, World};
+use crate::agent_simulator::world::{InjectedBug, ROUND_NS, World};
 use crate::common::{Random, count_from, seed};
 use lockstep::agent::decide;
 use lockstep::agent::scheduler::Act;
@@ -114,6 +116,8 @@ fn run(seed: u64, injected_bug: InjectedBug) -> World {
             14 => world.wish(&mut random),
             15 => world.boot_what_is_lost(),
             16..19 => world.sleep_where_one_boots(),
+            19 => world.end_a_guest(&mut random),
+            20 => world.change_a_vm(&mut random),
             _ => {}
         }
         world.turn(&mut random, sees);
@@ -151,9 +155,16 @@ fn whatever_happens_everything_is_protected_again() {
     println!("{runs} runs of {TROUBLE} rounds of trouble and {PEACE} of peace: {seen:?}");
     // Some events are rare, and are only expected after many runs.
     let rare: &[&str] = if runs < 300 { &[] } else { &["deeds that were not confirmed"] };
-    for what in
-        ["take-overs", "switches", "writes that were overtaken", "sides that left", "VMs restored"].iter().chain(rare)
-    {
+    let common = [
+        "take-overs",
+        "switches",
+        "writes that were overtaken",
+        "sides that left",
+        "VMs restored",
+        "guests that crashed",
+        "specifications that took effect",
+    ];
+    for what in common.iter().chain(rare) {
         assert!(seen.get(what).is_some_and(|count| *count > 0), "never: {what}");
     }
 }
@@ -168,9 +179,11 @@ fn mistakes_are_found() {
             hook(found);
         }
     }));
-    for injected_bug in [InjectedBug::NoReservations, InjectedBug::NoRegister] {
-        // The search begins where both were found last.
-        let found = (27..227).find(|&seed| std::panic::catch_unwind(|| run(seed, injected_bug)).is_err());
+    for (injected_bug, first) in
+        [(InjectedBug::NoReservations, 37), (InjectedBug::NoRegister, 129), (InjectedBug::EarlyChange, 28)]
+    {
+        // The search begins where it was found last.
+        let found = (first..first + 200).find(|&seed| std::panic::catch_unwind(|| run(seed, injected_bug)).is_err());
         println!("{injected_bug:?}: found by seed {found:?}");
         assert!(found.is_some(), "{injected_bug:?} was not found");
     }
@@ -259,4 +272,34 @@ fn a_vm_that_is_lost_right_after_it_was_restored_is_restored_again() {
     });
     let placed = placed.expect("it is placed");
     assert_eq!((placed.restore, placed.asked, placed.primary.as_deref()), (Some(2), false, Some("a")));
+}
+
+/// The pause after a crash doubles up to a limit, and a guest that has run for a minute starts again with the first.
+#[test]
+fn a_guest_that_keeps_crashing_waits_longer_each_time() {
+    let host = Host { name: "a".into(), capacity_mib: 64, ..Host::default() };
+    let guest = Some(Guest { name: "kv".into(), ..Guest::default() });
+    let spec = Spec { guest, backups: 0, restart: true, ..Spec::default() };
+    let (mut world, mut random) = (World::new(&[host], &[("vm".into(), spec)], InjectedBug::None), Random::new(1));
+    let mut pause_after = |(rounds, is_killed): (u64, bool)| {
+        while world.is_settled().is_err() {
+            world.turn(&mut random, 100);
+            assert!(world.round < 100_000, "it does not boot");
+        }
+        (0..rounds).for_each(|_| world.turn(&mut random, 100));
+        let booted = world.view().vms["vm"].placement.as_ref().unwrap().is.boot;
+        if is_killed {
+            world.kill_one(&mut random)
+        } else {
+            world.end_guest("vm", true)
+        }
+        let is_down = |_: &u64| {
+            world.turn(&mut random, 100);
+            world.view().vms["vm"].placement.as_ref().unwrap().is.boot == booted
+        };
+        (0..10_000).take_while(is_down).count() as u64 * ROUND_NS / 1_000_000_000
+    };
+    assert_eq!([(5, false); 8].map(&mut pause_after), [1, 2, 4, 8, 16, 32, 64, 64]);
+    assert_eq!([(610, false), (5, false)].map(&mut pause_after), [1, 2]);
+    assert_eq!([(610, true), (5, true), (5, true)].map(pause_after), [0, 1, 2], "its process dies instead");
 }

@@ -65,3 +65,15 @@ pub fn postgres_program(name: &str) -> String {
     let newest: PathBuf = versions.flatten().map(|version| version.path()).max().expect("a version of it");
     newest.join("bin").join(name).display().to_string()
 }
+
+/// Makes a root image in `directory` with Debian's static busybox as `/bin/busybox` and `/bin/sh`, and these files.
+pub fn busybox_image(directory: &Path, name: &str, files: &[(&str, &str)]) -> String {
+    let (root, image) = (directory.join(name), directory.join(format!("{name}.img")).display().to_string());
+    fs::create_dir_all(root.join("bin")).expect("a directory");
+    fs::copy("/usr/bin/busybox", root.join("bin/busybox")).expect("busybox-static is installed");
+    std::os::unix::fs::symlink("busybox", root.join("bin/sh")).expect("a link");
+    files.iter().for_each(|(name, text)| fs::write(root.join(name), text).expect("a file"));
+    let make = process::lockstep(["image", "make", &image, &root.display().to_string()]);
+    process::Process::start("image", make, None).and_then(process::Process::succeeds).unwrap();
+    image
+}

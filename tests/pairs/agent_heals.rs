@@ -6,96 +6,22 @@
 //! nothing and starts nothing twice.
 
 use std::process::Command;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use crate::agent_cluster::{Cluster, HOSTS};
 use crate::common::console::Console;
 use crate::common::linux::redis_image;
 use crate::common::load::{Job, Load};
-use crate::common::pair::needs_kvm;
 use crate::common::{Random, eventually, seed};
 use lockstep::cluster::view::{Condition, View};
-use lockstep::testbed::agents::Agents;
 use lockstep::testbed::process::program;
 use lockstep::testbed::store::{Node, address};
 use nix::sys::signal::Signal;
 use tokio::sync::watch;
 
-const HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
-
 /// A guest that prints a checksum of its input, and also prints by itself. The timeout is longer than in production,
 /// because the tests share two processors.
 const PROTECT: &str = "protect vm --memory 32 --timeout 1000 --guest transcript -- tick";
-
-/// Only one cluster runs at a time: several on two processors would mostly test the scheduler.
-static TURN: Mutex<()> = Mutex::new(());
-
-struct Cluster {
-    agents: Agents,
-    _turn: MutexGuard<'static, ()>,
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("{}", self.agents.logs());
-        }
-    }
-}
-
-impl Cluster {
-    /// Starts `arbiters` arbiters and an agent on each host.
-    #[track_caller]
-    fn start(arbiters: usize, capacity_mib: u64) -> Cluster {
-        needs_kvm();
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        Cluster { agents: Agents::start(arbiters, &HOSTS, capacity_mib).unwrap(), _turn: turn }
-    }
-
-    /// Starts an arbiter and an agent on each of these hosts.
-    #[track_caller]
-    fn of(hosts: &[&'static str], capacity_mib: u64) -> Cluster {
-        needs_kvm();
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        Cluster { agents: Agents::start(1, hosts, capacity_mib).unwrap(), _turn: turn }
-    }
-
-    /// Runs a command that must succeed, and returns its output.
-    #[track_caller]
-    fn does(&self, words: &str) -> String {
-        self.agents.does(words).unwrap()
-    }
-
-    /// Runs a command that must be refused, and returns its error message.
-    #[track_caller]
-    fn refuses(&self, words: &str) -> String {
-        let output = self.agents.lockstep(words).unwrap();
-        assert_eq!(output.status.code(), Some(1), "lockstep {words}: {output:?}");
-        String::from_utf8_lossy(&output.stderr).into_owned()
-    }
-
-    /// Waits until `look` returns a value for the records.
-    #[track_caller]
-    fn sees<T>(&self, what: &str, look: impl Fn(&View) -> Option<T>) -> T {
-        self.agents.sees(what, look).unwrap()
-    }
-
-    /// Waits until the current agent of a host is in the records.
-    #[track_caller]
-    fn lists(&self, host: &str) {
-        self.sees(&format!("{host} is listed"), |view| self.agents.is_listed(view, host).then_some(()));
-    }
-
-    /// Waits until a VM is protected and has exactly two hosts, neither of which is `but`. Returns its primary and its
-    /// backup.
-    #[track_caller]
-    fn protected(&self, vm: &str, but: Option<&str>) -> [&'static str; 2] {
-        self.sees(&format!("{vm} is protected, not by {but:?}"), |view| {
-            let found = self.agents.hosts_of(view.vms.get(vm)?)?;
-            (!found.iter().any(|host| Some(*host) == but)).then_some(found)
-        })
-    }
-}
 
 /// The console ports of a VM's hosts.
 fn consoles(view: &View) -> Option<Vec<String>> {
@@ -280,7 +206,17 @@ fn a_person_moves_it_and_takes_it_back() {
     cluster.agents.signal_replicas(protector, Signal::SIGKILL);
     assert_eq!(cluster.sees("it runs alone", alone), runner);
     assert!(cluster.refuses("unprotect vm").contains("`vm` is not managed by the agents"));
+
+    // `unprotect --forget` keeps the backup, and the generation of a VM that does not run.
+    cluster.does("protect vm");
+    let hosts = cluster.protected("vm", None);
+    cluster.does("unprotect vm --forget");
+    cluster.sees("this VM is not managed", forgotten);
+    assert_eq!(cluster.protected("vm", None), hosts);
+    cluster.does("protect vm");
     cluster.does("stop vm");
+    cluster.does("unprotect vm --forget");
+    cluster.sees("only its register is left", |view| forgotten(view).and(view.vms["vm"].register.clone()));
 }
 
 #[test]

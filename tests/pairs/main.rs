@@ -8,6 +8,9 @@ mod net;
 #[path = "../recording/mod.rs"]
 mod recording;
 
+mod agent_changes;
+mod agent_cluster;
+mod agent_ends;
 mod agent_heals;
 mod arbiter_lost;
 mod asked_during_switch;

@@ -33,17 +33,44 @@ pub trait RoleChange<S, L> {
 pub struct RoleSwitch<S, L, T> {
     mode: Mode<S, L>,
     role_change: T,
+    circumstances: Circumstances,
+}
+
+/// What explains the end of a guest, besides its status. Both hosts of a pair know it.
+#[derive(Debug, Default)]
+pub struct Circumstances {
+    /// Whether the guest's power button was pressed since its last reset.
+    pub was_asked_to_end: bool,
+    /// The newest output of its console and the newest reports of its kernel, in their order.
+    pub output: Vec<u8>,
+}
+
+impl Circumstances {
+    /// At least this much of the output is kept, in bytes.
+    const KEPT: usize = 16 << 10;
+
+    fn add(&mut self, bytes: &[u8]) {
+        self.output.extend_from_slice(bytes);
+        if self.output.len() > 2 * Self::KEPT {
+            self.output.drain(..self.output.len() - Self::KEPT);
+        }
+    }
 }
 
 impl<S: Source, L: Log, T: RoleChange<S, L>> RoleSwitch<S, L, T> {
     /// Starts as the backup.
     pub fn replaying(replay: Replayer<S>, role_change: T) -> Self {
-        RoleSwitch { mode: Mode::Replaying(replay), role_change }
+        RoleSwitch { mode: Mode::Replaying(replay), role_change, circumstances: Circumstances::default() }
     }
 
     /// Starts as the primary.
     pub fn recording(live: Recorder<L>, role_change: T) -> Self {
-        RoleSwitch { mode: Mode::Recording(live), role_change }
+        RoleSwitch { mode: Mode::Recording(live), role_change, circumstances: Circumstances::default() }
+    }
+
+    /// Takes the circumstances of the guest's end.
+    pub fn take_circumstances(&mut self) -> Circumstances {
+        std::mem::take(&mut self.circumstances)
     }
 
     /// From replaying to recording, at the end of the log.
@@ -117,6 +144,9 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> Inputs for RoleSwitch<S, L, T> {
 
     fn event(&mut self, at: ExecutionPoint, ready: Readiness) -> Result<Option<Event>, Halt> {
         let event = self.call(at, |replay| replay.event(at, ready), |live| live.event(at, ready))?;
+        if let Some(Event::Control(control @ (Control::PowerButton | Control::Reset))) = &event {
+            self.circumstances.was_asked_to_end = *control == Control::PowerButton;
+        }
         if event == Some(Event::Control(Control::Switch)) && matches!(self.mode, Mode::Recording(_)) {
             self.follow(at)?;
         }
@@ -130,6 +160,7 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> Inputs for RoleSwitch<S, L, T> {
 
 impl<S: Source, L: Log, T: RoleChange<S, L>> Outputs for RoleSwitch<S, L, T> {
     fn console(&mut self, at: ExecutionPoint, bytes: &[u8]) -> Result<(), Halt> {
+        self.circumstances.add(bytes);
         self.call(at, |replay| replay.console(at, bytes), |live| live.console(at, bytes))
     }
 
@@ -153,6 +184,7 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> Outputs for RoleSwitch<S, L, T> {
     }
 
     fn report(&mut self, text: &str) {
+        self.circumstances.add(format!("\n{text}\n").as_bytes());
         // During a replay, the host that ran the guest live has already passed the report on.
         if let Mode::Recording(live) = &mut self.mode {
             live.report(text);

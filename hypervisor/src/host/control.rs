@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use tokio::sync::{Notify, broadcast, mpsc, oneshot, watch};
 
-use super::events::Event;
+use super::events::{Event, What};
+use super::exit_report::ExitReport;
 use super::outgoing::Totals;
 use crate::console::buffer::ConsoleBuffer;
 use crate::console::server::{ControlError, ControlHandler, Pending, Requester};
@@ -161,6 +162,24 @@ impl HostControl {
                 waits_for.clone_from(&status.waits_for);
             }
             changed
+        });
+    }
+
+    /// Makes the guest's end an event, unless the other host has run the guest and does so.
+    pub(super) fn report_end(&self, report: &ExitReport) {
+        if !report.ended || !self.live.load(SeqCst) {
+            return;
+        }
+        let status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        // This fails if there is no receiver.
+        let _ = self.events.send(Event {
+            at_ms: wall_clock_ns() / 1_000_000,
+            host: status.host.clone(),
+            generation: status.generation,
+            what: if report.crashed { What::Crashed } else { What::Ended },
+            reason: Some(report.text.clone()),
+            output: report.output.clone(),
+            ..Event::default()
         });
     }
 

@@ -1,6 +1,6 @@
 //! The events of a VM that matter to people: which host runs it, which one protects it, and what changed that.
 //!
-//! Events are derived from the status: a change of a replica's phase is one event or none.
+//! Most events are derived from the status: a change of a replica's phase is one event or none.
 
 use std::fmt;
 
@@ -27,6 +27,12 @@ pub struct Event {
     /// The volume that the event is about.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeStatus>,
+    /// Why the VM has ended or was lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// The last lines of a guest that has ended: its console and its kernel's reports.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub output: Vec<String>,
 }
 
 /// The kind of event.
@@ -49,6 +55,12 @@ pub enum What {
     DiskDegraded,
     /// It has all its copies again.
     DiskProtected,
+    /// The guest has ended: successfully, or because it was asked to.
+    Ended,
+    /// The guest has failed although nobody had asked it to end.
+    Crashed,
+    /// No replica of the VM is left. An agent reports this for the host that ran it last.
+    Lost,
     /// An event of a later version of this program.
     #[default]
     #[serde(other)]
@@ -103,6 +115,7 @@ impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let peer = self.peer.as_deref().unwrap_or("the other host");
         let volume = self.volume.as_ref().map(|volume| format!(": {volume}")).unwrap_or_default();
+        let reason = self.reason.as_deref().unwrap_or("for an unknown reason");
         match self.what {
             What::Started => f.write_str("started, unprotected"),
             What::Protected => write!(f, "protected by {peer}"),
@@ -113,6 +126,9 @@ impl fmt::Display for Event {
             What::Switched => write!(f, "took over from {peer} as asked, protected by it"),
             What::DiskDegraded => write!(f, "has a degraded disk{volume}"),
             What::DiskProtected => write!(f, "has a protected disk again{volume}"),
+            What::Ended => write!(f, "ended: {reason}"),
+            What::Crashed => write!(f, "crashed: {reason}"),
+            What::Lost => write!(f, "lost: {reason}"),
             What::Unknown => f.write_str("an event that this version of lockstep does not know"),
         }
     }

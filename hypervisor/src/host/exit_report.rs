@@ -7,10 +7,20 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::Outcome;
+use crate::console::buffer::exit_code;
+use crate::execution::role_switch::Circumstances;
 use crate::replication::StopReason;
 
 /// An agent reads no more of a report, because a guest may have taken control of the process that wrote it.
 const MAX_BYTES: u64 = 64 << 10;
+
+/// How many lines of a guest's output are kept after its end, and how many characters of each.
+const LAST_LINES: usize = 10;
+const LINE_CHARS: usize = 200;
+
+/// How many of these lines a summary has, and its most characters.
+const SUMMARY_LINES: usize = 3;
+const SUMMARY_CHARS: usize = 800;
 
 /// How a host ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,20 +29,68 @@ pub struct ExitReport {
     pub ended: bool,
     /// The result as text.
     pub text: String,
+    /// Whether the guest has failed although nobody had asked it to end.
+    #[serde(default)]
+    pub crashed: bool,
+    /// The last lines of a guest that has ended: its console and its kernel's reports.
+    #[serde(default)]
+    pub output: Vec<String>,
 }
 
 impl From<&Outcome> for ExitReport {
     fn from(outcome: &Outcome) -> Self {
-        match outcome {
-            Outcome::Ended(reason) => ExitReport { ended: true, text: reason.to_string() },
-            Outcome::Stopped(reason) => {
-                ExitReport { ended: *reason == StopReason::Ended, text: format!("stopped: {reason}") }
-            }
-        }
+        let (ended, text) = match outcome {
+            Outcome::Ended(reason) => (true, reason.to_string()),
+            Outcome::Stopped(reason) => (*reason == StopReason::Ended, format!("stopped: {reason}")),
+        };
+        ExitReport { ended, text, ..ExitReport::default() }
     }
 }
 
+/// The last lines that are not empty, without control characters: they are shown on operators' terminals.
+fn last_lines(output: &[u8]) -> Vec<String> {
+    let printable = |line: &str| -> String {
+        let characters = line.chars().map(|character| if character == '\t' { ' ' } else { character });
+        characters.filter(|character| !character.is_control()).take(LINE_CHARS).collect()
+    };
+    let output = String::from_utf8_lossy(output);
+    let lines = output.lines().rev().map(printable).filter(|line| !line.trim().is_empty());
+    let mut lines: Vec<String> = lines.take(LAST_LINES).collect();
+    lines.reverse();
+    lines
+}
+
 impl ExitReport {
+    /// The report of a host that had a guest.
+    pub(super) fn of(outcome: &Outcome, circumstances: &Circumstances) -> Self {
+        let mut report = ExitReport::from(outcome);
+        if let Outcome::Ended(reason) = outcome {
+            report.output = last_lines(&circumstances.output);
+            match exit_code(reason) {
+                0 => {}
+                // Programs end with all kinds of status after SIGTERM.
+                _ if circumstances.was_asked_to_end => report.text += ", after it was asked to stop",
+                _ => report.crashed = true,
+            }
+        }
+        report
+    }
+
+    /// The report of a host that has ended without its guest.
+    pub fn failure(text: String) -> Self {
+        ExitReport { text, ..ExitReport::default() }
+    }
+
+    /// The result in one line; after a crash, with the end of the output.
+    pub fn summary(&self) -> String {
+        let last = &self.output[self.output.len().saturating_sub(SUMMARY_LINES)..];
+        let summary = match self.crashed && !last.is_empty() {
+            true => format!("{} (last output: {})", self.text, last.join(" / ")),
+            false => self.text.clone(),
+        };
+        summary.chars().take(SUMMARY_CHARS).collect()
+    }
+
     /// Writes the report to a file.
     pub fn write(&self, file: &Path) -> io::Result<()> {
         write_atomically(file, &serde_json::to_vec(self)?)
@@ -66,11 +124,21 @@ mod tests {
         let file = directory.path().join("vm.outcome");
         assert_eq!(ExitReport::read(&file), None);
         for text in ["stopped: by the operator", "the guest has ended"] {
-            let end = ExitReport { ended: text.contains("ended"), text: text.into() };
+            let end = ExitReport { ended: text.contains("ended"), text: text.into(), ..ExitReport::default() };
             end.write(&file).unwrap();
             assert_eq!(ExitReport::read(&file), Some(end));
         }
         std::fs::write(&file, "{").unwrap();
         assert_eq!(ExitReport::read(&file), None);
+        std::fs::write(&file, r#"{"ended":false,"text":"of an earlier version"}"#).unwrap();
+        assert_eq!(ExitReport::read(&file), Some(ExitReport::failure("of an earlier version".into())));
+    }
+
+    #[test]
+    fn the_last_lines_are_few_short_and_printable() {
+        assert_eq!(last_lines(b"a\tb\r\n\r\n\x1b[2Jc\xff"), ["a b", "[2Jc\u{fffd}"]);
+        let many: String = (0..100).map(|line| format!("{line}{}\n", "x".repeat(1000))).collect();
+        let lines = last_lines(many.as_bytes());
+        assert_eq!((lines.len(), &lines[0][..3], lines[0].len()), (LAST_LINES, "90x", LINE_CHARS));
     }
 }

@@ -22,7 +22,7 @@ use super::{HostError, system};
 use crate::disk::DiskError;
 use crate::execution::recorder::{Log, Recorder};
 use crate::execution::replayer::Replayer;
-use crate::execution::role_switch::{RoleChange, RoleSwitch};
+use crate::execution::role_switch::{Circumstances, RoleChange, RoleSwitch};
 use crate::log::codec::Encoder;
 use crate::machine::Machine;
 use crate::machine::execution_point::ExecutionPoint;
@@ -106,6 +106,8 @@ struct Shared {
     clock: PrimaryClock,
     /// Set when this host may go live: where the log's encoder continues, and the generation.
     permission: Mutex<Option<(Encoder, u64)>>,
+    /// Set before the guest's end is reported.
+    circumstances: Mutex<Circumstances>,
 }
 
 /// The machine, as its driver uses it.
@@ -162,7 +164,12 @@ impl Guest {
         + Send
         + 'static,
     ) -> Result<Self, HostError> {
-        let shared = Arc::new(Shared { environment, clock: PrimaryClock::default(), permission: Mutex::default() });
+        let shared = Arc::new(Shared {
+            environment,
+            clock: PrimaryClock::default(),
+            permission: Mutex::default(),
+            circumstances: Mutex::default(),
+        });
         let (sender, reports) = mpsc::unbounded_channel();
         let (boot, safepoints, pages) = (machine.boot().clone(), machine.safepoints(), machine.pages());
         let role_change =
@@ -173,6 +180,8 @@ impl Guest {
                 let run = || {
                     let mut interface = make_interface(&shared, role_change);
                     let done = machine.run(&mut interface);
+                    *shared.circumstances.lock().unwrap_or_else(PoisonError::into_inner) =
+                        interface.take_circumstances();
                     if let (Ok(_), Some(disk)) = (&done, &shared.environment.backends.disk) {
                         super::backends::finish_disk(disk);
                     }
@@ -188,6 +197,11 @@ impl Guest {
             .map_err(system("start the vCPU thread"))?
         };
         Ok(Guest { boot, safepoints, pages, mode, ended: None, position: None, shared, thread: Some(thread), reports })
+    }
+
+    /// Takes the circumstances of the guest's end.
+    pub fn take_circumstances(&self) -> Circumstances {
+        std::mem::take(&mut self.shared.circumstances.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// The events and the log of a live machine.
@@ -297,7 +311,7 @@ struct HostRoleChange {
 
 impl RoleChange<IncomingSource, OutgoingLog> for HostRoleChange {
     fn go_live(&mut self, replay: Replayer<IncomingSource>, _: ExecutionPoint) -> Result<Recorder<OutgoingLog>, Halt> {
-        let Shared { environment, clock, permission } = &*self.shared;
+        let Shared { environment, clock, permission, .. } = &*self.shared;
         let permission = permission.lock().unwrap_or_else(PoisonError::into_inner).take();
         let (encoder, generation) = permission.unwrap_or_default();
         // Do this on the vCPU thread, which may block while it waits for an image.

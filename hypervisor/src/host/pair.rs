@@ -14,7 +14,8 @@ use super::arbiter_client::{ArbiterClient, Times};
 use super::backends::HostBackends;
 use super::channel::Listener;
 use super::control::HostControl;
-use super::guest::Recording;
+use super::exit_report::ExitReport;
+use super::guest::{Guest, Recording};
 use super::machine_log::NewLog;
 use super::outgoing::Outgoing;
 use super::state::{HostState, NextRole};
@@ -74,6 +75,8 @@ pub enum Start {
 pub struct PairEnd {
     /// The result.
     pub outcome: Outcome,
+    /// The same, for whoever has started this host.
+    pub report: ExitReport,
     /// The first difference, if this host was a backup and its execution differed from the log.
     pub divergence: Option<Box<Divergence>>,
     /// The copy of the log, if there is a complete one.
@@ -134,7 +137,9 @@ async fn run_roles(host: &mut HostState, start: Start, rejoin: bool) -> Result<(
             NextRole::Primary(protocol) => primary::Driver::survivor(host, protocol)?.drive().await?,
             NextRole::Backup(protocol) => backup::Driver::handed_over(host, protocol).drive().await?,
             NextRole::Over
-                if rejoin && matches!(host.stopped, Some(StopReason::Lost { .. } | StopReason::Fenced { .. })) =>
+                if rejoin
+                    && host.stop_by.is_none()
+                    && matches!(host.stopped, Some(StopReason::Lost { .. } | StopReason::Fenced { .. })) =>
             {
                 tracing::warn!("the machine runs on another host; joining as its backup");
                 host.stopped = None;
@@ -175,12 +180,14 @@ async fn finish(mut host: HostState, result: Result<(), HostError>) -> Result<Pa
         host.connection = None;
     }
     let outcome = outcome(&host);
+    let report = ExitReport::of(&outcome, &host.guest.as_ref().map(Guest::take_circumstances).unwrap_or_default());
+    host.control.report_end(&report);
     if let Some(guest) = host.guest.take() {
         guest.stop().await;
     }
     let log = host.log_copy.take().and_then(|copy| copy.close(host.divergence.is_some()));
     result?;
-    Ok(PairEnd { outcome, divergence: host.divergence, log })
+    Ok(PairEnd { outcome, report, divergence: host.divergence, log })
 }
 
 /// The result of a host of a pair.

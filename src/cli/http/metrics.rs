@@ -8,6 +8,7 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
+use crate::cluster::view::Vm;
 use crate::console::status::{Role, Status};
 
 /// The type of the text that [`Metrics::text`] returns.
@@ -78,6 +79,20 @@ impl Collector for Metrics {
 
 fn seconds(ns: u64) -> f64 {
     ns as f64 / 1e9
+}
+
+/// Adds what the cluster's records say about a VM. These metrics stay when no host runs it.
+pub fn of_vm(metrics: &mut Metrics, name: &str, vm: &Vm) {
+    let placement = vm.placement.as_ref().map(|placement| &placement.is);
+    let is_stopped = placement.is_some_and(|placement| placement.ended.is_some() && !placement.has_crashed());
+    let crashes = placement.map_or(0, |placement| placement.crashes);
+    for (metric, help, value) in [
+        ("lockstep_vm_up", "Whether a host runs the VM", u32::from(vm.runner().is_some())),
+        ("lockstep_vm_stopped", "Whether its guest was stopped, or has ended successfully", u32::from(is_stopped)),
+        ("lockstep_vm_crashes", "How many of its guests in a row have crashed, or were lost and booted again", crashes),
+    ] {
+        metrics.gauge(metric, help, &[("vm", name)], value.into());
+    }
 }
 
 /// Adds what a replica of a VM reports.

@@ -147,7 +147,8 @@ fn readiness(status: &Status) -> Result<(), String> {
     }
 }
 
-/// The report of the agent of `host`: whether it reaches the cluster, and the metrics of the replicas on its host.
+/// The report of the agent of `host`: whether it reaches the cluster, which VMs are up, and the metrics of the replicas
+/// on its host.
 async fn of_agent(host: &str, following: &Following) -> Report {
     let mut metrics = Metrics::default();
     let seen = following.views().borrow().clone();
@@ -155,6 +156,9 @@ async fn of_agent(host: &str, following: &Following) -> Report {
         Ok(seen) => seen,
         Err(error) => return Report { ready: Err(error.to_string()), metrics },
     };
+    for (name, vm) in &seen.view.vms {
+        metrics::of_vm(&mut metrics, name, vm);
+    }
     let mut here = View { vms: seen.view.vms.clone(), ..View::default() };
     here.vms.values_mut().for_each(|vm| vm.sides.retain(|side| side.host == host));
     for status in figures::ask(&here, SIDE_PATIENCE).await.values().flatten() {

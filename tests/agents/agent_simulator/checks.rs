@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use lockstep::agent::filter::on_host;
 use lockstep::agent::scheduler::{Act, Place, decide};
-use lockstep::agent::times::Times;
+use lockstep::agent::times::{Times, restart_pause_ns};
 use lockstep::cluster::placement::Why;
 use lockstep::cluster::view::{Condition, View, Vm};
 
@@ -46,7 +46,7 @@ impl World {
             let mut placed: BTreeMap<&String, &Vm> =
                 self.machines.iter().map(|(name, machine)| (name, &machine.vm)).collect();
             placed.retain(|name, vm| {
-                **name == place.vm || vm.placement.as_ref().is_some_and(|placement| placement.is.names(host))
+                **name == place.vm || vm.placement.as_ref().is_some_and(|it| it.is.names(host) && it.is.ended.is_none())
             });
             let runs_there = runner.is_some_and(|runner| runner.host == *host || runner.peer.as_ref() == Some(host));
             if !runs_there {
@@ -64,7 +64,12 @@ impl World {
                 assert_eq!(record.labels.get(key), Some(value), "a label is missing: {place:?}");
             }
         }
-        if before.boot != placement.boot && placement.boot.is_some_and(|after| after > 0) {
+        if before.boot != placement.boot && before.ended.is_some() {
+            let (round, crashed) = machine.end.expect("a guest that has ended");
+            assert!(spec.restart && crashed, "booted again although it is to stay down: {place:?}");
+            let pause_ns = (self.round - round) * ROUND_NS;
+            assert!(place.spec.is_some() || pause_ns >= restart_pause_ns(before.crashes), "no pause: {place:?}");
+        } else if before.boot != placement.boot && placement.boot.is_some_and(|after| after > 0) {
             let holder = machine.procs.iter().find(|proc| {
                 proc.dead.is_none() && matches!(proc.part, Part::Live(_) | Part::Following(_) | Part::Joining(_))
             });
@@ -81,6 +86,8 @@ impl World {
             let live = machine.procs.iter().filter(|proc| proc.dead.is_none() && matches!(proc.part, Part::Live(_)));
             let live: Vec<_> = live.filter(|proc| proc.generation >= held).collect();
             assert!(live.len() <= 1, "two hosts run {name}: {live:?}");
+            let disk = &machine.vm.spec.as_ref().unwrap().is.disk;
+            assert!(live.iter().all(|proc| proc.disk == *disk), "backups of {name} would get {disk:?}: {live:?}");
         }
         for (host, node) in &self.nodes {
             let is_here =

@@ -5,6 +5,7 @@ use lockstep::agent::reconciler::Process as State;
 use lockstep::agent::times::Times;
 use lockstep::cluster::placement::{Placement, Wish};
 use lockstep::cluster::records::Host;
+use lockstep::cluster::spec::Spec;
 
 use super::world::{Part, Proc, World};
 use crate::common::Random;
@@ -80,7 +81,40 @@ impl World {
         self.count("processes that died");
     }
 
-    /// An operator boots the lost VMs of which no host has the state.
+    /// The guest of some VM ends, mostly by a crash.
+    pub fn end_a_guest(&mut self, random: &mut Random) {
+        let names: Vec<String> = self.machines.keys().cloned().collect();
+        self.end_guest(random.pick::<String>(&names), random.below(4) > 0);
+    }
+
+    /// The guest of a VM ends, if its hosts are up.
+    pub fn end_guest(&mut self, name: &str, crashed: bool) {
+        let machine = &self.machines[name];
+        let held = machine.register.as_ref().map_or(0, |claim| claim.generation);
+        let has_it = |proc: &Proc| proc.generation == held && matches!(proc.part, Part::Live(_) | Part::Following(_));
+        let replicas: Vec<Proc> = machine.procs.iter().filter(|proc| has_it(proc)).cloned().collect();
+        let runs = replicas.iter().any(|proc| matches!(proc.part, Part::Live(_)));
+        if !runs || replicas.iter().any(|proc| proc.dead.is_some() || !self.is_up(&proc.host)) {
+            return;
+        }
+        let machine = self.machines.get_mut(name).unwrap();
+        machine.procs.retain(|proc| !has_it(proc));
+        machine.end = Some((self.round, crashed));
+        let text = "the guest ended".to_owned();
+        let state = if crashed { State::Crashed { text } } else { State::Ended { guest: true, text } };
+        replicas.iter().for_each(|proc| self.ended_as(name, proc, state.clone()));
+        self.count(if crashed { "guests that crashed" } else { "guests that ended" });
+    }
+
+    /// An operator names another disk for a VM.
+    pub fn change_a_vm(&mut self, random: &mut Random) {
+        let names: Vec<String> = self.machines.keys().cloned().collect();
+        let spec = self.machines.get_mut(random.pick(&names)).unwrap().vm.spec.as_mut().unwrap();
+        let wanted = Spec { disk: Some(format!("/disk{}", self.round)), ..spec.is.at_next_boot() };
+        (spec.is, spec.version) = (spec.is.until_boot_of(&wanted), spec.version + 1);
+    }
+
+    /// An operator boots the VMs that the agents leave down, and of which no host has the state.
     pub fn boot_what_is_lost(&mut self) {
         let names: Vec<String> = self.machines.keys().cloned().collect();
         for name in names {
@@ -88,8 +122,15 @@ impl World {
             let machine = self.machines.get_mut(&name).unwrap();
             let held = machine.register.as_ref().map_or(0, |claim| claim.generation);
             let placement = machine.vm.placement.as_mut();
+            // An attempt to restore it has found that it has ended, but not how.
+            let is_unexplained =
+                placement.as_ref().is_some_and(|placement| placement.is.restore.is_some() && placement.is.crashes == 0);
             let spec = &machine.vm.spec.as_ref().unwrap().is;
-            if held == 0 || machine.procs.iter().any(has_it) || spec.restart || spec.log.is_some() {
+            let by_agents = match placement.as_ref().filter(|placement| placement.is.ended.is_some()) {
+                Some(_) => spec.restart && machine.end.is_some_and(|(_, crashed)| crashed) && !is_unexplained,
+                None => spec.restart || spec.log.is_some(),
+            };
+            if held == 0 || machine.procs.iter().any(has_it) || by_agents {
                 continue;
             }
             let Some(placement) = placement.filter(|placement| placement.is.boot != Some(held)) else { continue };

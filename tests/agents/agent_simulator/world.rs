@@ -49,6 +49,8 @@ pub(super) struct Proc {
     pub(super) number: u64,
     pub(super) part: Part,
     pub(super) generation: u64,
+    /// The disk in its command line. It stands for all settings that cannot change while a guest lives.
+    pub(super) disk: Option<String>,
     /// The round from which on it runs and has a record.
     ready: u64,
     /// The round in which it died. Its record still exists.
@@ -70,6 +72,8 @@ pub(super) struct Machine {
     pub(super) register: Option<Claim>,
     pub(super) vm: Vm,
     pub(super) procs: Vec<Proc>,
+    /// The round in which its guest has ended, and whether by a crash. `None` from the next boot on.
+    pub(super) end: Option<(u64, bool)>,
 }
 
 /// Bugs that can be injected to test the checks.
@@ -81,6 +85,8 @@ pub enum InjectedBug {
     NoReservations,
     /// A process that boots a guest takes any generation.
     NoRegister,
+    /// The settings for the next boot take effect with any placement.
+    EarlyChange,
 }
 
 /// The cluster.
@@ -122,7 +128,7 @@ impl World {
         }
         for (name, spec) in specs {
             let vm = Vm { spec: Some(Versioned { is: spec.clone(), version: 0 }), ..Vm::default() };
-            world.machines.insert(name.clone(), Machine { register: None, vm, procs: Vec::new() });
+            world.machines.insert(name.clone(), Machine { register: None, vm, procs: Vec::new(), end: None });
         }
         world
     }
@@ -216,9 +222,13 @@ impl World {
     }
 
     pub(super) fn ended(&mut self, vm: &str, proc: &Proc) {
+        self.ended_as(vm, proc, State::Ended { guest: false, text: "the process was killed".into() });
+    }
+
+    pub(super) fn ended_as(&mut self, vm: &str, proc: &Proc, state: State) {
         let node = self.nodes.get_mut(&proc.host).unwrap();
         if let Some(started) = node.here.get_mut(vm).filter(|started| started.pid == proc.number as u32) {
-            started.state = State::Ended { guest: false, text: "the process was killed".into() };
+            started.state = state;
         }
     }
 
@@ -250,7 +260,7 @@ impl World {
         machine.procs.retain(|proc| proc.dead.is_none_or(|since| since + SESSION_ROUNDS >= round));
         let works = |proc: &Proc| proc.dead.is_none() && proc.ready <= round && up.contains(&proc.host);
         let held = machine.register.as_ref().map_or(0, |claim| claim.generation);
-        let mut gone = Vec::new();
+        let (mut gone, mut too_late) = (Vec::new(), Vec::new());
         let alone = machine.vm.spec.as_ref().is_some_and(|spec| spec.is.backups == 0);
         let log = machine.vm.spec.as_ref().and_then(|spec| spec.is.log.as_ref());
         // The storage nodes do not end the outputs of a host that is cut off.
@@ -294,11 +304,13 @@ impl World {
                             (machine.procs[at].part, machine.procs[at].generation) =
                                 (Part::Following(proc.number), generation);
                         }
+                        machine.end = None;
                         events.push("guests booted");
                     } else {
                         gone.push(proc.number);
                     }
                 }
+                Part::Restoring(after) if after == held && machine.end.is_some() => too_late.push(proc.number),
                 Part::Restoring(after) => {
                     if claim(&mut register, &proc, after) {
                         let has_it = |other: &&Proc| matches!(other.part, Part::Live(_)) && other.dead.is_none();
@@ -359,10 +371,15 @@ impl World {
             }
         }
         machine.register = register;
+        gone.extend(&too_late);
         let (gone, left): (Vec<Proc>, Vec<Proc>) =
             std::mem::take(&mut machine.procs).into_iter().partition(|proc| gone.contains(&proc.number));
         machine.procs = left;
         for proc in gone {
+            if too_late.contains(&proc.number) {
+                self.ended_as(name, &proc, State::Ended { guest: true, text: "its log has ended".into() });
+                continue;
+            }
             self.ended(name, &proc);
             events.push("sides that had lost");
         }

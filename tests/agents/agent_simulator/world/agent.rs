@@ -79,7 +79,7 @@ impl World {
     fn does(&mut self, me: &str, vm: &str, what: What, comes: Option<u64>) {
         self.next += 1;
         let number_here = self.next;
-        let (part, started) = match what {
+        let (part, disk, started) = match what {
             What::Leave { control } => {
                 let machine = self.machines.get_mut(vm).unwrap();
                 // A process refuses to leave if the machine may depend on it.
@@ -109,13 +109,13 @@ impl World {
                 }
                 return;
             }
-            What::Start { number, boot, origin, .. } => {
+            What::Start { number, boot, origin, spec } => {
                 let (part, primary) = match origin {
                     Origin::Boot { after } => (Part::Waiting(after), String::new()),
                     Origin::Primary { channel } => (Part::Connecting(channel.clone()), channel),
                     Origin::Log { after } => (Part::Restoring(after), String::new()),
                 };
-                (part, Started { number, boot, primary, pid: number_here as u32, state: State::Runs })
+                (part, spec.disk, Started { number, boot, primary, pid: number_here as u32, state: State::Runs })
             }
         };
         let state = if comes.is_some() { State::Runs } else { State::Ended { guest: false, text: "no disk".into() } };
@@ -129,7 +129,15 @@ impl World {
         if let Some(ready) = comes {
             // A new process of the same host replaces the record of the old one.
             machine.procs.retain(|proc| proc.host != me);
-            machine.procs.push(Proc { host: me.into(), number: number_here, part, generation: 0, ready, dead: None });
+            machine.procs.push(Proc {
+                host: me.into(),
+                number: number_here,
+                part,
+                generation: 0,
+                disk,
+                ready,
+                dead: None,
+            });
         }
         self.count("processes started");
     }
@@ -166,8 +174,16 @@ impl World {
     fn place(&mut self, saw: &View, place: &Place, reservations: &mut BTreeMap<String, i32>) -> bool {
         let now = self.machines[&place.vm].vm.placement.as_ref().map(|placement| placement.version);
         let fresh = place.added.iter().all(|host| self.reservations.get(host) == reservations.get(host));
-        if now != place.instead_of || (!fresh && self.injected_bug != InjectedBug::NoReservations) {
+        let spec_version = self.machines[&place.vm].vm.spec.as_ref().unwrap().version;
+        if now != place.instead_of
+            || spec_version != place.spec_version
+            || (!fresh && self.injected_bug != InjectedBug::NoReservations)
+        {
             return false;
+        }
+        if self.injected_bug == InjectedBug::EarlyChange {
+            let spec = self.machines.get_mut(&place.vm).unwrap().vm.spec.as_mut().unwrap();
+            spec.is = spec.is.at_next_boot();
         }
         self.is_sane(saw, place);
         for host in &place.added {
@@ -178,6 +194,10 @@ impl World {
         let version = now.map_or(0, |version| version + 1);
         let machine = self.machines.get_mut(&place.vm).unwrap();
         machine.vm.placement = Some(Versioned { is: place.placement.clone(), version });
+        if let Some(spec) = &place.spec {
+            machine.vm.spec = Some(Versioned { is: spec.clone(), version: spec_version + 1 });
+            self.count("specifications that took effect");
+        }
         true
     }
 }

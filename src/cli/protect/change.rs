@@ -1,0 +1,338 @@
+//! Applies the options of `lockstep protect` to a VM's specification. They change exactly what they name.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Context, bail, ensure};
+
+use super::ProtectArgs;
+use crate::cli::linux_args::{LinuxArgs, check_memory};
+use crate::cli::protection;
+use crate::cluster::spec::{Card, Guest, Log, Spec};
+use crate::disk::spec::DiskSpec;
+use crate::guest;
+use crate::net::spec::NetSpec;
+use crate::replication::{ReleaseOn, Settings};
+
+/// The default memory of a Linux program, in MiB.
+const LINUX_MIB: u64 = 1024;
+
+/// A setting that `--unset` removes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Setting {
+    Program,
+    Environment,
+    Variable(String),
+    Workdir,
+    User,
+    Volume,
+    Strace,
+    Disk,
+    Net,
+    LogQuorum,
+    Primary,
+    Backup,
+    Avoid,
+    Require,
+}
+
+const SETTINGS: [(&str, Setting); 13] = [
+    ("program", Setting::Program),
+    ("env", Setting::Environment),
+    ("workdir", Setting::Workdir),
+    ("user", Setting::User),
+    ("volume", Setting::Volume),
+    ("strace", Setting::Strace),
+    ("disk", Setting::Disk),
+    ("net", Setting::Net),
+    ("log-quorum", Setting::LogQuorum),
+    ("primary", Setting::Primary),
+    ("backup", Setting::Backup),
+    ("avoid", Setting::Avoid),
+    ("require", Setting::Require),
+];
+
+impl std::str::FromStr for Setting {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if let Some(name) = text.strip_prefix("env=").filter(|name| !name.is_empty() && !name.contains('=')) {
+            return Ok(Setting::Variable(name.into()));
+        }
+        let found = SETTINGS.into_iter().find(|(name, _)| *name == text).map(|(_, setting)| setting);
+        found.ok_or_else(|| format!("use env=NAME, or one of {}", SETTINGS.map(|(name, _)| name).join(", ")))
+    }
+}
+
+/// The name in `NAME` or `NAME=VALUE`.
+fn name_of(variable: &str) -> &str {
+    variable.split_once('=').map_or(variable, |(name, _)| name)
+}
+
+/// Parses the `--net` option.
+fn card(text: &str) -> anyhow::Result<Card> {
+    let (taps, settings): (Vec<&str>, Vec<&str>) = text.split(',').partition(|setting| setting.starts_with("tap="));
+    let tap = taps.first().map(|tap| tap["tap=".len()..].to_owned());
+    let settings = settings.join(",");
+    // Checks the settings in the same way as the host that will use them.
+    let device = if taps.is_empty() { "tap=x".into() } else { taps.join(",") };
+    let whole = if settings.is_empty() { device } else { format!("{device},{settings}") };
+    whole.parse::<NetSpec>().context("--net")?;
+    Ok(Card { tap, settings })
+}
+
+fn on_each_host(what: &str, path: &str) -> anyhow::Result<()> {
+    ensure!(Path::new(path).is_absolute(), "{what}: `{path}` must be an absolute path, which each host has");
+    Ok(())
+}
+
+/// Removes a setting of the VM, or of its program.
+fn unset(setting: &Setting, spec: &mut Spec, program: &mut LinuxArgs) {
+    match setting {
+        Setting::Program => spec.guest.iter_mut().for_each(|guest| guest.arguments.clear()),
+        Setting::Environment => program.env.clear(),
+        Setting::Variable(name) => {
+            if !program.env.iter().any(|variable| name_of(variable) == name) {
+                note!("the program has no variable {name} (--unset)");
+            }
+            program.env.retain(|variable| name_of(variable) != name);
+        }
+        Setting::Workdir => program.workdir = None,
+        Setting::User => program.user = None,
+        Setting::Volume => program.volume.clear(),
+        Setting::Strace => program.strace = None,
+        Setting::Disk => spec.disk = None,
+        Setting::Net => spec.net = None,
+        Setting::LogQuorum => spec.log = None,
+        Setting::Primary => spec.primary = None,
+        Setting::Backup => spec.backup = None,
+        Setting::Avoid => spec.avoid.clear(),
+        Setting::Require => spec.require.clear(),
+    }
+}
+
+/// Sets the options of a Linux program that are `given`.
+fn set(given: &LinuxArgs, program: &mut LinuxArgs) {
+    for variable in &given.env {
+        match program.env.iter_mut().rfind(|known| name_of(known) == name_of(variable)) {
+            Some(known) => known.clone_from(variable),
+            None => program.env.push(variable.clone()),
+        }
+    }
+    if !given.volume.is_empty() {
+        program.volume.clone_from(&given.volume);
+    }
+    program.workdir = given.workdir.clone().or(program.workdir.take());
+    program.user = given.user.clone().or(program.user.take());
+    program.strace = given.strace.clone().or(program.strace.take());
+}
+
+impl ProtectArgs {
+    /// Applies the given options to `spec`.
+    pub(super) fn change(&self, spec: &mut Spec) -> anyhow::Result<()> {
+        self.change_image(spec)?;
+        let mut program = LinuxArgs::from_options(spec.guest.as_ref().map_or(&[], |guest| &guest.options))?;
+        self.unset.iter().for_each(|setting| unset(setting, spec, &mut program));
+        set(&self.linux, &mut program);
+        self.change_program(spec, &program)?;
+        self.change_devices(spec, &program)?;
+        self.change_protection(spec)?;
+        self.change_hosts(spec)
+    }
+
+    /// `--root` and `--guest`. Arguments and options stay, unless they were for another kind of guest.
+    fn change_image(&self, spec: &mut Spec) -> anyhow::Result<()> {
+        if let Some(root) = &self.linux.root {
+            ensure!(self.guest.is_none(), "--root and --guest exclude each other");
+            let root = root.display().to_string();
+            on_each_host("--root", &root)?;
+            let earlier = spec.guest.take().filter(|guest| guest.root.is_some());
+            if earlier.is_none() && check_memory(spec.memory_mib).is_err() {
+                spec.memory_mib = LINUX_MIB;
+            }
+            spec.guest = Some(Guest { root: Some(root), ..earlier.unwrap_or_default() });
+        } else if let Some(name) = &self.guest {
+            guest::check_not_removed(name, &self.arguments)?;
+            let app = |name: &str| guest::find(name).map(|app| app.name);
+            if app(name).is_none() {
+                ensure!(
+                    name.contains('/'),
+                    "there is no guest application `{name}`: see `lockstep run --guest list`, or give the path of an \
+                         ELF image"
+                );
+                on_each_host("--guest", name)?;
+            }
+            let earlier = spec.guest.take().filter(|guest| guest.root.is_none() && app(&guest.name) == app(name));
+            spec.guest = Some(Guest { name: name.clone(), ..earlier.unwrap_or_default() });
+        }
+        Ok(())
+    }
+
+    /// The guest's arguments, and the options of a Linux program.
+    fn change_program(&self, spec: &mut Spec, program: &LinuxArgs) -> anyhow::Result<()> {
+        ensure!(
+            self.linux.add.is_empty(),
+            "--add is for a program of this host: make a root image that each host gets (lockstep image make), and \
+                 name it with --root"
+        );
+        let options = program.options();
+        ensure!(
+            options.is_empty() || spec.guest.as_ref().is_some_and(|guest| guest.root.is_some()),
+            "{} is for a Linux program: give its root image as well (--root)",
+            options[0]
+        );
+        let Some(guest) = &mut spec.guest else {
+            ensure!(
+                self.arguments.is_empty(),
+                "a program needs its root image (--root), and arguments need a guest (--guest)"
+            );
+            return Ok(());
+        };
+        guest.options = options;
+        if !self.arguments.is_empty() {
+            guest.arguments.clone_from(&self.arguments);
+        }
+        if (self.guest.is_some() || !self.arguments.is_empty())
+            && let Some(app) = guest::find(&guest.name)
+        {
+            app.check(&guest.arguments)?;
+        }
+        Ok(())
+    }
+
+    /// Memory, disk and network card.
+    fn change_devices(&self, spec: &mut Spec, program: &LinuxArgs) -> anyhow::Result<()> {
+        spec.memory_mib = self.memory.unwrap_or(spec.memory_mib);
+        if spec.guest.as_ref().is_some_and(|guest| guest.root.is_some()) {
+            check_memory(spec.memory_mib)?;
+        }
+        if let Some(disk) = &self.disk {
+            let parsed: DiskSpec = disk.parse().context("--disk")?;
+            for file in [&parsed.file].into_iter().filter(|_| parsed.remote.is_none()).chain(&parsed.also) {
+                on_each_host("--disk", &file.display().to_string())?;
+            }
+            spec.disk = Some(disk.clone());
+        }
+        ensure!(
+            spec.disk.is_some() || program.volume.is_empty(),
+            "--volume needs a disk: give one with --disk, or remove the volume with --unset volume"
+        );
+        if let Some(net) = &self.net {
+            spec.net = Some(card(net)?);
+        }
+        Ok(())
+    }
+
+    /// The backup, the log, and what happens after the guest's end.
+    fn change_protection(&self, spec: &mut Spec) -> anyhow::Result<()> {
+        spec.heartbeat_ms = self.heartbeat.unwrap_or(spec.heartbeat_ms);
+        spec.timeout_ms = self.timeout.unwrap_or(spec.timeout_ms);
+        if !Settings::times_are_sane(spec.heartbeat_ms, spec.timeout_ms) {
+            bail!("--timeout must be at least twice --heartbeat, and both above 0");
+        }
+        spec.backups = self.backups.unwrap_or(spec.backups);
+        spec.method = self.protect.unwrap_or(spec.method);
+        if let Some(quorum) = self.log_quorum {
+            let release_on = spec.log.as_ref().map_or(ReleaseOn::Both, |log| log.release_on);
+            spec.log = Some(Log { quorum: quorum.to_string(), release_on });
+        }
+        if let Some(release_on) = self.release.given() {
+            spec.log.as_mut().context("--release-on is for a VM with a log (--log-quorum)")?.release_on = release_on;
+        }
+        if let Some(restart) = &self.restart {
+            spec.restart = restart == "yes";
+        }
+        let disk = spec.disk.as_ref().map(|disk| disk.parse::<DiskSpec>()).transpose().context("--disk")?;
+        protection::check(spec.method, spec.log.as_ref().map(|log| log.release_on), disk.as_ref())
+    }
+
+    /// Where the VM may run.
+    fn change_hosts(&self, spec: &mut Spec) -> anyhow::Result<()> {
+        for (part, option) in [(&mut spec.primary, &self.primary), (&mut spec.backup, &self.backup)] {
+            if option.is_some() {
+                part.clone_from(option);
+            }
+        }
+        if spec.primary.is_some() && spec.primary == spec.backup {
+            bail!("the primary and its backup cannot be on the same host");
+        }
+        if !self.avoid.is_empty() {
+            spec.avoid = self.avoid.iter().filter(|vm| !vm.is_empty()).cloned().collect::<BTreeSet<_>>();
+            ensure!(!spec.avoid.contains(&self.vm), "a VM cannot avoid itself");
+        }
+        if !self.require.is_empty() {
+            spec.require = self.require.iter().cloned().collect();
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args, Command, FromArgMatches};
+
+    use super::*;
+
+    const FULL: &str = "--root /v1 --memory 300 --user 7 --env A=1 --env B=2 --workdir /bin --strace=read --disk /d \
+                        --volume /db --net ip=dhcp --log-quorum 2/3 --release-on quorum --primary a --backup b \
+                        --avoid x --require rack=1 --restart -- sh -c true";
+
+    /// The specification after these commands.
+    fn after(commands: &[&str]) -> anyhow::Result<Spec> {
+        let mut spec = Spec::default();
+        for command in commands {
+            let words = "protect vm --arbiter zk://h".split(' ').chain(command.split_whitespace());
+            let matches = ProtectArgs::augment_args(Command::new("protect")).try_get_matches_from(words)?;
+            ProtectArgs::from_arg_matches(&matches)?.change(&mut spec)?;
+        }
+        Ok(spec)
+    }
+
+    #[test]
+    fn an_update_changes_exactly_what_it_names() {
+        for (update, old, new) in [
+            ("--root /v2", "/v1", "/v2"),
+            ("--root /v1", "", ""),
+            ("--env A=3", "A=1", "A=3"),
+            ("--env C=3", "B=2", "B=2 --env C=3"),
+            ("--user 8", "user 7", "user 8"),
+            ("--volume /other", "/db", "/other"),
+            ("--log-quorum 3/5", "2/3", "3/5"),
+            ("--release-on both", "on quorum", "on both"),
+            ("-- ls", "sh -c true", "ls"),
+            ("--unset program", "-- sh -c true", ""),
+            ("--unset env=A", "--env A=1", ""),
+            ("--unset env --env C=3", "--env A=1 --env B=2", "--env C=3"),
+            ("--unset user", "--user 7", ""),
+            ("--unset workdir,strace", "--workdir /bin --strace=read", ""),
+            ("--unset disk,volume", "--disk /d --volume /db", ""),
+            ("--unset net", "--net ip=dhcp", ""),
+            ("--unset log-quorum", "--log-quorum 2/3 --release-on quorum", ""),
+            ("--unset primary,backup,avoid,require", "--primary a --backup b --avoid x --require rack=1", ""),
+        ] {
+            assert_eq!(after(&[FULL, update]).unwrap(), after(&[&FULL.replace(old, new)]).unwrap(), "{update}");
+        }
+    }
+
+    #[test]
+    fn another_kind_of_guest_gets_nothing_of_the_old_one() {
+        assert_eq!(after(&["--guest ticker -- 5", "--root /v1"]).unwrap(), after(&["--root /v1"]).unwrap());
+        assert_eq!(after(&["--guest ticker -- 5", "--guest idle"]).unwrap(), after(&["--guest idle"]).unwrap());
+        assert_eq!(after(&["--guest /a -- 5", "--guest /b"]).unwrap(), after(&["--guest /b -- 5"]).unwrap());
+        let built_in = after(&["--root /v1 --user 7 -- sh", "--guest idle"]).unwrap();
+        assert_eq!(built_in, after(&["--guest idle --memory 1024"]).unwrap());
+    }
+
+    #[test]
+    fn what_would_have_no_effect_is_refused() {
+        for (commands, named) in [
+            (&["--guest idle", "--user 7"][..], "--root"),
+            (&["--guest idle", "--release-on both"], "--log-quorum"),
+            (&[FULL, "--unset disk"], "--unset volume"),
+            (&[FULL, "--unset memory"], "env=NAME"),
+        ] {
+            let error = after(commands).unwrap_err().to_string();
+            assert!(error.contains(named), "{commands:?}: {error}");
+        }
+    }
+}
