@@ -87,6 +87,8 @@ pub struct Times {
     absent: BTreeMap<String, u64>,
     /// VMs that no host has.
     lost: BTreeMap<String, u64>,
+    /// The generation of each VM at the last look.
+    generations: BTreeMap<String, u64>,
     cut_off: BTreeMap<String, u64>,
     /// Guests that run, and guests that have ended, by VM and the placement's `boot` value.
     running: BTreeMap<(String, Option<u64>), u64>,
@@ -160,6 +162,10 @@ impl Times {
         let agent = |host: &String| view.hosts.get(host).and_then(|host| host.record.as_ref());
         let absent: Vec<String> = named.filter(|host| agent(host).is_none()).cloned().collect();
         self.absent = kept(&self.absent, absent, now_ns);
+        // A new generation shows that a host has just had the VM. Its record may still be on its way.
+        let generations: BTreeMap<_, _> = view.vms.iter().map(|(name, vm)| (name.clone(), vm.generation())).collect();
+        self.lost.retain(|vm, _| self.generations.get(vm) == generations.get(vm));
+        self.generations = generations;
         let lost = view.vms.iter().filter(|(_, vm)| !is_somewhere(vm)).map(|(name, _)| name.clone());
         self.lost = kept(&self.lost, lost.collect(), now_ns);
         let cut_off = view.hosts.keys().filter(|host| agent(host).is_some_and(|agent| agent.uplink == Some(false)));

@@ -303,3 +303,18 @@ fn a_guest_that_keeps_crashing_waits_longer_each_time() {
     assert_eq!([(610, false), (5, false)].map(&mut pause_after), [1, 2]);
     assert_eq!([(610, true), (5, true), (5, true)].map(pause_after), [0, 1, 2], "its process dies instead");
 }
+
+/// A primary may win the register before its record appears. The time before its boot does not count as a loss.
+#[test]
+fn a_vm_that_has_just_booted_is_not_lost() {
+    let (mut view, mut times) = (View::default(), Times::default());
+    view.vms.insert("vm".into(), Vm::default());
+    times.look(0, &view);
+    let claim = Claim { generation: 1, host: 1, host_name: "a".into(), shared_with: None, control: None };
+    view.vms.insert("vm".into(), Vm { register: Some(claim), ..Vm::default() });
+    let is_lost_at = |seconds: u64| {
+        times.look(seconds * 1_000_000_000, &view);
+        times.is_lost("vm", 200)
+    };
+    assert_eq!([10, 20].map(is_lost_at), [false, true]);
+}
