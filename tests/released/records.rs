@@ -64,7 +64,7 @@ fn a_vm_boots_again_with_its_register_and_its_disk() {
         assert_eq!((claim(1).generation, claim(1).host_name.as_str()), (1, "alpha"));
         if stored.release.has_store {
             let events = stored.json("events pair --json --arbiter @/registers");
-            assert!(events.iter().any(|event| event["host"] == "beta"), "{events:?}");
+            assert!(events.iter().any(|event| event["text"] == "protected by beta"), "{events:?}");
         }
         let output = stored.start(
             "primary --name pair --arbiter @/registers --host gamma --start-alone --log verify.log \
