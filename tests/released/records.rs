@@ -67,7 +67,7 @@ fn a_vm_boots_again_with_its_register_and_its_disk() {
             assert!(events.iter().any(|event| event["text"] == "protected by beta"), "{events:?}");
         }
         let output = stored.start(
-            "primary --name pair --arbiter @/registers --host gamma --start-alone --log verify.log \
+            "primary --name pair --arbiter @/registers --host gamma --replace --start-alone --log verify.log \
              --disk pair.img,cache=writeback --memory 16 --guest disk -- verify seed=2 size=65536",
         );
         output.succeeds().unwrap();
