@@ -110,8 +110,9 @@ fn a_cluster_is_upgraded_under_load() {
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
     let (cluster, image) = (Cluster::without_vm(&old, true), PathBuf::from(database(files.path())));
     cluster.create_volume(&old, &image);
-    let postgres =
-        format!("{STORED} --user postgres -- {} -D /data/pg -k /tmp -h 0.0.0.0", postgres_program("postgres"));
+    // Otherwise the recovery after the reset syncs a thousand files, one after the other.
+    let options = "-D /data/pg -k /tmp -h 0.0.0.0 -c recovery_init_sync_method=syncfs";
+    let postgres = format!("{STORED} --user postgres -- {} {options}", postgres_program("postgres"));
     let boot = protect(&postgres_image_by(&old), count_from("LOCKSTEP_TIMEOUT_MS", 1000), &postgres);
     let booted = cluster.agents.lockstep_at(&old, &boot).unwrap();
     assert!(booted.status.success(), "{booted:?}");
