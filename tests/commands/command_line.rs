@@ -204,7 +204,7 @@ fn said(hello: Hello) -> Envelope {
 type PlacementError = (Option<u64>, fn(&mut Hello), &'static [&'static str]);
 
 const MISFITS: [PlacementError; 3] = [
-    (Some(99), |_| {}, &["version 99", "the same lockstep on both"]),
+    (Some(99), |_| {}, &["version 99", "upgrade one release at a time"]),
     (None, |hello| hello.vm = "another".into(), &["`another`", "`lockstep`"]),
     (None, |hello| hello.cpu = "AcmeCorp 1.2.3".into(), &["AcmeCorp 1.2.3", "one kind"]),
 ];
@@ -252,7 +252,7 @@ fn a_primary_that_does_not_fit() {
     let hello = said(hello(Role::Backup));
     meet(&|stream| send(stream, FrameKind::Hello, &hello, None), &["both sides are backups", "lockstep primary"]);
     let refuse = Envelope::refuse(Refusal::Version { ours: 98, theirs: 1 });
-    meet(&|stream| send(stream, FrameKind::Refuse, &refuse, None), &["refused", "version 98", "the same lockstep"]);
+    meet(&|stream| send(stream, FrameKind::Refuse, &refuse, None), &["refused", "version 98", "one release at a time"]);
 }
 
 /// A primary refuses an incompatible backup, sends it the reason, and continues to wait for a compatible one.

@@ -11,10 +11,11 @@ use std::process::Command;
 const MACHINE: [&str; 12] =
     ["bash", "dirname", "env", "mktemp", "tee", "awk", "rm", "cat", "gcc", "unshare", "ip", "true"];
 /// Commands that are already installed. They do nothing here.
-const INSTALLED: [&str; 26] = [
+const INSTALLED: [&str; 27] = [
     "chrt",
     "bochs-bin",
     "xorriso",
+    "xz",
     "busybox",
     "strip",
     "tc",
