@@ -207,7 +207,7 @@ impl LinuxArgs {
 
     /// The command line of the kernel that runs the program.
     fn command_line(&self, start: &Start, disk: &[u64]) -> String {
-        let mut line = format!("tty={}", u8::from(std::io::stdin().is_terminal()));
+        let mut line = format!("tty={} {}", u8::from(std::io::stdin().is_terminal()), root_image::REMAP_AT_RESET);
         if let Some(calls) = &self.strace {
             line += &format!(" strace={calls}");
         }

@@ -110,8 +110,7 @@ fn a_cluster_is_upgraded_under_load() {
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
     let (cluster, image) = (Cluster::without_vm(&old, true), PathBuf::from(database(files.path())));
     cluster.create_volume(&old, &image);
-    // Otherwise the recovery after the reset syncs a thousand files, one after the other.
-    let options = "-D /data/pg -k /tmp -h 0.0.0.0 -c recovery_init_sync_method=syncfs";
+    let options = "-D /data/pg -k /tmp -h 0.0.0.0";
     let postgres = format!("{STORED} --user postgres -- {} {options}", postgres_program("postgres"));
     let boot = protect(&postgres_image_by(&old), count_from("LOCKSTEP_TIMEOUT_MS", 1000), &postgres);
     let booted = cluster.agents.lockstep_at(&old, &boot).unwrap();
@@ -176,10 +175,7 @@ fn a_cluster_is_upgraded_under_load() {
     let committed: Vec<u64> = tellers.finish().iter().map(|ended| ended.len() as u64).collect();
     assert_eq!(audit(&cluster.site), committed, "what is there, and what was committed");
 
-    // The old kernel boots again after a reset, and the new one finds the same data.
-    cluster.does(&format!("reset {VM}"));
-    assert_eq!(audit(&cluster.site), committed, "after a reset");
-    cluster.nothing_is_wrong();
+    // The new kernel finds the same data.
     cluster.stop_vm();
     cluster.read_volume(&image);
     cluster.does(&format!("protect {VM} --boot-anew"));

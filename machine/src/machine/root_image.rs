@@ -18,6 +18,10 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::snapshot::RootImageId;
 
+/// The word on a guest's command line with which a reset makes KVM forget its translations to the root image. The logs
+/// of guests that were booted without it replay only if these translations stay.
+pub const REMAP_AT_RESET: &str = "remap=1";
+
 /// An image's size is a multiple of this, in bytes.
 const BLOCK: u64 = 4096;
 

@@ -6,7 +6,7 @@ use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{Halt, Outputs};
 use crate::machine::snapshot::{MachineState, STATE_VERSION, SafepointState};
 use crate::machine::vcpu::KvmError;
-use crate::machine::{boot, memory, processors};
+use crate::machine::{boot, memory, processors, root_image};
 
 impl Machine {
     /// Hands out the state, here or at the next execution point between two instructions.
@@ -55,7 +55,10 @@ impl Machine {
         };
         let entry = reload().map_err(|source| Halt::Failed { what: "load the guest's image again", source })?;
         // KVM has dropped its translations to the memory when that was cleared.
-        self.vcpu.vm().forget_root_image_mappings().map_err(failed("map the root image again"))?;
+        let mut settings = self.boot.command_line.split(' ').take_while(|word| *word != "--");
+        if settings.any(|setting| setting == root_image::REMAP_AT_RESET) {
+            self.vcpu.vm().forget_root_image_mappings().map_err(failed("map the root image again"))?;
+        }
         self.vcpu.enter_at(entry).map_err(failed("reset the processor"))?;
         if self.devices.pv.new_code {
             processors::stay_on_first(false);
