@@ -60,7 +60,8 @@ fn a_program_that_forks_is_recorded_and_replayed() {
     let directory = tempfile::tempdir().unwrap();
     let (image, log) = (image(directory.path()), directory.path().join("log").display().to_string());
     let run = |arguments: &[&str]| Process::start("host", lockstep(arguments), None)?.succeeds();
-    let script = format!("n=0; while [ $n -lt 10 ]; do {TURN}; done");
+    // A fast host would end the program before its first digest.
+    let script = format!("n=0; while [ $n -lt 10 ]; do {TURN}; done; /bin/busybox sleep 0.3");
     let machine = ["--memory", "272", "--root", &image, "--", "/bin/sh", "-c", &script];
     let said = run(&[&["record", "--digest-interval", "100", "--log", &log], &machine[..]].concat()).unwrap();
     assert_eq!(said.lines().collect::<Vec<_>>(), (1..=10).map(|n| format!("turn {n}")).collect::<Vec<_>>());
