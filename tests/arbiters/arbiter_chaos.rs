@@ -4,7 +4,7 @@
 //! All clients see one order of changes that contains every acknowledged change. Synced reads show it, each client's
 //! requests are carried out in order, and a watch event arrives before the change that it announces can be read.
 //!
-//! The test uses real processes and disks. `ensemble/tests/simulation.rs` tests the same with thousands of simulated
+//! The test uses real processes and disks. `src/ensemble/tests/simulation.rs` tests the same with thousands of simulated
 //! schedules and network failures. `LOCKSTEP_KILLS=n` sets the number of faults.
 
 use std::process::Command;

@@ -17,9 +17,9 @@ mod zookeeper_differential;
 mod zookeeper_script;
 mod zookeeper_words;
 
-#[path = "../../ensemble/tests/common/client.rs"]
+#[path = "../../src/ensemble/tests/common/client.rs"]
 mod client;
-#[path = "../../ensemble/tests/common/history.rs"]
+#[path = "../../src/ensemble/tests/common/history.rs"]
 mod history;
-#[path = "../../ensemble/tests/common/random.rs"]
+#[path = "../../src/ensemble/tests/common/random.rs"]
 mod random;

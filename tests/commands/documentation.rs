@@ -55,7 +55,7 @@ fn without_indentation<'a>(lines: impl IntoIterator<Item = &'a str>) -> String {
 /// `scripts/test` runs no documentation tests, because they take a minute and there are none. Examples are in `docs/`.
 #[test]
 fn comments_have_no_examples_that_nobody_runs() {
-    let crates = ["src", "accept", "ensemble", "guest", "hypervisor", "machine", "protocol", "store"];
+    let crates = ["src", "guest"];
     for source in crates.iter().flat_map(|folder| files(&root().join(folder), "rs")) {
         let text = fs::read_to_string(&source).expect("a source");
         let fences = text.lines().map(str::trim_start).filter(|line| line.starts_with("//"));

@@ -44,13 +44,13 @@ fn modules<'a>(library: &'a str, place: &Path) -> Vec<&'a str> {
 fn imports_go_up_only() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let library = |place: &Path| fs::read_to_string(place.join("lib.rs")).expect("a library's root");
-    let top = library(&root.join("src"));
+    let top = library(&root.join("src/lockstep"));
     let layers: Vec<&str> = listed(&top).iter().filter_map(|name| name.strip_prefix("lockstep_")).collect();
     assert!(layers.len() >= 3, "the table of src/lib.rs lists the crates");
     let mut wrong = Vec::new();
     let mut places = Vec::new();
     for (place, layer) in layers.iter().enumerate() {
-        let manifest = fs::read_to_string(root.join(layer).join("Cargo.toml")).expect("a manifest");
+        let manifest = fs::read_to_string(root.join("src").join(layer).join("Cargo.toml")).expect("a manifest");
         // Tests may use any crate.
         let manifest = manifest.split("[dev-dependencies]").next().unwrap_or_default();
         for above in &layers[place + 1..] {
@@ -58,9 +58,9 @@ fn imports_go_up_only() {
                 wrong.push(format!("lockstep-{layer} uses lockstep-{above}"));
             }
         }
-        places.push(root.join(layer).join("src"));
+        places.push(root.join("src").join(layer));
     }
-    places.push(root.join("src"));
+    places.push(root.join("src/lockstep"));
 
     for src in places {
         let library = library(&src);

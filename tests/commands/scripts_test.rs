@@ -132,9 +132,10 @@ fn a_build_that_fails_is_a_failure() {
 fn no_test_program_is_forgotten() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let script = std::fs::read_to_string(root.join("scripts/test")).expect("the script");
-    let entries = ["tests", "accept/tests", "ensemble/tests", "fuzz/tests", "protocol/tests", "store/tests"]
-        .map(|tests| std::fs::read_dir(root.join(tests)));
-    for entry in entries.into_iter().flatten().flatten().flatten() {
+    let crates = std::fs::read_dir(root.join("src")).expect("the crates").flatten().map(|entry| entry.path());
+    let entries =
+        crates.chain([root.into(), root.join("tests/fuzz")]).map(|path| std::fs::read_dir(path.join("tests")));
+    for entry in entries.flatten().flatten().flatten() {
         let path = entry.path();
         let is_program = path.join("main.rs").exists() || path.extension().is_some_and(|kind| kind == "rs");
         let name = path.file_stem().expect("a name").to_string_lossy();

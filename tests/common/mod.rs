@@ -1,4 +1,4 @@
-//! Shared code of the tests that run real pairs on the test bed of `src/testbed`: a relay for the logging channel,
+//! Shared code of the tests that run real pairs on the test bed of `src/lockstep/testbed`: a relay for the logging channel,
 //! console clients that record what they receive, and checks of a guest's output.
 #![allow(dead_code, reason = "every test program uses the part it needs")]
 

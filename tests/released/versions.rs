@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::stored::in_project;
 
 /// Versions of other people's formats.
-const FOREIGN: [&str; 1] = ["machine/src/machine/devices/virtio/mmio.rs"];
+const FOREIGN: [&str; 1] = ["src/machine/machine/devices/virtio/mmio.rs"];
 
 /// The rows of the page that name a constant: its file, its name, and the version.
 fn documented() -> Vec<(PathBuf, String, String)> {
@@ -48,8 +48,8 @@ fn the_documented_versions_are_true() {
 #[test]
 fn every_version_is_documented() {
     let documented = documented();
-    let crates = ["", "ensemble/", "hypervisor/", "machine/", "protocol/", "store/", "transport/"];
-    let files = crates.iter().flat_map(|name| sources(in_project(&format!("{name}src"))));
+    let is_test = |file: &PathBuf| file.strip_prefix(in_project("src")).unwrap().iter().any(|part| part == "tests");
+    let files = sources(in_project("src")).into_iter().filter(|file| !is_test(file));
     for file in files.filter(|file| !FOREIGN.iter().any(|foreign| file.ends_with(foreign))) {
         for (name, _) in constants(&file) {
             let is_version = ["VERSION", "STATE_VERSION", "FORMAT"].contains(&name.as_str());

@@ -1,6 +1,6 @@
 //! The protocol between the two hosts of a virtual machine, and the arbiter that decides which of them goes on.
 //!
-//! The modules in order of dependency, as in `src/lib.rs`:
+//! The modules in order of dependency, as in `src/lockstep/lib.rs`:
 //!
 //! | module | what it does |
 //! | --- | --- |

@@ -1,4 +1,4 @@
-//! Runs every target on its inputs in `fuzz/corpus`, and each input also cut short and with changed bytes. These few
+//! Runs every target on its inputs in `tests/fuzz/corpus`, and each input also cut short and with changed bytes. These few
 //! changes show that the target is built and can be reached; `scripts/fuzz` searches on.
 
 use std::path::Path;

@@ -1,6 +1,6 @@
 //! One host of a fault-tolerant virtual machine: runs the machine, its devices and the protocol.
 //!
-//! The modules in order of dependency, as in `src/lib.rs`:
+//! The modules in order of dependency, as in `src/lockstep/lib.rs`:
 //!
 //! | module | what it does |
 //! | --- | --- |

@@ -1,6 +1,6 @@
 //! The deterministic virtual machine, and the log of its non-deterministic events.
 //!
-//! The modules in order of dependency, as in `src/lib.rs`:
+//! The modules in order of dependency, as in `src/lockstep/lib.rs`:
 //!
 //! | module | what it does |
 //! | --- | --- |
