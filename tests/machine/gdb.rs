@@ -1,4 +1,4 @@
-//! Tests `lockstep replay --gdb` with the real gdb: the example in docs/debugging.md, statically and dynamically
+//! Tests `lockstep replay --gdb` with the real gdb: the example in docs/guide/debugging.md, statically and dynamically
 //! linked, and the way back from a crash at the end of a long run.
 
 use crate::recording::process::{lockstep, path, start, text};
@@ -15,7 +15,8 @@ fn block<'a>(page: &'a str, heading: &str, language: &str) -> &'a str {
 }
 
 fn debug_the_example(kind: &str) {
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/debugging.md")).expect("the page");
+    let page =
+        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guide/debugging.md")).expect("the page");
     debug(block(&page, "## gdb", "c"), kind, 0, block(&page, "## gdb", "console"));
 }
 

@@ -97,7 +97,7 @@ fn every_daemon_tells_how_it_is() {
     }
 }
 
-/// Makes the picture of `docs/http.md`: three VMs after the loss of `runner`, the host that ran `web`.
+/// Makes the picture of `docs/reference/http.md`: three VMs after the loss of `runner`, the host that ran `web`.
 fn take_picture(agents: &mut Agents, runner: &'static str, picture: &Path) {
     for vm in ["mail", "shop"] {
         agents.does(&format!("protect {vm} --memory 64 --timeout 1000 --guest transcript -- tick")).unwrap();

@@ -1,4 +1,4 @@
-//! Tests the commands that `docs/guide/first-steps.md`, `docs/store.md` and `docs/machine-log.md` show.
+//! Tests the commands that `docs/guide/first-steps.md`, `docs/internals/storage.md` and `docs/internals/machine-log.md` show.
 
 use std::process::{Command, Stdio};
 
@@ -18,12 +18,12 @@ fn the_first_steps_work() {
 
 #[test]
 fn the_commands_for_volumes_work() {
-    commands_work("store");
+    commands_work("internals/storage");
 }
 
 #[test]
 fn the_commands_for_logs_work() {
-    commands_work("machine-log");
+    commands_work("internals/machine-log");
 }
 
 /// Runs the first `bash` block of a document, and returns its standard output.

@@ -1,4 +1,4 @@
-//! What a VM's process may still do once its VM runs (docs/security.md).
+//! What a VM's process may still do once its VM runs (docs/reference/security.md).
 
 use std::ffi::CString;
 use std::net::Ipv4Addr;
@@ -128,7 +128,7 @@ fn limit_writes(allowed: impl Iterator<Item = PathBuf>) -> anyhow::Result<()> {
     let allowed: Vec<_> = allowed.filter_map(|path| path.canonicalize().ok()).collect();
     let is_wide = |path: &&PathBuf| ["/", "/dev", "/etc"].map(Path::new).contains(&path.as_path());
     if let Some(wide) = allowed.iter().find(is_wide).filter(|_| unistd::geteuid().is_root()) {
-        note!("this VM's process may change all files in {}: see docs/security.md", wide.display());
+        note!("this VM's process may change all files in {}: see docs/reference/security.md", wide.display());
     }
     Ok(confinement::allow_writes_only_in(&allowed)?)
 }

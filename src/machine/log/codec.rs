@@ -9,7 +9,7 @@
 //! ```
 //!
 //! A tick in a computing guest takes a tag and three bytes. The decoder refuses any encoding that is not the prescribed
-//! one, so equal logs have equal bytes. The specification is `docs/log-format.md`.
+//! one, so equal logs have equal bytes. The specification is `docs/reference/log-format.md`.
 
 use super::bytes::{Bytes, Short, width};
 use super::entry::{Answer, Body, Entry};

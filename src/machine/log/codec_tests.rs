@@ -78,7 +78,7 @@ fn unencodable(entries: &[Entry]) -> CodecError {
     error
 }
 
-/// The examples of `docs/log-format.md`, in order, with their bytes.
+/// The examples of `docs/reference/log-format.md`, in order, with their bytes.
 fn documented() -> Vec<(Entry, &'static [u8])> {
     let mut one = digest(pages([2, 3, 300]));
     one.registers[16] = 0x1000;
@@ -144,7 +144,7 @@ fn the_documented_examples_are_these_bytes() {
 
 #[test]
 fn the_documentation_shows_these_bytes() {
-    let document = include_str!("../../../docs/log-format.md");
+    let document = include_str!("../../../docs/reference/log-format.md");
     let (_, section) = document.split_once("\n## Examples\n").unwrap();
     let rows = section.lines().take_while(|line| !line.starts_with("## ")).filter(|line| line.starts_with("| "));
     let examples: Vec<&str> = rows.skip(2).collect();

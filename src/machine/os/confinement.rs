@@ -7,7 +7,7 @@
 //!
 //! Besides its own needs, each list has what the C library and Rust's runtime use by themselves: glibc reads a file in
 //! /proc when it returns memory, for example, and musl uses older calls than glibc. The lists come from a trace of the
-//! tests (docs/security.md).
+//! tests (docs/reference/security.md).
 
 mod files;
 
@@ -393,7 +393,7 @@ impl Message {
             Some(known) => write!(self, "{} ({call})", known.name())?,
             None => write!(self, "{call}")?,
         }
-        self.write_str(": this process ends (see docs/security.md; --no-seccomp allows all calls)\n")
+        self.write_str(": this process ends (see docs/reference/security.md; --no-seccomp allows all calls)\n")
     }
 }
 

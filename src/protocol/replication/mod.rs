@@ -5,7 +5,7 @@
 //! where `now` is the local monotonic clock in nanoseconds. They read no clock and open no socket. They pass on the
 //! bulk data of a [`message::Message`] (the boot, log entries) without reading it. So the same code runs under the
 //! tokio driver, under the seeded simulator (`tests/protocol/protocol_simulator.rs`) and under the model checker
-//! (`tests/protocol/protocol_model.rs`). `docs/protocol.md` describes the protocol.
+//! (`tests/protocol/protocol_model.rs`). `docs/internals/protocol.md` describes the protocol.
 //!
 //! In these modules a *replica* is the primary or the backup, and its *peer* is the other one.
 //!
@@ -116,7 +116,7 @@ impl Identity {
     }
 }
 
-/// What an output of a machine waits for, if storage nodes keep its log (`docs/machine-log.md`).
+/// What an output of a machine waits for, if storage nodes keep its log (`docs/internals/machine-log.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, bincode::Encode, bincode::Decode)]
 pub enum ReleaseOn {
     /// The backup has its entry. The storage nodes may lack it.

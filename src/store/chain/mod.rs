@@ -1,4 +1,4 @@
-//! Replicates a volume over a chain of nodes, as CRAQ does (Terrace and Freedman, USENIX ATC 2009). `docs/store.md`
+//! Replicates a volume over a chain of nodes, as CRAQ does (Terrace and Freedman, USENIX ATC 2009). `docs/internals/storage.md`
 //! describes the protocol.
 //!
 //! [`node`], [`client`] and [`manager`] are state machines without I/O: `on(now, input, &mut actions)`, where `now` is

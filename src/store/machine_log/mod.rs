@@ -1,5 +1,5 @@
 //! Replicates the log of a virtual machine over a quorum of nodes, as Aurora does (Verbitski et al., SIGMOD 2017 and
-//! 2018): state machines without I/O, and the files of a node's log. `docs/machine-log.md` describes the protocol.
+//! 2018): state machines without I/O, and the files of a node's log. `docs/internals/machine-log.md` describes the protocol.
 //!
 //! The state machines have the form `on(now, input, &mut actions)`, where `now` is a local monotonic clock in
 //! nanoseconds. Messages may get lost, be repeated, and overtake one another.
@@ -83,7 +83,7 @@ impl Batch {
 /// Where nodes are now, `HOST:PORT`. `None`: nobody knows.
 pub type Addresses = Arc<dyn Fn(NodeId) -> Option<String> + Send + Sync>;
 
-/// The most bytes of a batch: one frame of entries (`docs/log-format.md`).
+/// The most bytes of a batch: one frame of entries (`docs/reference/log-format.md`).
 pub const MAX_BATCH_BYTES: usize = (1 << 20) + 32;
 
 /// A message has not much more than this many bytes of entries, unless a single batch is longer.

@@ -1,4 +1,4 @@
-//! The machine log of a virtual machine, as the host that runs it uses it (`docs/machine-log.md`).
+//! The machine log of a virtual machine, as the host that runs it uses it (`docs/internals/machine-log.md`).
 //!
 //! A primary appends its entries, and outputs wait until their entries are durable. A host that takes the machine over
 //! first recovers the log, with the entries that it lacks. If it has no machine at all, because all hosts were lost, it

@@ -5,7 +5,7 @@
 //! generation gets the image if it is not stopped.
 //!
 //! This is a stateright model of the real code, with the simulated directory in `versioned_file/mod.rs`. The time
-//! between the check and the change is not part of the model: see `docs/disk.md`.
+//! between the check and the change is not part of the model: see `docs/guide/disks.md`.
 
 use crate::versioned_file::{self, Calls, Files, How, InjectedBug, Result_};
 use lockstep_hypervisor::disk::fence::{Fences, Raised};
