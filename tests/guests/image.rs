@@ -343,14 +343,17 @@ fn the_documentation_has_all_system_calls() {
     calls.sort_unstable();
     let table: String = calls.iter().map(row).collect();
     let table = format!("| number | call | limits |\n| --- | --- | --- |\n{table}");
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guide/linux-programs.md");
-    let document = fs::read_to_string(&path).expect("docs/guide/linux-programs.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/system-calls.md");
+    let document = fs::read_to_string(&path).expect("docs/reference/system-calls.md");
     let (before, rest) = document.split_once("--test guests -->\n").expect("the table's first marker");
     let (found, after) = rest.split_once("<!-- end -->").expect("the table's last marker");
     if std::env::var_os("LOCKSTEP_WRITE_DOCS").is_some() {
-        let mut file = File::create(&path).expect("docs/guide/linux-programs.md");
-        write!(file, "{before}--test guests -->\n{table}<!-- end -->{after}").expect("docs/guide/linux-programs.md");
+        let mut file = File::create(&path).expect("docs/reference/system-calls.md");
+        write!(file, "{before}--test guests -->\n{table}<!-- end -->{after}").expect("docs/reference/system-calls.md");
     } else {
-        assert!(found == table, "docs/guide/linux-programs.md is old: LOCKSTEP_WRITE_DOCS=1 cargo test --test guests");
+        assert!(
+            found == table,
+            "docs/reference/system-calls.md is old: LOCKSTEP_WRITE_DOCS=1 cargo test --test guests"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Tests the commands that `docs/guide/first-steps.md`, `docs/internals/storage.md` and `docs/internals/machine-log.md` show.
+//! Runs the commands that the manual shows for one machine.
 
 use std::process::{Command, Stdio};
 

@@ -1,5 +1,5 @@
 // All supported system calls: number, name, arguments, function, and what is missing. A test generates the table in
-// `docs/guide/linux-programs.md` from this one.
+// `docs/reference/system-calls.md` from this one.
 system_calls! {
     0 read(descriptor buffer bytes) file::read;
     1 write(descriptor buffer bytes) file::write;

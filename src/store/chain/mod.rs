@@ -1,5 +1,5 @@
-//! Replicates a volume over a chain of nodes, as CRAQ does (Terrace and Freedman, USENIX ATC 2009). `docs/internals/storage.md`
-//! describes the protocol.
+//! Replicates a volume over a chain of nodes, as CRAQ does (Terrace and Freedman, USENIX ATC 2009).
+//! `docs/internals/storage.md` describes the protocol.
 //!
 //! [`node`], [`client`] and [`manager`] are state machines without I/O: `on(now, input, &mut actions)`, where `now` is
 //! the local monotonic clock in nanoseconds. The same code runs under the tokio driver, the simulator

@@ -1,5 +1,6 @@
 //! Replicates the log of a virtual machine over a quorum of nodes, as Aurora does (Verbitski et al., SIGMOD 2017 and
-//! 2018): state machines without I/O, and the files of a node's log. `docs/internals/machine-log.md` describes the protocol.
+//! 2018): state machines without I/O, and the files of a node's log. `docs/internals/machine-log.md` describes the
+//! protocol.
 //!
 //! The state machines have the form `on(now, input, &mut actions)`, where `now` is a local monotonic clock in
 //! nanoseconds. Messages may get lost, be repeated, and overtake one another.

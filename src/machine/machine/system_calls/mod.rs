@@ -37,7 +37,7 @@ pub struct CallNames(Vec<&'static str>);
 
 /// The name of no system call.
 #[derive(Debug, thiserror::Error)]
-#[error("there is no system call `{0}` (docs/guide/linux-programs.md has all of them)")]
+#[error("there is no system call `{0}` (docs/reference/system-calls.md has all of them)")]
 pub struct UnknownCall(String);
 
 /// `all`, or names with commas in between.
