@@ -8,7 +8,7 @@ use crate::nodes::turn;
 
 #[test]
 fn the_first_steps_work() {
-    let output = commands_work("guide/first-steps");
+    let output = commands_work("first-steps", "# First steps");
     let lines: Vec<&str> = output.lines().map(str::trim).collect();
     assert!(lines.contains(&"7919"), "the 1000th prime: {output}");
     assert!(lines.iter().any(|line| line.starts_with("equivalent, ")), "the replay's verdict: {output}");
@@ -18,21 +18,22 @@ fn the_first_steps_work() {
 
 #[test]
 fn the_commands_for_volumes_work() {
-    commands_work("internals/storage");
+    commands_work("storage", "## Volumes");
 }
 
 #[test]
 fn the_commands_for_logs_work() {
-    commands_work("internals/machine-log");
+    commands_work("storage", "## Machine logs");
 }
 
-/// Runs the first `bash` block of a document, and returns its standard output.
+/// Runs the first `bash` block after a heading of a guide, and returns its standard output.
 #[track_caller]
-fn commands_work(document: &str) -> String {
+fn commands_work(guide: &str, heading: &str) -> String {
     let _turn = turn();
-    let path = format!("{}/docs/{document}.md", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/docs/guide/{guide}.md", env!("CARGO_MANIFEST_DIR"));
     let document = std::fs::read_to_string(path).expect("a document");
-    let (_, rest) = document.split_once("```bash\n").expect("commands");
+    let (_, section) = document.split_once(heading).expect("the heading");
+    let (_, rest) = section.split_once("```bash\n").expect("commands");
     let (commands, _) = rest.split_once("```").expect("their end");
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
     let path =
