@@ -332,7 +332,7 @@ macro_rules! system_calls {
             &[$(($number, stringify!($name), &[$(stringify!($argument)),*], concat!($($note)?))),*];
     };
 }
-include!("../../guest/linux/src/table.rs");
+include!("../../guest/linux/src/syscall/table.rs");
 
 #[test]
 fn the_documentation_has_all_system_calls() {

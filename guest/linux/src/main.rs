@@ -25,47 +25,78 @@
 extern crate alloc;
 
 mod accounts;
+#[path = "net/address.rs"]
 mod address;
+#[path = "syscall/dispatch.rs"]
 mod call;
+#[path = "syscall/mod.rs"]
 mod calls;
 mod clock;
+#[path = "process/credentials.rs"]
 mod credentials;
+#[path = "net/datagram.rs"]
 mod datagram;
 mod device;
+#[path = "fs/disk.rs"]
 mod disk;
+#[path = "arch/entry.rs"]
 mod entry;
+#[path = "event/epoll.rs"]
 mod epoll;
 mod errno;
+#[path = "fs/files.rs"]
 mod files;
+#[path = "memory/frames.rs"]
 mod frames;
 mod fs;
+#[path = "process/futex.rs"]
 mod futex;
+#[path = "exec/generated.rs"]
 mod generated;
+#[path = "net/interfaces.rs"]
 mod interfaces;
+#[path = "exec/load.rs"]
 mod load;
+#[path = "net/local.rs"]
 mod local;
+#[path = "fs/locks.rs"]
 mod locks;
 mod memory;
 mod net;
+#[path = "memory/page_map.rs"]
 mod page_map;
+#[path = "memory/pages.rs"]
 mod pages;
+#[path = "ipc/pipe.rs"]
 mod pipe;
 mod process;
+#[path = "event/pidfd.rs"]
 mod process_file;
+#[path = "tty/pty.rs"]
 mod pty;
 mod sched;
+#[path = "ipc/shm.rs"]
 mod shm;
 mod signal;
+#[path = "event/signalfd.rs"]
 mod signal_file;
+#[path = "signal/frame.rs"]
 mod signal_frame;
+#[path = "net/socket.rs"]
 mod socket;
+#[path = "tty/terminal.rs"]
 mod terminal;
+#[path = "exec/text.rs"]
 mod text;
+#[path = "process/thread.rs"]
 mod thread;
 mod trap;
 mod tty;
+#[path = "process/usage.rs"]
 mod usage;
+#[path = "memory/user.rs"]
 mod user;
+#[path = "exec/vdso.rs"]
 mod vdso;
 
 use alloc::rc::Rc;

@@ -2,7 +2,9 @@
 
 pub mod image;
 pub mod memory;
+#[path = "../paths/mod.rs"]
 mod path;
+#[path = "../procfs.rs"]
 pub mod proc;
 pub mod volume;
 

@@ -29,7 +29,7 @@ macro_rules! system_calls {
         ];
     };
 }
-include!("../../../../guest/linux/src/table.rs");
+include!("../../../../guest/linux/src/syscall/table.rs");
 
 /// The calls to show, by their names; none: all calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -27,6 +27,7 @@ use crate::net::Families;
 use crate::sched::{self, WaitQueue};
 use crate::{interfaces, net, user};
 
+#[path = "socket/connection.rs"]
 mod connection;
 
 enum State {
