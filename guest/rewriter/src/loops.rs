@@ -7,7 +7,7 @@
 use crate::elf::Image;
 use crate::functions::{Function, index_of};
 use crate::interpreter;
-use crate::scan::{Kind, Site};
+use crate::scan::{Kind, PatchSite};
 use crate::targets::JumpTargets;
 use alloc::vec::Vec;
 
@@ -17,7 +17,7 @@ pub struct Branch {
     pub address: u64,
     /// The address after it.
     pub next: u64,
-    /// See [`Site::before`].
+    /// See [`PatchSite::before`].
     pub before: u64,
     pub to: To,
     /// Index of its function.
@@ -47,7 +47,7 @@ pub fn find(
     functions: &[Function],
     branches: &[Branch],
     targets: &JumpTargets,
-    sites: &mut Vec<Site>,
+    sites: &mut Vec<PatchSite>,
 ) -> Vec<u32> {
     // Compilers move unlikely parts of a function elsewhere, with their own entries in the tables. Jumps into the
     // middle of a function show which parts belong together.
@@ -105,7 +105,7 @@ fn find_in(
     parts: &[u32],
     branches: &[Branch],
     targets: &JumpTargets,
-    sites: &mut Vec<Site>,
+    sites: &mut Vec<PatchSite>,
 ) {
     let is_indirect = |branch: &&Branch| matches!(branch.to, To::Indirect { .. });
     let indirect = branches.iter().filter(is_indirect).count();
@@ -151,7 +151,7 @@ fn find_in(
             To::Indirect { compiled } => Kind::Place { compiled },
             _ => Kind::Place { compiled: false },
         };
-        sites.push(Site { address: branch.address, kind, before: branch.before });
+        sites.push(PatchSite { address: branch.address, kind, before: branch.before });
     }
 }
 

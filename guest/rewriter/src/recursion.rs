@@ -5,7 +5,7 @@
 //! safepoint at every call through a pointer would make Debian's Python 5 to 20 % slower.
 
 use crate::functions::{Function, index_of};
-use crate::scan::{Call, Found, Site};
+use crate::scan::{Call, Found, PatchSite};
 use alloc::vec;
 use alloc::vec::Vec;
 
@@ -19,7 +19,7 @@ enum State {
 const ELSEWHERE: u32 = u32::MAX;
 
 /// The calls that close a cycle in the search.
-pub fn find(functions: &[Function], found: &Found) -> Vec<Site> {
+pub fn find(functions: &[Function], found: &Found) -> Vec<PatchSite> {
     let whole = |function: usize| found.whole[function];
     let callee = |call: &Call| index_of(functions, call.target).map_or(ELSEWHERE, whole);
     let callees: Vec<u32> = found.calls.iter().map(callee).collect();

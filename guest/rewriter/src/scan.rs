@@ -10,7 +10,7 @@ use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction};
 
 /// An instruction that needs a safepoint or a jump into the kernel.
 #[derive(Clone, Copy)]
-pub struct Site {
+pub struct PatchSite {
     pub address: u64,
     pub kind: Kind,
     /// Lengths of the instructions before it, four bits each, the nearest one in the lowest bits. They run in sequence
@@ -38,12 +38,12 @@ pub struct Call {
     pub from: u32,
     pub target: u64,
     pub is_jump: bool,
-    pub site: Site,
+    pub site: PatchSite,
 }
 
 pub struct Found {
     pub targets: JumpTargets,
-    pub sites: Vec<Site>,
+    pub sites: Vec<PatchSite>,
     pub calls: Vec<Call>,
     /// For each function, the index of the one that represents all its parts.
     pub whole: Vec<u32>,
@@ -134,10 +134,10 @@ impl Found {
                 }
                 FlowControl::Call => {
                     if instruction.code() == Code::Syscall {
-                        self.sites.push(Site { address, kind: Kind::SystemCall, before });
+                        self.sites.push(PatchSite { address, kind: Kind::SystemCall, before });
                     } else if instruction.is_call_near() {
                         let target = instruction.near_branch_target();
-                        let site = Site { address, kind: Kind::Jump { target, next }, before };
+                        let site = PatchSite { address, kind: Kind::Jump { target, next }, before };
                         self.calls.push(Call { from: index, target, is_jump: false, site });
                     }
                     before = 0;
@@ -147,7 +147,7 @@ impl Found {
                     let target = instruction.near_branch_target();
                     self.targets.direct.insert(target);
                     if !function.contains(target) {
-                        let site = Site { address, kind: Kind::Jump { target, next }, before };
+                        let site = PatchSite { address, kind: Kind::Jump { target, next }, before };
                         self.calls.push(Call { from: index, target, is_jump: true, site });
                     }
                     To::Direct { target, conditional: flow != FlowControl::UnconditionalBranch }

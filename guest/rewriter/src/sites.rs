@@ -2,7 +2,7 @@
 
 use crate::elf::{Error, Image};
 use crate::liveness::Liveness;
-use crate::scan::{Found, Kind, Site};
+use crate::scan::{Found, Kind, PatchSite};
 use crate::stubs::Stubs;
 use crate::targets::{AddressSet, JumpTargets};
 use crate::{Patch, Rewritten, Statistics, Targets, Trapped};
@@ -29,7 +29,12 @@ struct Rewriter<'a> {
 }
 
 /// Generates the result. `recursive`: additional sites for recursive calls.
-pub fn rewrite(image: &Image, found: &mut Found, recursive: &[Site], targets: &Targets) -> Result<Rewritten, Error> {
+pub fn rewrite(
+    image: &Image,
+    found: &mut Found,
+    recursive: &[PatchSite],
+    targets: &Targets,
+) -> Result<Rewritten, Error> {
     let stubs_at = image.end.next_multiple_of(PAGE);
     let mut rewriter = Rewriter {
         image,
@@ -55,7 +60,7 @@ pub fn rewrite(image: &Image, found: &mut Found, recursive: &[Site], targets: &T
 }
 
 impl Rewriter<'_> {
-    fn site(&mut self, site: &Site) {
+    fn site(&mut self, site: &PatchSite) {
         let done = match site.kind {
             Kind::SystemCall => self.system_call(site),
             Kind::Jump { target, next } => {
@@ -77,7 +82,7 @@ impl Rewriter<'_> {
 
     /// Moves the instructions before a `syscall` into a stub, which then jumps into the kernel. The `syscall` stays in
     /// place, because the kernel may return to it, and other code may jump to it.
-    fn system_call(&mut self, site: &Site) -> bool {
+    fn system_call(&mut self, site: &PatchSite) -> bool {
         let Some(start) = self.places(site).find(|start| site.address - start >= JUMP) else { return false };
         if !self.may_change(start, site.address) {
             return false;
@@ -91,14 +96,14 @@ impl Rewriter<'_> {
     }
 
     /// Inserts a safepoint before a jump. A short jump moves into the stub together with instructions before it.
-    fn jump(&mut self, site: &Site, compiled: bool) -> bool {
+    fn jump(&mut self, site: &PatchSite, compiled: bool) -> bool {
         let places: Vec<u64> = self.places(site).collect();
         places.into_iter().any(|start| self.group(start, compiled))
     }
 
     /// Addresses of instructions that always run directly before the one at the site. Begins with the site itself, then
     /// goes backwards.
-    fn places(&self, site: &Site) -> impl Iterator<Item = u64> {
+    fn places(&self, site: &PatchSite) -> impl Iterator<Item = u64> {
         let (mut next, mut before) = (Some(site.address), site.before);
         core::iter::from_fn(move || {
             let address = next?;
