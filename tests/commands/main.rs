@@ -15,6 +15,7 @@ mod console_cli;
 mod console_input;
 mod console_wire;
 mod documentation;
+mod kernel_layers;
 mod layers;
 mod limits;
 mod packaging;

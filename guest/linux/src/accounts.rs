@@ -3,9 +3,10 @@
 use alloc::rc::Rc;
 use alloc::vec::Vec;
 
-use crate::credentials::Credentials;
 use crate::errno::{Answer, EISDIR, ENOENT};
-use crate::fs::{self, Dentry};
+use crate::fs::Dentry;
+use crate::paths;
+use crate::process::credentials::Credentials;
 
 /// A user's credentials and home directory.
 pub struct Account {
@@ -17,7 +18,7 @@ pub struct Account {
 
 /// The fields of each line of a file like `/etc/passwd`. Empty if the file does not exist.
 pub fn table(root: &Rc<Dentry>, path: &[u8]) -> Answer<Vec<Vec<Vec<u8>>>> {
-    let file = match fs::find(root, path, true) {
+    let file = match paths::find(root, path, true) {
         Err(ENOENT) => return Ok(Vec::new()),
         found => found?,
     };

@@ -6,7 +6,6 @@ use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use lockstep_runtime::time;
 
 use crate::errno::{Answer, EINVAL};
-use crate::{usage, user};
 
 /// The last time that was returned.
 pub static TOLD_NS: AtomicU64 = AtomicU64::new(0);
@@ -39,30 +38,6 @@ pub fn boot_s() -> u64 {
 /// Converts nanoseconds to a `struct timespec`.
 pub fn timespec(ns: u64) -> [u64; 2] {
     [ns / 1_000_000_000, ns % 1_000_000_000]
-}
-
-/// Reads a program's `struct timespec` as nanoseconds.
-pub fn get_timespec(at: u64) -> Answer {
-    let [s, ns]: [i64; 2] = user::get(at)?;
-    if s < 0 || !(0..1_000_000_000).contains(&ns) {
-        return Err(EINVAL);
-    }
-    Ok((s as u64).saturating_mul(1_000_000_000).saturating_add(ns as u64))
-}
-
-/// The end of a time-out. A null pointer means no time-out.
-pub fn after_timespec(at: u64) -> Answer<Option<u64>> {
-    if at == 0 { Ok(None) } else { get_timespec(at).map(|ns| Some(now_ns().saturating_add(ns))) }
-}
-
-/// The time of a clock of `clock_gettime`.
-pub fn read(id: u64) -> Answer {
-    match id as u32 {
-        0 | 5 | 8 | 11 => Ok(wall_ns()),
-        1 | 4 | 6 | 7 | 9 => Ok(now_ns()),
-        id if matches!(id, 2 | 3) || (id as i32) < 0 => usage::read_clock(id),
-        _ => Err(EINVAL),
-    }
 }
 
 /// The time of [`now_ns`] at which the clock `id` reaches `ns`.

@@ -34,6 +34,11 @@ numbers! {
 /// (`SA_RESTART`). Programs never see this error.
 pub const RESTART: Errno = Errno(512);
 
-/// A part of a file is only on the disk. The caller [loads](crate::pages::Pages::prepare) it and tries again. Programs
-/// never see this error.
+/// A part of a file is only on the disk. The caller [loads](crate::memory::pages::Pages::prepare) it and tries again.
+/// Programs never see this error.
 pub const ABSENT: Errno = Errno(513);
+
+/// Converts the error of calls that are never restarted after a signal.
+pub fn not_restarted<T>(answer: Answer<T>) -> Answer<T> {
+    answer.map_err(|error| if error == RESTART { EINTR } else { error })
+}

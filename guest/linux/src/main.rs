@@ -2,20 +2,31 @@
 //! machine isolates the program, so the kernel needs no protection from it. A system call costs as much as a function
 //! call.
 //!
-//! | module | serves |
+//! A subsystem uses only those above it in this table. The one exception is that `process` uses `signal`: an ending
+//! process sends signals, and signals stop and end processes. Where a subsystem must call a later one, it declares a
+//! trait or takes a function, and this file connects the two.
+//!
+//! | subsystem | job |
 //! | --- | --- |
-//! | `entry`, `trap` | switches between programs and the kernel |
-//! | `call`, `calls` | the table of system calls, and their functions |
-//! | `frames`, `page_map`, `memory`, `user` | physical memory, address spaces, access to a program's memory |
-//! | `pages`, `shm` | the page cache, shared memory |
-//! | `sched`, `process`, `thread`, `usage`, `process_file`, `futex` | threads, processes and futexes |
-//! | `signal`, `signal_frame`, `signal_file` | signals |
-//! | `fs`, `files`, `locks` | file systems, open files |
-//! | `disk` | the disk, for threads that wait for it |
-//! | `accounts` | users by name |
-//! | `socket`, `address`, `local`, `datagram`, `net`, `interfaces` | sockets and the network |
-//! | `pipe`, `device`, `terminal`, `tty`, `pty`, `epoll` | other kinds of open files |
-//! | `load`, `vdso`, `generated` | loading programs, the vDSO, and code that programs generate |
+//! | `errno` | error numbers |
+//! | `arch` | the processor: entries into the kernel, registers, kernel stacks |
+//! | `clock` | the time that programs see |
+//! | `memory` | frames, page tables, address spaces, the page cache, access to a program's memory |
+//! | `sched` | the scheduler, wait queues and timers |
+//! | `fs` | file systems, the disk, open files and their locks |
+//! | `process` | processes and threads, with their descriptors, credentials and futexes |
+//! | `signal` | sending and delivering signals |
+//! | `paths` | resolves paths and checks permissions for the running process |
+//! | `ipc` | pipes and System V shared memory |
+//! | `tty` | the console and pseudo terminals |
+//! | `net` | sockets and the network |
+//! | `device` | character devices |
+//! | `procfs` | `/proc` |
+//! | `event` | `epoll`, `poll`, `select`, and the files that report events |
+//! | `exec` | loads and rewrites programs; the vDSO |
+//! | `trap` | exceptions of programs |
+//! | `syscall` | the system calls: `table.rs` lists them, the other files implement them |
+//! | `accounts` | the user of the first program, by name |
 //!
 //! The command line has settings, then `--`, the program and its arguments. In each argument, `%` and two hexadecimal
 //! digits stand for a byte.
@@ -25,79 +36,24 @@
 extern crate alloc;
 
 mod accounts;
-#[path = "net/address.rs"]
-mod address;
-#[path = "syscall/dispatch.rs"]
-mod call;
-#[path = "syscall/mod.rs"]
-mod calls;
+mod arch;
 mod clock;
-#[path = "process/credentials.rs"]
-mod credentials;
-#[path = "net/datagram.rs"]
-mod datagram;
 mod device;
-#[path = "fs/disk.rs"]
-mod disk;
-#[path = "arch/entry.rs"]
-mod entry;
-#[path = "event/epoll.rs"]
-mod epoll;
 mod errno;
-#[path = "fs/files.rs"]
-mod files;
-#[path = "memory/frames.rs"]
-mod frames;
+mod event;
+mod exec;
 mod fs;
-#[path = "process/futex.rs"]
-mod futex;
-#[path = "exec/generated.rs"]
-mod generated;
-#[path = "net/interfaces.rs"]
-mod interfaces;
-#[path = "exec/load.rs"]
-mod load;
-#[path = "net/local.rs"]
-mod local;
-#[path = "fs/locks.rs"]
-mod locks;
+mod ipc;
 mod memory;
 mod net;
-#[path = "memory/page_map.rs"]
-mod page_map;
-#[path = "memory/pages.rs"]
-mod pages;
-#[path = "ipc/pipe.rs"]
-mod pipe;
+mod paths;
 mod process;
-#[path = "event/pidfd.rs"]
-mod process_file;
-#[path = "tty/pty.rs"]
-mod pty;
+mod procfs;
 mod sched;
-#[path = "ipc/shm.rs"]
-mod shm;
 mod signal;
-#[path = "event/signalfd.rs"]
-mod signal_file;
-#[path = "signal/frame.rs"]
-mod signal_frame;
-#[path = "net/socket.rs"]
-mod socket;
-#[path = "tty/terminal.rs"]
-mod terminal;
-#[path = "exec/text.rs"]
-mod text;
-#[path = "process/thread.rs"]
-mod thread;
+mod syscall;
 mod trap;
 mod tty;
-#[path = "process/usage.rs"]
-mod usage;
-#[path = "memory/user.rs"]
-mod user;
-#[path = "exec/vdso.rs"]
-mod vdso;
 
 use alloc::rc::Rc;
 use alloc::vec::Vec;
@@ -106,16 +62,49 @@ use core::cell::{Cell, RefCell};
 use linux_raw_sys::general::O_RDWR;
 use lockstep_runtime::{Args, app, console, gate, report, time};
 
-use crate::calls::file::open_dentry;
-use crate::calls::system;
+use crate::arch::entry;
 use crate::errno::{Answer, EINVAL, ENODEV, ENOENT};
-use crate::files::Files;
+use crate::exec::load;
 use crate::fs::image::Image;
-use crate::fs::{Context, Dentry, New, mode};
-use crate::memory::Memory;
-use crate::process::Process;
+use crate::fs::{Context, Dentry, New, disk, mode};
+use crate::memory::{Memory, frames, user};
+use crate::net::names;
+use crate::process::descriptors::Files;
+use crate::process::{Process, resume, thread};
+use crate::syscall::file::open_dentry;
+use crate::tty::pty;
+use crate::tty::terminal;
 
 app!(main);
+
+core::arch::global_asm!(
+    include_str!("arch/entry.s"),
+    system_call = sym syscall::dispatch::system_call,
+    preempt = sym resume::preempt,
+    trap = sym trap::trap,
+);
+
+const DEVICES: sched::Devices = sched::Devices {
+    poll: || {
+        net::poll();
+        disk::poll();
+        tty::poll();
+        if time::power_button_pressed() {
+            process::ask_to_end();
+        }
+    },
+    before_run: || {
+        disk::before_run();
+        net::before_run();
+    },
+    before_slice: net::before_run,
+    sleep: |seen| {
+        // If a disk request has completed meanwhile, no interrupt will report it: check again instead of sleeping.
+        if !disk::before_sleep() {
+            net::sleep(seen);
+        }
+    },
+};
 
 /// Exit status of a machine whose program cannot be started: the same as a shell's.
 const NOT_FOUND: u8 = 127;
@@ -123,7 +112,9 @@ const NOT_STARTED: u8 = 126;
 
 fn main(args: Args) -> u8 {
     entry::init();
-    frames::init();
+    frames::init(fs::volume::reclaim);
+    sched::init(DEVICES);
+    process::init(process_ends);
     net::init(&args);
     tty::init(args.number("tty") != Some(0));
     time::watch_power_button();
@@ -211,7 +202,7 @@ fn mount() -> Answer<Rc<Dentry>> {
     for (name, kind) in [(&b"tmp"[..], mode::DIRECTORY | 0o1777), (b"proc", directory), (b"dev", directory)] {
         make(&root, name, kind, 0)?;
     }
-    root.child(b"proc")?.mount(fs::proc::new());
+    root.child(b"proc")?.mount(procfs::new());
     let devices = root.child(b"dev")?;
     devices.mount(fs::memory::new(2, None, 0o755));
     let devices = root.child(b"dev")?;
@@ -255,15 +246,15 @@ fn start(
         Context { root: RefCell::new(root.clone()), directory: RefCell::new(root.clone()), umask: Cell::new(0o022) };
     let process = Process::first(Memory::new()?, Files::default(), context);
     let thread = thread::Thread::new(&process, entry::Registers::start(0, 0), None);
-    sched::begin(&thread);
+    sched::begin(thread.clone());
     mount_volumes(&root, &volumes)?;
-    let console = open_dentry(fs::find(&root, b"/dev/console", true)?, O_RDWR)?;
+    let console = open_dentry(paths::find(&root, b"/dev/console", true)?, O_RDWR)?;
     for _ in 0..3 {
         process.files.borrow().add_from(0, console.clone(), 0)?;
     }
     // The machine gets the host name of the distribution, because `/etc/hosts` has it.
     if let Some([name, ..]) = accounts::table(&root, b"/etc/hostname")?.first().map(Vec::as_slice) {
-        system::set_host_name(name.trim_ascii());
+        names::HOST.set(name.trim_ascii());
     }
     if let Some(user) = user {
         let account = accounts::find_account(&root, &user)
@@ -273,11 +264,11 @@ fn start(
             environment.push([b"HOME=", account.home.as_slice()].concat());
         }
     }
-    let directory = fs::find(&root, directory, true)?;
+    let directory = paths::find(&root, directory, true)?;
     *process.context.borrow().directory.borrow_mut() = directory;
     let program = if program.contains(&b'/') { program } else { search(&program, &environment)? };
     let mut registers = load::execute(&process, &program, arguments, environment)?;
-    sched::leave(&mut registers);
+    resume::leave(&mut registers);
     thread.restart(registers)
 }
 
@@ -285,9 +276,19 @@ fn start(
 fn search(name: &[u8], environment: &[Vec<u8>]) -> Answer<Vec<u8>> {
     const USUAL: &[u8] = b"/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
     let path = environment.iter().find_map(|text| text.strip_prefix(b"PATH=")).unwrap_or(USUAL);
-    let from = fs::here();
+    let from = paths::here();
     let candidates = path.split(|&byte| byte == b':').map(|directory| [directory, b"/", name].concat());
-    candidates.into_iter().find(|path| fs::find(&from, path, true).is_ok()).ok_or(ENOENT)
+    candidates.into_iter().find(|path| paths::find(&from, path, true).is_ok()).ok_or(ENOENT)
+}
+
+/// What the end of a process means for the machine and for terminals.
+fn process_ends(process: &Process, status: u32) {
+    if process.id == process::FIRST {
+        end(status);
+    }
+    if process.id == process.session.get() {
+        terminal::session_ends(process.id);
+    }
 }
 
 /// Ends the machine after its first process has ended with this `wait` status.

@@ -6,13 +6,14 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::any::Any;
 
-use super::{Attributes, Entry, Node, Space, mode, volume};
-use crate::calls::system;
+use crate::clock;
 use crate::errno::{Answer, EINVAL, ENOENT, ENOTDIR};
-use crate::files::{File, OpenLink};
-use crate::frames::{self, PAGE};
+use crate::fs::files::{File, OpenLink};
+use crate::fs::{Attributes, Entry, Node, Space, mode, volume};
+use crate::memory::frames::{self, PAGE};
+use crate::memory::user;
+use crate::net::names;
 use crate::process::{self, Process};
-use crate::{clock, sched, user};
 
 /// Number of this file system.
 const SYSTEM: u64 = 3;
@@ -116,7 +117,7 @@ fn text(path: &str) -> String {
         ),
         "stat" => format!("cpu  0 0 0 0 0 0 0 0 0 0\ncpu0 0 0 0 0 0 0 0 0 0 0\nbtime {}\n", clock::boot_s()),
         "mounts" => mounts(false),
-        "sys/kernel/hostname" => format!("{}\n", user::text(&system::host_name())),
+        "sys/kernel/hostname" => format!("{}\n", user::text(&names::HOST.get())),
         "uptime" => format!("{seconds:.2} 0.00\n"),
         _ => String::new(),
     }
@@ -247,7 +248,7 @@ impl Node for ProcNode {
         let name = core::str::from_utf8(name).map_err(|_| ENOENT)?;
         let place = match &self.0 {
             Place::Directory("") if matches!(name, "self" | "thread-self") => {
-                Place::Link(sched::process().id.to_string().into_bytes())
+                Place::Link(process::current().id.to_string().into_bytes())
             }
             Place::Directory("") if name.bytes().all(|byte| byte.is_ascii_digit()) => {
                 Place::Process(process::find(name.parse().map_err(|_| ENOENT)?).map_err(|_| ENOENT)?)

@@ -3,11 +3,13 @@
 use linux_raw_sys::general::{SIGBUS, SIGFPE, SIGILL, SIGSEGV, SIGTRAP};
 use lockstep_runtime::report;
 
-use crate::entry::{self, Registers};
+use crate::arch::entry::{self, Registers};
 use crate::errno::{ENOMEM, ENXIO};
-use crate::page_map::is_program;
+use crate::exec::text;
+use crate::memory;
+use crate::memory::page_map::is_program;
+use crate::process::{self, resume};
 use crate::signal::{self, Sent};
-use crate::{sched, text};
 
 /// Bits of a page fault's error code: the page was present; the access was a write.
 const PROTECTION: u64 = 1;
@@ -20,7 +22,7 @@ pub extern "C" fn trap(registers: &mut Registers, error: u64) {
     let in_kernel = entry::is_kernel(registers.rip);
     handle(registers, error);
     if !in_kernel {
-        sched::returns();
+        resume::returns();
     }
 }
 
@@ -30,7 +32,7 @@ fn handle(registers: &mut Registers, error: u64) {
     let vector = core::mem::replace(&mut registers.number, u64::MAX);
     let is_write = error & WRITE != 0;
     if vector == PAGE_FAULT && is_program(address, 1) {
-        let memory = sched::memory();
+        let memory = memory::current();
         // The TLB may hold an old entry with fewer rights than the page tables have now.
         let stale = entry::is_kernel(registers.rip) && memory.borrow().is_present(address, is_write);
         if stale {
@@ -41,7 +43,7 @@ fn handle(registers: &mut Registers, error: u64) {
             match answer {
                 Ok(_) => {}
                 Err(ENOMEM) => {
-                    let process = sched::process();
+                    let process = process::current();
                     report!("out of memory: process {} ends", process.id);
                     process.end(linux_raw_sys::general::SIGKILL);
                 }
@@ -54,7 +56,7 @@ fn handle(registers: &mut Registers, error: u64) {
             }
             // `leave` may end the thread, and then values on this stack are never dropped.
             drop(memory);
-            sched::leave(registers);
+            resume::leave(registers);
             return;
         }
     }
@@ -66,7 +68,7 @@ fn handle(registers: &mut Registers, error: u64) {
         1 => (SIGTRAP, 2, registers.rip),
         6 => {
             if text::emulate(registers) {
-                sched::leave(registers);
+                resume::leave(registers);
                 return;
             }
             (SIGILL, 2, registers.rip)
@@ -77,5 +79,5 @@ fn handle(registers: &mut Registers, error: u64) {
         _ => (SIGSEGV, signal::FROM_KERNEL, 0),
     };
     signal::force(Sent::fault(signal, code, address), registers);
-    sched::leave(registers);
+    resume::leave(registers);
 }

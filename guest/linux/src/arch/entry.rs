@@ -5,16 +5,6 @@ use core::mem::offset_of;
 use lockstep_abi::thread;
 use lockstep_runtime::gate;
 
-use crate::trap;
-use crate::{call, sched};
-
-core::arch::global_asm!(
-    include_str!("entry.s"),
-    system_call = sym call::system_call,
-    preempt = sym sched::preempt,
-    trap = sym trap::trap,
-);
-
 /// A program's registers on its thread's kernel stack, in the order in which `entry.s` pushes them.
 #[repr(C, align(16))]
 #[derive(Clone, Copy, Debug)]

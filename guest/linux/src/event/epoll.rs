@@ -11,9 +11,11 @@ use linux_raw_sys::general::{
 };
 
 use crate::errno::{Answer, EBADF, EEXIST, EINTR, EINVAL, ELOOP, ENOENT, EPERM, RESTART};
-use crate::files::{File, Files, Open};
-use crate::sched::{self, WaitQueue};
-use crate::{clock, user};
+use crate::fs::files::{File, Open};
+use crate::memory::user;
+use crate::process::descriptors::Files;
+use crate::sched::{self, WaitQueue, Watcher};
+use crate::{clock, process};
 
 /// Events that are always reported, even if the program did not ask for them.
 const ALWAYS: u32 = POLLERR | POLLHUP;
@@ -29,7 +31,7 @@ pub struct Epoll {
 }
 
 /// One watched file.
-pub struct Watch {
+struct Watch {
     epoll: Weak<Epoll>,
     open: Weak<Open>,
     wanted: Cell<u32>,
@@ -47,13 +49,13 @@ struct Event {
     data: u64,
 }
 
-impl Watch {
+impl Watcher for Watch {
     /// Checks the file after an event.
-    pub fn look(self: &Rc<Self>) {
+    fn notify(self: Rc<Self>) {
         let (Some(epoll), Some(open)) = (self.epoll.upgrade(), self.open.upgrade()) else { return };
         if self.wanted.get() != 0 && open.file.ready() & (self.wanted.get() | ALWAYS) != 0 && !self.queued.replace(true)
         {
-            epoll.ready.borrow_mut().push_back(self.clone());
+            epoll.ready.borrow_mut().push_back(self);
             epoll.queue.wake();
         }
     }
@@ -121,7 +123,7 @@ impl Epoll {
         };
         watch.wanted.set(events);
         watch.data.set(data);
-        watch.look();
+        watch.notify();
         Ok(0)
     }
 
@@ -215,7 +217,7 @@ pub fn poll(at: u64, count: u64, deadline_ns: Option<u64>) -> Answer {
         events: u16,
         ready: u16,
     }
-    if count > sched::process().limits.borrow()[7].0 {
+    if count > process::current().limits.borrow()[7].0 {
         return Err(EINVAL);
     }
     let all: Vec<PollFile> = (0..count).map(|index| user::get(at + 8 * index)).collect::<Answer<_>>()?;

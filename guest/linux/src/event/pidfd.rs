@@ -6,9 +6,10 @@ use core::any::Any;
 use linux_raw_sys::general::POLLIN;
 
 use crate::errno::{Answer, EBADF};
-use crate::files::{File, Files};
-use crate::fs::proc::ProcNode;
+use crate::fs::files::File;
 use crate::process::Process;
+use crate::process::descriptors::Files;
+use crate::procfs::ProcNode;
 use crate::sched::WaitQueue;
 
 /// A process as an open file. It becomes readable when the process ends.

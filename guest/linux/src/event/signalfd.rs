@@ -7,9 +7,9 @@ use core::cell::Cell;
 use linux_raw_sys::general::{POLLIN, SIGCHLD};
 
 use crate::errno::{Answer, EAGAIN, EINVAL};
-use crate::files::File;
-use crate::process::Process;
-use crate::sched::{self, WaitQueue};
+use crate::fs::files::File;
+use crate::process::{self, Process, thread};
+use crate::sched::WaitQueue;
 use crate::signal::Sent;
 
 /// A `signalfd`. Reads return blocked signals of the process that reads. `poll` reports those of the process that has
@@ -44,7 +44,7 @@ fn info(sent: &Sent) -> [u8; INFO] {
 impl SignalFile {
     /// Creates one for the running process.
     pub fn new(wanted: u64) -> Self {
-        SignalFile { maker: sched::process(), wanted: Cell::new(wanted) }
+        SignalFile { maker: process::current(), wanted: Cell::new(wanted) }
     }
 }
 
@@ -57,7 +57,7 @@ impl File for SignalFile {
         if to.len() < INFO {
             return Err(EINVAL);
         }
-        let thread = sched::current();
+        let thread = thread::current();
         let mut length = 0;
         for place in to.chunks_exact_mut(INFO) {
             let own = thread.pending.borrow_mut().take(self.wanted.get());

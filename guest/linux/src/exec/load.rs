@@ -8,17 +8,19 @@ use linux_raw_sys::auxvec::{
     AT_PHENT, AT_PHNUM, AT_PLATFORM, AT_RANDOM, AT_SECURE, AT_SYSINFO_EHDR, AT_UID,
 };
 
+use crate::arch::context::FloatState;
+use crate::arch::entry::Registers;
 use crate::device;
-use crate::entry::Registers;
 use crate::errno::{Answer, E2BIG, EACCES, ELOOP, ENOEXEC};
-use crate::frames::PAGE;
-use crate::fs::{self, Dentry, EXECUTE, TYPE, mode};
-use crate::memory::{Area, Backing, Memory, Protection};
-use crate::page_map::HIGHEST;
-use crate::pages::Pages;
-use crate::process::{Process, Program};
-use crate::text::Text;
-use crate::{sched, user, vdso};
+use crate::exec::text::Text;
+use crate::exec::vdso;
+use crate::fs::{Dentry, EXECUTE, TYPE, mode};
+use crate::memory::frames::PAGE;
+use crate::memory::page_map::HIGHEST;
+use crate::memory::pages::Pages;
+use crate::memory::{Area, Backing, Memory, Protection, user};
+use crate::paths::{self, permission};
+use crate::process::{Process, Program, thread};
 
 /// Bytes of a program's stack.
 const STACK: u64 = 8 << 20;
@@ -101,7 +103,7 @@ impl Elf {
         }
         let held = segments.iter().find(|s| s.kind == LOAD && (s.offset..s.offset + s.file_bytes).contains(&offset));
         let table = held.map_or(0, |s| s.address + offset - s.offset);
-        let text = pages.text(|| Text::new(pages, size, &segments));
+        let text = pages.derived(|| Text::new(pages, size, &segments));
         Ok(Elf { pages: pages.clone(), text, entry: u64(24), relocatable: u16(16) == 3, table, segments })
     }
 
@@ -205,14 +207,14 @@ pub fn execute(
     mut arguments: Vec<Vec<u8>>,
     environment: Vec<Vec<u8>>,
 ) -> Answer<Registers> {
-    let from = fs::here();
+    let from = paths::here();
     let mut path = path.to_vec();
-    let mut file = fs::find(&from, &path, true)?;
+    let mut file = paths::find(&from, &path, true)?;
     for depth in 0.. {
         if file.node.attributes().mode & TYPE != mode::REGULAR {
             return Err(EACCES);
         }
-        fs::permit(&*file.node, EXECUTE)?;
+        permission::permit(&*file.node, EXECUTE)?;
         let Some(mut words) = script(&file) else { break };
         if depth == 4 || words.is_empty() {
             return Err(if depth == 4 { ELOOP } else { ENOEXEC });
@@ -222,13 +224,13 @@ pub fn execute(
         words.extend(arguments.into_iter().skip(1));
         arguments = words;
         path = interpreter;
-        file = fs::find(&from, &path, true)?;
+        file = paths::find(&from, &path, true)?;
     }
     let name: Rc<[u8]> = file.path().into();
     let elf = Elf::open(&file)?;
     let interpreter = match elf.interpreter() {
         Some(path) => {
-            let file = fs::find(&from, &path, true)?;
+            let file = paths::find(&from, &path, true)?;
             Some((Elf::open(&file)?, Rc::<[u8]>::from(file.path())))
         }
         None => None,
@@ -333,7 +335,7 @@ fn build_stack(
 /// The other effects of `execve`: ends other threads, closes descriptors, and resets signal handlers and the thread's
 /// state.
 pub fn begin(process: &Rc<Process>) {
-    let thread = sched::current();
+    let thread = thread::current();
     process.end_other_threads(&thread);
     process.files.borrow().exec();
     let actions = process.actions.borrow().borrow().clone();
@@ -343,6 +345,6 @@ pub fn begin(process: &Rc<Process>) {
     thread.signal_stack.set((0, 0));
     thread.clear_at_exit.set(0);
     thread.robust_list.set(0);
-    thread.float.set_bytes(crate::thread::FloatState::new().bytes());
+    thread.float.set_bytes(FloatState::new().bytes());
     thread.float.load();
 }

@@ -10,14 +10,13 @@ use lockstep_abi::{pv, safepoint as safepoint_page};
 use lockstep_rewriter::{Rewritten, Targets, Trapped, rewrite, scratch};
 use lockstep_runtime::{entropy, safepoint};
 
-use crate::clock;
-use crate::entry::{self, Registers};
+use crate::arch::entry::{self, Registers};
 use crate::errno::Answer;
-use crate::frames::PAGE;
-use crate::load::Segment;
-use crate::memory::{Area, Backing, Memory, Protection};
-use crate::pages::{Pages, Source};
-use crate::user;
+use crate::exec::load::Segment;
+use crate::memory::frames::PAGE;
+use crate::memory::pages::{Pages, Source};
+use crate::memory::{Area, Backing, Memory, Protection, user};
+use crate::{clock, sched};
 
 /// The rewritten code of a file.
 #[derive(Debug)]
@@ -92,7 +91,7 @@ fn targets() -> Targets {
         limit: address(page + safepoint_page::LIMIT),
         doorbell: address(pv::BASE + pv::DOORBELL),
         ticks: address(entry::ticks_address()),
-        seen_ticks: address(crate::sched::seen_ticks_address()),
+        seen_ticks: address(sched::seen_ticks_address()),
         syscall: address(entry::system_call_entry as *const () as u64),
         preempt: address(entry::preempt_entry as *const () as u64),
         scratch: address(entry::safepoint_words_address()),

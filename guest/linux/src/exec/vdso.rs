@@ -7,9 +7,9 @@ use lockstep_runtime::{pv, time};
 
 use crate::clock;
 use crate::errno::Answer;
-use crate::frames::PAGE;
+use crate::memory::frames::PAGE;
+use crate::memory::pages::{Pages, Source};
 use crate::memory::{Area, Backing, Memory, Protection};
-use crate::pages::{Pages, Source};
 
 core::arch::global_asm!(
     include_str!("vdso.s"),

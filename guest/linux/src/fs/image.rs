@@ -3,8 +3,8 @@
 
 use alloc::vec::Vec;
 
-use crate::frames::{DIRECT_MAP, Frame, PAGE};
 use crate::fs::{TYPE, mode};
+use crate::memory::frames::{DIRECT_MAP, Frame, PAGE};
 
 /// The root image.
 #[derive(Clone, Copy, Debug)]

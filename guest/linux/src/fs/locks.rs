@@ -7,9 +7,9 @@ use linux_raw_sys::general::{F_GETLK, F_RDLCK, F_SETLKW, F_UNLCK, F_WRLCK, LOCK_
 use lockstep_runtime::single::Single;
 
 use crate::errno::{Answer, EAGAIN, EBADF, EINVAL};
-use crate::files::Open;
+use crate::fs::files::Open;
+use crate::memory::user;
 use crate::sched::{self, WaitQueue};
-use crate::user;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Owner {
@@ -79,8 +79,8 @@ fn acquire(lock: Lock, waits: bool) -> Answer {
     answer.ok_or(EAGAIN)
 }
 
-/// `fcntl(F_GETLK, F_SETLK, F_SETLKW)`
-pub fn control(open: &Rc<Open>, command: u32, at: u64) -> Answer {
+/// `fcntl(F_GETLK, F_SETLK, F_SETLKW)` of the process with this number.
+pub fn control(process: u32, open: &Rc<Open>, command: u32, at: u64) -> Answer {
     #[repr(C)]
     #[derive(Clone, Copy)]
     struct Request {
@@ -105,7 +105,7 @@ pub fn control(open: &Rc<Open>, command: u32, at: u64) -> Answer {
         bytes => (from.checked_add_signed(bytes).ok_or(EINVAL)?, from),
     };
     let kind = u32::from(request.kind);
-    let owner = Owner::Process(sched::process().id);
+    let owner = Owner::Process(process);
     let lock = Lock { file: (attributes.system, attributes.number), owner, exclusive: kind == F_WRLCK, start, end };
     if command == F_GETLK {
         let found = LOCKS.borrow_mut().iter().find(|other| other.conflicts(&lock)).copied();

@@ -12,8 +12,8 @@ use super::image::Image;
 use super::{Attributes, Change, Entry, New, Node, TYPE, mode};
 use crate::clock;
 use crate::errno::{Answer, EEXIST, ENOENT, ENOTDIR, ENOTEMPTY, EPERM, EXDEV};
-use crate::frames::PAGE;
-use crate::pages::{Pages, Source};
+use crate::memory::frames::PAGE;
+use crate::memory::pages::{Pages, Source};
 
 /// A file system in memory.
 struct System {

@@ -1,11 +1,10 @@
-//! The file tree: the interface of file systems, the files in use, and permissions.
+//! The file tree: the interface of file systems, and the files in use. Nothing here knows the running process.
 
+pub mod disk;
+pub mod files;
 pub mod image;
+pub mod locks;
 pub mod memory;
-#[path = "../paths/mod.rs"]
-mod path;
-#[path = "../procfs.rs"]
-pub mod proc;
 pub mod volume;
 
 use alloc::collections::BTreeMap;
@@ -14,15 +13,10 @@ use alloc::vec::Vec;
 use core::any::Any;
 use core::cell::{Cell, RefCell};
 
-use linux_raw_sys::general::{CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER};
-
-use crate::credentials::Credentials;
-use crate::errno::{Answer, EACCES, EINVAL, ENOTDIR, EPERM, EROFS};
-use crate::files;
-use crate::pages::Pages;
-use crate::{clock, sched};
-
-pub use path::{create, create_at_target, create_nameless, find, find_parent, here, new, rename, start, unlink};
+use crate::clock;
+use crate::errno::{Answer, EINVAL, ENOTDIR, EPERM, EROFS};
+use crate::memory::MappedFile;
+use crate::memory::pages::Pages;
 
 /// The bits of a mode that contain a file's type.
 pub const TYPE: u32 = 0o170000;
@@ -176,6 +170,12 @@ pub trait Node {
     }
 }
 
+impl MappedFile for Rc<dyn Node> {
+    fn size(&self) -> u64 {
+        self.attributes().size
+    }
+}
+
 /// A file at its place in the tree. While a dentry is in use, there is only one for its path.
 pub struct Dentry {
     /// The file.
@@ -234,8 +234,22 @@ impl Dentry {
     }
 
     /// Removes a child from the cache when its name is removed or reused.
-    fn forget(&self, name: &[u8]) -> Option<Rc<Dentry>> {
+    pub fn forget(&self, name: &[u8]) -> Option<Rc<Dentry>> {
         self.children.borrow_mut().remove(name).and_then(|child| child.upgrade())
+    }
+
+    /// Updates the cache after a child was renamed.
+    pub fn move_child(&self, name: &[u8], new_parent: &Rc<Dentry>, new_name: Vec<u8>) {
+        new_parent.forget(&new_name);
+        if let Some(moved) = self.forget(name) {
+            *moved.place.borrow_mut() = Some((new_parent.clone(), new_name.clone()));
+            new_parent.children.borrow_mut().insert(new_name, Rc::downgrade(&moved));
+        }
+    }
+
+    /// Whether it has no parent.
+    pub fn is_root(&self) -> bool {
+        self.place.borrow().is_none()
     }
 
     /// Its directory. The root is its own parent.
@@ -277,42 +291,3 @@ pub const READ: u32 = 4;
 pub const WRITE: u32 = 2;
 /// See [`READ`].
 pub const EXECUTE: u32 = 1;
-
-/// Checks that the running process may access a file.
-pub fn permit(node: &dyn Node, wanted: u32) -> Answer<()> {
-    permits(&sched::process().credentials.borrow(), &node.attributes(), wanted)
-}
-
-/// Checks that a user may access a file.
-pub fn permits(who: &Credentials, attributes: &Attributes, wanted: u32) -> Answer<()> {
-    if who.may(CAP_DAC_OVERRIDE) {
-        // Root may do everything, except run a file that nobody may run.
-        let runs = wanted & EXECUTE == 0 || attributes.mode & 0o111 != 0 || attributes.mode & TYPE == mode::DIRECTORY;
-        return if runs { Ok(()) } else { Err(EACCES) };
-    }
-    let bits = if attributes.user == who.user {
-        attributes.mode >> 6
-    } else if who.is_in(attributes.group) {
-        attributes.mode >> 3
-    } else {
-        attributes.mode
-    };
-    if bits & wanted == wanted { Ok(()) } else { Err(EACCES) }
-}
-
-/// Checks that the running process may change the owner. Root may; others may only change the group of their own files
-/// to one of their groups.
-pub fn permit_giving(attributes: &Attributes, change: &Change) -> Answer<()> {
-    let process = sched::process();
-    let who = process.credentials.borrow();
-    let keeps =
-        change.user.is_none_or(|user| user == attributes.user) && change.group.is_none_or(|group| who.is_in(group));
-    if who.may(CAP_CHOWN) || keeps { Ok(()) } else { Err(EPERM) }
-}
-
-/// Checks that the running process owns a file, or is root.
-pub fn permit_owner(node: &dyn Node) -> Answer<()> {
-    let process = sched::process();
-    let who = process.credentials.borrow();
-    if who.may(CAP_FOWNER) || who.user == node.attributes().user { Ok(()) } else { Err(EPERM) }
-}

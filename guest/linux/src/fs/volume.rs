@@ -16,12 +16,12 @@ use lockstep_runtime::report;
 use lockstep_runtime::single::Single;
 
 use super::{Attributes, Change, Dentry, Entry, New, Node, Space, TYPE, mode};
-use crate::disk::{Disk, FailedInodes};
+use crate::clock;
 use crate::errno::{Answer, EINVAL, EIO, ENOTDIR, EXDEV, Errno};
-use crate::frames::{self, PAGE};
-use crate::pages::{self, Pages, Source, Store, Stored};
-use crate::sched::{Lock, Locked, WaitQueue};
-use crate::{clock, sched};
+use crate::fs::disk::{Disk, FailedInodes};
+use crate::memory::frames::{self, PAGE};
+use crate::memory::pages::{self, Pages, Source, Store, Stored};
+use crate::sched::{self, Lock, Locked, WaitQueue};
 
 /// The file system number of the first volume, after the one of `/proc`.
 const NUMBER: u64 = 4;

@@ -9,12 +9,12 @@ use linux_raw_sys::general::{CAP_SYS_RESOURCE, O_NONBLOCK, O_RDONLY, O_WRONLY, P
 use linux_raw_sys::ioctl::FIONREAD;
 use lockstep_runtime::single::Single;
 
-use crate::credentials::may;
 use crate::errno::{Answer, EAGAIN, EBUSY, EINVAL, EMSGSIZE, ENOTTY, ENXIO, EPERM, EPIPE};
-use crate::files::{File, Open};
+use crate::fs::files::{File, Open};
 use crate::fs::{Attributes, mode};
-use crate::sched::WaitQueue;
-use crate::{sched, user};
+use crate::memory::user;
+use crate::process::credentials::may;
+use crate::sched::{self, WaitQueue};
 
 /// Bytes of a new pipe's buffer.
 const CAPACITY: usize = 64 << 10;

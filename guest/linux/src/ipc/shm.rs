@@ -6,12 +6,12 @@ use alloc::rc::{Rc, Weak};
 use linux_raw_sys::general::{CAP_IPC_OWNER, CAP_SYS_ADMIN};
 use lockstep_runtime::single::Single;
 
-use crate::credentials::{Credentials, may};
 use crate::errno::{Answer, EACCES, EEXIST, EINVAL, ENOENT, ENOMEM, EPERM};
-use crate::frames::{self, PAGE};
-use crate::memory::{Area, Backing, Protection};
-use crate::pages::{Pages, Source};
-use crate::{clock, process, sched, user};
+use crate::memory::frames::{self, PAGE};
+use crate::memory::pages::{Pages, Source};
+use crate::memory::{self, Area, Backing, Protection, user};
+use crate::process::credentials::{Credentials, may};
+use crate::{clock, process};
 
 /// `IPC_PRIVATE`: a new segment that has no key.
 const PRIVATE: u32 = 0;
@@ -62,7 +62,7 @@ impl Segment {
 
     /// Checks that the running process has this access: bits of `fs::{READ, WRITE}`.
     fn permit(&self, wanted: u32) -> Answer<()> {
-        let process = sched::process();
+        let process = process::current();
         let who = process.credentials.borrow();
         let in_group = |group: u32| who.group == group || who.groups.contains(&group);
         let bits = if who.user == self.user || who.user == self.creator.user {
@@ -117,7 +117,7 @@ pub fn get(key: u32, bytes: u64, flags: u32) -> Answer {
     if bytes.div_ceil(PAGE) > frames::usage().1 {
         return Err(ENOMEM);
     }
-    let process = sched::process();
+    let process = process::current();
     let who = process.credentials.borrow().clone();
     let next = &mut *NEXT_ID.borrow_mut();
     let id = *next;
@@ -162,26 +162,26 @@ pub fn attach(id: u32, address: u64, flags: u32) -> Answer {
         name: Rc::from(*b"/SYSV (shared memory)"),
         file: None,
     };
-    let at = sched::memory().borrow_mut().map(place, bytes, 0, area).map_err(|error| match error {
+    let at = memory::current().borrow_mut().map(place, bytes, 0, area).map_err(|error| match error {
         EEXIST => EINVAL,
         other => other,
     })?;
     with(id, |segment| {
-        (segment.last_process, segment.times_s[0]) = (sched::process().id, now_s());
+        (segment.last_process, segment.times_s[0]) = (process::current().id, now_s());
         Ok(at)
     })
 }
 
 /// `shmdt`
 pub fn detach(address: u64) -> Answer {
-    let memory = sched::memory();
+    let memory = memory::current();
     let found = memory.borrow().areas().find(|(start, _)| *start == address).map(|(_, area)| area.backing.clone());
     let Some(Backing::Pages(pages, 0)) = found else { return Err(EINVAL) };
     let bytes = {
         let segments = &mut *SEGMENTS.borrow_mut();
         let held = |segment: &&mut Segment| segment.pages().is_some_and(|held| Rc::ptr_eq(&held, &pages));
         let segment = segments.values_mut().find(held).ok_or(EINVAL)?;
-        (segment.last_process, segment.times_s[1]) = (sched::process().id, now_s());
+        (segment.last_process, segment.times_s[1]) = (process::current().id, now_s());
         segment.bytes
     };
     memory.borrow_mut().unmap(address, bytes).map(|()| 0)
@@ -195,7 +195,7 @@ pub fn control(id: u32, command: u32, at: u64) -> Answer {
     const LOCK: u32 = 11;
     const UNLOCK: u32 = 12;
     let owned = |segment: &Segment| {
-        let user = sched::process().credentials.borrow().user;
+        let user = process::current().credentials.borrow().user;
         if may(CAP_SYS_ADMIN) || user == segment.user || user == segment.creator.user { Ok(()) } else { Err(EPERM) }
     };
     match command {

@@ -2,10 +2,9 @@
 
 use alloc::rc::Rc;
 
-use crate::frames::PAGE;
-use crate::fs::Node;
-use crate::pages::Pages;
-use crate::user;
+use crate::memory::frames::PAGE;
+use crate::memory::pages::Pages;
+use crate::memory::user;
 
 /// What a program may do with an area.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +36,12 @@ pub enum Backing {
     Pages(Rc<Pages>, u64),
 }
 
+/// The file of an area. It stays in use as long as it is mapped.
+pub trait MappedFile {
+    /// Its current size in bytes.
+    fn size(&self) -> u64;
+}
+
 /// A range of addresses with the same properties. The map of areas has its start as key.
 #[derive(Clone)]
 pub struct Area {
@@ -53,7 +58,7 @@ pub struct Area {
     /// Its name in `/proc/self/maps`.
     pub name: Rc<[u8]>,
     /// The mapped file. Pages after its end are not accessible.
-    pub file: Option<Rc<dyn Node>>,
+    pub file: Option<Rc<dyn MappedFile>>,
 }
 
 impl core::fmt::Debug for Area {

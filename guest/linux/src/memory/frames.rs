@@ -9,7 +9,7 @@ use lockstep_abi::root_image;
 use lockstep_runtime::memory;
 use lockstep_runtime::single::Single;
 
-use crate::entry;
+use crate::arch::entry;
 
 /// Bytes of a page.
 pub const PAGE: u64 = 4096;
@@ -37,6 +37,9 @@ struct Pool {
 static POOL: Single<Pool> =
     Single::new(Pool { users: Vec::new(), free: 0, fresh: [(0, 0); 2], available: 0, total: 0 });
 
+/// See [`init`].
+static RECLAIM: Single<fn()> = Single::new(|| ());
+
 const PRESENT: u64 = 1;
 const WRITABLE: u64 = 2;
 /// User access; accessed and dirty bits set from the start, so that the processor never writes them and a replay has
@@ -49,8 +52,10 @@ const LARGE_PAGE: u64 = 2 << 20;
 const LOW: u64 = 1 << 20;
 const RAM: u32 = 1;
 
-/// Makes the direct map, and takes all RAM except the kernel's image and heap.
-pub fn init() {
+/// Makes the direct map, and takes all RAM except the kernel's image and heap. `reclaim` is called when no frame is
+/// free, to release cached pages.
+pub fn init(reclaim: fn()) {
+    *RECLAIM.borrow_mut() = reclaim;
     let ram = memory::ranges().filter(|range| range.kind == RAM).map(|range| range.start + range.bytes).max();
     let ram = ram.expect("a machine has RAM");
     let (heap_start, heap_end) = memory::bounds();
@@ -145,7 +150,8 @@ impl Frame {
     /// Like `take`, but when memory is used up, frees cached pages that can be read from a disk again.
     fn take_or_reclaim() -> Option<(Self, bool)> {
         Self::take().or_else(|| {
-            crate::fs::volume::reclaim();
+            let reclaim = *RECLAIM.borrow_mut();
+            reclaim();
             Self::take()
         })
     }

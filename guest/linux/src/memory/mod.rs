@@ -1,17 +1,24 @@
-//! A process's address space: its areas, and the pages of them that were accessed so far.
+//! Memory. This file has the address spaces: their areas, and the pages of them that were accessed so far.
+
+mod area;
+pub mod frames;
+pub mod page_map;
+pub mod pages;
+pub mod user;
 
 use alloc::collections::BTreeMap;
 use alloc::rc::Rc;
 use alloc::vec::Vec;
+use core::cell::RefCell;
 use core::ops::Range;
 
+use lockstep_runtime::single::Single;
+
 use crate::errno::{Answer, EACCES, EEXIST, EFAULT, EINVAL, ENOMEM, ENXIO};
-use crate::frames::{Frame, PAGE};
-use crate::page_map::{self, Access, Mapping, PageMap};
+use crate::memory::frames::{Frame, PAGE};
+use crate::memory::page_map::{Access, Mapping, PageMap};
 
-mod area;
-
-pub use area::{Area, Backing, Protection};
+pub use area::{Area, Backing, MappedFile, Protection};
 
 /// The identity of a futex.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +45,22 @@ pub struct Memory {
     brk: Range<u64>,
     /// The empty name, which all anonymous areas share.
     anonymous: Rc<[u8]>,
+}
+
+/// The current address space.
+static CURRENT: Single<Option<Rc<RefCell<Memory>>>> = Single::new(None);
+
+/// The running thread's address space.
+pub fn current() -> Rc<RefCell<Memory>> {
+    CURRENT.borrow_mut().clone().expect("a thread runs")
+}
+
+/// Switches to an address space, unless it is the current one.
+pub fn enter(memory: &Rc<RefCell<Memory>>) {
+    let old = CURRENT.borrow_mut().replace(memory.clone());
+    if old.as_ref().is_none_or(|old| !Rc::ptr_eq(old, memory)) {
+        memory.borrow().enter();
+    }
 }
 
 /// The end of a range whose length is rounded up to pages.
@@ -111,7 +134,7 @@ impl Memory {
             }
             Backing::Pages(pages, first) => {
                 let index = first + (page - start) / PAGE;
-                if area.file.as_ref().is_some_and(|file| index * PAGE >= file.attributes().size) {
+                if area.file.as_ref().is_some_and(|file| index * PAGE >= file.size()) {
                     return Err(ENXIO);
                 }
                 let frame = match (area.shared, pages.find(index)?) {
@@ -130,7 +153,7 @@ impl Memory {
                 self.map.set(page, Mapping { frame, access: access(frame) })?;
                 // Map the neighbours that need no disk access, too: a program needs them soon.
                 let is_memory = area.shared && area.file.is_none();
-                let size = area.file.as_ref().map_or(u64::MAX, |file| file.attributes().size);
+                let size = area.file.as_ref().map_or(u64::MAX, |file| file.size());
                 let from = (page & !(AROUND * PAGE - 1)).max(start);
                 let to = (page | (AROUND * PAGE - 1)).min(area.end - 1);
                 for at in (from..to).step_by(PAGE as usize) {

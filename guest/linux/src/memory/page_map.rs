@@ -3,9 +3,9 @@
 
 use lockstep_abi::thread::KERNEL;
 
-use crate::entry;
+use crate::arch::entry;
 use crate::errno::{Answer, ENOMEM};
-use crate::frames::{DIRECT_MAP, DIRECT_MAP_BYTES, Frame, PAGE};
+use crate::memory::frames::{DIRECT_MAP, DIRECT_MAP_BYTES, Frame, PAGE};
 
 const PRESENT: u64 = 1;
 const WRITABLE: u64 = 2;

@@ -7,13 +7,13 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
+use core::any::Any;
 use core::cell::{Cell, RefCell};
 use core::ops::Range;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::errno::{ABSENT, Answer, ENOMEM, ENOSPC};
-use crate::frames::{Frame, PAGE};
-use crate::text::Text;
+use crate::memory::frames::{Frame, PAGE};
 
 /// The contents of pages that were never written.
 pub enum Source {
@@ -99,7 +99,8 @@ pub struct Pages {
     /// Number of bytes that still come from the source. A truncation reduces it for good.
     from_source: Cell<u64>,
     cached: RefCell<BTreeMap<u64, Frame>>,
-    text: RefCell<Option<Option<Rc<Text>>>>,
+    /// See [`derived`](Self::derived).
+    derived: RefCell<Option<Option<Rc<dyn Any>>>>,
 }
 
 impl core::fmt::Debug for Pages {
@@ -122,7 +123,12 @@ impl Pages {
             Source::Image(_, bytes) | Source::Stored(_, bytes) => bytes,
             Source::Pages(_) => u64::MAX,
         };
-        Pages { source, from_source: Cell::new(bytes), cached: RefCell::new(BTreeMap::new()), text: RefCell::new(None) }
+        Pages {
+            source,
+            from_source: Cell::new(bytes),
+            cached: RefCell::new(BTreeMap::new()),
+            derived: RefCell::new(None),
+        }
     }
 
     /// The first `size` bytes of the file as one slice, if all of them are still in the root image.
@@ -136,13 +142,15 @@ impl Pages {
         }
     }
 
-    /// The rewritten code of this ELF file. Made at the first call, and again after a write to the file.
-    pub fn text(&self, make: impl FnOnce() -> Option<Text>) -> Option<Rc<Text>> {
-        if let Some(known) = &*self.text.borrow() {
-            return known.clone();
-        }
-        let made = make().map(Rc::new);
-        self.text.borrow_mut().insert(made).clone()
+    /// A value that is computed from the contents: the rewritten code of an ELF file. Made at the first call, and again
+    /// after a write to the file. All callers must ask for the same type.
+    pub fn derived<T: Any>(&self, make: impl FnOnce() -> Option<T>) -> Option<Rc<T>> {
+        let known = self.derived.borrow().clone();
+        let value = known.unwrap_or_else(|| {
+            let made = make().map(|value| Rc::new(value) as Rc<dyn Any>);
+            self.derived.borrow_mut().insert(made).clone()
+        });
+        Some(value?.downcast().expect("callers ask for one type"))
     }
 
     /// The frame of page `index`, with a new user who only reads it. `None`: the page is zero and has no frame.
@@ -228,7 +236,7 @@ impl Pages {
 
     /// Writes bytes from `offset` on. Returns their number, which is smaller if memory is used up.
     pub fn write(&self, mut offset: u64, from: &[u8]) -> Answer<usize> {
-        self.text.take();
+        self.derived.take();
         if let Source::Stored(stored, _) = &self.source
             && !from.is_empty()
         {

@@ -6,9 +6,9 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use crate::errno::{Answer, EFAULT, EINVAL, ENAMETOOLONG, ENXIO};
-use crate::frames::PAGE;
-use crate::page_map::is_program;
-use crate::sched;
+use crate::memory::frames::PAGE;
+use crate::memory::page_map::is_program;
+use crate::{clock, memory};
 
 /// Types that programs and the kernel exchange: C structures of numbers, for which any bytes are valid.
 pub trait Plain: Copy {}
@@ -22,7 +22,7 @@ pub fn check(start: u64, bytes: usize, write: bool) -> Answer<()> {
     if !is_program(start, bytes as u64) {
         return Err(EFAULT);
     }
-    let memory = sched::memory();
+    let memory = memory::current();
     let mut replaced = false;
     let mut page = start & !(PAGE - 1);
     while page < start + bytes as u64 {
@@ -144,6 +144,20 @@ pub fn vector(at: u64, count: u64) -> Answer<Vec<(u64, usize)>> {
     let total = parts.iter().try_fold(0usize, |sum, (_, bytes)| sum.checked_add(*bytes));
     total.filter(|&total| total <= isize::MAX as usize).ok_or(EINVAL)?;
     Ok(parts)
+}
+
+/// Reads a program's `struct timespec` as nanoseconds.
+pub fn get_timespec(at: u64) -> Answer {
+    let [s, ns]: [i64; 2] = get(at)?;
+    if s < 0 || !(0..1_000_000_000).contains(&ns) {
+        return Err(EINVAL);
+    }
+    Ok((s as u64).saturating_mul(1_000_000_000).saturating_add(ns as u64))
+}
+
+/// The end of a time-out. A null pointer means no time-out.
+pub fn after_timespec(at: u64) -> Answer<Option<u64>> {
+    if at == 0 { Ok(None) } else { get_timespec(at).map(|ns| Some(clock::now_ns().saturating_add(ns))) }
 }
 
 /// Converts bytes to text for messages, and replaces invalid UTF-8.

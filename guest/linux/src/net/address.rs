@@ -9,8 +9,8 @@ use linux_raw_sys::net::AF_INET6;
 use lockstep_runtime::single::Single;
 use smoltcp::wire::IpEndpoint;
 
-use crate::socket::Socket;
-use crate::{net, sched};
+use crate::net::socket::Socket;
+use crate::{net, process};
 
 /// The address of a socket or of its peer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -110,7 +110,7 @@ pub fn free_name(kind: u32) -> Address {
 /// An unused number for netlink sockets of this kind: the process's number, or a very high one.
 pub fn free_number(kind: u32) -> Address {
     let bound = &*BOUND.borrow_mut();
-    let numbers = core::iter::once(sched::process().id).chain((0..u32::MAX - 4096).rev());
+    let numbers = core::iter::once(process::current().id).chain((0..u32::MAX - 4096).rev());
     numbers.map(Address::Netlink).find(|number| !bound.contains_key(&(kind, number.clone()))).unwrap_or_default()
 }
 

@@ -8,10 +8,10 @@ use core::cell::RefCell;
 use linux_raw_sys::general::{POLLIN, POLLOUT};
 use smoltcp::iface::SocketHandle;
 
-use crate::address::{Address, from_endpoint};
 use crate::errno::{Answer, EAGAIN};
 use crate::net;
-use crate::socket::Socket;
+use crate::net::address::{Address, from_endpoint};
+use crate::net::socket::Socket;
 
 /// Maximum number of datagrams in a socket's inbox.
 const MOST: usize = 256;

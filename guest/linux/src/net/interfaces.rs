@@ -17,7 +17,8 @@ use linux_raw_sys::netlink::{
 use smoltcp::wire::IpCidr;
 
 use crate::errno::{Answer, EADDRNOTAVAIL, ENODEV, ENOTTY, EOPNOTSUPP, Errno};
-use crate::{net, user};
+use crate::memory::user;
+use crate::net;
 
 struct Interface {
     index: u32,

@@ -9,8 +9,8 @@ use core::cell::{Cell, RefCell};
 use linux_raw_sys::general::{POLLERR, POLLHUP, POLLIN, POLLOUT};
 
 use crate::errno::{Answer, ECONNRESET};
-use crate::files::{File, Open};
-use crate::pipe::{End, Pipe, Taken};
+use crate::fs::files::{File, Open};
+use crate::ipc::pipe::{End, Pipe, Taken};
 use crate::sched::WaitQueue;
 
 /// `POLLRDHUP`: the peer sends no more.

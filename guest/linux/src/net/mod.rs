@@ -1,5 +1,13 @@
-//! The network card and the TCP/IP stack for sockets. Also puts the processor to sleep, because all events end the same
-//! sleep.
+//! Sockets and the network. This file has the network card and the TCP/IP stack. It also puts the processor to sleep,
+//! because all events end the same sleep.
+
+pub mod address;
+pub mod datagram;
+pub mod interfaces;
+pub mod local;
+pub mod names;
+mod shutdown;
+pub mod socket;
 
 use alloc::collections::BTreeMap;
 use alloc::rc::{Rc, Weak};
@@ -15,9 +23,7 @@ use smoltcp::socket::{tcp, udp};
 use smoltcp::wire::{IpAddress, IpCidr, IpEndpoint};
 
 use crate::errno::{Answer, EADDRNOTAVAIL, ENETUNREACH, ENOBUFS};
-use crate::socket::Socket;
-
-mod shutdown;
+use crate::net::socket::Socket;
 
 pub use shutdown::shut_down;
 

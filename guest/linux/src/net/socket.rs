@@ -17,17 +17,17 @@ use smoltcp::iface::SocketHandle;
 use smoltcp::socket::tcp;
 use smoltcp::wire::IpEndpoint;
 
-use crate::address::{self, ANY_V6, Address, any, bound, is_here};
-use crate::datagram::{Datagrams, LARGEST, Received};
 use crate::errno::{Answer, EAGAIN, ECONNREFUSED, ECONNRESET, EDESTADDRREQ, EMSGSIZE, ENETUNREACH, ENOTCONN, EPIPE};
-use crate::files::File;
+use crate::fs::files::File;
 use crate::fs::{Attributes, mode};
-use crate::local::{Local, PEER_CLOSED};
-use crate::net::Families;
-use crate::sched::{self, WaitQueue};
-use crate::{interfaces, net, user};
+use crate::memory::user;
+use crate::net::address::{self, ANY_V6, Address, any, bound, is_here};
+use crate::net::datagram::{Datagrams, LARGEST, Received};
+use crate::net::local::{Local, PEER_CLOSED};
+use crate::net::{self, Families, interfaces};
+use crate::process;
+use crate::sched::WaitQueue;
 
-#[path = "socket/connection.rs"]
 mod connection;
 
 enum State {
@@ -75,7 +75,7 @@ pub const IPV6: u32 = 41;
 const NEVER: (usize, usize, u32) = (usize::MAX, usize::MAX, 0);
 
 fn this_process() -> [u32; 3] {
-    let process = sched::process();
+    let process = process::current();
     let who = process.credentials.borrow();
     [process.id, who.user, who.group]
 }

@@ -1,21 +1,24 @@
-//! Paths: finds, creates, renames and removes the files that they name.
+//! Paths: finds, creates, renames and removes the files that they name, for the running process.
+
+pub mod permission;
 
 use alloc::rc::Rc;
 use alloc::vec::Vec;
 
 use lockstep_runtime::single::Single;
 
-use super::{Dentry, EXECUTE, New, TYPE, WRITE, mode, permit, permit_owner};
+use self::permission::{permit, permit_owner};
 use crate::errno::{Answer, EBUSY, EEXIST, EINVAL, EISDIR, ELOOP, ENAMETOOLONG, ENOENT, ENOTDIR, EXDEV};
-use crate::files::{self, Files};
-use crate::sched;
+use crate::fs::{Dentry, EXECUTE, New, TYPE, WRITE, files, mode};
+use crate::process;
+use crate::process::descriptors::Files;
 
 /// Maximum number of symbolic links in a path.
 const MOST_LINKS: u32 = 40;
 
 /// The running process's working directory.
 pub fn here() -> Rc<Dentry> {
-    sched::process().context.borrow().directory.borrow().clone()
+    process::current().context.borrow().directory.borrow().clone()
 }
 
 /// The directory where a path begins. An absolute path ignores the descriptor.
@@ -46,7 +49,7 @@ fn walk(from: &Rc<Dentry>, path: &[u8], follow: bool, links: &mut u32) -> Answer
     if path.is_empty() {
         return Err(ENOENT);
     }
-    let context = sched::process().context.borrow().clone();
+    let context = process::current().context.borrow().clone();
     let root = context.root.borrow().clone();
     let mut at = if path[0] == b'/' { root.clone() } else { from.clone() };
     let mut names = path.split(|&byte| byte == b'/').filter(|name| !name.is_empty()).peekable();
@@ -106,7 +109,7 @@ fn walk(from: &Rc<Dentry>, path: &[u8], follow: bool, links: &mut u32) -> Answer
 
 /// The attributes of a new file of the running process: this mode without the umask.
 pub fn new(mode: u32) -> New {
-    let process = sched::process();
+    let process = process::current();
     let umask = process.context.borrow().umask.get();
     let who = process.credentials.borrow();
     New { mode: mode & !umask, user: who.user, group: who.group, device: 0, target: Vec::new() }
@@ -207,7 +210,7 @@ pub fn rename(from: (&Rc<Dentry>, &[u8]), to: (&Rc<Dentry>, &[u8]), replace: boo
     }
     // A directory cannot be moved into itself.
     let mut above = new_parent.clone();
-    while above.place.borrow().is_some() {
+    while !above.is_root() {
         if Rc::ptr_eq(&above, &child) {
             return Err(EINVAL);
         }
@@ -215,10 +218,6 @@ pub fn rename(from: (&Rc<Dentry>, &[u8]), to: (&Rc<Dentry>, &[u8]), replace: boo
         above = next;
     }
     parent.node.rename(&name, &new_parent.node, &new_name)?;
-    new_parent.forget(&new_name);
-    if let Some(moved) = parent.forget(&name) {
-        *moved.place.borrow_mut() = Some((new_parent.clone(), new_name.clone()));
-        new_parent.children.borrow_mut().insert(new_name, Rc::downgrade(&moved));
-    }
+    parent.move_child(&name, &new_parent, new_name);
     Ok(())
 }

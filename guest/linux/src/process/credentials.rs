@@ -6,14 +6,14 @@ use linux_raw_sys::general::{CAP_LAST_CAP, S_ISGID, S_ISUID, S_IXGRP};
 
 use crate::errno::{Answer, EPERM};
 use crate::fs::Attributes;
-use crate::sched;
+use crate::process;
 
 /// All capabilities.
 const ALL: u64 = (2 << CAP_LAST_CAP) - 1;
 
 /// Whether the running process has a capability (`CAP_…`).
 pub fn may(capability: u32) -> bool {
-    sched::process().credentials.borrow().may(capability)
+    process::current().credentials.borrow().may(capability)
 }
 
 /// Users, groups and capabilities of a process.

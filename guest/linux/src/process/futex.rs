@@ -9,11 +9,11 @@ use linux_raw_sys::general::{
 };
 use lockstep_runtime::single::Single;
 
+use crate::clock;
 use crate::errno::{Answer, EAGAIN, EINVAL, ENOSYS, ETIMEDOUT, RESTART};
-use crate::memory::FutexKey;
+use crate::memory::{self, FutexKey, user};
+use crate::process::thread::Thread;
 use crate::sched::{self, Reason, WaitQueue};
-use crate::thread::Thread;
-use crate::{clock, user};
 
 static QUEUES: Single<BTreeMap<FutexKey, Rc<WaitQueue>>> = Single::new(BTreeMap::new());
 
@@ -22,7 +22,7 @@ fn queue(address: u64) -> Answer<(FutexKey, Rc<WaitQueue>)> {
         return Err(EINVAL);
     }
     user::check(address, 4, false)?;
-    let key = sched::memory().borrow().futex_key(address)?;
+    let key = memory::current().borrow().futex_key(address)?;
     Ok((key, QUEUES.borrow_mut().entry(key).or_default().clone()))
 }
 
@@ -51,8 +51,8 @@ pub fn call([address, operation, value, timeout, address2, value3]: [u64; 6]) ->
         operation @ (FUTEX_WAIT | FUTEX_WAIT_BITSET) => {
             let deadline = match (timeout, operation) {
                 (0, _) => None,
-                (at, FUTEX_WAIT) => Some(clock::now_ns().saturating_add(clock::get_timespec(at)?)),
-                (at, _) => Some(clock::deadline(if realtime { 0 } else { 1 }, clock::get_timespec(at)?)?),
+                (at, FUTEX_WAIT) => Some(clock::now_ns().saturating_add(user::get_timespec(at)?)),
+                (at, _) => Some(clock::deadline(if realtime { 0 } else { 1 }, user::get_timespec(at)?)?),
             };
             if operation == FUTEX_WAIT_BITSET && value3 as u32 == 0 {
                 return Err(EINVAL);

@@ -1,5 +1,12 @@
 //! Processes: threads with the same memory and files.
 
+pub mod credentials;
+pub mod descriptors;
+pub mod futex;
+pub mod resume;
+pub mod thread;
+pub mod usage;
+
 use alloc::collections::BTreeMap;
 use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
@@ -8,15 +15,16 @@ use core::cell::{Cell, RefCell};
 use linux_raw_sys::general::{SIGCHLD, SIGCONT, SIGTERM};
 use lockstep_runtime::single::Single;
 
-use crate::credentials::Credentials;
+use crate::clock;
 use crate::errno::{Answer, ESRCH};
-use crate::files::Files;
-use crate::fs::Context;
-use crate::memory::Memory;
+use crate::fs::{Context, locks};
+use crate::memory::{self, Memory};
+use crate::process::credentials::Credentials;
+use crate::process::descriptors::Files;
+use crate::process::thread::Thread;
+use crate::process::usage::Usage;
 use crate::sched::{self, WaitQueue};
 use crate::signal::{self, Actions, Pending, Sent};
-use crate::thread::Thread;
-use crate::usage::Usage;
 
 /// A process: threads with the same memory and files.
 pub struct Process {
@@ -97,6 +105,20 @@ static NEXT_ID: Single<u32> = Single::new(1);
 
 /// The first process. The machine ends when it ends.
 pub const FIRST: u32 = 1;
+
+/// See [`init`].
+static ON_EXIT: Single<fn(&Process, u32)> = Single::new(|_, _| ());
+
+/// Sets the function that is called with a process and its `wait` status when its last thread has ended. Its files are
+/// still open then.
+pub fn init(on_exit: fn(&Process, u32)) {
+    *ON_EXIT.borrow_mut() = on_exit;
+}
+
+/// The running thread's process.
+pub fn current() -> Rc<Process> {
+    thread::current().process.clone()
+}
 
 /// Returns a new number for a process or thread.
 pub fn new_id() -> u32 {
@@ -220,7 +242,7 @@ impl Process {
             alarm: Cell::new(None),
             usage: Usage::default(),
             limits: self.limits.clone(),
-            started_ns: crate::clock::now_ns(),
+            started_ns: clock::now_ns(),
         });
         self.children.borrow_mut().push(child.clone());
         child
@@ -239,7 +261,7 @@ impl Process {
     /// Replaces the memory when another program starts.
     pub fn replace_memory(&self, memory: Memory) {
         let new = Rc::new(RefCell::new(memory));
-        sched::enter(&new);
+        memory::enter(&new);
         self.memory.replace(Some(new));
         self.release_borrowed();
     }
@@ -302,13 +324,9 @@ impl Process {
     /// Called when the last thread has ended.
     pub fn finish(self: &Rc<Self>) {
         let status = self.ending.get().unwrap_or(0);
-        if self.id == FIRST {
-            crate::end(status);
-        }
-        if self.id == self.session.get() {
-            crate::terminal::session_ends(self.id);
-        }
-        crate::locks::forget_process(self.id);
+        let on_exit = *ON_EXIT.borrow_mut();
+        on_exit(self, status);
+        locks::forget_process(self.id);
         self.alarm.take().into_iter().for_each(|(key, _)| sched::cancel(key));
         self.files.replace(Rc::default());
         self.memory.replace(None);

@@ -1,90 +1,33 @@
 //! Threads: their state, how they start, and how they end.
 
-use alloc::boxed::Box;
 use alloc::rc::Rc;
 use core::arch::asm;
-use core::cell::{Cell, RefCell, UnsafeCell};
+use core::cell::{Cell, RefCell};
 
-use lockstep_abi::safepoint::THREADS as SHOW_THREADS;
-use lockstep_abi::thread;
-use lockstep_runtime::safepoint::show_thread;
+use lockstep_abi::thread::{ENDS, RETURNS, RUNS};
+use lockstep_runtime::single::Single;
 
-use crate::calls::schedule::Scheduling;
-use crate::entry::{self, Registers};
+use crate::arch::context::{FloatState, KernelStack};
+use crate::arch::entry::{self, Registers};
 use crate::fs::Context;
-use crate::process::{Process, new_id};
-use crate::sched::{self, Reason, Waits};
+use crate::memory::{self, user};
+use crate::process::{Process, futex, new_id, resume, usage};
+use crate::sched::{self, Reason, Task, Waits};
 use crate::signal::{self, Pending};
-use crate::user;
 
-/// Bytes of a kernel stack.
-const STACK: usize = 32 << 10;
+static CURRENT: Single<Option<Rc<Thread>>> = Single::new(None);
 
-/// The stack on which a thread's system calls run. Above it are the numbers of the thread and its process, for a host
-/// that looks at the [registers](lockstep_abi::thread) below.
-pub struct KernelStack(Box<[u128]>);
-
-impl KernelStack {
-    fn new(thread: u32, process: u32) -> Self {
-        let mut words = alloc::vec![0; STACK / 16].into_boxed_slice();
-        words[STACK / 16 - 1] = u128::from(process) << 32 | u128::from(thread);
-        KernelStack(words)
-    }
-
-    /// The first address above it.
-    pub fn top(&self) -> u64 {
-        &raw const self.0[STACK / 16 - 1] as u64
-    }
-
-    /// Shows the host what happens to this thread.
-    pub fn show(&self, event: u64) {
-        show_thread(SHOW_THREADS, self.top() - size_of::<Registers>() as u64 + event);
-    }
+/// The running thread.
+pub fn current() -> Rc<Thread> {
+    CURRENT.borrow_mut().clone().expect("a thread runs")
 }
 
-/// x87 and SSE state that is not in [`Registers`]: control words, and the x87 stack.
-#[repr(C, align(16))]
-pub struct FloatState(UnsafeCell<[u8; 512]>);
-
-impl FloatState {
-    /// The state in which a program starts.
-    pub fn new() -> Self {
-        let mut state = [0; 512];
-        state[..2].copy_from_slice(&0x37f_u16.to_le_bytes());
-        state[24..28].copy_from_slice(&0x1f80_u32.to_le_bytes());
-        FloatState(UnsafeCell::new(state))
-    }
-
-    /// Saves the processor's state here.
-    pub fn save(&self) {
-        let state = self.0.get();
-        // SAFETY: 512 bytes, aligned, that nothing else uses now. The fields about the last x87 instruction differ
-        // between hosts, so they are cleared.
-        unsafe {
-            asm!("fxsave64 [{}]", in(reg) state, options(nostack));
-            state.cast::<u8>().add(6).write_bytes(0, 18);
-        }
-    }
-
-    /// Loads this state into the processor.
-    pub fn load(&self) {
-        // SAFETY: the state comes from `save` or `new`.
-        unsafe { asm!("fxrstor64 [{}]", in(reg) self.0.get(), options(nostack)) };
-    }
-
-    /// The state in the layout of `fxsave64`.
-    pub fn bytes(&self) -> [u8; 512] {
-        // SAFETY: copied at once, and there is only one processor.
-        unsafe { *self.0.get() }
-    }
-
-    /// Sets the state. Clears MXCSR bits that the processor would refuse.
-    pub fn set_bytes(&self, mut bytes: [u8; 512]) {
-        bytes[26] = 0;
-        bytes[27] = 0;
-        // SAFETY: as above.
-        unsafe { *self.0.get() = bytes };
-    }
+/// The policy and priority that a program has set for a thread.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Scheduling {
+    pub policy: u32,
+    pub priority: u32,
+    pub nice: i32,
 }
 
 /// A thread.
@@ -175,55 +118,20 @@ impl Thread {
         // SAFETY: the top of this thread's kernel stack, whose contents are no longer needed.
         unsafe {
             (at as *mut Registers).write(registers);
-            self.stack.show(thread::RETURNS);
+            self.stack.show(RETURNS);
             asm!("mov rsp, {}", "jmp {}", in(reg) at, sym entry::return_to_program, options(noreturn));
         }
     }
 
-    /// Loads this thread's state, and returns its saved stack pointer.
-    pub fn prepare(&self) -> u64 {
-        sched::load(self);
-        self.stack_pointer.get()
-    }
-
-    /// Begins a wait, and returns its number.
-    pub fn begin_wait(&self) -> u64 {
-        self.waits.begin()
-    }
-
-    /// Ends the wait with this number, or any with `None`, if the thread is still in it.
-    pub fn end_wait(self: &Rc<Self>, wait: Option<u64>, reason: Reason) -> bool {
-        let woken = self.waits.end(wait, reason);
-        if woken {
-            sched::make_ready(self.clone());
-        }
-        woken
-    }
-
-    /// Whether it is still in the wait with this number.
-    pub fn is_in_wait(&self, wait: u64) -> bool {
-        self.waits.is_in(wait)
-    }
-
-    /// Why its last wait has ended.
-    pub fn wait_reason(&self) -> Reason {
-        self.waits.reason()
-    }
-
     /// Interrupts its wait, so that it handles its signals or ends.
     pub fn interrupt(self: &Rc<Self>) {
-        self.end_wait(None, Reason::Interrupted);
+        sched::end_wait(&(self.clone() as Rc<dyn Task>), None, Reason::Interrupted);
     }
 
     /// Makes it end as soon as possible, even if it waits.
     pub fn ask_to_end(self: &Rc<Self>) {
         self.ending.set(true);
         self.interrupt();
-    }
-
-    /// Whether a wait must end, because the thread has a signal to handle or must end.
-    pub fn interrupted(&self) -> bool {
-        self.ending.get() || signal::is_due(self)
     }
 
     /// Whether it must end.
@@ -233,13 +141,13 @@ impl Thread {
 
     /// Ends the running thread.
     pub fn exit() -> ! {
-        let thread = sched::current();
-        thread.stack.show(thread::ENDS);
+        let thread = current();
+        thread.stack.show(ENDS);
         let process = thread.process.clone();
-        crate::futex::thread_ends(&thread);
+        futex::thread_ends(&thread);
         let clear = thread.clear_at_exit.get();
         if clear != 0 && user::put(clear, 0u32).is_ok() {
-            crate::futex::wake(clear, 1);
+            futex::wake(clear, 1);
         }
         process.threads.borrow_mut().retain(|other| !Rc::ptr_eq(other, &thread));
         if process.threads.borrow().is_empty() {
@@ -249,6 +157,49 @@ impl Thread {
         }
         drop((thread, process));
         sched::end_thread()
+    }
+}
+
+impl Task for Thread {
+    fn waits(&self) -> &Waits {
+        &self.waits
+    }
+
+    fn interrupted(&self) -> bool {
+        self.ending.get() || signal::is_due(self)
+    }
+
+    fn charge(&self, ns: u64) {
+        self.used_ns.set(self.used_ns.get() + ns);
+        self.process.usage.add(ns);
+    }
+
+    fn end_slice(&self) {
+        usage::expire(&self.process);
+    }
+
+    fn save(&self) -> *mut u64 {
+        self.float.save();
+        let fs: u64;
+        // SAFETY: `entry::init` has enabled the instruction.
+        unsafe { asm!("rdfsbase {}", out(reg) fs, options(nomem, nostack)) };
+        self.fs.set(fs);
+        self.stack_pointer.as_ptr()
+    }
+
+    fn load(self: Rc<Self>) -> u64 {
+        *CURRENT.borrow_mut() = Some(self.clone());
+        // The kernel's own threads run in any address space.
+        if let Some(memory) = self.process.try_memory() {
+            memory::enter(&memory);
+        }
+        self.float.load();
+        // SAFETY: as in `save`; every address is allowed.
+        unsafe { asm!("wrfsbase {}", in(reg) self.fs.get(), options(nomem, nostack)) };
+        // SAFETY: only the entry code reads it, on this processor.
+        unsafe { entry::kernel_stack = self.stack.top() };
+        self.stack.show(RUNS);
+        self.stack_pointer.get()
     }
 }
 
@@ -279,6 +230,6 @@ unsafe extern "C" fn kernel_thread_start() {
 
 extern "C" fn thread_arrived(registers: &mut Registers) {
     sched::arrived();
-    sched::leave(registers);
-    sched::returns();
+    resume::leave(registers);
+    resume::returns();
 }

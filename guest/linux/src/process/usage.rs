@@ -2,18 +2,14 @@
 
 use alloc::rc::Rc;
 use core::cell::Cell;
-use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use linux_raw_sys::general::{SIGPROF, SIGVTALRM};
 
-use crate::clock;
 use crate::errno::{Answer, EINVAL};
+use crate::process::thread::{self, Thread};
 use crate::process::{self, Process};
+use crate::sched;
 use crate::signal::{self, Sent};
-use crate::thread::Thread;
-
-/// The time up to which processor time is accounted.
-static COUNTED_NS: AtomicU64 = AtomicU64::new(0);
 
 /// Processor time that a process has used, in nanoseconds.
 #[derive(Debug, Default)]
@@ -30,6 +26,11 @@ impl Usage {
     /// The usage of the process itself, and of its children.
     pub fn get(&self) -> (u64, u64) {
         (self.own.get(), self.children.get())
+    }
+
+    /// Adds time that one of its threads has used.
+    pub fn add(&self, ns: u64) {
+        self.own.set(self.own.get() + ns);
     }
 
     /// Adds the usage of a child that the process has waited for.
@@ -51,20 +52,6 @@ impl Usage {
     }
 }
 
-/// Accounts the time since the last call to this thread.
-pub fn count(thread: &Thread) {
-    let now = clock::now_ns();
-    let used = now - COUNTED_NS.swap(now, Relaxed);
-    thread.used_ns.set(thread.used_ns.get() + used);
-    let usage = &thread.process.usage;
-    usage.own.set(usage.own.get() + used);
-}
-
-/// Accounts the time since the last call to no thread.
-pub fn skip() {
-    COUNTED_NS.store(clock::now_ns(), Relaxed);
-}
-
 /// Sends a process the signals of its expired timers.
 pub fn expire(process: &Rc<Process>) {
     let usage = &process.usage;
@@ -80,8 +67,8 @@ pub fn expire(process: &Rc<Process>) {
 /// The value of a processor-time clock: of the running process (2), of the running thread (3), or of another one, whose
 /// number is part of the clock's number.
 pub fn read_clock(id: u32) -> Answer {
-    let this = crate::sched::current();
-    count(&this);
+    let this = thread::current();
+    sched::account();
     if matches!(id, 2 | 3) {
         return Ok(if id == 2 { this.process.usage.own.get() } else { this.used_ns.get() });
     }

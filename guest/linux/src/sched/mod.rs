@@ -1,38 +1,65 @@
-//! Scheduler: one processor for all threads. In the kernel, a thread runs until it [waits](wait). In a program, it runs
-//! until the first system call or safepoint after a tick. So threads switch only at points that a replay reproduces.
+//! Scheduler: one processor for all threads. In the kernel, a thread runs until it [waits](wait()). In a program, it
+//! runs until the first system call or safepoint after a tick. So threads switch only at points that a replay
+//! reproduces.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::rc::{Rc, Weak};
-use alloc::vec::Vec;
-use core::arch::asm;
-use core::cell::{Cell, RefCell};
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use lockstep_abi::thread;
 use lockstep_runtime::single::Single;
 use lockstep_runtime::{console, ring0, safepoint, time};
 
-use crate::entry::{self, Registers};
-use crate::epoll::Watch;
-use crate::errno::{Answer, RESTART};
-use crate::memory::Memory;
-use crate::process::Process;
-use crate::thread::{FloatState, Thread};
-use crate::{clock, disk, net, process, signal, tty, usage};
+use crate::arch::entry;
+use crate::clock;
 
 mod lock;
+mod wait;
 
 pub use lock::{Lock, Locked};
+pub use wait::{Reason, WaitQueue, Waits, Watcher, end_wait, sleep, wait, wait_uninterrupted};
+
+/// A thread, as far as the scheduler knows it.
+pub trait Task {
+    /// Its waits.
+    fn waits(&self) -> &Waits;
+
+    /// Whether a wait must end, because the thread has a signal to handle or must end.
+    fn interrupted(&self) -> bool;
+
+    /// Adds processor time that it has used.
+    fn charge(&self, ns: u64);
+
+    /// Called at the end of its time slice, after [`charge`](Self::charge).
+    fn end_slice(&self);
+
+    /// Saves the processor's state before a switch. Returns the place for its stack pointer.
+    fn save(&self) -> *mut u64;
+
+    /// Loads its state before it runs. Returns its stack pointer.
+    fn load(self: Rc<Self>) -> u64;
+}
+
+/// The devices. Interrupts run no Rust code, so the scheduler polls them between threads.
+#[derive(Clone, Copy)]
+pub struct Devices {
+    /// Handles their events.
+    pub poll: fn(),
+    /// Notifies them of new requests before a thread from the run queue continues.
+    pub before_run: fn(),
+    /// The same before the running thread gets another time slice.
+    pub before_slice: fn(),
+    /// Sleeps until an event. Returns at once if there was one since the number of interrupts was the argument.
+    pub sleep: fn(u64),
+}
 
 struct Scheduler {
-    current: Option<Rc<Thread>>,
-    ready: VecDeque<Rc<Thread>>,
+    current: Option<Rc<dyn Task>>,
+    ready: VecDeque<Rc<dyn Task>>,
     timers: BTreeMap<(u64, u64), Timer>,
     next_timer: u64,
-    /// Number of interrupts when the devices were last polled.
-    seen: u64,
+    devices: Option<Devices>,
     /// The thread that has just ended. It can be freed only after the switch to another stack.
-    ended: Option<Rc<Thread>>,
+    ended: Option<Rc<dyn Task>>,
 }
 
 static SCHEDULER: Single<Scheduler> = Single::new(Scheduler {
@@ -40,16 +67,28 @@ static SCHEDULER: Single<Scheduler> = Single::new(Scheduler {
     ready: VecDeque::new(),
     timers: BTreeMap::new(),
     next_timer: 0,
-    seen: 0,
+    devices: None,
     ended: None,
 });
-
-/// The current address space.
-static MEMORY: Single<Option<Rc<RefCell<Memory>>>> = Single::new(None);
 
 /// Number of ticks when the running thread got the processor. Safepoints in programs compare it with the current
 /// number.
 static SEEN_TICKS: AtomicU64 = AtomicU64::new(0);
+
+/// The time up to which processor time is accounted.
+static ACCOUNTED_NS: AtomicU64 = AtomicU64::new(0);
+
+/// Charges the time since the last call or switch to the running thread.
+pub fn account() {
+    let now = clock::now_ns();
+    current().charge(now - ACCOUNTED_NS.swap(now, Relaxed));
+}
+
+/// Whether a tick has ended the running thread's time slice.
+#[inline]
+pub fn is_slice_over() -> bool {
+    SEEN_TICKS.load(Relaxed) != time::ticks()
+}
 
 /// Address of the number of ticks that the scheduler has handled.
 pub fn seen_ticks_address() -> u64 {
@@ -59,36 +98,27 @@ pub fn seen_ticks_address() -> u64 {
 /// What happens when a timer expires.
 pub enum Timer {
     /// Ends this wait of a thread, if the thread is still in it.
-    Wake(Weak<Thread>, u64),
+    Wake(Weak<dyn Task>, u64),
     /// Calls a function.
     Call(Rc<dyn Fn()>),
 }
 
 /// The running thread.
-pub fn current() -> Rc<Thread> {
+fn current() -> Rc<dyn Task> {
     SCHEDULER.borrow_mut().current.clone().expect("a thread runs")
 }
 
-/// The running thread's process.
-pub fn process() -> Rc<Process> {
-    current().process.clone()
+/// Sets the devices. Must be called before a thread runs.
+pub fn init(devices: Devices) {
+    SCHEDULER.borrow_mut().devices = Some(devices);
 }
 
-/// The running thread's address space.
-pub fn memory() -> Rc<RefCell<Memory>> {
-    MEMORY.borrow_mut().clone().expect("a thread runs")
-}
-
-/// Switches to an address space, unless it is the current one.
-pub fn enter(memory: &Rc<RefCell<Memory>>) {
-    let old = MEMORY.borrow_mut().replace(memory.clone());
-    if old.as_ref().is_none_or(|old| !Rc::ptr_eq(old, memory)) {
-        memory.borrow().enter();
-    }
+fn devices() -> Devices {
+    SCHEDULER.borrow_mut().devices.expect("`init` was called")
 }
 
 /// Adds a thread to the end of the run queue.
-pub fn make_ready(thread: Rc<Thread>) {
+pub fn make_ready(thread: Rc<dyn Task>) {
     SCHEDULER.borrow_mut().ready.push_back(thread);
 }
 
@@ -106,153 +136,16 @@ pub fn cancel(key: (u64, u64)) {
     SCHEDULER.borrow_mut().timers.remove(&key);
 }
 
-/// Who is notified when a queue is woken.
-pub enum Waiter {
-    /// A thread, in the wait with this number.
-    Thread(Rc<Thread>, u64),
-    /// An `epoll` that watches a file.
-    Watch(Weak<Watch>),
-}
-
-/// Threads and `epoll`s that wait for the same event.
-#[derive(Default)]
-pub struct WaitQueue {
-    waiters: RefCell<Vec<Waiter>>,
-}
-
-impl core::fmt::Debug for WaitQueue {
-    fn fmt(&self, f: &mut core::fmt::Formatter) -> core::fmt::Result {
-        write!(f, "{} waiters", self.waiters.borrow().len())
-    }
-}
-
-impl WaitQueue {
-    /// An empty queue.
-    pub const fn new() -> Self {
-        WaitQueue { waiters: RefCell::new(Vec::new()) }
-    }
-
-    fn add_thread(&self, thread: &Rc<Thread>, wait: u64) {
-        let mut waiters = self.waiters.borrow_mut();
-        let known = waiters.iter_mut().find_map(|waiter| match waiter {
-            Waiter::Thread(other, wait) if Rc::ptr_eq(other, thread) => Some(wait),
-            _ => None,
-        });
-        match known {
-            Some(old) => *old = wait,
-            None => waiters.push(Waiter::Thread(thread.clone(), wait)),
-        }
-    }
-
-    /// Whether a thread waits here. Removes threads whose wait has ended for another reason.
-    pub fn has_threads(&self) -> bool {
-        let mut waiters = self.waiters.borrow_mut();
-        waiters.retain(|waiter| !matches!(waiter, Waiter::Thread(thread, wait) if !thread.is_in_wait(*wait)));
-        waiters.iter().any(|waiter| matches!(waiter, Waiter::Thread(..)))
-    }
-
-    /// Notifies an `epoll` at each event from now on.
-    pub fn add_watch(&self, watch: &Rc<Watch>) {
-        let mut waiters = self.waiters.borrow_mut();
-        waiters.retain(|waiter| !matches!(waiter, Waiter::Watch(watch) if watch.strong_count() == 0));
-        waiters.push(Waiter::Watch(Rc::downgrade(watch)));
-    }
-
-    /// Reports an event: all waiters check their condition again.
-    pub fn wake(&self) {
-        self.wake_some(usize::MAX);
-    }
-
-    /// Wakes at most `most` threads, and returns how many it woke.
-    pub fn wake_some(&self, most: usize) -> usize {
-        let mut woken = 0;
-        let mut told = Vec::new();
-        self.waiters.borrow_mut().retain(|waiter| match waiter {
-            Waiter::Thread(thread, wait) if woken < most => {
-                woken += usize::from(thread.end_wait(Some(*wait), Reason::Woken));
-                false
-            }
-            Waiter::Thread(..) => true,
-            Waiter::Watch(watch) => {
-                told.extend(watch.upgrade());
-                watch.strong_count() > 0
-            }
-        });
-        told.iter().for_each(Watch::look);
-        woken
-    }
-
-    /// Moves up to `most` waiting threads to another queue.
-    pub fn move_to(&self, other: &WaitQueue, most: usize) -> usize {
-        let mut from = self.waiters.borrow_mut();
-        let count = from.len().min(most);
-        other.waiters.borrow_mut().extend(from.drain(..count));
-        count
-    }
-}
-
-/// Waits until `attempt` returns a value, and calls it again whenever one of the queues is woken. Returns `None` when
-/// the clock has passed `deadline_ns`, and the error [`RESTART`] after a signal.
-pub fn wait<T>(
-    queues: &[&WaitQueue],
-    deadline_ns: Option<u64>,
-    mut attempt: impl FnMut() -> Option<T>,
-) -> Answer<Option<T>> {
-    let thread = current();
-    loop {
-        if let Some(answer) = attempt() {
-            return Ok(Some(answer));
-        }
-        if thread.interrupted() {
-            return Err(RESTART);
-        }
-        if deadline_ns.is_some_and(|end| clock::now_ns() >= end) {
-            return Ok(None);
-        }
-        let wait = thread.begin_wait();
-        queues.iter().for_each(|queue| queue.add_thread(&thread, wait));
-        let timer = deadline_ns.map(|end| at(end, Timer::Wake(Rc::downgrade(&thread), wait)));
-        switch();
-        timer.into_iter().for_each(cancel);
-    }
-}
-
-/// Waits until the queue is woken once, and returns why the wait ended.
-pub fn sleep(queue: &WaitQueue, deadline_ns: Option<u64>) -> Reason {
-    let thread = current();
-    if thread.interrupted() {
-        return Reason::Interrupted;
-    }
-    let wait = thread.begin_wait();
-    queue.add_thread(&thread, wait);
-    let timer = deadline_ns.map(|end| at(end, Timer::Wake(Rc::downgrade(&thread), wait)));
-    switch();
-    timer.into_iter().for_each(cancel);
-    thread.wait_reason()
-}
-
-/// Like [`wait`], but signals do not end it.
-pub fn wait_uninterrupted<T>(queue: &WaitQueue, mut attempt: impl FnMut() -> Option<T>) -> T {
-    let thread = current();
-    loop {
-        if let Some(answer) = attempt() {
-            return answer;
-        }
-        queue.add_thread(&thread, thread.begin_wait());
-        switch();
-    }
-}
-
 /// Lets other threads run, if any are ready.
 pub fn yield_now() {
     let thread = current();
-    usage::count(&thread);
-    usage::expire(&thread.process);
+    account();
+    thread.end_slice();
     // A program that never sleeps needs its output flushed, too.
     console::flush();
     poll_devices();
     if SCHEDULER.borrow_mut().ready.is_empty() {
-        net::before_run();
+        (devices().before_slice)();
     } else {
         make_ready(thread);
         switch();
@@ -270,22 +163,18 @@ pub fn end_thread() -> ! {
 
 /// Switches to the next thread that is ready. Returns when this thread runs again.
 fn switch() {
-    usage::count(&current());
+    account();
     let next = next();
-    usage::skip();
+    // The time between two threads is charged to neither.
+    ACCOUNTED_NS.store(clock::now_ns(), Relaxed);
     let this = SCHEDULER.borrow_mut().current.replace(next.clone()).expect("a thread runs");
     SEEN_TICKS.store(time::ticks(), Relaxed);
     if Rc::ptr_eq(&this, &next) {
         return;
     }
-    this.float.save();
-    let fs: u64;
-    // SAFETY: `entry::init` has enabled the instruction.
-    unsafe { asm!("rdfsbase {}", out(reg) fs, options(nomem, nostack)) };
-    this.fs.set(fs);
-    let save = this.stack_pointer.as_ptr();
-    let to = next.prepare();
-    drop((this, next));
+    let save = this.save();
+    let to = next.load();
+    drop(this);
     // SAFETY: `to` is where the other thread's kernel stack was left or prepared. `save` lies in this thread, which its
     // process, a queue or `ended` keeps alive.
     unsafe { entry::switch_stack(save, to) };
@@ -298,52 +187,28 @@ pub fn arrived() {
     drop(ended);
 }
 
-/// Loads the state of a thread that is about to run.
-pub fn load(thread: &Thread) {
-    // The kernel's own threads run in any address space.
-    if let Some(memory) = thread.process.try_memory() {
-        enter(&memory);
-    }
-    FloatState::load(&thread.float);
-    // SAFETY: as in `switch`; every address is allowed.
-    unsafe { asm!("wrfsbase {}", in(reg) thread.fs.get(), options(nomem, nostack)) };
-    // SAFETY: only the entry code reads it, on this processor.
-    unsafe { entry::kernel_stack = thread.stack.top() };
-    thread.stack.show(thread::RUNS);
-}
-
 /// Takes the next ready thread. The processor sleeps while there is none.
-fn next() -> Rc<Thread> {
+fn next() -> Rc<dyn Task> {
     loop {
         safepoint();
         let seen = ring0::interrupts();
         poll_devices();
         let ready = SCHEDULER.borrow_mut().ready.pop_front();
         if let Some(next) = ready {
-            disk::before_run();
-            net::before_run();
+            (devices().before_run)();
             return next;
         }
         console::flush();
         let first = SCHEDULER.borrow_mut().timers.first_key_value().map(|(key, _)| key.0);
         if first.is_none_or(|first| first > clock::now_ns()) {
-            // If a disk request has completed meanwhile, no interrupt will report it: check again instead of sleeping.
-            if !disk::before_sleep() {
-                net::sleep(seen);
-            }
+            (devices().sleep)(seen);
         }
     }
 }
 
 /// Handles events of devices, and timers that have expired.
 fn poll_devices() {
-    SCHEDULER.borrow_mut().seen = ring0::interrupts();
-    net::poll();
-    disk::poll();
-    tty::poll();
-    if time::power_button_pressed() {
-        process::ask_to_end();
-    }
+    (devices().poll)();
     loop {
         let now = clock::now_ns();
         let due = {
@@ -356,7 +221,7 @@ fn poll_devices() {
         match due {
             Timer::Wake(thread, wait) => {
                 if let Some(thread) = thread.upgrade() {
-                    thread.end_wait(Some(wait), Reason::TimedOut);
+                    end_wait(&thread, Some(wait), Reason::TimedOut);
                 }
             }
             Timer::Call(call) => call(),
@@ -368,96 +233,13 @@ fn poll_devices() {
 /// passed.
 pub fn begin_call() {
     safepoint();
-    if SEEN_TICKS.load(Relaxed) != time::ticks() {
+    if is_slice_over() {
         yield_now();
-    }
-}
-
-/// Whether the running thread has signals to handle before it returns to its program.
-pub fn has_signals() -> bool {
-    let thread = current();
-    thread.interrupted() || thread.blocked_before.get().is_some()
-}
-
-/// Handles the running thread's signals before it returns to its program. Returns true if the program must continue
-/// with exactly these registers.
-///
-/// All ticks must be handled when this returns. A safepoint in the program checks for ticks only where a host stops the
-/// guest, and a backup stops at other safepoints than its primary.
-pub fn leave(registers: &mut Registers) -> bool {
-    let mut changed = false;
-    loop {
-        // Another thread may have taken the signal that interrupted this call; the call must be restarted even then.
-        changed |= (has_signals() || signal::is_interrupted(registers)) && signal::deliver(registers);
-        if SEEN_TICKS.load(Relaxed) == time::ticks() {
-            return changed;
-        }
-        yield_now();
-    }
-}
-
-/// Called by a safepoint in a program after a tick.
-pub extern "C" fn preempt(registers: &mut Registers) {
-    yield_now();
-    leave(registers);
-    returns();
-}
-
-/// The kernel returns to the running thread's program, and not from a system call.
-pub fn returns() {
-    current().stack.show(thread::RETURNS);
-}
-
-/// Why a wait has ended.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Reason {
-    /// The queue was woken. The condition may still be false.
-    #[default]
-    Woken,
-    /// The deadline has passed.
-    TimedOut,
-    /// A signal, or the end of the process.
-    Interrupted,
-}
-
-/// The waits of a thread. Each has a number, so that a late event cannot end a later wait.
-#[derive(Debug, Default)]
-pub struct Waits {
-    number: Cell<u64>,
-    waiting: Cell<bool>,
-    reason: Cell<Reason>,
-}
-
-impl Waits {
-    /// Begins a wait, and returns its number.
-    pub fn begin(&self) -> u64 {
-        self.number.set(self.number.get() + 1);
-        self.waiting.set(true);
-        self.number.get()
-    }
-
-    /// Ends the wait with this number, or any with `None`. Returns false if the thread was not in it.
-    pub fn end(&self, wait: Option<u64>, reason: Reason) -> bool {
-        let ends = wait.is_none_or(|wait| wait == self.number.get()) && self.waiting.replace(false);
-        if ends {
-            self.reason.set(reason);
-        }
-        ends
-    }
-
-    /// Whether the thread is still in the wait with this number.
-    pub fn is_in(&self, wait: u64) -> bool {
-        self.waiting.get() && self.number.get() == wait
-    }
-
-    /// Why the last wait has ended.
-    pub fn reason(&self) -> Reason {
-        self.reason.get()
     }
 }
 
 /// Makes this the first running thread. It continues on the current stack.
-pub fn begin(thread: &Rc<Thread>) {
+pub fn begin(thread: Rc<dyn Task>) {
     SCHEDULER.borrow_mut().current = Some(thread.clone());
-    load(thread);
+    thread.load();
 }

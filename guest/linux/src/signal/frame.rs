@@ -2,11 +2,11 @@
 
 use linux_raw_sys::general::{SA_ONSTACK, SA_RESTORER};
 
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::Answer;
+use crate::memory::user;
+use crate::process::thread::{self, Thread};
 use crate::signal::{Action, Sent, UNBLOCKABLE};
-use crate::thread::Thread;
-use crate::{sched, user};
 
 /// `struct sigcontext`, in its order.
 #[repr(C)]
@@ -118,7 +118,7 @@ pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Regist
 
 /// `sigreturn`: restores the registers after a handler.
 pub fn pop(registers: &mut Registers) -> Answer {
-    let thread = sched::current();
+    let thread = thread::current();
     // The handler's `ret` has popped the first word of the frame.
     let frame: SignalFrame = user::get(registers.rsp.wrapping_sub(8))?;
     let m = frame.machine;

@@ -1,5 +1,7 @@
 //! Signals. They are delivered when a thread returns to its program, which a replay reproduces at the same place.
 
+pub mod frame;
+
 use alloc::collections::VecDeque;
 use alloc::rc::Rc;
 use alloc::string::String;
@@ -11,11 +13,12 @@ use linux_raw_sys::general::{
 
 use lockstep_runtime::report;
 
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{Answer, EAGAIN, EINTR, EINVAL, EPIPE, Errno, RESTART};
-use crate::process::Process;
-use crate::thread::Thread;
-use crate::{process, sched, signal_frame, user};
+use crate::memory::{self, user};
+use crate::process::thread::{self, Thread};
+use crate::process::{self, Process};
+use crate::sched;
 
 /// `SIG_DFL` and `SIG_IGN`.
 const DEFAULT: u64 = 0;
@@ -83,7 +86,7 @@ pub const FROM_THREAD: i32 = -6;
 impl Sent {
     /// Sent by the running process, with `kill` or a similar call.
     pub fn by_process(signal: u32, code: i32) -> Self {
-        let process = sched::process();
+        let process = process::current();
         Sent {
             signal,
             code,
@@ -235,7 +238,7 @@ pub fn send_to_thread(thread: &Rc<Thread>, sent: Sent) {
 
 /// Sends the running thread a signal for its own fault at this instruction. The signal cannot be blocked or ignored.
 pub fn force(sent: Sent, registers: &Registers) {
-    let thread = sched::current();
+    let thread = thread::current();
     let blocked = thread.blocked.get() & bit(sent.signal) != 0;
     let actions = thread.process.actions.borrow().clone();
     let action = &mut actions.borrow_mut().0[sent.signal as usize];
@@ -245,7 +248,7 @@ pub fn force(sent: Sent, registers: &Registers) {
     }
     if action.handler == DEFAULT {
         // Report it like Linux does in its log, to help find the cause.
-        let memory = sched::memory();
+        let memory = memory::current();
         let memory = memory.borrow();
         let (file, offset) = memory
             .areas()
@@ -267,7 +270,7 @@ pub fn force(sent: Sent, registers: &Registers) {
 /// Handles the error of a write: without a reader, the process also gets SIGPIPE.
 pub fn writing_failed(error: Errno) -> Errno {
     if error == EPIPE {
-        send_to_thread(&sched::current(), Sent::by_kernel(SIGPIPE));
+        send_to_thread(&thread::current(), Sent::by_kernel(SIGPIPE));
     }
     error
 }
@@ -310,7 +313,7 @@ pub fn set_action(signal: u64, new: u64, old: u64) -> Answer {
         return Err(EINVAL);
     }
     let new: Option<Action> = user::get_option(new)?;
-    let process = sched::process();
+    let process = process::current();
     let actions = process.actions.borrow().clone();
     let before = actions.borrow().0[signal as usize];
     if let Some(new) = new {
@@ -329,7 +332,7 @@ pub fn set_action(signal: u64, new: u64, old: u64) -> Answer {
 
 /// `sigprocmask`
 pub fn set_mask(how: u64, new: u64, old: u64) -> Answer {
-    let thread = sched::current();
+    let thread = thread::current();
     let before = thread.blocked.get();
     if let Some(bits) = user::get_option::<u64>(new)? {
         let set = match how {
@@ -347,7 +350,7 @@ pub fn set_mask(how: u64, new: u64, old: u64) -> Answer {
 /// Executes a system call with this signal mask. If a signal interrupts the call, its handler also runs with this mask.
 pub fn with_mask<T>(mask: Option<u64>, call: impl FnOnce() -> Answer<T>) -> Answer<T> {
     let Some(mask) = mask else { return call() };
-    let thread = sched::current();
+    let thread = thread::current();
     let before = thread.blocked.get();
     block(&thread, mask);
     let answer = call();
@@ -359,11 +362,6 @@ pub fn with_mask<T>(mask: Option<u64>, call: impl FnOnce() -> Answer<T>) -> Answ
     answer
 }
 
-/// Converts the error of calls that are never restarted after a signal.
-pub fn not_restarted<T>(answer: Answer<T>) -> Answer<T> {
-    answer.map_err(|error| if error == RESTART { EINTR } else { error })
-}
-
 /// `sigsuspend`
 pub fn suspend(mask: u64) -> Answer {
     with_mask(Some(mask), || sched::wait::<()>(&[], None, || None)).map(|_| 0).map_err(|_| EINTR)
@@ -371,7 +369,7 @@ pub fn suspend(mask: u64) -> Answer {
 
 /// `sigtimedwait`: waits for one of these signals, which the caller has blocked.
 pub fn wait_for(wanted: u64, deadline_ns: Option<u64>) -> Answer<Sent> {
-    let thread = sched::current();
+    let thread = thread::current();
     let take = || {
         let own = thread.pending.borrow_mut().take(wanted);
         own.or_else(|| thread.process.pending.borrow_mut().take(wanted))
@@ -382,7 +380,7 @@ pub fn wait_for(wanted: u64, deadline_ns: Option<u64>) -> Answer<Sent> {
 /// Handles all due signals before the thread returns to its program with `registers`. Returns true if the program must
 /// continue with exactly these registers.
 pub fn deliver(registers: &mut Registers) -> bool {
-    let thread = sched::current();
+    let thread = thread::current();
     let mut changed = false;
     loop {
         if thread.is_ending() {
@@ -451,7 +449,7 @@ fn handle(thread: &Rc<Thread>, sent: Sent, registers: &mut Registers) -> bool {
     if action.flags & u64::from(SA_RESETHAND) != 0 {
         actions.borrow_mut().0[sent.signal as usize] = Action::default();
     }
-    if signal_frame::push(thread, &action, sent, registers).is_err() {
+    if frame::push(thread, &action, sent, registers).is_err() {
         // Without a valid stack, the handler cannot run.
         process.end(linux_raw_sys::general::SIGSEGV);
         return false;

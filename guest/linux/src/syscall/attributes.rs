@@ -5,11 +5,14 @@ use linux_raw_sys::general::{
     statx_timestamp,
 };
 
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{Answer, EBADF, EINVAL, EISDIR};
-use crate::files::{self, Files, MOST_BYTES};
-use crate::fs::{self, Attributes, Change, EXECUTE, READ, TYPE, WRITE, mode};
-use crate::{clock, sched, user};
+use crate::fs::files::{self, MOST_BYTES};
+use crate::fs::{Attributes, Change, EXECUTE, READ, TYPE, WRITE, mode};
+use crate::memory::user;
+use crate::paths::{self, permission};
+use crate::process::descriptors::Files;
+use crate::{clock, process};
 
 const HERE: u64 = AT_FDCWD as u64;
 
@@ -37,12 +40,12 @@ fn attributes_at(directory: u64, path: u64, flags: u32) -> Answer<Attributes> {
     let path = if path == 0 && flags & AT_EMPTY_PATH != 0 { alloc::vec::Vec::new() } else { user::path(path)? };
     if path.is_empty() && flags & AT_EMPTY_PATH != 0 {
         return if directory as i32 == AT_FDCWD {
-            Ok(fs::start(directory, &path)?.node.attributes())
+            Ok(paths::start(directory, &path)?.node.attributes())
         } else {
             Ok(Files::get(directory)?.attributes())
         };
     }
-    Ok(fs::find(&fs::start(directory, &path)?, &path, flags & AT_SYMLINK_NOFOLLOW == 0)?.node.attributes())
+    Ok(paths::find(&paths::start(directory, &path)?, &path, flags & AT_SYMLINK_NOFOLLOW == 0)?.node.attributes())
 }
 
 pub fn stat(r: &mut Registers) -> Answer {
@@ -97,14 +100,14 @@ fn access_at(directory: u64, path: u64, wanted: u64, flags: u64) -> Answer {
         return Err(EINVAL);
     }
     let path = user::path(path)?;
-    let found = fs::find(&fs::start(directory, &path)?, &path, flags & AT_SYMLINK_NOFOLLOW == 0)?;
-    let process = sched::process();
+    let found = paths::find(&paths::start(directory, &path)?, &path, flags & AT_SYMLINK_NOFOLLOW == 0)?;
+    let process = process::current();
     let mut who = process.credentials.borrow().clone();
     if flags & AT_EACCESS == 0 {
         // `access` checks the rights of the real user, who has started the program.
         (who.user, who.group) = (who.real_user, who.real_group);
     }
-    fs::permits(&who, &found.node.attributes(), wanted as u32 & (READ | WRITE | EXECUTE)).map(|()| 0)
+    permission::permits(&who, &found.node.attributes(), wanted as u32 & (READ | WRITE | EXECUTE)).map(|()| 0)
 }
 
 pub fn access(r: &mut Registers) -> Answer {
@@ -130,9 +133,9 @@ fn change_at(directory: u64, path: u64, flags: u32, change: Change) -> Answer {
     } else {
         let path = user::path(path)?;
         if path.is_empty() && flags & AT_EMPTY_PATH != 0 {
-            fs::start(directory, &path)?
+            paths::start(directory, &path)?
         } else {
-            fs::find(&fs::start(directory, &path)?, &path, flags & AT_SYMLINK_NOFOLLOW == 0)?
+            paths::find(&paths::start(directory, &path)?, &path, flags & AT_SYMLINK_NOFOLLOW == 0)?
         }
     };
     let attributes = dentry.node.attributes();
@@ -141,12 +144,12 @@ fn change_at(directory: u64, path: u64, flags: u32, change: Change) -> Answer {
         if attributes.mode & TYPE == mode::DIRECTORY {
             return Err(EISDIR);
         }
-        fs::permit(&*dentry.node, WRITE)?;
+        permission::permit(&*dentry.node, WRITE)?;
     } else {
-        fs::permit_owner(&*dentry.node)?;
+        permission::permit_owner(&*dentry.node)?;
     }
     if change.user.is_some() || change.group.is_some() {
-        fs::permit_giving(&attributes, &change)?;
+        permission::permit_giving(&attributes, &change)?;
         // A change of owner or group clears the set-user-ID and set-group-ID bits. Otherwise everybody could run the
         // program with the new owner's rights.
         if attributes.mode & TYPE == mode::REGULAR {
@@ -210,7 +213,7 @@ pub fn utimensat(r: &mut Registers) -> Answer {
         match ns {
             NOW => Ok(Some(clock::wall_ns())),
             OMIT => Ok(None),
-            _ => clock::get_timespec(at).map(Some),
+            _ => user::get_timespec(at).map(Some),
         }
     };
     let now = Some(clock::wall_ns());

@@ -4,12 +4,14 @@ use alloc::vec::Vec;
 
 use linux_raw_sys::general::{O_APPEND, O_RDONLY, O_WRONLY};
 
-use crate::calls::file;
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{Answer, EAGAIN, EBADF, EINVAL, ESPIPE};
-use crate::files::{Files, MOST_BYTES, Open, Regular};
-use crate::pipe::End;
-use crate::{sched, signal, user};
+use crate::fs::files::{MOST_BYTES, Open, Regular};
+use crate::ipc::pipe::End;
+use crate::memory::user;
+use crate::process::descriptors::Files;
+use crate::syscall::file;
+use crate::{sched, signal};
 
 /// Copies up to `bytes` from one file to another. Stops early at the end of the source, or if the target takes no more.
 fn copy(from: &Open, mut at: u64, out: &Open, mut out_at: Option<u64>, bytes: u64) -> Answer {

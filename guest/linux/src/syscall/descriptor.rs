@@ -9,11 +9,14 @@ use linux_raw_sys::general::{
 };
 use linux_raw_sys::ioctl::{FIOASYNC, FIOCLEX, FIONBIO, FIONCLEX};
 
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{Answer, EBADF, EINVAL};
-use crate::files::{Files, Open};
-use crate::pipe::{self as pipes, End};
-use crate::{sched, user};
+use crate::fs::files::Open;
+use crate::fs::locks;
+use crate::ipc::pipe::{self as pipes, End};
+use crate::memory::user;
+use crate::process;
+use crate::process::descriptors::Files;
 
 /// A flag of `close_range`: close the descriptors at `execve`.
 const CLOSE_RANGE_CLOEXEC: u32 = 4;
@@ -57,7 +60,7 @@ pub fn dup3(r: &mut Registers) -> Answer {
 
 fn replace(old: u64, new: u64, flags: u32) -> Answer {
     let open = Files::get(old)?;
-    if new >= sched::process().limits.borrow()[7].0 {
+    if new >= process::current().limits.borrow()[7].0 {
         return Err(EBADF);
     }
     Files::current().set(new, open, flags)
@@ -69,7 +72,7 @@ pub fn fcntl(r: &mut Registers) -> Answer {
     let files = Files::current();
     match command as u32 {
         F_DUPFD | F_DUPFD_CLOEXEC => {
-            if argument >= sched::process().limits.borrow()[7].0 {
+            if argument >= process::current().limits.borrow()[7].0 {
                 return Err(EINVAL);
             }
             files.add_from(argument, open, if command as u32 == F_DUPFD_CLOEXEC { O_CLOEXEC } else { 0 })
@@ -81,7 +84,7 @@ pub fn fcntl(r: &mut Registers) -> Answer {
             open.flags.set(open.flags.get() & !CHANGEABLE | argument as u32 & CHANGEABLE);
             Ok(0)
         }
-        F_GETLK | F_SETLK | F_SETLKW => crate::locks::control(&open, command as u32, argument),
+        F_GETLK | F_SETLK | F_SETLKW => locks::control(process::current().id, &open, command as u32, argument),
         // Directory notifications are not supported, so there are none to stop.
         F_NOTIFY if argument as u32 & !DN_MULTISHOT == 0 => Ok(0),
         F_GETOWN => Ok(0),
@@ -96,7 +99,7 @@ pub fn fcntl(r: &mut Registers) -> Answer {
 
 pub fn flock(r: &mut Registers) -> Answer {
     let [descriptor, operation, ..] = r.arguments();
-    crate::locks::flock(&Files::get(descriptor)?, operation as u32)
+    locks::flock(&Files::get(descriptor)?, operation as u32)
 }
 
 pub fn ioctl(r: &mut Registers) -> Answer {

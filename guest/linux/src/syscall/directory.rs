@@ -5,18 +5,20 @@ use alloc::vec::Vec;
 
 use linux_raw_sys::general::{AT_EMPTY_PATH, AT_FDCWD, AT_REMOVEDIR, AT_SYMLINK_FOLLOW, RENAME_NOREPLACE, statfs};
 
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{Answer, EEXIST, EINVAL, ENOENT, ENOSYS, ENOTDIR, ERANGE, EXDEV};
-use crate::files::{Directory, Files};
-use crate::frames;
+use crate::fs::files::Directory;
 use crate::fs::{self, Dentry, EXECUTE, New, Node, TYPE, mode};
-use crate::{sched, user};
+use crate::memory::{frames, user};
+use crate::paths::{self, permission};
+use crate::process;
+use crate::process::descriptors::Files;
 
 const HERE: u64 = AT_FDCWD as u64;
 
 pub fn getcwd(r: &mut Registers) -> Answer {
     let [buffer, bytes, ..] = r.arguments();
-    let here = fs::here();
+    let here = paths::here();
     let mut path = here.path();
     if here.node.attributes().links == 0 {
         return Err(ENOENT);
@@ -31,15 +33,15 @@ pub fn getcwd(r: &mut Registers) -> Answer {
 /// The file at a path.
 fn at(path: u64) -> Answer<Rc<Dentry>> {
     let path = user::path(path)?;
-    fs::find(&fs::here(), &path, true)
+    paths::find(&paths::here(), &path, true)
 }
 
 fn enter(dentry: Rc<Dentry>) -> Answer {
     if !dentry.is_directory() {
         return Err(ENOTDIR);
     }
-    fs::permit(&*dentry.node, EXECUTE)?;
-    let context = sched::process().context.borrow().clone();
+    permission::permit(&*dentry.node, EXECUTE)?;
+    let context = process::current().context.borrow().clone();
     *context.directory.borrow_mut() = dentry;
     Ok(0)
 }
@@ -57,29 +59,29 @@ pub fn chroot(r: &mut Registers) -> Answer {
     if !root.is_directory() {
         return Err(ENOTDIR);
     }
-    let context = sched::process().context.borrow().clone();
+    let context = process::current().context.borrow().clone();
     *context.root.borrow_mut() = root;
     Ok(0)
 }
 
 pub fn umask(r: &mut Registers) -> Answer {
-    let context = sched::process().context.borrow().clone();
+    let context = process::current().context.borrow().clone();
     Ok(context.umask.replace(r.rdi as u32 & 0o777).into())
 }
 
 fn create(directory: u64, path: u64, new: New) -> Answer {
     let path = user::path(path)?;
-    fs::create(&fs::start(directory, &path)?, &path, new).map(|_| 0)
+    paths::create(&paths::start(directory, &path)?, &path, new).map(|_| 0)
 }
 
 pub fn mkdir(r: &mut Registers) -> Answer {
     let [path, permissions, ..] = r.arguments();
-    create(HERE, path, fs::new(mode::DIRECTORY | permissions as u32 & 0o1777))
+    create(HERE, path, paths::new(mode::DIRECTORY | permissions as u32 & 0o1777))
 }
 
 pub fn mkdirat(r: &mut Registers) -> Answer {
     let [directory, path, permissions, ..] = r.arguments();
-    create(directory, path, fs::new(mode::DIRECTORY | permissions as u32 & 0o1777))
+    create(directory, path, paths::new(mode::DIRECTORY | permissions as u32 & 0o1777))
 }
 
 fn make_node(directory: u64, path: u64, kind: u64, device: u64) -> Answer {
@@ -87,7 +89,7 @@ fn make_node(directory: u64, path: u64, kind: u64, device: u64) -> Answer {
     if kind & TYPE == mode::DIRECTORY || kind & TYPE == mode::LINK {
         return Err(EINVAL);
     }
-    create(directory, path, New { device, ..fs::new(kind) })
+    create(directory, path, New { device, ..paths::new(kind) })
 }
 
 pub fn mknod(r: &mut Registers) -> Answer {
@@ -105,7 +107,7 @@ fn make_symlink(target: u64, directory: u64, path: u64) -> Answer {
     if target.is_empty() {
         return Err(ENOENT);
     }
-    create(directory, path, New { mode: mode::LINK | 0o777, target, ..fs::new(0) })
+    create(directory, path, New { mode: mode::LINK | 0o777, target, ..paths::new(0) })
 }
 
 pub fn symlink(r: &mut Registers) -> Answer {
@@ -126,17 +128,17 @@ fn make_link(from_directory: u64, from: u64, to_directory: u64, to: u64, flags: 
     let target = if path.is_empty() && flags & AT_EMPTY_PATH != 0 {
         Files::get(from_directory)?.dentry.clone().ok_or(ENOENT)?
     } else {
-        fs::find(&fs::start(from_directory, &path)?, &path, flags & AT_SYMLINK_FOLLOW != 0)?
+        paths::find(&paths::start(from_directory, &path)?, &path, flags & AT_SYMLINK_FOLLOW != 0)?
     };
     let to = user::path(to)?;
-    let (parent, name) = fs::find_parent(&fs::start(to_directory, &to)?, &to)?;
+    let (parent, name) = paths::find_parent(&paths::start(to_directory, &to)?, &to)?;
     if parent.child(&name).is_ok() {
         return Err(EEXIST);
     }
     if parent.node.attributes().system != target.node.attributes().system {
         return Err(EXDEV);
     }
-    fs::permit(&*parent.node, fs::WRITE | EXECUTE)?;
+    permission::permit(&*parent.node, fs::WRITE | EXECUTE)?;
     parent.node.link(&name, &target.node).map(|()| 0)
 }
 
@@ -152,7 +154,7 @@ pub fn linkat(r: &mut Registers) -> Answer {
 
 fn remove(directory: u64, path: u64, is_directory: bool) -> Answer {
     let path = user::path(path)?;
-    fs::unlink(&fs::start(directory, &path)?, &path, is_directory).map(|()| 0)
+    paths::unlink(&paths::start(directory, &path)?, &path, is_directory).map(|()| 0)
 }
 
 pub fn unlink(r: &mut Registers) -> Answer {
@@ -176,8 +178,8 @@ fn move_file(from_directory: u64, from: u64, to_directory: u64, to: u64, flags: 
         return Err(EINVAL);
     }
     let (from, to) = (user::path(from)?, user::path(to)?);
-    let (from_start, to_start) = (fs::start(from_directory, &from)?, fs::start(to_directory, &to)?);
-    fs::rename((&from_start, &from), (&to_start, &to), flags & RENAME_NOREPLACE == 0).map(|()| 0)
+    let (from_start, to_start) = (paths::start(from_directory, &from)?, paths::start(to_directory, &to)?);
+    paths::rename((&from_start, &from), (&to_start, &to), flags & RENAME_NOREPLACE == 0).map(|()| 0)
 }
 
 pub fn rename(r: &mut Registers) -> Answer {
@@ -200,8 +202,8 @@ fn read_link(directory: u64, path: u64, buffer: u64, bytes: u64) -> Answer {
     if bytes as i32 <= 0 {
         return Err(EINVAL);
     }
-    let start = fs::start(directory, &path)?;
-    let found = if path.is_empty() { start } else { fs::find(&start, &path, false)? };
+    let start = paths::start(directory, &path)?;
+    let found = if path.is_empty() { start } else { paths::find(&start, &path, false)? };
     let target = found.node.target()?;
     user::put_bytes(buffer, bytes as usize, &target).map(|length| length as u64)
 }

@@ -1,4 +1,4 @@
-//! The table of system calls, and their entry point.
+//! The entry point of system calls.
 
 use lockstep_abi::safepoint::{CALLS as SHOW_CALLS, THREADS as SHOW_THREADS};
 use lockstep_abi::thread;
@@ -6,14 +6,15 @@ use lockstep_runtime::report;
 use lockstep_runtime::safepoint::show_thread;
 use lockstep_runtime::single::Single;
 
-use crate::calls::{
+use super::{
     attributes, copy, descriptor, directory, file, identity, memory, message, process, schedule, signals, socket,
     system, time, wait, xattr,
 };
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{Answer, ENOSYS, Errno};
-use crate::process::Process;
-use crate::{sched, user};
+use crate::memory::user;
+use crate::process::resume;
+use crate::sched;
 
 /// Serves a system call.
 type Serve = fn(&mut Registers) -> Answer;
@@ -42,7 +43,7 @@ pub extern "C" fn system_call(registers: &mut Registers) -> bool {
     let answer = match CALLS.get(number as usize).copied().flatten() {
         Some(serve) => serve(registers),
         None => {
-            report_unknown(&sched::process(), number);
+            report_unknown(number);
             Err(ENOSYS)
         }
     };
@@ -52,17 +53,17 @@ pub extern "C" fn system_call(registers: &mut Registers) -> bool {
         registers.rax = answer.unwrap_or_else(|Errno(error)| u64::from(error).wrapping_neg());
     }
     show_thread(SHOW_CALLS, shown + thread::ENDS_CALL);
-    let delivered = sched::leave(registers);
+    let delivered = resume::leave(registers);
     registers.number = u64::MAX;
     show_thread(SHOW_THREADS, shown + thread::RETURNS);
     replaced || delivered
 }
 
 /// Reports an unsupported system call, once for each program.
-fn report_unknown(process: &Process, number: u64) {
+fn report_unknown(number: u64) {
     static SAID: Single<alloc::collections::BTreeSet<(u64, alloc::vec::Vec<u8>)>> =
         Single::new(alloc::collections::BTreeSet::new());
-    let name = process.program.borrow().name.clone();
+    let name = crate::process::current().program.borrow().name.clone();
     if SAID.borrow_mut().insert((number, name.clone())) {
         report!("linux: {} called unsupported system call {number}", user::text(&name));
     }

@@ -8,14 +8,18 @@ use linux_raw_sys::general::{
     O_TMPFILE, O_TRUNC, O_WRONLY, SEEK_CUR, SEEK_DATA, SEEK_END, SEEK_HOLE, SEEK_SET,
 };
 
-use crate::calls::attributes::size;
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{
     Answer, EBADF, EEXIST, EFBIG, EINVAL, EISDIR, ELOOP, ENOENT, ENOSPC, ENOTDIR, ENXIO, EOPNOTSUPP, ESPIPE,
 };
-use crate::files::{Detached, Directory, File, Files, MOST_BYTES, Open, Regular};
+use crate::fs::files::{Detached, Directory, File, MOST_BYTES, Open, Regular};
 use crate::fs::{self, Change, Dentry, READ, TYPE, WRITE, mode};
-use crate::{clock, device, pipe, signal, user};
+use crate::ipc::pipe;
+use crate::memory::user;
+use crate::paths::{self, permission};
+use crate::process::descriptors::Files;
+use crate::syscall::attributes::size;
+use crate::{clock, device, signal};
 
 const HERE: u64 = AT_FDCWD as u64;
 
@@ -224,17 +228,17 @@ pub fn openat(r: &mut Registers) -> Answer {
 
 fn open_path(directory: u64, path: u64, flags: u32, permissions: u32) -> Answer {
     let path = user::path(path)?;
-    let from = fs::start(directory, &path)?;
+    let from = paths::start(directory, &path)?;
     if flags & O_TMPFILE == O_TMPFILE {
-        let parent = fs::find(&from, &path, true)?;
-        return Files::add(open_dentry(fs::create_nameless(&parent, permissions)?, flags & !O_TMPFILE)?);
+        let parent = paths::find(&from, &path, true)?;
+        return Files::add(open_dentry(paths::create_nameless(&parent, permissions)?, flags & !O_TMPFILE)?);
     }
     let follow = flags & O_NOFOLLOW == 0 && flags & (O_CREAT | O_EXCL) != O_CREAT | O_EXCL;
     let found = loop {
-        match fs::find(&from, &path, follow) {
+        match paths::find(&from, &path, follow) {
             Ok(_) if flags & (O_CREAT | O_EXCL) == O_CREAT | O_EXCL => return Err(EEXIST),
             Err(ENOENT) if flags & O_CREAT != 0 => {
-                match fs::create_at_target(&from, &path, fs::new(mode::REGULAR | permissions & 0o7777)) {
+                match paths::create_at_target(&from, &path, paths::new(mode::REGULAR | permissions & 0o7777)) {
                     // Another thread has created it while this one waited for the disk.
                     Err(EEXIST) if flags & O_EXCL == 0 => {}
                     made => return Files::add(open_dentry(made?, flags & !O_TRUNC)?),
@@ -250,7 +254,7 @@ fn open_path(directory: u64, path: u64, flags: u32, permissions: u32) -> Answer 
     };
     let kind = found.node.attributes().mode & TYPE;
     if flags & O_PATH == 0 {
-        fs::permit(&*found.node, wanted)?;
+        permission::permit(&*found.node, wanted)?;
         if kind == mode::DIRECTORY && (wanted & WRITE != 0 || flags & O_CREAT != 0) {
             return Err(EISDIR);
         }
@@ -270,7 +274,7 @@ pub fn memfd_create(r: &mut Registers) -> Answer {
     let [name, flags, ..] = r.arguments();
     let name = [b"memfd:", user::path(name)?.as_slice()].concat();
     let place = Dentry::root(fs::memory::new(4, None, 0o700));
-    place.node.create(&name, fs::new(mode::REGULAR | 0o777))?;
+    place.node.create(&name, paths::new(mode::REGULAR | 0o777))?;
     let close = if flags & CLOSE_ON_EXEC != 0 { O_CLOEXEC } else { 0 };
     Files::add(open_dentry(place.child(&name)?, O_RDWR | close)?)
 }

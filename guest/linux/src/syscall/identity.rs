@@ -4,26 +4,26 @@ use alloc::vec::Vec;
 
 use linux_raw_sys::general::{CAP_KILL, CAP_SETGID, CAP_SETUID};
 
-use crate::credentials::Credentials;
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{Answer, EINVAL, EPERM, ESRCH};
-use crate::process::{self, Process};
-use crate::{sched, user};
+use crate::memory::user;
+use crate::process::credentials::Credentials;
+use crate::process::{self, Process, thread};
 
 pub fn getpid(_: &mut Registers) -> Answer {
-    Ok(sched::process().id.into())
+    Ok(process::current().id.into())
 }
 
 pub fn gettid(_: &mut Registers) -> Answer {
-    Ok(sched::current().id.into())
+    Ok(thread::current().id.into())
 }
 
 pub fn getppid(_: &mut Registers) -> Answer {
-    Ok(sched::process().parent.borrow().upgrade().map_or(0, |parent| parent.id.into()))
+    Ok(process::current().parent.borrow().upgrade().map_or(0, |parent| parent.id.into()))
 }
 
 fn process(id: u64) -> Answer<alloc::rc::Rc<Process>> {
-    if id == 0 { Ok(sched::process()) } else { process::find(id as u32) }
+    if id == 0 { Ok(process::current()) } else { process::find(id as u32) }
 }
 
 pub fn getpgid(r: &mut Registers) -> Answer {
@@ -31,7 +31,7 @@ pub fn getpgid(r: &mut Registers) -> Answer {
 }
 
 pub fn getpgrp(_: &mut Registers) -> Answer {
-    Ok(sched::process().group.get().into())
+    Ok(process::current().group.get().into())
 }
 
 pub fn setpgid(r: &mut Registers) -> Answer {
@@ -39,7 +39,7 @@ pub fn setpgid(r: &mut Registers) -> Answer {
     if (group as i32) < 0 {
         return Err(EINVAL);
     }
-    let (process, this) = (process(id)?, sched::process());
+    let (process, this) = (process(id)?, process::current());
     let is_child = this.children.borrow().iter().any(|child| child.id == process.id);
     if process.id != this.id && !is_child {
         return Err(ESRCH);
@@ -56,7 +56,7 @@ pub fn getsid(r: &mut Registers) -> Answer {
 }
 
 pub fn setsid(_: &mut Registers) -> Answer {
-    let process = sched::process();
+    let process = process::current();
     let leads = process::all().iter().any(|other| other.group.get() == process.id);
     if leads && process.id != process::FIRST {
         return Err(EPERM);
@@ -67,7 +67,7 @@ pub fn setsid(_: &mut Registers) -> Answer {
 }
 
 fn who<T>(with: impl FnOnce(&Credentials) -> T) -> T {
-    with(&sched::process().credentials.borrow())
+    with(&process::current().credentials.borrow())
 }
 
 pub fn getuid(_: &mut Registers) -> Answer {
@@ -101,7 +101,7 @@ fn set(new: [u64; 3], privileged: bool, now: [&mut u32; 3]) -> Answer {
 }
 
 fn set_users(new: [u64; 3]) -> Answer {
-    let process = sched::process();
+    let process = process::current();
     let who = &mut *process.credentials.borrow_mut();
     let before = who.users();
     set(new, who.may(CAP_SETUID), [&mut who.real_user, &mut who.user, &mut who.saved_user])?;
@@ -110,7 +110,7 @@ fn set_users(new: [u64; 3]) -> Answer {
 }
 
 fn set_groups(new: [u64; 3]) -> Answer {
-    let process = sched::process();
+    let process = process::current();
     let who = &mut *process.credentials.borrow_mut();
     set(new, who.may(CAP_SETGID), [&mut who.real_group, &mut who.group, &mut who.saved_group])
 }
@@ -180,7 +180,7 @@ pub fn setgroups(r: &mut Registers) -> Answer {
         return Err(EPERM);
     }
     let groups = (0..count).map(|index| user::get(list + 4 * index)).collect::<Answer<Vec<u32>>>()?;
-    let process = sched::process();
+    let process = process::current();
     process.credentials.borrow_mut().groups = groups;
     Ok(0)
 }
@@ -212,7 +212,7 @@ pub fn capget(r: &mut Registers) -> Answer {
 pub fn capset(r: &mut Registers) -> Answer {
     let [header, data, ..] = r.arguments();
     check_capability_version(header)?;
-    let process = sched::process();
+    let process = process::current();
     if ![0, process.id].contains(&user::get::<u32>(header + 4)?) {
         return Err(EPERM);
     }
@@ -233,7 +233,7 @@ pub fn permit_signal(target: &Process) -> Answer<()> {
 
 /// The processes that a number of `kill` stands for, and to which the caller may send signals.
 pub fn targets(id: i32) -> Answer<Vec<alloc::rc::Rc<Process>>> {
-    let this = sched::process();
+    let this = process::current();
     let group = match id {
         1.. => {
             let process = process::find(id as u32)?;

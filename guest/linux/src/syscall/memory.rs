@@ -8,14 +8,16 @@ use linux_raw_sys::general::{
     MAP_SHARED_VALIDATE, MAP_TYPE, MREMAP_DONTUNMAP, MREMAP_FIXED, MREMAP_MAYMOVE, MS_ASYNC, MS_INVALIDATE, MS_SYNC,
 };
 
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{Answer, EACCES, EINVAL, ENODEV, ENOMEM, EOVERFLOW};
-use crate::files::Files;
-use crate::frames::{self, PAGE};
-use crate::load::Elf;
-use crate::memory::{Area, Backing, Protection};
-use crate::pages::{Pages, Source};
-use crate::{generated, sched, shm};
+use crate::exec::generated;
+use crate::exec::load::Elf;
+use crate::fs;
+use crate::ipc::shm;
+use crate::memory::frames::{self, PAGE};
+use crate::memory::pages::{Pages, Source};
+use crate::memory::{self, Area, Backing, MappedFile, Protection};
+use crate::process::descriptors::Files;
 
 pub fn mmap(r: &mut Registers) -> Answer {
     let [address, bytes, protection, flags, descriptor, offset] = r.arguments();
@@ -29,7 +31,7 @@ pub fn mmap(r: &mut Registers) -> Answer {
     }
     let protection = Protection::of(protection);
     generated::look_at(protection);
-    let memory = sched::memory();
+    let memory = memory::current();
     let mut area = Area { shared, ..memory.borrow().anonymous(protection) };
     let mut library = None;
     if flags & MAP_ANONYMOUS == 0 {
@@ -43,7 +45,7 @@ pub fn mmap(r: &mut Registers) -> Answer {
         let pages = open.file.pages().ok_or(ENODEV)?;
         pages.hold()?;
         if shared && protection.write {
-            crate::fs::volume::changed();
+            fs::volume::changed();
         }
         // An ELF file is probably a library, which the program maps piece by piece. All other files are data.
         if !shared
@@ -53,7 +55,8 @@ pub fn mmap(r: &mut Registers) -> Answer {
             library = Some((elf, offset));
         }
         area.backing = Backing::Pages(pages, offset / PAGE);
-        area.file = open.dentry.as_ref().map(|dentry| dentry.node.clone()).filter(|_| open.file.size().is_some());
+        let sized = open.dentry.as_ref().filter(|_| open.file.size().is_some());
+        area.file = sized.map(|dentry| Rc::new(dentry.node.clone()) as Rc<dyn MappedFile>);
         area.name = open.dentry.as_ref().map_or_else(|| area.name.clone(), |dentry| dentry.path().into());
     } else if shared {
         area.backing = Backing::Pages(Rc::new(Pages::new(Source::Zero)), 0);
@@ -90,7 +93,7 @@ pub fn mmap(r: &mut Registers) -> Answer {
 
 pub fn munmap(r: &mut Registers) -> Answer {
     let [address, bytes, ..] = r.arguments();
-    sched::memory().borrow_mut().unmap(address, bytes).map(|()| 0)
+    memory::current().borrow_mut().unmap(address, bytes).map(|()| 0)
 }
 
 pub fn mprotect(r: &mut Registers) -> Answer {
@@ -100,11 +103,11 @@ pub fn mprotect(r: &mut Registers) -> Answer {
     }
     let protection = Protection::of(protection);
     generated::look_at(protection);
-    sched::memory().borrow_mut().protect(address, bytes, protection).map(|()| 0)
+    memory::current().borrow_mut().protect(address, bytes, protection).map(|()| 0)
 }
 
 pub fn brk(r: &mut Registers) -> Answer {
-    Ok(sched::memory().borrow_mut().set_brk(r.rdi))
+    Ok(memory::current().borrow_mut().set_brk(r.rdi))
 }
 
 pub fn mremap(r: &mut Registers) -> Answer {
@@ -114,7 +117,7 @@ pub fn mremap(r: &mut Registers) -> Answer {
         return Err(EINVAL);
     }
     let to = (flags & MREMAP_FIXED != 0).then_some(to);
-    sched::memory().borrow_mut().remap(address, old_bytes, bytes, flags & MREMAP_MAYMOVE != 0, to)
+    memory::current().borrow_mut().remap(address, old_bytes, bytes, flags & MREMAP_MAYMOVE != 0, to)
 }
 
 pub fn madvise(r: &mut Registers) -> Answer {
@@ -123,7 +126,7 @@ pub fn madvise(r: &mut Registers) -> Answer {
         return Err(EINVAL);
     }
     match advice as u32 {
-        MADV_DONTNEED | MADV_FREE if bytes > 0 => sched::memory().borrow_mut().forget(address, bytes)?,
+        MADV_DONTNEED | MADV_FREE if bytes > 0 => memory::current().borrow_mut().forget(address, bytes)?,
         // The other advice values of Linux are ignored.
         0..=4 | 8..=25 => {}
         _ => return Err(EINVAL),
@@ -133,7 +136,7 @@ pub fn madvise(r: &mut Registers) -> Answer {
 
 /// The result of calls that fail if a part of the range is not mapped.
 fn mapped(address: u64, bytes: u64) -> Answer {
-    if sched::memory().borrow().is_covered(address, bytes) { Ok(0) } else { Err(ENOMEM) }
+    if memory::current().borrow().is_covered(address, bytes) { Ok(0) } else { Err(ENOMEM) }
 }
 
 pub fn msync(r: &mut Registers) -> Answer {
@@ -144,7 +147,7 @@ pub fn msync(r: &mut Registers) -> Answer {
     }
     if flags as u32 & MS_SYNC != 0 {
         let end = address.saturating_add(bytes);
-        let memory = sched::memory();
+        let memory = memory::current();
         let files: Vec<Rc<Pages>> = memory
             .borrow()
             .areas()

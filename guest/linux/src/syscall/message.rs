@@ -7,15 +7,16 @@ use linux_raw_sys::net::{
     AF_UNIX, MSG_CMSG_CLOEXEC, MSG_CTRUNC, MSG_DONTWAIT, MSG_PEEK, MSG_TRUNC, SCM_RIGHTS, SOCK_STREAM, SOL_SOCKET,
 };
 
-use crate::address::Address;
-use crate::calls::file;
-use crate::calls::socket::{address, failed, get, of, receive, send, sockaddr, told, when_possible, with_file};
-use crate::datagram::Received;
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{Answer, EINVAL, EMSGSIZE, ENOBUFS};
-use crate::files::{Files, Open};
-use crate::local::Rights;
-use crate::user;
+use crate::fs::files::Open;
+use crate::memory::user;
+use crate::net::address::Address;
+use crate::net::datagram::Received;
+use crate::net::local::Rights;
+use crate::process::descriptors::Files;
+use crate::syscall::file;
+use crate::syscall::socket::{address, failed, get, of, receive, send, sockaddr, told, when_possible, with_file};
 
 /// Bytes of `struct cmsghdr`: its length, level and type.
 const HEADER: u64 = 16;

@@ -1,9 +1,11 @@
-//! The functions of the system calls, by subject. Each takes its arguments from the registers.
+//! System calls. `table.rs` lists them, and [`dispatch`] calls them. The other files have their functions, by subject;
+//! each takes its arguments from the registers. To add a call, write its function and give it a line in the table.
 
 pub mod attributes;
 pub mod copy;
 pub mod descriptor;
 pub mod directory;
+pub mod dispatch;
 pub mod file;
 pub mod identity;
 pub mod memory;

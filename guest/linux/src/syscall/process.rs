@@ -9,16 +9,19 @@ use linux_raw_sys::general::{
     O_RDWR, SIGCHLD, WCONTINUED, WEXITED, WNOHANG, WNOWAIT, WSTOPPED, WUNTRACED, clone_args,
 };
 
-use crate::calls::{signals, system};
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{Answer, ECHILD, EINVAL, ELOOP, ENOENT};
-use crate::files::{Files, Open};
-use crate::fs::{self, TYPE, mode};
-use crate::process::Process;
-use crate::process_file::ProcessFile;
+use crate::event::pidfd::ProcessFile;
+use crate::exec::load;
+use crate::fs::files::Open;
+use crate::fs::{TYPE, mode};
+use crate::memory::{self, user};
+use crate::process::descriptors::Files;
+use crate::process::thread::{self, Thread};
+use crate::process::{self, Process};
 use crate::signal::Sent;
-use crate::thread::Thread;
-use crate::{load, process, sched, user};
+use crate::syscall::{signals, system};
+use crate::{paths, sched};
 
 /// The arguments of `clone`, `clone3`, `fork` and `vfork`.
 #[derive(Default)]
@@ -89,7 +92,7 @@ fn make(r: &Registers, request: Request) -> Answer {
     if has(CLONE_THREAD) && !has(CLONE_SIGHAND) || has(CLONE_SIGHAND) && !has(CLONE_VM) {
         return Err(EINVAL);
     }
-    let this = sched::current();
+    let this = thread::current();
     let parent = this.process.clone();
     let process = if has(CLONE_THREAD) { parent.clone() } else { child_of(&parent, &request)? };
 
@@ -108,10 +111,10 @@ fn make(r: &Registers, request: Request) -> Answer {
     }
     if has(CLONE_CHILD_SETTID) {
         // Write to the child's memory, which may be a copy.
-        let here = sched::memory();
-        sched::enter(&process.memory());
+        let here = memory::current();
+        memory::enter(&process.memory());
         let told = user::put(request.child_id, id);
-        sched::enter(&here);
+        memory::enter(&here);
         told?;
     }
     sched::make_ready(thread);
@@ -146,7 +149,7 @@ fn run(r: &mut Registers, path: &[u8], arguments: u64, environment: u64) -> Answ
     if arguments.is_empty() {
         arguments.push(alloc::vec::Vec::new());
     }
-    let process = sched::process();
+    let process = process::current();
     *r = load::execute(&process, path, arguments, environment)?;
     load::begin(&process);
     Ok(0)
@@ -167,7 +170,7 @@ pub fn execveat(r: &mut Registers) -> Answer {
         return Err(EINVAL);
     }
     if flags as u32 & AT_SYMLINK_NOFOLLOW != 0
-        && fs::find(&fs::start(directory, &path)?, &path, false)?.node.attributes().mode & TYPE == mode::LINK
+        && paths::find(&paths::start(directory, &path)?, &path, false)?.node.attributes().mode & TYPE == mode::LINK
     {
         return Err(ELOOP);
     }
@@ -185,7 +188,7 @@ pub fn execveat(r: &mut Registers) -> Answer {
 }
 
 pub fn exit(r: &mut Registers) -> Answer {
-    let process = sched::process();
+    let process = process::current();
     if process.threads.borrow().len() == 1 {
         process.end((r.rdi as u32 & 0xff) << 8);
     }
@@ -194,7 +197,7 @@ pub fn exit(r: &mut Registers) -> Answer {
 }
 
 pub fn exit_group(r: &mut Registers) -> Answer {
-    sched::process().end((r.rdi as u32 & 0xff) << 8);
+    process::current().end((r.rdi as u32 & 0xff) << 8);
     Thread::exit()
 }
 
@@ -245,7 +248,7 @@ const WAIT_KINDS: u32 = 0xe000_0000;
 /// Waits for a child that has ended, stopped or continued. Returns its process and status, or `None` if there is none
 /// yet and the caller does not wait.
 fn wait_for_child(which: Which, options: u32) -> Answer<Option<(Rc<Process>, u32)>> {
-    let this = sched::process();
+    let this = process::current();
     let look = || {
         let children = this.children.borrow().clone();
         let mut any = false;
@@ -281,7 +284,7 @@ pub fn wait4(r: &mut Registers) -> Answer {
     let [id, result, options, usage, ..] = r.arguments();
     let which = match id as i32 {
         -1 => Which::Any,
-        0 => Which::Group(sched::process().group.get()),
+        0 => Which::Group(process::current().group.get()),
         id if id > 0 => Which::Process(id as u32),
         id => Which::Group(id.unsigned_abs()),
     };
@@ -318,7 +321,7 @@ pub fn waitid(r: &mut Registers) -> Answer {
 }
 
 pub fn set_tid_address(r: &mut Registers) -> Answer {
-    let thread = sched::current();
+    let thread = thread::current();
     thread.clear_at_exit.set(r.rdi);
     Ok(thread.id.into())
 }
@@ -328,7 +331,7 @@ pub fn set_robust_list(r: &mut Registers) -> Answer {
     if bytes != 24 {
         return Err(EINVAL);
     }
-    sched::current().robust_list.set(head);
+    thread::current().robust_list.set(head);
     Ok(0)
 }
 

@@ -8,26 +8,19 @@ use linux_raw_sys::general::{
     CAP_SYS_NICE, PRIO_PGRP, PRIO_PROCESS, PRIO_USER, SCHED_FIFO, SCHED_RESET_ON_FORK, SCHED_RR,
 };
 
-use crate::calls::identity;
+use crate::arch::entry::Registers;
 use crate::clock::timespec;
-use crate::credentials::may;
-use crate::entry::Registers;
 use crate::errno::{Answer, EACCES, EINVAL, EPERM, ESRCH};
-use crate::process;
-use crate::thread::Thread;
-use crate::{sched, user};
-
-/// The policy and priority that a program has set for a thread.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Scheduling {
-    policy: u32,
-    priority: u32,
-    nice: i32,
-}
+use crate::memory::user;
+use crate::process::credentials::may;
+use crate::process::thread::{self, Scheduling, Thread};
+use crate::process::{self};
+use crate::sched;
+use crate::syscall::identity;
 
 /// The thread with this number; 0 is the running one.
 fn thread(id: u64) -> Answer<Rc<Thread>> {
-    if id as u32 == 0 { Ok(sched::current()) } else { process::find_thread(id as u32) }
+    if id as u32 == 0 { Ok(thread::current()) } else { process::find_thread(id as u32) }
 }
 
 /// The same, but negative numbers give EINVAL.
@@ -134,7 +127,7 @@ pub fn sched_rr_get_interval(r: &mut Registers) -> Answer {
 
 /// The threads of a process (or one thread), a group or a user; 0 is the caller's own.
 fn threads(which: u64, who: u64) -> Answer<Vec<Rc<Thread>>> {
-    let this = sched::process();
+    let this = process::current();
     let who = who as u32;
     let own = |own: u32| if who == 0 { own } else { who };
     let all = || process::all().into_iter().flat_map(|process| process.threads.borrow().clone());

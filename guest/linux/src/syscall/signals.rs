@@ -4,14 +4,15 @@ use alloc::rc::Rc;
 
 use linux_raw_sys::general::{O_CLOEXEC, O_NONBLOCK, O_RDWR};
 
-use crate::calls::identity;
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{Answer, EINVAL, ENOMEM, EPERM, ESRCH};
-use crate::files::{Files, Open};
-use crate::process::Process;
-use crate::signal::{self, FROM_THREAD, FROM_USER, Sent};
-use crate::signal_file::SignalFile;
-use crate::{clock, process, sched, signal_frame, user};
+use crate::event::signalfd::SignalFile;
+use crate::fs::files::Open;
+use crate::memory::user;
+use crate::process::descriptors::Files;
+use crate::process::{self, Process, thread};
+use crate::signal::{self, FROM_THREAD, FROM_USER, Sent, frame};
+use crate::syscall::identity;
 
 /// Checks the size of a signal set, which programs pass with it.
 fn check_set(bytes: u64) -> Answer<()> {
@@ -29,11 +30,11 @@ pub fn rt_sigprocmask(r: &mut Registers) -> Answer {
 }
 
 pub fn rt_sigreturn(r: &mut Registers) -> Answer {
-    signal_frame::pop(r)
+    frame::pop(r)
 }
 
 pub fn rt_sigpending(r: &mut Registers) -> Answer {
-    let thread = sched::current();
+    let thread = thread::current();
     let pending = thread.pending.borrow().set() | thread.process.pending.borrow().set();
     user::put(r.rdi, pending & thread.blocked.get()).map(|()| 0)
 }
@@ -44,13 +45,13 @@ pub fn rt_sigsuspend(r: &mut Registers) -> Answer {
 }
 
 pub fn pause(_: &mut Registers) -> Answer {
-    signal::suspend(sched::current().blocked.get())
+    signal::suspend(thread::current().blocked.get())
 }
 
 pub fn rt_sigtimedwait(r: &mut Registers) -> Answer {
     let [set, info, timeout, bytes, ..] = r.arguments();
     check_set(bytes)?;
-    let sent = signal::wait_for(user::get(set)?, clock::after_timespec(timeout)?)?;
+    let sent = signal::wait_for(user::get(set)?, user::after_timespec(timeout)?)?;
     user::put_option(info, sent.info())?;
     Ok(sent.signal.into())
 }
@@ -105,7 +106,7 @@ pub fn queue(target: &Rc<Process>, signal: u64, info: u64) -> Answer {
         None => Sent::by_process(signal, FROM_USER),
     };
     // Information of the kernel and of `kill` has codes from 0 up. A program may use these only for signals to itself.
-    if info != 0 && sent.code >= 0 && target.id != sched::process().id {
+    if info != 0 && sent.code >= 0 && target.id != process::current().id {
         return Err(EPERM);
     }
     identity::permit_signal(target)?;
@@ -148,7 +149,7 @@ pub fn sigaltstack(r: &mut Registers) -> Answer {
     const ON_STACK: u32 = 1;
     const DISABLE: u32 = 2;
     const LEAST: u64 = 2048;
-    let thread = sched::current();
+    let thread = thread::current();
     let (start, bytes) = thread.signal_stack.get();
     let inside = r.rsp.wrapping_sub(start) < bytes;
     let requested: Option<[u64; 3]> = user::get_option(new)?;

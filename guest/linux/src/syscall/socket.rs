@@ -11,19 +11,20 @@ use linux_raw_sys::net::{
     SO_SNDTIMEO_OLD, SO_TYPE, SOCK_DGRAM, SOCK_RAW, SOCK_SEQPACKET, SOCK_STREAM, SOL_SOCKET,
 };
 
-use crate::address::Address;
-use crate::calls::descriptor;
-use crate::datagram::Received;
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{
     Answer, EADDRINUSE, EAFNOSUPPORT, EEXIST, EINPROGRESS, EINVAL, ENOPROTOOPT, ENOTCONN, ENOTSOCK, EPROTONOSUPPORT,
     ESOCKTNOSUPPORT, Errno,
 };
-use crate::files::{File, Files, Open};
-use crate::fs::{self, mode};
-use crate::signal;
-use crate::socket::{IPV6, Socket};
-use crate::{clock, sched, user};
+use crate::fs::files::{File, Open};
+use crate::fs::mode;
+use crate::memory::user;
+use crate::net::address::Address;
+use crate::net::datagram::Received;
+use crate::net::socket::{IPV6, Socket};
+use crate::process::descriptors::Files;
+use crate::syscall::descriptor;
+use crate::{clock, paths, sched, signal};
 
 /// Protocols, which are also levels of socket options.
 const IP: u32 = 0;
@@ -158,7 +159,7 @@ fn path_of(address: &Address) -> Option<&Vec<u8>> {
 /// Adds the file to a unix socket's address.
 pub fn with_file(address: Address) -> Answer<Address> {
     let Some(path) = path_of(&address) else { return Ok(address) };
-    let file = fs::find(&fs::here(), path, true)?.node.attributes();
+    let file = paths::find(&paths::here(), path, true)?.node.attributes();
     Ok(Address::Path(path.clone(), Some((file.system, file.number))))
 }
 
@@ -167,8 +168,8 @@ pub fn bind(r: &mut Registers) -> Answer {
     let open = get(descriptor)?;
     let mut address = address(at, bytes)?;
     if let Some(path) = path_of(&address) {
-        let here = fs::here();
-        let made = fs::create(&here, path, fs::new(mode::SOCKET | 0o777));
+        let here = paths::here();
+        let made = paths::create(&here, path, paths::new(mode::SOCKET | 0o777));
         made.map_err(|error| if error == EEXIST { EADDRINUSE } else { error })?;
         address = with_file(address)?;
     }

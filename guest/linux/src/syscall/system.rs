@@ -1,7 +1,5 @@
 //! System calls for information about the system, and for limits.
 
-use alloc::vec::Vec;
-
 use linux_raw_sys::general::{CAP_LAST_CAP, CAP_SYS_ADMIN, CAP_SYS_RESOURCE, SIGSYS, rusage};
 use linux_raw_sys::prctl::{
     PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL, PR_CAP_AMBIENT_IS_SET, PR_CAPBSET_READ, PR_GET_DUMPABLE, PR_GET_KEEPCAPS,
@@ -9,50 +7,36 @@ use linux_raw_sys::prctl::{
     PR_SET_NAME, PR_SET_NO_NEW_PRIVS, PR_SET_PDEATHSIG, PR_SET_SECCOMP, PR_SET_THP_DISABLE, PR_SET_TIMERSLACK,
 };
 use linux_raw_sys::system::{new_utsname, sysinfo};
-use lockstep_runtime::single::Single;
 
-use crate::credentials::may;
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{Answer, EINVAL, EPERM};
-use crate::frames::{self, PAGE};
-use crate::{clock, device, process, sched, usage, user};
+use crate::memory::frames::{self, PAGE};
+use crate::memory::user;
+use crate::net::names;
+use crate::process::credentials::may;
+use crate::process::{self, thread};
+use crate::{clock, device, sched};
 
 /// The Linux version whose interface is implemented, in part.
 const RELEASE: &str = "5.15.0-lockstep";
 
-/// The host name, and the domain name.
-static NAMES: Single<[Vec<u8>; 2]> = Single::new([Vec::new(), Vec::new()]);
-
-/// The host name.
-pub fn host_name() -> Vec<u8> {
-    let [host, _] = &*NAMES.borrow_mut();
-    if host.is_empty() { b"lockstep".to_vec() } else { host.clone() }
-}
-
-/// Sets the host name.
-pub fn set_host_name(name: &[u8]) {
-    NAMES.borrow_mut()[0] = name[..name.len().min(64)].to_vec();
-}
-
-fn set_name(which: usize, r: &Registers) -> Answer {
-    const LONGEST: u64 = 64;
+fn set_name(name: &names::Name, r: &Registers) -> Answer {
     if !may(CAP_SYS_ADMIN) {
         return Err(EPERM);
     }
-    if r.rsi > LONGEST {
+    if r.rsi > names::LONGEST as u64 {
         return Err(EINVAL);
     }
-    let name = user::input(r.rdi, r.rsi as usize)?.to_vec();
-    NAMES.borrow_mut()[which] = name;
+    name.set(user::input(r.rdi, r.rsi as usize)?);
     Ok(0)
 }
 
 pub fn sethostname(r: &mut Registers) -> Answer {
-    set_name(0, r)
+    set_name(&names::HOST, r)
 }
 
 pub fn setdomainname(r: &mut Registers) -> Answer {
-    set_name(1, r)
+    set_name(&names::DOMAIN, r)
 }
 
 pub fn uname(r: &mut Registers) -> Answer {
@@ -62,12 +46,11 @@ pub fn uname(r: &mut Registers) -> Answer {
         field.iter_mut().zip(text.iter().copied()).for_each(|(place, byte)| *place = byte as core::ffi::c_char);
     };
     set(&mut name.sysname, b"Linux");
-    set(&mut name.nodename, &host_name());
+    set(&mut name.nodename, &names::HOST.get());
     set(&mut name.release, RELEASE.as_bytes());
     set(&mut name.version, b"#1");
     set(&mut name.machine, b"x86_64");
-    let domain = NAMES.borrow_mut()[1].clone();
-    set(&mut name.domainname, if domain.is_empty() { b"(none)" } else { &domain });
+    set(&mut name.domainname, &names::DOMAIN.get());
     user::put(r.rdi, name).map(|()| 0)
 }
 
@@ -91,17 +74,17 @@ pub fn getrandom(r: &mut Registers) -> Answer {
 }
 
 pub fn getrlimit(r: &mut Registers) -> Answer {
-    let limit = *sched::process().limits.borrow().get(r.rdi as usize).ok_or(EINVAL)?;
+    let limit = *process::current().limits.borrow().get(r.rdi as usize).ok_or(EINVAL)?;
     user::put(r.rsi, limit).map(|()| 0)
 }
 
 pub fn setrlimit(r: &mut Registers) -> Answer {
-    limit(&sched::process(), r.rdi, r.rsi, 0)
+    limit(&process::current(), r.rdi, r.rsi, 0)
 }
 
 pub fn prlimit64(r: &mut Registers) -> Answer {
     let [id, resource, new, old, ..] = r.arguments();
-    let process = if id == 0 { sched::process() } else { process::find(id as u32)? };
+    let process = if id == 0 { process::current() } else { process::find(id as u32)? };
     limit(&process, resource, new, old)
 }
 
@@ -130,8 +113,8 @@ pub fn usage_of(ns: u64) -> rusage {
 }
 
 pub fn getrusage(r: &mut Registers) -> Answer {
-    let thread = sched::current();
-    usage::count(&thread);
+    let thread = thread::current();
+    sched::account();
     let (own, children) = thread.process.usage.get();
     let used = match r.rdi as i32 {
         0 => own,
@@ -144,7 +127,7 @@ pub fn getrusage(r: &mut Registers) -> Answer {
 
 pub fn prctl(r: &mut Registers) -> Answer {
     let [option, argument, ..] = r.arguments();
-    let process = sched::process();
+    let process = process::current();
     match option as u32 {
         PR_SET_NAME => {
             let name = user::path(argument)?;

@@ -4,23 +4,33 @@ use alloc::rc::Rc;
 
 use linux_raw_sys::general::{SIGALRM, TFD_TIMER_ABSTIME, TIMER_ABSTIME};
 
-use crate::clock::{self, get_timespec, timespec};
-use crate::device::TimerFile;
-use crate::entry::Registers;
-use crate::errno::{Answer, EINVAL, EPERM};
-use crate::files::{Files, Open};
-use crate::process::Process;
+use crate::arch::entry::Registers;
+use crate::clock::{self, timespec};
+use crate::errno::{Answer, EINVAL, EPERM, not_restarted};
+use crate::event::timerfd::TimerFile;
+use crate::fs::files::Open;
+use crate::memory::user::{self, get_timespec};
+use crate::process::descriptors::Files;
+use crate::process::{self, Process, thread, usage};
 use crate::sched::{self, Timer};
-use crate::signal::not_restarted;
 use crate::signal::{self, Sent};
-use crate::{usage, user};
+
+/// The time of a clock of `clock_gettime`.
+fn read_clock(id: u64) -> Answer {
+    match id as u32 {
+        0 | 5 | 8 | 11 => Ok(clock::wall_ns()),
+        1 | 4 | 6 | 7 | 9 => Ok(clock::now_ns()),
+        id if matches!(id, 2 | 3) || (id as i32) < 0 => usage::read_clock(id),
+        _ => Err(EINVAL),
+    }
+}
 
 pub fn clock_gettime(r: &mut Registers) -> Answer {
-    user::put(r.rsi, timespec(clock::read(r.rdi)?)).map(|()| 0)
+    user::put(r.rsi, timespec(read_clock(r.rdi)?)).map(|()| 0)
 }
 
 pub fn clock_getres(r: &mut Registers) -> Answer {
-    clock::read(r.rdi)?;
+    read_clock(r.rdi)?;
     user::put_option(r.rsi, timespec(1)).map(|()| 0)
 }
 
@@ -43,8 +53,8 @@ pub fn time(r: &mut Registers) -> Answer {
 
 pub fn times(r: &mut Registers) -> Answer {
     const TICK_NS: u64 = 10_000_000;
-    let thread = sched::current();
-    usage::count(&thread);
+    let thread = thread::current();
+    sched::account();
     let (own, children) = thread.process.usage.get();
     user::put_option(r.rdi, [own / TICK_NS, 0, children / TICK_NS, 0])?;
     Ok(clock::now_ns() / TICK_NS)
@@ -94,7 +104,7 @@ fn set_alarm(process: &Rc<Process>, first_ns: u64, interval_ns: u64) {
 }
 
 pub fn alarm(r: &mut Registers) -> Answer {
-    let process = sched::process();
+    let process = process::current();
     let (_, left) = alarm_left(&process);
     set_alarm(&process, r.rdi * 1_000_000_000, 0);
     Ok(left.div_ceil(1_000_000_000))
@@ -108,7 +118,7 @@ fn put_timer(at: u64, (interval, left): (u64, u64)) -> Answer<()> {
 
 /// The interval and the time left of a timer of the running process.
 fn timer(which: u64) -> Answer<(u64, u64)> {
-    let process = sched::process();
+    let process = process::current();
     match which {
         0 => Ok(alarm_left(&process)),
         1 | 2 => Ok(process.usage.timer(which as usize - 1)),
@@ -130,11 +140,11 @@ pub fn setitimer(r: &mut Registers) -> Answer {
     put_timer(old, timer(which)?)?;
     let [interval, first] =
         times.map(|[s, us]| (s as u64).saturating_mul(1_000_000_000).saturating_add(us as u64 * 1000));
-    let process = sched::process();
+    let process = process::current();
     if which == 0 {
         set_alarm(&process, first, interval);
     } else {
-        usage::count(&sched::current());
+        sched::account();
         process.usage.set_timer(which as usize - 1, first, interval);
     }
     Ok(0)

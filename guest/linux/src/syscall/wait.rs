@@ -4,12 +4,15 @@ use alloc::rc::Rc;
 
 use linux_raw_sys::general::{EFD_CLOEXEC, EFD_NONBLOCK, EFD_SEMAPHORE, EPOLL_CLOEXEC, O_RDWR};
 
-use crate::device::Counter;
-use crate::entry::Registers;
-use crate::epoll::{self, Epoll, after_ms};
+use crate::arch::entry::Registers;
 use crate::errno::{Answer, EINVAL};
-use crate::files::{Files, Open};
-use crate::{clock, signal, user};
+use crate::event::epoll::{self, Epoll, after_ms};
+use crate::event::eventfd::Counter;
+use crate::fs::files::Open;
+use crate::memory::user;
+use crate::process::descriptors::Files;
+use crate::process::futex;
+use crate::{clock, signal};
 
 pub fn poll(r: &mut Registers) -> Answer {
     let [files, count, timeout, ..] = r.arguments();
@@ -18,7 +21,7 @@ pub fn poll(r: &mut Registers) -> Answer {
 
 pub fn ppoll(r: &mut Registers) -> Answer {
     let [files, count, timeout, mask, ..] = r.arguments();
-    let end = clock::after_timespec(timeout)?;
+    let end = user::after_timespec(timeout)?;
     signal::with_mask(user::get_option(mask)?, || epoll::poll(files, count, end))
 }
 
@@ -37,7 +40,7 @@ pub fn select(r: &mut Registers) -> Answer {
 
 pub fn pselect6(r: &mut Registers) -> Answer {
     let [count, read, write, except, timeout, mask] = r.arguments();
-    let end = clock::after_timespec(timeout)?;
+    let end = user::after_timespec(timeout)?;
     let mask = match user::get_option::<[u64; 2]>(mask)? {
         Some([at, _]) => user::get_option(at)?,
         None => None,
@@ -90,5 +93,5 @@ pub fn eventfd2(r: &mut Registers) -> Answer {
 }
 
 pub fn futex(r: &mut Registers) -> Answer {
-    crate::futex::call(r.arguments())
+    futex::call(r.arguments())
 }

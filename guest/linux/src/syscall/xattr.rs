@@ -4,12 +4,13 @@ use alloc::rc::Rc;
 
 use linux_raw_sys::general::{AT_FDCWD, CAP_SYS_ADMIN, XATTR_CREATE, XATTR_REPLACE};
 
-use crate::credentials::may;
-use crate::entry::Registers;
+use crate::arch::entry::Registers;
 use crate::errno::{Answer, E2BIG, EBADF, EEXIST, EINVAL, ENODATA, EOPNOTSUPP, EPERM, ERANGE};
-use crate::files::Files;
-use crate::fs::{self, Dentry, READ, TYPE, WRITE, mode};
-use crate::user;
+use crate::fs::{Dentry, READ, TYPE, WRITE, mode};
+use crate::memory::user;
+use crate::paths::{self, permission};
+use crate::process::credentials::may;
+use crate::process::descriptors::Files;
 
 /// The longest name, and the largest value.
 const MOST_NAME: usize = 255;
@@ -18,7 +19,7 @@ const MOST_VALUE: u64 = 64 << 10;
 
 fn at(path: u64, follow: bool) -> Answer<Rc<Dentry>> {
     let path = user::path(path)?;
-    fs::find(&fs::start(AT_FDCWD as u64, &path)?, &path, follow)
+    paths::find(&paths::start(AT_FDCWD as u64, &path)?, &path, follow)
 }
 
 fn open(descriptor: u64) -> Answer<Rc<Dentry>> {
@@ -36,7 +37,7 @@ fn name(at: u64, file: &Dentry, wanted: u32) -> Answer<alloc::vec::Vec<u8>> {
         if !matches!(file.node.attributes().mode & TYPE, mode::REGULAR | mode::DIRECTORY) {
             return Err(refused);
         }
-        fs::permit(&*file.node, wanted)?;
+        permission::permit(&*file.node, wanted)?;
     } else if name.starts_with(b"trusted.") && !may(CAP_SYS_ADMIN) {
         return Err(refused);
     } else if name.starts_with(b"security.") && wanted == WRITE && !may(CAP_SYS_ADMIN) {

@@ -1,4 +1,7 @@
-//! The console: the machine's serial line as a terminal.
+//! Terminals. This file has the console: the machine's serial line as a terminal.
+
+pub mod pty;
+pub mod terminal;
 
 use alloc::rc::Rc;
 
@@ -6,7 +9,7 @@ use lockstep_runtime::console;
 use lockstep_runtime::single::Single;
 
 use crate::process;
-use crate::terminal::{Kind, Terminal};
+use crate::tty::terminal::{Kind, Terminal};
 
 static CONSOLE: Single<Option<Rc<Terminal>>> = Single::new(None);
 

@@ -12,12 +12,13 @@ use linux_raw_sys::ioctl::{FIONREAD, TIOCGPGRP, TIOCGPTLCK, TIOCGPTN, TIOCSPTLCK
 use lockstep_runtime::single::Single;
 
 use crate::errno::{Answer, EAGAIN, EIO};
-use crate::files::File;
+use crate::fs::files::File;
 use crate::fs::{Dentry, New, mode};
-use crate::sched::{self, WaitQueue};
+use crate::memory::user;
+use crate::process;
+use crate::sched::WaitQueue;
 use crate::signal::{self, Sent};
-use crate::terminal::{Kind, Terminal};
-use crate::{process, user};
+use crate::tty::terminal::{Kind, Terminal};
 
 /// Major number of the devices in `/dev/pts`.
 pub const MAJOR: u64 = 136;
@@ -63,7 +64,7 @@ impl Master {
     pub fn new() -> Answer<Rc<Self>> {
         let number = (0..).find(|number| !ALL.borrow_mut().contains_key(number)).unwrap_or(0);
         let (user, group) = {
-            let process = sched::process();
+            let process = process::current();
             let who = process.credentials.borrow();
             (who.user, who.group)
         };

@@ -16,10 +16,13 @@ use linux_raw_sys::ioctl::{
 use lockstep_runtime::console;
 
 use crate::errno::{Answer, EAGAIN, EIO, ENOTTY, EPERM, RESTART};
-use crate::files::File;
+use crate::fs::files::File;
 use crate::fs::{Attributes, mode};
-use crate::sched::{self, WaitQueue};
-use crate::{process, pty, signal, tty, user};
+use crate::memory::user;
+use crate::process::{self, thread};
+use crate::sched::WaitQueue;
+use crate::signal;
+use crate::tty::{self, pty};
 
 /// `struct termios` in the kernel's layout.
 #[repr(C)]
@@ -206,7 +209,7 @@ impl Terminal {
     /// Makes it the terminal of the running process's session. Only the session's leader may do so, and only if neither
     /// the session has a terminal nor the terminal a session.
     pub fn take_session(&self) -> Answer<()> {
-        let process = sched::process();
+        let process = process::current();
         let session = process.session.get();
         if self.session.get() == session {
             return Ok(());
@@ -228,7 +231,7 @@ impl Terminal {
     /// Checks whether the running process may use the terminal. If its group is in the background, the group is stopped
     /// by `signal`. Fails instead if there is no shell that could continue it.
     fn permit(&self, signal: u32) -> Answer<()> {
-        let thread = sched::current();
+        let thread = thread::current();
         let (session, group) = (thread.process.session.get(), thread.process.group.get());
         if self.kind == Kind::Pipe || session != self.session.get() || group == self.foreground.get() {
             return Ok(());
@@ -252,7 +255,7 @@ impl Terminal {
         if self.kind == Kind::Pipe && request != FIONREAD {
             return Err(ENOTTY);
         }
-        let process = sched::process();
+        let process = process::current();
         let is_own = process.session.get() == self.session.get();
         if matches!(request, TCSETS | TCSETSW | TCSETSF | TCFLSH | TCSBRK | TCSBRKP | TCXONC | TIOCSPGRP) {
             self.permit(SIGTTOU)?;

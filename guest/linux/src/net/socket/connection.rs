@@ -9,14 +9,14 @@ use smoltcp::socket::tcp;
 use smoltcp::wire::IpEndpoint;
 
 use super::{NEVER, Socket, State, has_ended, this_process};
-use crate::address::{
-    self, ANY_V4, ANY_V6, Address, any, bound, free_name, free_number, free_port, from_endpoint, is_here,
-};
 use crate::errno::{
     Answer, EADDRINUSE, EADDRNOTAVAIL, EAGAIN, ECONNREFUSED, ECONNRESET, EINPROGRESS, EINVAL, EISCONN, ENOTCONN,
     EOPNOTSUPP,
 };
-use crate::net;
+use crate::net::address::{
+    self, ANY_V4, ANY_V6, Address, any, bound, free_name, free_number, free_port, from_endpoint, is_here,
+};
+use crate::net::{self};
 
 impl Socket {
     /// `bind`

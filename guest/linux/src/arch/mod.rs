@@ -1,0 +1,4 @@
+//! The processor: switches between programs and the kernel, and the state that it keeps for a thread.
+
+pub mod context;
+pub mod entry;

@@ -1,0 +1,6 @@
+//! Programs' code: loading it, rewriting it, and the vDSO.
+
+pub mod generated;
+pub mod load;
+pub mod text;
+pub mod vdso;

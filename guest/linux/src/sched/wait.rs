@@ -1,0 +1,209 @@
+//! Wait queues, and how a thread waits for a condition.
+
+use alloc::rc::{Rc, Weak};
+use alloc::vec::Vec;
+use core::cell::{Cell, RefCell};
+
+use super::{Task, Timer, at, cancel, current, make_ready, switch};
+use crate::clock;
+use crate::errno::{Answer, RESTART};
+
+/// Is notified each time a queue is woken, as an `epoll` is for a file that it watches.
+pub trait Watcher {
+    /// Called after the event. Must not wait.
+    fn notify(self: Rc<Self>);
+}
+
+/// Who is notified when a queue is woken.
+enum Waiter {
+    /// A thread, in the wait with this number.
+    Thread(Rc<dyn Task>, u64),
+    /// It stays in the queue until it is dropped.
+    Watch(Weak<dyn Watcher>),
+}
+
+/// Threads and watchers that wait for the same event.
+#[derive(Default)]
+pub struct WaitQueue {
+    waiters: RefCell<Vec<Waiter>>,
+}
+
+impl core::fmt::Debug for WaitQueue {
+    fn fmt(&self, f: &mut core::fmt::Formatter) -> core::fmt::Result {
+        write!(f, "{} waiters", self.waiters.borrow().len())
+    }
+}
+
+impl WaitQueue {
+    /// An empty queue.
+    pub const fn new() -> Self {
+        WaitQueue { waiters: RefCell::new(Vec::new()) }
+    }
+
+    fn add_thread(&self, thread: &Rc<dyn Task>, wait: u64) {
+        let mut waiters = self.waiters.borrow_mut();
+        let known = waiters.iter_mut().find_map(|waiter| match waiter {
+            Waiter::Thread(other, wait) if Rc::ptr_eq(other, thread) => Some(wait),
+            _ => None,
+        });
+        match known {
+            Some(old) => *old = wait,
+            None => waiters.push(Waiter::Thread(thread.clone(), wait)),
+        }
+    }
+
+    /// Whether a thread waits here. Removes threads whose wait has ended for another reason.
+    pub fn has_threads(&self) -> bool {
+        let mut waiters = self.waiters.borrow_mut();
+        waiters.retain(|waiter| !matches!(waiter, Waiter::Thread(thread, wait) if !thread.waits().is_in(*wait)));
+        waiters.iter().any(|waiter| matches!(waiter, Waiter::Thread(..)))
+    }
+
+    /// Notifies a watcher at each event from now on.
+    pub fn add_watch(&self, watch: &Rc<impl Watcher + 'static>) {
+        let mut waiters = self.waiters.borrow_mut();
+        waiters.retain(|waiter| !matches!(waiter, Waiter::Watch(watch) if watch.strong_count() == 0));
+        waiters.push(Waiter::Watch(Rc::downgrade(watch) as Weak<dyn Watcher>));
+    }
+
+    /// Reports an event: all waiters check their condition again.
+    pub fn wake(&self) {
+        self.wake_some(usize::MAX);
+    }
+
+    /// Wakes at most `most` threads, and returns how many it woke.
+    pub fn wake_some(&self, most: usize) -> usize {
+        let mut woken = 0;
+        let mut told = Vec::new();
+        self.waiters.borrow_mut().retain(|waiter| match waiter {
+            Waiter::Thread(thread, wait) if woken < most => {
+                woken += usize::from(end_wait(thread, Some(*wait), Reason::Woken));
+                false
+            }
+            Waiter::Thread(..) => true,
+            Waiter::Watch(watch) => {
+                told.extend(watch.upgrade());
+                watch.strong_count() > 0
+            }
+        });
+        told.into_iter().for_each(Watcher::notify);
+        woken
+    }
+
+    /// Moves up to `most` waiting threads to another queue.
+    pub fn move_to(&self, other: &WaitQueue, most: usize) -> usize {
+        let mut from = self.waiters.borrow_mut();
+        let count = from.len().min(most);
+        other.waiters.borrow_mut().extend(from.drain(..count));
+        count
+    }
+}
+
+/// Waits until `attempt` returns a value, and calls it again whenever one of the queues is woken. Returns `None` when
+/// the clock has passed `deadline_ns`, and the error [`RESTART`] after a signal.
+pub fn wait<T>(
+    queues: &[&WaitQueue],
+    deadline_ns: Option<u64>,
+    mut attempt: impl FnMut() -> Option<T>,
+) -> Answer<Option<T>> {
+    let thread = current();
+    loop {
+        if let Some(answer) = attempt() {
+            return Ok(Some(answer));
+        }
+        if thread.interrupted() {
+            return Err(RESTART);
+        }
+        if deadline_ns.is_some_and(|end| clock::now_ns() >= end) {
+            return Ok(None);
+        }
+        let wait = thread.waits().begin();
+        queues.iter().for_each(|queue| queue.add_thread(&thread, wait));
+        let timer = deadline_ns.map(|end| at(end, Timer::Wake(Rc::downgrade(&thread), wait)));
+        switch();
+        timer.into_iter().for_each(cancel);
+    }
+}
+
+/// Waits until the queue is woken once, and returns why the wait ended.
+pub fn sleep(queue: &WaitQueue, deadline_ns: Option<u64>) -> Reason {
+    let thread = current();
+    if thread.interrupted() {
+        return Reason::Interrupted;
+    }
+    let wait = thread.waits().begin();
+    queue.add_thread(&thread, wait);
+    let timer = deadline_ns.map(|end| at(end, Timer::Wake(Rc::downgrade(&thread), wait)));
+    switch();
+    timer.into_iter().for_each(cancel);
+    thread.waits().reason()
+}
+
+/// Like [`wait`], but signals do not end it.
+pub fn wait_uninterrupted<T>(queue: &WaitQueue, mut attempt: impl FnMut() -> Option<T>) -> T {
+    let thread = current();
+    loop {
+        if let Some(answer) = attempt() {
+            return answer;
+        }
+        queue.add_thread(&thread, thread.waits().begin());
+        switch();
+    }
+}
+
+/// Ends a thread's wait with this number, or any with `None`. Returns false if the thread was not in it.
+pub fn end_wait(thread: &Rc<dyn Task>, wait: Option<u64>, reason: Reason) -> bool {
+    let woken = thread.waits().end(wait, reason);
+    if woken {
+        make_ready(thread.clone());
+    }
+    woken
+}
+
+/// Why a wait has ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Reason {
+    /// The queue was woken. The condition may still be false.
+    #[default]
+    Woken,
+    /// The deadline has passed.
+    TimedOut,
+    /// A signal, or the end of the process.
+    Interrupted,
+}
+
+/// The waits of a thread. Each has a number, so that a late event cannot end a later wait.
+#[derive(Debug, Default)]
+pub struct Waits {
+    number: Cell<u64>,
+    waiting: Cell<bool>,
+    reason: Cell<Reason>,
+}
+
+impl Waits {
+    /// Begins a wait, and returns its number.
+    fn begin(&self) -> u64 {
+        self.number.set(self.number.get() + 1);
+        self.waiting.set(true);
+        self.number.get()
+    }
+
+    /// Ends the wait with this number, or any with `None`. Returns false if the thread was not in it.
+    fn end(&self, wait: Option<u64>, reason: Reason) -> bool {
+        let ends = wait.is_none_or(|wait| wait == self.number.get()) && self.waiting.replace(false);
+        if ends {
+            self.reason.set(reason);
+        }
+        ends
+    }
+
+    /// Whether the thread is still in the wait with this number.
+    fn is_in(&self, wait: u64) -> bool {
+        self.waiting.get() && self.number.get() == wait
+    }
+
+    /// Why the last wait has ended.
+    fn reason(&self) -> Reason {
+        self.reason.get()
+    }
+}
