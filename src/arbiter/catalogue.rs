@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use lockstep_store::catalogue::{Register, RegisterError};
+use crate::{SharedValue, SharedValueError};
 
 use super::uri::ArbiterUri;
 use super::{ArbiterError, etcd, zookeeper};
@@ -17,7 +17,7 @@ const MAX_BYTES: u64 = 64 << 20;
 const KEPT: u64 = 3;
 
 /// Opens the catalogue at an arbiter. For an ensemble, this returns before a server has answered.
-pub fn open(uri: &ArbiterUri) -> Result<Arc<dyn Register>, ArbiterError> {
+pub fn open(uri: &ArbiterUri) -> Result<Arc<dyn SharedValue>, ArbiterError> {
     Ok(match uri {
         ArbiterUri::File(directory) => Arc::new(ValueFile::open(directory, "store", "catalogue")?),
         ArbiterUri::ZooKeeper(ensemble) => {
@@ -45,12 +45,12 @@ impl ValueFile {
     }
 }
 
-impl Register for ValueFile {
-    fn read(&self) -> Result<Option<(u64, Vec<u8>)>, RegisterError> {
+impl SharedValue for ValueFile {
+    fn read(&self) -> Result<Option<(u64, Vec<u8>)>, SharedValueError> {
         Ok(self.0.top()?.map(|Version { number, bytes }| (number, bytes)))
     }
 
-    fn set(&self, number: u64, value: &[u8]) -> Result<bool, RegisterError> {
+    fn set(&self, number: u64, value: &[u8]) -> Result<bool, SharedValueError> {
         let published = self.0.publish(&Version { number, bytes: value.into() })?;
         if published == Published::Top {
             self.0.clear_below(number.saturating_sub(KEPT))?;

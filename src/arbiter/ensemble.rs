@@ -29,9 +29,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::ArbiterError;
-use crate::os::confinement::{ThreadKind, confine_thread};
-use crate::os::priority::set_realtime_priority;
-use crate::os::task::{self, Runtime};
+use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
+use lockstep_machine::os::priority::set_realtime_priority;
+use lockstep_machine::os::task::{self, Runtime};
 
 /// How long a request may take. It is a little less than the protocol waits for an arbiter, so that the caller still
 /// gets the reason for a failure.

@@ -30,7 +30,7 @@ use super::register::{Flaw, from_text, to_text};
 use super::standing::{Standing, check_claim, check_vm, gone};
 use super::uri::{ArbiterUri, Credentials, EnsembleUri};
 use super::{Arbiter, ArbiterError, Claim, SharedValue, Verdict, names};
-use crate::os::task;
+use lockstep_machine::os::task;
 use value::Value;
 
 /// Time limit for connecting.

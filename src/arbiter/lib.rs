@@ -4,7 +4,7 @@
 //!
 //! | module | where the registers are |
 //! | --- | --- |
-//! | [`register`] | files on storage that both hosts reach |
+//! | [`register`] | files on storage that both hosts reach, each a [`versioned_file`] |
 //! | [`zookeeper`] | nodes of a ZooKeeper ensemble |
 //! | [`etcd`] | keys of an etcd cluster |
 //!
@@ -14,20 +14,24 @@
 //! [`uri`] parses the address that a user gives, and [`open`] opens it. [`ensemble`] sends requests to the two
 //! services; it tolerates servers that are dead or silent.
 
+#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
+
 pub mod catalogue;
 pub mod ensemble;
 pub mod etcd;
 pub mod names;
 pub mod register;
+mod shared_value;
 pub mod standing;
 pub mod uri;
+pub mod versioned_file;
 pub mod zookeeper;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use ensemble::Unanswered;
-pub use lockstep_store::catalogue::Register as SharedValue;
+pub use shared_value::{SharedValue, SharedValueError};
 use uri::ArbiterUri;
 
 /// What a register holds.

@@ -9,9 +9,9 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::view::View;
-use crate::console::control;
-use crate::console::status::Status;
-use crate::os::task;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::Status;
+use lockstep_machine::os::task;
 
 /// How many replicas are asked at the same time. Each needs a connection.
 const AT_ONCE: usize = 64;
@@ -27,7 +27,7 @@ pub async fn ask(view: &View, patience: Duration) -> Figures {
         let (address, vm, places) = (side.control.clone(), side.vm.clone(), places.clone());
         asking.spawn(task::any(async move {
             let _place = places.acquire().await;
-            let status = control::status(&address, patience).await;
+            let status = request::status(&address, patience).await;
             let status = match status {
                 // Another process now uses the port.
                 Ok(status) if status.vm != vm => Err(format!("{address} is of another VM, {}", status.vm)),

@@ -17,10 +17,10 @@ use super::ClusterError;
 use super::paths::Paths;
 use super::tree::Tree;
 use super::view::View;
-use crate::arbiter::ensemble::{PATIENCE, Server};
-use crate::arbiter::zookeeper::{Session, Sessions};
-use crate::os::clock::boot_clock_ns;
-use crate::os::task;
+use lockstep_arbiter::ensemble::{PATIENCE, Server};
+use lockstep_arbiter::zookeeper::{Session, Sessions};
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_machine::os::task;
 
 /// How often everything is read again, even if the watches report no change.
 const READ_EVERY: Duration = Duration::from_secs(10);

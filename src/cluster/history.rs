@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::records::{Document, MAX_BYTES, RecordError, VERSION};
-use crate::arbiter::SharedValue;
-use crate::host::events::Event;
+use lockstep_arbiter::SharedValue;
+use lockstep_hypervisor::host::events::Event;
 
 /// How many events are kept.
 pub const KEPT: usize = 64;
@@ -31,31 +31,31 @@ pub enum HistoryError {
 /// hosts' clocks may differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct History {
+pub struct RecentEvents {
     /// Version of the record.
     pub version: u32,
     /// The events.
     pub events: Vec<Event>,
 }
 
-impl Default for History {
+impl Default for RecentEvents {
     fn default() -> Self {
-        History { version: VERSION, events: Vec::new() }
+        RecentEvents { version: VERSION, events: Vec::new() }
     }
 }
 
-impl Document for History {
+impl Document for RecentEvents {
     fn version(&self) -> u32 {
         self.version
     }
 }
 
-impl History {
+impl RecentEvents {
     /// Reads a VM's history, and its number in the arbiter. It is empty for an unknown VM. May block for seconds.
-    pub fn read(events: &dyn SharedValue) -> Result<(u64, History), HistoryError> {
+    pub fn read(events: &dyn SharedValue) -> Result<(u64, RecentEvents), HistoryError> {
         match events.read().map_err(HistoryError::Arbiter)? {
-            Some((number, bytes)) => Ok((number, History::from_bytes(&bytes)?)),
-            None => Ok((0, History::default())),
+            Some((number, bytes)) => Ok((number, RecentEvents::from_bytes(&bytes)?)),
+            None => Ok((0, RecentEvents::default())),
         }
     }
 
@@ -96,7 +96,7 @@ pub fn keep(history: &dyn SharedValue, events: &mpsc::Receiver<Event>) {
 /// Writes one event into a VM's history. May block for seconds.
 pub fn append(events: &dyn SharedValue, event: &Event) -> Result<(), HistoryError> {
     loop {
-        let (number, mut history) = History::read(events)?;
+        let (number, mut history) = RecentEvents::read(events)?;
         history.append(event);
         if events.set(number + 1, &history.to_bytes()).map_err(HistoryError::Arbiter)? {
             return Ok(());
@@ -105,33 +105,36 @@ pub fn append(events: &dyn SharedValue, event: &Event) -> Result<(), HistoryErro
     }
 }
 
+#[doc(hidden)]
+pub use RecentEvents as History;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn the_newest_events_are_kept_each_once() {
-        let mut history = History::default();
+        let mut history = RecentEvents::default();
         for at_ms in 0..2 * KEPT as u64 {
             let event = Event { at_ms, host: "a".into(), ..Event::default() };
             history.append(&event);
             history.append(&event);
         }
         assert_eq!((history.events.len(), history.events[0].at_ms), (KEPT, KEPT as u64));
-        assert_eq!(History::from_bytes(&history.to_bytes()).unwrap(), history);
+        assert_eq!(RecentEvents::from_bytes(&history.to_bytes()).unwrap(), history);
         let longest =
             Event { host: "\"".repeat(200), peer: Some("\"".repeat(200)), at_ms: u64::MAX, ..Event::default() };
-        let longest = History { events: vec![Event { generation: u64::MAX, ..longest }; KEPT], ..history };
-        assert!(History::from_bytes(&longest.to_bytes()).is_ok(), "the longest names fit");
+        let longest = RecentEvents { events: vec![Event { generation: u64::MAX, ..longest }; KEPT], ..history };
+        assert!(RecentEvents::from_bytes(&longest.to_bytes()).is_ok(), "the longest names fit");
     }
 
     #[test]
     fn a_guest_that_crashes_again_and_again_leaves_a_readable_history() {
-        let (mut history, output) = (History::default(), vec!["ä".repeat(200); 10]);
+        let (mut history, output) = (RecentEvents::default(), vec!["ä".repeat(200); 10]);
         for at_ms in 0..KEPT as u64 {
             history.append(&Event { at_ms, output: output.clone(), ..Event::default() });
         }
-        let events = History::from_bytes(&history.to_bytes()).unwrap().events;
+        let events = RecentEvents::from_bytes(&history.to_bytes()).unwrap().events;
         assert_eq!((events.len(), &events[KEPT - 1].output), (KEPT, &output));
     }
 }

@@ -1,7 +1,7 @@
 //! The state of all hosts and VMs of a cluster, stored in the ZooKeeper ensemble that is its arbiter (`zk://`).
 //!
 //! ```text
-//! ROOT/vms/VM/generation       the VM's register (persistent; `crate::arbiter::zookeeper`)
+//! ROOT/vms/VM/generation       the VM's register (persistent; `lockstep_arbiter::zookeeper`)
 //! ROOT/vms/VM/sides/HOST       a replica: a process that runs or protects the VM (ephemeral; a JSON record)
 //! ROOT/vms/VM/events           the latest events of the VM (persistent; JSON; changed by compare-and-set)
 //! ROOT/vms/VM/spec             what the VM's owner wants (persistent; JSON)
@@ -30,8 +30,14 @@
 //! | [`history`] | the events of a VM |
 //! | [`figures`] | asks the replicas for their status |
 //! | [`versions`] | finds out which version each process runs |
+//! | [`agent`] | the daemon that starts and protects the VMs |
+#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 #![allow(clippy::disallowed_methods, reason = "this module connects lockstep with the host")]
 
+#[macro_use(note)]
+extern crate lockstep_hypervisor;
+
+pub mod agent;
 pub mod figures;
 pub mod follow;
 pub mod history;
@@ -49,7 +55,7 @@ pub mod write;
 
 use zookeeper_client as zk;
 
-use crate::arbiter::ArbiterError;
+use lockstep_arbiter::ArbiterError;
 
 /// Why the state of a cluster cannot be read or changed.
 #[derive(Debug, thiserror::Error)]

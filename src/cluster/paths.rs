@@ -1,6 +1,6 @@
 //! The paths of the cluster's nodes in an ensemble's tree.
 
-use crate::arbiter::names::{escape, unescape, vm_path};
+use lockstep_arbiter::names::{escape, unescape, vm_path};
 
 /// The paths below a root.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ impl Paths {
 
     /// The register of a VM.
     pub fn register(&self, vm: &str) -> String {
-        crate::arbiter::names::register_path(&self.root, vm)
+        lockstep_arbiter::names::register_path(&self.root, vm)
     }
 
     /// The parent of the nodes of a VM's replicas.
@@ -36,7 +36,7 @@ impl Paths {
 
     /// The node with a VM's events.
     pub fn events(&self, vm: &str) -> String {
-        crate::arbiter::names::events_path(&self.root, vm)
+        lockstep_arbiter::names::events_path(&self.root, vm)
     }
 
     /// The node with a VM's specification.

@@ -14,9 +14,9 @@ use zookeeper_client as zk;
 
 use super::paths::{node_of, second_node_of};
 use super::records::Record;
-use crate::arbiter::ensemble::Server;
-use crate::arbiter::zookeeper::{Session, Sessions};
-use crate::os::task;
+use lockstep_arbiter::ensemble::Server;
+use lockstep_arbiter::zookeeper::{Session, Sessions};
+use lockstep_machine::os::task;
 
 /// Time limit for one request, before another server is asked.
 const PATIENCE: Duration = Duration::from_millis(1000);

@@ -7,8 +7,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::process::Process;
-use crate::console::status::{Role, VolumeStatus};
-use crate::replication::phase::Phase;
+use lockstep_hypervisor::status::{Role, VolumeStatus};
+use lockstep_replication::phase::Phase;
 
 /// The version of the records that this program writes, and the newest that it reads.
 pub const VERSION: u32 = 1;

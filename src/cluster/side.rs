@@ -9,11 +9,11 @@ use tokio::task::JoinHandle;
 use super::paths::Paths;
 use super::publish::Publication;
 use super::records::{Side, VERSION};
-use crate::arbiter::zookeeper::Sessions;
-use crate::console::status::Role;
-use crate::host::control::{HostControl, Summary};
-use crate::os::task;
-use crate::replication::phase::Phase;
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_hypervisor::host::control::{HostControl, Summary};
+use lockstep_hypervisor::status::Role;
+use lockstep_machine::os::task;
+use lockstep_replication::phase::Phase;
 
 /// A replica that is to be listed in the cluster.
 pub struct Entry {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::records::{Document, VERSION};
-use crate::replication::{Method, ReleaseOn};
+use lockstep_replication::{Method, ReleaseOn};
 
 /// A VM that the cluster's agents run and protect.
 ///

@@ -6,7 +6,7 @@ use zookeeper_client as zk;
 
 use super::ClusterError;
 use super::paths::{Paths, vm_of};
-use crate::arbiter::zookeeper::{Session, Sessions};
+use lockstep_arbiter::zookeeper::{Session, Sessions};
 
 /// A node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -10,11 +10,11 @@ use super::placement::Placement;
 use super::records::{Document, Host, Side};
 use super::spec::Spec;
 use super::tree::Tree;
-use crate::arbiter::Claim;
-use crate::arbiter::register::from_text;
-use crate::arbiter::zookeeper::{Session, Sessions};
-use crate::console::status::{Role, VolumeStatus};
-use crate::replication::phase::Phase;
+use lockstep_arbiter::Claim;
+use lockstep_arbiter::register::from_text;
+use lockstep_arbiter::zookeeper::{Session, Sessions};
+use lockstep_hypervisor::status::{Role, VolumeStatus};
+use lockstep_replication::phase::Phase;
 
 /// The hosts and VMs of a cluster.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -15,9 +15,9 @@ use super::placement::Placement;
 use super::records::Document;
 use super::spec::Spec;
 use super::view::Vm;
-use crate::arbiter::ensemble::{PATIENCE, Server};
-use crate::arbiter::register::from_text;
-use crate::arbiter::zookeeper::{Session, Sessions};
+use lockstep_arbiter::ensemble::{PATIENCE, Server};
+use lockstep_arbiter::register::from_text;
+use lockstep_arbiter::zookeeper::{Session, Sessions};
 
 /// Time limit for one request to one server.
 const EACH: Duration = Duration::from_millis(600);

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 
-use lockstep_accept::GREETING_TIME;
+use lockstep_transport::accept::GREETING_TIME;
 use lockstep_transport::{Listener, Service, Stream};
 use tokio::io::{AsyncRead, AsyncWrite};
 

@@ -232,7 +232,7 @@ impl<N: Net> Member<N> {
         let tasks: [AnyFuture<()>; 12] = [
             Box::pin(peer::serve::listen(core.clone(), peers)),
             Box::pin(client::listen::listen(core.clone(), clients)),
-            Box::pin(election::stand(core.clone())),
+            Box::pin(election::campaign(core.clone())),
             Box::pin(beat(core.clone())),
             Box::pin(propose::forward(core.clone())),
             Box::pin(propose::propose(core.clone(), groups)),
@@ -348,7 +348,7 @@ async fn report_heard<N: Net>(core: Arc<Core<N>>) {
             (Some(leader), Some(address)) => {
                 let link = core.links.to(leader, &address);
                 for some in heard.chunks(10_000) {
-                    if link.send(Kind::Heard, crate::log::entry::cold(&some).into()).is_err() {
+                    if link.send(Kind::Heard, crate::log::entry::to_bincode(&some).into()).is_err() {
                         core.replica.put_back_sessions(some);
                     }
                 }

@@ -5,7 +5,10 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | [`output`] | prints results to standard output and messages to standard error |
-//! | [`console`] | the guest's console over the network; status and control of a VM |
+//! | [`status`] | the status of a host and its machine |
+//! | [`console_port`] | the messages of the port that carries console and control |
+//! | [`control`] | the operator's requests: status, commands and snapshots |
+//! | [`console`] | the guest's console over the network |
 //! | [`execution`] | runs the machine: records it live, replays a log, and switches between the two |
 //! | [`disk`] | the disk back end: image files, pending requests, writes that are held until released |
 //! | [`net`] | the network back end: TAP device or socket, packets that are held until released |
@@ -15,17 +18,17 @@
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 
-use lockstep_machine::{log, machine, os};
-use lockstep_protocol::{arbiter, replication, versioned_file};
-
 // First, because the other modules use its macro.
 #[macro_use]
 pub mod output;
 
 pub mod console;
+pub mod console_port;
+pub mod control;
 pub mod debug;
 pub mod disk;
 pub mod execution;
 pub mod host;
 pub mod migration;
 pub mod net;
+pub mod status;

@@ -12,7 +12,9 @@ use std::process::{Command, Stdio};
 
 use super::program::{self, Program, ProgramError};
 use super::tree::{Data, Kind, Node, Tree, naming};
-use crate::log::frame::MAGIC;
+
+/// The first bytes of a lockstep log.
+pub const LOG_MAGIC: [u8; 4] = *b"lkst";
 
 /// A directory that was not named with `--add` is only included if it has at most this many bytes,
 const MOST_BYTES: u64 = 64 << 20;
@@ -297,8 +299,8 @@ fn is_readable(file: &Path) -> bool {
 /// Whether a file is a lockstep log. Such files are skipped: otherwise each recording would change the image, which
 /// would contain the previous log.
 fn is_log(path: &Path) -> bool {
-    let mut start = [0; MAGIC.len()];
-    File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == MAGIC
+    let mut start = [0; LOG_MAGIC.len()];
+    File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == LOG_MAGIC
 }
 
 /// Whether a directory has at most `left` bytes and files.

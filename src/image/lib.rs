@@ -1,7 +1,9 @@
-//! Makes and opens root images, which contain the files of unmodified Linux programs in a guest.
+//! Makes and reads root images, which contain the files of unmodified Linux programs in a guest.
 //!
 //! An image is made from a [`tree`] of files and written as an [`erofs`] file system, which Linux can also mount and
 //! check. The files come from a directory, an [`archive`], a [`container`] image, or a program on this [`host`].
+
+#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 
 pub mod archive;
 pub mod cache;
@@ -11,14 +13,10 @@ pub mod host;
 pub mod program;
 pub mod tree;
 
-use std::fs::File;
 use std::path::Path;
-use std::sync::Arc;
 
 use anyhow::Context;
 
-use crate::machine::root_image;
-use crate::machine::snapshot::RootImageId;
 use tree::{Data, Tree};
 
 /// The files in `from`: a directory, a tar archive (optionally with gzip), or a container image in one of these.
@@ -32,13 +30,4 @@ pub fn files(from: &Path, scratch: &Path) -> anyhow::Result<Tree> {
         archive::unpack(&mut tree, &Data::File(from.into()), false, scratch).with_context(in_it)?;
     }
     Ok(container::unpack(&tree, scratch).with_context(in_it)?.unwrap_or(tree))
-}
-
-/// Opens an image for a machine and reads its list of files.
-pub fn open(path: &Path) -> anyhow::Result<(RootImageId, Tree)> {
-    let id = root_image::open(path)?;
-    let image = root_image::find(id)?;
-    let file = Arc::new(File::open(path).with_context(|| format!("cannot read {}", path.display()))?);
-    let tree = erofs::read(image.contents(), &file).with_context(|| path.display().to_string())?;
-    Ok((id, tree))
 }

@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use lockstep::{cli, output};
+use lockstep::cli;
+use lockstep_hypervisor::output;
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;

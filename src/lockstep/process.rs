@@ -15,10 +15,10 @@ use nix::sys::signal::{SIGHUP, SIGINT, SIGTERM, SigSet, SigmaskHow};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, timeout};
 
-use crate::console::terminal;
-use crate::host::control::HostControl;
-use crate::os::confinement::{ThreadKind, confine_thread};
-use crate::os::task::{self, Runtime};
+use lockstep_hypervisor::console::terminal;
+use lockstep_hypervisor::host::control::HostControl;
+use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
+use lockstep_machine::os::task::{self, Runtime};
 
 /// A single-threaded runtime for a command that uses the network.
 pub fn runtime() -> anyhow::Result<Runtime> {

@@ -7,7 +7,7 @@
 //! | [`machine`] | the deterministic virtual machine: vCPU, memory, devices, and the interface to its environment |
 //! | [`log`] | the log of non-deterministic events: entries, encoding, frames, files |
 //! | [`os`] | clocks, timers, random numbers and thread priorities of the host |
-//! | [`image`] | creates root images: file systems for unmodified Linux programs |
+//! | [`image`] | opens root images: file systems for unmodified Linux programs |
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 

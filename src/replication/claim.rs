@@ -4,7 +4,7 @@
 //! [`Answer::Unreachable`]. It is safe to repeat a claim whose outcome is unknown: if the register already holds this
 //! host's claim, the claim counts as won.
 
-use crate::arbiter::{ArbiterError, Claim, Verdict};
+use lockstep_arbiter::{ArbiterError, Claim, Verdict};
 
 /// A question to the arbiter about the VM's register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

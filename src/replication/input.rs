@@ -4,8 +4,8 @@ use super::claim::Answer;
 use super::message::Envelope;
 #[cfg(doc)]
 use super::{backup, primary};
-use crate::machine::execution_point::ExecutionPoint;
 use bytes::Bytes;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
 
 /// An event for a replica in either role. After a change of roles, events for the old role may still arrive; they are
 /// ignored.
@@ -99,7 +99,7 @@ pub enum Input {
     Diverged {
         /// The entry at which it differs.
         entry: u64,
-        /// The first difference, for people; cut at [`MAX_TEXT`](crate::replication::message::MAX_TEXT) bytes.
+        /// The first difference, for people; cut at [`MAX_TEXT`](crate::message::MAX_TEXT) bytes.
         text: Box<str>,
     },
     /// Backup: the answer to [`backup::Action::GoLive`]. The vCPU has replayed every received entry, and the machine

@@ -24,6 +24,8 @@
 //! | [`fence`] | refuses messages of a wrong generation |
 //! | [`common`] | the data that a replica has in both roles, and keeps when the roles change |
 
+#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
+
 pub mod backup;
 pub mod claim;
 pub mod common;
@@ -39,7 +41,7 @@ pub mod output_gate;
 pub mod phase;
 pub mod primary;
 
-use crate::arbiter::{Claim, MAX_NAME, is_name};
+use lockstep_arbiter::{Claim, MAX_NAME, is_name};
 use message::{Goodbye, Refusal};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -413,4 +415,4 @@ impl fmt::Display for StopReason {
 }
 
 #[cfg(test)]
-mod tests;
+mod unit_tests;

@@ -12,9 +12,9 @@
 //! of `Refuse` never changes. So `Refuse` is the one message without a token.
 
 use super::{Identity, Method, ReleaseOn, Settings};
-use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::interface::Control;
 use bytes::Bytes;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::Control;
 use std::fmt;
 
 mod codec;

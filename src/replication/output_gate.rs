@@ -78,7 +78,7 @@ impl OutputGate {
         (self.below, self.on_hold) = (0, true);
     }
 
-    /// Outputs may leave only before `until_ns`, on the clock of [`boot_clock_ns`](crate::os::clock::boot_clock_ns)
+    /// Outputs may leave only before `until_ns`, on the clock of [`boot_clock_ns`](lockstep_machine::os::clock::boot_clock_ns)
     /// (`u64::MAX`: at any time). If this host was stopped, another one may have taken over meanwhile, and late outputs
     /// could contradict its outputs.
     pub fn set_lease(&mut self, until_ns: u64) {

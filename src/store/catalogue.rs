@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_arbiter::{SharedValue, SharedValueError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -25,18 +26,8 @@ const ATTEMPTS: usize = 100;
 /// others.
 const DELETED: usize = 1000;
 
-/// An error of the arbiter.
-pub type RegisterError = Box<dyn std::error::Error + Send + Sync>;
-
-/// One value that all hosts share. Calls may block for seconds.
-pub trait Register: Send + Sync + 'static {
-    /// The newest value and its number, from 1. `None`: there is none.
-    fn read(&self) -> Result<Option<(u64, Vec<u8>)>, RegisterError>;
-
-    /// Sets value `number` durably, if the newest one has the number before it. `false`: it has another one. After an
-    /// error, the value may or may not be set.
-    fn set(&self, number: u64, value: &[u8]) -> Result<bool, RegisterError>;
-}
+#[doc(hidden)]
+pub use lockstep_arbiter::{SharedValue as Register, SharedValueError as RegisterError};
 
 /// A storage node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,7 +117,7 @@ impl Default for Catalogue {
 pub enum CatalogueError {
     /// The arbiter has no answer.
     #[error("the arbiter cannot be used")]
-    Register(#[source] RegisterError),
+    Register(#[source] SharedValueError),
     /// The value cannot be read.
     #[error("the store's catalogue at the arbiter is damaged")]
     Damaged(#[from] serde_json::Error),
@@ -349,7 +340,7 @@ pub struct Numbered {
 }
 
 /// Reads the catalogue. `known` is the number of the newest one that was seen before.
-fn read(register: &dyn Register, known: u64) -> Result<Numbered, CatalogueError> {
+fn read(register: &dyn SharedValue, known: u64) -> Result<Numbered, CatalogueError> {
     #[derive(Deserialize)]
     struct Format {
         format: u32,
@@ -368,13 +359,13 @@ fn read(register: &dyn Register, known: u64) -> Result<Numbered, CatalogueError>
 /// The catalogue as a process knows it. Clones share what they know.
 #[derive(Clone)]
 pub struct Known {
-    register: Arc<dyn Register>,
+    register: Arc<dyn SharedValue>,
     newest: watch::Sender<Arc<Numbered>>,
 }
 
 impl Known {
     /// Reads the catalogue from the arbiter.
-    pub async fn read(register: Arc<dyn Register>) -> Result<Self, CatalogueError> {
+    pub async fn read(register: Arc<dyn SharedValue>) -> Result<Self, CatalogueError> {
         let known = Known { register, newest: watch::Sender::default() };
         known.renew().await?;
         Ok(known)
@@ -479,12 +470,12 @@ mod tests {
     #[derive(Default)]
     struct Held(Mutex<Option<(u64, Vec<u8>)>>);
 
-    impl Register for Held {
-        fn read(&self) -> Result<Option<(u64, Vec<u8>)>, RegisterError> {
+    impl SharedValue for Held {
+        fn read(&self) -> Result<Option<(u64, Vec<u8>)>, SharedValueError> {
             Ok(self.0.lock().unwrap_or_else(PoisonError::into_inner).clone())
         }
 
-        fn set(&self, number: u64, value: &[u8]) -> Result<bool, RegisterError> {
+        fn set(&self, number: u64, value: &[u8]) -> Result<bool, SharedValueError> {
             let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             let is_next = held.as_ref().map_or(0, |(number, _)| *number) + 1 == number;
             if is_next {

@@ -6,7 +6,7 @@ use std::io;
 use std::pin::Pin;
 use std::time::Duration;
 
-use lockstep_accept::patient;
+use lockstep_transport::accept::with_write_timeout;
 use lockstep_transport::{Service, Stream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -121,7 +121,7 @@ async fn talk<T: Serialize, R: DeserializeOwned>(
         }
     };
     let writing = async {
-        let mut writer = patient(writer);
+        let mut writer = with_write_timeout(writer);
         let mut buffer = Vec::new();
         put(&mut buffer, &Hello { format: FORMAT, caller });
         loop {

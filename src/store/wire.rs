@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use lockstep_accept::TAKING_TIME;
+use lockstep_transport::accept::TAKING_TIME;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt};

@@ -1,7 +1,7 @@
 //! Accepts incoming connections for all of lockstep's servers. Silent, slow and broken clients cannot keep others out.
 //!
 //! An [`Acceptor`] returns a connection once its first message has arrived. There is a time limit for that message, and
-//! a limit for the number of connections that wait for one: if there are too many, the oldest is closed. [`patient`]
+//! a limit for the number of connections that wait for one: if there are too many, the oldest is closed. [`with_write_timeout`]
 //! adds a time limit to writes, for clients that stop reading.
 
 use std::collections::VecDeque;
@@ -112,14 +112,17 @@ impl<T: Send + 'static> Acceptor<T> {
 }
 
 /// A writer that fails when the peer has read nothing for [`TAKING_TIME`].
-pub type Patient<W> = Pin<Box<TimeoutWriter<W>>>;
+pub type TimedWriter<W> = Pin<Box<TimeoutWriter<W>>>;
 
 /// Adds the time limit to a writer.
-pub fn patient<W: AsyncWrite>(writer: W) -> Patient<W> {
+pub fn with_write_timeout<W: AsyncWrite>(writer: W) -> TimedWriter<W> {
     let mut writer = TimeoutWriter::new(writer);
     writer.set_timeout(Some(TAKING_TIME));
     Box::pin(writer)
 }
+
+#[doc(hidden)]
+pub use {TimedWriter as Patient, with_write_timeout as patient};
 
 #[cfg(test)]
 mod tests {
@@ -183,7 +186,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn whoever_takes_nothing_is_given_up() {
         let (near, mut far) = duplex(10);
-        let mut writer = patient(near);
+        let mut writer = with_write_timeout(near);
         writer.write_all(&[0; 10]).await.unwrap();
         let begun = Instant::now();
         let error = writer.write_all(&[0; 10]).await.unwrap_err();

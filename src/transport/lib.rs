@@ -1,4 +1,4 @@
-//! Connections between hosts.
+//! Connections between hosts, and how servers [`accept`] them.
 //!
 //! Both sides prove by a certificate that they belong to the same site, and which [`Role`]s they have there. A
 //! [`Service`] says which role its server has, and which roles may connect. Connections that do not leave this host
@@ -7,6 +7,7 @@
 //! A process has one identity, because it has one set of keys: a file with its private key, its certificate and the
 //! certificate of the site's authority. A new version of the file is used for the next connection.
 
+pub mod accept;
 #[cfg(feature = "tls")]
 pub mod authority;
 #[cfg(not(feature = "tls"))]

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use crate::{SharedValue, SharedValueError};
 use base64::Engine as _;
-use lockstep_store::catalogue::{Register, RegisterError};
 use serde_json::json;
 
 use super::{BASE64, Ensemble, KeyValue, Member, Range, Silence, Trouble, Txn, encoded};
@@ -27,8 +27,8 @@ fn found(range: Range) -> Result<Option<(u64, Vec<u8>)>, Trouble> {
     Ok(Some((number, BASE64.decode(value).map_err(|_| Silence::Unreadable)?)))
 }
 
-impl Register for Value {
-    fn read(&self) -> Result<Option<(u64, Vec<u8>)>, RegisterError> {
+impl SharedValue for Value {
+    fn read(&self) -> Result<Option<(u64, Vec<u8>)>, SharedValueError> {
         let body = json!({ "key": self.key });
         Ok(self.ensemble.ask(move |member| {
             let body = body.clone();
@@ -36,7 +36,7 @@ impl Register for Value {
         })?)
     }
 
-    fn set(&self, number: u64, value: &[u8]) -> Result<bool, RegisterError> {
+    fn set(&self, number: u64, value: &[u8]) -> Result<bool, SharedValueError> {
         let key = &self.key;
         // A key that does not exist has version 0.
         let unchanged =

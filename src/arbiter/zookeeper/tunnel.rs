@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 
 use super::CONNECT_PATIENCE;
-use crate::os::task;
+use lockstep_machine::os::task;
 
 /// Returns an address for one connection of this process, which then leads to the other end of `server`.
 pub async fn open(mut server: Stream) -> io::Result<String> {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use lockstep_store::catalogue::{Register, RegisterError};
+use crate::{SharedValue, SharedValueError};
 
 use super::{Node, Sessions};
 
@@ -24,8 +24,8 @@ impl Value {
     }
 }
 
-impl Register for Value {
-    fn read(&self) -> Result<Option<(u64, Vec<u8>)>, RegisterError> {
+impl SharedValue for Value {
+    fn read(&self) -> Result<Option<(u64, Vec<u8>)>, SharedValueError> {
         let node = self.node();
         let held = self.sessions.ensemble.ask(move |link| {
             let node = node.clone();
@@ -40,7 +40,7 @@ impl Register for Value {
         Ok(held.map(|(bytes, version)| (version as u64 + 1, bytes)))
     }
 
-    fn set(&self, number: u64, value: &[u8]) -> Result<bool, RegisterError> {
+    fn set(&self, number: u64, value: &[u8]) -> Result<bool, SharedValueError> {
         let (node, value) = (self.node(), Arc::<[u8]>::from(value));
         let version = i32::try_from(number)?;
         Ok(self.sessions.ensemble.ask(move |link| {

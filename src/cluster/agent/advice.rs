@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use super::filter::{Fitting, Wanted};
 use super::times::{Times, boots, restart_pause_ns};
-use crate::cluster::spec::Spec;
-use crate::cluster::view::{View, Vm};
-use crate::console::status::Role;
-use crate::replication::ReleaseOn;
+use crate::spec::Spec;
+use crate::view::{View, Vm};
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::ReleaseOn;
 
 fn list<'a>(hosts: impl IntoIterator<Item = &'a String>) -> String {
     let hosts: BTreeSet<&str> = hosts.into_iter().map(String::as_str).collect();
@@ -113,8 +113,8 @@ fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Op
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::arbiter::Claim;
-    use crate::cluster::records::Side;
+    use crate::records::Side;
+    use lockstep_arbiter::Claim;
 
     #[test]
     fn a_vm_that_cannot_fail_over_is_not_passed_over_in_silence() {

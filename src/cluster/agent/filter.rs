@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::times::Times;
-use crate::cluster::placement::Why;
-use crate::cluster::records::Host;
-use crate::cluster::spec::Spec;
-use crate::cluster::view::{View, Vm};
+use crate::placement::Why;
+use crate::records::Host;
+use crate::spec::Spec;
+use crate::view::{View, Vm};
 
 /// Why a host cannot run a replica of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

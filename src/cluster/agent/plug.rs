@@ -9,7 +9,7 @@ use nix::net::if_::InterfaceFlags;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-use crate::net::tap;
+use lockstep_hypervisor::net::tap;
 
 /// Why there is no TAP device.
 #[derive(Debug, thiserror::Error)]

@@ -19,10 +19,10 @@ use tokio::time::Instant;
 
 use super::plug;
 use super::reconciler::{Here, Process as State, Started};
-use crate::arbiter::names::{escape, unescape};
-use crate::cluster::process::Process;
-use crate::host::exit_report::{ExitReport, write_atomically};
-use crate::os::task;
+use crate::process::Process;
+use lockstep_arbiter::names::{escape, unescape};
+use lockstep_hypervisor::host::exit_report::{ExitReport, write_atomically};
+use lockstep_machine::os::task;
 
 /// The files with the process of the host's storage node, and with its output.
 const NODE: &str = "storage.node";

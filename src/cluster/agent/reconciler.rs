@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use super::filter::{PlacementError, avoided};
 use super::times::{Times, boots};
-use crate::cluster::placement::Placement;
-use crate::cluster::records::{Failure, GuestEnd, Host, Side};
-use crate::cluster::spec::Spec;
-use crate::cluster::view::{View, Vm};
-use crate::console::status::Role;
-use crate::replication::phase::Phase;
+use crate::placement::Placement;
+use crate::records::{Failure, GuestEnd, Host, Side};
+use crate::spec::Spec;
+use crate::view::{View, Vm};
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::phase::Phase;
 
 /// A process that an agent has started on its host.
 #[derive(Clone, Debug, PartialEq, Eq)]

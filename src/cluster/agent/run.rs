@@ -19,24 +19,24 @@ use super::process_table::{ProcessTable, ProcessTableError};
 use super::reconciler::{Action, Process, What, host_record, reconcile};
 use super::scheduler::{Act, Place, decide};
 use super::times::Times;
-use crate::arbiter::uri::ArbiterUri;
-use crate::arbiter::zookeeper::Sessions;
-use crate::arbiter::zookeeper::value::Value;
-use crate::cluster::ClusterError;
-use crate::cluster::follow::{Following, Seen, ViewResult};
-use crate::cluster::history;
-use crate::cluster::paths::Paths;
-use crate::cluster::placement::Placement;
-use crate::cluster::publish::Publication;
-use crate::cluster::records::{Host, Side};
-use crate::cluster::view::View;
-use crate::cluster::write::{Placing, Writer, Written};
-use crate::console::control;
-use crate::console::wire::Command;
-use crate::host::events::{self, Event};
-use crate::os::clock::{boot_clock_ns, wall_clock_ns};
-use crate::os::task;
-use crate::output::wait::Wait;
+use crate::ClusterError;
+use crate::follow::{Following, Seen, ViewResult};
+use crate::history;
+use crate::paths::Paths;
+use crate::placement::Placement;
+use crate::publish::Publication;
+use crate::records::{Host, Side};
+use crate::view::View;
+use crate::write::{Placing, Writer, Written};
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_arbiter::zookeeper::value::Value;
+use lockstep_hypervisor::console_port::wire::Command;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::host::events::{self, Event};
+use lockstep_hypervisor::output::wait::Wait;
+use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
+use lockstep_machine::os::task;
 
 /// Time between two steps when nothing changes.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -452,7 +452,7 @@ impl Agent {
         );
         let (answered, control) = (self.answered.0.clone(), control.to_owned());
         task::spawn(async move {
-            let answer = match control::command(&control, command, patience).await {
+            let answer = match request::command(&control, command, patience).await {
                 Ok(answer) => answer.text,
                 Err(error) => error.to_string(),
             };

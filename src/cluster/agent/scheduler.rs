@@ -21,13 +21,13 @@ use std::collections::BTreeSet;
 
 use super::filter::{Fitting, Wanted};
 use super::times::{Times, boots, is_somewhere};
-use crate::cluster::placement::{Out, Placement, Why};
-use crate::cluster::records::{GuestEnd, Host, Side};
-use crate::cluster::spec::Spec;
-use crate::cluster::view::{View, Vm};
-use crate::console::status::Role;
-use crate::replication::ReleaseOn;
-use crate::replication::phase::Phase;
+use crate::placement::{Out, Placement, Why};
+use crate::records::{GuestEnd, Host, Side};
+use crate::spec::Spec;
+use crate::view::{View, Vm};
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::ReleaseOn;
+use lockstep_replication::phase::Phase;
 
 /// An action for a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use super::plug;
 use super::process_table::Order;
 use super::reconciler::Origin;
 use super::run::Agent;
-use crate::cluster::spec::{Card, Spec};
+use crate::spec::{Card, Spec};
 
 impl Agent {
     /// Starts a replica of a VM for the placement with this number and `boot` value.

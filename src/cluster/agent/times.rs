@@ -4,11 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::placement::{Out, Placement};
-use crate::cluster::records::Side;
-use crate::cluster::view::{Condition, View, Vm};
-use crate::console::status::Role;
-use crate::replication::phase::Phase;
+use crate::placement::{Out, Placement};
+use crate::records::Side;
+use crate::view::{Condition, View, Vm};
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::phase::Phase;
 
 /// Time limit for a chosen host to begin a transfer (or, if the guest is to boot, for its replica to be ready).
 pub const PATIENCE_NS: u64 = 3_000_000_000;

@@ -21,7 +21,7 @@ use crate::tree::session::PASSWORD_BYTES;
 use crate::wire::jute::JuteError;
 use crate::wire::reply;
 use crate::wire::request::Connect;
-use lockstep_accept::{Patient, patient};
+use lockstep_transport::accept::{TimedWriter, with_write_timeout};
 
 /// Why a connection ended, if neither the client closed it nor its session ended.
 #[derive(Debug, thiserror::Error)]
@@ -69,7 +69,7 @@ impl<N> Drop for Entered<'_, N> {
     }
 }
 
-type Writing<N> = Patient<WriteHalf<<N as Net>::Stream>>;
+type Writing<N> = TimedWriter<WriteHalf<<N as Net>::Stream>>;
 
 /// A client that asks for a session.
 pub struct Caller<N: Net> {
@@ -90,7 +90,7 @@ pub async fn greet<N: Net>(
     from: IpAddr,
 ) -> Result<Option<Caller<N>>, ConnectionError> {
     let (mut reading, writing) = tokio::io::split(stream);
-    let mut writing = patient(writing);
+    let mut writing = with_write_timeout(writing);
     let mut buffer = BytesMut::with_capacity(MAX_CONNECT);
     while buffer.len() < 4 {
         if reading.read_buf(&mut buffer).await? == 0 {

@@ -7,7 +7,7 @@ use tokio::sync::Semaphore;
 use super::connection;
 use crate::core::Core;
 use crate::net::Net;
-use lockstep_accept::Acceptor;
+use lockstep_transport::accept::Acceptor;
 
 /// Accepts and serves clients until it is cancelled.
 pub async fn listen<N: Net>(core: Arc<Core<N>>, listener: N::Listener) {

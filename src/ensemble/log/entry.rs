@@ -41,13 +41,16 @@ fn config() -> impl bincode::config::Config {
     bincode::config::standard().with_limit::<MAX_COLD>()
 }
 
+#[doc(hidden)]
+pub use {from_bincode as read_cold, to_bincode as cold};
+
 /// Encodes a rare value with bincode.
-pub fn cold(value: &impl Serialize) -> Vec<u8> {
+pub fn to_bincode(value: &impl Serialize) -> Vec<u8> {
     bincode::serde::encode_to_vec(value, config()).expect("plain words and numbers")
 }
 
 /// Decodes a rare value with bincode.
-pub fn read_cold<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+pub fn from_bincode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     let (value, length) = bincode::serde::decode_from_slice(bytes, config())?;
     if length == bytes.len() { Ok(value) } else { Err(CodecError::Trailing) }
 }
@@ -67,7 +70,7 @@ pub fn write(entry: &Entry, out: &mut BytesMut) {
         }
         EntryPayload::Membership(membership) => {
             out.put_u8(MEMBERSHIP);
-            out.put_slice(&cold(membership));
+            out.put_slice(&to_bincode(membership));
         }
     }
 }
@@ -83,7 +86,7 @@ pub fn read(bytes: &Bytes) -> Result<Entry, CodecError> {
         BLANK if reader.rest().is_empty() => EntryPayload::Blank,
         BLANK => return Err(CodecError::Trailing),
         BATCH => EntryPayload::Normal(Batch(bytes.slice_ref(reader.rest()))),
-        MEMBERSHIP => EntryPayload::Membership(read_cold::<Membership<MemberId, Address>>(reader.rest())?),
+        MEMBERSHIP => EntryPayload::Membership(from_bincode::<Membership<MemberId, Address>>(reader.rest())?),
         other => return Err(JuteError::Value { what: "the kind of an entry", value: other.into() }.into()),
     };
     Ok(Entry { log_id: LogId::new(CommittedLeaderId::new(term, node_id), index), payload })

@@ -221,8 +221,8 @@ impl LogStore {
                 return Err(StoreError::OtherMember { found: member.id, wanted: id });
             }
             let start = fact::<u64>(&facts, START)?.unwrap_or(0) + 1;
-            facts.insert(MEMBER, &entry::cold(&member)[..]).map_err(database)?;
-            facts.insert(START, &entry::cold(&start)[..]).map_err(database)?;
+            facts.insert(MEMBER, &entry::to_bincode(&member)[..]).map_err(database)?;
+            facts.insert(START, &entry::to_bincode(&start)[..]).map_err(database)?;
             Identity { member, start }
         };
         setup.commit().map_err(database)?;
@@ -299,7 +299,7 @@ fn fact<T: DeserializeOwned>(
     name: &'static str,
 ) -> Result<Option<T>, StoreError> {
     let Some(bytes) = facts.get(name).map_err(database)? else { return Ok(None) };
-    let read = entry::read_cold(bytes.value());
+    let read = entry::from_bincode(bytes.value());
     read.map(Some).map_err(|source| StoreError::Content { what: name, source })
 }
 
@@ -357,7 +357,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let written = self.writer.write_through(vec![Write::Fact(VOTE, entry::cold(vote))]).await;
+        let written = self.writer.write_through(vec![Write::Fact(VOTE, entry::to_bincode(vote))]).await;
         written.map_err(|error| failed(ErrorSubject::Vote, ErrorVerb::Write, &*error))?;
         self.known().vote = Some(*vote);
         Ok(())
@@ -402,7 +402,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         // The purged entries are contained in a durable snapshot.
-        let writes = vec![Write::Fact(PURGED, entry::cold(&log_id)), Write::RemoveUpTo(log_id.index)];
+        let writes = vec![Write::Fact(PURGED, entry::to_bincode(&log_id)), Write::RemoveUpTo(log_id.index)];
         let written = self.writer.write_through(writes).await;
         written.map_err(|error| failed(ErrorSubject::Log(log_id), ErrorVerb::Delete, &*error))?;
         let mut known = self.known();

@@ -159,12 +159,12 @@ pub enum GreetError {
 pub async fn greet<N: Net>(net: &N, hello: &Hello, address: &str) -> Result<(N::Stream, BytesMut), GreetError> {
     let mut stream = net.connect(address).await.map_err(FrameError::Io)?;
     let (mut out, mut buffer) = (BytesMut::new(), BytesMut::new());
-    frame::write(&mut out, Kind::Hello, 0, &entry::cold(hello));
+    frame::write(&mut out, Kind::Hello, 0, &entry::to_bincode(hello));
     stream.write_all(&out).await.map_err(FrameError::Io)?;
     let answer = frame::read(&mut stream, &mut buffer, frame::MAX_BYTES).await?;
     match answer.kind {
         Kind::Welcome => Ok((stream, buffer)),
-        Kind::Refuse => Err(entry::read_cold::<Refusal>(&answer.payload).unwrap_or(Refusal::Greeting).into()),
+        Kind::Refuse => Err(entry::from_bincode::<Refusal>(&answer.payload).unwrap_or(Refusal::Greeting).into()),
         other => Err(FrameError::Kind(other as u8).into()),
     }
 }

@@ -128,7 +128,7 @@ pub enum PreVoteAnswer {
 
 /// Appends an encoded request to append entries.
 pub fn write_append(request: &AppendEntriesRequest<Types>, out: &mut BytesMut) {
-    let head = entry::cold(&(request.vote, request.prev_log_id, request.leader_commit));
+    let head = entry::to_bincode(&(request.vote, request.prev_log_id, request.leader_commit));
     out.put_u16(head.len() as u16);
     out.put_slice(&head);
     for entry in &request.entries {
@@ -145,7 +145,7 @@ pub fn read_append(bytes: &Bytes) -> Result<AppendEntriesRequest<Types>, CodecEr
     let mut reader = Reader::new(bytes);
     let [high, low] = reader.array()?;
     let head = reader.take(u16::from_be_bytes([high, low]).into())?;
-    let (vote, prev_log_id, leader_commit): (Vote, Option<LogId>, Option<LogId>) = entry::read_cold(head)?;
+    let (vote, prev_log_id, leader_commit): (Vote, Option<LogId>, Option<LogId>) = entry::from_bincode(head)?;
     let mut entries = Vec::new();
     while !reader.rest().is_empty() {
         let bytes = bytes.slice_ref(reader.buffer()?.ok_or(JuteError::Null)?);

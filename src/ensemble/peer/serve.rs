@@ -19,7 +19,7 @@ use crate::member::MemberId;
 use crate::net::Net;
 use crate::raft::machine::{Meta, SnapshotFile};
 use crate::raft::{Vote, election, group};
-use lockstep_accept::{Acceptor, Patient, patient};
+use lockstep_transport::accept::{Acceptor, TimedWriter, with_write_timeout};
 
 /// The most connections at a time. Each member has one, and a second one while it sends a snapshot.
 const CONNECTIONS: usize = 64;
@@ -80,22 +80,22 @@ struct Caller<N: Net> {
     /// Its identity, if it is a member.
     from: Option<MemberId>,
     reading: ReadHalf<N::Stream>,
-    writing: Patient<WriteHalf<N::Stream>>,
+    writing: TimedWriter<WriteHalf<N::Stream>>,
     buffer: BytesMut,
 }
 
 async fn welcome<N: Net>(core: &Core<N>, stream: N::Stream) -> Result<Caller<N>, ServeError> {
     let (mut reading, writing) = tokio::io::split(stream);
-    let (mut writing, mut buffer) = (patient(writing), BytesMut::new());
+    let (mut writing, mut buffer) = (with_write_timeout(writing), BytesMut::new());
     let first = frame::read(&mut reading, &mut buffer, MAX_STRANGER).await?;
     let greeting = match first.kind {
-        Kind::Hello => greeted(core, entry::read_cold(&first.payload)),
+        Kind::Hello => greeted(core, entry::from_bincode(&first.payload)),
         _ => Err(Refusal::Greeting),
     };
     let mut out = BytesMut::new();
     match &greeting {
         Ok(_) => frame::write(&mut out, Kind::Welcome, 0, &[]),
-        Err(refusal) => frame::write(&mut out, Kind::Refuse, 0, &entry::cold(refusal)),
+        Err(refusal) => frame::write(&mut out, Kind::Refuse, 0, &entry::to_bincode(refusal)),
     }
     writing.write_all(&out).await.map_err(FrameError::Io)?;
     Ok(Caller { from: greeting?, reading, writing, buffer })
@@ -181,7 +181,7 @@ async fn take<N: Net>(
             });
         }
         Kind::Vote => {
-            let request: VoteRequest<MemberId> = entry::read_cold(&payload)?;
+            let request: VoteRequest<MemberId> = entry::from_bincode(&payload)?;
             let core = core.clone();
             answer(answers, number, async move {
                 let answer = core.raft.vote(request).await?;
@@ -192,15 +192,15 @@ async fn take<N: Net>(
             });
         }
         Kind::PreVote => {
-            let pre_vote: PreVote = entry::read_cold(&payload)?;
+            let pre_vote: PreVote = entry::from_bincode(&payload)?;
             let core = core.clone();
             answer(answers, number, async move { Ok::<_, Never>(election::would_vote(&core, from, pre_vote)) });
         }
         // If the queue is full, the sender will send them again.
         Kind::Propose => drop(core.proposals.offer(payload)),
-        Kind::Heard => core.sessions.note(entry::read_cold::<Vec<i64>>(&payload)?),
+        Kind::Heard => core.sessions.note(entry::from_bincode::<Vec<i64>>(&payload)?),
         Kind::Snapshot => {
-            let (vote, meta, length): (Vote, Meta, u64) = entry::read_cold(&payload)?;
+            let (vote, meta, length): (Vote, Meta, u64) = entry::from_bincode(&payload)?;
             if length > MAX_STATE {
                 return Err(ServeError::Snapshot);
             }
@@ -227,15 +227,15 @@ async fn take<N: Net>(
         Kind::Ping => drop(answers.send((Kind::Reply, number, Bytes::new())).await),
         Kind::Who => {
             let who = Who { me: core.me.member, address: core.address.clone(), group: group::group(core) };
-            let _ = answers.send((Kind::Reply, number, entry::cold(&who).into())).await;
+            let _ = answers.send((Kind::Reply, number, entry::to_bincode(&who).into())).await;
         }
         Kind::Join => {
-            let join = entry::read_cold(&payload)?;
+            let join = entry::from_bincode(&payload)?;
             let core = core.clone();
             answer(answers, number, async move { Ok::<_, Never>(group::add_member(&core, join).await) });
         }
         Kind::Remove => {
-            let id = entry::read_cold(&payload)?;
+            let id = entry::from_bincode(&payload)?;
             let core = core.clone();
             answer(answers, number, async move { Ok::<_, Never>(group::remove(&core, id).await) });
         }
@@ -255,7 +255,7 @@ where
     let answers = answers.clone();
     tokio::spawn(async move {
         let (kind, payload) = match work.await {
-            Ok(answer) => (Kind::Reply, entry::cold(&answer)),
+            Ok(answer) => (Kind::Reply, entry::to_bincode(&answer)),
             Err(error) => (Kind::Failure, error.to_string().into_bytes()),
         };
         // The connection may have ended in the meantime.

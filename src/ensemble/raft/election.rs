@@ -36,7 +36,7 @@ const SPREAD: Duration = Duration::from_millis(30);
 const CANVASS_TIME: Duration = Duration::from_millis(80);
 
 /// Starts elections when necessary. Ends when the consensus stops.
-pub async fn stand<N: Net>(core: Arc<Core<N>>) {
+pub async fn campaign<N: Net>(core: Arc<Core<N>>) {
     let mut metrics = core.raft.server_metrics();
     let mut not_before = Instant::now();
     loop {
@@ -106,13 +106,13 @@ fn last_entry<N>(core: &Core<N>) -> Option<LogId> {
 async fn would_win<N: Net>(core: &Arc<Core<N>>, voters: &[std::collections::BTreeSet<MemberId>]) -> bool {
     let nodes = core.raft.server_metrics().borrow().membership_config.clone();
     let pre_vote = PreVote { last: last_entry(core), members: *nodes.log_id() };
-    let payload: bytes::Bytes = entry::cold(&pre_vote).into();
+    let payload: bytes::Bytes = entry::to_bincode(&pre_vote).into();
     let mut answers = JoinSet::new();
     for (member, address) in nodes.nodes().filter(|(member, _)| **member != core.me.member) {
         let (link, payload, member) = (core.links.to(*member, address), payload.clone(), *member);
         answers.spawn(async move {
             let answer = link.call(Kind::PreVote, payload).await.ok()?;
-            Some((member, entry::read_cold::<PreVoteAnswer>(&answer).ok()?))
+            Some((member, entry::from_bincode::<PreVoteAnswer>(&answer).ok()?))
         });
     }
     let (mut for_it, mut strangers) = (vec![core.me.member], Vec::new());
@@ -159,3 +159,6 @@ pub fn would_vote<N>(core: &Core<N>, candidate: Option<MemberId>, pre_vote: PreV
         PreVoteAnswer::Against
     }
 }
+
+#[doc(hidden)]
+pub use campaign as stand;

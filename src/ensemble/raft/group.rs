@@ -71,7 +71,7 @@ pub async fn ask<T: serde::de::DeserializeOwned>(
         stream.write_all(&out).await.map_err(FrameError::Io)?;
         let answer = frame::read(&mut stream, &mut buffer, frame::MAX_BYTES).await?;
         match answer.kind {
-            Kind::Reply => Ok(entry::read_cold(&answer.payload)?),
+            Kind::Reply => Ok(entry::from_bincode(&answer.payload)?),
             _ => Err(AskError::Refused(String::from_utf8_lossy(&answer.payload).into_owned())),
         }
     };
@@ -167,7 +167,7 @@ async fn initialize(raft: &Raft, members: BTreeMap<MemberId, Address>) {
 
 /// Asks the leader of `group` to add this member.
 async fn join<N: Net>(core: &Core<N>, group: &Group, as_new: bool) -> Result<(), ChangeError> {
-    let join = entry::cold(&Join { me: core.me.member, address: core.address.clone(), as_new });
+    let join = entry::to_bincode(&Join { me: core.me.member, address: core.address.clone(), as_new });
     let leader = group.leader.and_then(|leader| group.members.iter().find(|(id, _)| *id == leader));
     let Some((_, address)) = leader else { return Err(ChangeError::NotLeader(None)) };
     let answer = ask::<Result<(), ChangeError>>(core.links.net(), None, &address.peer, Kind::Join, join).await;

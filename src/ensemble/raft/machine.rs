@@ -73,7 +73,7 @@ impl From<JuteError> for SnapshotFileError {
 
 /// Encodes a snapshot file.
 pub fn seal(meta: &Meta, state: &[u8]) -> Vec<u8> {
-    let meta = entry::cold(meta);
+    let meta = entry::to_bincode(meta);
     let mut bytes = Vec::with_capacity(MAGIC.len() + meta.len() + state.len() + 12 + CHECK_BYTES);
     bytes.put_slice(MAGIC);
     bytes.put_u32(meta.len() as u32);
@@ -94,7 +94,7 @@ pub fn unseal(bytes: &Bytes) -> Result<(Meta, Bytes), SnapshotFileError> {
         return Err(SnapshotFileError::Check);
     }
     let mut reader = Reader::new(&body[MAGIC.len().min(body.len())..]);
-    let meta = entry::read_cold(reader.buffer()?.ok_or(JuteError::Null)?)?;
+    let meta = entry::from_bincode(reader.buffer()?.ok_or(JuteError::Null)?)?;
     let length = reader.long()?;
     if usize::try_from(length) != Ok(reader.rest().len()) {
         return Err(CodecError::Trailing.into());

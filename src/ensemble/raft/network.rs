@@ -63,7 +63,7 @@ const CHUNK_TIME: Duration = Duration::from_secs(20);
 impl<N: Net> Peer<N> {
     async fn ask<T: DeserializeOwned>(&self, kind: Kind, payload: Bytes) -> Result<T, RpcError> {
         match self.link.call(kind, payload).await {
-            Ok(answer) => entry::read_cold(&answer).map_err(|error| NetworkError::new(&error).into()),
+            Ok(answer) => entry::from_bincode(&answer).map_err(|error| NetworkError::new(&error).into()),
             Err(error @ (LinkError::Down | LinkError::Full)) => Err(Unreachable::new(&error).into()),
             Err(error @ LinkError::Failure(_)) => Err(NetworkError::new(&error).into()),
         }
@@ -79,7 +79,7 @@ impl<N: Net> Peer<N> {
         let (mut stream, mut buffer) = in_time(greeting).await?;
         let state = &snapshot.snapshot.0;
         let mut out = BytesMut::new();
-        frame::write(&mut out, Kind::Snapshot, 1, &entry::cold(&(vote, &snapshot.meta, state.len() as u64)));
+        frame::write(&mut out, Kind::Snapshot, 1, &entry::to_bincode(&(vote, &snapshot.meta, state.len() as u64)));
         for chunk in state.chunks(CHUNK_BYTES) {
             frame::write(&mut out, Kind::Chunk, 1, chunk);
             in_time(async { Ok(stream.write_all(&out).await.map_err(FrameError::Io)?) }).await?;
@@ -89,7 +89,7 @@ impl<N: Net> Peer<N> {
         in_time(async { Ok(stream.write_all(&out).await.map_err(FrameError::Io)?) }).await?;
         let answer = in_time(async { Ok(frame::read(&mut stream, &mut buffer, frame::MAX_BYTES).await?) }).await?;
         match answer.kind {
-            Kind::Reply => Ok(entry::read_cold(&answer.payload)?),
+            Kind::Reply => Ok(entry::from_bincode(&answer.payload)?),
             _ => Err(SendError::Refused(String::from_utf8_lossy(&answer.payload).into_owned())),
         }
     }
@@ -129,7 +129,7 @@ impl<N: Net> RaftNetwork<Types> for Peer<N> {
     }
 
     async fn vote(&mut self, request: VoteRequest<MemberId>, _: RPCOption) -> Result<VoteResponse<MemberId>, RpcError> {
-        self.ask(Kind::Vote, entry::cold(&request).into()).await
+        self.ask(Kind::Vote, entry::to_bincode(&request).into()).await
     }
 
     async fn full_snapshot(

@@ -9,14 +9,14 @@
 //! One lock guards everything. It is held for a copy at most, and never while code outside of this module is called.
 //! Output that is held back notifies nobody.
 
-use super::history::History;
+use super::history::Scrollback;
 use super::input::{InputError, InputTable};
 use super::state::{ConsoleState, MAX_OUTPUT};
-use super::status::{ConsoleStatus, Role};
-use super::wire::Ended;
-use crate::machine::interface::{ConsoleInput, EndReason};
-use crate::os::clock::boot_clock_ns;
-use crate::replication::output_gate::{Gated, OutputGate, Protection};
+use crate::console_port::wire::Ended;
+use crate::status::{ConsoleStatus, Role};
+use lockstep_machine::machine::interface::{ConsoleInput, EndReason};
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_replication::output_gate::{Gated, OutputGate, Protection};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -45,7 +45,7 @@ struct Inner {
     live: Option<u64>,
     role: Role,
     peer: Option<String>,
-    history: History,
+    history: Scrollback,
     /// Position of the first output byte that this host's own live machine wrote.
     live_from_byte: u64,
     input: InputTable,
@@ -71,7 +71,7 @@ impl ConsoleBuffer {
                 live: None,
                 role: Role::Backup,
                 peer: None,
-                history: History::new(history_bytes),
+                history: Scrollback::new(history_bytes),
                 live_from_byte: 0,
                 input: InputTable::default(),
                 ended: None,

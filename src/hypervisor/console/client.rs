@@ -1,13 +1,13 @@
 //! The console's client. It receives each output byte and delivers each input byte exactly once, whichever host runs
 //! the machine. Its background task is in `follow`.
 
-pub use super::dial::DialError;
 use super::follow::Core;
 use super::server::KEEP_ALIVE;
 use super::session::{Session, SessionError};
-use super::status::Role;
-use super::wire::{Ended, Refusal, Start, WireError};
-use crate::os::task;
+pub use crate::console_port::DialError;
+use crate::console_port::wire::{Ended, Refusal, Start, WireError};
+use crate::status::Role;
+use lockstep_machine::os::task;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -17,7 +17,7 @@ use super::client::{ClientError, Event, HostProblem, Keyboard, Lost, Options, Wh
 use super::dial::{Dials, Link, News, Note};
 use super::server::KEEP_ALIVE;
 use super::session::Session;
-use super::wire::{ClientMessage, DATA_MAX, ServerMessage};
+use crate::console_port::wire::{ClientMessage, DATA_MAX, ServerMessage};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,13 +9,13 @@
 //! The positions are part of the guest's execution: a backup that replays the log has the same bytes at the same
 //! positions. So after a failover a client continues from the position that it has reached.
 
-use super::histogram::Histogram;
-use crate::replication::output_gate::HeldOutputs;
+use crate::status::histogram::Histogram;
+use lockstep_replication::output_gate::HeldOutputs;
 use std::collections::VecDeque;
 
 /// The console output stream of one machine.
 #[derive(Debug)]
-pub struct History {
+pub struct Scrollback {
     /// The kept bytes; the first one has position `start`.
     ring: VecDeque<u8>,
     start: u64,
@@ -36,7 +36,7 @@ pub struct Held {
     made_ns: u64,
 }
 
-/// What [`History::read`] found.
+/// What [`Scrollback::read`] found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Read {
     /// This many bytes (more than 0) were appended to the buffer.
@@ -49,14 +49,14 @@ pub enum Read {
     Ahead,
 }
 
-impl History {
+impl Scrollback {
     /// How many bytes are kept by default: 4 MiB.
     pub const DEFAULT_CAPACITY: usize = 4 << 20;
 
     /// An empty stream that keeps the newest `capacity` bytes (and all that is held, if that is more).
     pub fn new(capacity: usize) -> Self {
         let (held, delays) = Default::default();
-        History { ring: VecDeque::new(), start: 0, capacity, released: 0, held, delays }
+        Scrollback { ring: VecDeque::new(), start: 0, capacity, released: 0, held, delays }
     }
 
     /// Position after the last byte that the guest has written.
@@ -150,7 +150,7 @@ impl History {
 
     /// Replaces everything with `bytes`, which begin at position `start` and may leave.
     pub fn restore(&mut self, start: u64, bytes: &[u8]) {
-        *self = History { start, ..History::new(self.capacity) };
+        *self = Scrollback { start, ..Scrollback::new(self.capacity) };
         self.append_replayed(bytes);
     }
 
@@ -162,18 +162,21 @@ impl History {
     }
 }
 
+#[doc(hidden)]
+pub use Scrollback as History;
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replication::output_gate::Protection;
+    use lockstep_replication::output_gate::Protection;
     use proptest::prelude::*;
 
-    fn release(history: &mut History, below: u64) -> bool {
+    fn release(history: &mut Scrollback, below: u64) -> bool {
         history.held.gate.release(below);
         history.let_go(0)
     }
 
-    fn read(history: &History, from: u64, max: usize) -> (Read, Vec<u8>) {
+    fn read(history: &Scrollback, from: u64, max: usize) -> (Read, Vec<u8>) {
         let mut buffer = Vec::new();
         let read = history.read(from, max, &mut buffer);
         (read, buffer)
@@ -181,7 +184,7 @@ mod tests {
 
     #[test]
     fn nothing_leaves_before_its_entry_is_released() {
-        let mut history = History::new(100);
+        let mut history = Scrollback::new(100);
         history.append(3, b"abc", 0);
         history.append(7, b"de", 0);
         assert_eq!(read(&history, 0, 10), (Read::Nothing, vec![]));
@@ -196,7 +199,7 @@ mod tests {
 
     #[test]
     fn outputs_of_released_entries_leave_at_once_until_held_again() {
-        let mut history = History::new(100);
+        let mut history = Scrollback::new(100);
         release(&mut history, u64::MAX);
         assert!(history.append(0, b"a", 0));
         assert_eq!(history.released(), 1);
@@ -207,7 +210,7 @@ mod tests {
 
     #[test]
     fn an_output_counts_as_held_when_an_acknowledgement_lets_it_go() {
-        let mut history = History::new(100);
+        let mut history = Scrollback::new(100);
         history.held.gate.release(3);
         assert!(history.append(2, b"was acknowledged before", 1_000));
         history.append(3, b"a", 1_000);
@@ -223,7 +226,7 @@ mod tests {
 
     #[test]
     fn the_ring_forgets_the_oldest_but_never_what_is_held() {
-        let mut history = History::new(4);
+        let mut history = Scrollback::new(4);
         history.append(0, b"abcdef", 0);
         assert_eq!(history.held_bytes(), 6);
         release(&mut history, 1);
@@ -235,7 +238,7 @@ mod tests {
 
     #[test]
     fn a_position_reached_elsewhere_is_told_apart_from_silence() {
-        let mut history = History::new(4);
+        let mut history = Scrollback::new(4);
         history.append(0, b"ab", 0);
         assert_eq!(read(&history, 1, 10).0, Read::Ahead);
         history.release_all();
@@ -254,7 +257,7 @@ mod tests {
             capacity in 1usize..64,
         ) {
             let byte = |position: u64| (position % 251) as u8;
-            let mut live = History::new(capacity);
+            let mut live = Scrollback::new(capacity);
             // The log holds the length of each output. Its first `acknowledged` entries survive the loss of the live
             // host.
             let (mut log, mut acknowledged) = (Vec::<usize>::new(), 0usize);
@@ -292,7 +295,7 @@ mod tests {
                     }
                     _ => {
                         log.truncate((acknowledged + n / 4).min(log.len()));
-                        live = History::new(capacity);
+                        live = Scrollback::new(capacity);
                         for &length in &log {
                             let at = live.produced();
                             let bytes: Vec<u8> = (at..at + length as u64).map(byte).collect();

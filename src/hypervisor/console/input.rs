@@ -12,8 +12,8 @@
 //! included, so a backup that replays the same entries has the same table. Everything above `logged` exists on one host
 //! only and is lost with it. The client keeps all bytes that are not safe, and sends them again to the next live host.
 
-use super::wire::Attach;
-use crate::machine::interface::ConsoleInput;
+use crate::console_port::wire::Attach;
+use lockstep_machine::machine::interface::ConsoleInput;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The keyboard streams of one machine.

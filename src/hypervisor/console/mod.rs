@@ -14,15 +14,14 @@
 
 pub mod buffer;
 pub mod client;
-pub mod control;
 mod dial;
 mod follow;
-pub mod histogram;
 pub mod history;
 pub mod input;
 pub mod server;
 pub mod session;
 pub mod state;
-pub mod status;
 pub mod terminal;
-pub mod wire;
+
+#[doc(hidden)]
+pub use crate::{console_port::wire, control::request as control, status, status::histogram};

@@ -14,13 +14,14 @@
 
 use super::buffer::{Admission, Attachment, ConsoleBuffer};
 use super::input::InputError;
-use super::status::Status;
-use super::wire::{
+use crate::console_port::wire::{
     Answer, Attach, Attached, ClientMessage, Command, NotLive, PAYLOAD_MAX, Reader, Refusal, ServerMessage, WireError,
 };
-use crate::os::task;
-use lockstep_accept::{Acceptor, patient};
+#[doc(hidden)]
+pub use crate::control::handler::{ControlError, ControlHandler, Pending, Requester};
+use lockstep_machine::os::task;
 use lockstep_transport::Listener;
+use lockstep_transport::accept::{Acceptor, with_write_timeout};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -33,7 +34,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 mod attached;
 
 /// The most clients attached to one host at a time. (For connections that have not attached, the limit is
-/// [`GREETINGS`](lockstep_accept::GREETINGS).)
+/// [`GREETINGS`](lockstep_transport::accept::GREETINGS).)
 pub const ATTACHED_MAX: usize = 64;
 /// A server that has nothing else to send sends a keep-alive at this interval.
 pub const KEEP_ALIVE: Duration = Duration::from_millis(50);
@@ -41,48 +42,6 @@ pub const KEEP_ALIVE: Duration = Duration::from_millis(50);
 pub const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(10);
 /// How long a shutdown waits for clients to read the remaining output.
 const GRACE: Duration = Duration::from_millis(500);
-
-/// Answers requests about the machine. Its methods run on the server's thread and must not block.
-pub trait ControlHandler: Send + Sync {
-    /// The status of this host and its machine.
-    fn status(&self) -> Status;
-    /// Executes `command` for the client `requester`.
-    fn command(&self, command: Command, requester: &Requester) -> Result<Pending, ControlError>;
-    /// Takes a snapshot for the client `requester`. Returns the frames of a log that starts from it. If the last one is
-    /// not a close frame, the snapshot failed.
-    fn snapshot(&self, _requester: &Requester) -> Result<mpsc::Receiver<Vec<u8>>, ControlError> {
-        Err(ControlError::NotPossible("this host takes no snapshots"))
-    }
-}
-
-/// The result of a command.
-pub enum Pending {
-    /// The command is being executed. The text describes what is being done.
-    Done(String),
-    /// The answer will come later.
-    Later(oneshot::Receiver<Answer>),
-}
-
-/// The client at the other end of a connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Requester {
-    /// Where the connection comes from.
-    pub address: SocketAddr,
-}
-
-/// Why a command is refused.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ControlError {
-    /// Only the live host can do it.
-    #[error("this host does not run the machine; ask {}", .0.as_deref().unwrap_or("the other host"))]
-    NotLive(Option<String>),
-    /// The guest has ended already.
-    #[error("the guest has ended already")]
-    Ended,
-    /// It is not possible now or on this host; the reason.
-    #[error("{0}")]
-    NotPossible(&'static str),
-}
 
 /// Why a connection was closed early.
 #[derive(Debug, thiserror::Error)]
@@ -135,7 +94,7 @@ pub async fn serve(
             let (reader, writer) = tokio::io::split(stream);
             let mut client = Client {
                 reader: Reader::new(reader),
-                writer: patient(writer),
+                writer: with_write_timeout(writer),
                 requester: Requester { address },
                 shared,
             };

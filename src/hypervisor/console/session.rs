@@ -1,7 +1,7 @@
 //! A client's state of a console session, which outlives connections: how much output it has received, and which input
 //! is not safe yet. It does no I/O, so that tests can run it through any schedule.
 
-use super::wire::{Attach, Attached, Start};
+use crate::console_port::wire::{Attach, Attached, Start};
 use std::collections::VecDeque;
 
 /// A client's state of a console session.

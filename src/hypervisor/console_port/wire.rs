@@ -4,9 +4,9 @@
 //! raw, and the frame's number is their position or offset. All other messages are bincode, with a size limit and
 //! without trailing bytes.
 
-use super::status::Role;
-use crate::log::frame::{self, Frame, FrameError, FrameKind, HEADER_BYTES, Header};
+use crate::status::Role;
 use bincode::{Decode, Encode};
+use lockstep_machine::log::frame::{self, Frame, FrameError, FrameKind, HEADER_BYTES, Header};
 use std::io;
 use std::ops::Range;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -155,7 +155,7 @@ pub enum ClientMessage<'a> {
         /// The bytes.
         bytes: &'a [u8],
     },
-    /// Ask for a [`super::status::Status`].
+    /// Ask for a [`crate::status::Status`].
     StatusRequest,
     /// Ask for something to be done.
     Control(Command),
@@ -181,7 +181,7 @@ pub enum ServerMessage<'a> {
     Gap(u64),
     /// Input below this offset is safe.
     InputAck(u64),
-    /// A [`super::status::Status`] as JSON.
+    /// A [`crate::status::Status`] as JSON.
     Status(&'a [u8]),
     /// The answer to a command.
     Answer(Answer),

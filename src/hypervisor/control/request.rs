@@ -1,9 +1,9 @@
 //! Requests to a host: its status (once or repeatedly), a command for its machine, or a snapshot of the machine.
 
-use super::dial::{DialError, open};
-use super::status::Status;
-use super::wire::{Answer, ClientMessage, Command, Reader, ServerMessage};
-use crate::log::frame::{Frame, FrameKind};
+use crate::console_port::wire::{Answer, ClientMessage, Command, Reader, ServerMessage};
+use crate::console_port::{DialError, open};
+use crate::status::Status;
+use lockstep_machine::log::frame::{Frame, FrameKind};
 use lockstep_transport::Stream;
 use std::io::ErrorKind;
 use std::time::Duration;

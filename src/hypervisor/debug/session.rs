@@ -19,10 +19,10 @@ use crate::execution::Backends;
 use crate::execution::file_log::{FileSource, Pause, Watch};
 use crate::execution::replayer::Replayer;
 use crate::host::replay::{Listener, Replayed, open};
-use crate::machine::Machine;
-use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::interface::{EndReason, Halt};
 use crate::migration::snapshot;
+use lockstep_machine::machine::Machine;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{EndReason, Halt};
 
 /// Two entries of the auxiliary vector: its end, and the program's own first instruction, before which `ld.so` runs.
 const AT_NULL: u64 = 0;

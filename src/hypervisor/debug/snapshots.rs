@@ -7,12 +7,12 @@ use std::rc::Rc;
 
 use crate::execution::file_log::{FileSource, SourceBookmark};
 use crate::execution::replayer::{Replayer, Tally};
-use crate::machine::blank::Blank;
-use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::pages::DirtyLog;
-use crate::machine::safepoint::PAGE;
-use crate::machine::{DebuggedState, Machine, Tracking};
 use crate::migration::precopy::page_numbers;
+use lockstep_machine::machine::blank::Blank;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::pages::DirtyLog;
+use lockstep_machine::machine::safepoint::PAGE;
+use lockstep_machine::machine::{DebuggedState, Machine, Tracking};
 
 /// The most snapshots that are kept.
 const MAX_SNAPSHOTS: usize = 64;

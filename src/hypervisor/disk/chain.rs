@@ -32,10 +32,10 @@ use super::medium::Medium;
 use super::metadata::{ImageMetadata, MetadataError, hex, random};
 use super::open::{Opened, Owner, with_faults};
 use super::spec::DiskSpec;
-use crate::arbiter::catalogue;
-use crate::console::status::VolumeStatus;
-use crate::machine::blocks::SECTOR;
-use crate::os::task;
+use crate::status::VolumeStatus;
+use lockstep_arbiter::catalogue;
+use lockstep_machine::machine::blocks::SECTOR;
+use lockstep_machine::os::task;
 
 /// The time between two looks at the catalogue, which has the addresses of the nodes and the copies of the volume.
 const CATALOGUE_PAUSE: Duration = Duration::from_secs(2);

@@ -16,11 +16,11 @@ use super::fence::{Fencing, Right};
 use super::image::{Buffer, Image, ImageError};
 use super::metadata::{ImageMetadata, MetadataError};
 use super::queue::{Comparison, Job, Queue};
-use crate::console::status::DiskStatus;
-use crate::machine::blocks::{Operation, Outcome};
-use crate::os::clock::boot_clock_ns;
-use crate::os::confinement::{ThreadKind, confine_thread};
-use crate::os::priority::set_realtime_priority;
+use crate::status::DiskStatus;
+use lockstep_machine::machine::blocks::{Operation, Outcome};
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
+use lockstep_machine::os::priority::set_realtime_priority;
 
 use super::port::Waker;
 

@@ -28,8 +28,8 @@ use lockstep_store::nbd::remote::Remote;
 use nix::libc;
 
 use super::medium::Medium;
-use crate::console::status::VolumeStatus;
-use crate::machine::blocks::SECTOR;
+use crate::status::VolumeStatus;
+use lockstep_machine::machine::blocks::SECTOR;
 
 /// The faults and their probabilities (0 to 1).
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -304,7 +304,7 @@ mod tests {
     use super::*;
     use crate::disk::image::{Buffer, Image, ImageError};
     use crate::disk::medium::RawFile;
-    use crate::machine::blocks::{Operation, Outcome};
+    use lockstep_machine::machine::blocks::{Operation, Outcome};
 
     fn image(file: &std::path::Path, spec: &str) -> Image {
         let raw = RawFile::open(file, false, false).unwrap();

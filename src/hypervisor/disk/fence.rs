@@ -1,7 +1,7 @@
 //! Fences a shared image: only the host that went live last may change it.
 //!
 //! A host that goes live publishes a metadata file with its generation beside the image, `IMAGE.lockstep.1`,
-//! `IMAGE.lockstep.2`, … (a [versioned file](crate::versioned_file)). It removes the older metadata files before it
+//! `IMAGE.lockstep.2`, … (a [versioned file](lockstep_arbiter::versioned_file)). It removes the older metadata files before it
 //! changes the image. Right before each system call that changes the image, a host checks that its own metadata file
 //! still exists. The order on the two hosts:
 //!
@@ -32,7 +32,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use nix::libc;
 
 use super::metadata::{ImageMetadata, MAX_BYTES, MetadataError};
-use crate::versioned_file::{Directory, Folder, Published, Version, VersionedFile, VersionedFileError};
+use lockstep_arbiter::versioned_file::{Directory, Folder, Published, Version, VersionedFile, VersionedFileError};
 
 /// How often another host may publish first before this is an error. Fewer hosts than this go live at the same time.
 const ATTEMPTS: u32 = 8;

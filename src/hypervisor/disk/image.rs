@@ -10,8 +10,8 @@ use std::time::Duration;
 use lockstep_store::nbd::remote::{Remote, Unreachable};
 
 use super::medium::Medium;
-use crate::console::status::VolumeStatus;
-use crate::machine::blocks::{MAX_REQUEST, Operation, Outcome};
+use crate::status::VolumeStatus;
+use lockstep_machine::machine::blocks::{MAX_REQUEST, Operation, Outcome};
 
 /// The largest block size that a medium may require, bytes.
 pub const MAX_ALIGN: u64 = 4096;

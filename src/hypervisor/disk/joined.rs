@@ -84,7 +84,7 @@ impl Medium for Joined {
 mod tests {
     use super::*;
     use crate::disk::image::{Buffer, Image};
-    use crate::machine::blocks::{Operation, Outcome};
+    use lockstep_machine::machine::blocks::{Operation, Outcome};
 
     #[test]
     fn requests_reach_over_the_seams() {

@@ -16,7 +16,7 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::libc;
 use nix::unistd::{Whence, lseek};
 
-use crate::console::status::VolumeStatus;
+use crate::status::VolumeStatus;
 
 /// Storage that is addressed by byte position. Any number of threads may call it at the same time.
 pub trait Medium: Send + Sync {

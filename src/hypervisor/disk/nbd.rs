@@ -9,7 +9,7 @@ use super::image::{Image, MAX_ALIGN};
 use super::medium::Medium;
 use super::open::{check_format, with_faults};
 use super::spec::DiskSpec;
-use crate::machine::blocks::SECTOR;
+use lockstep_machine::machine::blocks::SECTOR;
 
 struct Export(Remote);
 

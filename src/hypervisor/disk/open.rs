@@ -13,7 +13,7 @@ use super::lock::{self, Hold, Lock};
 use super::medium::{Medium, RawFile};
 use super::metadata::{ImageMetadata, ImageRole, MetadataError, random};
 use super::spec::{Cache, DiskSpec, Format, Mode, Remote};
-use crate::machine::blocks::SECTOR;
+use lockstep_machine::machine::blocks::SECTOR;
 
 /// Who opens an image.
 #[derive(Clone, Copy, Debug)]

@@ -27,12 +27,12 @@ use super::open::{Opened, Owner, open};
 use super::queue::{Comparison, OwnRead, Queue};
 use super::spec::{DiskSpec, Mode};
 use super::{DiskError, Mismatch};
-use crate::console::status::DiskStatus;
 use crate::execution::{Disk, DiskReplayError};
-use crate::machine::blocks::{Completions, Operation, Outcome, Requests, SECTOR};
-use crate::machine::snapshot::DiskConfig;
-use crate::os::clock::boot_clock_ns;
-use crate::replication::output_gate::{Gated, OutputGate};
+use crate::status::DiskStatus;
+use lockstep_machine::machine::blocks::{Completions, Operation, Outcome, Requests, SECTOR};
+use lockstep_machine::machine::snapshot::DiskConfig;
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_replication::output_gate::{Gated, OutputGate};
 
 /// Called on any thread when requests have ended.
 pub type Waker = Box<dyn Fn() + Send + Sync>;

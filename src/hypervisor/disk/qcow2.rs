@@ -13,7 +13,7 @@ use super::DiskError;
 use super::image::Image;
 use super::medium::Medium;
 use super::spec::DiskSpec;
-use crate::machine::blocks::SECTOR;
+use lockstep_machine::machine::blocks::SECTOR;
 
 struct Qcow2Medium(FormatAccess<File>);
 

@@ -30,8 +30,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::spec::Mode;
-use crate::machine::blocks::{Operation, Outcome, Request};
-use crate::replication::output_gate::OutputGate;
+use lockstep_machine::machine::blocks::{Operation, Outcome, Request};
+use lockstep_replication::output_gate::OutputGate;
 
 mod completion;
 mod role;

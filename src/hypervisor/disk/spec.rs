@@ -7,7 +7,7 @@ use lockstep_store::nbd::remote::{Address, AddressError};
 use serde::{Deserialize, Serialize};
 
 use super::faults::{FaultSpec, FaultSpecError};
-use crate::arbiter::uri::ArbiterUri;
+use lockstep_arbiter::uri::ArbiterUri;
 
 /// Which hosts use the image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,13 +10,13 @@ use std::time::Instant;
 use crate::execution::captures::{Moment, When};
 use crate::execution::recorder::Log;
 use crate::execution::replayer::{Next, Source};
-use crate::log::codec::Encoder;
-use crate::log::entry::{Body, Entry};
-use crate::log::file::{Bookmark, LogError, LogReader, LogWriter};
-use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::interface::Halt;
-use crate::machine::snapshot::MachineState;
-use crate::os::host_events::Captured;
+use lockstep_machine::log::codec::Encoder;
+use lockstep_machine::log::entry::{Body, Entry};
+use lockstep_machine::log::file::{Bookmark, LogError, LogReader, LogWriter};
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::Halt;
+use lockstep_machine::machine::snapshot::MachineState;
+use lockstep_machine::os::host_events::Captured;
 
 /// A log file that a live machine writes. Dropping this closes the file for all its users.
 pub struct FileLog(SharedLog);

@@ -7,10 +7,10 @@ pub mod recorder;
 pub mod replayer;
 pub mod role_switch;
 
-use crate::machine::blocks::{Completion, Completions, Outcome, Requests};
-use crate::machine::interface::{ConsoleInput, EndReason};
-use crate::machine::packets::{Offloads, Packets};
-use crate::machine::system_calls::CallNames;
+use lockstep_machine::machine::blocks::{Completion, Completions, Outcome, Requests};
+use lockstep_machine::machine::interface::{ConsoleInput, EndReason};
+use lockstep_machine::machine::packets::{Offloads, Packets};
+use lockstep_machine::machine::system_calls::CallNames;
 
 /// The console's back end: receives output and supplies input. Called on the vCPU thread.
 pub trait Console: Send + Sync {

@@ -6,16 +6,18 @@
 use std::sync::Arc;
 
 use super::Backends;
-use crate::log::codec::Encoder;
-use crate::log::entry::{Body, Entry, output_check};
-use crate::machine::blocks::{Completion, Completions, Outcome, Requests};
-use crate::machine::digest::Digest;
-use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::interface::{Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until};
-use crate::machine::packets::{Offloads, Packets};
-use crate::machine::snapshot::MachineState;
-use crate::os::clock::wall_offset_ns;
-use crate::os::host_events::{Captured, HostEvents};
+use lockstep_machine::log::codec::Encoder;
+use lockstep_machine::log::entry::{Body, Entry, output_check};
+use lockstep_machine::machine::blocks::{Completion, Completions, Outcome, Requests};
+use lockstep_machine::machine::digest::Digest;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{
+    Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until,
+};
+use lockstep_machine::machine::packets::{Offloads, Packets};
+use lockstep_machine::machine::snapshot::MachineState;
+use lockstep_machine::os::clock::wall_offset_ns;
+use lockstep_machine::os::host_events::{Captured, HostEvents};
 
 /// Receives the log entries of a live machine.
 pub trait Log {
@@ -340,9 +342,9 @@ impl<L: Log> Outputs for Recorder<L> {
 mod tests {
     use super::*;
     use crate::execution::Console;
-    use crate::machine::interface::ConsoleInput;
-    use crate::machine::memory;
-    use crate::machine::safepoint::Safepoints;
+    use lockstep_machine::machine::interface::ConsoleInput;
+    use lockstep_machine::machine::memory;
+    use lockstep_machine::machine::safepoint::Safepoints;
     use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
     /// A console whose first `take` finds nothing, and which gets input at that moment.

@@ -1,15 +1,17 @@
 //! Replays a log: gives the machine all answers and events from the log, and checks all its outputs against the log.
 
 use super::{Backends, DiskReplayError};
-use crate::log::describe::describe;
-use crate::log::entry::{Body, Entry, output_check};
-use crate::machine::blocks::{Completion, Completions, Outcome, Requests};
-use crate::machine::digest::Digest;
-use crate::machine::divergence::{Difference, Divergence};
-use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::interface::{Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until};
-use crate::machine::packets::Packets;
-use crate::machine::snapshot::MachineState;
+use lockstep_machine::log::describe::describe;
+use lockstep_machine::log::entry::{Body, Entry, output_check};
+use lockstep_machine::machine::blocks::{Completion, Completions, Outcome, Requests};
+use lockstep_machine::machine::digest::Digest;
+use lockstep_machine::machine::divergence::{Difference, Divergence};
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{
+    Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until,
+};
+use lockstep_machine::machine::packets::Packets;
+use lockstep_machine::machine::snapshot::MachineState;
 
 /// What a source knows about the next entry.
 #[derive(Debug)]

@@ -5,12 +5,14 @@
 
 use super::recorder::{Log, Recorder};
 use super::replayer::{Replayer, Source};
-use crate::machine::blocks::Requests;
-use crate::machine::digest::Digest;
-use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::interface::{Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until};
-use crate::machine::packets::Packets;
-use crate::machine::snapshot::MachineState;
+use lockstep_machine::machine::blocks::Requests;
+use lockstep_machine::machine::digest::Digest;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{
+    Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until,
+};
+use lockstep_machine::machine::packets::Packets;
+use lockstep_machine::machine::snapshot::MachineState;
 
 /// The current role.
 enum Mode<S, L> {

@@ -15,10 +15,10 @@ use std::time::Duration;
 use tokio::sync::mpsc as async_mpsc;
 use tokio::time::Instant;
 
-use crate::arbiter::{Arbiter, ArbiterError, Claim};
-use crate::console::status::{ArbiterStatus, RegisterStatus};
-use crate::replication::Identity;
-use crate::replication::claim::{Answer, Question};
+use crate::status::{ArbiterStatus, RegisterStatus};
+use lockstep_arbiter::{Arbiter, ArbiterError, Claim};
+use lockstep_replication::Identity;
+use lockstep_replication::claim::{Answer, Question};
 
 /// The time limits of the arbiter client.
 #[derive(Clone, Copy, Debug)]
@@ -337,7 +337,7 @@ fn chain(error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::arbiter::{SharedValue, Verdict};
+    use lockstep_arbiter::{SharedValue, Verdict};
     use std::sync::Condvar;
     use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 

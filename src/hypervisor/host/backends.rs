@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::console::buffer::ConsoleBuffer;
-use crate::console::status::Role;
 use crate::disk::DiskError;
 use crate::disk::port::DiskPort;
 use crate::execution::Backends;
-use crate::machine::snapshot::Boot;
 use crate::net::port::Port;
-use crate::os::host_events::HostEvents;
-use crate::replication::output_gate::{Gated, OutputGate, Protection};
+use crate::status::Role;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::os::host_events::HostEvents;
+use lockstep_replication::output_gate::{Gated, OutputGate, Protection};
 
 use super::HostError;
 use super::outgoing::Outgoing;
@@ -160,12 +160,12 @@ mod tests {
 
     use super::*;
     use crate::console::buffer::{Admission, Step};
-    use crate::console::wire::{Attach, Start};
+    use crate::console_port::wire::{Attach, Start};
     use crate::execution::{Disk, Network};
-    use crate::machine::blocks::{Operation, Request};
-    use crate::machine::packets::Packets;
     use crate::net::spec::Backend;
-    use crate::os::clock::boot_clock_ns;
+    use lockstep_machine::machine::blocks::{Operation, Request};
+    use lockstep_machine::machine::packets::Packets;
+    use lockstep_machine::os::clock::boot_clock_ns;
 
     /// Outputs that are held must not leave within this time.
     const A_WHILE: Duration = Duration::from_millis(100);

@@ -11,15 +11,15 @@ use super::events::{Event, What};
 use super::exit_report::ExitReport;
 use super::outgoing::Totals;
 use crate::console::buffer::ConsoleBuffer;
-use crate::console::server::{ControlError, ControlHandler, Pending, Requester};
-use crate::console::status::{GuestState, Role, Status, VolumeStatus};
-use crate::console::wire::{Answer, Command};
-use crate::log::summary::Total;
-use crate::machine::safepoint::Safepoints;
+use crate::console_port::wire::{Answer, Command};
+use crate::control::handler::{ControlError, ControlHandler, Pending, Requester};
 use crate::migration::{VmHandle, snapshot};
-use crate::os::clock::wall_clock_ns;
-use crate::replication::message::Operation;
-use crate::replication::phase::Phase;
+use crate::status::{GuestState, Role, Status, VolumeStatus};
+use lockstep_machine::log::summary::Total;
+use lockstep_machine::machine::safepoint::Safepoints;
+use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_replication::message::Operation;
+use lockstep_replication::phase::Phase;
 
 /// A request of the operator to a host's driver.
 #[derive(Debug)]

@@ -7,8 +7,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::control::Summary;
-use crate::console::status::VolumeStatus;
-use crate::replication::phase::Phase;
+use crate::status::VolumeStatus;
+use lockstep_replication::phase::Phase;
 
 /// An event of a VM, as one of its hosts has seen it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -23,15 +23,15 @@ use crate::disk::DiskError;
 use crate::execution::recorder::{Log, Recorder};
 use crate::execution::replayer::Replayer;
 use crate::execution::role_switch::{Circumstances, RoleChange, RoleSwitch};
-use crate::log::codec::Encoder;
-use crate::machine::Machine;
-use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::interface::{EndReason, Halt};
-use crate::machine::pages::Pages;
-use crate::machine::safepoint::Safepoints;
-use crate::machine::snapshot::Boot;
-use crate::os::clock::boot_clock_ns;
-use crate::os::host_events::HostEvents;
+use lockstep_machine::log::codec::Encoder;
+use lockstep_machine::machine::Machine;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{EndReason, Halt};
+use lockstep_machine::machine::pages::Pages;
+use lockstep_machine::machine::safepoint::Safepoints;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_machine::os::host_events::HostEvents;
 
 /// What the vCPU thread reports to the driver.
 pub enum VcpuReport {

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
 use crate::execution::replayer::{Next, Source};
-use crate::log::entry::Entry;
-use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::interface::Halt;
-use crate::machine::safepoint::{NO_LIMIT, Safepoints};
+use lockstep_machine::log::entry::Entry;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::Halt;
+use lockstep_machine::machine::safepoint::{NO_LIMIT, Safepoints};
 
 /// What happens at the end of the received log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -258,9 +258,9 @@ impl Source for IncomingSource {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::entry::Body;
-    use crate::machine::memory;
     use lockstep_abi::safepoint::LIMIT;
+    use lockstep_machine::log::entry::Body;
+    use lockstep_machine::machine::memory;
     use vm_memory::{Bytes, GuestAddress};
 
     #[test]

@@ -10,9 +10,9 @@ use std::thread::{self, JoinHandle};
 
 use super::LogSettings;
 use super::outgoing::Batch;
-use crate::log::codec::Encoder;
-use crate::log::file::{LogError, LogWriter};
-use crate::machine::snapshot::Boot;
+use lockstep_machine::log::codec::Encoder;
+use lockstep_machine::log::file::{LogError, LogWriter};
+use lockstep_machine::machine::snapshot::Boot;
 
 /// Maximum number of batches that wait for the disk.
 const QUEUE: usize = 1024;
@@ -227,9 +227,9 @@ fn write(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::entry::{Body, Entry};
-    use crate::log::file::LogReader;
-    use crate::machine::execution_point::ExecutionPoint;
+    use lockstep_machine::log::entry::{Body, Entry};
+    use lockstep_machine::log::file::LogReader;
+    use lockstep_machine::machine::execution_point::ExecutionPoint;
 
     fn boot() -> Boot {
         Boot {

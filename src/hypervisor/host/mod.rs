@@ -3,7 +3,7 @@
 //!
 //! One thread (tokio) handles the logging channel, the console port and the protocol's timers; the vCPU thread runs the
 //! guest. They exchange data through [`outgoing`] (primary), [`incoming`] (backup), the
-//! [`HostEvents`](crate::os::host_events::HostEvents) and the [`ConsoleBuffer`](crate::console::buffer::ConsoleBuffer).
+//! [`HostEvents`](lockstep_machine::os::host_events::HostEvents) and the [`ConsoleBuffer`](crate::console::buffer::ConsoleBuffer).
 #![allow(clippy::disallowed_methods, reason = "this module reads the host's clock")]
 
 pub mod arbiter_client;
@@ -32,10 +32,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::disk::DiskError;
-use crate::machine::MachineError;
-use crate::machine::interface::{EndReason, Halt};
-use crate::os::clock::boot_clock_ns;
-use crate::replication::StopReason;
+use lockstep_machine::machine::MachineError;
+use lockstep_machine::machine::interface::{EndReason, Halt};
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_replication::StopReason;
 
 /// Time between two horizons. A backup computes as fast as its primary, so when it has reached one horizon it needs all
 /// of this time for the way to the next. It therefore stays this far behind, unless the primary waits for it. Each
@@ -87,13 +87,13 @@ pub enum HostError {
     Disk(#[from] DiskError),
     /// The boot data exceeds its limits.
     #[error("the guest cannot be sent to a backup")]
-    Boot(#[from] crate::log::boot::BootError),
+    Boot(#[from] lockstep_machine::log::boot::BootError),
     /// The machine log cannot be used.
     #[error(transparent)]
     MachineLog(#[from] machine_log::MachineLogError),
     /// The last entries of a guest that was protected by checkpoints.
     #[error("the end of the log cannot be replayed")]
-    Entries(#[from] crate::log::stream::StreamError),
+    Entries(#[from] lockstep_machine::log::stream::StreamError),
     /// The received state of a running guest cannot be restored.
     #[error(transparent)]
     Restore(#[from] crate::migration::target::RestoreError),

@@ -6,11 +6,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::execution::recorder::Log;
-use crate::log::codec::Encoder;
-use crate::log::describe::Kind;
-use crate::log::entry::{Body, Entry};
-use crate::log::summary::Total;
-use crate::machine::interface::Halt;
+use lockstep_machine::log::codec::Encoder;
+use lockstep_machine::log::describe::Kind;
+use lockstep_machine::log::entry::{Body, Entry};
+use lockstep_machine::log::summary::Total;
+use lockstep_machine::machine::interface::Halt;
 
 /// Number of bytes that may wait here before the vCPU thread has to wait. Together with one more entry they still fit
 /// into one frame.
@@ -242,11 +242,11 @@ impl Log for OutgoingLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::frame::FrameKind;
-    use crate::machine::digest::{Digest, PageCheck};
-    use crate::machine::execution_point::ExecutionPoint;
-    use crate::machine::packets::{HEADER, Packets};
-    use crate::replication::message::ENTRIES_HEAD;
+    use lockstep_machine::log::frame::FrameKind;
+    use lockstep_machine::machine::digest::{Digest, PageCheck};
+    use lockstep_machine::machine::execution_point::ExecutionPoint;
+    use lockstep_machine::machine::packets::{HEADER, Packets};
+    use lockstep_replication::message::ENTRIES_HEAD;
 
     /// Size of this entry when every number has its maximum length.
     fn length(body: Body) -> usize {

@@ -20,20 +20,20 @@ use super::machine_log::NewLog;
 use super::outgoing::Outgoing;
 use super::state::{HostState, NextRole};
 use super::{HostError, LogSettings, Outcome, backup, primary, system};
-use crate::arbiter::Arbiter;
-use crate::arbiter::uri::ArbiterUri;
-use crate::console::status::Role;
-use crate::log::codec::Encoder;
-use crate::machine::Machine;
-use crate::machine::divergence::Divergence;
-use crate::machine::snapshot::Boot;
 use crate::migration::source;
-use crate::os::host_events::HostEvents;
-use crate::os::task;
-use crate::replication::{Identity, Settings, StopReason};
+use crate::status::Role;
+use lockstep_arbiter::Arbiter;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_machine::log::codec::Encoder;
+use lockstep_machine::machine::Machine;
+use lockstep_machine::machine::divergence::Divergence;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::os::host_events::HostEvents;
+use lockstep_machine::os::task;
+use lockstep_replication::{Identity, Settings, StopReason};
 
 /// The configuration of a host.
-pub struct Site {
+pub struct HostConfig {
     /// The identity of this host.
     pub me: Identity,
     /// The protocol's parameters.
@@ -84,9 +84,9 @@ pub struct PairEnd {
 }
 
 /// Runs a host of a pair until its machine has ended or the protocol stops the host.
-pub async fn run(site: Site, start: Start) -> Result<PairEnd, HostError> {
+pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
     let rejoin = site.rejoin;
-    let Site { me, settings, log_settings, transfer, backends, control, arbiter, listener, peers, .. } = site;
+    let HostConfig { me, settings, log_settings, transfer, backends, control, arbiter, listener, peers, .. } = site;
     let network_task = backends.network.clone().map(|port| task::spawn(port.run()));
     let mut host = HostState {
         arbiter_client: ArbiterClient::new(arbiter, me.clone(), Times::default())
@@ -198,3 +198,6 @@ fn outcome(host: &HostState) -> Outcome {
         (_, stopped) => Outcome::Stopped(stopped.unwrap_or(StopReason::Operator)),
     }
 }
+
+#[doc(hidden)]
+pub use HostConfig as Site;

@@ -18,21 +18,21 @@ use super::machine_log::News;
 use super::outgoing::Batch;
 use super::state::{HostState, NextRole, refuse};
 use super::{HostError, log_copy};
-use crate::console::status::Role;
-use crate::log::boot::encode_boot;
-use crate::machine::Machine;
-use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::interface::{Control, EndReason, Halt};
 use crate::migration::source::{self, Pause, Sent, Source};
 use crate::net::forwarded;
-use crate::os::clock::wall_clock_ns;
-use crate::replication::common::Replica;
-use crate::replication::input::Input;
-use crate::replication::message::{Message, Operation, Refusal};
-use crate::replication::output_gate::{Gated, Protection};
-use crate::replication::phase::Phase;
-use crate::replication::primary::{Action, NoSwitch, Primary};
-use crate::replication::{Method, ReleaseOn, StopReason};
+use crate::status::Role;
+use lockstep_machine::log::boot::encode_boot;
+use lockstep_machine::machine::Machine;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{Control, EndReason, Halt};
+use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_replication::common::Replica;
+use lockstep_replication::input::Input;
+use lockstep_replication::message::{Message, Operation, Refusal};
+use lockstep_replication::output_gate::{Gated, Protection};
+use lockstep_replication::phase::Phase;
+use lockstep_replication::primary::{Action, NoSwitch, Primary};
+use lockstep_replication::{Method, ReleaseOn, StopReason};
 
 /// The data that only a primary has.
 pub(super) struct PrimaryRole {

@@ -12,11 +12,11 @@ use crate::execution::captures::Moment;
 use crate::execution::file_log::{FileSource, Watch};
 use crate::execution::replayer::{Replayer, Tally};
 use crate::execution::{Backends, Console};
-use crate::log::file::{LogError, LogReader};
-use crate::machine::Machine;
-use crate::machine::interface::{ConsoleInput, EndReason, Halt};
 use crate::migration::snapshot;
 use crate::migration::state::GuestState;
+use lockstep_machine::log::file::{LogError, LogReader};
+use lockstep_machine::machine::Machine;
+use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Halt};
 
 /// The result of a replay.
 #[derive(Debug)]

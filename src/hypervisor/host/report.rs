@@ -6,12 +6,12 @@ use super::log_copy::LogCopy;
 use super::machine_log::HostLog;
 use super::outgoing::Totals;
 use super::state::HostState;
-use crate::console::status::{GuestState, LogKindStatus, Role, Status, TransferStatus};
-use crate::log::describe::Kind;
-use crate::log::summary::Total;
-use crate::os::clock::boot_clock_ns;
-use crate::replication::common::{Replica, ReplicaCommon};
-use crate::replication::{backup, primary};
+use crate::status::{GuestState, LogKindStatus, Role, Status, TransferStatus};
+use lockstep_machine::log::describe::Kind;
+use lockstep_machine::log::summary::Total;
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_replication::common::{Replica, ReplicaCommon};
+use lockstep_replication::{backup, primary};
 
 /// The kinds of which there are entries.
 fn kinds(totals: Totals, rates: Totals) -> Vec<LogKindStatus> {

@@ -10,14 +10,14 @@ use crate::console::state::MAX_OUTPUT;
 use crate::execution::Backends;
 use crate::execution::captures::{Moment, When};
 use crate::execution::file_log::{FileSource, Watch};
-use crate::log::file::LogReader;
-use crate::machine::interface::Halt;
-use crate::machine::pages::Pages;
-use crate::machine::snapshot::Boot;
 use crate::migration::precopy::CopyError;
 use crate::migration::snapshot;
 use crate::migration::state::GuestState;
-use crate::os::host_events::Captured;
+use lockstep_machine::log::file::LogReader;
+use lockstep_machine::machine::interface::Halt;
+use lockstep_machine::machine::pages::Pages;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::os::host_events::Captured;
 
 /// The replayed machine, which stands still for a snapshot.
 pub struct Snapshot<'a> {

@@ -9,19 +9,19 @@ use super::backends::{self, HostBackends};
 use super::control::{HostControl, Request};
 use super::vcpu_thread::{self, VcpuThread};
 use super::{HostError, system};
-use crate::console::status::{GuestState as Doing, Role};
 use crate::disk::DiskError;
 use crate::execution::file_log::SharedLog;
 use crate::execution::recorder::{Log, Recorder};
-use crate::machine::Machine;
-use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::interface::{EndReason, Halt};
 use crate::migration::state::GuestState;
 use crate::migration::{VmHandle, snapshot};
-use crate::os::host_events::HostEvents;
-use crate::os::task;
-use crate::replication::output_gate::Protection;
-use crate::replication::phase::Phase;
+use crate::status::{GuestState as Doing, Role};
+use lockstep_machine::machine::Machine;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{EndReason, Halt};
+use lockstep_machine::os::host_events::HostEvents;
+use lockstep_machine::os::task;
+use lockstep_replication::output_gate::Protection;
+use lockstep_replication::phase::Phase;
 
 /// How long a guest may take to reach a point where it can be stopped, after it was asked to stop.
 const PATIENCE: Duration = Duration::from_secs(1);

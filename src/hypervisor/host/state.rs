@@ -13,18 +13,18 @@ use super::guest::{Environment, Guest, VcpuReport, vcpu_report};
 use super::log_copy::{self, LogCopy};
 use super::machine_log::{HostLog, NewLog, News, news};
 use super::{LogSettings, due};
-use crate::arbiter::uri::ArbiterUri;
-use crate::console::status::Role;
-use crate::machine::Tracking;
-use crate::machine::divergence::Divergence;
-use crate::machine::snapshot::Boot;
 use crate::migration::{VmHandle, source};
-use crate::os::clock::boot_clock_ns;
-use crate::os::task;
-use crate::replication::claim::Answer;
-use crate::replication::message::{Envelope, Message, Operation, Refusal};
-use crate::replication::output_gate::Gated;
-use crate::replication::{Identity, Method, ReleaseOn, Settings, StopReason};
+use crate::status::Role;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_machine::machine::Tracking;
+use lockstep_machine::machine::divergence::Divergence;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_machine::os::task;
+use lockstep_replication::claim::Answer;
+use lockstep_replication::message::{Envelope, Message, Operation, Refusal};
+use lockstep_replication::output_gate::Gated;
+use lockstep_replication::{Identity, Method, ReleaseOn, Settings, StopReason};
 
 /// How long a host that is to stop waits for storage nodes or an arbiter that do not answer.
 pub(super) const STOP_PATIENCE: Duration = Duration::from_secs(5);
@@ -271,9 +271,9 @@ pub(super) fn refuse(mut connection: Connection, refusal: Refusal) {
 /// What follows when a driver returns.
 pub(super) enum NextRole {
     /// This host is the primary now.
-    Primary(Box<crate::replication::primary::Primary>),
+    Primary(Box<lockstep_replication::primary::Primary>),
     /// This host is a backup now.
-    Backup(Box<crate::replication::backup::Backup>),
+    Backup(Box<lockstep_replication::backup::Backup>),
     /// The protocol has stopped this host; [`HostState::stopped`] has the reason.
     Over,
 }

@@ -8,8 +8,8 @@ use std::thread::{self, JoinHandle};
 use nix::sys::pthread::pthread_kill;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 
-use crate::os::confinement::{ThreadKind, confine_thread};
-use crate::os::priority::set_ordinary_priority;
+use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
+use lockstep_machine::os::priority::set_ordinary_priority;
 
 /// Not a real-time signal, because those are queued: a thread that receives them faster than it handles them would make
 /// no progress.

@@ -12,9 +12,9 @@
 use std::sync::Arc;
 
 use crate::console::buffer::ConsoleBuffer;
-use crate::machine::pages::Pages;
-use crate::machine::snapshot::Boot;
-use crate::os::host_events::HostEvents;
+use lockstep_machine::machine::pages::Pages;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::os::host_events::HostEvents;
 
 pub mod chunk;
 pub mod precopy;

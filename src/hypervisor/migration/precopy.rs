@@ -15,10 +15,10 @@ use super::state::GuestState;
 use crate::disk::DiskError;
 use crate::disk::port::DiskPort;
 use crate::disk::port::copying::DiskCopy;
-use crate::log::file::LogError;
-use crate::machine::pages::{DirtyLog, Pages};
-use crate::machine::vcpu::KvmError;
-use crate::os::host_events::Captured;
+use lockstep_machine::log::file::LogError;
+use lockstep_machine::machine::pages::{DirtyLog, Pages};
+use lockstep_machine::machine::vcpu::KvmError;
+use lockstep_machine::os::host_events::Captured;
 
 /// Why a copy failed. The machine is not affected.
 #[derive(Debug, thiserror::Error)]

@@ -13,11 +13,11 @@ use super::precopy::{self, CopyError, Destination, LastPart, Still};
 use super::state::GuestState;
 use super::target::{RestoreError, Target};
 use crate::execution::file_log::SharedLog;
-use crate::log::file::{LogError, LogReader, LogWriter, StateFrame};
-use crate::machine::pages::Pages;
-use crate::machine::snapshot::Boot;
-use crate::machine::{Machine, Revision, Tracking};
-use crate::os::priority::set_ordinary_priority;
+use lockstep_machine::log::file::{LogError, LogReader, LogWriter, StateFrame};
+use lockstep_machine::machine::pages::Pages;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::{Machine, Revision, Tracking};
+use lockstep_machine::os::priority::set_ordinary_priority;
 
 /// The machine is paused for the last round when at most this many bytes are left.
 const FEW_BYTES: u64 = 1 << 20;

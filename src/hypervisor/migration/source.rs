@@ -15,9 +15,9 @@ use super::VmHandle;
 use super::chunk::compressed;
 use super::precopy::{self, Changes, CopyError, Destination, LastPart};
 use super::progress::Bar;
-use crate::console::status::TransferStatus;
 use crate::disk::port::DiskPort;
-use crate::os::host_events::HostEvents;
+use crate::status::TransferStatus;
+use lockstep_machine::os::host_events::HostEvents;
 
 /// Maximum number of chunks that wait for the link.
 const QUEUE: usize = 4;

@@ -4,8 +4,8 @@ use bincode::config::{Configuration, standard};
 use bincode::{Decode, Encode};
 
 use crate::console::state::ConsoleState;
-use crate::log::codec::Encoder;
-use crate::machine::snapshot::MachineState;
+use lockstep_machine::log::codec::Encoder;
+use lockstep_machine::machine::snapshot::MachineState;
 
 /// The state of a guest between two entries of its log, without memory and disk.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

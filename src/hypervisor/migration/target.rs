@@ -8,13 +8,13 @@ use bytes::Bytes;
 use super::chunk::{ChunkError, PAGE, Part, Unpacker};
 use super::progress::Bar;
 use super::state::{GuestState, StateBytesError};
-use crate::console::status::TransferStatus;
 use crate::disk::DiskError;
 use crate::disk::port::{DiskPort, Piece};
-use crate::log::file::LogError;
-use crate::machine::snapshot::Boot;
-use crate::machine::{Blank, Machine, MachineError, Tracking};
-use crate::os::clock::boot_clock_ns;
+use crate::status::TransferStatus;
+use lockstep_machine::log::file::LogError;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::{Blank, Machine, MachineError, Tracking};
+use lockstep_machine::os::clock::boot_clock_ns;
 
 /// Why no machine can be created from a state.
 #[derive(Debug, thiserror::Error)]

@@ -2,7 +2,7 @@
 //! Gratuitous ARP in both of its forms (RFC 5227, section 3) informs the neighbours. RARP, as QEMU sends it, informs
 //! the switches, even if the guest has no IPv4 address.
 
-use crate::machine::packets::{HEADER, Packets};
+use lockstep_machine::machine::packets::{HEADER, Packets};
 
 /// IPv4 addresses of one card that are remembered.
 const MAX_ADDRESSES: usize = 8;

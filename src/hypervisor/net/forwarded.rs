@@ -6,7 +6,7 @@
 //! forwarded packets = { length (u32, little endian), packet of that length, including its header } ...
 //! ```
 
-use crate::machine::packets::Packets;
+use lockstep_machine::machine::packets::Packets;
 
 /// Encodes `packets`.
 pub fn encode(packets: &Packets) -> Vec<u8> {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::socket::{Socket, SocketError};
 use super::spec::Backend;
 use super::tap::{self, Tap, TapError};
-use crate::machine::packets::{Offloads, Packets};
+use lockstep_machine::machine::packets::{Offloads, Packets};
 
 /// Why the link cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -30,7 +30,7 @@ mod wire;
 use std::io;
 use std::path::PathBuf;
 
-use crate::machine::packets::{HEADER, Packets};
+use lockstep_machine::machine::packets::{HEADER, Packets};
 
 /// Errors of a network.
 #[derive(Debug, thiserror::Error)]

@@ -12,8 +12,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::NetError;
-use crate::os::confinement::{ThreadKind, confine_thread};
-use crate::os::priority::set_ordinary_priority;
+use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
+use lockstep_machine::os::priority::set_ordinary_priority;
 
 /// Marks timestamps with nanoseconds. It is stored in the writer's byte order, which readers detect by it.
 const MAGIC: u32 = 0xa1b2_3c4d;

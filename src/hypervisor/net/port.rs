@@ -26,11 +26,11 @@ use super::received::Received;
 use super::replayed::Replayed;
 use super::spec::Backend;
 use super::wire::Wire;
-use crate::console::status::NetStatus;
 use crate::execution::Network;
-use crate::machine::packets::{Offloads, Packets};
-use crate::os::clock::boot_clock_ns;
-use crate::replication::output_gate::{Gated, HeldOutputs, OutputGate, Protection};
+use crate::status::NetStatus;
+use lockstep_machine::machine::packets::{Offloads, Packets};
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_replication::output_gate::{Gated, HeldOutputs, OutputGate, Protection};
 
 /// Tells the vCPU thread that packets are waiting. `false`: the guest is computing, and the port must call the
 /// [`Reminder`] after a while.

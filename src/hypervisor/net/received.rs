@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use crate::machine::packets::Packets;
+use lockstep_machine::machine::packets::Packets;
 
 /// The most packets that wait: a few times the size of the card's ring, for a guest that has to wait for a processor.
 pub const MAX_PACKETS: usize = 1024;

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use crate::machine::packets::Packets;
+use lockstep_machine::machine::packets::Packets;
 
 /// The most bytes kept. The primary reports every few milliseconds what it has sent; a network transfers far less in
 /// that time.

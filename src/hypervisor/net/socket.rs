@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
 
-use crate::machine::packets::{HEADER, Packets};
+use lockstep_machine::machine::packets::{HEADER, Packets};
 
 /// Bytes of the length that precedes each frame.
 const PREFIX: usize = 4;

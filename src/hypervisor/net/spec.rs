@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use super::tap;
-use crate::machine::snapshot::NicConfig;
+use lockstep_machine::machine::snapshot::NicConfig;
 
 /// The link of a network card, and the addresses that the guest is told.
 #[derive(Clone, Debug, PartialEq, Eq)]

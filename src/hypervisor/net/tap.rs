@@ -11,7 +11,7 @@ use std::sync::Arc;
 use nix::libc;
 use nix::net::if_::{InterfaceFlags, if_nametoindex};
 
-use crate::machine::packets::{HEADER, Offloads};
+use lockstep_machine::machine::packets::{HEADER, Offloads};
 
 const DEVICE: &str = "/dev/net/tun";
 

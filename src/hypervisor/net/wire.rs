@@ -10,8 +10,8 @@ use super::link::{Handle, Link, LinkError, Sent};
 use super::pcap::Capture;
 use super::port::Port;
 use super::spec::Backend;
-use crate::machine::packets::{HEADER, Offloads, Packets};
-use crate::os::clock::{boot_clock_ns, wall_clock_ns};
+use lockstep_machine::machine::packets::{HEADER, Offloads, Packets};
+use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
 
 /// The most packets that are received or sent in one turn. Heartbeats and acknowledgements share the thread.
 const TURN_PACKETS: usize = 64;

@@ -1,6 +1,6 @@
 //! The counters of the console, the network, the disk and the log.
 
-use crate::console::histogram::Quantiles;
+use crate::status::histogram::Quantiles;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

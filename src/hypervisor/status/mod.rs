@@ -1,12 +1,13 @@
 //! The status of a host and its machine: the answer to `lockstep status`.
 
-use crate::replication::Method;
-use crate::replication::phase::Phase;
+use lockstep_replication::Method;
+use lockstep_replication::phase::Phase;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
 mod arbiter;
 mod backends;
+pub mod histogram;
 mod log;
 
 pub use arbiter::{ArbiterStatus, RegisterStatus};

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-use crate::execution::recorder::{Log, Recorder};
-use crate::execution::{Backends, Console};
 use crate::guest;
-use crate::host::vcpu_thread::VcpuThread;
-use crate::machine::interface::{ConsoleInput, EndReason};
-use crate::machine::snapshot::Boot;
-use crate::machine::{Machine, Tracking, cpuid, vcpu};
-use crate::os::clock::wall_clock_ns;
-use crate::os::host_events::HostEvents;
+use lockstep_hypervisor::execution::recorder::{Log, Recorder};
+use lockstep_hypervisor::execution::{Backends, Console};
+use lockstep_hypervisor::host::vcpu_thread::VcpuThread;
+use lockstep_machine::machine::interface::{ConsoleInput, EndReason};
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::{Machine, Tracking, cpuid, vcpu};
+use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_machine::os::host_events::HostEvents;
 
 /// What a guest printed.
 #[derive(Default)]

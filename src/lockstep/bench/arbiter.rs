@@ -9,9 +9,9 @@ use nix::sys::signal::Signal;
 use super::report::{Row, Target};
 use super::statistics::{largest, median, quantile};
 use super::{Bench, pause, soon};
-use crate::os::task;
 use crate::testbed::ensemble::{Arbiters, Kind, Settings};
 use crate::testbed::load::zookeeper::{Answers, Ask, Load};
+use lockstep_machine::os::task;
 
 /// The measurement's name.
 pub const NAME: &str = "arbiter";

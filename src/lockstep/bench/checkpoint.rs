@@ -16,10 +16,10 @@ use super::postgres;
 use super::report::{Row, Target};
 use super::statistics::median;
 use super::window::Look;
-use crate::replication::Method;
 use crate::testbed::load::redis::{Connection, Reply};
 use crate::testbed::pair::Vm;
 use crate::testbed::site::{GUEST, SERVER, Site, Visit};
+use lockstep_replication::Method;
 
 pub const NAME: &str = "checkpoint";
 

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::Bench;
 use super::report::{Row, Target};
-use crate::log::measure::{Mix, measure_codec};
+use lockstep_machine::log::measure::{Mix, measure_codec};
 
 pub const NAME: &str = "codec";
 

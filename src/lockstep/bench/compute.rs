@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use super::report::{Row, Target};
 use super::statistics::median;
 use super::{Bench, alone};
-use crate::execution::recorder::NoLog;
+use lockstep_hypervisor::execution::recorder::NoLog;
 use lockstep_kernels::work::{Kind, Work};
 
 pub const NAME: &str = "compute";

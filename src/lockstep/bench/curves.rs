@@ -9,10 +9,10 @@ use super::report::Row;
 use super::statistics::median;
 use super::window::{Comparison, Look, Window};
 use super::{Bench, disk, protected};
-use crate::replication::Method;
 use crate::testbed::pair::Vm;
 use crate::testbed::process::Process;
 use crate::testbed::site::{GUEST, Site, Visit};
+use lockstep_replication::Method;
 
 pub const NAME: &str = "curves";
 

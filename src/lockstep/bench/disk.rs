@@ -11,9 +11,9 @@ use super::floor::{self, Messages};
 use super::report::{Row, Target};
 use super::window::{Comparison, Look, Window};
 use super::{Bench, pause};
-use crate::console::status::Status;
 use crate::testbed::pair::{Vm, ensure_protected};
 use crate::testbed::process::Process;
+use lockstep_hypervisor::status::Status;
 
 pub const NAME: &str = "disk";
 

@@ -9,9 +9,9 @@ use nix::sys::signal::Signal;
 use super::report::{Row, Target};
 use super::statistics::{largest, median, quantile};
 use super::{Bench, pause, soon};
-use crate::console::client::{Client, Event, What};
-use crate::replication::Settings;
 use crate::testbed::pair::Vm;
+use lockstep_hypervisor::console::client::{Client, Event, What};
+use lockstep_replication::Settings;
 
 pub const KILL: &str = "kill";
 pub const SILENCE: &str = "silence";

@@ -10,8 +10,8 @@ use nix::time::{ClockId, clock_gettime};
 
 use super::report::Row;
 use super::window::{Window, of};
-use crate::host::HORIZON_EVERY;
 use crate::testbed::PATIENCE;
+use lockstep_hypervisor::host::HORIZON_EVERY;
 
 /// How long the bare thread sends.
 const DURATION: Duration = Duration::from_secs(1);

@@ -13,13 +13,13 @@ use tokio::task::JoinHandle;
 use super::report::{Row, Target};
 use super::statistics::{largest, median};
 use super::{Bench, pause, soon};
-use crate::cluster::records::Host;
-use crate::cluster::view::{Condition, View};
-use crate::console::client::{Client, Options, What};
-use crate::console::wire::Start;
-use crate::os::task;
 use crate::testbed::PATIENCE;
 use crate::testbed::agents::Agents;
+use lockstep_cluster::records::Host;
+use lockstep_cluster::view::{Condition, View};
+use lockstep_hypervisor::console::client::{Client, Options, What};
+use lockstep_hypervisor::console_port::wire::Start;
+use lockstep_machine::os::task;
 
 /// The measurement's name.
 pub const NAME: &str = "heal";

@@ -10,10 +10,10 @@ use anyhow::Context as _;
 use super::report::{Row, Target};
 use super::statistics::{largest, median};
 use super::{Bench, alone, pause, soon};
-use crate::console::client::What;
 use crate::testbed::pair::{Alone, Host, Vm, console, hear, words};
 use crate::testbed::process::Process;
 use crate::testbed::store::{Store, address};
+use lockstep_hypervisor::console::client::What;
 
 pub const NAME: &str = "machine-log";
 

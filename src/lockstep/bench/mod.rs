@@ -37,8 +37,8 @@ use indicatif::ProgressBar;
 use report::Row;
 use tokio::sync::watch;
 
-use crate::os::task::Runtime;
 use crate::process;
+use lockstep_machine::os::task::Runtime;
 
 /// A measurement.
 #[derive(Clone, Copy)]

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use super::report::{Row, Target};
 use super::statistics::{median, quantile};
 use super::{Bench, pause, soon};
-use crate::console::client::{Client, What};
 use crate::testbed::pair::{SETTLE, Vm, ensure_protected};
+use lockstep_hypervisor::console::client::{Client, What};
 
 pub const NAME: &str = "output-delay";
 
@@ -39,7 +39,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
 }
 
 /// How long the outputs of a guest that prints regularly were held.
-async fn held(arguments: &str, seconds: u64) -> anyhow::Result<crate::console::histogram::Quantiles> {
+async fn held(arguments: &str, seconds: u64) -> anyhow::Result<lockstep_hypervisor::status::histogram::Quantiles> {
     let pair = Vm::loopback(&format!("--guest ticker -- {arguments}"))?.pair()?;
     pause(Duration::from_secs(seconds)).await;
     let status = pair.primary.status().await?;

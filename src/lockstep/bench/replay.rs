@@ -7,10 +7,10 @@ use std::time::Duration;
 use super::report::{Row, Target};
 use super::statistics::median;
 use super::{Bench, alone};
-use crate::execution::file_log::FileLog;
-use crate::host::replay::replay;
-use crate::log::file::LogWriter;
-use crate::machine::snapshot::Boot;
+use lockstep_hypervisor::execution::file_log::FileLog;
+use lockstep_hypervisor::host::replay::replay;
+use lockstep_machine::log::file::LogWriter;
+use lockstep_machine::machine::snapshot::Boot;
 
 pub const BUSY: &str = "replay-busy";
 pub const IDLE: &str = "replay-idle";

@@ -12,15 +12,15 @@ use super::net::redis::{READY, REDIS};
 use super::report::{Row, Target};
 use super::statistics::{largest, median};
 use super::{Bench, pause, soon};
-use crate::console::control;
-use crate::console::status::TransferStatus;
-use crate::console::wire::Command;
-use crate::replication::phase::Phase;
 use crate::testbed::load::counting::{Account, Counting, check};
 use crate::testbed::load::redis::{Connection, Reply};
 use crate::testbed::pair::{Alone, Pair, Vm, hear};
 use crate::testbed::site::{SERVER, Site, Visit, channel_address};
 use crate::testbed::{LOOK_EVERY, PATIENCE};
+use lockstep_hypervisor::console_port::wire::Command;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::TransferStatus;
+use lockstep_replication::phase::Phase;
 
 pub const NAME: &str = "transfer";
 
@@ -206,7 +206,7 @@ async fn back_and_forth(pair: &Pair, count: usize) -> anyhow::Result<Vec<f64>> {
         let mut counting = Counting::begin(SERVER, CLIENTS);
         ensure!(soon("answers", counting.wait_for(200)).await?, "all clients gave up");
         let asked = Instant::now();
-        let answer = control::command(&from.control()?, Command::Switch, PATIENCE).await?;
+        let answer = request::command(&from.control()?, Command::Switch, PATIENCE).await?;
         ensure!(answer.accepted, "no switch: {}", answer.text);
         ensure!(soon("answers", counting.wait_for(200)).await?, "all clients gave up");
         to.protected().await?;

@@ -26,11 +26,11 @@ use super::cpu::Cpu;
 use super::report::{Row, Target};
 use super::statistics::{median, quantile};
 use super::{Bench, soon};
-use crate::arbiter::catalogue;
-use crate::os::task;
 use crate::testbed::eventually;
 use crate::testbed::process::{Process, run};
 use crate::testbed::store::Store;
+use lockstep_arbiter::catalogue;
+use lockstep_machine::os::task;
 
 /// The names of the measurements.
 pub const READS: &str = "volume-reads";

@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use super::cpu::Cpu;
 use super::statistics::median;
-use crate::console::status::Status;
 use crate::testbed::process::Process;
+use lockstep_hypervisor::status::Status;
 
 /// A primary's counters at one time.
 pub struct Look {

@@ -9,13 +9,13 @@ use nix::unistd::User;
 
 use super::cluster::ClusterArgs;
 use super::http::HttpArgs;
-use crate::agent::run::{self, Settings};
-use crate::arbiter;
-use crate::cluster::process::Process;
-use crate::cluster::records::{Host, VERSION};
-use crate::cluster::side::own_ip;
-use crate::machine::{cpuid, vcpu};
+use lockstep_cluster::agent::run::{self, Settings};
+
 use crate::process::runtime;
+use lockstep_cluster::process::Process;
+use lockstep_cluster::records::{Host, VERSION};
+use lockstep_cluster::side::own_ip;
+use lockstep_machine::machine::{cpuid, vcpu};
 
 /// Run this host's agent. The agents of a cluster start VMs and keep them protected.
 ///

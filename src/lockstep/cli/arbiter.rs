@@ -20,9 +20,9 @@ use tokio::sync::watch;
 
 use super::http::{HttpArgs, Metrics, Report, Source};
 use super::remote::address;
-use crate::os::task::{self, AnyFuture, Runtime};
-use crate::output::wait;
 use crate::process::raise_descriptor_limit;
+use lockstep_hypervisor::output::wait;
+use lockstep_machine::os::task::{self, AnyFuture, Runtime};
 
 /// The default port for clients.
 const CLIENT_PORT: u16 = 2181;
@@ -354,7 +354,7 @@ fn remove(peer: &str, id: u32) -> anyhow::Result<ExitCode> {
     let mut at = peer.to_owned();
     // Any member can name the leader, which may change meanwhile.
     for _ in 0..5 {
-        let question = lockstep_ensemble::log::entry::cold(&id);
+        let question = lockstep_ensemble::log::entry::to_bincode(&id);
         let asked = runtime(Some(1))?.block_on(group::ask(&Tcp, None, &at, Kind::Remove, question));
         let outcome: Result<(), ChangeError> = asked.with_context(|| format!("cannot ask the arbiter at {at}"))?;
         match outcome {

@@ -11,8 +11,8 @@ use tokio::signal::unix::SignalKind;
 
 use crate::bench::report::{Report, Setting};
 use crate::bench::{Bench, MEASUREMENTS, Measurement, Stopped, measurement};
-use crate::machine::vcpu;
 use crate::process;
+use lockstep_machine::machine::vcpu;
 
 /// Measure how fast this host runs, protects and replays guests.
 ///

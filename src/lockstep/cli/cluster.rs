@@ -9,18 +9,18 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::table::Table;
-use crate::agent::advice::advice;
-use crate::arbiter::ensemble::PATIENCE;
-use crate::arbiter::uri::ArbiterUri;
-use crate::arbiter::zookeeper::{Session, Sessions};
-use crate::cluster::ClusterError;
-use crate::cluster::figures::{self, Figures};
-use crate::cluster::records::Side;
-use crate::cluster::spec::Spec;
-use crate::cluster::view::{Condition, HostView, Versioned, View, Vm};
-use crate::console::status::{LogStatus, Role, Status, duration};
 use crate::process::runtime;
-use crate::replication::phase::Phase;
+use lockstep_arbiter::ensemble::PATIENCE;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_arbiter::zookeeper::{Session, Sessions};
+use lockstep_cluster::ClusterError;
+use lockstep_cluster::agent::advice::advice;
+use lockstep_cluster::figures::{self, Figures};
+use lockstep_cluster::records::Side;
+use lockstep_cluster::spec::Spec;
+use lockstep_cluster::view::{Condition, HostView, Versioned, View, Vm};
+use lockstep_hypervisor::status::{LogStatus, Role, Status, duration};
+use lockstep_replication::phase::Phase;
 
 /// How long a host may take to answer a status request.
 pub const SIDE_PATIENCE: Duration = Duration::from_millis(500);

@@ -3,15 +3,15 @@
 
 use super::files::Overwrite;
 use super::remote::{Consoles, Hosts};
-use crate::console::client::{Client, ClientError, Event, Keyboard, Options, Timing, What};
-use crate::console::control;
-use crate::console::terminal::{Escape, Key, RawMode};
-use crate::console::wire::Start;
-use crate::os::task;
-use crate::output;
-use crate::output::wait::Wait;
 use crate::process::{self, Signals, runtime};
 use anyhow::Context;
+use lockstep_hypervisor::console::client::{Client, ClientError, Event, Keyboard, Options, Timing, What};
+use lockstep_hypervisor::console::terminal::{Escape, Key, RawMode};
+use lockstep_hypervisor::console_port::wire::Start;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::output;
+use lockstep_hypervisor::output::wait::Wait;
+use lockstep_machine::os::task;
 use nix::time::{ClockId, clock_gettime};
 use serde_json::json;
 use std::fs::File;
@@ -314,7 +314,7 @@ impl Screen {
     async fn status(&mut self) -> anyhow::Result<()> {
         let text = match &self.place {
             None => "not attached yet".to_owned(),
-            Some((address, ..)) => match control::status(address, Duration::from_secs(1)).await {
+            Some((address, ..)) => match request::status(address, Duration::from_secs(1)).await {
                 Ok(status) => status.line(),
                 Err(error) => error.to_string(),
             },

@@ -16,9 +16,9 @@ use tempfile::NamedTempFile;
 use super::replay::{replay_to, until_signal};
 use super::table::Table;
 use super::volume::{CatalogueArgs, shown};
-use crate::execution::captures::When;
-use crate::host::machine_log::stream;
 use crate::process::runtime;
+use lockstep_hypervisor::execution::captures::When;
+use lockstep_hypervisor::host::machine_log::stream;
 
 /// List how far back a VM can be restored (`lockstep restore VM --at …`).
 ///

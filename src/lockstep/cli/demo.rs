@@ -10,10 +10,10 @@ use anyhow::{Context, bail};
 use nix::sys::signal::Signal;
 
 use super::demo_net::{self, NetArgs};
-use crate::console::client::What;
-use crate::output;
 use crate::process;
 use crate::testbed::pair::{Pair, Vm};
+use lockstep_hypervisor::console::client::What;
+use lockstep_hypervisor::output;
 
 /// Watch a guest survive the loss of its host.
 ///

@@ -11,10 +11,10 @@ use tokio::sync::{broadcast, oneshot};
 use tokio::time::timeout;
 
 use super::table::Table;
-use crate::arbiter::uri::ArbiterUri;
-use crate::arbiter::{self, SharedValue};
-use crate::cluster::history::{self, History, KEPT};
-use crate::host::events::{Event, What};
+use lockstep_arbiter::SharedValue;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::history::{self, KEPT, RecentEvents};
+use lockstep_hypervisor::host::events::{Event, What};
 
 /// How long it may take to write a host's last events into the VM's history.
 const LAST_PATIENCE: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ pub fn event_json(event: &Event) -> Value {
 /// Runs `lockstep events`.
 pub fn run(args: EventsArgs) -> anyhow::Result<ExitCode> {
     let (arbiter, _) = arbiter::open(&args.arbiter)?;
-    let (_, history) = History::read(&*arbiter.events(&args.vm)?).with_context(|| args.arbiter.to_string())?;
+    let (_, history) = RecentEvents::read(&*arbiter.events(&args.vm)?).with_context(|| args.arbiter.to_string())?;
     ensure!(!history.events.is_empty(), "there are no events of a VM `{}` in {}", args.vm, args.arbiter);
     if args.json {
         super::print(&history.events.iter().map(|event| format!("{}\n", event_json(event))).collect::<String>())?;

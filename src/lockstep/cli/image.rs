@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use crate::image::container::{self, Config};
-use crate::image::tree::{Data, Kind, Tree};
-use crate::image::{self, cache};
+use lockstep_image::container::{self, Config};
+use lockstep_image::tree::{Data, Kind, Tree};
+use lockstep_image::{self, cache};
 
 /// Create and inspect root images: the files that an unmodified Linux program finds in its guest.
 #[derive(Debug, clap::Args)]

@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
-use crate::cluster::spec::{Guest, Spec};
-use crate::disk::spec::DiskSpec;
-use crate::image::container::{self, Config};
-use crate::image::program::{ProgramError, USUAL_PATH, check};
-use crate::image::tree::Tree;
-use crate::image::{self, cache, host};
-use crate::machine::root_image;
-use crate::machine::snapshot::RootImageId;
-use crate::machine::system_calls::CallNames;
+use lockstep_cluster::spec::{Guest, Spec};
+use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_image::container::{self, Config};
+use lockstep_image::program::{ProgramError, USUAL_PATH, check};
+use lockstep_image::tree::Tree;
+use lockstep_image::{self, cache, host};
+use lockstep_machine::machine::root_image;
+use lockstep_machine::machine::snapshot::RootImageId;
+use lockstep_machine::machine::system_calls::CallNames;
 
 /// The environment variables that a program of this host gets. Others may contain secrets, and every log would contain
 /// them.

@@ -6,17 +6,17 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 
 use super::linux_args::{LinuxArgs, check_memory};
-use crate::arbiter::uri::ArbiterUri;
-use crate::disk::open::Owner;
-use crate::disk::port::DiskPort;
-use crate::disk::spec::{DiskSpec, Remote};
 use crate::guest;
-use crate::machine::snapshot::Boot;
-use crate::machine::{boot, cpuid, memory, vcpu};
-use crate::net::port::Port;
-use crate::net::spec::NetSpec;
-use crate::os::clock::wall_clock_ns;
-use crate::replication::Settings;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_hypervisor::disk::open::Owner;
+use lockstep_hypervisor::disk::port::DiskPort;
+use lockstep_hypervisor::disk::spec::{DiskSpec, Remote};
+use lockstep_hypervisor::net::port::Port;
+use lockstep_hypervisor::net::spec::NetSpec;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::{boot, cpuid, memory, vcpu};
+use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_replication::Settings;
 
 /// The times of a pair.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -228,5 +228,5 @@ pub fn plug_in(net: &Option<NetSpec>, pcap: &Option<PathBuf>) -> anyhow::Result<
 
 /// The largest image that fits into the first frame of a log.
 fn boot_limit() -> u64 {
-    crate::log::frame::FrameKind::Boot.max_payload() as u64 - (64 << 10)
+    lockstep_machine::log::frame::FrameKind::Boot.max_payload() as u64 - (64 << 10)
 }

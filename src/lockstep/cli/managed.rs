@@ -9,18 +9,18 @@ use anyhow::{Context, bail};
 use tokio::time::{Instant, timeout};
 
 use super::cluster::{ClusterArgs, SIDE_PATIENCE};
-use crate::agent::advice::advice;
-use crate::agent::times::boots;
-use crate::arbiter::ensemble::PATIENCE;
-use crate::cluster::follow::Following;
-use crate::cluster::placement::Placement;
-use crate::cluster::records::Side;
-use crate::cluster::spec::Spec;
-use crate::cluster::view::{Condition, Versioned, View, Vm};
-use crate::cluster::write::{Writer, Written};
-use crate::console::control;
-use crate::console::status::{GuestState, Role};
 use crate::process::runtime;
+use lockstep_arbiter::ensemble::PATIENCE;
+use lockstep_cluster::agent::advice::advice;
+use lockstep_cluster::agent::times::boots;
+use lockstep_cluster::follow::Following;
+use lockstep_cluster::placement::Placement;
+use lockstep_cluster::records::Side;
+use lockstep_cluster::spec::Spec;
+use lockstep_cluster::view::{Condition, Versioned, View, Vm};
+use lockstep_cluster::write::{Writer, Written};
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::{GuestState, Role};
 
 /// How long a VM must be down without an explanation before it is reported as lost.
 const SURE_AFTER: Duration = Duration::from_millis(500);
@@ -93,7 +93,7 @@ impl Managed {
     /// Waits until the state includes everything that was written before this call.
     pub async fn renewed(&self) -> anyhow::Result<()> {
         let mut views = self.following.views();
-        let now_ns = crate::os::clock::boot_clock_ns();
+        let now_ns = lockstep_machine::os::clock::boot_clock_ns();
         self.following.renew();
         let renewed = views.wait_for(|latest| latest.as_ref().is_ok_and(|seen| seen.read_at_ns >= now_ns));
         timeout(PATIENCE, renewed).await.with_context(|| format!("no answer from {}", self.location))??;
@@ -180,7 +180,7 @@ impl Managed {
 
 /// Whether a replica says that its guest has ended. Its record changes only when the last outputs have left.
 async fn has_ended(runner: &Side) -> bool {
-    let status = control::status(&runner.control, SIDE_PATIENCE).await;
+    let status = request::status(&runner.control, SIDE_PATIENCE).await;
     status.is_ok_and(|status| matches!(status.guest, GuestState::Ended(_)))
 }
 

@@ -57,11 +57,11 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser};
 use lockstep_transport::Settings;
 
-use crate::image::cache;
-use crate::image::program::ProgramError;
-use crate::machine::interface::EndReason;
-use crate::machine::root_image;
-use crate::output::print;
+use lockstep_hypervisor::output::print;
+use lockstep_image::cache;
+use lockstep_image::program::ProgramError;
+use lockstep_machine::machine::interface::EndReason;
+use lockstep_machine::machine::root_image;
 
 /// Exit status: the command failed, or the request is not possible.
 pub const FAILED: u8 = 1;
@@ -227,5 +227,5 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
 
 /// The exit status for the guest's end.
 fn guest_status(reason: &EndReason) -> ExitCode {
-    ExitCode::from(crate::console::buffer::exit_code(reason))
+    ExitCode::from(lockstep_hypervisor::console::buffer::exit_code(reason))
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::bail;
 use tokio::time::{Instant, sleep};
 
-use crate::arbiter::Claim;
-use crate::console::control;
-use crate::console::status::{GuestState, Role, Status};
+use lockstep_arbiter::Claim;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::{GuestState, Role, Status};
 
 /// How long the host that ran a VM last may take to report whether it still does.
 pub(super) const RUNS_PATIENCE: Duration = Duration::from_secs(2);
@@ -30,7 +30,7 @@ pub(super) async fn refuse_if_it_runs(name: &str, me: &str, claim: &Claim) -> an
     let is_elsewhere = host_name != me && control.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback());
     let ends = Instant::now() + RUNS_PATIENCE;
     let answer = loop {
-        match control::status(control, RUNS_PATIENCE).await {
+        match request::status(control, RUNS_PATIENCE).await {
             // A process that was just killed still accepts connections for a moment, and resets them.
             Err(error) if !error.is_refused() && Instant::now() < ends => sleep(RUNS_PAUSE).await,
             answer => break answer,

@@ -9,14 +9,14 @@ use anyhow::bail;
 use super::cluster::ClusterArgs;
 use super::managed::{Managed, Until};
 use super::remote::Hosts;
-use crate::arbiter::uri::ArbiterUri;
-use crate::cluster::placement::Placement;
-use crate::cluster::write::{Placing, Written};
-use crate::console::control;
-use crate::console::status::GuestState;
-use crate::console::wire::Command;
 use crate::process::GRACE;
 use crate::process::runtime;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::placement::Placement;
+use lockstep_cluster::write::{Placing, Written};
+use lockstep_hypervisor::console_port::wire::Command;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::GuestState;
 
 /// Stop a machine, on both hosts of a pair.
 ///
@@ -112,7 +112,7 @@ async fn ends_within(addresses: &[String], asked: &str, grace: Duration) -> bool
 pub async fn begin_stop(addresses: Vec<String>) -> anyhow::Result<String> {
     let (asked, answer) = ask(&addresses, Command::PowerButton, PATIENCE).await?;
     let asked = asked.to_owned();
-    crate::os::task::spawn(async move {
+    lockstep_machine::os::task::spawn(async move {
         if !ends_within(&addresses, &asked, GRACE).await {
             // It may have ended at this moment.
             let _ = ask(&addresses, Command::Stop, PATIENCE).await;
@@ -131,7 +131,7 @@ pub async fn exchange_roles(addresses: &[String]) -> anyhow::Result<String> {
 /// although its port is not closed.
 async fn may_run(addresses: &[String], asked: &str) -> bool {
     for address in addresses {
-        let runs = match control::status(address, PATIENCE).await {
+        let runs = match request::status(address, PATIENCE).await {
             Ok(status) => !matches!(status.guest, GuestState::Ended(_)),
             Err(error) => address == asked && !error.is_refused(),
         };
@@ -216,7 +216,7 @@ async fn tell(addresses: &[String], command: Command, patience: Duration) -> any
 async fn ask(addresses: &[String], command: Command, patience: Duration) -> anyhow::Result<(&str, String)> {
     let mut refusals = Vec::new();
     for address in addresses {
-        match control::command(address, command, patience).await {
+        match request::command(address, command, patience).await {
             Ok(answer) if answer.accepted => return Ok((address, answer.text)),
             Ok(answer) => refusals.push(format!("{address}: {}", answer.text)),
             Err(error) => refusals.push(error.to_string()),

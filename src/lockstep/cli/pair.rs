@@ -15,30 +15,30 @@ use super::listen::listen;
 use super::machine_args::{MachineArgs, TimeArgs, open_disk, plug_in};
 use super::name_in_use::{RUNS_PATIENCE, has_it, refuse_if_it_runs};
 use super::protection::{self, Quorum, ReleaseArgs};
-use crate::arbiter::{self, Opened, uri::ArbiterUri};
-use crate::cluster::process::Process;
-use crate::cluster::records::Side;
-use crate::cluster::side::{Entry, Listed, reachable};
-use crate::console::buffer::ConsoleBuffer;
-use crate::console::control;
-use crate::console::server;
-use crate::disk::open::Owner;
-use crate::disk::port::DiskPort;
-use crate::disk::spec::DiskSpec;
-use crate::host::backends::HostBackends;
-use crate::host::control::HostControl;
-use crate::host::exit_report::{ExitReport, scratch_log};
-use crate::host::pair::{self, Site, Start};
-use crate::host::{LogSettings, Outcome};
-use crate::machine::{cpuid, root_image, vcpu};
-use crate::migration::source;
-use crate::net::port::Port;
-use crate::net::spec::NetSpec;
-use crate::os::priority::set_realtime_priority;
-use crate::os::task::{self, Runtime};
-use crate::output::wait;
 use crate::process::{Signals, stop_on_signal};
-use crate::replication::{Identity, Method, Settings, StopReason};
+use lockstep_arbiter::{Opened, uri::ArbiterUri};
+use lockstep_cluster::process::Process;
+use lockstep_cluster::records::Side;
+use lockstep_cluster::side::{Entry, Listed, reachable};
+use lockstep_hypervisor::console::buffer::ConsoleBuffer;
+use lockstep_hypervisor::console::server;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::disk::open::Owner;
+use lockstep_hypervisor::disk::port::DiskPort;
+use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_hypervisor::host::backends::HostBackends;
+use lockstep_hypervisor::host::control::HostControl;
+use lockstep_hypervisor::host::exit_report::{ExitReport, scratch_log};
+use lockstep_hypervisor::host::pair::{self, HostConfig, Start};
+use lockstep_hypervisor::host::{LogSettings, Outcome};
+use lockstep_hypervisor::migration::source;
+use lockstep_hypervisor::net::port::Port;
+use lockstep_hypervisor::net::spec::NetSpec;
+use lockstep_hypervisor::output::wait;
+use lockstep_machine::machine::{cpuid, root_image, vcpu};
+use lockstep_machine::os::priority::set_realtime_priority;
+use lockstep_machine::os::task::{self, Runtime};
+use lockstep_replication::{Identity, Method, Settings, StopReason};
 
 /// Where a host serves the console, if its user does not say.
 pub(super) const DEFAULT_CONTROL: &str = "127.0.0.1:7701";
@@ -223,10 +223,11 @@ impl PairArgs {
 
     /// Opens the arbiter for the VM `vm`.
     pub(super) fn open_arbiter(&self, vm: &str) -> anyhow::Result<Opened> {
-        if !arbiter::is_name(vm) || vm.contains('/') {
-            bail!("the VM's name must be 1 to {} bytes long, without `/`", arbiter::MAX_NAME);
+        if !lockstep_arbiter::is_name(vm) || vm.contains('/') {
+            bail!("the VM's name must be 1 to {} bytes long, without `/`", lockstep_arbiter::MAX_NAME);
         }
-        arbiter::open(&self.arbiter).with_context(|| format!("{} cannot serve as arbiter (--arbiter)", self.arbiter))
+        lockstep_arbiter::open(&self.arbiter)
+            .with_context(|| format!("{} cannot serve as arbiter (--arbiter)", self.arbiter))
     }
 
     /// Begins to limit the process. Call this before it starts a thread.
@@ -245,7 +246,7 @@ impl PairArgs {
         settings: Settings,
         plugged: (Option<Arc<Port>>, Option<Arc<DiskPort>>),
         (channel, peers): (&str, Vec<String>),
-    ) -> anyhow::Result<(Site, Listener, Listing)> {
+    ) -> anyhow::Result<(HostConfig, Listener, Listing)> {
         let host = self.host()?;
         let number = getrandom::u64()?;
         let control = listen(&self.control, "--control", Service::Control).await?;
@@ -277,7 +278,7 @@ impl PairArgs {
         self.limits.confine(network.as_ref().is_some_and(|port| port.has_offloads()))?;
         let backends = HostBackends { console, network, disk };
         let rejoin = self.rejoin;
-        let site = Site {
+        let site = HostConfig {
             me,
             settings,
             log_settings,
@@ -390,7 +391,7 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
             // If there is no register, the VM has never run, or the arbiter's storage is not mounted.
             (None, _) => {
                 if let Some(peer) = &args.pair.peer_control
-                    && let Ok(status) = control::status(peer, RUNS_PATIENCE).await
+                    && let Ok(status) = request::status(peer, RUNS_PATIENCE).await
                     && has_it(&status, name)
                 {
                     bail!(
@@ -447,7 +448,7 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
 
 /// Runs one host of a pair until the end.
 pub(super) async fn run_side(
-    site: Site,
+    site: HostConfig,
     control: Listener,
     start: Start,
     Listing { entry, advice, http }: Listing,

@@ -7,11 +7,11 @@ use anyhow::{Context, bail, ensure};
 
 use super::cluster::ClusterArgs;
 use super::managed::{Managed, Until, order};
-use crate::agent::filter::{Fitting, Wanted};
-use crate::agent::times::Times;
-use crate::cluster::placement::{Placement, Wish};
-use crate::cluster::view::{View, Vm};
-use crate::cluster::write::{Placing, Written};
+use lockstep_cluster::agent::filter::{Fitting, Wanted};
+use lockstep_cluster::agent::times::Times;
+use lockstep_cluster::placement::{Placement, Wish};
+use lockstep_cluster::view::{View, Vm};
+use lockstep_cluster::write::{Placing, Written};
 
 /// Move a running VM to other hosts, for example before maintenance.
 ///

@@ -13,18 +13,18 @@ use super::cluster::{ClusterArgs, SIDE_PATIENCE};
 use super::linux_args::{LinuxArgs, warn_of_data_in_memory_for};
 use super::managed::{Managed, Until, order};
 use super::protection::{Quorum, ReleaseArgs};
-use crate::agent::filter::{Fitting, Wanted};
-use crate::agent::times::Times;
-use crate::arbiter;
-use crate::cluster::placement::Placement;
-use crate::cluster::records::{Document, Host, MAX_BYTES};
-use crate::cluster::spec::{Card, Spec};
-use crate::cluster::view::{View, Vm};
-use crate::cluster::write::Written;
-use crate::console::control;
-use crate::console::status::Role;
+use lockstep_cluster::agent::filter::{Fitting, Wanted};
+use lockstep_cluster::agent::times::Times;
+
 use crate::process::runtime;
-use crate::replication::Method;
+use lockstep_cluster::placement::Placement;
+use lockstep_cluster::records::{Document, Host, MAX_BYTES};
+use lockstep_cluster::spec::{Card, Spec};
+use lockstep_cluster::view::{View, Vm};
+use lockstep_cluster::write::Written;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::Method;
 
 /// Let the cluster's agents manage a VM: they start it, protect it, and restore its protection after every loss.
 ///
@@ -175,7 +175,7 @@ impl ProtectArgs {
             self.vm
         );
         let side = vm.runner().or_else(|| vm.sides.first()).context("no host runs it")?;
-        let status = control::status(&side.control, SIDE_PATIENCE)
+        let status = request::status(&side.control, SIDE_PATIENCE)
             .await
             .context("cannot ask the host that runs it for its settings")?;
         let memory_mib = status.memory_mib.or(side.memory_mib).context("its memory is not known yet")?;
@@ -214,8 +214,8 @@ fn check(view: &View, vm: &str, spec: &Spec) -> anyhow::Result<()> {
 
 /// Runs `lockstep protect`.
 pub fn protect(args: ProtectArgs) -> anyhow::Result<ExitCode> {
-    if !arbiter::is_name(&args.vm) || args.vm.contains('/') {
-        bail!("the VM's name must be 1 to {} bytes long, without `/`", arbiter::MAX_NAME);
+    if !lockstep_arbiter::is_name(&args.vm) || args.vm.contains('/') {
+        bail!("the VM's name must be 1 to {} bytes long, without `/`", lockstep_arbiter::MAX_NAME);
     }
     let until = (!args.no_wait).then_some(Until::AsSpecified);
     order(&args.cluster, &args.vm, until, async |managed| write(&args, managed).await)

@@ -3,11 +3,11 @@
 use anyhow::{Context, bail, ensure};
 use lockstep_store::catalogue::Known;
 
-use crate::arbiter::catalogue;
-use crate::arbiter::uri::ArbiterUri;
-use crate::disk::spec::{DiskSpec, Mode};
-use crate::host::machine_log::NewLog;
-use crate::replication::{Method, ReleaseOn};
+use lockstep_arbiter::catalogue;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_hypervisor::disk::spec::{DiskSpec, Mode};
+use lockstep_hypervisor::host::machine_log::NewLog;
+use lockstep_replication::{Method, ReleaseOn};
 
 /// What the outputs of a VM wait for, if storage nodes keep its log.
 #[derive(Clone, Debug, clap::Args)]

@@ -7,10 +7,10 @@ use anyhow::{Context, bail};
 use tokio::time::{Instant, sleep};
 
 use super::remote::Hosts;
-use crate::arbiter::{self, Claim, Verdict};
-use crate::console::control;
-use crate::console::status::{RegisterStatus, Status};
 use crate::process::runtime;
+use lockstep_arbiter::{Claim, Verdict};
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::{RegisterStatus, Status};
 
 /// How long a host may take to answer.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -43,7 +43,7 @@ pub fn run(args: RegisterArgs) -> anyhow::Result<ExitCode> {
         let addresses = args.hosts.addresses().await?;
         let mut lost: Option<(String, Claim)> = None;
         for address in &addresses {
-            let status = control::status(address, PATIENCE).await?;
+            let status = request::status(address, PATIENCE).await?;
             let RegisterStatus::Gone { expected: generation, held: None } = register_of(&status) else {
                 bail!("{address}: {}: the register is not lost", register_of(&status));
             };
@@ -72,7 +72,7 @@ pub fn run(args: RegisterArgs) -> anyhow::Result<ExitCode> {
         let until = Instant::now() + SEEN_WITHIN;
         for address in &addresses {
             // If a host has lost its partner, it now continues, or ends if the partner has won the VM.
-            while let Ok(status) = control::status(address, PATIENCE).await {
+            while let Ok(status) = request::status(address, PATIENCE).await {
                 match register_of(&status) {
                     RegisterStatus::Held | RegisterStatus::Taken { .. } => break,
                     RegisterStatus::Gone { .. } | RegisterStatus::Unknown if Instant::now() < until => {}

@@ -8,12 +8,12 @@ use anyhow::{Context, bail, ensure};
 use tokio::sync::watch;
 
 use super::cluster::{ClusterArgs, look_through};
-use crate::arbiter::uri::ArbiterUri;
-use crate::arbiter::zookeeper::Sessions;
-use crate::arbiter::{self, Arbiter};
-use crate::cluster::follow::Following;
-use crate::cluster::view::View;
-use crate::os::task;
+use lockstep_arbiter::Arbiter;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_cluster::follow::Following;
+use lockstep_cluster::view::View;
+use lockstep_machine::os::task;
 
 /// Time between two reads of a register that does not report its changes.
 const LOOK_EVERY: Duration = Duration::from_millis(200);

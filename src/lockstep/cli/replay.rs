@@ -13,19 +13,20 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use super::files::{Overwrite, replace};
 use super::limits::{LimitArgs, Writes};
-use crate::debug::server;
-use crate::execution::Backends;
-use crate::execution::captures::{Moment, When};
-use crate::execution::file_log::{FileSource, Watch};
-use crate::host::replay::{Listener, Replayed, open, replay_from};
-use crate::host::snapshot_maker;
-use crate::log::file::LogReader;
-use crate::machine::divergence::Divergence;
-use crate::machine::interface::Halt;
-use crate::machine::root_image;
-use crate::machine::system_calls::CallNames;
-use crate::os::confinement::allow_all_calls;
-use crate::{output, process};
+use crate::process;
+use lockstep_hypervisor::debug::server;
+use lockstep_hypervisor::execution::Backends;
+use lockstep_hypervisor::execution::captures::{Moment, When};
+use lockstep_hypervisor::execution::file_log::{FileSource, Watch};
+use lockstep_hypervisor::host::replay::{Listener, Replayed, open, replay_from};
+use lockstep_hypervisor::host::snapshot_maker;
+use lockstep_hypervisor::output;
+use lockstep_machine::log::file::LogReader;
+use lockstep_machine::machine::divergence::Divergence;
+use lockstep_machine::machine::interface::Halt;
+use lockstep_machine::machine::root_image;
+use lockstep_machine::machine::system_calls::CallNames;
+use lockstep_machine::os::confinement::allow_all_calls;
 
 /// Run a recorded guest again, and compare its digests and outputs with the log.
 ///

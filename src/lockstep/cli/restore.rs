@@ -14,15 +14,15 @@ use super::protection::{self, ReleaseArgs};
 use super::record;
 use super::replay::moment;
 use super::volume::CatalogueArgs;
-use crate::arbiter::catalogue;
-use crate::disk::open::Owner;
-use crate::disk::spec::DiskSpec;
-use crate::execution::captures::When;
-use crate::host::exit_report::ExitReport;
-use crate::host::pair::Start;
-use crate::machine::{cpuid, root_image, vcpu};
-use crate::net::spec::NetSpec;
-use crate::replication::{Method, Settings};
+use lockstep_arbiter::catalogue;
+use lockstep_hypervisor::disk::open::Owner;
+use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_hypervisor::execution::captures::When;
+use lockstep_hypervisor::host::exit_report::ExitReport;
+use lockstep_hypervisor::host::pair::Start;
+use lockstep_hypervisor::net::spec::NetSpec;
+use lockstep_machine::machine::{cpuid, root_image, vcpu};
+use lockstep_replication::{Method, Settings};
 
 /// Start a VM from its log, after all its hosts were lost: it goes on where it was, and contradicts nothing that any
 /// client was told.

@@ -11,12 +11,12 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use super::files::{Overwrite, replace};
 use super::remote::address;
-use crate::console::control;
-use crate::log::boot::decode_boot;
-use crate::log::frame::{Frame, FrameKind};
-use crate::migration::chunk::{ChunkError, Part, Unpacker};
 use crate::process;
 use crate::process::runtime;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::migration::chunk::{ChunkError, Part, Unpacker};
+use lockstep_machine::log::boot::decode_boot;
+use lockstep_machine::log::frame::{Frame, FrameKind};
 
 /// Take a snapshot of a running guest, for `lockstep run --from` and `lockstep record --from`.
 ///
@@ -93,7 +93,7 @@ fn take(address: &str, mut out: &File) -> anyhow::Result<Taken> {
     };
     let answer = runtime()?.block_on(async {
         tokio::select! {
-            answer = control::snapshot(address, PATIENCE, write) => Ok(answer?),
+            answer = request::snapshot(address, PATIENCE, write) => Ok(answer?),
             _ = process::signalled() => bail!("stopped before the snapshot was complete"),
         }
     })?;

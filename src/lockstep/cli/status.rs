@@ -1,8 +1,8 @@
 //! `lockstep status`: shows the status of a machine's hosts.
 
 use super::remote::Hosts;
-use crate::console::control;
 use crate::process::runtime;
+use lockstep_hypervisor::control::request;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -50,7 +50,7 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
             let (mut failed, mut answered) = (None, false);
             let addresses = consoles.borrow().clone();
             for address in &addresses {
-                let status = control::status(address, PATIENCE).await;
+                let status = request::status(address, PATIENCE).await;
                 answered |= status.is_ok();
                 match status {
                     Ok(status) if args.json => text += &serde_json::to_string(&status)?,
@@ -67,7 +67,7 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
                 }
                 text += if args.json { "\n" } else { "\n\n" };
             }
-            let mut out = crate::output::stdout();
+            let mut out = lockstep_hypervisor::output::stdout();
             if args.watch && !args.json && std::io::stdout().is_terminal() && drawn_lines > 0 {
                 // Moves the cursor to the start of the previous output, and clears it.
                 write!(out, "\x1b[{drawn_lines}A\x1b[J")?;

@@ -20,10 +20,11 @@ use super::http::{HttpArgs, Metrics, Report, Source};
 use super::listen::listen;
 use super::remote::address;
 use super::volume::{CatalogueArgs, NODE_PATIENCE, state_of};
-use crate::cluster::side::reachable;
-use crate::host::machine_log::keeper::{self, Policy};
-use crate::os::task::AnyFuture;
 use crate::process::{raise_descriptor_limit, runtime};
+use lockstep_cluster::side::reachable;
+use lockstep_hypervisor::host::machine_log::replayer::KvmReplayer;
+use lockstep_machine::os::task::AnyFuture;
+use lockstep_store::machine_log::keeper::{self, Policy};
 
 /// The time between two attempts of a new disk to replace a lost one.
 const NUMBER_PAUSE: Duration = Duration::from_secs(1);
@@ -135,7 +136,7 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
         let policy = Policy { every: Duration::from_secs(args.snapshot_every), history: args.history, archive };
         let snapshots = |known, me| async move {
             if !policy.every.is_zero() {
-                keeper::keep(known, me, policy).await;
+                keeper::keep(known, me, policy, KvmReplayer).await;
             }
         };
         daemon::run(plan, snapshots, async { _ = stopped.await }).await?;

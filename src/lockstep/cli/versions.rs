@@ -8,8 +8,8 @@ use serde_json::json;
 use super::cluster::{ClusterArgs, look_through};
 use super::table::Table;
 use super::volume::CatalogueArgs;
-use crate::cluster::versions::{self, ProcessVersion};
 use crate::process::runtime;
+use lockstep_cluster::versions::{self, ProcessVersion};
 
 /// List the arbiters, agents, storage nodes, primaries and backups of a cluster, with the version that each one runs.
 ///

@@ -19,9 +19,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::table::Table;
-use crate::arbiter::catalogue;
-use crate::arbiter::uri::ArbiterUri;
 use crate::process::runtime;
+use lockstep_arbiter::catalogue;
+use lockstep_arbiter::uri::ArbiterUri;
 
 /// The number of copies, if the user does not name the nodes.
 const COPIES: usize = 3;

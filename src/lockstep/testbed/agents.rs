@@ -16,11 +16,11 @@ use super::ensemble::{Arbiters, Kind};
 use super::eventually;
 use super::process::{Process, lockstep_at, program};
 use super::site::Namespace;
-use crate::agent::process_table::processes_of;
-use crate::arbiter::uri::ArbiterUri;
-use crate::arbiter::zookeeper::Sessions;
-use crate::cluster::follow::{Following, ViewResult};
-use crate::cluster::view::{Condition, View, Vm};
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_cluster::agent::process_table::processes_of;
+use lockstep_cluster::follow::{Following, ViewResult};
+use lockstep_cluster::view::{Condition, View, Vm};
 
 /// Hosts with agents. All their processes are killed when this is dropped.
 pub struct Agents {

@@ -14,8 +14,8 @@ use tempfile::TempDir;
 
 use super::eventually;
 use super::process::{Process, program};
-use crate::cluster::versions;
-use crate::os::task::Runtime;
+use lockstep_cluster::versions;
+use lockstep_machine::os::task::Runtime;
 
 /// A TCP port on loopback, reserved while this value exists. The port is bound but not listened on, so a server with
 /// `SO_REUSEADDR` can use it. All servers here set that option.

@@ -11,10 +11,10 @@ use super::process::Process;
 use super::proxy::Proxy;
 use super::site::{Namespace, Site, channel_address, guests_address, net_option};
 use super::{LOOK_EVERY, PATIENCE};
-use crate::console::client::{Client, Options, What};
-use crate::console::control::Watch;
-use crate::console::status::{Role, Status};
-use crate::replication::phase::Phase;
+use lockstep_hypervisor::console::client::{Client, Options, What};
+use lockstep_hypervisor::control::request::Watch;
+use lockstep_hypervisor::status::{Role, Status};
+use lockstep_replication::phase::Phase;
 
 /// After this time, a status includes all earlier events.
 pub const SETTLE: Duration = Duration::from_millis(200);

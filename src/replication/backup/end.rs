@@ -1,7 +1,7 @@
 //! Stops the backup: at its operator's request, after the guest's end, or because it has diverged.
 
 use super::{Action, Backup, Goodbye, Message, State, StopReason, message};
-use crate::replication::link;
+use crate::link;
 
 impl Backup {
     pub(super) fn finish_if_done(&mut self, out: &mut Vec<Action>) {

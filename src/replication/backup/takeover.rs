@@ -6,8 +6,8 @@
 //! The old primary may win it instead, because it has every log entry.
 
 use super::{Action, Backup, Election, Message, State, Suspicion, Violation};
-use crate::replication::link;
-use crate::replication::primary::{self, Primary};
+use crate::link;
+use crate::primary::{self, Primary};
 
 impl Backup {
     /// Makes a primary of a backup that has gone live, see [`Action::BecomePrimary`]. After a failure it has no backup,

@@ -1,13 +1,13 @@
 //! The actions and the states of a backup.
 
-use crate::machine::execution_point::ExecutionPoint;
-use crate::replication::claim::{Election, Question};
-use crate::replication::message::Envelope;
-use crate::replication::phase::Phase;
-use crate::replication::{StopReason, Suspicion};
+use crate::claim::{Election, Question};
+use crate::message::Envelope;
+use crate::phase::Phase;
+use crate::{StopReason, Suspicion};
 #[cfg(doc)]
-use crate::replication::{claim::Answer, input::Input};
+use crate::{claim::Answer, input::Input};
 use bytes::Bytes;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
 
 /// An action that the driver carries out for a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -1,8 +1,8 @@
 //! The encoding of messages: the parts of a frame other than length, version and checksum.
 
 use super::*;
-use crate::arbiter::is_name;
-use crate::replication::IdentityError;
+use crate::IdentityError;
+use lockstep_arbiter::is_name;
 
 /// Length of the fencing token at the beginning of a payload, in bytes.
 pub const TOKEN_BYTES: usize = 8;
@@ -122,7 +122,7 @@ impl Message {
     fn encode(&self, payload: &mut Vec<u8>) -> Head {
         let (number, count) = match self {
             Message::Hello(hello) => {
-                cold(hello.as_ref(), payload);
+                to_bincode(hello.as_ref(), payload);
                 (VERSION.into(), 0)
             }
             Message::OtherVersion { version } => ((*version).into(), 0),
@@ -191,7 +191,7 @@ impl Message {
         match kind {
             Kind::Hello => match u32::try_from(number).map_err(|_| wrong_head())? {
                 version if ACCEPTED.contains(&version) => {
-                    let hello: Hello = cold_back(kind, payload)?;
+                    let hello: Hello = from_bincode(kind, payload)?;
                     Identity::new(&hello.vm, hello.host, &hello.host_name, &hello.cpu)?;
                     if hello.control.as_deref().is_some_and(|control| !is_name(control)) {
                         return Err(IdentityError { which: "console address" }.into());
@@ -258,7 +258,7 @@ impl Message {
 }
 
 /// The longest prefix of `text` that has at most [`MAX_TEXT`] bytes and ends between two characters.
-pub(in crate::replication) fn clip(text: &str) -> &str {
+pub(crate) fn clip(text: &str) -> &str {
     &text[..text.floor_char_boundary(MAX_TEXT)]
 }
 
@@ -274,12 +274,12 @@ fn words_back<const N: usize>(payload: &[u8]) -> Option<[u64; N]> {
     rest.is_empty().then(|| words.map(u64::from_le_bytes))
 }
 
-fn cold(value: &impl bincode::Encode, payload: &mut Vec<u8>) {
+fn to_bincode(value: &impl bincode::Encode, payload: &mut Vec<u8>) {
     // Writing to memory cannot fail, and no field contains a lock or a map.
     bincode::encode_into_std_write(value, payload, bincode::config::standard()).expect("a Vec takes everything");
 }
 
-fn cold_back<T: bincode::Decode<()>>(kind: Kind, payload: &[u8]) -> Result<T, MessageError> {
+fn from_bincode<T: bincode::Decode<()>>(kind: Kind, payload: &[u8]) -> Result<T, MessageError> {
     let config = bincode::config::standard().with_limit::<MAX_COLD>();
     let (value, used) =
         bincode::decode_from_slice(payload, config).map_err(|source| MessageError::Payload { kind, source })?;
@@ -296,11 +296,11 @@ fn encode_refusal(refusal: &Refusal, payload: &mut Vec<u8>) -> u32 {
         Refusal::Role(Role::Primary) => 2,
         Refusal::Role(Role::Backup) => 3,
         Refusal::Vm(names) => {
-            cold(names, payload);
+            to_bincode(names, payload);
             4
         }
         Refusal::Cpu(names) => {
-            cold(names, payload);
+            to_bincode(names, payload);
             5
         }
         Refusal::Times { heartbeat_ns, timeout_ns } => {
@@ -324,8 +324,8 @@ fn decode_refusal(code: u32, payload: &[u8]) -> Result<Refusal, MessageError> {
         }
         2 => empty(Refusal::Role(Role::Primary)),
         3 => empty(Refusal::Role(Role::Backup)),
-        4 => Ok(Refusal::Vm(cold_back(kind, payload)?)),
-        5 => Ok(Refusal::Cpu(cold_back(kind, payload)?)),
+        4 => Ok(Refusal::Vm(from_bincode(kind, payload)?)),
+        5 => Ok(Refusal::Cpu(from_bincode(kind, payload)?)),
         6 => {
             let [heartbeat_ns, timeout_ns] = words_back(payload).ok_or_else(wrong_length)?;
             Ok(Refusal::Times { heartbeat_ns, timeout_ns })

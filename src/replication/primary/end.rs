@@ -1,7 +1,7 @@
 //! Stops the primary, at its operator's request or after the guest's end.
 
 use super::{Action, Message, Primary, State, StopReason};
-use crate::replication::message::Goodbye;
+use crate::message::Goodbye;
 
 impl Primary {
     /// Stops after the guest's end, once all its outputs have left.

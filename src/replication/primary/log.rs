@@ -5,8 +5,8 @@
 //! these are too many to keep, it is given up instead.
 
 use super::{Action, Message, Method, Primary, State, Suspicion, Violation};
-use crate::machine::execution_point::ExecutionPoint;
 use bytes::Bytes;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
 
 /// Entries that were appended together.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

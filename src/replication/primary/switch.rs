@@ -7,10 +7,10 @@
 //! the log, which a new primary that is lost may have continued.
 
 use super::{Action, Method, Primary, ReplicaCommon, State};
-use crate::replication::backup::{self, Backup};
-use crate::replication::claim::{Answer, Election, Question};
-use crate::replication::message::Message;
-use crate::replication::primary::NoSwitch;
+use crate::backup::{self, Backup};
+use crate::claim::{Answer, Election, Question};
+use crate::message::Message;
+use crate::primary::NoSwitch;
 
 /// The progress of a switch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

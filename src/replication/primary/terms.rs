@@ -1,11 +1,11 @@
 //! The actions and the states of a primary.
 
-use crate::replication::claim::{Election, Question};
-use crate::replication::message::{Envelope, Operation};
-use crate::replication::phase::Phase;
-use crate::replication::{StopReason, Suspicion};
+use crate::claim::{Election, Question};
+use crate::message::{Envelope, Operation};
+use crate::phase::Phase;
+use crate::{StopReason, Suspicion};
 #[cfg(doc)]
-use crate::replication::{claim::Answer, input::Input};
+use crate::{claim::Answer, input::Input};
 use bytes::Bytes;
 use std::fmt;
 
@@ -14,7 +14,7 @@ use std::fmt;
 pub enum Action {
     /// Send this message.
     Send(Envelope),
-    /// Send [`Message::Boot`](crate::replication::message::Message::Boot). The guest boots as soon as the backup is
+    /// Send [`Message::Boot`](crate::message::Message::Boot). The guest boots as soon as the backup is
     /// ready.
     SendBoot,
     /// Close the connection after all messages have been sent, and ignore what still arrives on it.
@@ -57,10 +57,10 @@ pub enum Action {
     Suspect(Suspicion),
     /// The end: stop the guest, drop all held outputs, report the reason.
     Stop(StopReason),
-    /// A backup joins. Send it [`Message::Transfer`](crate::replication::message::Message::Transfer), and then the
-    /// machine's state in [`Message::Chunk`](crate::replication::message::Message::Chunk)s while the guest continues to
+    /// A backup joins. Send it [`Message::Transfer`](crate::message::Message::Transfer), and then the
+    /// machine's state in [`Message::Chunk`](crate::message::Message::Chunk)s while the guest continues to
     /// run unprotected. Then capture the rest of the state and report [`Input::Captured`]. The driver alone handles the
-    /// chunks; the protocol neither sends nor counts them. With [`Method::Checkpoint`](crate::replication::Method), do
+    /// chunks; the protocol neither sends nor counts them. With [`Method::Checkpoint`](crate::Method), do
     /// the same again and again while the guest is protected, with what has changed since the last time.
     BeginTransfer {
         /// The number for [`Input::Captured`].

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
-use lockstep_protocol::replication::backup::{self, Backup};
-use lockstep_protocol::replication::claim::Answer;
-use lockstep_protocol::replication::common::Replica;
-use lockstep_protocol::replication::input::Input;
-use lockstep_protocol::replication::message::{Envelope, Message};
-use lockstep_protocol::replication::primary::{self, Primary};
-use lockstep_protocol::replication::{Identity, Settings};
+use lockstep_replication::backup::{self, Backup};
+use lockstep_replication::claim::Answer;
+use lockstep_replication::common::Replica;
+use lockstep_replication::input::Input;
+use lockstep_replication::message::{Envelope, Message};
+use lockstep_replication::primary::{self, Primary};
+use lockstep_replication::{Identity, Settings};
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 

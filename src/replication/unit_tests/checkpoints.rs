@@ -1,8 +1,8 @@
 //! A backup that gets checkpoints instead of the log.
 
 use super::*;
-use crate::replication::Method;
-use crate::replication::primary::NoSwitch;
+use crate::Method;
+use crate::primary::NoSwitch;
 
 const SETTINGS: Settings = Settings { start_alone: true, method: Method::Checkpoint { every_ms: 50 }, ..DEFAULT };
 const DEFAULT: Settings = Settings {

@@ -2,7 +2,7 @@
 //! for every state with a connection and for every kind of message.
 
 use super::*;
-use crate::replication::message::Operation;
+use crate::message::Operation;
 
 /// One message of each kind, chosen so that it would have an effect.
 fn every_message() -> Vec<Message> {

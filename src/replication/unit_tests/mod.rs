@@ -15,9 +15,9 @@ use super::input::Input;
 use super::message::{Envelope, Goodbye, Hello, Kind, Message, Refusal, Role, Wanted};
 use super::primary::{self, Primary};
 use super::{Identity, Settings, StopReason, Suspicion, Violation};
-use crate::arbiter::Claim;
-use crate::machine::execution_point::ExecutionPoint;
 use bytes::Bytes;
+use lockstep_arbiter::Claim;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
 
 const MS: u64 = 1_000_000;
 const CLAIM_2: Question = Question::Claim { expected: Some(1), generation: 2, shared_with: None };

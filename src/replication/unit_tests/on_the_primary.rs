@@ -339,10 +339,7 @@ fn a_backup_that_does_not_fit_is_told_why() {
     };
     let wanted = |ours: &str, theirs: &str| Wanted { ours: ours.into(), theirs: theirs.into() };
     let cases = [
-        (
-            Message::OtherVersion { version: 9 },
-            Refusal::Version { ours: crate::replication::message::VERSION, theirs: 9 },
-        ),
+        (Message::OtherVersion { version: 9 }, Refusal::Version { ours: crate::message::VERSION, theirs: 9 }),
         (other(|hello| hello.role = Role::Primary), Refusal::Role(Role::Primary)),
         (other(|hello| hello.vm = "wm".into()), Refusal::Vm(wanted("vm", "wm"))),
         (other(|hello| hello.cpu = "pcu".into()), Refusal::Cpu(wanted("cpu", "pcu"))),

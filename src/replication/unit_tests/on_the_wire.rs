@@ -1,9 +1,9 @@
 //! Encoding of messages: decoding returns the encoded message, and any other bytes give a message or a specific error.
 
-use crate::machine::execution_point::ExecutionPoint;
-use crate::replication::message::*;
-use crate::replication::{Identity, Method, ReleaseOn, Settings};
+use crate::message::*;
+use crate::{Identity, Method, ReleaseOn, Settings};
 use bytes::Bytes;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
 use proptest::prelude::*;
 
 fn names() -> impl Strategy<Value = Wanted> {

@@ -4,7 +4,7 @@ use crate::chain::config::Config;
 use crate::chain::manager::Proposal;
 
 /// See the module.
-pub(super) struct History {
+pub(super) struct ChainLogger {
     /// The name of the volume.
     name: String,
     /// How many copies it shall have.
@@ -15,9 +15,9 @@ pub(super) struct History {
     proposed: Option<Proposal>,
 }
 
-impl History {
+impl ChainLogger {
     pub fn new(name: &str, wanted: usize, chain: &Config) -> Self {
-        History { name: name.into(), wanted, epoch: chain.epoch, proposed: None }
+        ChainLogger { name: name.into(), wanted, epoch: chain.epoch, proposed: None }
     }
 
     pub fn on_proposal(&mut self, proposal: Proposal) {

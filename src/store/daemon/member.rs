@@ -12,7 +12,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::Shared;
 use super::commands::{Commands, Memory};
-use super::history::History;
+use super::history::ChainLogger;
 use crate::blocks::access::StoredVolume;
 use crate::blocks::error::StoreError;
 use crate::catalogue::{CatalogueError, Numbered, VolumeRecord};
@@ -74,7 +74,7 @@ pub struct Member {
     shared: Arc<Shared>,
     node: Node,
     manager: Manager,
-    history: History,
+    history: ChainLogger,
     /// An attempt to change the catalogue is under way.
     is_managing: bool,
     storage: Arc<StoredVolume>,
@@ -105,7 +105,7 @@ impl Member {
         let manager = Manager::on_node(shared.me, now, volume.nodes.clone(), PATIENCE_NS);
         let newest = shared.known.newest();
         let name = newest.catalogue.volumes.iter().find(|(_, listed)| listed.number == volume.number);
-        let history = History::new(name.map_or("", |(name, _)| name), volume.nodes.len(), &volume.chain);
+        let history = ChainLogger::new(name.map_or("", |(name, _)| name), volume.nodes.len(), &volume.chain);
         Ok(Member {
             number: volume.number,
             nodes: volume.nodes.clone(),

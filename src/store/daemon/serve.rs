@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use lockstep_accept::{Acceptor, patient};
+use lockstep_transport::accept::{Acceptor, with_write_timeout};
 use lockstep_transport::{Listener, Stream, program_version};
 use serde::Serialize;
 use tokio::io::{AsyncWrite, AsyncWriteExt, BufReader, split};
@@ -186,7 +186,7 @@ async fn write_answers(
     mut ready: mpsc::UnboundedReceiver<(Answer, Memory)>,
     writer: impl AsyncWrite,
 ) -> Result<(), FrameError> {
-    let mut writer = patient(writer);
+    let mut writer = with_write_timeout(writer);
     let mut buffer = Vec::new();
     // The memory of answers that are in the buffer.
     let mut memory = Vec::new();

@@ -16,12 +16,12 @@ pub struct Span {
 
 /// The generations of a log. Entries below its start may be missing here.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct History {
+pub struct Generations {
     /// In ascending order, both by generation and by number.
     spans: Vec<Span>,
 }
 
-impl History {
+impl Generations {
     /// The generation of the entry with this number, or the one that would write it next. `None`: nobody has written.
     pub fn generation_at(&self, entry: u64) -> Option<u64> {
         let after = self.spans.partition_point(|span| span.first <= entry);
@@ -29,10 +29,10 @@ impl History {
     }
 
     /// This history cut off at `end`, where `generation` goes on. Spans that end at or before `start` are left out.
-    pub fn continued(&self, start: u64, end: u64, generation: u64) -> History {
+    pub fn continued(&self, start: u64, end: u64, generation: u64) -> Generations {
         let mut spans: Vec<Span> = self.spans.iter().copied().filter(|span| span.first < end).collect();
         spans.push(Span { generation, first: end });
-        let mut history = History { spans };
+        let mut history = Generations { spans };
         history.forget_below(start);
         history
     }
@@ -49,7 +49,7 @@ impl History {
     }
 
     /// How far two logs with these histories are equal, if both have the entries from `from` to `end`.
-    pub fn agrees_until(&self, other: &History, from: u64, end: u64) -> u64 {
+    pub fn agrees_until(&self, other: &Generations, from: u64, end: u64) -> u64 {
         let mut at = from;
         while at < end && self.generation_at(at).is_some() && self.generation_at(at) == other.generation_at(at) {
             let later = self.spans.iter().chain(&other.spans).map(|span| span.first).filter(|first| *first > at);
@@ -65,25 +65,28 @@ impl History {
     }
 }
 
+#[doc(hidden)]
+pub use Generations as History;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn history(spans: &[(u64, u64)]) -> History {
-        History {
+    fn history(spans: &[(u64, u64)]) -> Generations {
+        Generations {
             spans: spans.iter().map(|(generation, first)| Span { generation: *generation, first: *first }).collect(),
         }
     }
 
     #[test]
     fn it_goes_on_where_it_was_cut_off_and_forgets_who_wrote_nothing_that_is_left() {
-        let log = History::default().continued(0, 0, 1);
+        let log = Generations::default().continued(0, 0, 1);
         assert_eq!(log, history(&[(1, 0)]));
         assert_eq!(log.continued(0, 7, 3), history(&[(1, 0), (3, 7)]));
         assert_eq!(log.continued(0, 7, 3).continued(0, 7, 4), history(&[(1, 0), (4, 7)]), "generation 3 wrote nothing");
         assert_eq!(log.continued(0, 7, 3).continued(8, 9, 5), history(&[(3, 7), (5, 9)]));
         assert_eq!([6, 7].map(|entry| log.continued(0, 7, 3).generation_at(entry)), [Some(1), Some(3)]);
-        assert_eq!(History::default().generation_at(5), None);
+        assert_eq!(Generations::default().generation_at(5), None);
     }
 
     #[test]
@@ -95,7 +98,7 @@ mod tests {
             (history(&[(1, 0), (3, 7)]), 12),
             (history(&[(3, 7), (5, 12)]), 0),
             (long.clone(), 20),
-            (History::default(), 0),
+            (Generations::default(), 0),
         ] {
             assert_eq!(
                 (long.agrees_until(&other, 0, 20), other.agrees_until(&long, 0, 20)),

@@ -7,24 +7,18 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use anyhow::Context;
-use lockstep_store::catalogue::Known;
-use lockstep_store::machine_log::NodeId;
-use lockstep_store::machine_log::archive::Archive;
-use lockstep_store::machine_log::client::LogAccess;
-use lockstep_store::machine_log::snapshots::{SnapshotError, SnapshotRecord};
-use lockstep_store::machine_log::writer::Settings;
 use tempfile::NamedTempFile;
-use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::stream;
-use crate::execution::captures::When;
-use crate::execution::file_log::Watch;
-use crate::host::snapshot_maker::{self, Snapshot};
-use crate::os::clock::wall_clock_ns;
-use crate::os::task;
+use super::archive::Archive;
+use super::client::LogAccess;
+use super::snapshots::SnapshotRecord;
+use super::writer::Settings;
+use super::{NodeId, Token};
+use crate::catalogue::Known;
+use crate::clock::wall_clock_ns;
 
 /// Time between two looks at the catalogue.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -46,11 +40,35 @@ pub struct Policy {
     pub archive: Option<Archive>,
 }
 
+/// Where in a log snapshots are due.
+#[derive(Clone, Copy, Debug)]
+pub enum Due {
+    /// Before this entry.
+    AtEntry(u64),
+    /// Each time the guest's clock has advanced so far.
+    Every(Duration),
+}
+
+/// Runs machines, which a storage node cannot do by itself.
+pub trait Replayer {
+    /// Replays the log from `newest` on for at most `limit`, and stores the snapshots that are due on the way. Returns
+    /// the number of the entry after the last one, and whether there was a snapshot. Sets `is_full` if a node has no
+    /// room for one.
+    fn replay(
+        &self,
+        access: &LogAccess,
+        newest: SnapshotRecord,
+        due: Due,
+        limit: Duration,
+        is_full: &Arc<AtomicBool>,
+    ) -> impl Future<Output = anyhow::Result<(u64, bool)>> + Send;
+}
+
 /// Makes snapshots of the logs that the storage node `me` keeps, one at a time, for ever.
 ///
 /// All nodes of a log do this, but not at the same time: the second waits until a snapshot of the first is overdue. Two
 /// of them do no harm, because a snapshot is the same on whichever node it is made.
-pub async fn keep(known: Known, me: NodeId, policy: Policy) {
+pub async fn keep(known: Known, me: NodeId, policy: Policy, replayer: impl Replayer) {
     let (mut looks, mut said) = (BTreeMap::<u64, Look>::new(), BTreeMap::<u64, String>::new());
     loop {
         sleep(PAUSE).await;
@@ -64,7 +82,8 @@ pub async fn keep(known: Known, me: NodeId, policy: Policy) {
             }
             last.at = Some(Instant::now());
             let Some(access) = LogAccess::open(&known, vm, Settings::default()) else { continue };
-            let problem = last.renew(vm, &access, rank as u32, &policy).await.err().map(|error| format!("{error:#}"));
+            let renewed = last.renew(vm, &access, rank as u32, &policy, &replayer).await;
+            let problem = renewed.err().map(|error| format!("{error:#}"));
             // The same problem may last for hours.
             match problem {
                 Some(text) if said.get(&log.number) != Some(&text) => {
@@ -92,7 +111,14 @@ struct Look {
 
 impl Look {
     /// Makes the snapshots of this log that are due, and archives and deletes old ones.
-    async fn renew(&mut self, vm: &str, access: &LogAccess, rank: u32, policy: &Policy) -> anyhow::Result<()> {
+    async fn renew(
+        &mut self,
+        vm: &str,
+        access: &LogAccess,
+        rank: u32,
+        policy: &Policy,
+        replayer: &impl Replayer,
+    ) -> anyhow::Result<()> {
         let snapshots = access.snapshots().await.context("no new snapshot")?;
         let newest = *snapshots.last().context("no new snapshot: there is no first one")?;
         let age = Duration::from_nanos(wall_clock_ns().saturating_sub(newest.wall_ns));
@@ -100,8 +126,8 @@ impl Look {
         let next = self.entries.max(newest.entry);
         let is_full = Arc::new(AtomicBool::new(false));
         let is_due = age >= policy.every * (1 + rank);
-        let made = if is_due && (self.sooner.is_some() || stream::has_entry(access, next).await?) {
-            self.make(access, newest, policy.every, &is_full).await.context("no new snapshot")
+        let made = if is_due && (self.sooner.is_some() || has_entry(access, next).await?) {
+            self.make(access, newest, policy.every, &is_full, replayer).await.context("no new snapshot")
         } else {
             Ok(())
         };
@@ -151,7 +177,7 @@ impl Look {
         }
         let (policy, vm, access) = (policy.clone(), vm.to_owned(), access.clone());
         let (snapshots, old) = (snapshots.to_vec(), old.to_vec());
-        let storing = self.archiving.insert(task::spawn(async move {
+        let storing = self.archiving.insert(tokio::spawn(async move {
             let _turn = ARCHIVING.acquire().await;
             let Some(archive) = &policy.archive else { return Ok(()) };
             store_in(archive, &vm, &access, &snapshots, &old).await
@@ -169,14 +195,15 @@ impl Look {
         newest: SnapshotRecord,
         every: Duration,
         is_full: &Arc<AtomicBool>,
+        replayer: &impl Replayer,
     ) -> anyhow::Result<()> {
         // A busy machine may run as fast as it is replayed. The other logs have their turn, too.
         let (begun, limit) = (Instant::now(), every * 2);
-        let when = match self.sooner.take().filter(|entry| *entry > newest.entry) {
-            Some(entry) => When::Entry(entry),
-            None => When::Every { entries: u64::MAX, bytes: u64::MAX, clock_ns: every.as_nanos() as u64 },
+        let due = match self.sooner.take().filter(|entry| *entry > newest.entry) {
+            Some(entry) => Due::AtEntry(entry),
+            None => Due::Every(every),
         };
-        let (entries, has_stored) = make(access, newest, (when, limit), is_full).await?;
+        let (entries, has_stored) = replayer.replay(access, newest, due, limit, is_full).await?;
         self.entries = entries;
         if !has_stored && begun.elapsed() >= limit {
             // Otherwise a slow node would replay the same entries for ever.
@@ -186,34 +213,10 @@ impl Look {
     }
 }
 
-/// Replays the log from `newest` on for a limited time, and stores snapshots on the way. Returns the number of the
-/// entry after the last one, and whether there was a snapshot. Sets `is_full` if a node has no room for one.
-async fn make(
-    access: &LogAccess,
-    newest: SnapshotRecord,
-    (when, limit): (When, Duration),
-    is_full: &Arc<AtomicBool>,
-) -> anyhow::Result<(u64, bool)> {
-    let file = NamedTempFile::new()?;
-    let reader = stream::open(access, &newest, file.path(), Some(limit)).await?;
-    let (watch, access, runtime) = (Arc::new(Watch::default()), access.clone(), Handle::current());
-    let (is_full, has_stored) = (is_full.clone(), Arc::new(AtomicBool::new(false)));
-    let stores = has_stored.clone();
-    let each = move |snapshot: Snapshot<'_>| {
-        let (file, moment) = (NamedTempFile::new()?, snapshot.moment);
-        snapshot.write(file.reopen()?)?;
-        let (entry, batch, skip_bytes) = (moment.entry, moment.frame, moment.skip_bytes);
-        let record = SnapshotRecord { entry, batch, skip_bytes, wall_ns: moment.wall_ns, bytes: 0 };
-        let stored = runtime.block_on(access.store_snapshot(record, file.path()));
-        is_full.fetch_or(stored.as_ref().is_err_and(SnapshotError::is_full), SeqCst);
-        stores.fetch_or(stored.is_ok(), SeqCst);
-        Ok(stored?)
-    };
-    let stops = StopsReplay(watch.clone());
-    let replay = move || snapshot_maker::make(reader, when, &watch, |_| (), each);
-    let replayed = tokio::task::spawn_blocking(replay).await.context("the replay of the log panicked")?;
-    drop(stops);
-    Ok((replayed?.to, has_stored.load(SeqCst)))
+/// Whether the log has durable entries from number `first` on.
+async fn has_entry(access: &LogAccess, first: u64) -> anyhow::Result<bool> {
+    let mut reader = access.read(Token::default(), &access.configuration().await?, first, u64::MAX);
+    Ok(reader.next_now().await?.is_some())
 }
 
 /// Archives the `old` ones of these snapshots, each with the entries up to the next one.
@@ -233,15 +236,6 @@ async fn store_in(
         }
     }
     Ok(())
-}
-
-/// Ends the replay of a task that is cancelled.
-struct StopsReplay(Arc<Watch>);
-
-impl Drop for StopsReplay {
-    fn drop(&mut self) {
-        self.0.abandon.store(true, SeqCst);
-    }
 }
 
 /// The entries of the snapshots that are not needed to go back by `history` from `now_ns`. `snapshots` are in order.

@@ -1,6 +1,6 @@
 //! The messages between writers, readers and nodes.
 
-use super::history::History;
+use super::history::Generations;
 use super::{Batch, MAX_BATCH_BYTES, NodeId, Token};
 use serde::{Deserialize, Serialize};
 
@@ -62,7 +62,7 @@ pub enum RequestBody {
         durable: u64,
         /// The log's history. Its newest generation is that of the token, or an earlier one while a recovery copies the
         /// log that it has found.
-        history: History,
+        history: Generations,
     },
     /// Store these entries, if they follow those that you have. Answer, to the writer: [`ReplyBody::Stored`].
     Append {
@@ -132,7 +132,7 @@ pub struct Extent {
     /// The number after that of the last entry.
     pub end: u64,
     /// Who wrote the entries. It may go on after `end`, if the node does not have everything yet.
-    pub history: History,
+    pub history: Generations,
 }
 
 impl Extent {

@@ -21,6 +21,7 @@
 //! | [`archive`] | keeps old snapshots and entries in an object store |
 //! | [`upkeep`] | drops old entries, and replaces lost nodes |
 //! | [`snapshots`] | stores snapshots of the machine on the same nodes |
+//! | [`keeper`] | has those snapshots made when they are due, and archives or deletes old ones |
 
 #[cfg(feature = "node")]
 pub mod archive;
@@ -33,6 +34,7 @@ pub mod configuration;
 #[cfg(feature = "node")]
 pub mod files;
 pub mod history;
+pub mod keeper;
 pub mod message;
 pub mod node;
 pub mod reader;

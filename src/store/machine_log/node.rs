@@ -2,7 +2,7 @@
 //!
 //! Its log has no holes. Entries that do not follow the last one are dropped, and the writer has the missing ones sent.
 
-use super::history::History;
+use super::history::Generations;
 use super::message::{Extent, Reply, ReplyBody, Request, RequestBody};
 use super::{Batch, NodeId, Token};
 use serde::{Deserialize, Serialize};
@@ -207,7 +207,7 @@ impl Node {
         self.begun.is_some_and(|(begun, _)| begun == token)
     }
 
-    fn on_begin(&mut self, from: Peer, token: Token, start: u64, history: History, out: &mut Vec<Action>) {
+    fn on_begin(&mut self, from: Peer, token: Token, start: u64, history: Generations, out: &mut Vec<Action>) {
         let log = &self.state.log;
         let start = start.max(log.start);
         let end = match log.end < start {
@@ -305,7 +305,7 @@ mod tests {
 
     #[test]
     fn the_log_of_an_earlier_epoch_is_not_that_of_the_next_one() {
-        let log = Extent { start: 0, end: 9, history: History::default().continued(0, 0, 1) };
+        let log = Extent { start: 0, end: 9, history: Generations::default().continued(0, 0, 1) };
         let begin = RequestBody::Begin { start: 0, durable: 4, history: log.history.clone() };
         let mut node = Node::new(NodeState { fence: Token { epoch: 1, generation: 1 }, generation: 1, log });
         // The recovery of generation 2 has this log copied. It goes on in another epoch, perhaps with another log.

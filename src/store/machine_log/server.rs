@@ -13,8 +13,8 @@ use super::snapshots::server::SnapshotServer;
 use super::{Addresses, Batch, MESSAGE_BYTES, NodeId};
 use crate::link::{Link, Outgoing};
 use crate::wire::{Caller, FrameError, put, read};
-use lockstep_accept::patient;
 use lockstep_transport::Stream;
+use lockstep_transport::accept::with_write_timeout;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::future::poll_fn;
@@ -311,7 +311,7 @@ async fn now<T>(mut future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
 }
 
 async fn write_replies(mut ready: mpsc::Receiver<(Reply, Memory)>, writer: impl AsyncWrite) -> Result<(), ServeError> {
-    let mut writer = patient(writer);
+    let mut writer = with_write_timeout(writer);
     let mut buffer = Vec::new();
     // The memory of replies that are in the buffer.
     let mut taken = Vec::new();

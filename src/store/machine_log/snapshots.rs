@@ -12,7 +12,7 @@ pub(super) mod server;
 use super::NodeId;
 use crate::wire::{FrameError, put, read};
 use bytes::Bytes;
-use lockstep_accept::{TAKING_TIME, patient};
+use lockstep_transport::accept::{TAKING_TIME, with_write_timeout};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::time::Duration;
@@ -171,7 +171,7 @@ impl Content {
 
 /// Sends the content of a snapshot.
 async fn send(mut content: Content, writer: impl AsyncWrite) -> Result<(), TransferError> {
-    let (mut writer, mut frame) = (patient(writer), Vec::new());
+    let (mut writer, mut frame) = (with_write_timeout(writer), Vec::new());
     while let Some(piece) = content.next().await? {
         frame.clear();
         put(&mut frame, &piece);

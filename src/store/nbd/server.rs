@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use lockstep_accept::{Acceptor, TAKING_TIME, patient};
+use lockstep_transport::accept::{Acceptor, TAKING_TIME, with_write_timeout};
 use lockstep_transport::{Service, Stream};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -122,7 +122,7 @@ impl<V: Volume> Connection<V> {
     async fn run(self) {
         let (reader, writer) = tokio::io::split(self.stream);
         let (replies, ready) = mpsc::unbounded_channel();
-        let writing = write_replies(ready, patient(writer));
+        let writing = write_replies(ready, with_write_timeout(writer));
         tokio::pin!(writing);
         let ended = tokio::select! {
             // Requests in flight run to their end, whatever becomes of the connection.

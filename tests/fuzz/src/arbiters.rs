@@ -1,11 +1,11 @@
 //! What arbiters and their clients send to each other.
 
 use bytes::Bytes;
+use lockstep_arbiter::register::from_text;
 use lockstep_ensemble::log::entry;
 use lockstep_ensemble::peer::message::{Hello, Join, PreVote, Who, read_append};
 use lockstep_ensemble::tree::Tree;
 use lockstep_ensemble::wire::request::{self, Connect};
-use lockstep_protocol::arbiter::register::from_text;
 
 /// A client's stream: a frame with its greeting, then frames with requests.
 pub fn zookeeper_server(bytes: &[u8]) {

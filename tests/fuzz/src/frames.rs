@@ -9,7 +9,7 @@ use lockstep_machine::log::boot::decode_boot;
 use lockstep_machine::log::file::{LogReader, StateFrame};
 use lockstep_machine::log::frame::{self, FrameKind, HEADER_BYTES};
 use lockstep_machine::log::stream::EntryStream;
-use lockstep_protocol::replication::message::Message;
+use lockstep_replication::message::Message;
 
 use crate::wait;
 

@@ -9,8 +9,8 @@
 use std::collections::BTreeMap;
 
 use crate::versioned_file::{self, Calls, Files, How, InjectedBug, Result_};
-use lockstep_protocol::arbiter::register::RegisterFile;
-use lockstep_protocol::arbiter::{Arbiter, Claim, Verdict};
+use lockstep_arbiter::register::RegisterFile;
+use lockstep_arbiter::{Arbiter, Claim, Verdict};
 use stateright::{Checker, Model, Property};
 
 const VM: &str = "vm";

@@ -10,7 +10,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use lockstep_protocol::versioned_file::Directory;
+use lockstep_arbiter::versioned_file::Directory;
 use stateright::{Checker, HasDiscoveries, Model, Path};
 
 /// The result of a call.

@@ -4,8 +4,8 @@
 use super::{ConsoleBuffer, Inner};
 use crate::console::history::Read;
 use crate::console::input::InputError;
-use crate::console::wire::{Attach, Attached, Ended, NotLive, Refusal, Start};
-use crate::os::clock::boot_clock_ns;
+use crate::console_port::wire::{Attach, Attached, Ended, NotLive, Refusal, Start};
+use lockstep_machine::os::clock::boot_clock_ns;
 
 /// An attached connection. To be returned to [`ConsoleBuffer::detach`].
 #[derive(Debug, PartialEq, Eq)]

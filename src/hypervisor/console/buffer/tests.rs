@@ -1,5 +1,5 @@
 use super::*;
-use crate::console::wire::{Attach, NotLive, Refusal, Start};
+use crate::console_port::wire::{Attach, NotLive, Refusal, Start};
 
 fn attach(session: u64, generation: u64) -> Attach {
     Attach { session, start: Start::At(0), unacknowledged: 0, sent: 0, born: u64::MAX, search: 1, generation }

@@ -2,7 +2,7 @@
 
 use super::{CLIENT_SILENCE_MAX, ConnectionError, KEEP_ALIVE, Requester, Shared, answer_control, answer_status};
 use crate::console::buffer::{Attachment, Step};
-use crate::console::wire::{Attached, ClientMessage, DATA_MAX, Reader, ServerMessage};
+use crate::console_port::wire::{Attached, ClientMessage, DATA_MAX, Reader, ServerMessage};
 use std::pin::pin;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;

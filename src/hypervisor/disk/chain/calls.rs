@@ -8,9 +8,9 @@ use std::time::Duration;
 use lockstep_store::nbd::remote::Unreachable;
 
 use super::lock;
-use crate::arbiter::ensemble::Io;
-use crate::os::clock::boot_clock_ns;
-use crate::os::task;
+use lockstep_arbiter::ensemble::Io;
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_machine::os::task;
 
 /// The time between two looks at the time-out, which may change during a call.
 const POLL: Duration = Duration::from_millis(100);

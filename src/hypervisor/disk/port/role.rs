@@ -8,7 +8,7 @@ use crate::disk::DiskError;
 use crate::disk::engine::{Flaw, State, Unpublished};
 use crate::disk::metadata::{ImageMetadata, ImageRole, hex, random};
 use crate::disk::spec::Mode;
-use crate::replication::output_gate::{Gated, OutputGate, Protection};
+use lockstep_replication::output_gate::{Gated, OutputGate, Protection};
 
 impl DiskPort {
     /// Primary: checks the image against `register`, the generation that the arbiter has for this VM. Fails if the VM

@@ -2,8 +2,8 @@
 
 use super::{Comparison, Logged, OwnRead, Queue, State};
 use crate::disk::spec::Mode;
-use crate::machine::blocks::{Completion, Completions, MAX_COUNT, MAX_REQUEST, Operation, Outcome};
-use crate::replication::output_gate::Protection;
+use lockstep_machine::machine::blocks::{Completion, Completions, MAX_COUNT, MAX_REQUEST, Operation, Outcome};
+use lockstep_replication::output_gate::Protection;
 
 impl Queue {
     /// Whether the backup makes the reads of this entry by itself.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Logged, Queue, State};
 use crate::disk::spec::Mode;
-use crate::machine::blocks::{Operation, Outcome, Request};
+use lockstep_machine::machine::blocks::{Operation, Outcome, Request};
 
 impl Queue {
     /// This host runs the machine now. Requests in flight continue in order.

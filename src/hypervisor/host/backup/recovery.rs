@@ -8,11 +8,11 @@ use tempfile::NamedTempFile;
 use super::Driver;
 use crate::host::HostError;
 use crate::host::machine_log::{MachineLogError, News};
-use crate::log::file::LogReader;
-use crate::machine::Tracking;
 use crate::migration::snapshot;
-use crate::os::clock::boot_clock_ns;
-use crate::replication::input::Input;
+use lockstep_machine::log::file::LogReader;
+use lockstep_machine::machine::Tracking;
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_replication::input::Input;
 
 impl Driver<'_> {
     /// Handles news of the machine log.

@@ -4,12 +4,12 @@ use super::{Driver, STATE_RETRY};
 use crate::host::HostError;
 use crate::host::guest::Guest;
 use crate::host::incoming::Incoming;
-use crate::log::stream::EntryStream;
-use crate::machine::Machine;
 use crate::migration::state::GuestState;
 use crate::migration::target::{Checkpoint, RestoreError};
-use crate::os::clock::boot_clock_ns;
-use crate::replication::input::Input;
+use lockstep_machine::log::stream::EntryStream;
+use lockstep_machine::machine::Machine;
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_replication::input::Input;
 
 impl Driver<'_> {
     /// The state has been received completely.

@@ -6,9 +6,9 @@ use lockstep_store::machine_log::catalogue::CreateError;
 use lockstep_store::machine_log::client::Gone;
 use lockstep_store::machine_log::snapshots::SnapshotError;
 
-use crate::arbiter::ArbiterError;
-use crate::log::file::LogError;
-use crate::log::stream::StreamError;
+use lockstep_arbiter::ArbiterError;
+use lockstep_machine::log::file::LogError;
+use lockstep_machine::log::stream::StreamError;
 
 /// Why the machine log cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -5,8 +5,18 @@
 //! also gets the newest snapshot.
 
 mod error;
-pub mod keeper;
+pub mod replayer;
 pub mod stream;
+
+#[doc(hidden)]
+pub mod keeper {
+    pub use lockstep_store::machine_log::keeper::Policy;
+    use lockstep_store::machine_log::{NodeId, keeper};
+
+    pub async fn keep(known: super::Known, me: NodeId, policy: Policy) {
+        keeper::keep(known, me, policy, super::replayer::KvmReplayer).await;
+    }
+}
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -25,14 +35,14 @@ use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::arbiter::catalogue;
-use crate::arbiter::uri::ArbiterUri;
-use crate::console::status::{LogNodePart, LogNodeStatus, LogStatus};
-use crate::log::file::LogWriter;
-use crate::machine::snapshot::Boot;
-use crate::os::clock::wall_clock_ns;
-use crate::os::task;
-use crate::replication::ReleaseOn;
+use crate::status::{LogNodePart, LogNodeStatus, LogStatus};
+use lockstep_arbiter::catalogue;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_machine::log::file::LogWriter;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_machine::os::task;
+use lockstep_replication::ReleaseOn;
 
 pub use error::MachineLogError;
 

@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 use super::MachineLogError;
-use crate::log::file::LogReader;
-use crate::log::frame::{self, FrameKind};
-use crate::os::task;
+use lockstep_machine::log::file::LogReader;
+use lockstep_machine::log::frame::{self, FrameKind};
+use lockstep_machine::os::task;
 
 /// Batches that wait for the reader.
 const BATCHES: usize = 16;
@@ -45,6 +45,7 @@ impl Read for Entries {
 }
 
 /// Whether the log has durable entries from number `first` on.
+#[doc(hidden)]
 pub async fn has_entry(access: &LogAccess, first: u64) -> Result<bool, MachineLogError> {
     let mut reader = access.read(Token::default(), &access.configuration().await?, first, u64::MAX);
     Ok(reader.next_now().await?.is_some())

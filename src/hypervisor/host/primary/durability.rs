@@ -6,9 +6,9 @@ use lockstep_store::machine_log::client::Progress;
 use super::Driver;
 use crate::host::HostError;
 use crate::host::machine_log::{HostLog, News};
-use crate::replication::common::Replica;
-use crate::replication::input::Input;
-use crate::replication::phase::Phase;
+use lockstep_replication::common::Replica;
+use lockstep_replication::input::Input;
+use lockstep_replication::phase::Phase;
 
 impl Driver<'_> {
     /// Handles news of the machine log.

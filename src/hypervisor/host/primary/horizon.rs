@@ -9,9 +9,9 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::Driver;
 use crate::host::guest::Recording;
 use crate::host::{HORIZON_EVERY, HostError};
-use crate::replication::common::Replica;
-use crate::replication::input::Input;
-use crate::replication::phase::Phase;
+use lockstep_replication::common::Replica;
+use lockstep_replication::input::Input;
+use lockstep_replication::phase::Phase;
 
 /// Two timers that take turns, so that one of them is always set. If a timer is set that ends before all others, tokio
 /// interrupts its own wait, and each horizon would cost two more system calls.

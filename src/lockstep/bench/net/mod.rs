@@ -18,10 +18,10 @@ use super::floor::{self, Messages};
 use super::report::{Row, Target};
 use super::statistics::median;
 use super::window::{Window, of};
-use crate::replication::Method;
 use crate::testbed::pair::{Alone, Pair, Vm, ensure_protected, hear};
 use crate::testbed::process::Process;
 use crate::testbed::site::{Site, Visit};
+use lockstep_replication::Method;
 use redis::{Native, READY, REDIS, requests_for};
 
 pub const NAME: &str = "net";

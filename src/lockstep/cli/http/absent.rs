@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::arbiter::SharedValue;
-use crate::arbiter::zookeeper::Sessions;
+use lockstep_arbiter::SharedValue;
+use lockstep_arbiter::zookeeper::Sessions;
 
 /// No options.
 #[derive(Clone, Debug, Default, clap::Args)]

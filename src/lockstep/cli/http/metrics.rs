@@ -8,8 +8,8 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
-use crate::cluster::view::Vm;
-use crate::console::status::{Role, Status};
+use lockstep_cluster::view::Vm;
+use lockstep_hypervisor::status::{Role, Status};
 
 /// The type of the text that [`Metrics::text`] returns.
 pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
@@ -188,7 +188,7 @@ pub fn of_replica(metrics: &mut Metrics, status: &Status) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::console::status::LogKindStatus;
+    use lockstep_hypervisor::status::LogKindStatus;
 
     #[test]
     fn metrics_are_as_prometheus_reads_them() {

@@ -19,22 +19,22 @@ use hyper::http::uri::Authority;
 use tokio::net::TcpListener;
 
 pub use self::metrics::Metrics;
-use self::server::Site;
+use self::server::Content;
 pub use self::source::Source;
 use self::source::{Data, Latest};
 use super::cluster::SIDE_PATIENCE;
 use super::listen;
-use crate::arbiter::SharedValue;
-use crate::arbiter::zookeeper::Sessions;
-use crate::cluster::figures;
-use crate::cluster::follow::Following;
-use crate::cluster::view::View;
-use crate::console::control;
-use crate::console::status::{Role, Status};
-use crate::os::confinement::{ThreadKind, confine_thread};
-use crate::os::task::AnyFuture;
 use crate::process::runtime;
-use crate::replication::phase::Phase;
+use lockstep_arbiter::SharedValue;
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_cluster::figures;
+use lockstep_cluster::follow::Following;
+use lockstep_cluster::view::View;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::{Role, Status};
+use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
+use lockstep_machine::os::task::AnyFuture;
+use lockstep_replication::phase::Phase;
 
 /// The option of every daemon.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -79,7 +79,7 @@ impl HttpArgs {
         let own = control.clone();
         let report = move || -> AnyFuture<Report> {
             let control = own.clone();
-            Box::pin(async move { of_replica(control::status(&control, SIDE_PATIENCE).await) })
+            Box::pin(async move { of_replica(request::status(&control, SIDE_PATIENCE).await) })
         };
         self.serve(|| Source::Machine { control, events }, Box::new(report)).await
     }
@@ -105,7 +105,7 @@ impl HttpArgs {
         let name = address.parse::<Authority>().map(|address| address.host().to_owned()).unwrap_or_default();
         let names = vec!["localhost".into(), nix::unistd::gethostname()?.to_string_lossy().into_owned(), name];
         note!("web page at http://{}/", listener.local_addr()?);
-        let site = Arc::new(Site { data: Data::of(source()), report, reported: Latest::default(), names });
+        let site = Arc::new(Content { data: Data::of(source()), report, reported: Latest::default(), names });
         let runtime = runtime()?;
         let serve = move || {
             // `run` and `record` start this thread before the process as a whole has limits.
@@ -123,7 +123,7 @@ impl HttpArgs {
 }
 
 /// The report of a replica.
-fn of_replica(status: Result<Status, control::RequestError>) -> Report {
+fn of_replica(status: Result<Status, request::RequestError>) -> Report {
     let mut metrics = Metrics::default();
     let ready = match &status {
         Ok(status) => {

@@ -15,7 +15,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use lockstep_accept::Acceptor;
+use lockstep_transport::accept::Acceptor;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -23,9 +23,9 @@ use tokio::time::timeout;
 
 use super::source::{Data, Latest};
 use super::{Report, Reporter, metrics};
-use crate::arbiter::names::unescape;
 use crate::cli::operate;
-use crate::os::task;
+use lockstep_arbiter::names::unescape;
+use lockstep_machine::os::task;
 
 /// The most requests at a time.
 const REQUESTS: usize = 64;
@@ -44,7 +44,7 @@ const NOT_HERE: &str = "the web page changes VMs only for its own host: use a tu
 const JSON: &str = "application/json";
 
 /// What is served.
-pub struct Site {
+pub struct Content {
     /// The VMs and hosts.
     pub data: Data,
     /// Makes the daemon's report about itself.
@@ -58,7 +58,7 @@ pub struct Site {
 type Answer = Response<Full<Bytes>>;
 
 /// Serves until the process ends.
-pub async fn serve(listener: TcpListener, site: Arc<Site>) {
+pub async fn serve(listener: TcpListener, site: Arc<Content>) {
     let places = Arc::new(Semaphore::new(REQUESTS));
     let mut acceptor = Acceptor::new("the web page");
     loop {
@@ -114,7 +114,7 @@ fn unavailable(error: String) -> Refused {
     (StatusCode::SERVICE_UNAVAILABLE, error)
 }
 
-impl Site {
+impl Content {
     async fn reported(&self) -> (Result<(), String>, String) {
         let report = async {
             let Report { ready, metrics } = (self.report)().await;
@@ -125,7 +125,7 @@ impl Site {
 }
 
 /// `may_act`: the client may change something.
-async fn answer(site: &Site, request: &Request<Incoming>, may_act: bool) -> Answer {
+async fn answer(site: &Content, request: &Request<Incoming>, may_act: bool) -> Answer {
     let answered = match check(request.method(), request.headers(), &site.names) {
         Ok(()) if may_act || is_read(request.method()) => route(site, request.method(), request.uri().path()).await,
         Ok(()) => Err((StatusCode::FORBIDDEN, NOT_HERE.into())),
@@ -159,7 +159,7 @@ fn check(method: &Method, headers: &HeaderMap, names: &[String]) -> Result<(), R
     Ok(())
 }
 
-async fn route(site: &Site, method: &Method, path: &str) -> Result<Answer, Refused> {
+async fn route(site: &Content, method: &Method, path: &str) -> Result<Answer, Refused> {
     let parts: Vec<String> = path.split('/').skip(1).map(unescape).collect();
     let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
     let acts = matches!(parts[..], ["api", "vms", _, "switch" | "stop"]);

@@ -9,19 +9,19 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::arbiter::uri::ArbiterUri;
-use crate::arbiter::zookeeper::{Sessions, value};
-use crate::arbiter::{Claim, SharedValue};
 use crate::cli::cluster::{ClusterArgs, SIDE_PATIENCE, host_json, vm_json};
 use crate::cli::events::event_json;
-use crate::cluster::figures::{self, Figures};
-use crate::cluster::follow::Following;
-use crate::cluster::history::History;
-use crate::cluster::paths::Paths;
-use crate::cluster::records::Side;
-use crate::cluster::view::{View, Vm};
-use crate::console::control;
-use crate::console::status::{RegisterStatus, Role, Status};
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_arbiter::zookeeper::{Sessions, value};
+use lockstep_arbiter::{Claim, SharedValue};
+use lockstep_cluster::figures::{self, Figures};
+use lockstep_cluster::follow::Following;
+use lockstep_cluster::history::RecentEvents;
+use lockstep_cluster::paths::Paths;
+use lockstep_cluster::records::Side;
+use lockstep_cluster::view::{View, Vm};
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::{RegisterStatus, Role, Status};
 
 /// An answer is used again for this long.
 const FRESH: Duration = Duration::from_millis(200);
@@ -123,12 +123,12 @@ impl Source {
 
 /// The VM of the replica at `address`. That replica knows the address of the other one.
 async fn machine(address: &str) -> anyhow::Result<Overview> {
-    let own = control::status(address, SIDE_PATIENCE).await?;
+    let own = request::status(address, SIDE_PATIENCE).await?;
     let (name, peer) = (own.vm.clone(), own.peer_control.clone());
     let register = register(&own);
     let mut statuses = vec![(address.to_owned(), own)];
     if let Some(peer) = peer
-        && let Ok(status) = control::status(&peer, SIDE_PATIENCE).await
+        && let Ok(status) = request::status(&peer, SIDE_PATIENCE).await
         && status.vm == name
     {
         statuses.push((peer, status));
@@ -191,7 +191,7 @@ impl Data {
     pub async fn events(&self, vm: &str) -> Result<Value, String> {
         let read = async {
             let Some(events) = self.source.events(vm) else { return anyhow::Ok(json!([])) };
-            let read = tokio::task::spawn_blocking(move || History::read(&*events));
+            let read = tokio::task::spawn_blocking(move || RecentEvents::read(&*events));
             let (_, history) = read.await.context("the history's reader")??;
             Ok(history.events.iter().map(event_json).collect())
         };

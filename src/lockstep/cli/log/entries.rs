@@ -6,11 +6,11 @@ use serde_json::Value;
 
 use super::Choice;
 use super::json::entry_json;
-use crate::log::describe::{Kind, describe};
-use crate::log::entry::{Body, Entry};
-use crate::log::summary::ASSUMED_TICK_HZ;
-use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::snapshot::Boot;
+use lockstep_machine::log::describe::{Kind, describe};
+use lockstep_machine::log::entry::{Body, Entry};
+use lockstep_machine::log::summary::ASSUMED_TICK_HZ;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::snapshot::Boot;
 
 /// Prints entries as they are read.
 pub struct Printer<W: Write> {

@@ -2,11 +2,11 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::log::describe::host_name_part;
-use crate::log::entry::{Answer, Body, Entry};
-use crate::machine::blocks::{Completion, Outcome};
-use crate::machine::digest::{Digest, REGISTER_NAMES};
-use crate::machine::interface::EndReason;
+use lockstep_machine::log::describe::host_name_part;
+use lockstep_machine::log::entry::{Answer, Body, Entry};
+use lockstep_machine::machine::blocks::{Completion, Outcome};
+use lockstep_machine::machine::digest::{Digest, REGISTER_NAMES};
+use lockstep_machine::machine::interface::EndReason;
 
 fn completion_json(completion: &Completion) -> Value {
     let id = completion.id;

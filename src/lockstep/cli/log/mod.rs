@@ -16,11 +16,11 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 
 use self::entries::Printer;
 use super::files::Overwrite;
-use crate::log::describe::Kind;
-use crate::log::file::{Ending, LogError, LogReader};
-use crate::machine::snapshot::{Boot, NicConfig};
-use crate::migration::snapshot;
-use crate::output;
+use lockstep_hypervisor::migration::snapshot;
+use lockstep_hypervisor::output;
+use lockstep_machine::log::describe::Kind;
+use lockstep_machine::log::file::{Ending, LogError, LogReader};
+use lockstep_machine::machine::snapshot::{Boot, NicConfig};
 
 /// Show the contents of a log: every answer and event that went into the guest, and a checksum of each output.
 ///

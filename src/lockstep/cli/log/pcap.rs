@@ -12,11 +12,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use anyhow::Context;
 
 use crate::cli::replay::until_signal;
-use crate::execution::{Backends, Network};
-use crate::host::replay::{Listener, open, replay_from};
-use crate::log::entry::{Body, Entry};
-use crate::machine::packets::{HEADER, Packets};
-use crate::net::pcap::PcapWriter;
+use lockstep_hypervisor::execution::{Backends, Network};
+use lockstep_hypervisor::host::replay::{Listener, open, replay_from};
+use lockstep_hypervisor::net::pcap::PcapWriter;
+use lockstep_machine::log::entry::{Body, Entry};
+use lockstep_machine::machine::packets::{HEADER, Packets};
 
 /// The packets found so far.
 struct Extract<W> {

@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 use super::entries::Clock;
 use super::{LogArgs, incomplete};
 use crate::cli::files::replace;
-use crate::host::replay::open;
-use crate::log::describe::details;
-use crate::log::entry::Entry;
-use crate::log::file::{Ending, LogReader};
-use crate::migration::snapshot;
+use lockstep_hypervisor::host::replay::open;
+use lockstep_hypervisor::migration::snapshot;
+use lockstep_machine::log::describe::details;
+use lockstep_machine::log::entry::Entry;
+use lockstep_machine::log::file::{Ending, LogReader};
 
 /// The page, with `LOG` in place of the data.
 const PAGE: &str = include_str!("picture.html");

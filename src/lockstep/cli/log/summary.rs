@@ -5,10 +5,10 @@ use std::io::{self, Read, Write};
 use serde_json::{Map, Value, json};
 
 use super::{headline, incomplete, mac, start};
-use crate::log::describe::Kind;
-use crate::log::file::{Ending, LogReader};
-use crate::log::summary::{Basis, Rate, Summary, Traffic};
-use crate::migration::state::GuestState;
+use lockstep_hypervisor::migration::state::GuestState;
+use lockstep_machine::log::describe::Kind;
+use lockstep_machine::log::file::{Ending, LogReader};
+use lockstep_machine::log::summary::{Basis, Rate, Summary, Traffic};
 
 /// Prints the statistics; `json`: as JSON, for programs.
 pub fn show<R: Read>(
@@ -119,7 +119,7 @@ fn rate_basis(rate: &Rate) -> String {
     match rate.basis {
         Basis::Clock => format!("over {seconds:.3} s of guest time, from boot to the last clock read"),
         Basis::Ticks => {
-            format!("over {seconds:.3} s, if the ticks came at {} Hz", crate::log::summary::ASSUMED_TICK_HZ)
+            format!("over {seconds:.3} s, if the ticks came at {} Hz", lockstep_machine::log::summary::ASSUMED_TICK_HZ)
         }
     }
 }

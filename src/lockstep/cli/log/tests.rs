@@ -2,13 +2,13 @@ use clap::Parser;
 use serde_json::{Map, Value, json};
 
 use super::*;
-use crate::log::entry::{Answer, Body, Entry};
-use crate::log::file::LogWriter;
-use crate::machine::blocks::{Completion, Outcome};
-use crate::machine::digest::{Digest, REGISTER_NAMES};
-use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::interface::{ConsoleInput, Control, EndReason};
-use crate::machine::packets::{HEADER, Packets};
+use lockstep_machine::log::entry::{Answer, Body, Entry};
+use lockstep_machine::log::file::LogWriter;
+use lockstep_machine::machine::blocks::{Completion, Outcome};
+use lockstep_machine::machine::digest::{Digest, REGISTER_NAMES};
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{ConsoleInput, Control, EndReason};
+use lockstep_machine::machine::packets::{HEADER, Packets};
 
 #[derive(Parser)]
 struct Cli {
@@ -45,7 +45,7 @@ fn log(close: bool) -> Vec<u8> {
         system: 2,
         fpu: 3,
         devices: 4,
-        pages: vec![crate::machine::digest::PageCheck { page: 5, check: 6 }],
+        pages: vec![lockstep_machine::machine::digest::PageCheck { page: 5, check: 6 }],
     };
     let completions = [(2, Outcome::Read(vec![9; 512])), (0, Outcome::Failed)];
     let completions = completions.map(|(id, outcome)| Completion { id, outcome }).to_vec();

@@ -9,10 +9,10 @@ use anyhow::Context;
 use super::entries::Printer;
 use super::{LogArgs, begin};
 use crate::cli::replay::until_signal;
-use crate::execution::Backends;
-use crate::execution::file_log::Watch;
-use crate::host::replay::{Listener, open, replay_from};
-use crate::log::entry::Entry;
+use lockstep_hypervisor::execution::Backends;
+use lockstep_hypervisor::execution::file_log::Watch;
+use lockstep_hypervisor::host::replay::{Listener, open, replay_from};
+use lockstep_machine::log::entry::Entry;
 
 /// Prints each entry as soon as its output is known.
 struct TextPrinter<W: Write> {

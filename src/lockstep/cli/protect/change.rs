@@ -8,11 +8,11 @@ use anyhow::{Context, bail, ensure};
 use super::ProtectArgs;
 use crate::cli::linux_args::{LinuxArgs, check_memory};
 use crate::cli::protection;
-use crate::cluster::spec::{Card, Guest, Log, Spec};
-use crate::disk::spec::DiskSpec;
 use crate::guest;
-use crate::net::spec::NetSpec;
-use crate::replication::{ReleaseOn, Settings};
+use lockstep_cluster::spec::{Card, Guest, Log, Spec};
+use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_hypervisor::net::spec::NetSpec;
+use lockstep_replication::{ReleaseOn, Settings};
 
 /// The default memory of a Linux program, in MiB.
 const LINUX_MIB: u64 = 1024;

@@ -9,8 +9,8 @@ use ratatui::widgets::{Block, Borders, Cell, Paragraph, Row, Table};
 
 use super::screen::{COLUMNS, Column, Focus, Screen};
 use crate::cli::cluster::{Room, backups, lag, memory, runs_on, status_of};
-use crate::cluster::view::{Condition, Vm};
-use crate::console::status::duration;
+use lockstep_cluster::view::{Condition, Vm};
+use lockstep_hypervisor::status::duration;
 
 /// Lines of the box with details of the selected VM.
 const DETAIL: u16 = 6;
@@ -231,7 +231,7 @@ fn draw_hosts(frame: &mut Frame, screen: &mut Screen, area: Rect) {
 mod tests {
     use super::super::screen::tests::{cluster, screen};
     use super::*;
-    use crate::console::status::VolumeStatus;
+    use lockstep_hypervisor::status::VolumeStatus;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 

@@ -22,13 +22,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use self::screen::{Request, Screen};
 use super::cluster::{self, ClusterArgs, SIDE_PATIENCE};
-use crate::arbiter::zookeeper::Sessions;
-use crate::cluster::figures::{self, Figures};
-use crate::cluster::follow::{Following, ViewResult};
-use crate::cluster::view::View;
-use crate::os::task;
 use crate::process::Signals;
 use crate::process::runtime;
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_cluster::figures::{self, Figures};
+use lockstep_cluster::follow::{Following, ViewResult};
+use lockstep_cluster::view::View;
+use lockstep_machine::os::task;
 
 /// Watch the hosts and VMs of a cluster, live.
 ///

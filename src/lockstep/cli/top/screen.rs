@@ -7,9 +7,9 @@ use ratatui::crossterm::event::{KeyCode, KeyModifiers};
 use ratatui::widgets::TableState;
 
 use crate::cli::cluster::{Room, backups, lag, runs_on, status_of};
-use crate::cluster::figures::Figures;
-use crate::cluster::view::{View, Vm};
-use crate::console::status::Status;
+use lockstep_cluster::figures::Figures;
+use lockstep_cluster::view::{View, Vm};
+use lockstep_hypervisor::status::Status;
 
 /// The columns by which the VMs can be sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -220,11 +220,11 @@ impl Screen {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::arbiter::Claim;
-    use crate::cluster::records::{Host, Side, VERSION};
-    use crate::cluster::view::HostView;
-    use crate::console::status::Role;
-    use crate::replication::phase::Phase;
+    use lockstep_arbiter::Claim;
+    use lockstep_cluster::records::{Host, Side, VERSION};
+    use lockstep_cluster::view::HostView;
+    use lockstep_hypervisor::status::Role;
+    use lockstep_replication::phase::Phase;
 
     /// A cluster of five VMs, and the answers of their hosts.
     pub fn cluster() -> (View, Figures) {

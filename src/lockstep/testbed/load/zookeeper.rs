@@ -7,12 +7,12 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::os::task;
 use bytes::{Buf, BytesMut};
 use lockstep_ensemble::tree::acl;
 use lockstep_ensemble::wire::jute::{Reader, Write};
 use lockstep_ensemble::wire::request::op;
 use lockstep_ensemble::wire::stat::write_acl;
+use lockstep_machine::os::task;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;

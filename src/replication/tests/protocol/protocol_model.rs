@@ -22,9 +22,9 @@ use crate::model::actions::{Action, Ending, InjectedBug, Start};
 use crate::model::machine::Machine;
 use crate::model::state::State;
 use crate::model::{A, B, ENTRIES, ONCE, Pair, STEP};
-use lockstep_protocol::replication::claim::{Answer, Question};
-use lockstep_protocol::replication::common::Replica;
-use lockstep_protocol::replication::{StopReason, backup, primary};
+use lockstep_replication::claim::{Answer, Question};
+use lockstep_replication::common::Replica;
+use lockstep_replication::{StopReason, backup, primary};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
 fn stopped_as_loser(machine: &Machine) -> bool {

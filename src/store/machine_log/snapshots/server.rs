@@ -6,7 +6,7 @@ use super::{Content, Refusal, SnapshotFile, SnapshotRequest, TransferError, rece
 use crate::machine_log::files::{FilesError, logs};
 use crate::machine_log::{Addresses, NodeId};
 use crate::wire::{FrameError, put};
-use lockstep_accept::patient;
+use lockstep_transport::accept::with_write_timeout;
 use serde::Serialize;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -203,5 +203,5 @@ async fn store(
 async fn tell(writer: &mut (impl AsyncWrite + Unpin), answer: &impl Serialize) -> Result<(), FrameError> {
     let mut frame = Vec::new();
     put(&mut frame, answer);
-    Ok(patient(writer).write_all(&frame).await?)
+    Ok(with_write_timeout(writer).write_all(&frame).await?)
 }

@@ -11,7 +11,7 @@ fn replicas(nodes: [u64; 3]) -> Replicas {
 
 /// A writer in generation 1, to whose beginning these nodes have replied.
 fn writer(nodes: &[u64]) -> Writer {
-    let history = crate::machine_log::history::History::default().continued(0, 0, 1);
+    let history = crate::machine_log::history::Generations::default().continued(0, 0, 1);
     let configuration = Arc::new(Configuration::first(replicas([0, 1, 2])).claimed_by(1));
     let mut writer = Writer::new(configuration, Extent { start: 0, end: 0, history }, SETTINGS);
     assert_eq!(sent(&on(&mut writer, 0, Input::Start)), ["Begin 0", "Begin 1", "Begin 2"]);

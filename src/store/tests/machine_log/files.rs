@@ -1,7 +1,7 @@
 //! Tests that a node's files return what was stable, whatever happens to the host, and that damage is found.
 
 use lockstep_store::machine_log::files::{FilesError, LogFiles};
-use lockstep_store::machine_log::history::History;
+use lockstep_store::machine_log::history::Generations;
 use lockstep_store::machine_log::message::Extent;
 use lockstep_store::machine_log::node::{NodeState, Record};
 use lockstep_store::machine_log::{Batch, Token};
@@ -15,7 +15,7 @@ fn batch(first: u64, fill: u8) -> Batch {
 }
 
 fn state(generation: u64, start: u64, end: u64) -> NodeState {
-    let history = History::default().continued(0, 0, 1).continued(start, end, generation);
+    let history = Generations::default().continued(0, 0, 1).continued(start, end, generation);
     NodeState { fence: Token { epoch: 1, generation }, generation, log: Extent { start, end, history } }
 }
 

@@ -2,13 +2,13 @@
 //! after the other writes. Nothing that was durable is missing afterwards.
 
 use super::simulated::Rng;
-use lockstep_accept::Acceptor;
 use lockstep_store::machine_log::client::{ConfigurationRegister, LogAccess, MachineLog, Progress, RegisterError};
 use lockstep_store::machine_log::configuration::{Configuration, Member, Replicas};
 use lockstep_store::machine_log::server::Logs;
 use lockstep_store::machine_log::writer::Settings;
 use lockstep_store::machine_log::{Addresses, NodeId};
 use lockstep_store::wire::{Caller, Hello, read};
+use lockstep_transport::accept::Acceptor;
 use lockstep_transport::{Listener, Service};
 use std::fs;
 use std::os::unix::fs::FileExt;

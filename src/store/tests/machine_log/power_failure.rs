@@ -5,7 +5,7 @@
 
 use super::simulated::Rng;
 use lockstep_store::machine_log::files::LogFiles;
-use lockstep_store::machine_log::history::History;
+use lockstep_store::machine_log::history::Generations;
 use lockstep_store::machine_log::message::Extent;
 use lockstep_store::machine_log::node::{NodeState, Record};
 use lockstep_store::machine_log::{Batch, Token};
@@ -78,7 +78,7 @@ impl Node {
 
     /// A new beginning of the log, or of a generation that cuts it off.
     fn change(&mut self, generation: u64, start: u64, end: u64) {
-        let history = History::default().continued(0, 0, 1).continued(start, end, generation);
+        let history = Generations::default().continued(0, 0, 1).continued(start, end, generation);
         let log = Extent { start, end, history };
         self.state = NodeState { fence: Token { epoch: generation, generation }, generation, log };
         self.batches.retain(|batch| batch.end() <= end);

@@ -1,7 +1,7 @@
 //! The model's actions, its start states, and the bugs that can be injected.
 
 use super::Side;
-use lockstep_protocol::replication::message::Envelope;
+use lockstep_replication::message::Envelope;
 
 /// Bugs that can be injected to test the properties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 use super::Side;
 use super::actions::InjectedBug;
 use super::state::State;
-use lockstep_protocol::arbiter::Claim;
-use lockstep_protocol::replication::claim::{Answer, Question};
+use lockstep_arbiter::Claim;
+use lockstep_replication::claim::{Answer, Question};
 
 /// A generation, its winner, and the host that shares it.
 pub type Won = (u64, Side, Option<Side>);

@@ -2,12 +2,12 @@
 
 use super::Side;
 use super::actions::{InjectedBug, Item};
-use lockstep_protocol::replication::backup::{self, Backup};
-use lockstep_protocol::replication::claim::{Answer, Question};
-use lockstep_protocol::replication::common::{Replica, ReplicaCommon};
-use lockstep_protocol::replication::message::Envelope;
-use lockstep_protocol::replication::output_gate::HeldOutputs;
-use lockstep_protocol::replication::primary::{self, Primary};
+use lockstep_replication::backup::{self, Backup};
+use lockstep_replication::claim::{Answer, Question};
+use lockstep_replication::common::{Replica, ReplicaCommon};
+use lockstep_replication::message::Envelope;
+use lockstep_replication::output_gate::HeldOutputs;
+use lockstep_replication::primary::{self, Primary};
 use std::collections::VecDeque;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

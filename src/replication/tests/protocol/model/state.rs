@@ -5,13 +5,13 @@ use super::arbiter::{Won, number};
 use super::machine::{Host, Machine};
 use super::{A, B, Side, TIMEOUT};
 use bytes::Bytes;
-use lockstep_protocol::replication::backup::Backup;
-use lockstep_protocol::replication::claim::{Answer, Question};
-use lockstep_protocol::replication::common::Replica;
-use lockstep_protocol::replication::input::Input;
-use lockstep_protocol::replication::message::{Envelope, Message};
-use lockstep_protocol::replication::primary::{self, Primary};
-use lockstep_protocol::replication::{Identity, Settings};
+use lockstep_replication::backup::Backup;
+use lockstep_replication::claim::{Answer, Question};
+use lockstep_replication::common::Replica;
+use lockstep_replication::input::Input;
+use lockstep_replication::message::{Envelope, Message};
+use lockstep_replication::primary::{self, Primary};
+use lockstep_replication::{Identity, Settings};
 
 mod driver;
 

@@ -2,7 +2,7 @@
 
 use super::Side;
 use super::world::{A, B, Event, HEAL, In, MS, Own, World};
-use lockstep_protocol::replication::{Settings, primary};
+use lockstep_replication::{Settings, primary};
 
 impl World {
     pub(super) fn strike(&mut self) {

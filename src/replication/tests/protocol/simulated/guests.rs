@@ -3,8 +3,8 @@
 use super::world::{A, B, MS, Own, US, World};
 use super::{Broken, Entry, Side};
 use lockstep_machine::machine::execution_point::ExecutionPoint;
-use lockstep_protocol::replication::input::Input;
-use lockstep_protocol::replication::{backup, primary};
+use lockstep_replication::input::Input;
+use lockstep_replication::{backup, primary};
 
 impl World {
     /// Runs the guest for a while.

@@ -3,13 +3,13 @@
 use super::process::Machine;
 use super::world::{A, Event, In, InjectedBug, MS, Own, US, World};
 use super::{Broken, Entry, Guest, Side};
-use lockstep_protocol::replication::claim::Answer;
-use lockstep_protocol::replication::common::Replica;
-use lockstep_protocol::replication::input::Input;
-use lockstep_protocol::replication::lease::Lease;
-use lockstep_protocol::replication::message::{Envelope, Head, Kind, Message, Refusal};
-use lockstep_protocol::replication::output_gate::HeldOutputs;
-use lockstep_protocol::replication::{Settings, StopReason, Suspicion, backup, primary};
+use lockstep_replication::claim::Answer;
+use lockstep_replication::common::Replica;
+use lockstep_replication::input::Input;
+use lockstep_replication::lease::Lease;
+use lockstep_replication::message::{Envelope, Head, Kind, Message, Refusal};
+use lockstep_replication::output_gate::HeldOutputs;
+use lockstep_replication::{Settings, StopReason, Suspicion, backup, primary};
 
 impl World {
     pub(super) fn deliver(&mut self, side: Side, input: In) {

@@ -2,11 +2,11 @@
 
 use super::world::In;
 use super::{Entry, Guest};
-use lockstep_protocol::replication::backup::{self, Backup};
-use lockstep_protocol::replication::common::{Replica, ReplicaCommon};
-use lockstep_protocol::replication::message::Message;
-use lockstep_protocol::replication::output_gate::HeldOutputs;
-use lockstep_protocol::replication::primary::{self, Primary};
+use lockstep_replication::backup::{self, Backup};
+use lockstep_replication::common::{Replica, ReplicaCommon};
+use lockstep_replication::message::Message;
+use lockstep_replication::output_gate::HeldOutputs;
+use lockstep_replication::primary::{self, Primary};
 use std::collections::VecDeque;
 
 #[allow(clippy::large_enum_variant, reason = "there are two of them")]

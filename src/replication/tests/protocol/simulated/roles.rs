@@ -3,10 +3,10 @@
 use super::process::Machine;
 use super::world::{In, InjectedBug, MS, Own, US, World};
 use super::{Broken, Side};
-use lockstep_protocol::replication::input::Input;
-use lockstep_protocol::replication::message::Message;
-use lockstep_protocol::replication::phase::Phase;
-use lockstep_protocol::replication::{Method, backup, primary};
+use lockstep_replication::input::Input;
+use lockstep_replication::message::Message;
+use lockstep_replication::phase::Phase;
+use lockstep_replication::{Method, backup, primary};
 
 impl World {
     // ---- a new backup ----

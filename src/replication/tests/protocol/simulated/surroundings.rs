@@ -3,11 +3,11 @@
 use super::process::Machine;
 use super::world::{Event, In, InjectedBug, Item, MS, Own, Won, World};
 use super::{Broken, Side};
-use lockstep_protocol::arbiter::Claim;
-use lockstep_protocol::arbiter::standing::Standing;
-use lockstep_protocol::replication::claim::{Answer, Question};
-use lockstep_protocol::replication::message::{Envelope, Message};
-use lockstep_protocol::replication::primary;
+use lockstep_arbiter::Claim;
+use lockstep_arbiter::standing::Standing;
+use lockstep_replication::claim::{Answer, Question};
+use lockstep_replication::message::{Envelope, Message};
+use lockstep_replication::primary;
 
 impl World {
     // ---- the network ----

@@ -3,13 +3,13 @@
 
 use super::process::{Machine, Process};
 use super::{Broken, Checker, Entry, Guest, Rng, Side};
-use lockstep_protocol::arbiter::Claim;
-use lockstep_protocol::replication::backup::Backup;
-use lockstep_protocol::replication::claim::{Answer, Question};
-use lockstep_protocol::replication::input::Input;
-use lockstep_protocol::replication::message::Head;
-use lockstep_protocol::replication::primary::Primary;
-use lockstep_protocol::replication::{Identity, Method, Settings};
+use lockstep_arbiter::Claim;
+use lockstep_replication::backup::Backup;
+use lockstep_replication::claim::{Answer, Question};
+use lockstep_replication::input::Input;
+use lockstep_replication::message::Head;
+use lockstep_replication::primary::Primary;
+use lockstep_replication::{Identity, Method, Settings};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 

@@ -7,7 +7,7 @@ use super::disk::Machine;
 use super::host::{Host, Role};
 use super::{Broken, InjectedBug, Rng};
 use lockstep_store::machine_log::configuration::{Configuration, Member, Replicas};
-use lockstep_store::machine_log::history::History;
+use lockstep_store::machine_log::history::Generations;
 use lockstep_store::machine_log::message::{Reply, ReplyBody, Request, RequestBody};
 use lockstep_store::machine_log::node::{self, Peer, Record};
 use lockstep_store::machine_log::reader::{self, Reader};
@@ -400,7 +400,7 @@ impl World {
         if self.plant == InjectedBug::LongestLog
             && let ReplyBody::Sealed(log) = &mut reply.body
         {
-            log.history = History::default().continued(0, 0, 1);
+            log.history = Generations::default().continued(0, 0, 1);
         }
         if self.plant == InjectedBug::ReadTooFew && matches!(reply.body, ReplyBody::Sealed(_)) {
             // The same reply counts for another node, too.

@@ -1,14 +1,14 @@
 //! Passes inputs to the hosts' state machines, and does what they say.
 
 use bytes::Bytes;
-use lockstep_protocol::replication::Suspicion;
-use lockstep_protocol::replication::backup;
-use lockstep_protocol::replication::common::Replica;
-use lockstep_protocol::replication::input::Input;
-use lockstep_protocol::replication::lease::Lease;
-use lockstep_protocol::replication::message::{Envelope, Message};
-use lockstep_protocol::replication::output_gate::HeldOutputs;
-use lockstep_protocol::replication::primary;
+use lockstep_replication::Suspicion;
+use lockstep_replication::backup;
+use lockstep_replication::common::Replica;
+use lockstep_replication::input::Input;
+use lockstep_replication::lease::Lease;
+use lockstep_replication::message::{Envelope, Message};
+use lockstep_replication::output_gate::HeldOutputs;
+use lockstep_replication::primary;
 
 use super::{InjectedBug, Item, Machine, State};
 use crate::model::{A, Side, TIMEOUT};

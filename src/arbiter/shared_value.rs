@@ -1,0 +1,14 @@
+//! A value at the arbiter that all hosts read and change by compare-and-set.
+
+/// An error of the arbiter.
+pub type SharedValueError = Box<dyn std::error::Error + Send + Sync>;
+
+/// One value that all hosts share. Calls may block for seconds.
+pub trait SharedValue: Send + Sync + 'static {
+    /// The newest value and its number, from 1. `None`: there is none.
+    fn read(&self) -> Result<Option<(u64, Vec<u8>)>, SharedValueError>;
+
+    /// Sets value `number` durably, if the newest one has the number before it. `false`: it has another one. After an
+    /// error, the value may or may not be set.
+    fn set(&self, number: u64, value: &[u8]) -> Result<bool, SharedValueError>;
+}

@@ -1,0 +1,50 @@
+//! What a host implements to answer requests.
+
+use std::net::SocketAddr;
+
+use tokio::sync::{mpsc, oneshot};
+
+use crate::console_port::wire::{Answer, Command};
+use crate::status::Status;
+
+/// Answers requests about the machine. Its methods run on the server's thread and must not block.
+pub trait ControlHandler: Send + Sync {
+    /// The status of this host and its machine.
+    fn status(&self) -> Status;
+    /// Executes `command` for the client `requester`.
+    fn command(&self, command: Command, requester: &Requester) -> Result<Pending, ControlError>;
+    /// Takes a snapshot for the client `requester`. Returns the frames of a log that starts from it. If the last one is
+    /// not a close frame, the snapshot failed.
+    fn snapshot(&self, _requester: &Requester) -> Result<mpsc::Receiver<Vec<u8>>, ControlError> {
+        Err(ControlError::NotPossible("this host takes no snapshots"))
+    }
+}
+
+/// The result of a command.
+pub enum Pending {
+    /// The command is being executed. The text describes what is being done.
+    Done(String),
+    /// The answer will come later.
+    Later(oneshot::Receiver<Answer>),
+}
+
+/// The client at the other end of a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Requester {
+    /// Where the connection comes from.
+    pub address: SocketAddr,
+}
+
+/// Why a command is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ControlError {
+    /// Only the live host can do it.
+    #[error("this host does not run the machine; ask {}", .0.as_deref().unwrap_or("the other host"))]
+    NotLive(Option<String>),
+    /// The guest has ended already.
+    #[error("the guest has ended already")]
+    Ended,
+    /// It is not possible now or on this host; the reason.
+    #[error("{0}")]
+    NotPossible(&'static str),
+}

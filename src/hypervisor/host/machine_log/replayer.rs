@@ -1,0 +1,65 @@
+//! Replays machine logs for a storage node, which keeps the snapshots that result.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+use anyhow::Context;
+use lockstep_store::machine_log::client::LogAccess;
+use lockstep_store::machine_log::keeper::{Due, Replayer};
+use lockstep_store::machine_log::snapshots::{SnapshotError, SnapshotRecord};
+use tempfile::NamedTempFile;
+use tokio::runtime::Handle;
+
+use super::stream;
+use crate::execution::captures::When;
+use crate::execution::file_log::Watch;
+use crate::host::snapshot_maker::{self, Snapshot};
+
+/// Replays on this host's KVM.
+pub struct KvmReplayer;
+
+impl Replayer for KvmReplayer {
+    async fn replay(
+        &self,
+        access: &LogAccess,
+        newest: SnapshotRecord,
+        due: Due,
+        limit: Duration,
+        is_full: &Arc<AtomicBool>,
+    ) -> anyhow::Result<(u64, bool)> {
+        let when = match due {
+            Due::AtEntry(entry) => When::Entry(entry),
+            Due::Every(time) => When::Every { entries: u64::MAX, bytes: u64::MAX, clock_ns: time.as_nanos() as u64 },
+        };
+        let file = NamedTempFile::new()?;
+        let reader = stream::open(access, &newest, file.path(), Some(limit)).await?;
+        let (watch, access, runtime) = (Arc::new(Watch::default()), access.clone(), Handle::current());
+        let (is_full, has_stored) = (is_full.clone(), Arc::new(AtomicBool::new(false)));
+        let stores = has_stored.clone();
+        let each = move |snapshot: Snapshot<'_>| {
+            let (file, moment) = (NamedTempFile::new()?, snapshot.moment);
+            snapshot.write(file.reopen()?)?;
+            let (entry, batch, skip_bytes) = (moment.entry, moment.frame, moment.skip_bytes);
+            let record = SnapshotRecord { entry, batch, skip_bytes, wall_ns: moment.wall_ns, bytes: 0 };
+            let stored = runtime.block_on(access.store_snapshot(record, file.path()));
+            is_full.fetch_or(stored.as_ref().is_err_and(SnapshotError::is_full), SeqCst);
+            stores.fetch_or(stored.is_ok(), SeqCst);
+            Ok(stored?)
+        };
+        let stops = StopsReplay(watch.clone());
+        let replay = move || snapshot_maker::make(reader, when, &watch, |_| (), each);
+        let replayed = tokio::task::spawn_blocking(replay).await.context("the replay of the log panicked")?;
+        drop(stops);
+        Ok((replayed?.to, has_stored.load(SeqCst)))
+    }
+}
+
+/// Ends the replay of a task that is cancelled.
+struct StopsReplay(Arc<Watch>);
+
+impl Drop for StopsReplay {
+    fn drop(&mut self) {
+        self.0.abandon.store(true, SeqCst);
+    }
+}
