@@ -23,15 +23,15 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
+use lockstep_machine::os::priority::set_realtime_priority;
+use lockstep_machine::os::task::{self, Runtime};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::ArbiterError;
-use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
-use lockstep_machine::os::priority::set_realtime_priority;
-use lockstep_machine::os::task::{self, Runtime};
 
 /// How long a request may take. It is a little less than the protocol waits for an arbiter, so that the caller still
 /// gets the reason for a failure.

@@ -19,19 +19,19 @@ use hyper::body::Bytes;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper_util::rt::TokioIo;
+use lockstep_machine::os::task;
 use lockstep_transport::Service;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use value::Value;
 
 use super::ensemble::{Ensemble, Health, Io, Server, Silence, Trouble};
 use super::register::{Flaw, from_text, to_text};
 use super::standing::{Standing, check_claim, check_vm, gone};
 use super::uri::{ArbiterUri, Credentials, EnsembleUri};
 use super::{Arbiter, ArbiterError, Claim, SharedValue, Verdict, names};
-use lockstep_machine::os::task;
-use value::Value;
 
 /// Time limit for connecting.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(1);

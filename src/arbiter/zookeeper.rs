@@ -19,6 +19,7 @@ pub mod value;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_machine::os::task;
 use lockstep_transport::Service;
 use tokio::net::lookup_host;
 use tokio::runtime::Handle;
@@ -31,7 +32,6 @@ use super::register::{from_text, to_text};
 use super::standing::{Standing, check_claim, check_vm, gone};
 use super::uri::{Address, ArbiterUri, Credentials, EnsembleUri};
 use super::{Arbiter, ArbiterError, Claim, SharedValue, Verdict, names};
-use lockstep_machine::os::task;
 
 /// The session time-out that lockstep asks for. Its own arbiters grant it; ZooKeeper grants no less than twice its tick
 /// (4 s by default). The ephemeral nodes of a process disappear this long after its last message, so this is also the

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::Status;
+use lockstep_machine::os::task;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::view::View;
-use lockstep_hypervisor::control::request;
-use lockstep_hypervisor::status::Status;
-use lockstep_machine::os::task;
 
 /// How many replicas are asked at the same time. Each needs a connection.
 const AT_ONCE: usize = 64;

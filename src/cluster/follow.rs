@@ -8,6 +8,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_arbiter::ensemble::{PATIENCE, Server};
+use lockstep_arbiter::zookeeper::{Session, Sessions};
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_machine::os::task;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -17,10 +21,6 @@ use super::ClusterError;
 use super::paths::Paths;
 use super::tree::Tree;
 use super::view::View;
-use lockstep_arbiter::ensemble::{PATIENCE, Server};
-use lockstep_arbiter::zookeeper::{Session, Sessions};
-use lockstep_machine::os::clock::boot_clock_ns;
-use lockstep_machine::os::task;
 
 /// How often everything is read again, even if the watches report no change.
 const READ_EVERY: Duration = Duration::from_secs(10);

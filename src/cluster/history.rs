@@ -4,11 +4,11 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
+use lockstep_arbiter::SharedValue;
+use lockstep_hypervisor::host::events::Event;
 use serde::{Deserialize, Serialize};
 
 use super::records::{Document, MAX_BYTES, RecordError, VERSION};
-use lockstep_arbiter::SharedValue;
-use lockstep_hypervisor::host::events::Event;
 
 /// How many events are kept.
 pub const KEPT: usize = 64;

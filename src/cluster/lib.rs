@@ -53,9 +53,8 @@ pub mod versions;
 pub mod view;
 pub mod write;
 
-use zookeeper_client as zk;
-
 use lockstep_arbiter::ArbiterError;
+use zookeeper_client as zk;
 
 /// Why the state of a cluster cannot be read or changed.
 #[derive(Debug, thiserror::Error)]

@@ -7,6 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_arbiter::ensemble::Server;
+use lockstep_arbiter::zookeeper::{Session, Sessions};
+use lockstep_machine::os::task;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -14,9 +17,6 @@ use zookeeper_client as zk;
 
 use super::paths::{node_of, second_node_of};
 use super::records::Record;
-use lockstep_arbiter::ensemble::Server;
-use lockstep_arbiter::zookeeper::{Session, Sessions};
-use lockstep_machine::os::task;
 
 /// Time limit for one request, before another server is asked.
 const PATIENCE: Duration = Duration::from_millis(1000);

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use lockstep_hypervisor::status::{Role, VolumeStatus};
+use lockstep_replication::phase::Phase;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::process::Process;
-use lockstep_hypervisor::status::{Role, VolumeStatus};
-use lockstep_replication::phase::Phase;
 
 /// The version of the records that this program writes, and the newest that it reads.
 pub const VERSION: u32 = 1;

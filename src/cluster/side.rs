@@ -3,17 +3,17 @@
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
 
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_hypervisor::host::control::{HostControl, Summary};
+use lockstep_hypervisor::status::Role;
+use lockstep_machine::os::task;
+use lockstep_replication::phase::Phase;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::paths::Paths;
 use super::publish::Publication;
 use super::records::{Side, VERSION};
-use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_hypervisor::host::control::{HostControl, Summary};
-use lockstep_hypervisor::status::Role;
-use lockstep_machine::os::task;
-use lockstep_replication::phase::Phase;
 
 /// A replica that is to be listed in the cluster.
 pub struct Entry {

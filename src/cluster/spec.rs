@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lockstep_replication::{Method, ReleaseOn};
 use serde::{Deserialize, Serialize};
 
 use super::records::{Document, VERSION};
-use lockstep_replication::{Method, ReleaseOn};
 
 /// A VM that the cluster's agents run and protect.
 ///

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use lockstep_arbiter::zookeeper::{Session, Sessions};
 use zookeeper_client as zk;
 
 use super::ClusterError;
 use super::paths::{Paths, vm_of};
-use lockstep_arbiter::zookeeper::{Session, Sessions};
 
 /// A node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -2,6 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use lockstep_arbiter::Claim;
+use lockstep_arbiter::register::from_text;
+use lockstep_arbiter::zookeeper::{Session, Sessions};
+use lockstep_hypervisor::status::{Role, VolumeStatus};
+use lockstep_replication::phase::Phase;
 use serde::Serialize;
 
 use super::ClusterError;
@@ -10,11 +15,6 @@ use super::placement::Placement;
 use super::records::{Document, Host, Side};
 use super::spec::Spec;
 use super::tree::Tree;
-use lockstep_arbiter::Claim;
-use lockstep_arbiter::register::from_text;
-use lockstep_arbiter::zookeeper::{Session, Sessions};
-use lockstep_hypervisor::status::{Role, VolumeStatus};
-use lockstep_replication::phase::Phase;
 
 /// The hosts and VMs of a cluster.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -6,6 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_arbiter::ensemble::{PATIENCE, Server};
+use lockstep_arbiter::register::from_text;
+use lockstep_arbiter::zookeeper::{Session, Sessions};
 use tokio::time::{Instant, timeout};
 use zookeeper_client as zk;
 
@@ -15,9 +18,6 @@ use super::placement::Placement;
 use super::records::Document;
 use super::spec::Spec;
 use super::view::Vm;
-use lockstep_arbiter::ensemble::{PATIENCE, Server};
-use lockstep_arbiter::register::from_text;
-use lockstep_arbiter::zookeeper::{Session, Sessions};
 
 /// Time limit for one request to one server.
 const EACH: Duration = Duration::from_millis(600);

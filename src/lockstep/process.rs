@@ -10,15 +10,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use anyhow::Context;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use nix::sys::signal::{SIGHUP, SIGINT, SIGTERM, SigSet, SigmaskHow};
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::{Instant, timeout};
-
 use lockstep_hypervisor::console::terminal;
 use lockstep_hypervisor::host::control::HostControl;
 use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
 use lockstep_machine::os::task::{self, Runtime};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::{SIGHUP, SIGINT, SIGTERM, SigSet, SigmaskHow};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::{Instant, timeout};
 
 /// A single-threaded runtime for a command that uses the network.
 pub fn runtime() -> anyhow::Result<Runtime> {

@@ -16,7 +16,7 @@ fn sources(directory: &Path, found: &mut Vec<PathBuf>) {
         let path = entry.path();
         let name = entry.file_name().to_string_lossy().into_owned();
         if path.is_dir() {
-            if name != "tests" {
+            if !name.ends_with("tests") {
                 sources(&path, found);
             }
         } else if name.ends_with(".rs") && !name.ends_with("tests.rs") {
@@ -41,6 +41,25 @@ fn modules<'a>(library: &'a str, place: &Path) -> Vec<&'a str> {
 }
 
 #[test]
+fn other_crates_are_called_by_their_own_names() {
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    for directory in fs::read_dir(src).expect("the crates").flatten().map(|entry| entry.path()) {
+        let Ok(library) = fs::read_to_string(directory.join("lib.rs")) else { continue };
+        let is_own = |name: &str| directory.join(name).exists() || directory.join(format!("{name}.rs")).exists();
+        let mut files = Vec::new();
+        sources(&directory, &mut files);
+        for file in files {
+            for import in code(&file).split("crate::").skip(1) {
+                let name: String =
+                    import.chars().take_while(|letter| letter.is_lowercase() || *letter == '_').collect();
+                let is_module = import[name.len()..].starts_with("::") && library.contains(&name);
+                assert!(!is_module || is_own(&name), "{} imports crate::{name}", file.display());
+            }
+        }
+    }
+}
+
+#[test]
 fn imports_go_up_only() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let library = |place: &Path| fs::read_to_string(place.join("lib.rs")).expect("a library's root");
@@ -58,7 +77,10 @@ fn imports_go_up_only() {
                 wrong.push(format!("lockstep-{layer} uses lockstep-{above}"));
             }
         }
-        places.push(root.join("src").join(layer));
+        // These crates have their modules in layers as well.
+        if ["machine", "hypervisor"].contains(layer) {
+            places.push(root.join("src").join(layer));
+        }
     }
     places.push(root.join("src/lockstep"));
 

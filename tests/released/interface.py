@@ -89,8 +89,8 @@ class Survey:
 
     def commands(self, command: str = "") -> None:
         text = self.run(f"{command} --help")
-        listed = re.search(r"^Commands:\n(.*?)(\n\n|\Z)", text, re.M | re.S)
-        for name in re.findall(r"^  (\S+)", listed[1] if listed else "", re.M):
+        listed = re.findall(r"^Commands[^\n]*:\n(.*?)(?:\n\n|\Z)", text, re.M | re.S)
+        for name in re.findall(r"^  (\S+)", "\n".join(listed), re.M):
             if name != "help":
                 inner = f"{command} {name}".strip()
                 self.items.add(f"command {inner}")

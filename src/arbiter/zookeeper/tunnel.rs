@@ -6,13 +6,13 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::RawFd;
 
+use lockstep_machine::os::task;
 use lockstep_transport::Stream;
 use nix::sys::socket::{SockaddrIn, getpeername, getsockname};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
 use super::CONNECT_PATIENCE;
-use lockstep_machine::os::task;
 
 /// Returns an address for one connection of this process, which then leads to the other end of `server`.
 pub async fn open(mut server: Stream) -> io::Result<String> {

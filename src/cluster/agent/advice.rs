@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::ReleaseOn;
+
 use super::filter::{Fitting, Wanted};
 use super::times::{Times, boots, restart_pause_ns};
 use crate::spec::Spec;
 use crate::view::{View, Vm};
-use lockstep_hypervisor::status::Role;
-use lockstep_replication::ReleaseOn;
 
 fn list<'a>(hosts: impl IntoIterator<Item = &'a String>) -> String {
     let hosts: BTreeSet<&str> = hosts.into_iter().map(String::as_str).collect();

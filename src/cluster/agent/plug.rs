@@ -5,11 +5,10 @@
 
 use std::process::Stdio;
 
+use lockstep_hypervisor::net::tap;
 use nix::net::if_::InterfaceFlags;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
-
-use lockstep_hypervisor::net::tap;
 
 /// Why there is no TAP device.
 #[derive(Debug, thiserror::Error)]

@@ -12,6 +12,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use lockstep_arbiter::names::{escape, unescape};
+use lockstep_hypervisor::host::exit_report::{ExitReport, write_atomically};
+use lockstep_machine::os::task;
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 use tokio::sync::mpsc;
@@ -20,9 +23,6 @@ use tokio::time::Instant;
 use super::plug;
 use super::reconciler::{Here, Process as State, Started};
 use crate::process::Process;
-use lockstep_arbiter::names::{escape, unescape};
-use lockstep_hypervisor::host::exit_report::{ExitReport, write_atomically};
-use lockstep_machine::os::task;
 
 /// The files with the process of the host's storage node, and with its output.
 const NODE: &str = "storage.node";

@@ -3,14 +3,15 @@
 
 use std::collections::BTreeMap;
 
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::phase::Phase;
+
 use super::filter::{PlacementError, avoided};
 use super::times::{Times, boots};
 use crate::placement::Placement;
 use crate::records::{Failure, GuestEnd, Host, Side};
 use crate::spec::Spec;
 use crate::view::{View, Vm};
-use lockstep_hypervisor::status::Role;
-use lockstep_replication::phase::Phase;
 
 /// A process that an agent has started on its host.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,6 +11,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_arbiter::zookeeper::value::Value;
+use lockstep_hypervisor::console_port::wire::Command;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::host::events::{self, Event};
+use lockstep_hypervisor::output::wait::Wait;
+use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
+use lockstep_machine::os::task;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -28,15 +37,6 @@ use crate::publish::Publication;
 use crate::records::{Host, Side};
 use crate::view::View;
 use crate::write::{Placing, Writer, Written};
-use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_arbiter::zookeeper::value::Value;
-use lockstep_hypervisor::console_port::wire::Command;
-use lockstep_hypervisor::control::request;
-use lockstep_hypervisor::host::events::{self, Event};
-use lockstep_hypervisor::output::wait::Wait;
-use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
-use lockstep_machine::os::task;
 
 /// Time between two steps when nothing changes.
 const LOOK_EVERY: Duration = Duration::from_millis(100);

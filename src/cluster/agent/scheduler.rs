@@ -19,15 +19,16 @@
 
 use std::collections::BTreeSet;
 
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::ReleaseOn;
+use lockstep_replication::phase::Phase;
+
 use super::filter::{Fitting, Wanted};
 use super::times::{Times, boots, is_somewhere};
 use crate::placement::{Out, Placement, Why};
 use crate::records::{GuestEnd, Host, Side};
 use crate::spec::Spec;
 use crate::view::{View, Vm};
-use lockstep_hypervisor::status::Role;
-use lockstep_replication::ReleaseOn;
-use lockstep_replication::phase::Phase;
 
 /// An action for a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]

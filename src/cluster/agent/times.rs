@@ -4,11 +4,12 @@
 
 use std::collections::BTreeMap;
 
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::phase::Phase;
+
 use crate::placement::{Out, Placement};
 use crate::records::Side;
 use crate::view::{Condition, View, Vm};
-use lockstep_hypervisor::status::Role;
-use lockstep_replication::phase::Phase;
 
 /// Time limit for a chosen host to begin a transfer (or, if the guest is to boot, for its replica to be ready).
 pub const PATIENCE_NS: u64 = 3_000_000_000;

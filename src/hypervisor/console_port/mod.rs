@@ -9,7 +9,6 @@ use std::time::Duration;
 use lockstep_machine::log::frame::FrameError;
 use lockstep_transport::{Service, Stream};
 use tokio::io::{ReadHalf, WriteHalf};
-
 use wire::{Reader, Refusal, WireError};
 
 /// Why a host could not be used.

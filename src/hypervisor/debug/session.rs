@@ -13,6 +13,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use lockstep_machine::machine::Machine;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{EndReason, Halt};
 
 use super::snapshots::Snapshots;
 use crate::execution::Backends;
@@ -20,9 +23,6 @@ use crate::execution::file_log::{FileSource, Pause, Watch};
 use crate::execution::replayer::Replayer;
 use crate::host::replay::{Listener, Replayed, open};
 use crate::migration::snapshot;
-use lockstep_machine::machine::Machine;
-use lockstep_machine::machine::execution_point::ExecutionPoint;
-use lockstep_machine::machine::interface::{EndReason, Halt};
 
 /// Two entries of the auxiliary vector: its end, and the program's own first instruction, before which `ld.so` runs.
 const AT_NULL: u64 = 0;

@@ -5,14 +5,15 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::rc::Rc;
 
-use crate::execution::file_log::{FileSource, SourceBookmark};
-use crate::execution::replayer::{Replayer, Tally};
-use crate::migration::precopy::page_numbers;
 use lockstep_machine::machine::blank::Blank;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::pages::DirtyLog;
 use lockstep_machine::machine::safepoint::PAGE;
 use lockstep_machine::machine::{DebuggedState, Machine, Tracking};
+
+use crate::execution::file_log::{FileSource, SourceBookmark};
+use crate::execution::replayer::{Replayer, Tally};
+use crate::migration::precopy::page_numbers;
 
 /// The most snapshots that are kept.
 const MAX_SNAPSHOTS: usize = 64;

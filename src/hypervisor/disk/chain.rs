@@ -19,6 +19,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use lockstep_arbiter::catalogue;
+use lockstep_machine::machine::blocks::SECTOR;
+use lockstep_machine::os::task;
 use lockstep_store::catalogue::{Catalogue, CatalogueError, Known, Owner as Entry};
 use lockstep_store::chain::message::Refusal;
 use lockstep_store::client::{ChainVolume, refusal};
@@ -33,9 +36,6 @@ use super::metadata::{ImageMetadata, MetadataError, hex, random};
 use super::open::{Opened, Owner, with_faults};
 use super::spec::DiskSpec;
 use crate::status::VolumeStatus;
-use lockstep_arbiter::catalogue;
-use lockstep_machine::machine::blocks::SECTOR;
-use lockstep_machine::os::task;
 
 /// The time between two looks at the catalogue, which has the addresses of the nodes and the copies of the volume.
 const CATALOGUE_PAUSE: Duration = Duration::from_secs(2);

@@ -11,18 +11,18 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 use std::time::Duration;
 
-use super::copy::ToCopy;
-use super::fence::{Fencing, Right};
-use super::image::{Buffer, Image, ImageError};
-use super::metadata::{ImageMetadata, MetadataError};
-use super::queue::{Comparison, Job, Queue};
-use crate::status::DiskStatus;
 use lockstep_machine::machine::blocks::{Operation, Outcome};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
 use lockstep_machine::os::priority::set_realtime_priority;
 
+use super::copy::ToCopy;
+use super::fence::{Fencing, Right};
+use super::image::{Buffer, Image, ImageError};
+use super::metadata::{ImageMetadata, MetadataError};
 use super::port::Waker;
+use super::queue::{Comparison, Job, Queue};
+use crate::status::DiskStatus;
 
 /// How many threads carry out requests. The vCPU thread itself makes reads that need no waiting.
 const THREADS: usize = 4;

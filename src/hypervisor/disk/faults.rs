@@ -24,12 +24,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use lockstep_machine::machine::blocks::SECTOR;
 use lockstep_store::nbd::remote::Remote;
 use nix::libc;
 
 use super::medium::Medium;
 use crate::status::VolumeStatus;
-use lockstep_machine::machine::blocks::SECTOR;
 
 /// The faults and their probabilities (0 to 1).
 #[derive(Clone, Debug, Default, PartialEq)]

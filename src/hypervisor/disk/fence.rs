@@ -29,10 +29,10 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use lockstep_arbiter::versioned_file::{Directory, Folder, Published, Version, VersionedFile, VersionedFileError};
 use nix::libc;
 
 use super::metadata::{ImageMetadata, MAX_BYTES, MetadataError};
-use lockstep_arbiter::versioned_file::{Directory, Folder, Published, Version, VersionedFile, VersionedFileError};
 
 /// How often another host may publish first before this is an error. Fewer hosts than this go live at the same time.
 const ATTEMPTS: u32 = 8;

@@ -7,11 +7,11 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
+use lockstep_machine::machine::blocks::{MAX_REQUEST, Operation, Outcome};
 use lockstep_store::nbd::remote::{Remote, Unreachable};
 
 use super::medium::Medium;
 use crate::status::VolumeStatus;
-use lockstep_machine::machine::blocks::{MAX_REQUEST, Operation, Outcome};
 
 /// The largest block size that a medium may require, bytes.
 pub const MAX_ALIGN: u64 = 4096;

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use lockstep_machine::machine::blocks::SECTOR;
 use lockstep_store::nbd::remote::{Address, Remote};
 
 use super::DiskError;
@@ -9,7 +10,6 @@ use super::image::{Image, MAX_ALIGN};
 use super::medium::Medium;
 use super::open::{check_format, with_faults};
 use super::spec::DiskSpec;
-use lockstep_machine::machine::blocks::SECTOR;
 
 struct Export(Remote);
 

@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use lockstep_machine::machine::blocks::SECTOR;
+
 use super::DiskError;
 use super::faults::Faulty;
 use super::fence::{Fences, Fencing};
@@ -13,7 +15,6 @@ use super::lock::{self, Hold, Lock};
 use super::medium::{Medium, RawFile};
 use super::metadata::{ImageMetadata, ImageRole, MetadataError, random};
 use super::spec::{Cache, DiskSpec, Format, Mode, Remote};
-use lockstep_machine::machine::blocks::SECTOR;
 
 /// Who opens an image.
 #[derive(Clone, Copy, Debug)]

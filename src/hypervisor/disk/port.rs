@@ -19,6 +19,11 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use lockstep_machine::machine::blocks::{Completions, Operation, Outcome, Requests, SECTOR};
+use lockstep_machine::machine::snapshot::DiskConfig;
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_replication::output_gate::{Gated, OutputGate};
+
 use super::engine::{Flaw, Shared, State};
 use super::image::{Buffer, ImageError};
 use super::lock::Lock;
@@ -29,10 +34,6 @@ use super::spec::{DiskSpec, Mode};
 use super::{DiskError, Mismatch};
 use crate::execution::{Disk, DiskReplayError};
 use crate::status::DiskStatus;
-use lockstep_machine::machine::blocks::{Completions, Operation, Outcome, Requests, SECTOR};
-use lockstep_machine::machine::snapshot::DiskConfig;
-use lockstep_machine::os::clock::boot_clock_ns;
-use lockstep_replication::output_gate::{Gated, OutputGate};
 
 /// Called on any thread when requests have ended.
 pub type Waker = Box<dyn Fn() + Send + Sync>;

@@ -8,12 +8,12 @@ use std::io;
 use imago::file::File;
 use imago::qcow2::Qcow2;
 use imago::{DenyImplicitOpenGate, FormatAccess, FormatDriverBuilder, Storage, StorageOpenOptions};
+use lockstep_machine::machine::blocks::SECTOR;
 
 use super::DiskError;
 use super::image::Image;
 use super::medium::Medium;
 use super::spec::DiskSpec;
-use lockstep_machine::machine::blocks::SECTOR;
 
 struct Qcow2Medium(FormatAccess<File>);
 

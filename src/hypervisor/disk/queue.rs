@@ -29,9 +29,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::spec::Mode;
 use lockstep_machine::machine::blocks::{Operation, Outcome, Request};
 use lockstep_replication::output_gate::OutputGate;
+
+use super::spec::Mode;
 
 mod completion;
 mod role;

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_store::nbd::remote::{Address, AddressError};
 use serde::{Deserialize, Serialize};
 
 use super::faults::{FaultSpec, FaultSpecError};
-use lockstep_arbiter::uri::ArbiterUri;
 
 /// Which hosts use the image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,9 +7,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
-use crate::execution::captures::{Moment, When};
-use crate::execution::recorder::Log;
-use crate::execution::replayer::{Next, Source};
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::log::entry::{Body, Entry};
 use lockstep_machine::log::file::{Bookmark, LogError, LogReader, LogWriter};
@@ -17,6 +14,10 @@ use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::Halt;
 use lockstep_machine::machine::snapshot::MachineState;
 use lockstep_machine::os::host_events::Captured;
+
+use crate::execution::captures::{Moment, When};
+use crate::execution::recorder::Log;
+use crate::execution::replayer::{Next, Source};
 
 /// A log file that a live machine writes. Dropping this closes the file for all its users.
 pub struct FileLog(SharedLog);

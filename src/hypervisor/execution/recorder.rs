@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use super::Backends;
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::log::entry::{Body, Entry, output_check};
 use lockstep_machine::machine::blocks::{Completion, Completions, Outcome, Requests};
@@ -18,6 +17,8 @@ use lockstep_machine::machine::packets::{Offloads, Packets};
 use lockstep_machine::machine::snapshot::MachineState;
 use lockstep_machine::os::clock::wall_offset_ns;
 use lockstep_machine::os::host_events::{Captured, HostEvents};
+
+use super::Backends;
 
 /// Receives the log entries of a live machine.
 pub trait Log {

@@ -12,13 +12,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use lockstep_arbiter::{Arbiter, ArbiterError, Claim};
+use lockstep_replication::Identity;
+use lockstep_replication::claim::{Answer, Question};
 use tokio::sync::mpsc as async_mpsc;
 use tokio::time::Instant;
 
 use crate::status::{ArbiterStatus, RegisterStatus};
-use lockstep_arbiter::{Arbiter, ArbiterError, Claim};
-use lockstep_replication::Identity;
-use lockstep_replication::claim::{Answer, Question};
 
 /// The time limits of the arbiter client.
 #[derive(Clone, Copy, Debug)]

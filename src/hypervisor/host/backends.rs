@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::console::buffer::ConsoleBuffer;
-use crate::disk::DiskError;
-use crate::disk::port::DiskPort;
-use crate::execution::Backends;
-use crate::net::port::Port;
-use crate::status::Role;
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::host_events::HostEvents;
 use lockstep_replication::output_gate::{Gated, OutputGate, Protection};
 
 use super::HostError;
 use super::outgoing::Outgoing;
+use crate::console::buffer::ConsoleBuffer;
+use crate::disk::DiskError;
+use crate::disk::port::DiskPort;
+use crate::execution::Backends;
+use crate::net::port::Port;
+use crate::status::Role;
 
 /// How long a host whose guest has ended waits for storage nodes: longer than a chain needs to remove a dead node.
 const END_TIMEOUT: Duration = Duration::from_secs(6);

@@ -7,12 +7,11 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
 
+use lockstep_machine::log::frame::{self, FrameError, FrameKind};
+use lockstep_replication::message::{Envelope, Head, Kind, MessageError};
 use lockstep_transport::Stream;
 use lockstep_transport::accept::Acceptor;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
-
-use lockstep_machine::log::frame::{self, FrameError, FrameKind};
-use lockstep_replication::message::{Envelope, Head, Kind, MessageError};
 
 /// Bytes read from the socket at a time.
 const READ_BYTES: usize = 256 << 10;

@@ -5,6 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
+use lockstep_machine::log::summary::Total;
+use lockstep_machine::machine::safepoint::Safepoints;
+use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_replication::message::Operation;
+use lockstep_replication::phase::Phase;
 use tokio::sync::{Notify, broadcast, mpsc, oneshot, watch};
 
 use super::events::{Event, What};
@@ -15,11 +20,6 @@ use crate::console_port::wire::{Answer, Command};
 use crate::control::handler::{ControlError, ControlHandler, Pending, Requester};
 use crate::migration::{VmHandle, snapshot};
 use crate::status::{GuestState, Role, Status, VolumeStatus};
-use lockstep_machine::log::summary::Total;
-use lockstep_machine::machine::safepoint::Safepoints;
-use lockstep_machine::os::clock::wall_clock_ns;
-use lockstep_replication::message::Operation;
-use lockstep_replication::phase::Phase;
 
 /// A request of the operator to a host's driver.
 #[derive(Debug)]

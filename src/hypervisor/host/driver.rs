@@ -5,18 +5,19 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use super::HostError;
-use super::channel::{ChannelEvent, Connection};
-use super::control::{Reply, Request};
-use super::guest::{Guest, VcpuReport};
-use super::machine_log::News;
-use super::state::{Event, HostState, NextRole, STOP_PATIENCE};
 use lockstep_machine::log::stream::StreamError;
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_replication::common::Replica;
 use lockstep_replication::input::Input;
 use lockstep_replication::message::{Envelope, Message};
 use lockstep_replication::phase::Phase;
+
+use super::HostError;
+use super::channel::{ChannelEvent, Connection};
+use super::control::{Reply, Request};
+use super::guest::{Guest, VcpuReport};
+use super::machine_log::News;
+use super::state::{Event, HostState, NextRole, STOP_PATIENCE};
 
 /// A host in one of its roles: `P` is the state machine of that role, `R` the other data that a host has only in that
 /// role.

@@ -4,11 +4,11 @@
 
 use std::fmt;
 
+use lockstep_replication::phase::Phase;
 use serde::{Deserialize, Serialize};
 
 use super::control::Summary;
 use crate::status::VolumeStatus;
-use lockstep_replication::phase::Phase;
 
 /// An event of a VM, as one of its hosts has seen it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

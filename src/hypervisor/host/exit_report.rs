@@ -4,12 +4,12 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
+use lockstep_replication::StopReason;
 use serde::{Deserialize, Serialize};
 
 use super::Outcome;
 use crate::console::buffer::exit_code;
 use crate::execution::role_switch::Circumstances;
-use lockstep_replication::StopReason;
 
 /// An agent reads no more of a report, because a guest may have taken control of the process that wrote it.
 const MAX_BYTES: u64 = 64 << 10;

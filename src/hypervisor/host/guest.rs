@@ -12,6 +12,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use lockstep_machine::log::codec::Encoder;
+use lockstep_machine::machine::Machine;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{EndReason, Halt};
+use lockstep_machine::machine::pages::Pages;
+use lockstep_machine::machine::safepoint::Safepoints;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_machine::os::host_events::HostEvents;
 use tokio::sync::mpsc;
 
 use super::backends::HostBackends;
@@ -23,15 +32,6 @@ use crate::disk::DiskError;
 use crate::execution::recorder::{Log, Recorder};
 use crate::execution::replayer::Replayer;
 use crate::execution::role_switch::{Circumstances, RoleChange, RoleSwitch};
-use lockstep_machine::log::codec::Encoder;
-use lockstep_machine::machine::Machine;
-use lockstep_machine::machine::execution_point::ExecutionPoint;
-use lockstep_machine::machine::interface::{EndReason, Halt};
-use lockstep_machine::machine::pages::Pages;
-use lockstep_machine::machine::safepoint::Safepoints;
-use lockstep_machine::machine::snapshot::Boot;
-use lockstep_machine::os::clock::boot_clock_ns;
-use lockstep_machine::os::host_events::HostEvents;
 
 /// What the vCPU thread reports to the driver.
 pub enum VcpuReport {

@@ -7,11 +7,12 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
-use crate::execution::replayer::{Next, Source};
 use lockstep_machine::log::entry::Entry;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::Halt;
 use lockstep_machine::machine::safepoint::{NO_LIMIT, Safepoints};
+
+use crate::execution::replayer::{Next, Source};
 
 /// What happens at the end of the received log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

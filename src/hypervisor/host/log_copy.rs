@@ -8,11 +8,12 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 
-use super::LogSettings;
-use super::outgoing::Batch;
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::log::file::{LogError, LogWriter};
 use lockstep_machine::machine::snapshot::Boot;
+
+use super::LogSettings;
+use super::outgoing::Batch;
 
 /// Maximum number of batches that wait for the disk.
 const QUEUE: usize = 1024;

@@ -31,11 +31,12 @@ pub mod vcpu_thread;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::disk::DiskError;
 use lockstep_machine::machine::MachineError;
 use lockstep_machine::machine::interface::{EndReason, Halt};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_replication::StopReason;
+
+use crate::disk::DiskError;
 
 /// Time between two horizons. A backup computes as fast as its primary, so when it has reached one horizon it needs all
 /// of this time for the way to the next. It therefore stays this far behind, unless the primary waits for it. Each

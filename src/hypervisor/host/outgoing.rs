@@ -3,14 +3,14 @@
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
-use tokio::sync::Notify;
-
-use crate::execution::recorder::Log;
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::log::describe::Kind;
 use lockstep_machine::log::entry::{Body, Entry};
 use lockstep_machine::log::summary::Total;
 use lockstep_machine::machine::interface::Halt;
+use tokio::sync::Notify;
+
+use crate::execution::recorder::Log;
 
 /// Number of bytes that may wait here before the vCPU thread has to wait. Together with one more entry they still fit
 /// into one frame.

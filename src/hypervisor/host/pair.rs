@@ -10,6 +10,16 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use lockstep_arbiter::Arbiter;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_machine::log::codec::Encoder;
+use lockstep_machine::machine::Machine;
+use lockstep_machine::machine::divergence::Divergence;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::os::host_events::HostEvents;
+use lockstep_machine::os::task;
+use lockstep_replication::{Identity, Settings, StopReason};
+
 use super::arbiter_client::{ArbiterClient, Times};
 use super::backends::HostBackends;
 use super::channel::Listener;
@@ -22,15 +32,6 @@ use super::state::{HostState, NextRole};
 use super::{HostError, LogSettings, Outcome, backup, primary, system};
 use crate::migration::source;
 use crate::status::Role;
-use lockstep_arbiter::Arbiter;
-use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_machine::log::codec::Encoder;
-use lockstep_machine::machine::Machine;
-use lockstep_machine::machine::divergence::Divergence;
-use lockstep_machine::machine::snapshot::Boot;
-use lockstep_machine::os::host_events::HostEvents;
-use lockstep_machine::os::task;
-use lockstep_replication::{Identity, Settings, StopReason};
 
 /// The configuration of a host.
 pub struct HostConfig {

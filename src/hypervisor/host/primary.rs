@@ -8,6 +8,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use horizon::HorizonTimer;
+use lockstep_machine::log::boot::encode_boot;
+use lockstep_machine::machine::Machine;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{Control, EndReason, Halt};
+use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_replication::common::Replica;
+use lockstep_replication::input::Input;
+use lockstep_replication::message::{Message, Operation, Refusal};
+use lockstep_replication::output_gate::{Gated, Protection};
+use lockstep_replication::phase::Phase;
+use lockstep_replication::primary::{Action, NoSwitch, Primary};
+use lockstep_replication::{Method, ReleaseOn, StopReason};
 use lockstep_store::machine_log;
 
 use super::channel::Connection;
@@ -21,18 +33,6 @@ use super::{HostError, log_copy};
 use crate::migration::source::{self, Pause, Sent, Source};
 use crate::net::forwarded;
 use crate::status::Role;
-use lockstep_machine::log::boot::encode_boot;
-use lockstep_machine::machine::Machine;
-use lockstep_machine::machine::execution_point::ExecutionPoint;
-use lockstep_machine::machine::interface::{Control, EndReason, Halt};
-use lockstep_machine::os::clock::wall_clock_ns;
-use lockstep_replication::common::Replica;
-use lockstep_replication::input::Input;
-use lockstep_replication::message::{Message, Operation, Refusal};
-use lockstep_replication::output_gate::{Gated, Protection};
-use lockstep_replication::phase::Phase;
-use lockstep_replication::primary::{Action, NoSwitch, Primary};
-use lockstep_replication::{Method, ReleaseOn, StopReason};
 
 /// The data that only a primary has.
 pub(super) struct PrimaryRole {

@@ -7,6 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
+use lockstep_machine::log::file::{LogError, LogReader};
+use lockstep_machine::machine::Machine;
+use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Halt};
+
 use super::vcpu_thread::VcpuThread;
 use crate::execution::captures::Moment;
 use crate::execution::file_log::{FileSource, Watch};
@@ -14,9 +18,6 @@ use crate::execution::replayer::{Replayer, Tally};
 use crate::execution::{Backends, Console};
 use crate::migration::snapshot;
 use crate::migration::state::GuestState;
-use lockstep_machine::log::file::{LogError, LogReader};
-use lockstep_machine::machine::Machine;
-use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Halt};
 
 /// The result of a replay.
 #[derive(Debug)]

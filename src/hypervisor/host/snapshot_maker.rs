@@ -4,6 +4,12 @@ use std::cell::RefCell;
 use std::io::{Read, Write};
 use std::sync::{Arc, mpsc};
 
+use lockstep_machine::log::file::LogReader;
+use lockstep_machine::machine::interface::Halt;
+use lockstep_machine::machine::pages::Pages;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::os::host_events::Captured;
+
 use super::replay::{self, Replayed};
 use crate::console::buffer::ConsoleBuffer;
 use crate::console::state::MAX_OUTPUT;
@@ -13,11 +19,6 @@ use crate::execution::file_log::{FileSource, Watch};
 use crate::migration::precopy::CopyError;
 use crate::migration::snapshot;
 use crate::migration::state::GuestState;
-use lockstep_machine::log::file::LogReader;
-use lockstep_machine::machine::interface::Halt;
-use lockstep_machine::machine::pages::Pages;
-use lockstep_machine::machine::snapshot::Boot;
-use lockstep_machine::os::host_events::Captured;
 
 /// The replayed machine, which stands still for a snapshot.
 pub struct Snapshot<'a> {

@@ -3,6 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_machine::machine::Machine;
+use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::interface::{EndReason, Halt};
+use lockstep_machine::os::host_events::HostEvents;
+use lockstep_machine::os::task;
+use lockstep_replication::output_gate::Protection;
+use lockstep_replication::phase::Phase;
 use tokio::sync::mpsc;
 
 use super::backends::{self, HostBackends};
@@ -15,13 +22,6 @@ use crate::execution::recorder::{Log, Recorder};
 use crate::migration::state::GuestState;
 use crate::migration::{VmHandle, snapshot};
 use crate::status::{GuestState as Doing, Role};
-use lockstep_machine::machine::Machine;
-use lockstep_machine::machine::execution_point::ExecutionPoint;
-use lockstep_machine::machine::interface::{EndReason, Halt};
-use lockstep_machine::os::host_events::HostEvents;
-use lockstep_machine::os::task;
-use lockstep_replication::output_gate::Protection;
-use lockstep_replication::phase::Phase;
 
 /// How long a guest may take to reach a point where it can be stopped, after it was asked to stop.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -5,16 +5,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::arbiter_client::ArbiterClient;
-use super::backends::HostBackends;
-use super::channel::{ChannelError, ChannelEvent, Connection, Listener, arrived};
-use super::control::{HostControl, KindRates, Rate, Request};
-use super::guest::{Environment, Guest, VcpuReport, vcpu_report};
-use super::log_copy::{self, LogCopy};
-use super::machine_log::{HostLog, NewLog, News, news};
-use super::{LogSettings, due};
-use crate::migration::{VmHandle, source};
-use crate::status::Role;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_machine::machine::Tracking;
 use lockstep_machine::machine::divergence::Divergence;
@@ -25,6 +15,17 @@ use lockstep_replication::claim::Answer;
 use lockstep_replication::message::{Envelope, Message, Operation, Refusal};
 use lockstep_replication::output_gate::Gated;
 use lockstep_replication::{Identity, Method, ReleaseOn, Settings, StopReason};
+
+use super::arbiter_client::ArbiterClient;
+use super::backends::HostBackends;
+use super::channel::{ChannelError, ChannelEvent, Connection, Listener, arrived};
+use super::control::{HostControl, KindRates, Rate, Request};
+use super::guest::{Environment, Guest, VcpuReport, vcpu_report};
+use super::log_copy::{self, LogCopy};
+use super::machine_log::{HostLog, NewLog, News, news};
+use super::{LogSettings, due};
+use crate::migration::{VmHandle, source};
+use crate::status::Role;
 
 /// How long a host that is to stop waits for storage nodes or an arbiter that do not answer.
 pub(super) const STOP_PATIENCE: Duration = Duration::from_secs(5);

@@ -11,10 +11,11 @@
 
 use std::sync::Arc;
 
-use crate::console::buffer::ConsoleBuffer;
 use lockstep_machine::machine::pages::Pages;
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::host_events::HostEvents;
+
+use crate::console::buffer::ConsoleBuffer;
 
 pub mod chunk;
 pub mod precopy;

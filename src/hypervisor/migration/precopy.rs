@@ -9,16 +9,17 @@
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 
+use lockstep_machine::log::file::LogError;
+use lockstep_machine::machine::pages::{DirtyLog, Pages};
+use lockstep_machine::machine::vcpu::KvmError;
+use lockstep_machine::os::host_events::Captured;
+
 use super::VmHandle;
 use super::chunk::{PAGE, Packer};
 use super::state::GuestState;
 use crate::disk::DiskError;
 use crate::disk::port::DiskPort;
 use crate::disk::port::copying::DiskCopy;
-use lockstep_machine::log::file::LogError;
-use lockstep_machine::machine::pages::{DirtyLog, Pages};
-use lockstep_machine::machine::vcpu::KvmError;
-use lockstep_machine::os::host_events::Captured;
 
 /// Why a copy failed. The machine is not affected.
 #[derive(Debug, thiserror::Error)]

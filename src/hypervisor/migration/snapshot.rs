@@ -6,6 +6,11 @@ use std::io::{self, Read, Write};
 use std::thread;
 use std::time::Duration;
 
+use lockstep_machine::log::file::{LogError, LogReader, LogWriter, StateFrame};
+use lockstep_machine::machine::pages::Pages;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::{Machine, Revision, Tracking};
+use lockstep_machine::os::priority::set_ordinary_priority;
 use tokio::sync::mpsc;
 
 use super::VmHandle;
@@ -13,11 +18,6 @@ use super::precopy::{self, CopyError, Destination, LastPart, Still};
 use super::state::GuestState;
 use super::target::{RestoreError, Target};
 use crate::execution::file_log::SharedLog;
-use lockstep_machine::log::file::{LogError, LogReader, LogWriter, StateFrame};
-use lockstep_machine::machine::pages::Pages;
-use lockstep_machine::machine::snapshot::Boot;
-use lockstep_machine::machine::{Machine, Revision, Tracking};
-use lockstep_machine::os::priority::set_ordinary_priority;
 
 /// The machine is paused for the last round when at most this many bytes are left.
 const FEW_BYTES: u64 = 1 << 20;

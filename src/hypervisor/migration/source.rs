@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use lockstep_machine::os::host_events::HostEvents;
 use tokio::sync::mpsc::{Receiver, Sender, channel, error::TrySendError};
 
 use super::VmHandle;
@@ -17,7 +18,6 @@ use super::precopy::{self, Changes, CopyError, Destination, LastPart};
 use super::progress::Bar;
 use crate::disk::port::DiskPort;
 use crate::status::TransferStatus;
-use lockstep_machine::os::host_events::HostEvents;
 
 /// Maximum number of chunks that wait for the link.
 const QUEUE: usize = 4;

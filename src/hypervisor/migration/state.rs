@@ -2,10 +2,10 @@
 
 use bincode::config::{Configuration, standard};
 use bincode::{Decode, Encode};
-
-use crate::console::state::ConsoleState;
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::machine::snapshot::MachineState;
+
+use crate::console::state::ConsoleState;
 
 /// The state of a guest between two entries of its log, without memory and disk.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -4,6 +4,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use lockstep_machine::log::file::LogError;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::{Blank, Machine, MachineError, Tracking};
+use lockstep_machine::os::clock::boot_clock_ns;
 
 use super::chunk::{ChunkError, PAGE, Part, Unpacker};
 use super::progress::Bar;
@@ -11,10 +15,6 @@ use super::state::{GuestState, StateBytesError};
 use crate::disk::DiskError;
 use crate::disk::port::{DiskPort, Piece};
 use crate::status::TransferStatus;
-use lockstep_machine::log::file::LogError;
-use lockstep_machine::machine::snapshot::Boot;
-use lockstep_machine::machine::{Blank, Machine, MachineError, Tracking};
-use lockstep_machine::os::clock::boot_clock_ns;
 
 /// Why no machine can be created from a state.
 #[derive(Debug, thiserror::Error)]

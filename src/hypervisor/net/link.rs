@@ -7,10 +7,11 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
+use lockstep_machine::machine::packets::{Offloads, Packets};
+
 use super::socket::{Socket, SocketError};
 use super::spec::Backend;
 use super::tap::{self, Tap, TapError};
-use lockstep_machine::machine::packets::{Offloads, Packets};
 
 /// Why the link cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -11,9 +11,10 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::NetError;
 use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
 use lockstep_machine::os::priority::set_ordinary_priority;
+
+use super::NetError;
 
 /// Marks timestamps with nanoseconds. It is stored in the writer's byte order, which readers detect by it.
 const MAGIC: u32 = 0xa1b2_3c4d;

@@ -17,6 +17,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use lockstep_machine::machine::packets::{Offloads, Packets};
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_replication::output_gate::{Gated, HeldOutputs, OutputGate, Protection};
 use tokio::sync::Notify;
 
 use super::NetError;
@@ -28,9 +31,6 @@ use super::spec::Backend;
 use super::wire::Wire;
 use crate::execution::Network;
 use crate::status::NetStatus;
-use lockstep_machine::machine::packets::{Offloads, Packets};
-use lockstep_machine::os::clock::boot_clock_ns;
-use lockstep_replication::output_gate::{Gated, HeldOutputs, OutputGate, Protection};
 
 /// Tells the vCPU thread that packets are waiting. `false`: the guest is computing, and the port must call the
 /// [`Reminder`] after a while.

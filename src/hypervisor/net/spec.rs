@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use super::tap;
 use lockstep_machine::machine::snapshot::NicConfig;
+
+use super::tap;
 
 /// The link of a network card, and the addresses that the guest is told.
 #[derive(Clone, Debug, PartialEq, Eq)]

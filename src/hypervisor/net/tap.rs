@@ -8,10 +8,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 
+use lockstep_machine::machine::packets::{HEADER, Offloads};
 use nix::libc;
 use nix::net::if_::{InterfaceFlags, if_nametoindex};
-
-use lockstep_machine::machine::packets::{HEADER, Offloads};
 
 const DEVICE: &str = "/dev/net/tun";
 

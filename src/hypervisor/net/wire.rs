@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use lockstep_machine::machine::packets::{HEADER, Offloads, Packets};
+use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
 use tokio::time::Instant;
 
 use super::NetError;
@@ -10,8 +12,6 @@ use super::link::{Handle, Link, LinkError, Sent};
 use super::pcap::Capture;
 use super::port::Port;
 use super::spec::Backend;
-use lockstep_machine::machine::packets::{HEADER, Offloads, Packets};
-use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
 
 /// The most packets that are received or sent in one turn. Heartbeats and acknowledgements share the thread.
 const TURN_PACKETS: usize = 64;

@@ -5,8 +5,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-
-use crate::guest;
 use lockstep_hypervisor::execution::recorder::{Log, Recorder};
 use lockstep_hypervisor::execution::{Backends, Console};
 use lockstep_hypervisor::host::vcpu_thread::VcpuThread;
@@ -15,6 +13,8 @@ use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::machine::{Machine, Tracking, cpuid, vcpu};
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_machine::os::host_events::HostEvents;
+
+use crate::guest;
 
 /// What a guest printed.
 #[derive(Default)]

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use lockstep_machine::os::task;
 use nix::sys::signal::Signal;
 
 use super::report::{Row, Target};
@@ -11,7 +12,6 @@ use super::statistics::{largest, median, quantile};
 use super::{Bench, pause, soon};
 use crate::testbed::ensemble::{Arbiters, Kind, Settings};
 use crate::testbed::load::zookeeper::{Answers, Ask, Load};
-use lockstep_machine::os::task;
 
 /// The measurement's name.
 pub const NAME: &str = "arbiter";

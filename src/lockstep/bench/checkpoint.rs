@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use lockstep_replication::Method;
 
 use super::Bench;
 use super::net::Machine;
@@ -19,7 +20,6 @@ use super::window::Look;
 use crate::testbed::load::redis::{Connection, Reply};
 use crate::testbed::pair::Vm;
 use crate::testbed::site::{GUEST, SERVER, Site, Visit};
-use lockstep_replication::Method;
 
 pub const NAME: &str = "checkpoint";
 

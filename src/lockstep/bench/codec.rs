@@ -2,9 +2,10 @@
 
 use std::time::Instant;
 
+use lockstep_machine::log::measure::{Mix, measure_codec};
+
 use super::Bench;
 use super::report::{Row, Target};
-use lockstep_machine::log::measure::{Mix, measure_codec};
 
 pub const NAME: &str = "codec";
 

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
 use anyhow::Context as _;
+use lockstep_hypervisor::execution::recorder::NoLog;
+use lockstep_kernels::work::{Kind, Work};
 
 use super::report::{Row, Target};
 use super::statistics::median;
 use super::{Bench, alone};
-use lockstep_hypervisor::execution::recorder::NoLog;
-use lockstep_kernels::work::{Kind, Work};
 
 pub const NAME: &str = "compute";
 

@@ -4,6 +4,8 @@
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
+use lockstep_replication::Method;
+
 use super::net::{LISTENS, Machine, loads};
 use super::report::Row;
 use super::statistics::median;
@@ -12,7 +14,6 @@ use super::{Bench, disk, protected};
 use crate::testbed::pair::Vm;
 use crate::testbed::process::Process;
 use crate::testbed::site::{GUEST, Site, Visit};
-use lockstep_replication::Method;
 
 pub const NAME: &str = "curves";
 

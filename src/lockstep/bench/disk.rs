@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
+use lockstep_hypervisor::status::Status;
 
 use super::floor::{self, Messages};
 use super::report::{Row, Target};
@@ -13,7 +14,6 @@ use super::window::{Comparison, Look, Window};
 use super::{Bench, pause};
 use crate::testbed::pair::{Vm, ensure_protected};
 use crate::testbed::process::Process;
-use lockstep_hypervisor::status::Status;
 
 pub const NAME: &str = "disk";
 

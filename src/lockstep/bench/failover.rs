@@ -4,14 +4,14 @@
 
 use std::time::{Duration, Instant};
 
+use lockstep_hypervisor::console::client::{Client, Event, What};
+use lockstep_replication::Settings;
 use nix::sys::signal::Signal;
 
 use super::report::{Row, Target};
 use super::statistics::{largest, median, quantile};
 use super::{Bench, pause, soon};
 use crate::testbed::pair::Vm;
-use lockstep_hypervisor::console::client::{Client, Event, What};
-use lockstep_replication::Settings;
 
 pub const KILL: &str = "kill";
 pub const SILENCE: &str = "silence";

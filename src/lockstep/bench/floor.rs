@@ -6,12 +6,12 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
+use lockstep_hypervisor::host::HORIZON_EVERY;
 use nix::time::{ClockId, clock_gettime};
 
 use super::report::Row;
 use super::window::{Window, of};
 use crate::testbed::PATIENCE;
-use lockstep_hypervisor::host::HORIZON_EVERY;
 
 /// How long the bare thread sends.
 const DURATION: Duration = Duration::from_secs(1);

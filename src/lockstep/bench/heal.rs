@@ -7,6 +7,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use lockstep_cluster::records::Host;
+use lockstep_cluster::view::{Condition, View};
+use lockstep_hypervisor::console::client::{Client, Options, What};
+use lockstep_hypervisor::console_port::wire::Start;
+use lockstep_machine::os::task;
 use nix::sys::signal::Signal;
 use tokio::task::JoinHandle;
 
@@ -15,11 +20,6 @@ use super::statistics::{largest, median};
 use super::{Bench, pause, soon};
 use crate::testbed::PATIENCE;
 use crate::testbed::agents::Agents;
-use lockstep_cluster::records::Host;
-use lockstep_cluster::view::{Condition, View};
-use lockstep_hypervisor::console::client::{Client, Options, What};
-use lockstep_hypervisor::console_port::wire::Start;
-use lockstep_machine::os::task;
 
 /// The measurement's name.
 pub const NAME: &str = "heal";

@@ -6,6 +6,7 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use lockstep_hypervisor::console::client::What;
 
 use super::report::{Row, Target};
 use super::statistics::{largest, median};
@@ -13,7 +14,6 @@ use super::{Bench, alone, pause, soon};
 use crate::testbed::pair::{Alone, Host, Vm, console, hear, words};
 use crate::testbed::process::Process;
 use crate::testbed::store::{Store, address};
-use lockstep_hypervisor::console::client::What;
 
 pub const NAME: &str = "machine-log";
 

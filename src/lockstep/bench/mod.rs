@@ -34,11 +34,11 @@ mod window;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
+use lockstep_machine::os::task::Runtime;
 use report::Row;
 use tokio::sync::watch;
 
 use crate::process;
-use lockstep_machine::os::task::Runtime;
 
 /// A measurement.
 #[derive(Clone, Copy)]

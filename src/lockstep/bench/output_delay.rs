@@ -3,11 +3,12 @@
 
 use std::time::{Duration, Instant};
 
+use lockstep_hypervisor::console::client::{Client, What};
+
 use super::report::{Row, Target};
 use super::statistics::{median, quantile};
 use super::{Bench, pause, soon};
 use crate::testbed::pair::{SETTLE, Vm, ensure_protected};
-use lockstep_hypervisor::console::client::{Client, What};
 
 pub const NAME: &str = "output-delay";
 

@@ -4,13 +4,14 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::report::{Row, Target};
-use super::statistics::median;
-use super::{Bench, alone};
 use lockstep_hypervisor::execution::file_log::FileLog;
 use lockstep_hypervisor::host::replay::replay;
 use lockstep_machine::log::file::LogWriter;
 use lockstep_machine::machine::snapshot::Boot;
+
+use super::report::{Row, Target};
+use super::statistics::median;
+use super::{Bench, alone};
 
 pub const BUSY: &str = "replay-busy";
 pub const IDLE: &str = "replay-idle";

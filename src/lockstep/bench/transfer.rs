@@ -7,6 +7,10 @@ use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use lockstep_hypervisor::console_port::wire::Command;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::TransferStatus;
+use lockstep_replication::phase::Phase;
 
 use super::net::redis::{READY, REDIS};
 use super::report::{Row, Target};
@@ -17,10 +21,6 @@ use crate::testbed::load::redis::{Connection, Reply};
 use crate::testbed::pair::{Alone, Pair, Vm, hear};
 use crate::testbed::site::{SERVER, Site, Visit, channel_address};
 use crate::testbed::{LOOK_EVERY, PATIENCE};
-use lockstep_hypervisor::console_port::wire::Command;
-use lockstep_hypervisor::control::request;
-use lockstep_hypervisor::status::TransferStatus;
-use lockstep_replication::phase::Phase;
 
 pub const NAME: &str = "transfer";
 

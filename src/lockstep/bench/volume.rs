@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
+use lockstep_arbiter::catalogue;
 use lockstep_kernels::random::SplitMix64;
+use lockstep_machine::os::task;
 use lockstep_store::catalogue::{Known, VolumeRecord};
 use lockstep_store::chain::client::FIRST_OTHER_ID;
 use lockstep_store::chain::message::{Consistency, Request, Wish};
@@ -29,8 +31,6 @@ use super::{Bench, soon};
 use crate::testbed::eventually;
 use crate::testbed::process::{Process, run};
 use crate::testbed::store::Store;
-use lockstep_arbiter::catalogue;
-use lockstep_machine::os::task;
 
 /// The names of the measurements.
 pub const READS: &str = "volume-reads";

@@ -2,10 +2,11 @@
 
 use std::time::Instant;
 
+use lockstep_hypervisor::status::Status;
+
 use super::cpu::Cpu;
 use super::statistics::median;
 use crate::testbed::process::Process;
-use lockstep_hypervisor::status::Status;
 
 /// A primary's counters at one time.
 pub struct Look {

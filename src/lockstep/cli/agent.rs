@@ -5,17 +5,16 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
-use nix::unistd::User;
-
-use super::cluster::ClusterArgs;
-use super::http::HttpArgs;
 use lockstep_cluster::agent::run::{self, Settings};
-
-use crate::process::runtime;
 use lockstep_cluster::process::Process;
 use lockstep_cluster::records::{Host, VERSION};
 use lockstep_cluster::side::own_ip;
 use lockstep_machine::machine::{cpuid, vcpu};
+use nix::unistd::User;
+
+use super::shared::cluster::ClusterArgs;
+use super::shared::http::HttpArgs;
+use crate::process::runtime;
 
 /// Run this host's agent. The agents of a cluster start VMs and keep them protected.
 ///

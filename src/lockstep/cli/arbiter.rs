@@ -15,14 +15,14 @@ use lockstep_ensemble::peer::message::{ChangeError, Who};
 use lockstep_ensemble::raft::group::{self, Beginning};
 use lockstep_ensemble::server::{End, Member, Plan, Storage};
 use lockstep_ensemble::settings::{Environment, Settings};
+use lockstep_hypervisor::output::wait;
+use lockstep_machine::os::task::{self, AnyFuture, Runtime};
 use nix::unistd::User;
 use tokio::sync::watch;
 
-use super::http::{HttpArgs, Metrics, Report, Source};
-use super::remote::address;
+use super::shared::http::{HttpArgs, Metrics, Report, Source};
+use super::shared::remote::address;
 use crate::process::raise_descriptor_limit;
-use lockstep_hypervisor::output::wait;
-use lockstep_machine::os::task::{self, AnyFuture, Runtime};
 
 /// The default port for clients.
 const CLIENT_PORT: u16 = 2181;
@@ -155,8 +155,8 @@ fn plan(args: &ArbiterArgs) -> anyhow::Result<Plan> {
     let client = args.client.clone().unwrap_or_else(|| format!("{host}:{CLIENT_PORT}"));
     let listen_peers = args.listen_peers.clone().unwrap_or_else(|| peer.clone());
     let listen_clients = args.listen_clients.clone().unwrap_or_else(|| client.clone());
-    super::listen::check(&listen_peers, "--listen-peers")?;
-    super::listen::check(&listen_clients, "--listen-clients")?;
+    super::shared::listen::check(&listen_peers, "--listen-peers")?;
+    super::shared::listen::check(&listen_clients, "--listen-clients")?;
     let ms = Duration::from_millis;
     let settings = Settings {
         heartbeat: ms(args.heartbeat),

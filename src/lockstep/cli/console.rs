@@ -1,8 +1,8 @@
 //! `lockstep console`: connects this terminal to the guest's console, and stays connected when the guest moves to
 //! another host.
 
-use super::files::Overwrite;
-use super::remote::{Consoles, Hosts};
+use super::shared::files::Overwrite;
+use super::shared::remote::{Consoles, Hosts};
 use crate::process::{self, Signals, runtime};
 use anyhow::Context;
 use lockstep_hypervisor::console::client::{Client, ClientError, Event, Keyboard, Options, Timing, What};

@@ -1,19 +1,21 @@
 //! `lockstep demo`: shows a failover on one machine. A pair runs a guest that counts, and its primary is killed. With
 //! `--net`, the guest is a server with clients on a network (see [`super::demo_net`]).
 
+pub mod net;
+
 use std::collections::VecDeque;
 use std::io::Write;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use nix::sys::signal::Signal;
-
-use super::demo_net::{self, NetArgs};
-use crate::process;
-use crate::testbed::pair::{Pair, Vm};
 use lockstep_hypervisor::console::client::What;
 use lockstep_hypervisor::output;
+use nix::sys::signal::Signal;
+
+use self::net::NetArgs;
+use crate::process;
+use crate::testbed::pair::{Pair, Vm};
 
 /// Watch a guest survive the loss of its host.
 ///
@@ -59,7 +61,7 @@ pub(super) fn tell(text: &str) -> std::io::Result<()> {
 /// Runs `lockstep demo`.
 pub fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     crate::process::runtime()?.block_on(async {
-        let show = async { if args.network.net { demo_net::show(&args.network).await } else { show(&args).await } };
+        let show = async { if args.network.net { net::show(&args.network).await } else { show(&args).await } };
         tokio::select! {
             result = show => result,
             signal = process::signalled() => Ok(process::status(signal)),

@@ -6,15 +6,15 @@ use std::sync::mpsc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
-use serde_json::{Value, json};
-use tokio::sync::{broadcast, oneshot};
-use tokio::time::timeout;
-
-use super::table::Table;
 use lockstep_arbiter::SharedValue;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::history::{self, KEPT, RecentEvents};
 use lockstep_hypervisor::host::events::{Event, What};
+use serde_json::{Value, json};
+use tokio::sync::{broadcast, oneshot};
+use tokio::time::timeout;
+
+use super::shared::table::Table;
 
 /// How long it may take to write a host's last events into the VM's history.
 const LAST_PATIENCE: Duration = Duration::from_secs(1);

@@ -6,6 +6,8 @@ use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
+use lockstep_hypervisor::execution::captures::When;
+use lockstep_hypervisor::host::machine_log::stream;
 use lockstep_store::machine_log::archive::{Archive, ArchiveError};
 use lockstep_store::machine_log::client::LogAccess;
 use lockstep_store::machine_log::snapshots::{ArchivedSnapshot, SnapshotRecord};
@@ -14,11 +16,9 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use super::replay::{replay_to, until_signal};
-use super::table::Table;
+use super::shared::table::Table;
 use super::volume::{CatalogueArgs, shown};
 use crate::process::runtime;
-use lockstep_hypervisor::execution::captures::When;
-use lockstep_hypervisor::host::machine_log::stream;
 
 /// List how far back a VM can be restored (`lockstep restore VM --at …`).
 ///
@@ -95,7 +95,7 @@ fn date(wall_ns: u64) -> String {
 }
 
 /// Runs `lockstep history`.
-pub fn history(args: HistoryArgs) -> anyhow::Result<ExitCode> {
+pub fn run(args: HistoryArgs) -> anyhow::Result<ExitCode> {
     if args.delete {
         let name = args.name.clone();
         let delete = async {

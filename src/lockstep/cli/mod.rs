@@ -1,67 +1,65 @@
-//! The command line: one file per subcommand.
+//! The command line: one file for each command, and what they have in common in [`shared`].
 #![allow(clippy::disallowed_methods, reason = "this module connects lockstep with the host")]
 
 pub mod agent;
 #[cfg(feature = "arbiter")]
 pub mod arbiter;
+pub mod backup;
 pub mod bench;
-pub mod cluster;
-mod config;
+mod completions;
 pub mod console;
-pub mod copy;
 pub mod demo;
-pub mod demo_net;
 pub mod events;
-mod files;
-#[cfg(feature = "http")]
-pub mod http;
-#[cfg(not(feature = "http"))]
-#[path = "http/absent.rs"]
-pub mod http;
+pub mod forget;
+pub mod help;
+pub mod history;
+pub mod hosts;
 pub mod image;
 #[cfg(feature = "tls")]
 pub mod keys;
-mod limits;
-pub mod linux_args;
-mod listen;
 pub mod log;
-pub mod machine_args;
-mod managed;
-mod manual;
-mod name_in_use;
-pub mod operate;
-pub mod pair;
+mod man;
+pub mod pause;
 pub mod place;
+pub mod primary;
 pub mod protect;
-pub mod protection;
 pub mod record;
 pub mod register;
-pub mod remote;
+mod released;
 pub mod replay;
+pub mod reset;
 pub mod restore;
+pub mod resume;
+pub mod run;
+pub mod shared;
 pub mod snapshot;
 pub mod status;
+pub mod stop;
 #[cfg(feature = "store")]
 pub mod store;
-pub mod table;
+pub mod switch;
 #[cfg(feature = "top")]
 pub mod top;
+pub mod unprotect;
 pub mod versions;
+pub mod vms;
 pub mod volume;
+
+#[doc(hidden)]
+pub use released::*;
 
 use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser};
-use lockstep_transport::Settings;
-
+use clap::{CommandFactory, FromArgMatches};
 use lockstep_hypervisor::output::print;
 use lockstep_image::cache;
 use lockstep_image::program::ProgramError;
 use lockstep_machine::machine::interface::EndReason;
 use lockstep_machine::machine::root_image;
+use lockstep_transport::Settings;
 
 /// Exit status: the command failed, or the request is not possible.
 pub const FAILED: u8 = 1;
@@ -91,14 +89,14 @@ pub struct Cli {
 #[derive(Debug, clap::Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "there is one in a process")]
 enum Command {
-    Run(record::RunArgs),
+    Run(run::RunArgs),
     Record(record::RecordArgs),
     Replay(replay::ReplayArgs),
     Log(log::LogArgs),
-    Primary(pair::PrimaryArgs),
-    Backup(pair::BackupArgs),
+    Primary(primary::PrimaryArgs),
+    Backup(backup::BackupArgs),
     Restore(restore::RestoreArgs),
-    History(copy::HistoryArgs),
+    History(history::HistoryArgs),
     #[cfg(feature = "arbiter")]
     Arbiter(arbiter::ArbiterArgs),
     #[cfg(feature = "store")]
@@ -106,31 +104,31 @@ enum Command {
     Volume(volume::VolumeArgs),
     Agent(agent::AgentArgs),
     Protect(protect::ProtectArgs),
-    Unprotect(protect::UnprotectArgs),
-    Forget(protect::ForgetArgs),
+    Unprotect(unprotect::UnprotectArgs),
+    Forget(forget::ForgetArgs),
     Place(place::PlaceArgs),
     Console(console::ConsoleArgs),
     Status(status::StatusArgs),
     Events(events::EventsArgs),
-    Hosts(cluster::HostsArgs),
-    Vms(cluster::VmsArgs),
+    Hosts(hosts::HostsArgs),
+    Vms(vms::VmsArgs),
     Versions(versions::VersionsArgs),
     #[cfg(feature = "top")]
     Top(top::TopArgs),
     Register(register::RegisterArgs),
-    Stop(operate::StopArgs),
-    Pause(operate::PauseArgs),
-    Resume(operate::ResumeArgs),
-    Reset(operate::ResetArgs),
-    Switch(operate::SwitchArgs),
+    Stop(stop::StopArgs),
+    Pause(pause::PauseArgs),
+    Resume(resume::ResumeArgs),
+    Reset(reset::ResetArgs),
+    Switch(switch::SwitchArgs),
     Snapshot(snapshot::SnapshotArgs),
     Image(image::ImageArgs),
     #[cfg(feature = "tls")]
     Keys(keys::KeysArgs),
     Bench(bench::BenchArgs),
     Demo(demo::DemoArgs),
-    Completions(manual::CompletionsArgs),
-    Man(manual::ManArgs),
+    Completions(completions::CompletionsArgs),
+    Man(man::ManArgs),
 }
 
 /// Exit status: invalid arguments.
@@ -138,11 +136,12 @@ pub const USAGE: u8 = 2;
 
 /// Parses the arguments, or reports in one line what is wrong with them. Help and version go to standard output.
 pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> {
-    let arguments = config::expand(&Cli::command(), arguments.into_iter().collect()).map_err(|error| {
+    let arguments = shared::config::expand(&Cli::command(), arguments.into_iter().collect()).map_err(|error| {
         note!("{error:#}");
         ExitCode::from(USAGE)
     })?;
-    Cli::try_parse_from(arguments).map_err(|error| {
+    let matches = help::grouped(Cli::command()).try_get_matches_from(arguments);
+    matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|error| {
         if !error.use_stderr() {
             return match error.print() {
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
@@ -182,46 +181,46 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         root_image::keep_index(images.join("by-digest"));
     }
     match cli.command {
-        Command::Run(args) => record::run(args),
+        Command::Run(args) => run::run(args),
         Command::Record(args) => record::record(args),
         Command::Replay(args) => replay::run(args),
         Command::Log(args) => log::run(args).map(|()| ExitCode::SUCCESS),
-        Command::Primary(args) => pair::run_primary(args),
-        Command::Backup(args) => pair::run_backup(args),
+        Command::Primary(args) => primary::run(args),
+        Command::Backup(args) => backup::run(args),
         Command::Restore(args) => restore::run(args),
-        Command::History(args) => copy::history(args),
+        Command::History(args) => history::run(args),
         #[cfg(feature = "arbiter")]
         Command::Arbiter(args) => arbiter::run(args),
         #[cfg(feature = "store")]
         Command::Store(args) => store::run(args),
         Command::Volume(args) => volume::run(args),
         Command::Agent(args) => agent::run(args),
-        Command::Protect(args) => protect::protect(args),
-        Command::Unprotect(args) => protect::unprotect(args),
-        Command::Forget(args) => protect::forget(args),
-        Command::Place(args) => place::place(args),
+        Command::Protect(args) => protect::run(args),
+        Command::Unprotect(args) => unprotect::run(args),
+        Command::Forget(args) => forget::run(args),
+        Command::Place(args) => place::run(args),
         Command::Console(args) => console::run(args),
         Command::Status(args) => status::run(args),
         Command::Events(args) => events::run(args),
-        Command::Hosts(args) => cluster::hosts(args),
-        Command::Vms(args) => cluster::vms(args),
+        Command::Hosts(args) => hosts::run(args),
+        Command::Vms(args) => vms::run(args),
         Command::Versions(args) => versions::run(args),
         #[cfg(feature = "top")]
         Command::Top(args) => top::run(args),
         Command::Register(args) => register::run(args),
-        Command::Stop(args) => operate::stop(args),
-        Command::Pause(args) => operate::pause(args),
-        Command::Resume(args) => operate::resume(args),
-        Command::Reset(args) => operate::reset(args),
-        Command::Switch(args) => operate::switch(args),
+        Command::Stop(args) => stop::run(args),
+        Command::Pause(args) => pause::run(args),
+        Command::Resume(args) => resume::run(args),
+        Command::Reset(args) => reset::run(args),
+        Command::Switch(args) => switch::run(args),
         Command::Snapshot(args) => snapshot::run(args),
         Command::Image(args) => image::run(args),
         #[cfg(feature = "tls")]
         Command::Keys(args) => keys::run(args),
         Command::Bench(args) => bench::run(args),
         Command::Demo(args) => demo::run(args),
-        Command::Completions(args) => manual::completions(args),
-        Command::Man(args) => manual::man(args),
+        Command::Completions(args) => completions::run(args),
+        Command::Man(args) => man::run(args),
     }
 }
 

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
-
-use super::cluster::ClusterArgs;
-use super::managed::{Managed, Until, order};
 use lockstep_cluster::agent::filter::{Fitting, Wanted};
 use lockstep_cluster::agent::times::Times;
 use lockstep_cluster::placement::{Placement, Wish};
 use lockstep_cluster::view::{View, Vm};
 use lockstep_cluster::write::{Placing, Written};
+
+use super::shared::cluster::ClusterArgs;
+use super::shared::managed::{Managed, Until, order};
 
 /// Move a running VM to other hosts, for example before maintenance.
 ///

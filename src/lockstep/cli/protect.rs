@@ -1,4 +1,4 @@
-//! `lockstep protect`, `unprotect` and `forget`: let the cluster's agents manage a VM, or stop them from doing so.
+//! `lockstep protect`: lets the cluster's agents manage a VM, or changes its specification.
 
 mod change;
 
@@ -6,25 +6,23 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use clap::builder::Resettable;
-
-use self::change::Setting;
-use super::agent::label;
-use super::cluster::{ClusterArgs, SIDE_PATIENCE};
-use super::linux_args::{LinuxArgs, warn_of_data_in_memory_for};
-use super::managed::{Managed, Until, order};
-use super::protection::{Quorum, ReleaseArgs};
 use lockstep_cluster::agent::filter::{Fitting, Wanted};
 use lockstep_cluster::agent::times::Times;
-
-use crate::process::runtime;
 use lockstep_cluster::placement::Placement;
-use lockstep_cluster::records::{Document, Host, MAX_BYTES};
+use lockstep_cluster::records::{Host, MAX_BYTES};
 use lockstep_cluster::spec::{Card, Spec};
 use lockstep_cluster::view::{View, Vm};
 use lockstep_cluster::write::Written;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::Role;
 use lockstep_replication::Method;
+
+use self::change::Setting;
+use super::agent::label;
+use super::shared::cluster::{ClusterArgs, SIDE_PATIENCE};
+use super::shared::linux_args::{LinuxArgs, warn_of_data_in_memory_for};
+use super::shared::managed::{Managed, Until, order};
+use super::shared::protection::{Quorum, ReleaseArgs};
 
 /// Let the cluster's agents manage a VM: they start it, protect it, and restore its protection after every loss.
 ///
@@ -133,39 +131,6 @@ pub struct ProtectArgs {
     arguments: Vec<String>,
 }
 
-/// Remove the backup of a VM. The VM continues to run without protection.
-///
-/// `lockstep protect VM --backups 1` starts a backup again. To stop a VM, use `lockstep stop VM`. To stop only its
-/// management by the agents, use `lockstep forget VM`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct UnprotectArgs {
-    /// Name of the VM
-    #[arg(value_name = "VM")]
-    vm: String,
-    #[command(flatten)]
-    cluster: ClusterArgs,
-    /// Keep the backup, and only end the VM's management by the agents. Unlike `lockstep forget`, this also keeps the
-    /// generation and the events of a VM that does not run
-    #[arg(long)]
-    forget: bool,
-    /// Do not wait until the backup is gone
-    #[arg(long)]
-    no_wait: bool,
-}
-
-/// Remove a VM from the cluster's records, so that the agents no longer manage it.
-///
-/// A VM that runs continues to run, with its backup, and is listed until it ends. For a VM that does not run, nothing
-/// is kept, not even its generation. So be sure that none of its hosts comes back with it.
-#[derive(Clone, Debug, clap::Args)]
-pub struct ForgetArgs {
-    /// Name of the VM
-    #[arg(value_name = "VM")]
-    vm: String,
-    #[command(flatten)]
-    cluster: ClusterArgs,
-}
-
 impl ProtectArgs {
     /// The specification of a VM that was started by hand.
     async fn as_it_runs(&self, vm: &Vm) -> anyhow::Result<Spec> {
@@ -213,7 +178,7 @@ fn check(view: &View, vm: &str, spec: &Spec) -> anyhow::Result<()> {
 }
 
 /// Runs `lockstep protect`.
-pub fn protect(args: ProtectArgs) -> anyhow::Result<ExitCode> {
+pub fn run(args: ProtectArgs) -> anyhow::Result<ExitCode> {
     if !lockstep_arbiter::is_name(&args.vm) || args.vm.contains('/') {
         bail!("the VM's name must be 1 to {} bytes long, without `/`", lockstep_arbiter::MAX_NAME);
     }
@@ -293,40 +258,9 @@ fn is_starting(view: &View, name: &str, vm: &Vm) -> bool {
     !placement.asked && agent.is_some_and(|agent| !has_failed(agent))
 }
 
-/// Runs `lockstep unprotect`.
-pub fn unprotect(args: UnprotectArgs) -> anyhow::Result<ExitCode> {
-    if args.forget {
-        order(&args.cluster, &args.vm, None, async |managed| {
-            let (spec, placement) = managed.specified(&args.vm)?;
-            Ok(managed.writer.unspecify(&args.vm, spec.version, placement.map(|placement| placement.version)).await?)
-        })?;
-        super::print(&format!("{}: forgotten; its processes keep running, without management\n", args.vm))?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    let until = (!args.no_wait).then_some(Until::AsSpecified);
-    order(&args.cluster, &args.vm, until, async |managed| {
-        let (spec, _) = managed.specified(&args.vm)?;
-        let alone = Spec { backups: 0, ..spec.is };
-        Ok(managed.writer.specify(&args.vm, (&alone, Some(spec.version)), None).await?)
-    })
-}
-
-/// Runs `lockstep forget`.
-pub fn forget(args: ForgetArgs) -> anyhow::Result<ExitCode> {
-    runtime()?.block_on(async {
-        let managed = Managed::open(&args.cluster).await?;
-        let mut runs = false;
-        managed
-            .write(async |managed| {
-                let view = managed.view()?;
-                let vm = managed.vm(&view, &args.vm)?;
-                runs = !vm.sides.is_empty();
-                ensure!(vm.spec.is_some() || !runs, "`{}` runs and is not managed by an agent: stop it first", args.vm);
-                Ok(managed.writer.forget(&args.vm, vm).await?)
-            })
-            .await?;
-        let rest = if runs { "; its processes keep running, without management" } else { "" };
-        super::print(&format!("{}: forgotten{rest}\n", args.vm))?;
-        Ok(ExitCode::SUCCESS)
-    })
-}
+#[doc(hidden)]
+pub use {
+    super::forget::{ForgetArgs, run as forget},
+    super::unprotect::{UnprotectArgs, run as unprotect},
+    run as protect,
+};

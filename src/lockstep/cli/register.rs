@@ -4,13 +4,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use tokio::time::{Instant, sleep};
-
-use super::remote::Hosts;
-use crate::process::runtime;
 use lockstep_arbiter::{Claim, Verdict};
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::{RegisterStatus, Status};
+use tokio::time::{Instant, sleep};
+
+use super::shared::remote::Hosts;
+use crate::process::runtime;
 
 /// How long a host may take to answer.
 const PATIENCE: Duration = Duration::from_secs(2);

@@ -10,10 +10,6 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{bail, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
-
-use super::files::{Overwrite, replace};
-use super::limits::{LimitArgs, Writes};
-use crate::process;
 use lockstep_hypervisor::debug::server;
 use lockstep_hypervisor::execution::Backends;
 use lockstep_hypervisor::execution::captures::{Moment, When};
@@ -27,6 +23,10 @@ use lockstep_machine::machine::interface::Halt;
 use lockstep_machine::machine::root_image;
 use lockstep_machine::machine::system_calls::CallNames;
 use lockstep_machine::os::confinement::allow_all_calls;
+
+use super::shared::files::{Overwrite, replace};
+use super::shared::limits::{LimitArgs, Writes};
+use crate::process;
 
 /// Run a recorded guest again, and compare its digests and outputs with the log.
 ///

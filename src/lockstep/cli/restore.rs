@@ -4,16 +4,6 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
-use lockstep_store::catalogue::Known;
-use tempfile::NamedTempFile;
-
-use super::machine_args::{TimeArgs, open_disk, plug_in};
-use super::name_in_use::refuse_if_it_runs;
-use super::pair::{DEFAULT_CONTROL, PairArgs, channel_runtime, run_side, with_exit_report};
-use super::protection::{self, ReleaseArgs};
-use super::record;
-use super::replay::moment;
-use super::volume::CatalogueArgs;
 use lockstep_arbiter::catalogue;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::spec::DiskSpec;
@@ -23,6 +13,16 @@ use lockstep_hypervisor::host::pair::Start;
 use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_machine::machine::{cpuid, root_image, vcpu};
 use lockstep_replication::{Method, Settings};
+use lockstep_store::catalogue::Known;
+use tempfile::NamedTempFile;
+
+use super::replay::moment;
+use super::shared::machine_args::{TimeArgs, open_disk, plug_in};
+use super::shared::name_in_use::refuse_if_it_runs;
+use super::shared::pair::{DEFAULT_CONTROL, PairArgs, channel_runtime, run_side, with_exit_report};
+use super::shared::protection::{self, ReleaseArgs};
+use super::shared::solo;
+use super::volume::CatalogueArgs;
 
 /// Start a VM from its log, after all its hosts were lost: it goes on where it was, and contradicts nothing that any
 /// client was told.
@@ -60,7 +60,7 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7700")]
     channel: String,
     /// Address of another host's logging channel (or of several: ADDR,ADDR), for `--rejoin`
-    #[arg(long, value_name = "ADDR", value_delimiter = ',', value_parser = super::remote::address)]
+    #[arg(long, value_name = "ADDR", value_delimiter = ',', value_parser = super::shared::remote::address)]
     peer: Vec<String>,
     /// Start a copy of the VM as it was at this moment: the number of a log entry, or a time of its wall clock in UTC
     /// (`2026-12-24T18:00:00`). A time since its boot (`90s`) works only while the first snapshot is that of the boot
@@ -92,9 +92,9 @@ pub fn run(args: RestoreArgs) -> anyhow::Result<ExitCode> {
 fn run_copy(args: &RestoreArgs, at: When, name: &str) -> anyhow::Result<ExitCode> {
     args.root.as_deref().map(root_image::open).transpose()?;
     let snapshot = NamedTempFile::new()?;
-    super::copy::make(&CatalogueArgs { arbiter: args.pair.arbiter.clone() }, &args.name, at, snapshot.path())?;
+    super::history::make(&CatalogueArgs { arbiter: args.pair.arbiter.clone() }, &args.name, at, snapshot.path())?;
     let control = if args.pair.control == DEFAULT_CONTROL { "127.0.0.1:0" } else { &args.pair.control };
-    record::run_copy(snapshot.path(), name, control, args.net.clone(), args.pair.limits.clone())
+    solo::run_copy(snapshot.path(), name, control, args.net.clone(), args.pair.limits.clone())
 }
 
 fn restore(args: RestoreArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
@@ -138,14 +138,14 @@ fn restore(args: RestoreArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
             ..args.times.settings()?
         };
         let ends = (args.channel.as_str(), args.peer.clone());
-        let (site, control, listing) = args.pair.site(name, opened, &cpu, settings, plugged, ends).await?;
+        let (config, control, listing) = args.pair.host_config(name, opened, &cpu, settings, plugged, ends).await?;
         note!(
             "restoring `{name}` from its log, as it was on {} (generation {}); logging channel {}, console {}",
             claim.host_name,
             claim.generation,
-            site.listener.local_addr()?,
+            config.listener.local_addr()?,
             control.local_addr()?
         );
-        run_side(site, control, Start::MachineLog, listing).await
+        run_side(config, control, Start::MachineLog, listing).await
     })
 }

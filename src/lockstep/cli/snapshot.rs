@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use anyhow::bail;
 use indicatif::{ProgressBar, ProgressStyle};
-
-use super::files::{Overwrite, replace};
-use super::remote::address;
-use crate::process;
-use crate::process::runtime;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::migration::chunk::{ChunkError, Part, Unpacker};
 use lockstep_machine::log::boot::decode_boot;
 use lockstep_machine::log::frame::{Frame, FrameKind};
+
+use super::shared::files::{Overwrite, replace};
+use super::shared::remote::address;
+use crate::process;
+use crate::process::runtime;
 
 /// Take a snapshot of a running guest, for `lockstep run --from` and `lockstep record --from`.
 ///

@@ -1,6 +1,6 @@
 //! `lockstep status`: shows the status of a machine's hosts.
 
-use super::remote::Hosts;
+use super::shared::remote::Hosts;
 use crate::process::runtime;
 use lockstep_hypervisor::control::request;
 use std::io::{IsTerminal, Write};

@@ -5,26 +5,26 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use lockstep_cluster::side::reachable;
+use lockstep_hypervisor::host::machine_log::replayer::KvmReplayer;
+use lockstep_machine::os::task::AnyFuture;
 use lockstep_store::catalogue::{CatalogueError, Known};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::daemon::number::{self, Number};
 use lockstep_store::daemon::{self, Plan};
 use lockstep_store::link;
 use lockstep_store::machine_log::archive::Archive;
+use lockstep_store::machine_log::keeper::{self, Policy};
 use lockstep_store::nbd::protocol;
 use lockstep_transport::Service;
 use nix::libc;
 use tokio::time::{sleep, timeout};
 
-use super::http::{HttpArgs, Metrics, Report, Source};
-use super::listen::listen;
-use super::remote::address;
+use super::shared::http::{HttpArgs, Metrics, Report, Source};
+use super::shared::listen::listen;
+use super::shared::remote::address;
 use super::volume::{CatalogueArgs, NODE_PATIENCE, state_of};
 use crate::process::{raise_descriptor_limit, runtime};
-use lockstep_cluster::side::reachable;
-use lockstep_hypervisor::host::machine_log::replayer::KvmReplayer;
-use lockstep_machine::os::task::AnyFuture;
-use lockstep_store::machine_log::keeper::{self, Policy};
 
 /// The time between two attempts of a new disk to replace a lost one.
 const NUMBER_PAUSE: Duration = Duration::from_secs(1);

@@ -2,14 +2,14 @@
 
 use std::process::ExitCode;
 
+use lockstep_cluster::versions::{self, ProcessVersion};
 use lockstep_transport::program_version;
 use serde_json::json;
 
-use super::cluster::{ClusterArgs, look_through};
-use super::table::Table;
+use super::shared::cluster::{ClusterArgs, look_through};
+use super::shared::table::Table;
 use super::volume::CatalogueArgs;
 use crate::process::runtime;
-use lockstep_cluster::versions::{self, ProcessVersion};
 
 /// List the arbiters, agents, storage nodes, primaries and backups of a cluster, with the version that each one runs.
 ///

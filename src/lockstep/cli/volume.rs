@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use lockstep_arbiter::catalogue;
+use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_store::catalogue::{Catalogue, Known, NodeRecord, Register, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::chain::node::Standing;
@@ -18,10 +20,8 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::table::Table;
+use super::shared::table::Table;
 use crate::process::runtime;
-use lockstep_arbiter::catalogue;
-use lockstep_arbiter::uri::ArbiterUri;
 
 /// The number of copies, if the user does not name the nodes.
 const COPIES: usize = 3;

@@ -7,6 +7,11 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_cluster::agent::process_table::processes_of;
+use lockstep_cluster::follow::{Following, ViewResult};
+use lockstep_cluster::view::{Condition, View, Vm};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
@@ -16,11 +21,6 @@ use super::ensemble::{Arbiters, Kind};
 use super::eventually;
 use super::process::{Process, lockstep_at, program};
 use super::site::Namespace;
-use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_cluster::agent::process_table::processes_of;
-use lockstep_cluster::follow::{Following, ViewResult};
-use lockstep_cluster::view::{Condition, View, Vm};
 
 /// Hosts with agents. All their processes are killed when this is dropped.
 pub struct Agents {

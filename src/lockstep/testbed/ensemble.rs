@@ -7,6 +7,8 @@ use std::process::Command;
 use std::thread;
 
 use anyhow::{Context, bail, ensure};
+use lockstep_cluster::versions;
+use lockstep_machine::os::task::Runtime;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrIn, bind, getsockname, setsockopt, socket, sockopt::ReuseAddr,
 };
@@ -14,8 +16,6 @@ use tempfile::TempDir;
 
 use super::eventually;
 use super::process::{Process, program};
-use lockstep_cluster::versions;
-use lockstep_machine::os::task::Runtime;
 
 /// A TCP port on loopback, reserved while this value exists. The port is bound but not listened on, so a server with
 /// `SO_REUSEADDR` can use it. All servers here set that option.

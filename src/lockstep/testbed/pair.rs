@@ -5,16 +5,16 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use lockstep_hypervisor::console::client::{Client, Options, What};
+use lockstep_hypervisor::control::request::Watch;
+use lockstep_hypervisor::status::{Role, Status};
+use lockstep_replication::phase::Phase;
 use tempfile::TempDir;
 
 use super::process::Process;
 use super::proxy::Proxy;
 use super::site::{Namespace, Site, channel_address, guests_address, net_option};
 use super::{LOOK_EVERY, PATIENCE};
-use lockstep_hypervisor::console::client::{Client, Options, What};
-use lockstep_hypervisor::control::request::Watch;
-use lockstep_hypervisor::status::{Role, Status};
-use lockstep_replication::phase::Phase;
 
 /// After this time, a status includes all earlier events.
 pub const SETTLE: Duration = Duration::from_millis(200);

@@ -3,10 +3,10 @@
 use std::sync::atomic::Ordering::SeqCst;
 
 use anyhow::{bail, ensure};
+use lockstep_machine::machine::execution_point::ExecutionPoint;
 
 use super::{Move, Place, Session, Stop};
 use crate::execution::file_log::Pause;
-use lockstep_machine::machine::execution_point::ExecutionPoint;
 
 /// After so many stops at breakpoints, it is faster to skip half of the way than to stop at all of them.
 const MANY_HITS: usize = 32;

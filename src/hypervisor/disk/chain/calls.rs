@@ -5,12 +5,12 @@ use std::sync::Mutex;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use lockstep_store::nbd::remote::Unreachable;
-
-use super::lock;
 use lockstep_arbiter::ensemble::Io;
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_machine::os::task;
+use lockstep_store::nbd::remote::Unreachable;
+
+use super::lock;
 
 /// The time between two looks at the time-out, which may change during a call.
 const POLL: Duration = Duration::from_millis(100);

@@ -2,13 +2,14 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use lockstep_machine::machine::blocks::{MAX_REQUEST, Operation, SECTOR};
+
 use super::{DiskPort, Piece};
 use crate::disk::DiskError;
 use crate::disk::copy::{BLOCK, ToCopy};
 use crate::disk::image::Buffer;
 use crate::disk::metadata::{ImageRole, hex};
 use crate::disk::spec::Mode;
-use lockstep_machine::machine::blocks::{MAX_REQUEST, Operation, SECTOR};
 
 /// A copy of an image for a new backup while the guest runs. Blocks that the guest changes are copied again, until this
 /// value is dropped.

@@ -3,12 +3,13 @@
 use std::sync::PoisonError;
 use std::time::Duration;
 
+use lockstep_replication::output_gate::{Gated, OutputGate, Protection};
+
 use super::DiskPort;
 use crate::disk::DiskError;
 use crate::disk::engine::{Flaw, State, Unpublished};
 use crate::disk::metadata::{ImageMetadata, ImageRole, hex, random};
 use crate::disk::spec::Mode;
-use lockstep_replication::output_gate::{Gated, OutputGate, Protection};
 
 impl DiskPort {
     /// Primary: checks the image against `register`, the generation that the arbiter has for this VM. Fails if the VM

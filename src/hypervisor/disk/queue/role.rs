@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use lockstep_machine::machine::blocks::{Operation, Outcome, Request};
+
 use super::{Logged, Queue, State};
 use crate::disk::spec::Mode;
-use lockstep_machine::machine::blocks::{Operation, Outcome, Request};
 
 impl Queue {
     /// This host runs the machine now. Requests in flight continue in order.

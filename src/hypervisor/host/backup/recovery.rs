@@ -1,5 +1,9 @@
 //! How a host that takes over gets what it lacks from the machine log: entries, or the whole machine.
 
+use lockstep_machine::log::file::LogReader;
+use lockstep_machine::machine::Tracking;
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_replication::input::Input;
 use lockstep_store::machine_log;
 use lockstep_store::machine_log::client::MachineLog;
 use lockstep_store::machine_log::snapshots::SnapshotRecord;
@@ -9,10 +13,6 @@ use super::Driver;
 use crate::host::HostError;
 use crate::host::machine_log::{MachineLogError, News};
 use crate::migration::snapshot;
-use lockstep_machine::log::file::LogReader;
-use lockstep_machine::machine::Tracking;
-use lockstep_machine::os::clock::boot_clock_ns;
-use lockstep_replication::input::Input;
 
 impl Driver<'_> {
     /// Handles news of the machine log.

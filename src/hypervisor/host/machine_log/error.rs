@@ -1,14 +1,13 @@
 //! The errors of a host that uses a machine log.
 
+use lockstep_arbiter::ArbiterError;
+use lockstep_machine::log::file::LogError;
+use lockstep_machine::log::stream::StreamError;
 use lockstep_store::catalogue::CatalogueError;
 use lockstep_store::machine_log::archive::ArchiveError;
 use lockstep_store::machine_log::catalogue::CreateError;
 use lockstep_store::machine_log::client::Gone;
 use lockstep_store::machine_log::snapshots::SnapshotError;
-
-use lockstep_arbiter::ArbiterError;
-use lockstep_machine::log::file::LogError;
-use lockstep_machine::log::stream::StreamError;
 
 /// Why the machine log cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -23,6 +23,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_arbiter::catalogue;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_machine::log::file::LogWriter;
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_machine::os::task;
+use lockstep_replication::ReleaseOn;
 use lockstep_store::catalogue::Known;
 use lockstep_store::machine_log::client::{Fenced, LogAccess, LogState, MachineLog, Progress};
 use lockstep_store::machine_log::configuration::Replicas;
@@ -36,13 +43,6 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::status::{LogNodePart, LogNodeStatus, LogStatus};
-use lockstep_arbiter::catalogue;
-use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_machine::log::file::LogWriter;
-use lockstep_machine::machine::snapshot::Boot;
-use lockstep_machine::os::clock::wall_clock_ns;
-use lockstep_machine::os::task;
-use lockstep_replication::ReleaseOn;
 
 pub use error::MachineLogError;
 

@@ -5,6 +5,9 @@ use std::io::{self, Chain, Read, Take};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use lockstep_machine::log::file::LogReader;
+use lockstep_machine::log::frame::{self, FrameKind};
+use lockstep_machine::os::task;
 use lockstep_store::machine_log::archive::Archive;
 use lockstep_store::machine_log::client::LogAccess;
 use lockstep_store::machine_log::snapshots::{ArchivedSnapshot, SnapshotRecord};
@@ -13,9 +16,6 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 use super::MachineLogError;
-use lockstep_machine::log::file::LogReader;
-use lockstep_machine::log::frame::{self, FrameKind};
-use lockstep_machine::os::task;
 
 /// Batches that wait for the reader.
 const BATCHES: usize = 16;

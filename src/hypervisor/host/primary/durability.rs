@@ -1,14 +1,14 @@
 //! The primary's part in the machine log: outputs, a new backup and the guest's end wait until entries are durable on
 //! storage nodes.
 
+use lockstep_replication::common::Replica;
+use lockstep_replication::input::Input;
+use lockstep_replication::phase::Phase;
 use lockstep_store::machine_log::client::Progress;
 
 use super::Driver;
 use crate::host::HostError;
 use crate::host::machine_log::{HostLog, News};
-use lockstep_replication::common::Replica;
-use lockstep_replication::input::Input;
-use lockstep_replication::phase::Phase;
 
 impl Driver<'_> {
     /// Handles news of the machine log.

@@ -4,14 +4,14 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 
+use lockstep_replication::common::Replica;
+use lockstep_replication::input::Input;
+use lockstep_replication::phase::Phase;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::Driver;
 use crate::host::guest::Recording;
 use crate::host::{HORIZON_EVERY, HostError};
-use lockstep_replication::common::Replica;
-use lockstep_replication::input::Input;
-use lockstep_replication::phase::Phase;
 
 /// Two timers that take turns, so that one of them is always set. If a timer is set that ends before all others, tokio
 /// interrupts its own wait, and each horizon would cost two more system calls.

@@ -13,6 +13,9 @@ pub mod redis;
 
 use std::time::{Duration, Instant};
 
+use lockstep_replication::Method;
+use redis::{Native, READY, REDIS, requests_for};
+
 use super::Bench;
 use super::floor::{self, Messages};
 use super::report::{Row, Target};
@@ -21,8 +24,6 @@ use super::window::{Window, of};
 use crate::testbed::pair::{Alone, Pair, Vm, ensure_protected, hear};
 use crate::testbed::process::Process;
 use crate::testbed::site::{Site, Visit};
-use lockstep_replication::Method;
-use redis::{Native, READY, REDIS, requests_for};
 
 pub const NAME: &str = "net";
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use nix::sys::signal::Signal;
 
-use super::demo::tell;
+use super::tell;
 use crate::bench::statistics::{largest, median};
 use crate::testbed::load::counting::{Account, Counting};
 use crate::testbed::load::redis_benchmark::RedisBenchmark;

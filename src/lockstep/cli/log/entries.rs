@@ -2,15 +2,15 @@
 
 use std::io::{self, Write};
 
-use serde_json::Value;
-
-use super::Choice;
-use super::json::entry_json;
 use lockstep_machine::log::describe::{Kind, describe};
 use lockstep_machine::log::entry::{Body, Entry};
 use lockstep_machine::log::summary::ASSUMED_TICK_HZ;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::snapshot::Boot;
+use serde_json::Value;
+
+use super::Choice;
+use super::json::entry_json;
 
 /// Prints entries as they are read.
 pub struct Printer<W: Write> {

@@ -1,12 +1,11 @@
 //! Converts entries to JSON, for programs.
 
-use serde_json::{Map, Value, json};
-
 use lockstep_machine::log::describe::host_name_part;
 use lockstep_machine::log::entry::{Answer, Body, Entry};
 use lockstep_machine::machine::blocks::{Completion, Outcome};
 use lockstep_machine::machine::digest::{Digest, REGISTER_NAMES};
 use lockstep_machine::machine::interface::EndReason;
+use serde_json::{Map, Value, json};
 
 fn completion_json(completion: &Completion) -> Value {
     let id = completion.id;

@@ -13,14 +13,14 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-
-use self::entries::Printer;
-use super::files::Overwrite;
 use lockstep_hypervisor::migration::snapshot;
 use lockstep_hypervisor::output;
 use lockstep_machine::log::describe::Kind;
 use lockstep_machine::log::file::{Ending, LogError, LogReader};
 use lockstep_machine::machine::snapshot::{Boot, NicConfig};
+
+use self::entries::Printer;
+use super::shared::files::Overwrite;
 
 /// Show the contents of a log: every answer and event that went into the guest, and a checksum of each output.
 ///

@@ -10,13 +10,13 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context;
-
-use crate::cli::replay::until_signal;
 use lockstep_hypervisor::execution::{Backends, Network};
 use lockstep_hypervisor::host::replay::{Listener, open, replay_from};
 use lockstep_hypervisor::net::pcap::PcapWriter;
 use lockstep_machine::log::entry::{Body, Entry};
 use lockstep_machine::machine::packets::{HEADER, Packets};
+
+use crate::cli::replay::until_signal;
 
 /// The packets found so far.
 struct Extract<W> {

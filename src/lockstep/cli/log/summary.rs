@@ -2,13 +2,13 @@
 
 use std::io::{self, Read, Write};
 
-use serde_json::{Map, Value, json};
-
-use super::{headline, incomplete, mac, start};
 use lockstep_hypervisor::migration::state::GuestState;
 use lockstep_machine::log::describe::Kind;
 use lockstep_machine::log::file::{Ending, LogReader};
 use lockstep_machine::log::summary::{Basis, Rate, Summary, Traffic};
+use serde_json::{Map, Value, json};
+
+use super::{headline, incomplete, mac, start};
 
 /// Prints the statistics; `json`: as JSON, for programs.
 pub fn show<R: Read>(

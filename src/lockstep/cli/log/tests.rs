@@ -1,7 +1,4 @@
 use clap::Parser;
-use serde_json::{Map, Value, json};
-
-use super::*;
 use lockstep_machine::log::entry::{Answer, Body, Entry};
 use lockstep_machine::log::file::LogWriter;
 use lockstep_machine::machine::blocks::{Completion, Outcome};
@@ -9,6 +6,9 @@ use lockstep_machine::machine::digest::{Digest, REGISTER_NAMES};
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{ConsoleInput, Control, EndReason};
 use lockstep_machine::machine::packets::{HEADER, Packets};
+use serde_json::{Map, Value, json};
+
+use super::*;
 
 #[derive(Parser)]
 struct Cli {

@@ -5,14 +5,14 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context;
-
-use super::entries::Printer;
-use super::{LogArgs, begin};
-use crate::cli::replay::until_signal;
 use lockstep_hypervisor::execution::Backends;
 use lockstep_hypervisor::execution::file_log::Watch;
 use lockstep_hypervisor::host::replay::{Listener, open, replay_from};
 use lockstep_machine::log::entry::Entry;
+
+use super::entries::Printer;
+use super::{LogArgs, begin};
+use crate::cli::replay::until_signal;
 
 /// Prints each entry as soon as its output is known.
 struct TextPrinter<W: Write> {

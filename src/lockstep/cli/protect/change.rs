@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-
-use super::ProtectArgs;
-use crate::cli::linux_args::{LinuxArgs, check_memory};
-use crate::cli::protection;
-use crate::guest;
 use lockstep_cluster::spec::{Card, Guest, Log, Spec};
 use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_replication::{ReleaseOn, Settings};
+
+use super::ProtectArgs;
+use crate::cli::shared::linux_args::{LinuxArgs, check_memory};
+use crate::cli::shared::protection;
+use crate::guest;
 
 /// The default memory of a Linux program, in MiB.
 const LINUX_MIB: u64 = 1024;

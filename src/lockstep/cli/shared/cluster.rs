@@ -1,15 +1,10 @@
-//! `lockstep hosts` and `lockstep vms`: list the hosts and VMs of a cluster. The lists come from the ensemble that is
-//! the arbiter, the figures from the hosts themselves.
+//! Reads the hosts and VMs of a cluster, and shows them as tables or JSON. The lists come from the ensemble that is the
+//! arbiter, the figures from the hosts themselves.
 
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Value, json};
-use tokio::time::timeout;
-
-use super::table::Table;
-use crate::process::runtime;
 use lockstep_arbiter::ensemble::PATIENCE;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
@@ -21,6 +16,11 @@ use lockstep_cluster::spec::Spec;
 use lockstep_cluster::view::{Condition, HostView, Versioned, View, Vm};
 use lockstep_hypervisor::status::{LogStatus, Role, Status, duration};
 use lockstep_replication::phase::Phase;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::table::Table;
+use crate::process::runtime;
 
 /// How long a host may take to answer a status request.
 pub const SIDE_PATIENCE: Duration = Duration::from_millis(500);
@@ -35,29 +35,6 @@ pub struct ClusterArgs {
     /// The ensemble that is the arbiter of the cluster's VMs: zk://[USER:PASSWORD@]HOST[:2181],HOST,HOST[/PATH]
     #[arg(long, value_name = "URI", env = "LOCKSTEP_ARBITER", hide_env_values = true)]
     pub arbiter: ArbiterUri,
-}
-
-/// List the hosts of a cluster: those with a running agent, and those with a primary or backup of a VM.
-#[derive(Clone, Debug, clap::Args)]
-pub struct HostsArgs {
-    #[command(flatten)]
-    cluster: ClusterArgs,
-    /// Print one JSON object per line, for programs
-    #[arg(long)]
-    json: bool,
-}
-
-/// List the VMs of a cluster: which hosts run them, whether they are protected, and how far their backups are behind.
-///
-/// The list comes from the arbiter, the figures from the hosts themselves. A host that does not answer is shown as
-/// unreachable.
-#[derive(Clone, Debug, clap::Args)]
-pub struct VmsArgs {
-    #[command(flatten)]
-    cluster: ClusterArgs,
-    /// Print one JSON object per line, for programs
-    #[arg(long)]
-    json: bool,
 }
 
 impl ClusterArgs {
@@ -89,7 +66,7 @@ pub async fn read(sessions: &Sessions, session: &Session) -> Result<View, Cluste
 }
 
 /// Reads the state of the cluster once, and reports nodes that cannot be decoded.
-async fn look(args: &ClusterArgs) -> anyhow::Result<View> {
+pub(in crate::cli) async fn look(args: &ClusterArgs) -> anyhow::Result<View> {
     let sessions = args.open()?;
     look_through(&sessions).await
 }
@@ -109,7 +86,7 @@ pub async fn look_through(sessions: &Sessions) -> anyhow::Result<View> {
 }
 
 /// The same, and the figures of the hosts.
-async fn look_and_ask(args: &ClusterArgs) -> anyhow::Result<(View, Figures)> {
+pub(in crate::cli) async fn look_and_ask(args: &ClusterArgs) -> anyhow::Result<(View, Figures)> {
     let view = look(args).await?;
     let figures = figures::ask(&view, SIDE_PATIENCE).await;
     Ok((view, figures))
@@ -118,35 +95,7 @@ async fn look_and_ask(args: &ClusterArgs) -> anyhow::Result<(View, Figures)> {
 /// Prints both tables.
 pub fn print_once(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let (view, figures) = runtime()?.block_on(look_and_ask(args))?;
-    super::print(&format!("{}\n{}{}", hosts_table(&view), vms_table(&view, &figures), advices(&view)))?;
-    Ok(ExitCode::SUCCESS)
-}
-
-/// Runs `lockstep hosts`.
-pub fn hosts(args: HostsArgs) -> anyhow::Result<ExitCode> {
-    let view = runtime()?.block_on(look(&args.cluster))?;
-    if args.json {
-        let lines = view.hosts.iter().map(|(name, host)| format!("{}\n", host_json(name, host)));
-        super::print(&lines.collect::<String>())?;
-    } else if view.hosts.is_empty() {
-        note!("no hosts are known to {}", args.cluster.arbiter);
-    } else {
-        super::print(&hosts_table(&view).to_string())?;
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-/// Runs `lockstep vms`.
-pub fn vms(args: VmsArgs) -> anyhow::Result<ExitCode> {
-    let (view, figures) = runtime()?.block_on(look_and_ask(&args.cluster))?;
-    if args.json {
-        let lines = view.vms.iter().map(|(name, vm)| format!("{}\n", vm_json(&view, name, vm, &figures)));
-        super::print(&lines.collect::<String>())?;
-    } else if view.vms.is_empty() {
-        note!("no VMs are known to {}", args.cluster.arbiter);
-    } else {
-        super::print(&format!("{}{}", vms_table(&view, &figures), advices(&view)))?;
-    }
+    crate::cli::print(&format!("{}\n{}{}", hosts_table(&view), vms_table(&view, &figures), advices(&view)))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -258,7 +207,7 @@ fn wanted(vm: &Vm) -> String {
 }
 
 /// Advice for VMs that have a problem, one line for each.
-fn advices(view: &View) -> String {
+pub(in crate::cli) fn advices(view: &View) -> String {
     let lines = view.vms.keys().filter_map(|name| Some(format!("{name}: {}\n", advice(view, name)?)));
     let disks = view.vms.iter().filter_map(|(name, vm)| {
         let volume = vm.degraded_volume()?;

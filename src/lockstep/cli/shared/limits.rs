@@ -9,15 +9,15 @@ use std::sync::OnceLock;
 use anyhow::{Context, ensure};
 use caps::{CapSet, Capability};
 use clap::builder::FalseyValueParser;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_machine::machine::vcpu;
+use lockstep_machine::os::confinement::{self, ThreadKind};
 use nix::sys::prctl;
 use nix::sys::statfs::statfs;
 use nix::unistd::{self, AccessFlags, Gid, Uid, User};
 
 use super::machine_args::volume_arbiter;
-use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_hypervisor::disk::spec::DiskSpec;
-use lockstep_machine::machine::vcpu;
-use lockstep_machine::os::confinement::{self, ThreadKind};
 
 /// The user and the group of a VM's process are this number plus the process ID. systemd gives the range from here on
 /// to no user and no container (<https://systemd.io/UIDS-GIDS>).

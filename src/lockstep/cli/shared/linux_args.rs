@@ -6,7 +6,6 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-
 use lockstep_cluster::spec::{Guest, Spec};
 use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_image::container::{self, Config};

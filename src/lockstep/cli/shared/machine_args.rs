@@ -4,9 +4,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-
-use super::linux_args::{LinuxArgs, check_memory};
-use crate::guest;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::port::DiskPort;
@@ -17,6 +14,9 @@ use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::machine::{boot, cpuid, memory, vcpu};
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_replication::Settings;
+
+use super::linux_args::{LinuxArgs, check_memory};
+use crate::guest;
 
 /// The times of a pair.
 #[derive(Clone, Copy, Debug, clap::Args)]

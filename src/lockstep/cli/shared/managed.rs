@@ -6,10 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use tokio::time::{Instant, timeout};
-
-use super::cluster::{ClusterArgs, SIDE_PATIENCE};
-use crate::process::runtime;
 use lockstep_arbiter::ensemble::PATIENCE;
 use lockstep_cluster::agent::advice::advice;
 use lockstep_cluster::agent::times::boots;
@@ -21,6 +17,10 @@ use lockstep_cluster::view::{Condition, Versioned, View, Vm};
 use lockstep_cluster::write::{Writer, Written};
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::{GuestState, Role};
+use tokio::time::{Instant, timeout};
+
+use super::cluster::{ClusterArgs, SIDE_PATIENCE};
+use crate::process::runtime;
 
 /// How long a VM must be down without an explanation before it is reported as lost.
 const SURE_AFTER: Duration = Duration::from_millis(500);
@@ -154,7 +154,7 @@ impl Managed {
                         None => false,
                     };
                     if line != reported && is_sure && !is_young {
-                        super::print(&format!("{line}\n"))?;
+                        crate::cli::print(&format!("{line}\n"))?;
                         reported = line;
                     }
                     if has_arrived && !is_young {
@@ -171,7 +171,7 @@ impl Managed {
                 changed = views.changed() => changed.context("the connection to the cluster was closed")?,
                 _ = &mut interrupted => {
                     note!("stopped waiting; the agents continue (see the progress with lockstep vms)");
-                    return Ok(ExitCode::from(super::FAILED));
+                    return Ok(ExitCode::from(crate::cli::FAILED));
                 }
             }
         }

@@ -4,19 +4,18 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::bail;
-use tokio::time::{Instant, sleep};
-
 use lockstep_arbiter::Claim;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::{GuestState, Role, Status};
+use tokio::time::{Instant, sleep};
 
 /// How long the host that ran a VM last may take to report whether it still does.
-pub(super) const RUNS_PATIENCE: Duration = Duration::from_secs(2);
+pub(in crate::cli) const RUNS_PATIENCE: Duration = Duration::from_secs(2);
 /// Pause before it is asked again.
 const RUNS_PAUSE: Duration = Duration::from_millis(50);
 
 /// Whether this is the status of a host that has the VM `name`, and whose guest may be running.
-pub(super) fn has_it(status: &Status, name: &str) -> bool {
+pub(in crate::cli) fn has_it(status: &Status, name: &str) -> bool {
     let ended = matches!(status.guest, GuestState::Ended(_));
     let part = matches!(status.role, Role::Primary | Role::Unprotected | Role::Waiting);
     status.vm == name && status.generation > 0 && part && !ended
@@ -24,7 +23,7 @@ pub(super) fn has_it(status: &Status, name: &str) -> bool {
 
 /// Fails if the VM of this name is still running, or if the host that ran it last does not answer. A new VM with the
 /// name would prevent the failover of the old one.
-pub(super) async fn refuse_if_it_runs(name: &str, me: &str, claim: &Claim) -> anyhow::Result<()> {
+pub(in crate::cli) async fn refuse_if_it_runs(name: &str, me: &str, claim: &Claim) -> anyhow::Result<()> {
     let Claim { generation, host_name, control: Some(control), .. } = claim else { return Ok(()) };
     // Another host's loopback address would mean this host here.
     let is_elsewhere = host_name != me && control.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback());

@@ -1,13 +1,12 @@
 //! What `lockstep primary`, `protect` and `restore` have in common: how a VM is protected.
 
 use anyhow::{Context, bail, ensure};
-use lockstep_store::catalogue::Known;
-
 use lockstep_arbiter::catalogue;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_hypervisor::disk::spec::{DiskSpec, Mode};
 use lockstep_hypervisor::host::machine_log::NewLog;
 use lockstep_replication::{Method, ReleaseOn};
+use lockstep_store::catalogue::Known;
 
 /// What the outputs of a VM wait for, if storage nodes keep its log.
 #[derive(Clone, Debug, clap::Args)]

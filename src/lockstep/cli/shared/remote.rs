@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use tokio::sync::watch;
-
-use super::cluster::{ClusterArgs, look_through};
 use lockstep_arbiter::Arbiter;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_cluster::follow::Following;
 use lockstep_cluster::view::View;
 use lockstep_machine::os::task;
+use tokio::sync::watch;
+
+use super::cluster::{ClusterArgs, look_through};
 
 /// Time between two reads of a register that does not report its changes.
 const LOOK_EVERY: Duration = Duration::from_millis(200);

@@ -1,6 +1,8 @@
 //! Draws a [`Screen`]. The layout is made for 80 columns and 24 lines. On a smaller terminal, the least important parts
 //! are left out.
 
+use lockstep_cluster::view::{Condition, Vm};
+use lockstep_hypervisor::status::duration;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
@@ -8,9 +10,7 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Borders, Cell, Paragraph, Row, Table};
 
 use super::screen::{COLUMNS, Column, Focus, Screen};
-use crate::cli::cluster::{Room, backups, lag, memory, runs_on, status_of};
-use lockstep_cluster::view::{Condition, Vm};
-use lockstep_hypervisor::status::duration;
+use crate::cli::shared::cluster::{Room, backups, lag, memory, runs_on, status_of};
 
 /// Lines of the box with details of the selected VM.
 const DETAIL: u16 = 6;

@@ -16,19 +16,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use ratatui::crossterm::event::{self, Event, KeyEvent, KeyEventKind};
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until};
-
-use self::screen::{Request, Screen};
-use super::cluster::{self, ClusterArgs, SIDE_PATIENCE};
-use crate::process::Signals;
-use crate::process::runtime;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_cluster::figures::{self, Figures};
 use lockstep_cluster::follow::{Following, ViewResult};
 use lockstep_cluster::view::View;
 use lockstep_machine::os::task;
+use ratatui::crossterm::event::{self, Event, KeyEvent, KeyEventKind};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use self::screen::{Request, Screen};
+use super::shared::cluster::{self, ClusterArgs, SIDE_PATIENCE};
+use crate::process::Signals;
+use crate::process::runtime;
 
 /// Watch the hosts and VMs of a cluster, live.
 ///

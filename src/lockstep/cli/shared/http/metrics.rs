@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use lockstep_cluster::view::Vm;
+use lockstep_hypervisor::status::{Role, Status};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
-
-use lockstep_cluster::view::Vm;
-use lockstep_hypervisor::status::{Role, Status};
 
 /// The type of the text that [`Metrics::text`] returns.
 pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;

@@ -15,6 +15,8 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use lockstep_arbiter::names::unescape;
+use lockstep_machine::os::task;
 use lockstep_transport::accept::Acceptor;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
@@ -23,9 +25,7 @@ use tokio::time::timeout;
 
 use super::source::{Data, Latest};
 use super::{Report, Reporter, metrics};
-use crate::cli::operate;
-use lockstep_arbiter::names::unescape;
-use lockstep_machine::os::task;
+use crate::cli::shared::operate;
 
 /// The most requests at a time.
 const REQUESTS: usize = 64;

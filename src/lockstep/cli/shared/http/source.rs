@@ -5,12 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use serde_json::{Value, json};
-use tokio::sync::Mutex;
-use tokio::time::Instant;
-
-use crate::cli::cluster::{ClusterArgs, SIDE_PATIENCE, host_json, vm_json};
-use crate::cli::events::event_json;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::{Sessions, value};
 use lockstep_arbiter::{Claim, SharedValue};
@@ -22,6 +16,12 @@ use lockstep_cluster::records::Side;
 use lockstep_cluster::view::{View, Vm};
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::{RegisterStatus, Role, Status};
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use crate::cli::events::event_json;
+use crate::cli::shared::cluster::{ClusterArgs, SIDE_PATIENCE, host_json, vm_json};
 
 /// An answer is used again for this long.
 const FRESH: Duration = Duration::from_millis(200);

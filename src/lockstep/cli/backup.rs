@@ -1,0 +1,94 @@
+//! `lockstep backup`: replays the guest of a primary, and takes over when the primary fails.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use lockstep_hypervisor::disk::open::Owner;
+use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_hypervisor::host::exit_report::{ExitReport, scratch_log};
+use lockstep_hypervisor::host::pair::Start;
+use lockstep_hypervisor::net::spec::NetSpec;
+use lockstep_machine::machine::{cpuid, root_image, vcpu};
+use lockstep_replication::Settings;
+
+use super::shared::machine_args::{open_disk, plug_in};
+use super::shared::pair::{PairArgs, channel_runtime, run_side, with_exit_report};
+
+/// Run as the backup of a pair: replays the primary's execution, and takes over when the primary fails.
+///
+/// If the primary runs with `--protect checkpoint`, this host keeps the guest's last checkpoint instead.
+///
+/// If the guest is running already, its state is transferred first. After a take-over this host is the primary, and
+/// waits for a backup of its own.
+#[derive(Clone, Debug, clap::Args)]
+pub struct BackupArgs {
+    #[command(flatten)]
+    pair: PairArgs,
+    /// Name of the VM, the same as on the primary
+    #[arg(long)]
+    name: String,
+    /// The link of the guest's network card, used when this host runs the guest: `tap=NAME` or `socket=PATH`. The
+    /// addresses are those of the primary
+    #[arg(long, value_name = "SPEC")]
+    net: Option<NetSpec>,
+    /// Also write the packets that the guest's network card sends and receives on this host to this file, for Wireshark
+    /// (pcap)
+    #[arg(long, value_name = "FILE", requires = "net")]
+    pcap: Option<PathBuf>,
+    /// The guest's disk on this host: the same image as on the primary, or with `mode=separate` this host's own image,
+    /// of the same size, which becomes a copy
+    ///
+    /// `mode=` and `reads=` must be the same as on the primary. `cache=`, `format=` and `stamp=` may differ (see
+    /// `lockstep primary --help`).
+    #[arg(long, value_name = "SPEC")]
+    disk: Option<DiskSpec>,
+    /// The root image of the Linux program in the guest, the same as on the primary. Not needed if this host has used
+    /// the image before
+    #[arg(long, value_name = "IMAGE")]
+    root: Option<PathBuf>,
+    /// Address of the primary's logging channel. With several (ADDR,ADDR), the host that runs the machine is used
+    #[arg(
+        long,
+        value_name = "ADDR",
+        default_value = "127.0.0.1:7700",
+        value_delimiter = ',',
+        value_parser = super::shared::remote::address
+    )]
+    primary: Vec<String>,
+    /// Address on which the next backup connects, after this host has taken over
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:0")]
+    channel: String,
+}
+
+/// Runs the backup.
+pub fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
+    with_exit_report(args.pair.outcome.clone(), backup(args))
+}
+
+fn backup(args: BackupArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
+    args.pair.begin(args.disk.as_ref())?;
+    args.root.as_deref().map(root_image::open).transpose()?;
+    let cpu = cpuid::CpuKind::of(&cpuid::template(&vcpu::host_cpuid()?));
+    channel_runtime()?.block_on(async {
+        let disk = open_disk(&args.disk, Owner::Pair(&args.name), Some(&args.pair.arbiter))?;
+        let plugged = (plug_in(&args.net, &args.pcap)?, disk);
+        let ends = (args.channel.as_str(), args.primary.clone());
+        let opened = args.pair.open_arbiter(&args.name)?;
+        let (mut config, control, listing) =
+            args.pair.host_config(&args.name, opened, &cpu, Settings::default(), plugged, ends).await?;
+        // A divergence can be examined only with the log that shows it. Without --log, the log is written to a
+        // temporary file, which is kept only after a divergence.
+        if config.log_settings.file.is_none() {
+            let scratch = scratch_log(&std::env::temp_dir(), &args.name, std::process::id());
+            (config.log_settings.file, config.log_settings.scratch) = (Some(scratch), true);
+        }
+        note!(
+            "backup of `{}`; primary {}, logging channel {}, console {}",
+            args.name,
+            args.primary.join(" or "),
+            config.listener.local_addr()?,
+            control.local_addr()?
+        );
+        run_side(config, control, Start::Backup, listing).await
+    })
+}

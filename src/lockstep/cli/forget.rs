@@ -1,0 +1,42 @@
+//! `lockstep forget`: removes a VM from the cluster's records.
+
+use std::process::ExitCode;
+
+use anyhow::ensure;
+
+use super::shared::cluster::ClusterArgs;
+use super::shared::managed::Managed;
+use crate::process::runtime;
+
+/// Remove a VM from the cluster's records, so that the agents no longer manage it.
+///
+/// A VM that runs continues to run, with its backup, and is listed until it ends. For a VM that does not run, nothing
+/// is kept, not even its generation. So be sure that none of its hosts comes back with it.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ForgetArgs {
+    /// Name of the VM
+    #[arg(value_name = "VM")]
+    vm: String,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+/// Runs `lockstep forget`.
+pub fn run(args: ForgetArgs) -> anyhow::Result<ExitCode> {
+    runtime()?.block_on(async {
+        let managed = Managed::open(&args.cluster).await?;
+        let mut runs = false;
+        managed
+            .write(async |managed| {
+                let view = managed.view()?;
+                let vm = managed.vm(&view, &args.vm)?;
+                runs = !vm.sides.is_empty();
+                ensure!(vm.spec.is_some() || !runs, "`{}` runs and is not managed by an agent: stop it first", args.vm);
+                Ok(managed.writer.forget(&args.vm, vm).await?)
+            })
+            .await?;
+        let rest = if runs { "; its processes keep running, without management" } else { "" };
+        super::print(&format!("{}: forgotten{rest}\n", args.vm))?;
+        Ok(ExitCode::SUCCESS)
+    })
+}

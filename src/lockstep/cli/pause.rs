@@ -1,0 +1,20 @@
+//! `lockstep pause`: pauses a guest.
+
+use std::process::ExitCode;
+
+use lockstep_hypervisor::console_port::wire::Command;
+
+use super::shared::operate::{PATIENCE, operate};
+use super::shared::remote::Hosts;
+
+/// Pause a guest, on both hosts of a pair at the same execution point. Its clock stops as well.
+#[derive(Clone, Debug, clap::Args)]
+pub struct PauseArgs {
+    #[command(flatten)]
+    hosts: Hosts,
+}
+
+/// Runs `lockstep pause`.
+pub fn run(args: PauseArgs) -> anyhow::Result<ExitCode> {
+    operate(&args.hosts, Command::Pause, PATIENCE)
+}

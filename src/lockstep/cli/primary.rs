@@ -1,0 +1,163 @@
+//! `lockstep primary`: runs a guest, and sends its log to a backup.
+
+use std::process::ExitCode;
+
+use anyhow::{Context, bail};
+use clap::builder::Resettable;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::disk::open::Owner;
+use lockstep_hypervisor::host::exit_report::ExitReport;
+use lockstep_hypervisor::host::pair::Start;
+use lockstep_machine::machine::cpuid;
+use lockstep_replication::{Method, Settings};
+
+use super::shared::machine_args::{MachineArgs, TimeArgs, open_disk};
+use super::shared::name_in_use::{RUNS_PATIENCE, has_it, refuse_if_it_runs};
+use super::shared::pair::{PairArgs, channel_runtime, run_side, with_exit_report};
+use super::shared::protection::{self, Quorum, ReleaseArgs};
+
+/// Run a guest as the primary of a pair: waits for a backup, then boots the guest. Later, a new backup can join at any
+/// time.
+///
+/// The guest's output leaves this host only after the backup has received everything that led to it. When the backup is
+/// lost, the primary wins the VM's register at the arbiter and continues alone.
+#[derive(Clone, Debug, clap::Args)]
+// Two VMs with the same name would prevent each other's failover. So the name has no default here.
+#[command(mut_arg("name", |name| name.required(true).default_value(Resettable::Reset)))]
+pub struct PrimaryArgs {
+    #[command(flatten)]
+    machine: MachineArgs,
+    #[command(flatten)]
+    pair: PairArgs,
+    /// Address on which backups connect for the logging channel
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7700")]
+    channel: String,
+    /// Address of the other host's logging channel (or of several hosts: ADDR,ADDR), for `--rejoin`
+    #[arg(long, value_name = "ADDR", value_delimiter = ',', value_parser = super::shared::remote::address)]
+    peer: Vec<String>,
+    #[command(flatten)]
+    times: TimeArgs,
+    /// Boot the guest at once, without waiting for a backup
+    #[arg(long)]
+    start_alone: bool,
+    /// How the backup gets the state of the guest: `replay`, or `checkpoint=MS` with the time between two checkpoints
+    ///
+    /// `replay`: it executes the same guest from a log of its events. The guest's outputs wait for well below a
+    /// millisecond, and few bytes are sent.
+    ///
+    /// `checkpoint`: it gets the memory that the guest has changed, by default every 50 ms, and needs almost no
+    /// processor time. The outputs wait for the next checkpoint.
+    #[arg(long, value_name = "METHOD", default_value_t)]
+    protect: Method,
+    /// Let storage nodes (`lockstep store`) keep the VM's log, beside a backup or instead of one: W/N, such as 2/3
+    ///
+    /// An entry of the log is durable when W of N nodes have it. If all hosts of the VM are lost, `lockstep restore`
+    /// starts it again as it was. The arbiter knows the nodes.
+    #[arg(long, value_name = "W/N")]
+    log_quorum: Option<Quorum>,
+    #[command(flatten)]
+    release: ReleaseArgs,
+    /// Take the name from a VM that runs under it, or may run. That VM continues to run, but can never fail over again
+    #[arg(long, conflicts_with_all = ["rejoin", "only_after"])]
+    replace: bool,
+    /// Boot the guest only if no host has run the VM since this generation (0: only if it has never run), and exit
+    /// otherwise. The arbiter decides this at the moment when the guest would start
+    #[arg(long, value_name = "GENERATION", conflicts_with = "rejoin")]
+    only_after: Option<u64>,
+}
+
+/// Runs the primary.
+pub fn run(args: PrimaryArgs) -> anyhow::Result<ExitCode> {
+    with_exit_report(args.pair.outcome.clone(), primary(args))
+}
+
+fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
+    args.pair.begin(args.machine.disk.as_ref())?;
+    let mut settings = Settings {
+        start_alone: args.start_alone,
+        method: args.protect,
+        machine_log: args.log_quorum.map(|_| args.release.release_on()),
+        ..args.times.settings()?
+    };
+    let disk = open_disk(&args.machine.disk, Owner::Pair(&args.machine.name), Some(&args.pair.arbiter))?;
+    let boot = args.machine.boot(&disk)?;
+    protection::check(args.protect, settings.machine_log, args.machine.disk.as_ref())?;
+    if args.pair.rejoin && args.peer.is_empty() {
+        bail!("--rejoin needs --peer, the address of the other host's logging channel");
+    }
+    channel_runtime()?.block_on(async {
+        let cpu = cpuid::CpuKind::of(&boot.cpuid);
+        let name = &args.machine.name;
+        let plugged = (args.machine.port()?, disk);
+        let opened = args.pair.open_arbiter(name)?;
+        let register = opened.0.read(name).context("cannot ask the arbiter for the VM's generation")?;
+        let held = register.as_ref().map_or(0, |claim| claim.generation);
+        match (&register, args.only_after) {
+            (Some(claim), None) if !args.replace && !args.pair.rejoin => {
+                refuse_if_it_runs(name, &args.pair.host()?, claim).await?;
+            }
+            (Some(claim), Some(wanted)) if wanted != held => bail!(
+                "not booting `{name}`: {} has run it since (generation {held}, expected {wanted})",
+                claim.host_name
+            ),
+            (None, Some(wanted)) if wanted != held => {
+                bail!("not booting `{name}`: its register is lost (it held generation {wanted}, and holds none now)")
+            }
+            // If there is no register, the VM has never run, or the arbiter's storage is not mounted.
+            (None, _) => {
+                if let Some(peer) = &args.pair.peer_control
+                    && let Ok(status) = request::status(peer, RUNS_PATIENCE).await
+                    && has_it(&status, name)
+                {
+                    bail!(
+                        "`{name}` runs on {} ({peer}), but {} has no register of it: is its storage mounted here?",
+                        status.host,
+                        args.pair.arbiter
+                    );
+                }
+            }
+            _ => {}
+        }
+        // The guest starts only if the register has not changed since it was read, because another host may start the
+        // VM at the same moment.
+        settings.only_after = (!args.replace).then_some(held);
+        // A host that comes back as a backup boots nothing.
+        let boots = !(args.pair.rejoin && register.is_some());
+        let new_log = match args.log_quorum.filter(|_| boots) {
+            Some(quorum) => {
+                // With --only-after, it is certain that the VM is to boot anew.
+                let replace = args.replace || args.only_after.is_some();
+                Some(quorum.new_log(name, &args.pair.arbiter, replace).await?)
+            }
+            None => None,
+        };
+        let ends = (args.channel.as_str(), args.peer.clone());
+        let (mut config, control, mut listing) =
+            args.pair.host_config(name, opened, &cpu, settings, plugged, ends).await?;
+        config.new_log = new_log;
+        if let Some(entry) = &mut listing.entry {
+            entry.side.memory_mib = Some(boot.memory_bytes >> 20);
+        }
+        let (channel, console) = (config.listener.local_addr()?, control.local_addr()?);
+        if let Some(disk) = config.backends.disk.as_ref().filter(|_| register.is_none() || !args.pair.rejoin) {
+            disk.check_generation(register.as_ref().map(|claim| claim.generation))?;
+        }
+        let start = match register {
+            Some(claim) if args.pair.rejoin => {
+                note!(
+                    "`{name}` was last run by {} (generation {}): waiting for {} as a backup; console {console} (to \
+                     boot the guest anew, start without --rejoin)",
+                    claim.host_name,
+                    claim.generation,
+                    args.peer.join(" or ")
+                );
+                Start::Backup
+            }
+            _ => {
+                note!("primary of `{name}`; logging channel {channel}, console {console}");
+                Start::Primary(Box::new(boot))
+            }
+        };
+        run_side(config, control, start, listing).await
+    })
+}

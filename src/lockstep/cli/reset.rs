@@ -1,0 +1,20 @@
+//! `lockstep reset`: reboots a guest.
+
+use std::process::ExitCode;
+
+use lockstep_hypervisor::console_port::wire::Command;
+
+use super::shared::operate::{PATIENCE, operate};
+use super::shared::remote::Hosts;
+
+/// Reboot a machine, on both hosts of a pair at the same execution point.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ResetArgs {
+    #[command(flatten)]
+    hosts: Hosts,
+}
+
+/// Runs `lockstep reset`.
+pub fn run(args: ResetArgs) -> anyhow::Result<ExitCode> {
+    operate(&args.hosts, Command::Reset, PATIENCE)
+}

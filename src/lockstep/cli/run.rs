@@ -1,0 +1,48 @@
+//! `lockstep run`: runs a guest on this host, without a backup.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use lockstep_hypervisor::disk::open::Owner;
+use lockstep_hypervisor::execution::recorder::NoLog;
+use lockstep_hypervisor::host::solo::From;
+use lockstep_machine::machine::Tracking;
+
+use super::shared::limits::Writes;
+use super::shared::machine_args::{MachineArgs, open_disk};
+use super::shared::solo::{SoloArgs, begin, status, with_console};
+use crate::guest;
+
+/// Boot a guest on this host, unprotected, with its console on this terminal. Example: `lockstep run -- python3 x.py`
+/// runs a Linux program.
+///
+/// Press Ctrl-] and then `q` to leave. The exit status is that of the guest. Without a terminal it works as a pipe: at
+/// the end of standard input the guest gets a Ctrl-D, which ends the shell.
+#[derive(Clone, Debug, clap::Args)]
+pub struct RunArgs {
+    #[command(flatten)]
+    machine: MachineArgs,
+    /// Continue from this snapshot (`lockstep snapshot`, `lockstep replay --save`) instead of booting. Name, memory,
+    /// network card and disk are those of the snapshot
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["guest", "memory", "name", "arguments"])]
+    from: Option<PathBuf>,
+    #[command(flatten)]
+    solo: SoloArgs,
+}
+
+/// `lockstep run`.
+pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
+    if args.machine.guest.as_deref() == Some("list") {
+        let line = |app: &guest::App| format!("{:<48} {}\n", format!("{} {}", app.name, app.arguments()), app.about);
+        super::print(&guest::APPS.iter().map(line).collect::<String>())?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    args.solo.limits.begin(Writes { disk: args.machine.disk.as_ref(), ..Writes::default() })?;
+    let disk = open_disk(&args.machine.disk, Owner::Alone(&args.machine.name), None)?;
+    let (machine, from) = begin(&args.machine, &args.from, &disk, Tracking::Off)?;
+    let log = |_: &mut From| Ok(NoLog);
+    let name = machine.boot().name.clone();
+    let ran = with_console(machine, &name, from, log, u64::MAX, disk, &args.machine, &args.solo)?;
+    ran.console?;
+    Ok(status(&ran.end.reason))
+}

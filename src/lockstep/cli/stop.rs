@@ -1,0 +1,95 @@
+//! `lockstep stop`: ends a guest, by itself or by force.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::placement::Placement;
+use lockstep_cluster::write::{Placing, Written};
+use lockstep_hypervisor::console_port::wire::Command;
+
+use super::shared::cluster::ClusterArgs;
+use super::shared::managed::{Managed, Until};
+use super::shared::operate::{PATIENCE, ask, ends_within, may_run, tell};
+use super::shared::remote::Hosts;
+use crate::process::GRACE;
+use crate::process::runtime;
+
+/// Stop a machine, on both hosts of a pair.
+///
+/// A Linux program first gets SIGTERM, and some time to end by itself.
+#[derive(Clone, Debug, clap::Args)]
+pub struct StopArgs {
+    #[command(flatten)]
+    hosts: Hosts,
+    /// Seconds until a program that does not end by itself is stopped; 0: at once
+    #[arg(long, value_name = "SECONDS", default_value_t = GRACE.as_secs())]
+    grace: u64,
+}
+
+/// Runs `lockstep stop`.
+pub fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
+    if let Some((name, arbiter @ ArbiterUri::ZooKeeper(_))) = args.hosts.named()? {
+        let cluster = ClusterArgs { arbiter: arbiter.clone() };
+        return runtime()?.block_on(stop_by_name(name, cluster, &args));
+    }
+    runtime()?.block_on(async { stop_at(&args.hosts.addresses().await?, args.grace).await })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Ends a machine: by itself, or by force after `grace_s` seconds.
+async fn stop_at(addresses: &[String], grace_s: u64) -> anyhow::Result<()> {
+    if grace_s == 0 {
+        return tell(addresses, Command::Stop, PATIENCE).await;
+    }
+    let (asked, answer) = ask(addresses, Command::PowerButton, PATIENCE).await?;
+    super::print(&format!("{asked}: {answer}\n"))?;
+    if ends_within(addresses, asked, Duration::from_secs(grace_s)).await {
+        return Ok(());
+    }
+    match tell(addresses, Command::Stop, PATIENCE).await {
+        // It has ended by itself at the last moment.
+        Err(_) if !may_run(addresses, asked).await => Ok(()),
+        stopped => stopped,
+    }
+}
+
+/// Stops a VM that agents may manage. The agents are informed, so that they do not start it again.
+async fn stop_by_name(name: &str, cluster: ClusterArgs, args: &StopArgs) -> anyhow::Result<ExitCode> {
+    let managed = Managed::open(&cluster).await?;
+    loop {
+        let Ok((spec, Some(placement))) = managed.specified(name) else {
+            stop_at(&args.hosts.addresses().await?, args.grace).await?;
+            return Ok(ExitCode::SUCCESS);
+        };
+        let before = managed.view()?.vms.get(name).cloned().unwrap_or_default();
+        let runs = before.runner().map(|runner| runner.generation);
+        if runs.is_some() {
+            // The agents record how it ended.
+            stop_at(&args.hosts.addresses().await?, args.grace).await?;
+        } else {
+            let ended = Some("stopped by an operator".to_owned());
+            let number = placement.is.number + 1;
+            let stopped = Placement { ended, crashes: 0, number, wish: None, asked: false, ..placement.is };
+            let placing = Placing {
+                vm: name,
+                instead_of: Some(placement.version),
+                spec_version: spec.version,
+                placement: &stopped,
+                added: BTreeMap::new(),
+            };
+            if managed.writer.place(&placing).await? == Written::Overtaken {
+                managed.renewed().await?;
+                continue;
+            }
+        }
+        let status = managed.wait(name, &before, Until::Stopped(runs.unwrap_or(0))).await?;
+        // A guest may have booted meanwhile. Or the one that ran has crashed just before it was asked to end, and would
+        // be booted again.
+        let has_booted = managed.view()?.vms.get(name).is_some_and(|vm| vm.runner().is_some());
+        if status != ExitCode::SUCCESS || !(has_booted || (runs.is_some() && spec.is.restart)) {
+            return Ok(status);
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! `lockstep switch`: exchanges the roles of a pair.
+
+use std::process::ExitCode;
+
+use lockstep_hypervisor::console_port::wire::Command;
+
+use super::shared::operate::{SWITCH_PATIENCE, operate};
+use super::shared::remote::Hosts;
+
+/// Swap the roles of a pair: the backup runs the machine from now on, and the host that ran it becomes the backup.
+///
+/// The guest's connections stay open, and clients see a pause of some milliseconds. Before maintenance of a host,
+/// switch, and then stop the backup there.
+#[derive(Clone, Debug, clap::Args)]
+pub struct SwitchArgs {
+    #[command(flatten)]
+    hosts: Hosts,
+}
+
+/// Runs `lockstep switch`.
+pub fn run(args: SwitchArgs) -> anyhow::Result<ExitCode> {
+    operate(&args.hosts, Command::Switch, SWITCH_PATIENCE)
+}

@@ -1,0 +1,46 @@
+//! `lockstep unprotect`: has the agents remove the backup of a VM.
+
+use std::process::ExitCode;
+
+use lockstep_cluster::spec::Spec;
+
+use super::shared::cluster::ClusterArgs;
+use super::shared::managed::{Until, order};
+
+/// Remove the backup of a VM. The VM continues to run without protection.
+///
+/// `lockstep protect VM --backups 1` starts a backup again. To stop a VM, use `lockstep stop VM`. To stop only its
+/// management by the agents, use `lockstep forget VM`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct UnprotectArgs {
+    /// Name of the VM
+    #[arg(value_name = "VM")]
+    vm: String,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    /// Keep the backup, and only end the VM's management by the agents. Unlike `lockstep forget`, this also keeps the
+    /// generation and the events of a VM that does not run
+    #[arg(long)]
+    forget: bool,
+    /// Do not wait until the backup is gone
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// Runs `lockstep unprotect`.
+pub fn run(args: UnprotectArgs) -> anyhow::Result<ExitCode> {
+    if args.forget {
+        order(&args.cluster, &args.vm, None, async |managed| {
+            let (spec, placement) = managed.specified(&args.vm)?;
+            Ok(managed.writer.unspecify(&args.vm, spec.version, placement.map(|placement| placement.version)).await?)
+        })?;
+        super::print(&format!("{}: forgotten; its processes keep running, without management\n", args.vm))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let until = (!args.no_wait).then_some(Until::AsSpecified);
+    order(&args.cluster, &args.vm, until, async |managed| {
+        let (spec, _) = managed.specified(&args.vm)?;
+        let alone = Spec { backups: 0, ..spec.is };
+        Ok(managed.writer.specify(&args.vm, (&alone, Some(spec.version)), None).await?)
+    })
+}
