@@ -215,7 +215,7 @@ impl View {
     }
 
     /// Sorts the replicas, and counts what runs on each host.
-    pub(crate) fn put_together(&mut self) {
+    pub fn put_together(&mut self) {
         for vm in self.vms.values_mut() {
             let newest = vm.generation();
             vm.sides.sort_by_key(|side| (!(runs(side) && side.generation == newest), side.host.clone()));

@@ -1,7 +1,7 @@
 //! Tests register files: exactly one claimant wins each generation, even if claimants die or stop at any time. No
 //! claimant has to wait for another one.
 //!
-//! A damaged register is never treated as an empty one. `src/protocol/tests/protocol/arbiter_interleavings.rs` checks every
+//! A damaged register is never treated as an empty one. `src/arbiter/tests/interleavings/register.rs` checks every
 //! order of the calls of several claimants.
 
 use crate::kinds::{self, Uri, claim, contender};

@@ -19,6 +19,7 @@ mod kernel_layers;
 mod layers;
 mod limits;
 mod packaging;
+mod reference;
 mod scripts_test;
 mod terminal;
 mod versions;

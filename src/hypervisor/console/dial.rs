@@ -9,7 +9,6 @@ use crate::console_port::{DialError, open};
 use crate::status::Role;
 use lockstep_machine::os::task;
 use lockstep_transport::Stream;
-use std::time::Duration;
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

@@ -19,6 +19,7 @@ use crate::console_port::wire::{
 };
 #[doc(hidden)]
 pub use crate::control::handler::{ControlError, ControlHandler, Pending, Requester};
+use crate::status::Status;
 use lockstep_machine::os::task;
 use lockstep_transport::Listener;
 use lockstep_transport::accept::{Acceptor, with_write_timeout};
@@ -28,7 +29,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 mod attached;

@@ -115,9 +115,9 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
         None => nix::unistd::gethostname()?.to_string_lossy().into_owned(),
     };
     ensure!(
-        arbiter::is_name(&name),
+        lockstep_arbiter::is_name(&name),
         "invalid host name `{name}`: it must have 1 to {} bytes and no control characters",
-        arbiter::MAX_NAME
+        lockstep_arbiter::MAX_NAME
     );
     for (option, interface) in [("--bridge", &args.bridge), ("--uplink", &args.uplink)] {
         if let Some(interface) = interface
@@ -133,7 +133,9 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
              --address",
     )?;
     let capacity_mib = args.capacity.map_or_else(most_of_the_memory, Ok)?;
-    let data = args.data.unwrap_or_else(|| format!("/var/lib/lockstep/agent-{}", arbiter::names::escape(&name)).into());
+    let data = args
+        .data
+        .unwrap_or_else(|| format!("/var/lib/lockstep/agent-{}", lockstep_arbiter::names::escape(&name)).into());
     let labels: BTreeMap<String, String> = args.label.into_iter().collect();
     let host = Host {
         version: VERSION,

@@ -46,7 +46,7 @@ pub fn event_json(event: &Event) -> Value {
 
 /// Runs `lockstep events`.
 pub fn run(args: EventsArgs) -> anyhow::Result<ExitCode> {
-    let (arbiter, _) = arbiter::open(&args.arbiter)?;
+    let (arbiter, _) = lockstep_arbiter::open(&args.arbiter)?;
     let (_, history) = RecentEvents::read(&*arbiter.events(&args.vm)?).with_context(|| args.arbiter.to_string())?;
     ensure!(!history.events.is_empty(), "there are no events of a VM `{}` in {}", args.vm, args.arbiter);
     if args.json {

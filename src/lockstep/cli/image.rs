@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use lockstep_image::cache;
 use lockstep_image::container::{self, Config};
 use lockstep_image::tree::{Data, Kind, Tree};
-use lockstep_image::{self, cache};
 
 /// Create and inspect root images: the files that an unmodified Linux program finds in its guest.
 #[derive(Debug, clap::Args)]
@@ -43,7 +43,7 @@ pub fn run(args: ImageArgs) -> anyhow::Result<ExitCode> {
     match args.command {
         ImageCommand::Make { out, from } => {
             let place = out.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-            cache::write(&image::files(&from, place)?, &out)?;
+            cache::write(&lockstep_image::files(&from, place)?, &out)?;
         }
         ImageCommand::Show { image, files } => super::print(&show(&image, files)?)?,
     }
@@ -54,7 +54,7 @@ pub fn run(args: ImageArgs) -> anyhow::Result<ExitCode> {
 const DIRECTORIES: usize = 10;
 
 fn show(path: &Path, all: bool) -> anyhow::Result<String> {
-    let (id, tree) = image::open(path)?;
+    let (id, tree) = lockstep_machine::image::open(path)?;
     let mut text = String::new();
     if all {
         for (path, id) in tree.walk().skip(1) {

@@ -10,7 +10,8 @@ use lockstep_transport::Role;
 use lockstep_transport::authority::Authority;
 use tempfile::NamedTempFile;
 
-use super::{files, print};
+use super::print;
+use super::shared::files;
 
 /// The largest accepted size of a file with keys.
 const MAX_BYTES: u64 = 1 << 20;

@@ -39,7 +39,7 @@ pub struct PlaceArgs {
 }
 
 /// Runs `lockstep place`.
-pub fn place(args: PlaceArgs) -> anyhow::Result<ExitCode> {
+pub fn run(args: PlaceArgs) -> anyhow::Result<ExitCode> {
     let until = (!args.no_wait).then_some(Until::Moved);
     order(&args.cluster, &args.vm, until, async |managed| write(&args, managed).await)
 }
@@ -84,3 +84,6 @@ fn check(args: &PlaceArgs, view: &View, vm: &Vm) -> anyhow::Result<Wish> {
     }
     Ok(Wish { primary, backup: args.backup.clone() })
 }
+
+#[doc(hidden)]
+pub use run as place;

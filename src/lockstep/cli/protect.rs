@@ -9,7 +9,7 @@ use clap::builder::Resettable;
 use lockstep_cluster::agent::filter::{Fitting, Wanted};
 use lockstep_cluster::agent::times::Times;
 use lockstep_cluster::placement::Placement;
-use lockstep_cluster::records::{Host, MAX_BYTES};
+use lockstep_cluster::records::{Document, Host, MAX_BYTES};
 use lockstep_cluster::spec::{Card, Spec};
 use lockstep_cluster::view::{View, Vm};
 use lockstep_cluster::write::Written;

@@ -61,7 +61,7 @@ pub fn run(args: RegisterArgs) -> anyhow::Result<ExitCode> {
             }
         }
         let (vm, claim) = lost.context("no host is named")?;
-        let (arbiter, _) = arbiter::open(uri).with_context(|| format!("{uri} cannot be used"))?;
+        let (arbiter, _) = lockstep_arbiter::open(uri).with_context(|| format!("{uri} cannot be used"))?;
         if let Verdict::Lost(holder) = arbiter.compare_and_set(&vm, None, &claim)? {
             bail!(
                 "{uri} already has a register of `{vm}`: host {} holds generation {}",

@@ -2,8 +2,6 @@
 
 use std::process::ExitCode;
 
-use lockstep_cluster::figures;
-
 use super::shared::cluster::{ClusterArgs, advices, look_and_ask, vm_json, vms_table};
 use crate::process::runtime;
 

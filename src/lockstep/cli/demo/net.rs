@@ -76,7 +76,7 @@ async fn fail_over(args: &NetArgs, pair: &Pair) -> anyhow::Result<ExitCode> {
     tell(&state("A", &pair.primary).await?)?;
     tell(&state("B", &pair.backup).await?)?;
     let findings = load(args, pair).await.with_context(|| pair.said())?;
-    super::print(&format!("\n{findings}\n\n"))?;
+    crate::cli::print(&format!("\n{findings}\n\n"))?;
     match findings.broken() {
         None => {
             tell(&state("B", &pair.backup).await?)?;
@@ -102,7 +102,7 @@ async fn keep(site: &Site, pair: &Pair) -> anyhow::Result<ExitCode> {
     tell("the client's host is yours:")?;
     let program = program();
     let program = program.display();
-    super::print(&format!(
+    crate::cli::print(&format!(
         "  {client} ping {GUEST}
   {client} redis-cli -h {GUEST}
   {client} redis-benchmark -h {GUEST} -t set,get -q

@@ -11,7 +11,7 @@ use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_image::container::{self, Config};
 use lockstep_image::program::{ProgramError, USUAL_PATH, check};
 use lockstep_image::tree::Tree;
-use lockstep_image::{self, cache, host};
+use lockstep_image::{cache, host};
 use lockstep_machine::machine::root_image;
 use lockstep_machine::machine::snapshot::RootImageId;
 use lockstep_machine::machine::system_calls::CallNames;
@@ -166,7 +166,7 @@ impl LinuxArgs {
 
     /// Prepares a program from a root image.
     fn start_in_image(&self, path: &Path, words: &[String]) -> anyhow::Result<(RootImageId, Tree, Start)> {
-        let (root, files) = image::open(path)?;
+        let (root, files) = lockstep_machine::image::open(path)?;
         let config = Config::of(&files)?;
         let mut environment = vec![format!("PATH={USUAL_PATH}"), "HOME=/root".into()];
         if let Ok(terminal) = std::env::var("TERM") {
@@ -200,7 +200,7 @@ impl LinuxArgs {
         let mut environment: Vec<String> = environment.collect();
         environment.sort();
         let directory = directory.to_str().context("the working directory's name is not UTF-8")?.to_owned();
-        let (root, files) = image::open(&image)?;
+        let (root, files) = lockstep_machine::image::open(&image)?;
         Ok((root, files, Start { program: words.to_vec(), environment, directory }))
     }
 
@@ -250,7 +250,7 @@ pub fn warn_of_data_in_memory_for(spec: &Spec) -> anyhow::Result<()> {
     let named: Vec<String> = named.collect();
     let images = 1 + disk.parse::<DiskSpec>().context("--disk")?.also.len();
     let mount_points: Vec<String> = (0..images).map(|index| mount_point(&named, index)).collect();
-    match image::open(Path::new(root)) {
+    match lockstep_machine::image::open(Path::new(root)) {
         Ok((_, files)) => warn_of_data_in_memory(&files, &mount_points)?,
         Err(_) if named.is_empty() => note!(
             "the disk will be at {}. {root} cannot be read here: if its program keeps data elsewhere (VOLUME), name \

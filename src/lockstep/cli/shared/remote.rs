@@ -87,7 +87,8 @@ impl Hosts {
             task::spawn(follow_the_view(sessions, name.to_owned(), sender));
             return Ok(consoles);
         }
-        let (arbiter, _) = arbiter::open(uri).with_context(|| format!("cannot ask {uri} where `{name}` runs"))?;
+        let (arbiter, _) =
+            lockstep_arbiter::open(uri).with_context(|| format!("cannot ask {uri} where `{name}` runs"))?;
         let claim = arbiter.read(name)?.with_context(|| format!("there is no VM `{name}` in {uri}"))?;
         let control =
             claim.control.with_context(|| format!("{uri} has no address of it on host {}", claim.host_name))?;
