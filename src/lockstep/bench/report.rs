@@ -1,5 +1,5 @@
 //! The results of `lockstep bench`: figures with their targets, and the machine on which they were measured. They can
-//! be printed as a table or as JSON.
+//! be printed as a table, as Markdown or as JSON.
 
 use std::fmt;
 
@@ -190,16 +190,45 @@ impl fmt::Display for Setting {
 }
 
 impl Report {
-    /// The report as a Markdown table, for documents.
+    /// The command that takes these measurements again.
+    fn command(&self) -> String {
+        let mut words = vec!["lockstep", "bench", "--markdown"];
+        words.extend(self.setting.quick.then_some("--quick"));
+        let failed = self.failed.iter().map(|(name, _)| name.as_str());
+        for name in self.rows.iter().map(|row| row.measurement).chain(failed) {
+            if !words.contains(&name) {
+                words.push(name);
+            }
+        }
+        words.join(" ")
+    }
+
+    /// The table of `docs/reference/benchmarks.md`, below a line with the command and the machine. A figure that misses
+    /// its target is bold.
     pub fn markdown(&self) -> String {
+        let Setting { cpu, cores, kernel, kvm, load, .. } = &self.setting;
         let mut text =
-            format!("{}\n| what | target | measured | met | |\n| --- | --- | --- | --- | --- |\n", self.setting);
+            format!("`{}` on {cpu}, {cores} cores, Linux {kernel}, {kvm}; load before: {load}.\n", self.command());
+        if self.setting.debug_build {
+            text += "**Built without optimisation: these figures mean nothing.**\n";
+        }
+        text += "\n| name | figure | target | measured | details |\n| --- | --- | --- | --- | --- |\n";
+        let mut line = |cells: [&str; 5]| {
+            let cells = cells.map(|cell| cell.replace('|', "\\|").replace('\n', " "));
+            text += &format!("| {} |\n", cells.join(" | "));
+        };
+        let mut previous = "";
         for row in &self.rows {
-            let [what, target, measured, met] = row.cells();
-            text += &format!("| {} | {target} | {measured} | {met} | {} |\n", what.trim_start(), row.note);
+            let [what, target, measured, _] = row.cells();
+            let name = if row.measurement == previous { String::new() } else { format!("`{}`", row.measurement) };
+            // An indented figure belongs to the one above it.
+            let what = if what.starts_with(' ') { format!("↳ {}", what.trim_start()) } else { what };
+            let measured = if row.met == Some(false) { format!("**{measured}**") } else { measured };
+            line([&name, &what, &target, &measured, &row.note]);
+            previous = row.measurement;
         }
         for (name, why) in &self.failed {
-            text += &format!("\n{name}: not measured: {why}\n");
+            line([&format!("`{name}`"), "", "", "**not measured**", why]);
         }
         text
     }
@@ -246,6 +275,30 @@ mod tests {
         assert_eq!(date(0), "1970-01-01 00:00 UTC");
         assert_eq!(date(951_827_696), "2000-02-29 12:34 UTC");
         assert_eq!(date(1_795_382_122), "2026-11-22 21:15 UTC");
+    }
+
+    #[test]
+    fn markdown_has_the_command_the_machine_and_all_figures() {
+        let [cpu, kernel, kvm, load] = ["EPYC", "6.18", "kvm_pvm", "0.02"].map(String::from);
+        let setting = Setting { cpu, cores: 2, kernel, kvm, load, debug_build: false, ..Setting::here(true) };
+        let rows = vec![
+            Row::new("compute", "guest / native", 0.949, "").target(Target::AtLeast(0.95)),
+            Row::new("compute", "  with safepoints", 0.964, "").note("a | b"),
+            Row::new("kill", "median", 4.3, "ms").target(Target::AtMost(20.0)),
+        ];
+        let mut report = Report { setting, rows, failed: vec![("net".into(), "needs\nroot".into())] };
+        let expected = "\
+            `lockstep bench --markdown --quick compute kill net` on EPYC, 2 cores, Linux 6.18, kvm_pvm; load before: \
+            0.02.\n\n\
+            | name | figure | target | measured | details |\n\
+            | --- | --- | --- | --- | --- |\n\
+            | `compute` | guest / native | ≥ 0.950 | **0.949** |  |\n\
+            |  | ↳ with safepoints | – | 0.964 | a \\| b |\n\
+            | `kill` | median | ≤ 20.0 ms | 4.30 ms |  |\n\
+            | `net` |  |  | **not measured** | needs root |\n";
+        assert_eq!(report.markdown(), expected);
+        report.setting.debug_build = true;
+        assert!(report.markdown().contains("without optimisation"));
     }
 
     #[test]

@@ -32,7 +32,7 @@ pub struct BenchArgs {
     /// Print one JSON object, for programs
     #[arg(long)]
     json: bool,
-    /// Print a Markdown table, for documents
+    /// Print the manual's table: Markdown, with the command and the machine
     #[arg(long, conflicts_with = "json")]
     markdown: bool,
     /// List the measurements
