@@ -1,51 +1,118 @@
-//! Tests that the examples in the documentation work. Rust code is part of a guest that is built, lockstep's command
-//! line accepts its commands, and `ip` commands run in a new network namespace.
+//! Tests that the manual matches the project: its links and paths lead somewhere, the messages that it quotes exist,
+//! its Rust is part of a guest that is built, and its commands are valid. `guides.rs` runs the guides.
 
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A block of code in a document.
-struct Example {
-    place: String,
-    language: String,
-    lines: Vec<String>,
+use crate::guides::FOLLOWED;
+use crate::manual::{Page, files, pages, root, texts};
+
+#[track_caller]
+fn assert_none(faults: &[String]) {
+    assert!(faults.is_empty(), "\n{}", faults.join("\n"));
 }
 
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+/// The anchors that GitHub gives to a page's headings.
+fn anchors(page: &Page) -> Vec<String> {
+    let headings = page.prose.lines().filter(|line| line.starts_with('#'));
+    let anchor = |heading: &str| {
+        let words = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        words.replace(|letter: char| !letter.is_alphanumeric() && !"-_".contains(letter), "")
+    };
+    headings.map(anchor).collect()
 }
 
-/// All files below `folder` with this extension.
-fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
-    let paths = entries.map(|entry| entry.expect("an entry").path());
-    paths
-        .flat_map(|path| if path.is_dir() { files(&path, extension) } else { vec![path] })
-        .filter(|path| path.extension().is_some_and(|found| found == extension))
-        .collect()
-}
-
-fn examples() -> Vec<Example> {
-    let mut examples = Vec::new();
-    for document in files(&root().join("docs"), "md").into_iter().chain([root().join("README.md")]) {
-        let text = fs::read_to_string(&document).expect("a document");
-        let mut open: Option<Example> = None;
-        for (number, line) in text.lines().enumerate() {
-            match (line.trim_start().strip_prefix("```"), &mut open) {
-                (Some(language), None) => {
-                    let place = format!("{}:{}", document.display(), number + 1);
-                    open = Some(Example { place, language: language.into(), lines: Vec::new() });
+#[test]
+fn links_lead_somewhere() {
+    let (mut faults, mut linked) = (Vec::new(), Vec::new());
+    for page in pages() {
+        let links = page.prose.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
+        for link in links.filter(|link| !link.contains("://")) {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let here = root().join(&page.path);
+            match (if file.is_empty() { here } else { here.with_file_name(file) }).canonicalize() {
+                Ok(target) if anchor.is_empty() || anchors(&Page::read(&target)).contains(&anchor.into()) => {
+                    linked.extend((page.path == Path::new("README.md")).then_some(target));
                 }
-                (Some(_), Some(_)) => examples.extend(open.take()),
-                (None, Some(example)) => example.lines.push(line.into()),
-                (None, None) => {}
+                _ => faults.push(format!("{}: {link}", page.path.display())),
             }
         }
-        assert!(open.is_none(), "{}: an example without an end", document.display());
     }
-    examples
+    let unlisted =
+        files("docs").into_iter().filter(|file| !linked.contains(&root().join(file).canonicalize().unwrap()));
+    faults.extend(unlisted.map(|file| format!("README.md does not list {}", file.display())));
+    assert_none(&faults);
+}
+
+/// A page may leave out the beginning of a path.
+#[test]
+fn paths_in_the_manual_exist() {
+    let files = files("");
+    let all: Vec<&Path> = files.iter().flat_map(|file| file.ancestors()).collect();
+    let mut faults = Vec::new();
+    for page in pages() {
+        for path in page.prose.split('`').skip(1).step_by(2).filter_map(|code| code.split_whitespace().next()) {
+            let top = ["src/", "guest/", "tests/", "scripts/", "packaging/", "docs/", ".ci/"];
+            let is_source = top.iter().any(|top| path.starts_with(top)) || path.ends_with(".rs");
+            // Capitals are placeholders.
+            let is_pattern = path.contains(|letter: char| letter.is_ascii_uppercase() || "*…".contains(letter));
+            if is_source && !is_pattern && !all.iter().any(|known| known.ends_with(path)) {
+                faults.push(format!("{}: {path}", page.path.display()));
+            }
+        }
+    }
+    assert_none(&faults);
+}
+
+/// The pages that files below these folders name, each with such a file.
+pub fn pages_named_in(folders: &[&str]) -> Vec<(PathBuf, String)> {
+    let mut named = Vec::new();
+    for file in folders.iter().flat_map(files) {
+        let Ok(text) = fs::read_to_string(root().join(&file)) else { continue };
+        let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && !"/.-".contains(letter));
+        let paths = words.filter_map(|word| Some(word[word.find("docs/")?..].trim_end_matches('.')));
+        named.extend(paths.filter(|path| path.ends_with(".md")).map(|path| (file.clone(), path.to_owned())));
+    }
+    named
+}
+
+#[test]
+fn pages_that_the_code_names_exist() {
+    let named = pages_named_in(&["src", "guest", "tests", "scripts", "packaging"]);
+    assert!(named.len() > 10, "{named:?}");
+    let missing = named.iter().filter(|(_, page)| !root().join(page).exists());
+    assert_none(&missing.map(|(file, page)| format!("{}: {page}", file.display())).collect::<Vec<_>>());
+}
+
+/// In a table whose first column is `message`, `;` separates messages, and `…` stands for a name or a number.
+#[test]
+fn quoted_messages_exist() {
+    let sources = ["src", "guest"].iter().flat_map(|folder| texts(folder, "rs"));
+    let sources = sources.filter(|(path, _)| !path.to_string_lossy().contains("tests"));
+    let mut code = String::new();
+    for (_, text) in sources {
+        let lines = text.lines().map(str::trim_start).take_while(|line| *line != "mod tests {");
+        // This also joins the lines of a string.
+        code.extend(lines.filter(|line| !line.starts_with("//")).map(|line| line.trim_end_matches('\\')));
+    }
+    let page = Page::read("docs/guide/troubleshooting.md");
+    let tables = page.prose.split("| message |").skip(1);
+    let rows = tables.flat_map(|table| table.lines().skip(2).take_while(|line| line.starts_with('|')));
+    let quoted: Vec<&str> = rows.filter_map(|row| row.split('|').nth(1)).collect();
+    assert!(quoted.len() > 40, "{quoted:?}");
+    let parts = quoted.iter().flat_map(|cell| cell.split([';', '…'])).map(str::trim);
+    assert_none(&parts.filter(|part| !code.contains(part)).map(String::from).collect::<Vec<_>>());
+}
+
+#[test]
+fn each_benchmark_has_its_method() {
+    let page = Page::read("docs/reference/benchmarks.md").prose;
+    let (_, rest) = page.split_once("<!-- begin: lockstep bench --markdown -->").expect("the table's first marker");
+    let (_, methods) = rest.split_once("<!-- end -->").expect("the table's last marker");
+    let names = lockstep::bench::MEASUREMENTS.iter().map(|measurement| format!("`{}`", measurement.name));
+    assert_none(&names.filter(|name| !methods.contains(name)).collect::<Vec<_>>());
 }
 
 fn without_indentation<'a>(lines: impl IntoIterator<Item = &'a str>) -> String {
@@ -55,9 +122,7 @@ fn without_indentation<'a>(lines: impl IntoIterator<Item = &'a str>) -> String {
 /// `scripts/test` runs no documentation tests, because they take a minute and there are none. Examples are in `docs/`.
 #[test]
 fn comments_have_no_examples_that_nobody_runs() {
-    let crates = ["src", "guest"];
-    for source in crates.iter().flat_map(|folder| files(&root().join(folder), "rs")) {
-        let text = fs::read_to_string(&source).expect("a source");
+    for (source, text) in ["src", "guest"].iter().flat_map(|folder| texts(folder, "rs")) {
         let fences = text.lines().map(str::trim_start).filter(|line| line.starts_with("//"));
         let mut fences = fences.filter_map(|line| line.split_once("```").map(|(_, language)| language));
         while let Some(language) = fences.next() {
@@ -70,72 +135,53 @@ fn comments_have_no_examples_that_nobody_runs() {
 /// The build script compiles `guest/examples`, so code from there compiles.
 #[test]
 fn rust_is_part_of_a_guest_that_is_built() {
-    let sources =
-        files(&root().join("guest/examples"), "rs").into_iter().map(|path| fs::read_to_string(path).expect("a source"));
-    let sources: Vec<String> = sources.map(|text| without_indentation(text.lines())).collect();
-    let rust: Vec<Example> = examples().into_iter().filter(|example| example.language == "rust").collect();
-    assert!(rust.len() >= 4, "the guide has examples");
-    for example in rust {
-        let text = without_indentation(example.lines.iter().map(String::as_str));
-        assert!(sources.iter().any(|source| source.contains(&text)), "{}: nowhere in guest/examples", example.place);
+    let sources = texts("guest/examples", "rs");
+    let sources: Vec<String> = sources.iter().map(|(_, text)| without_indentation(text.lines())).collect();
+    let blocks = pages().into_iter().flat_map(|page| page.blocks);
+    let rust: Vec<_> = blocks.filter(|block| block.language == "rust").collect();
+    assert!(rust.len() >= 3, "the guide has examples");
+    for block in rust {
+        let text = without_indentation(block.lines.iter().map(String::as_str));
+        assert!(sources.iter().any(|source| source.contains(&text)), "nowhere in guest/examples:\n{text}");
     }
 }
 
-/// The commands of an example, without prompts, comments and output.
-fn commands(example: &Example) -> Vec<String> {
-    let whole = example.lines.join("\n").replace("\\\n", " ");
-    let command = |line: &str| {
-        let prompted = line.split_once(['$', '#']).filter(|(host, command)| {
-            host.chars().all(|letter| letter.is_ascii_lowercase() || letter == '-') && command.starts_with(' ')
-        });
-        let command = match prompted {
-            Some((_, command)) => command,
-            None if example.language == "sh" => line,
-            None => return None,
-        };
-        let command = command.split(" #").next().unwrap_or_default().trim();
-        (!command.is_empty()).then(|| command.to_owned())
-    };
-    whole.lines().filter_map(command).collect()
-}
-
-/// Whether lockstep's command line accepts a command, with valid text in the place of each `…` and with the arbiter
-/// that the example exports.
+/// Whether lockstep's command line accepts a command, with valid text in the place of each `…`, and if necessary with
+/// the arbiter that its page exports.
 fn is_understood(command: &str, arbiter: Option<&str>) -> bool {
+    let accepts = |whole: &str| lockstep::cli::parse(whole.split_whitespace().map(OsString::from)).is_ok();
     let left_out = ["", "x", "--name x", "--name x --arbiter /x", "--name x --arbiter /x --primary 10.0.0.1:7700"];
-    left_out.iter().any(|words| {
-        let mut whole = command.replace('…', words);
-        if let Some(uri) = arbiter.filter(|_| !whole.contains("--arbiter")) {
-            whole.push_str(&format!(" --arbiter {uri}"));
-        }
-        lockstep::cli::parse(whole.split_whitespace().map(OsString::from)).is_ok()
+    left_out.iter().map(|words| command.replace('…', words)).any(|whole| {
+        let (options, program) = whole.split_at(whole.find(" -- ").unwrap_or(whole.len()));
+        arbiter.is_some_and(|uri| accepts(&format!("{options} --arbiter {uri}{program}"))) || accepts(&whole)
     })
 }
 
 #[test]
 fn commands_are_understood() {
     let mut understood = 0;
-    for example in examples().iter().filter(|example| ["sh", "console"].contains(&example.language.as_str())) {
-        let commands = commands(example);
-        let arbiter = commands.iter().find_map(|command| command.strip_prefix("export LOCKSTEP_ARBITER="));
-        for command in &commands {
-            let program = command.split(' ').next().unwrap_or_default();
-            match program {
+    for page in pages() {
+        let (steps, place) = (page.steps(), page.path.display());
+        let is_followed = FOLLOWED.iter().any(|guide| page.path == Path::new(&format!("docs/guide/{guide}.md")));
+        let arbiter = steps.iter().find_map(|step| step.command.strip_prefix("export LOCKSTEP_ARBITER="));
+        for command in steps.iter().flat_map(|step| step.command.split(" && ")) {
+            match command.split(' ').next().unwrap_or_default() {
                 "lockstep" => {
-                    assert!(is_understood(command, arbiter), "{}: {command}", example.place);
+                    assert!(is_understood(command, arbiter), "{place}: {command}");
                     understood += 1;
                 }
-                script if script.starts_with("scripts/") => {
-                    assert!(root().join(script).exists(), "{}: {command}", example.place)
+                script if script.starts_with("scripts/") || script.starts_with(".ci/") => {
+                    assert!(root().join(script).exists(), "{place}: {command}")
                 }
-                // `tests/guests/qemu_boot.rs` boots this image.
-                "cd" | "qemu-system-x86_64" => {}
+                _ if is_followed => {}
+                // `tests/guests/qemu_boot.rs` boots the image that these build and run.
+                "cd" | "cargo" | "qemu-system-x86_64" => {}
                 // `tests/machine/gdb.rs` runs these.
                 "gcc" | "gdb" => {}
                 // The next test runs these.
                 "ip" => {}
-                "export" | "passt" | "reboot" | "redis-cli" => {}
-                _ => panic!("{}: no test runs `{command}`", example.place),
+                "export" | "passt" => {}
+                _ => panic!("{place}: no test runs `{command}`"),
             }
         }
     }
@@ -145,21 +191,17 @@ fn commands_are_understood() {
 #[test]
 fn networks_are_made_as_described() {
     assert!(nix::unistd::geteuid().is_root(), "this test makes network namespaces and needs root");
-    for (number, example) in examples().iter().enumerate() {
-        let lines = commands(example);
-        if !lines.iter().any(|line| line.starts_with("ip ")) {
-            continue;
+    for page in pages() {
+        for block in &page.blocks {
+            let commands = block.steps().into_iter().map(|step| step.command);
+            let commands: Vec<String> = commands.filter(|command| command.starts_with("ip ")).collect();
+            if commands.is_empty() {
+                continue;
+            }
+            let script = format!("ip link add eth1 type veth peer name clients\n{}", commands.join("\n"));
+            let mut shell = Command::new("unshare");
+            let output = shell.args(["--net", "sh", "-ec", &script]).env("USER", "root").output().expect("`unshare`");
+            assert!(output.status.success(), "{}: {}", page.path.display(), String::from_utf8_lossy(&output.stderr));
         }
-        let name = format!("docs-{}-{number}", std::process::id());
-        let script = ["ip link add eth1 type veth peer name clients".to_owned()]
-            .into_iter()
-            .chain(lines)
-            .collect::<Vec<_>>()
-            .join("\n");
-        let ip = |words: &[&str]| Command::new("ip").args(words).env("USER", "root").output().expect("there is `ip`");
-        assert!(ip(&["netns", "add", &name]).status.success());
-        let output = ip(&["netns", "exec", &name, "sh", "-ec", &script]);
-        assert!(ip(&["netns", "delete", &name]).status.success());
-        assert!(output.status.success(), "{}: {}", example.place, String::from_utf8_lossy(&output.stderr));
     }
 }

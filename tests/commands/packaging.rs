@@ -8,6 +8,8 @@ use std::process::Command;
 
 use lockstep::cli;
 
+use crate::documentation::pages_named_in;
+
 const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
 const UNITS: [&str; 3] = ["arbiter", "arbiter-data", "agent"];
 
@@ -24,6 +26,10 @@ fn an_installation_is_whole() {
     assert!(read("usr/share/man/man1/lockstep-record.1").contains("overwrite"));
     for completions in ["bash-completion/completions/lockstep", "zsh/site-functions/_lockstep"] {
         assert!(read(&format!("usr/share/{completions}")).contains("digest-interval"));
+    }
+    // Messages and configuration files name pages of the manual.
+    for (_, page) in pages_named_in(&["src", "packaging"]) {
+        assert!(read(&format!("usr/share/doc/lockstep/{page}")).starts_with("# "), "{page}");
     }
     assert!(read("usr/lib/sysusers.d/lockstep.conf").starts_with("u lockstep-arbiter "));
     for unit in UNITS {
