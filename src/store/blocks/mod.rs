@@ -18,7 +18,7 @@
 //!
 //! With the data in a file and each change committed to `redb`, a write with a flush waits for several flushes, one
 //! after the other. That took 3.8 to 5.2 times as long as the same write to a plain file. With the journal it took 1.1
-//! to 1.4 times as long (`examples/block_costs.rs`, on a busy disk). So `redb` only gets the checkpoints.
+//! to 1.4 times as long, on a busy disk. So `redb` only gets the checkpoints.
 //!
 //! # Recovery
 //!
