@@ -1,6 +1,6 @@
 //! Tests that common programs from Debian packages work unchanged in the guest. Each runs its script in `programs/`
 //! while it is recorded, and replays with equal digests. `LOCKSTEP_REPLAYS` sets the number of replays, and
-//! `LOCKSTEP_SECONDS` the duration of `pgbench` (`scripts/campaign-programs`).
+//! `LOCKSTEP_SECONDS` the duration of `pgbench` (`scripts/campaign programs`).
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};

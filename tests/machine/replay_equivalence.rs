@@ -3,7 +3,7 @@
 //! `mix` and `compute` are recorded on a busy host, with several tick rates, and with and without continuous input. All
 //! digests, all outputs and the end must be equal in the replay.
 //!
-//! `scripts/campaign-replay` is the long version. `LOCKSTEP_ROUNDS` sets the number of recordings, and `LOCKSTEP_SEED`
+//! `scripts/campaign replay` is the long version. `LOCKSTEP_ROUNDS` sets the number of recordings, and `LOCKSTEP_SEED`
 //! repeats a run. A failed round keeps its log and prints the command that replays it.
 
 use std::path::Path;

@@ -4,7 +4,7 @@
 //! of the arbiters and one good host are left. Then the agents restore protection without an operator. The cluster has
 //! seven machines (two hosts and a spare, three arbiters, a client), which are network namespaces with real processes.
 //!
-//! By default, a random selection runs. `LOCKSTEP_MATRIX=all` (`scripts/campaign-cluster`) runs all single failures,
+//! By default, a random selection runs. `LOCKSTEP_MATRIX=all` (`scripts/campaign cluster`) runs all single failures,
 //! all pairs, and many sequences. `LOCKSTEP_CASE="TEXT|TEXT"` runs only the cases whose names contain one of these
 //! texts.
 

@@ -3,7 +3,7 @@
 //! The disk stress test reads, writes, flushes and discards with at least sixteen requests in flight, some of which
 //! overlap, and compares each sector with a model. Meanwhile hosts are killed, new backups join, roles change, and a
 //! stopped host resumes after another one has taken over. The test never finds a wrong sector, and no backup diverges.
-//! Clients of a redis-server with its data on the disk notice nothing. `scripts/campaign-disk-failover` runs the long
+//! Clients of a redis-server with its data on the disk notice nothing. `scripts/campaign disk-failover` runs the long
 //! version.
 
 use std::time::Duration;

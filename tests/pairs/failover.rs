@@ -2,7 +2,7 @@
 //! slow link.
 //!
 //! A console client sees one guest that answers every line exactly once and in order. A host that resumes too late
-//! releases no output. `scripts/campaign-failover` runs the long version.
+//! releases no output. `scripts/campaign failover` runs the long version.
 
 use std::time::{Duration, Instant};
 

@@ -3,7 +3,7 @@
 //!
 //! Afterwards exactly one host runs the guest, its clients have lost no data, and it can be protected again. Only an
 //! unprotected guest is lost with its host, and then no host continues with an incomplete state.
-//! `scripts/campaign-in-between` runs the long version.
+//! `scripts/campaign in-between` runs the long version.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

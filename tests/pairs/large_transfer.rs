@@ -1,6 +1,6 @@
 //! Tests that a guest with 1 GiB of memory gets a backup while it works. Most of the memory is used, and a part of it
 //! is written all the time. The transfer ends, stops the guest only briefly, and gives a working backup.
-//! `LOCKSTEP_FILL_MIB` sets how much memory is filled (default 128; `scripts/campaign-reprotection`: 400).
+//! `LOCKSTEP_FILL_MIB` sets how much memory is filled (default 128; `scripts/campaign reprotection`: 400).
 
 use std::time::{Duration, Instant};
 

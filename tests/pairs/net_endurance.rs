@@ -1,6 +1,6 @@
 //! Tests that a server under mixed load continues without errors when its backup dies. The load is several kinds of
 //! `redis-benchmark`, bulk data in both directions, recording clients, and `ping`. It runs for 5 s, or for
-//! `LOCKSTEP_SECONDS` (`scripts/campaign-net`: 600).
+//! `LOCKSTEP_SECONDS` (`scripts/campaign net`: 600).
 
 use std::time::{Duration, Instant};
 

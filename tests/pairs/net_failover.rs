@@ -2,7 +2,7 @@
 //! write is lost or applied twice, and one order of all calls explains all answers. All connections survive without an
 //! error.
 //!
-//! `scripts/campaign-net` runs the long version. `scripts/plant-release-early` injects a bug into the primary, which
+//! `scripts/campaign net` runs the long version. `scripts/plant-release-early` injects a bug into the primary, which
 //! then answers before the backup has the log, and checks that these tests find it.
 
 use std::time::{Duration, Instant};

@@ -1,6 +1,6 @@
 //! Tests that a guest with a network replays exactly. Debian's redis-server is recorded while it serves
 //! `redis-benchmark`. The replay has no network but gives the same packets and digests. `LOCKSTEP_LOADS=n` sets the
-//! number of loads (default 3), and `LOCKSTEP_REQUESTS=n` adds one with that many requests (`scripts/campaign-net`).
+//! number of loads (default 3), and `LOCKSTEP_REQUESTS=n` adds one with that many requests (`scripts/campaign net`).
 
 use std::path::Path;
 use std::process::Command;

@@ -7,7 +7,7 @@
 //!
 //! The images lose unflushed data (`faults=…volatile`), so that a missing flush is detected. Of two images, the stale
 //! one is refused because of its stamp (image metadata). The disk stress test also finds the data of its last flush.
-//! `scripts/campaign-power-failure` runs the long version.
+//! `scripts/campaign power-failure` runs the long version.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

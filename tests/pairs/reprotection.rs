@@ -1,6 +1,6 @@
 //! Tests that protection is restored after each failure. The primary dies repeatedly, and each time the survivor gets a
 //! new backup while its clients work. No acknowledged write is lost, no connection breaks, and each backup computes the
-//! same as its primary. `scripts/campaign-reprotection` runs the long version.
+//! same as its primary. `scripts/campaign reprotection` runs the long version.
 
 use std::time::{Duration, Instant};
 
