@@ -19,8 +19,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::agent_simulator::world::{InjectedBug, ROUND_NS, World};
-use crate::common::{Random, count_from, seed};
 use lockstep::agent::decide;
 use lockstep::agent::scheduler::Act;
 use lockstep::agent::times::Times;
@@ -33,6 +31,9 @@ use lockstep::cluster::view::{HostView, Versioned, View, Vm};
 use lockstep::console::status::Role;
 use lockstep::replication::ReleaseOn;
 use lockstep::replication::phase::Phase;
+use support::{Random, count_from, seed};
+
+use crate::agent_simulator::world::{InjectedBug, ROUND_NS, World};
 
 /// The rounds with faults.
 const TROUBLE: u64 = 300;

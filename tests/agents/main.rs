@@ -1,9 +1,6 @@
 //! Tests of the agents' decisions in a simulated cluster.
 #![allow(clippy::disallowed_methods, reason = "tests use the host's clock")]
 
-#[path = "../common/mod.rs"]
-mod common;
-
 mod agent_simulator;
 mod agents;
 mod switching;

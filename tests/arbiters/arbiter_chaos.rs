@@ -12,15 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
-use crate::client::Client;
-use crate::common::background;
-use crate::common::{count_from, eventually, seed};
-use crate::history::History;
-use crate::random::Random;
 use lockstep::testbed::ensemble::{Arbiters, Kind, Port, Settings};
 use lockstep::testbed::process::Process;
 use lockstep_ensemble::net::Tcp;
 use nix::sys::signal::Signal;
+use support::{Random, background, count_from, eventually, seed};
+use workload::client::Client;
+use workload::history::History;
 
 const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
 const CLIENTS: usize = 4;
@@ -146,7 +144,7 @@ fn one_order_explains_what_clients_of_arbiters_under_fire_saw() {
     let members: Vec<String> = (0..arbiters.count()).map(|index| arbiters.address(index)).collect();
     let clients: Vec<_> = (1..=CLIENTS)
         .map(|number| {
-            let client = Client::new(Tcp, number, members.clone(), Random::new(random.next()), history.clone());
+            let client = Client::new(Tcp, number, members.clone(), Random::new(random.next_u64()), history.clone());
             let stop = stop.clone();
             runtime.spawn(client.run(move || stop.load(SeqCst)))
         })

@@ -6,13 +6,13 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::common::etcd::Etcd;
-use crate::common::load::{Job, Load, kills};
-use crate::common::pair::{Pair, Setup};
-use crate::common::{Random, eventually, seed};
 use lockstep::testbed::ensemble::{Arbiters, Kind};
 use lockstep::testbed::process::Process;
 use nix::sys::signal::Signal;
+use support::etcd::Etcd;
+use support::load::{Job, Load, kills};
+use support::pair::{Pair, Setup};
+use support::{Random, eventually, seed};
 
 /// The kind of arbiter.
 enum Arbiter {
@@ -100,12 +100,12 @@ fn fail(arbiter: &mut Arbiter, double: Double, random: &mut Random) -> Duration 
         }
     }
     let begun = Instant::now();
-    pair.primary.kill();
+    pair.kill(0);
     let first = load.console.sees("the console moves to the backup", |seen| seen.first_output_in(2));
     load.work_for(Duration::from_millis(random.below(50)), random);
     let all = load.finish(random);
     assert!(all.attached.iter().all(|attachment| attachment.generation <= 2));
-    assert_eq!(pair.backup.ends().unwrap().code(), Some(0));
+    assert_eq!(pair.side_mut(1).ends().unwrap().code(), Some(0));
     if let Some(member) = member {
         match double {
             Double::FollowerKilled | Double::LeaderKilled => arbiter.member(member).restart().unwrap(),
@@ -174,18 +174,18 @@ fn is_needed_only_to_go_on_alone(mut arbiter: Arbiter) {
         let status = pair.status(side).expect("it runs");
         assert_eq!(status.state.as_str(), ["protected", "following"][side], "a healthy pair was disturbed");
     }
-    for side in [&pair.primary, &pair.backup] {
+    for side in pair.sides() {
         side.hears("that it could not take over", |line| {
             line.contains("no server of the arbiter can be reached").then_some(())
         })
         .unwrap();
     }
-    pair.backup.kill();
+    pair.kill(1);
     pair.waits_for(0, "asking");
     let released = pair.says(0, "what it has released", |status| Some(status.console.released_bytes));
     load.work_for(Duration::from_millis(50), &mut random);
     eventually("it asks in vain, repeatedly", || {
-        (pair.primary.said().iter().filter(|line| line.contains("no answer")).count() >= 2).then_some(())
+        (pair.side(0).said().iter().filter(|line| line.contains("no answer")).count() >= 2).then_some(())
     });
     let status = pair.status(0).expect("it waits");
     assert_eq!((status.state.as_str(), status.generation), ("asking", 1));

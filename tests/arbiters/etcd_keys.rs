@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::common::eventually;
 use lockstep::testbed::pair::words;
 use lockstep::testbed::process::{Process, lockstep};
 use lockstep::testbed::site::{Site, Visit, guests_address};
+use support::eventually;
 
 fn run(mut command: Command, directory: &Path) -> Output {
     command.current_dir(directory).output().unwrap_or_else(|error| panic!("{command:?}: {error}"))

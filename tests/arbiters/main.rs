@@ -1,9 +1,6 @@
 //! Tests of arbiters: register files, Debian's ZooKeeper and etcd, and lockstep's own servers.
 #![allow(clippy::disallowed_methods, reason = "tests use the host's clock")]
 
-#[path = "../common/mod.rs"]
-mod common;
-
 mod arbiter_chaos;
 mod arbiter_files;
 mod arbiter_pairs;
@@ -16,10 +13,3 @@ mod zookeeper;
 mod zookeeper_differential;
 mod zookeeper_script;
 mod zookeeper_words;
-
-#[path = "../../src/ensemble/tests/common/client.rs"]
-mod client;
-#[path = "../../src/ensemble/tests/common/history.rs"]
-mod history;
-#[path = "../../src/ensemble/tests/common/random.rs"]
-mod random;

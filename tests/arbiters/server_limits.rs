@@ -9,15 +9,15 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::common::console::status;
-use crate::common::eventually;
 use lockstep::replication::phase::Phase;
 use lockstep::testbed::ensemble::{Arbiters, Kind, four_letters};
-use lockstep::testbed::process::Process;
+use lockstep::testbed::pair::Vm;
 use lockstep_ensemble::tree::acl;
 use lockstep_ensemble::wire::jute::Write;
 use lockstep_ensemble::wire::request::op;
 use lockstep_ensemble::wire::stat::write_acl;
+use support::console::status;
+use support::eventually;
 
 const BIG: &str = "/big";
 
@@ -159,15 +159,9 @@ fn silent_connections_keep_nobody_out() {
 
 #[test]
 fn a_slow_hello_keeps_no_backup_out() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let words = |text: &str| -> Vec<String> {
-        let common = format!("--arbiter {} --control 127.0.0.1:0 --name vm", directory.path().display());
-        format!("{text} {common}").split(' ').map(str::to_owned).collect()
-    };
-    let primary =
-        Process::lockstep("primary", None, words("primary --channel 127.0.0.1:0 --timeout 1000 --guest transcript"))
-            .unwrap();
-    let channel = primary.address("logging channel").unwrap();
+    let vm = Vm::loopback("--timeout 1000 --guest transcript").unwrap();
+    let primary = vm.primary(&vm.hosts[0], &[]).unwrap();
+    let channel = primary.channel().unwrap();
     let mut slow = TcpStream::connect(&channel).expect("the primary listens");
     let mut hello = Vec::new();
     lockstep::log::frame::encode(lockstep::log::frame::FrameKind::Hello, 0, 0, &[0; 10_000], &mut hello)
@@ -180,7 +174,7 @@ fn a_slow_hello_keeps_no_backup_out() {
             std::thread::sleep(Duration::from_millis(50));
         }
     });
-    let _backup = Process::lockstep("backup", None, words(&format!("backup --primary {channel}"))).unwrap();
+    let _backup = vm.backup(&vm.hosts[1], &channel, &[]).unwrap();
     let console = primary.address("console").unwrap();
     eventually("the backup protects the guest", || (status(&console, None)?.state == Phase::Protected).then_some(()));
 }

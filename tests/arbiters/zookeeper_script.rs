@@ -7,15 +7,16 @@
 
 use std::net::SocketAddr;
 
-use crate::common::count_from;
+use lockstep::os::task::Runtime;
+use lockstep::testbed::ensemble::{Arbiters, Kind, Settings};
+use support::count_from;
+use zookeeper_client::{Acls, Client, CreateMode};
+
 use crate::zookeeper::cli::Cli;
 use crate::zookeeper::driver::{Driver, Program};
 use crate::zookeeper::library::{Library, barrier};
 use crate::zookeeper::script::{Script, hasty_reads};
 use crate::zookeeper::{Outcome, SCRIPT, rewritten, run};
-use lockstep::os::task::Runtime;
-use lockstep::testbed::ensemble::{Arbiters, Kind, Settings};
-use zookeeper_client::{Acls, Client, CreateMode};
 
 /// What the client that writes the frames itself can do.
 const RAW: &[&str] = &[

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::{background, eventually};
 use lockstep::testbed::ensemble::{Arbiters, Kind, Settings, four_letters};
+use support::{background, eventually};
 use zookeeper_client::{Acls, Client, CreateMode};
 
 /// Replaces the version and all numbers: `Latency min/avg/max: #/#/#`.

@@ -1,20 +1,21 @@
 //! Tests that errors in the command line or on the host give one clear line on stderr, which says what to do, and an
 //! exit status other than 0. There is never a backtrace or a panic.
 
+use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Output};
 
-use std::io::{Read, Write};
-
-use crate::recording;
-use crate::recording::image::image;
-use crate::recording::process::{LOCKSTEP, lockstep, path, spawn, start, text};
 use lockstep::guest;
 use lockstep::log::frame::{self, FrameKind};
 use lockstep::replication::message::{Envelope, Head, Hello, Kind, Message, Refusal, Role};
 use lockstep::replication::{Identity, Settings};
 use lockstep::testbed::process::Process;
+use support::recording;
+use support::recording::image::image;
+use support::recording::process::{lockstep, path, spawn, start, text};
+
+use crate::LOCKSTEP;
 
 /// Checks that `output` has one error line that contains every text in `says`.
 fn assert_one_line(output: &Output, says: &[&str]) {

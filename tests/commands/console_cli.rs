@@ -1,8 +1,12 @@
 //! Tests `lockstep console`, `status` and `stop` in a shell and on a terminal. They follow the guest to the other host,
 //! restore the terminal, and report errors in one line.
 
-use crate::common::eventually;
-use crate::console::cluster::{self, Guest, Host, Log, Random, Vcpu};
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
 use lockstep::log::frame::VERSION;
 use lockstep::replication::output_gate::Protection;
 use lockstep::testbed::ensemble::Port;
@@ -10,11 +14,10 @@ use nix::pty::{OpenptyResult, openpty};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::termios::{Termios, tcgetattr};
 use nix::unistd::Pid;
-use std::fs::File;
-use std::io::{Read, Write};
-use std::net::TcpListener;
-use std::process::{Child, Command, Output, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use support::Random;
+use support::eventually;
+
+use crate::console::cluster::{self, Guest, Host, Log, Vcpu};
 
 /// Only one of these tests runs at a time. A process that is being forked briefly holds all sockets of this process,
 /// also those of a host that is being killed.

@@ -1,15 +1,18 @@
 //! Tests console clients over real sockets while hosts are killed and stopped. Every typed byte arrives once, and every
 //! client gets each output byte once.
 
-use crate::console::cluster::{Guest, Host, Log, Random, Vcpu};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
 use lockstep::console::client::{Client, Keyboard, Options, What};
 use lockstep::console::control;
 use lockstep::console::status::Role;
 use lockstep::replication::output_gate::{Gated, Protection};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use support::Random;
 use tokio::time::Instant;
+
+use crate::console::cluster::{Guest, Host, Log, Vcpu};
 
 /// All output that a client has received. Its positions are checked on arrival.
 struct Screen {
@@ -48,7 +51,7 @@ impl Screen {
 }
 
 async fn type_bytes(keyboard: &Keyboard, random: &mut Random, typed: &mut Vec<u8>, n: usize) {
-    let bytes: Vec<u8> = (0..n).map(|_| b'a' + random.below(26) as u8).collect();
+    let bytes: Vec<u8> = (0..n).map(|_| b'a' + random.index(26) as u8).collect();
     typed.extend_from_slice(&bytes);
     keyboard.send(&bytes).await.unwrap();
 }
@@ -68,9 +71,9 @@ async fn play(seed: u64, rounds: u64, freeze_every: u64) {
     for round in 0..rounds {
         // The host dies after the guest has echoed a part of the input, with more on the way.
         let before = typist.seen.len();
-        let n = 20 + random.below(300);
+        let n = 20 + random.index(300);
         type_bytes(&keyboard, &mut random, &mut typed, n).await;
-        let until = before + random.below(n);
+        let until = before + random.index(n);
         typist.read(|screen| screen.seen.len() >= until).await;
         let frozen = (round % freeze_every == freeze_every - 1).then(|| live.freeze());
         vcpu.kill();

@@ -1,11 +1,6 @@
 //! Tests of the program in a shell and on a terminal, and of its documentation, packages and scripts.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
-#[path = "../common/mod.rs"]
-mod common;
-#[path = "../recording/mod.rs"]
-mod recording;
-
 mod command_line;
 mod console {
     pub mod cluster;
@@ -25,3 +20,6 @@ mod reference;
 mod scripts_test;
 mod terminal;
 mod versions;
+
+/// The program under test.
+const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");

@@ -7,9 +7,11 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-use crate::common::eventually;
-use crate::recording::process::{self, LOCKSTEP, lockstep, path, spawn, text};
 use nix::sys::signal::Signal;
+use support::eventually;
+use support::recording::process::{self, lockstep, path, spawn, text};
+
+use crate::LOCKSTEP;
 
 /// Runs `lockstep` with this input.
 fn piped(arguments: &[&str], input: &[u8]) -> Output {

@@ -3,12 +3,12 @@
 
 use std::path::Path;
 
-use crate::recording::image::image;
-use crate::recording::machine::{boot, boot_image};
-use crate::recording::script::Script;
 use lockstep::machine::cpuid::CpuKind;
 use lockstep::machine::interface::EndReason;
 use lockstep::machine::{Machine, Tracking};
+use support::recording::image::image;
+use support::recording::machine::{boot, boot_image};
+use support::recording::script::Script;
 
 /// The values in the guest: `eax`, `ebx`, `ecx` and `edx` of each (leaf, subleaf).
 fn seen_by_a_guest(leaves: &[(u32, u32)]) -> Vec<[u32; 4]> {

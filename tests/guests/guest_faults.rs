@@ -6,17 +6,17 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::common::{PATIENCE, eventually};
-use crate::recording;
-use crate::recording::image::image;
-use crate::recording::machine::{Ran, Recording, boot, boot_image, read_log, record, replay};
-use crate::recording::process::{lockstep, path, start, text};
 use lockstep::console::control;
 use lockstep::console::status::GuestState;
 use lockstep::log::entry::Body;
 use lockstep::machine::interface::{EndReason, Halt};
 use lockstep::machine::snapshot::Boot;
 use lockstep::os::task::Runtime;
+use support::recording;
+use support::recording::image::image;
+use support::recording::machine::{Ran, Recording, boot, boot_image, read_log, record, replay};
+use support::recording::process::{lockstep, path, start, text};
+use support::{PATIENCE, eventually};
 
 /// Records and replays a guest, and checks that both executions are equal.
 fn record_and_replay(boot: &Boot, file: &Path, deadline: Duration) -> Ran {

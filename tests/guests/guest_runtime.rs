@@ -1,8 +1,8 @@
 //! Tests that the guest's runtime functions behave like those of a C library. The test runs in a guest, because on a
 //! host the real library is linked instead.
 
-use crate::recording::machine::{Recording, boot, record, replay};
 use lockstep::machine::interface::EndReason;
+use support::recording::machine::{Recording, boot, record, replay};
 
 #[test]
 fn the_runtimes_own_functions_are_right_in_a_guest() {

@@ -8,10 +8,9 @@ use std::process::{Command, Output, Stdio};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use tar::{Builder, EntryType, Header};
-
 use lockstep::testbed::agents::Agents;
 use lockstep::testbed::process;
+use tar::{Builder, EntryType, Header};
 
 fn lockstep(arguments: &[&Path]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep"));
@@ -225,7 +224,7 @@ fn a_container_image_has_its_layers_one_on_the_other_and_its_configuration() {
 #[test]
 fn a_volume_of_the_image_that_is_not_on_the_disk_is_named() {
     let directory = tempfile::tempdir().unwrap();
-    let image = crate::common::linux::image_with_volume(directory.path(), "/var/lib/db");
+    let image = support::linux::image_with_volume(directory.path(), "/var/lib/db");
     assert!(text(&lockstep!("image", "show", image).stdout).contains("volume       /var/lib/db\n"));
     let disk = directory.path().join("disk.img");
     File::create(&disk).unwrap().set_len(8 << 20).unwrap();

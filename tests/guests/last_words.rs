@@ -6,14 +6,13 @@ use std::net::{TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::process::Command;
 
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, connect, setsockopt, socket, sockopt};
-use tempfile::TempDir;
-
-use crate::common::PATIENCE;
 use lockstep::os::task::Runtime;
 use lockstep::testbed::pair::{Vm, console, hear, words};
 use lockstep::testbed::process::{self, Process};
 use lockstep::testbed::site::{CLIENT, SERVER, Site, Visit, guests_address, net_option};
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, connect, setsockopt, socket, sockopt};
+use support::PATIENCE;
+use tempfile::TempDir;
 
 /// A network on which this thread is the client, and a root image with `programs/last_words.c`.
 struct Bed {

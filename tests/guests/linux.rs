@@ -7,12 +7,11 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use nix::sys::signal::Signal;
-
-use crate::common::eventually;
-use crate::common::pair::{Pair, Setup};
 use lockstep::log::file::LogReader;
 use lockstep::testbed::process::Process;
+use nix::sys::signal::Signal;
+use support::eventually;
+use support::pair::{Pair, Setup};
 
 /// Debian's static busybox, which contains a shell and its tools.
 const BUSYBOX: &str = "/bin/busybox";
@@ -221,7 +220,7 @@ fn a_program_goes_on_when_its_host_dies() {
     let mut pair = Pair::start(&Setup::program(image(directory.path()), arguments));
     let console = pair.console();
     eventually("the program counts", || console.seen().text().contains("50").then_some(()));
-    pair.primary.kill();
+    pair.kill(0);
     let ended = eventually("the program ends", || console.seen().ended.clone());
     assert_eq!(ended.1, 5);
     let counted: Vec<u32> = console.seen().text().lines().filter_map(|line| line.trim().parse().ok()).collect();

@@ -1,11 +1,6 @@
 //! Tests of guests: the built-in one, unmodified Linux programs, and the same images on other machines.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
-#[path = "../common/mod.rs"]
-mod common;
-#[path = "../recording/mod.rs"]
-mod recording;
-
 mod guest_cpuid;
 mod guest_faults;
 mod guest_runtime;

@@ -5,8 +5,8 @@
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use crate::common::count_from;
-use crate::common::linux::postgres_program;
+use support::count_from;
+use support::linux::postgres_program;
 
 /// Records a command and replays it. `beside` are other programs that it needs.
 #[track_caller]

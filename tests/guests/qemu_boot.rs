@@ -6,8 +6,7 @@ use std::path::Path;
 use lockstep::guest;
 use lockstep_kernels::fnv::Fnv1a;
 use lockstep_kernels::work::Work;
-
-use crate::common::qemu::Qemu;
+use support::qemu::Qemu;
 
 /// `compute` gives the same results as the same code in this process.
 #[test]

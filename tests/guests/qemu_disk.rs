@@ -6,7 +6,7 @@ use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use crate::common::qemu::Qemu;
+use support::qemu::Qemu;
 
 /// An empty raw image.
 fn image(directory: &tempfile::TempDir, bytes: u64) -> PathBuf {

@@ -8,8 +8,8 @@ use std::net::{Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::process::Command;
 use std::sync::Barrier;
 
-use crate::common::qemu::Qemu;
-use crate::common::{PATIENCE, Random, seed};
+use support::qemu::Qemu;
+use support::{PATIENCE, Random, seed};
 
 /// Network settings for a guest at 10.9.0.2.
 const ADDRESS: &str = "ip=10.9.0.2/24 gw=10.9.0.1";

@@ -6,10 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::eventually;
-use crate::recording::machine::{Terminal, boot, digests, read_log, replay};
-use crate::recording::moving::replay_moving;
-use crate::recording::script::Script;
 use lockstep::execution::Backends;
 use lockstep::execution::file_log::FileLog;
 use lockstep::execution::recorder::Recorder;
@@ -21,6 +17,10 @@ use lockstep::machine::interface::{Control, EndReason, Event};
 use lockstep::machine::safepoint::Safepoints;
 use lockstep::machine::{Machine, Tracking};
 use lockstep::os::host_events::HostEvents;
+use support::eventually;
+use support::recording::machine::{Terminal, boot, digests, read_log, replay};
+use support::recording::moving::replay_moving;
+use support::recording::script::Script;
 
 /// A running, recorded guest and its output.
 struct Guest {

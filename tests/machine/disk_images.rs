@@ -21,7 +21,7 @@ fn exercise(path: &Path, settings: &str, seed: u64) -> Vec<u8> {
     disk.port.go_live(1, Protection::Unprotected).unwrap();
     let mut guest = Guest::new(seed);
     while guest.completed < 1500 || guest.in_flight() > 0 {
-        if guest.completed < 1500 && guest.in_flight() < 40 && guest.dice().below(3) > 0 {
+        if guest.completed < 1500 && guest.in_flight() < 40 && guest.random().below(3) > 0 {
             let requests = guest.ask();
             disk.port.submit(0, requests);
         } else if guest.in_flight() > 0 {

@@ -19,7 +19,7 @@ fn run(settings: &str, requests: u64, seed: u64) {
     let mut guest = Guest::new(seed);
     let mut entry = 0;
     while guest.completed < requests || guest.in_flight() > 0 {
-        let asks = guest.completed < requests && guest.in_flight() < 40 && guest.dice().below(3) > 0;
+        let asks = guest.completed < requests && guest.in_flight() < 40 && guest.random().below(3) > 0;
         if asks {
             let requests = guest.ask();
             disk.port.submit(entry, requests);

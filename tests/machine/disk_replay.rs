@@ -9,15 +9,16 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use crate::recording::disk::{CONFIG, Manner, ReadingDisk, SlowDisk, Work};
-use crate::recording::load::{Load, next};
-use crate::recording::machine::{Ran, Recording, boot, digests, read_log, record_with, replay_with, write_log};
-use crate::recording::process::{lockstep, path, text};
 use lockstep::execution::{Disk, NoDisk};
 use lockstep::log::entry::{Body, Entry};
 use lockstep::machine::blocks::{Completions, Outcome};
 use lockstep::machine::interface::{EndReason, Halt};
 use lockstep::machine::snapshot::Boot;
+use support::Random;
+use support::recording::disk::{CONFIG, Manner, ReadingDisk, SlowDisk, Work};
+use support::recording::load::Load;
+use support::recording::machine::{Ran, Recording, boot, digests, read_log, record_with, replay_with, write_log};
+use support::recording::process::{lockstep, path, text};
 
 fn number(variable: &str) -> Option<u64> {
     let value = std::env::var(variable).ok()?;
@@ -96,23 +97,20 @@ fn replays(log: &Path, what: &str, recorded: &Ran, disk: Arc<dyn Disk>) -> Vec<E
 #[test]
 fn the_stress_test_of_a_disk_replays_without_the_disk_to_the_same_end() {
     let _alone = alone();
-    let seed = number("LOCKSTEP_SEED").unwrap_or_else(|| getrandom::u64().expect("a random number") >> 1);
+    let seed = support::seed();
     let rounds = number("LOCKSTEP_ROUNDS").unwrap_or(12);
-    println!("LOCKSTEP_SEED={seed} LOCKSTEP_ROUNDS={rounds}");
+    println!("LOCKSTEP_ROUNDS={rounds}");
     let directory = tempfile::tempdir().expect("a directory");
     let (mut all, mut totals, mut digests_met) = (Work::default(), Logged::default(), 0);
     let _load = Load::start(seed);
     for round in 0..rounds {
-        let mut random = seed.wrapping_add(round.wrapping_mul(0x9e37_79b9_7f4a_7c15)) | 1;
-        (0..8).for_each(|_| {
-            next(&mut random);
-        });
+        let mut random = Random::new(seed ^ round << 32);
         let fails = if round % 3 == 2 { 20 } else { 0 };
         let slow_us = [50, 500, 4000][(round / 3 % 3) as usize];
-        let manner = Manner { seed: next(&mut random), slow_us, fails, backup_reads: false };
-        let boot = stress_test(next(&mut random), 600, fails > 0);
-        let digest_every = Duration::from_millis(5 + next(&mut random) % 16);
-        let typist = (round % 4 == 3).then(|| next(&mut random));
+        let manner = Manner { seed: random.next_u64(), slow_us, fails, backup_reads: false };
+        let boot = stress_test(random.next_u64(), 600, fails > 0);
+        let digest_every = Duration::from_millis(5 + random.below(16));
+        let typist = (round % 4 == 3).then(|| random.next_u64());
         let how = Recording { digest_every, typist, typed_bytes: 200, ..Recording::default() };
         let log = directory.path().join(format!("{round}.log"));
         let what = format!("seed {seed} round {round}: {}, {manner:?}", boot.command_line);
@@ -148,7 +146,7 @@ fn a_replay_that_reads_by_itself_comes_to_the_same_end() {
     let _alone = alone();
     let directory = tempfile::tempdir().expect("a directory");
     let log = directory.path().join("log");
-    let seed = getrandom::u64().expect("a random number") >> 1;
+    let seed = support::seed();
     let manner = Manner { seed, slow_us: 300, fails: 0, backup_reads: true };
     let boot = stress_test(seed, 600, false);
     let (recorded, work) = record(&boot, &log, manner, Recording::default());
@@ -245,7 +243,7 @@ fn a_recording_with_an_image_replays_when_the_image_is_gone() {
             "--log",
             path(&log),
         ];
-        let seed = getrandom::u64().expect("a random number") >> 1;
+        let seed = support::seed();
         let guest = format!("seed={seed} operations=3000 depth=32 overlap=1 size=30000000 hz=250");
         let words: Vec<&str> = guest.split(' ').collect();
         let output = lockstep(&[&arguments[..], &["--disk", path(&image), "--"], &words].concat());

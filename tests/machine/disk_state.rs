@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::recording::disk::{CONFIG, Manner, SlowDisk};
-use crate::recording::machine::{Recording, boot, digests, read_log, record_with};
-use crate::recording::moving::replay_moving_with;
 use lockstep::execution::{Disk, DiskReplayError};
 use lockstep::machine::blocks::{Completions, Operation, Request, Requests};
 use lockstep::machine::interface::EndReason;
 use lockstep::machine::snapshot::Boot;
+use support::recording::disk::{CONFIG, Manner, SlowDisk};
+use support::recording::machine::{Recording, boot, digests, read_log, record_with};
+use support::recording::moving::replay_moving_with;
 
 /// Records the requests that are in flight.
 #[derive(Default)]
@@ -49,9 +49,7 @@ impl Disk for Ledger {
 
 #[test]
 fn requests_in_flight_move_with_their_machine() {
-    let seed = std::env::var("LOCKSTEP_SEED").ok().map(|seed| seed.parse().expect("a number"));
-    let seed: u64 = seed.unwrap_or_else(|| getrandom::u64().expect("a random number") >> 1);
-    println!("LOCKSTEP_SEED={seed}");
+    let seed = support::seed();
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("log");
     let line = format!("disk seed={} operations=500 depth=24 overlap=1 faults=1 size=4000000 hz=1000", seed % 10_000);

@@ -8,8 +8,8 @@ use lockstep::disk::DiskError;
 use lockstep::execution::{Disk, DiskReplayError};
 use lockstep::machine::blocks::{Completion, Operation, Outcome, Request};
 use lockstep::replication::output_gate::Protection;
+use support::{count_from, seed};
 
-use crate::common::{count_from, seed};
 use crate::disk::host::{self, Host};
 use crate::disk::pair::Pair;
 

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::recording::disk::{CONFIG, Manner, SlowDisk};
-use crate::recording::image::image;
-use crate::recording::machine::{Recording, boot_image, read_log, record_with, replay};
 use lockstep::log::entry::Body;
 use lockstep::machine::interface::EndReason;
 use lockstep::machine::snapshot::Boot;
 use lockstep_abi::{port, virtio};
+use support::recording::disk::{CONFIG, Manner, SlowDisk};
+use support::recording::image::image;
+use support::recording::machine::{Recording, boot_image, read_log, record_with, replay};
 use virtio_bindings::bindings::virtio_blk::*;
 use virtio_bindings::bindings::virtio_mmio::*;
 

@@ -7,8 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use crate::recording::machine::{Ran, Recording, boot, read_log, record, replay, write_log};
-use crate::recording::process::{lockstep, path, text};
 use lockstep::guest;
 use lockstep::log::entry::{Answer, Body, Entry};
 use lockstep::machine::digest::Digest;
@@ -16,6 +14,8 @@ use lockstep::machine::divergence::Difference;
 use lockstep::machine::execution_point::ExecutionPoint;
 use lockstep::machine::interface::EndReason;
 use lockstep::machine::snapshot::Boot;
+use support::recording::machine::{Ran, Recording, boot, read_log, record, replay, write_log};
+use support::recording::process::{lockstep, path, text};
 
 /// A recording, from which changed logs are made.
 struct Recorded {

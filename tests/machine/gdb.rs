@@ -1,11 +1,12 @@
 //! Tests `lockstep replay --gdb` with the real gdb: the example in docs/guide/debugging.md, statically and dynamically
 //! linked, and the way back from a crash at the end of a long run.
 
-use crate::recording::process::{lockstep, path, start, text};
 use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
+
+use support::recording::process::{lockstep, path, start, text};
 
 /// The text of the first block in this language in the page, after `heading`.
 fn block<'a>(page: &'a str, heading: &str, language: &str) -> &'a str {

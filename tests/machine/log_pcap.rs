@@ -6,9 +6,9 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::common::eventually;
-use crate::recording::process::{lockstep, path, start, text};
 use nix::sys::signal::Signal;
+use support::eventually;
+use support::recording::process::{lockstep, path, start, text};
 
 const GUEST: [u8; 6] = [0x52, 0x54, 0, 1, 2, 3];
 const OURS: [u8; 6] = [0x52, 0x54, 0, 9, 9, 9];

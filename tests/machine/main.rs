@@ -1,11 +1,6 @@
 //! Tests of the machine and its devices in this process: recording, replay, state transfer and misuse by a guest.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
-#[path = "../common/mod.rs"]
-mod common;
-#[path = "../recording/mod.rs"]
-mod recording;
-
 mod bad_input_log;
 mod control_operations;
 mod disk {
@@ -42,3 +37,6 @@ mod virtio_blk_errors;
 mod virtio_blk_misuse;
 mod virtio_misuse;
 mod virtio_net;
+
+/// The program under test.
+const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");

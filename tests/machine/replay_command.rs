@@ -4,13 +4,16 @@
 //! reported as incomplete. A log is refused if this host lacks a feature of the guest's processor, and the error names
 //! the CPUID leaf. `--json` reports the same as the text.
 
-use crate::common::eventually;
-use crate::recording::machine::{Recording, boot, digests, read_log, record, write_log};
-use crate::recording::process::{LOCKSTEP, lockstep, path, spawn, start, text};
+use std::process::Command;
+
 use lockstep::log::entry::{Answer, Body};
 use lockstep::machine::interface::EndReason;
 use nix::sys::signal::Signal;
-use std::process::Command;
+use support::eventually;
+use support::recording::machine::{Recording, boot, digests, read_log, record, write_log};
+use support::recording::process::{lockstep, path, spawn, start, text};
+
+use crate::LOCKSTEP;
 
 fn json(output: &std::process::Output) -> serde_json::Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {}", text(output)))

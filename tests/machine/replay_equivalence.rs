@@ -12,10 +12,11 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::recording::load::{Load, next};
-use crate::recording::machine::{Ran, Recording, boot, digests, read_log, record, replay};
 use lockstep::log::entry::Body;
 use lockstep::machine::interface::{EndReason, Halt};
+use support::Random;
+use support::recording::load::Load;
+use support::recording::machine::{Ran, Recording, boot, digests, read_log, record, replay};
 
 /// One recording and its replay.
 #[derive(Clone, Debug)]
@@ -48,18 +49,15 @@ fn number(variable: &str) -> Option<u64> {
 
 /// The settings of round `index`, which depend only on the seed.
 fn round(seed: u64, index: u64) -> Round {
-    let mut random = seed.wrapping_add(index.wrapping_mul(0x9e37_79b9_7f4a_7c15)) | 1;
-    for _ in 0..8 {
-        next(&mut random);
-    }
+    let mut random = Random::new(seed ^ index << 32);
     let hz = [100, 250, 1000][(index % 3) as usize];
-    let guest_seed = next(&mut random) >> 1;
+    let guest_seed = random.next_u64() >> 1;
     let (command_line, typist) = match index / 3 % 4 {
         0 | 1 => (format!("mix {guest_seed} 2 hz={hz}"), None),
-        2 => (format!("mix {guest_seed} 2 hz={hz}"), Some(next(&mut random))),
+        2 => (format!("mix {guest_seed} 2 hz={hz}"), Some(random.next_u64())),
         _ => (format!("compute 2 seed={guest_seed} hz={hz}"), None),
     };
-    let digest_every = Duration::from_millis(5 + next(&mut random) % 16);
+    let digest_every = Duration::from_millis(5 + random.below(16));
     Round { command_line, how: Recording { digest_every, typist, typed_bytes: 200, ..Recording::default() } }
 }
 
@@ -137,8 +135,8 @@ fn try_rounds(what: &str, rounds: u64, choose: impl Fn(u64, u64) -> Round + Sync
     // Only one test runs at a time, because its rounds put enough load on the host.
     static ALONE: Mutex<()> = Mutex::new(());
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let seed = number("LOCKSTEP_SEED").unwrap_or_else(|| getrandom::u64().expect("a random number") >> 1);
-    println!("{what}: LOCKSTEP_SEED={seed} LOCKSTEP_ROUNDS={rounds}");
+    let seed = support::seed();
+    println!("{what}: LOCKSTEP_ROUNDS={rounds}");
     let directory = tempfile::tempdir().expect("a directory");
     let (turn, totals, failed) = (AtomicU64::new(0), Mutex::new(Totals::default()), Mutex::new(Vec::new()));
     {

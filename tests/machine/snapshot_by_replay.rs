@@ -7,10 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use crate::log_pcap::record_echo;
-use crate::recording::disk::{CONFIG, Manner, SlowDisk};
-use crate::recording::machine::{Recording, boot, digests, read_log, record, record_with, write_log};
-use crate::recording::moving::differences;
 use lockstep::execution::captures::{Moment, When};
 use lockstep::host::replay::{Replayed, open};
 use lockstep::host::snapshot_maker;
@@ -19,6 +15,11 @@ use lockstep::log::file::LogReader;
 use lockstep::log::frame::{self, FrameKind};
 use lockstep::machine::snapshot::Boot;
 use lockstep::migration::state::GuestState;
+use support::recording::disk::{CONFIG, Manner, SlowDisk};
+use support::recording::machine::{Recording, boot, digests, read_log, record, record_with, write_log};
+use support::recording::moving::differences;
+
+use crate::log_pcap::record_echo;
 
 /// A snapshot in a file.
 struct Taken {

@@ -5,16 +5,16 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::common::eventually;
-use crate::recording::machine::{digests, read_log};
-use crate::recording::moving::differences;
-use crate::recording::process::{lockstep, path, start, text};
 use lockstep::log::entry::Body;
 use lockstep::log::file::LogReader;
 use lockstep::machine::Tracking;
 use lockstep::migration::snapshot;
 use lockstep::migration::state::GuestState;
 use lockstep::testbed::process::Process;
+use support::eventually;
+use support::recording::machine::{digests, read_log};
+use support::recording::moving::differences;
+use support::recording::process::{lockstep, path, start, text};
 
 /// A detached guest.
 struct Detached(Process);

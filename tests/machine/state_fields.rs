@@ -1,17 +1,17 @@
 //! Tests that a machine can be restored from every valid state, with every register, and from no invalid one. An
 //! invalid state causes a specific error and never a panic. No state is captured in the middle of an instruction.
 
-use crate::recording::image::image;
-use crate::recording::load::next;
-use crate::recording::machine::{boot, boot_image};
-use crate::recording::moving::{differences, moved};
-use crate::recording::script::Script;
 use lockstep::machine::devices::DeviceStateError;
 use lockstep::machine::execution_point::ExecutionPoint;
 use lockstep::machine::interface::{EndReason, Event, Halt};
 use lockstep::machine::snapshot::{Boot, MachineState, SafepointState, StateError};
 use lockstep::machine::vcpu::KvmError;
 use lockstep::machine::{Blank, Machine, MachineError, Tracking};
+use support::Random;
+use support::recording::image::image;
+use support::recording::machine::{boot, boot_image};
+use support::recording::moving::{differences, moved};
+use support::recording::script::Script;
 
 /// The machine of `boot` after this many exits, and its state.
 fn captured(boot: &Boot, exits: usize) -> (Machine, MachineState) {
@@ -108,18 +108,17 @@ fn damaged_states_do_no_harm() {
     let (machine, state) = captured(&boot("mix 1 1"), 60);
     let config = bincode::config::standard();
     let whole = bincode::encode_to_vec(&state, config).expect("a state can be written");
-    let mut random = getrandom::u64().expect("a random number") | 1;
-    println!("seed {random}");
+    let mut random = Random::new(support::seed());
     let (mut refused, mut undecodable, mut made) = (0, 0, 0);
     for round in 0..400u64 {
         let mut bytes = whole.clone();
         // Most of the bytes are the FPU's state, and any value of these is valid.
         let places = if round % 8 == 0 { bytes.len() } else { 700 };
         let end = round % 2 == 0;
-        for _ in 0..=next(&mut random) % 3 {
-            let place = next(&mut random) as usize % places;
+        for _ in 0..=random.below(3) {
+            let place = random.index(places);
             let place = if end { bytes.len() - 1 - place } else { place };
-            bytes[place] = next(&mut random) as u8;
+            bytes[place] = random.next_u64() as u8;
         }
         let Ok((state, _)) = bincode::decode_from_slice::<MachineState, _>(&bytes, config.with_limit::<65536>()) else {
             undecodable += 1;

@@ -9,10 +9,6 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::common::eventually;
-use crate::recording::image::image;
-use crate::recording::machine::{Terminal, boot, boot_image};
-use crate::recording::script::Script;
 use lockstep::console::buffer::ConsoleBuffer;
 use lockstep::execution::Backends;
 use lockstep::execution::recorder::{NoLog, Recorder};
@@ -26,6 +22,10 @@ use lockstep::migration::target::Target;
 use lockstep::migration::{VmHandle, snapshot};
 use lockstep::os::confinement::allow_all_calls;
 use lockstep::os::host_events::HostEvents;
+use support::eventually;
+use support::recording::image::image;
+use support::recording::machine::{Terminal, boot, boot_image};
+use support::recording::script::Script;
 
 fn copy(pages: &Pages, which: &[u64], to: &mut Blank) -> u32 {
     let mut bytes = [0; 4096];

@@ -5,11 +5,11 @@
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use crate::recording::disk::{CONFIG, Manner, SlowDisk};
-use crate::recording::machine::{Recording, boot, digests, read_log, record, record_with};
-use crate::recording::moving::{Moves, replay_moving};
 use lockstep::machine::interface::EndReason;
 use lockstep::machine::snapshot::Boot;
+use support::recording::disk::{CONFIG, Manner, SlowDisk};
+use support::recording::machine::{Recording, boot, digests, read_log, record, record_with};
+use support::recording::moving::{Moves, replay_moving};
 
 /// A number from the environment, or `otherwise`.
 fn number(name: &str, otherwise: u64) -> u64 {
@@ -38,9 +38,9 @@ fn moves_of(command_line: &str, how: Recording, seed: u64, one_in: u64) -> Moves
 
 #[test]
 fn a_guest_goes_on_in_another_machine_from_any_instant() {
-    let seed = number("LOCKSTEP_SEED", getrandom::u64().expect("a random number") >> 1);
+    let seed = support::seed();
     let rounds = number("LOCKSTEP_ROUNDS", 1);
-    println!("LOCKSTEP_SEED={seed} LOCKSTEP_ROUNDS={rounds}");
+    println!("LOCKSTEP_ROUNDS={rounds}");
     let total = Mutex::new(Moves::default());
     let every = |ms| Recording { digest_every: Duration::from_millis(ms), ..Recording::default() };
     for round in 0..rounds {
@@ -73,7 +73,7 @@ fn a_guest_goes_on_in_another_machine_from_any_instant() {
 /// Guests that wait at `hlt` and only get ticks and input.
 #[test]
 fn a_guest_that_waits_goes_on_waiting_in_another_machine() {
-    let seed = number("LOCKSTEP_SEED", getrandom::u64().expect("a random number") >> 1);
+    let seed = support::seed();
     let mut total = Moves::default();
     let how = Recording {
         digest_every: Duration::from_millis(1),
@@ -91,8 +91,7 @@ fn a_guest_that_waits_goes_on_waiting_in_another_machine() {
 /// The disk stress test, with requests in flight when the machine is moved.
 #[test]
 fn a_guest_with_a_disk_goes_on_in_another_machine() {
-    let seed = number("LOCKSTEP_SEED", getrandom::u64().expect("a random number") >> 1);
-    println!("LOCKSTEP_SEED={seed}");
+    let seed = support::seed();
     let directory = tempfile::tempdir().expect("a directory");
     let mut total = Moves::default();
     for (round, slow_us) in [50, 2000].into_iter().enumerate() {

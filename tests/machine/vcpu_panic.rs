@@ -12,9 +12,8 @@ use lockstep::machine::interface::Halt;
 use lockstep::machine::{Machine, Tracking};
 use lockstep::os::host_events::HostEvents;
 use lockstep::testbed::PATIENCE;
+use support::recording::machine::boot;
 use tokio::time::timeout;
-
-use crate::recording::machine::boot;
 
 #[tokio::test]
 async fn a_panic_of_the_vcpu_thread_is_reported() {

@@ -1,14 +1,16 @@
 //! Tests the virtio disk device with a driver that follows the virtio 1.2 specification. Data moves between the guest's
 //! memory and the host only when the machine takes a request or completes it.
 
-use crate::virtio::disk::*;
-use crate::virtio::{Driver, EVENT_IDX, INDIRECT, NEXT, TABLE, VERSION_1, WRITE};
 use lockstep::machine::blocks::{Completion, MAX_BYTES, MAX_REQUEST, Operation, Outcome, Request, Requests, SECTOR};
 use lockstep::machine::devices::virtio::Device;
 use lockstep::machine::devices::virtio::blk::{Blk, BlkState};
 use lockstep::machine::memory;
+use support::Random;
 use virtio_bindings::bindings::virtio_blk::*;
 use virtio_bindings::bindings::virtio_mmio::*;
+
+use crate::virtio::disk::*;
+use crate::virtio::{Driver, EVENT_IDX, INDIRECT, NEXT, TABLE, VERSION_1, WRITE};
 
 #[test]
 fn the_disk_is_found() {
@@ -110,11 +112,8 @@ fn data_moves_when_the_machine_says_and_not_before_or_after() {
 #[test]
 fn a_long_stream_of_requests_reads_back_what_was_written() {
     let mut driver = DiskDriver::ready(DISK, ALL);
-    let (mut image, mut model, mut random) = (image(), image(), 1u64);
-    let mut next = |below: u64| {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (random >> 33) % below
-    };
+    let (mut image, mut model, mut random) = (image(), image(), Random::new(1));
+    let mut next = |below: u64| random.below(below);
     let (mut asked, mut interrupts) = (0u64, 0);
     while asked < 70_000 {
         let count = 1 + next(60);

@@ -1,11 +1,12 @@
 //! Tests that `lockstep protect` changes a managed VM: the running guest stays protected, its next boot has exactly the
 //! changes, and a specification that cannot boot is reported and can be corrected.
 
-use crate::agent_cluster::Cluster;
-use crate::common::linux::busybox_image;
 use lockstep::cluster::view::View;
 use nix::sys::signal::Signal;
 use serde_json::Value;
+use support::linux::busybox_image;
+
+use crate::agent_cluster::Cluster;
 
 #[test]
 fn changes_wait_for_the_next_boot() {

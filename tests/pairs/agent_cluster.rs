@@ -2,11 +2,11 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::common::eventually;
-use crate::common::pair::needs_kvm;
 use lockstep::cluster::view::View;
 use lockstep::testbed::agents::Agents;
 use serde_json::Value;
+use support::eventually;
+use support::pair::needs_kvm;
 
 pub const HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
 

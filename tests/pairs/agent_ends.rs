@@ -1,12 +1,13 @@
 //! Tests that no managed VM ends in silence: every end is an event and shows in the metrics, and `--restart` boots a
 //! guest again if it has crashed, but not if it was stopped.
 
-use crate::agent_cluster::Cluster;
-use crate::common::eventually;
-use crate::common::linux::busybox_image;
-use crate::common::web::{get, site};
 use lockstep::cluster::view::View;
 use nix::sys::signal::Signal;
+use support::eventually;
+use support::linux::busybox_image;
+use support::web::{get, site};
+
+use crate::agent_cluster::Cluster;
 
 #[test]
 fn a_crash_is_told_and_a_stop_is_none() {

@@ -8,16 +8,17 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::agent_cluster::{Cluster, HOSTS};
-use crate::common::console::Console;
-use crate::common::linux::redis_image;
-use crate::common::load::{Job, Load};
-use crate::common::{Random, eventually, seed};
 use lockstep::cluster::view::{Condition, View};
 use lockstep::testbed::process::program;
 use lockstep::testbed::store::{Node, address};
 use nix::sys::signal::Signal;
+use support::console::Console;
+use support::linux::redis_image;
+use support::load::{Job, Load};
+use support::{Random, eventually, seed};
 use tokio::sync::watch;
+
+use crate::agent_cluster::{Cluster, HOSTS};
 
 /// A guest that prints a checksum of its input, and also prints by itself. The timeout is longer than in production,
 /// because the tests share two processors.

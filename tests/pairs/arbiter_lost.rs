@@ -4,14 +4,13 @@
 use std::process::Command;
 use std::time::Duration;
 
-use nix::sched::{CloneFlags, unshare};
-
-use crate::common::load::{Job, Load};
-use crate::common::pair::Pair;
-use crate::common::{Random, seed};
 use lockstep::console::status::{ArbiterStatus, RegisterStatus};
 use lockstep::testbed::process::run;
+use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
+use support::load::{Job, Load};
+use support::pair::Pair;
+use support::{Random, seed};
 
 /// The arbiter's status on both hosts, when it is as wanted.
 #[track_caller]
@@ -78,7 +77,7 @@ fn a_pair_without_its_arbiter_goes_on_and_says_that_it_cannot_fail_over() {
     // The arbiter is lost again, and then the primary dies. No host goes live until the arbiter is back.
     std::fs::rename(&here, &away).expect("a directory can be renamed");
     both_say(&pair, "that it is gone", lost);
-    pair.primary.kill();
+    pair.kill(0);
     pair.waits_for(1, "asking");
     let asks_for_long = |status: &lockstep::console::status::Status| {
         let unreachable_ms = status.arbiter.as_ref()?.unreachable_ms;
@@ -109,7 +108,7 @@ fn a_pair_whose_register_is_gone_says_so_before_anybody_dies_and_goes_on_when_it
     }
     let (ok, text) = lockstep(&["switch", &pair.consoles[0]]);
     assert!(!ok && text.contains("register at the arbiter is lost"), "{text}");
-    for side in [&pair.primary, &pair.backup] {
+    for side in pair.sides() {
         let warned = |line: &String| line.contains("no failover is possible: the VM's register is GONE");
         assert!(side.said().iter().any(warned), "{:?}", side.said());
     }
@@ -126,7 +125,7 @@ fn a_pair_whose_register_is_gone_says_so_before_anybody_dies_and_goes_on_when_it
     both_say(&pair, "that it is gone", |arbiter| arbiter.register == gone);
 
     // The survivor waits and continues when the storage is back.
-    pair.primary.kill();
+    pair.kill(0);
     pair.waits_for(1, "asking");
     load.work_for(Duration::from_secs(1), &mut random);
     assert_eq!(pair.status(1).expect("it waits").state.as_str(), "asking");
@@ -150,7 +149,7 @@ fn a_pair_whose_arbiter_is_read_only_says_that_it_cannot_fail_over() {
         both_say(&pair, "why", |arbiter| arbiter.forbids_failover() && why(arbiter).contains("Read-only file system"));
         run(&format!("umount --lazy {here}")).unwrap();
         both_say(&pair, "that it can fail over", |arbiter| !arbiter.forbids_failover());
-        pair.primary.kill();
+        pair.kill(0);
         pair.waits_for(1, "unprotected");
     });
     test.join().expect("the test has passed");
@@ -162,8 +161,8 @@ fn a_primary_that_waits_for_a_lost_register_ends_on_a_signal() {
     let (here, away) = (pair.vm.directory.path().join("arbiter"), pair.vm.directory.path().join("away"));
     std::fs::rename(&here, &away).expect("a directory can be renamed");
     std::fs::create_dir(&here).expect("an empty one in its place");
-    pair.backup.kill();
+    pair.kill(1);
     pair.waits_for(0, "asking");
-    pair.primary.signal(Signal::SIGTERM);
-    assert_eq!(pair.primary.ends().unwrap().code(), Some(0), "{:?}", pair.primary.said());
+    pair.signal(0, Signal::SIGTERM);
+    assert_eq!(pair.side_mut(0).ends().unwrap().code(), Some(0), "{:?}", pair.side(0).said());
 }

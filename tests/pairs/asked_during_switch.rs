@@ -4,12 +4,12 @@
 use std::thread;
 use std::time::Duration;
 
-use crate::common::pair::{Pair, Setup};
-use crate::common::{PATIENCE, eventually};
 use lockstep::console::control;
 use lockstep::console::status::GuestState;
 use lockstep::console::wire::{Answer, Command};
 use lockstep::os::task::Runtime;
+use support::pair::{Pair, Setup};
+use support::{PATIENCE, eventually};
 
 fn ask(address: &str, command: Command) -> Answer {
     let runtime = Runtime::single_threaded().expect("a runtime");
@@ -52,7 +52,7 @@ fn a_pause_reaches_the_machine_where_it_has_gone() {
 fn a_stop_reaches_the_machine_where_it_has_gone() {
     let mut pair = Pair::start(&Setup::of("mix 3 100000 hz=1000"));
     during_switch(&pair, || assert!(ask(&pair.consoles[0], Command::Stop).accepted));
-    for side in [&mut pair.primary, &mut pair.backup] {
+    for side in pair.sides_mut() {
         side.ends().unwrap();
         assert!(side.said().iter().any(|line| line.contains("the machine was stopped")), "{:?}", side.said());
     }

@@ -5,13 +5,11 @@ use std::time::Duration;
 
 use lockstep::testbed::pair::words;
 use lockstep::testbed::site::{SERVER, Site};
-
-use crate::common::load::{Job, LOADS, Load, kills};
-use crate::common::pair::{Pair, Setup};
-use crate::common::{Random, seed};
-use crate::net::cluster::Cluster;
-use crate::net::crowd::Crowd;
-use crate::successive_hosts::{Chain, Disks};
+use support::disk_pair::{DiskPair, Disks};
+use support::load::{Job, LOADS, Load, kills};
+use support::net::crowd::Crowd;
+use support::pair::{Pair, Setup};
+use support::{Random, seed};
 
 /// The same guest, protected by checkpoints.
 fn with_checkpoints(setup: Setup) -> Setup {
@@ -28,10 +26,10 @@ fn a_console_shows_every_byte_once_when_the_primary_dies() {
         let mut pair = Pair::start(&with_checkpoints(job.setup()));
         let mut load = Load::begin(job, pair.console(), &mut random);
         load.work_for(Duration::from_micros(random.below(300_000)), &mut random);
-        pair.primary.kill();
+        pair.kill(0);
         pair.waits_for(1, "unprotected");
         let code = load.finish(&mut random).ended.map(|(_, code)| code.into());
-        assert_eq!(pair.backup.ends().unwrap().code(), code, "the survivor ends as its guest did");
+        assert_eq!(pair.side_mut(1).ends().unwrap().code(), code, "the survivor ends as its guest did");
     }
 }
 
@@ -43,7 +41,7 @@ fn both_hosts_end_with_a_guest_that_ends_between_two_checkpoints() {
     let load = Load::begin(Job::Printing, pair.console(), &mut random);
     load.finish(&mut random);
     for side in [0, 1] {
-        assert_eq!(pair.side(side).ends().unwrap().code(), Some(7), "{:?}", pair.side(side).said());
+        assert_eq!(pair.side_mut(side).ends().unwrap().code(), Some(7), "{:?}", pair.side(side).said());
     }
 }
 
@@ -52,23 +50,23 @@ fn clients_keep_their_connections_and_their_writes_however_often_the_primary_die
     let seed = seed();
     let mut random = Random::new(seed);
     let site = Site::new(2, 0).unwrap();
-    let mut cluster = Cluster::alone(&site, &with_checkpoints(Setup::redis()));
+    let mut pair = Pair::alone(&site, &with_checkpoints(Setup::redis()));
     let crowd = Crowd::gather(SERVER, &site.client(), 8, &mut random);
     let rounds = kills(2);
     for round in 0..rounds {
         let lives = round as usize % 2;
         println!("seed {seed} round {round}");
-        cluster.joins(1 - lives);
-        cluster.protected(lives);
+        pair.joins(1 - lives);
+        pair.protected(lives);
         crowd.goes_on(5);
         crowd.work_for(Duration::from_micros(random.below(500_000)));
-        cluster.kill(lives);
-        cluster.waits_for(1 - lives, "unprotected");
+        pair.kill(lives);
+        pair.waits_for(1 - lives, "unprotected");
         crowd.goes_on(5);
     }
     let seen = crowd.finish();
     seen.is_linearizable();
-    cluster.nothing_is_wrong();
+    pair.nothing_is_wrong();
     println!("{rounds} kills of the primary, {} calls: no reset, no error, no reconnect, linearizable", seen.calls);
 }
 
@@ -77,12 +75,12 @@ fn a_shared_disk_is_right_after_the_death_of_the_primary() {
     let seed = seed();
     println!("seed {seed}");
     let guest = Setup::of(&format!("disk operations=0 report=50 size=8388608 overlap=1 depth=32 seed={}", seed % 1000));
-    let mut chain = Chain::start(None, Disks::Shared, &with_checkpoints(guest), "");
+    let mut pair = DiskPair::start(None, Disks::Shared, &with_checkpoints(guest), "");
     for _ in 0..2 {
-        chain.joins(None, "");
-        chain.goes_on(100);
-        chain.kills_live();
-        chain.goes_on(100);
+        pair.joins(None, "");
+        pair.goes_on(100);
+        pair.kills_live();
+        pair.goes_on(100);
     }
-    chain.stops();
+    pair.stops();
 }

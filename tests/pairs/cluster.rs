@@ -8,10 +8,6 @@ use std::process::{Command, Output};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use crate::common::background;
-use crate::common::load::{Job, Load};
-use crate::common::pair::{Pair, Setup};
-use crate::common::{Random, eventually, seed};
 use lockstep::arbiter::uri::ArbiterUri;
 use lockstep::arbiter::zookeeper::Sessions;
 use lockstep::cluster::paths::Paths;
@@ -22,6 +18,10 @@ use lockstep::console::status::Role;
 use lockstep::testbed::ensemble::{Arbiters, Kind};
 use nix::sys::signal::Signal;
 use serde_json::Value;
+use support::background;
+use support::load::{Job, Load};
+use support::pair::{Pair, Setup};
+use support::{Random, eventually, seed};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use zookeeper_client as zk;
@@ -136,7 +136,7 @@ fn a_pair_is_listed_through_all_its_changes(kind: Kind) {
     assert_eq!((first.peer.as_deref(), second.peer.as_deref()), (Some("second"), Some("first")));
     assert_eq!([first.control, second.control.clone()], pair.consoles);
     assert!(second.protected && first.channel.starts_with("127.0.0.1:") && !first.cpu.is_empty());
-    assert_eq!(first.process.pid, pair.primary.pid().as_raw() as u32);
+    assert_eq!(first.process.pid, pair.side(0).pid().as_raw() as u32);
 
     let shown = ensemble.prints(&["vms"]);
     let rows: Vec<Vec<&str>> = shown.lines().map(|line| line.split_whitespace().collect()).collect();
@@ -168,7 +168,7 @@ fn a_pair_is_listed_through_all_its_changes(kind: Kind) {
 
     // The survivor's record changes at once. The record of the killed process expires.
     let begun = Instant::now();
-    pair.primary.kill();
+    pair.kill(0);
     let survivor = ensemble.says("second", "unprotected", |side| side.role == Role::Unprotected);
     println!("from the kill to the record: {:?}", begun.elapsed());
     assert_eq!((survivor.generation, survivor.protected, survivor.state.as_str()), (2, false, "unprotected"));
@@ -179,7 +179,7 @@ fn a_pair_is_listed_through_all_its_changes(kind: Kind) {
     );
     // The survivor also reports it in its output, and the VM's history has the events of all hosts.
     let told = "`vm` took over from first, unprotected. To protect it: lockstep backup --name vm --arbiter zk://";
-    assert!(pair.backup.said().iter().any(|line| line.contains(told)), "{:?}", pair.backup.said());
+    assert!(pair.side(1).said().iter().any(|line| line.contains(told)), "{:?}", pair.side(1).said());
     let mut events = Vec::new();
     eventually("the VM's history has it", || {
         let shown = String::from_utf8(ensemble.lockstep(&["events", "vm", "--json"]).stdout).unwrap();
@@ -197,7 +197,7 @@ fn a_pair_is_listed_through_all_its_changes(kind: Kind) {
     eventually("the record of the dead one goes away", || ensemble.side("first").is_none().then_some(()));
 
     load.finish(&mut random);
-    assert_eq!(pair.backup.ends().unwrap().code(), Some(0));
+    assert_eq!(pair.side_mut(1).ends().unwrap().code(), Some(0));
     assert_eq!(ensemble.owned("/lockstep/vms/vm/sides"), [], "a side that ended in an orderly way is still listed");
     let shown = ensemble.prints(&["vms"]);
     assert!(shown.contains("down") && shown.contains("- (last second)"), "{shown}");
@@ -415,7 +415,7 @@ fn what_comes_late_is_written_over(kind: Kind) {
 fn a_healthy_pair_is_listed_again_after_its_ensemble_was_lost(kind: Kind) {
     let mut ensemble = Ensemble::of(kind, 1);
     let mut random = Random::new(seed());
-    let pair = Pair::start(&setup(&ensemble));
+    let mut pair = Pair::start(&setup(&ensemble));
     let mut load = Load::begin(Job::Typing, pair.console(), &mut random);
     ensemble.says("second", "following", |side| side.state.as_str() == "following");
     ensemble.servers.member(0).kill();
@@ -430,7 +430,7 @@ fn a_healthy_pair_is_listed_again_after_its_ensemble_was_lost(kind: Kind) {
     // The hosts must write new records, because the restarted server has no sessions.
     ensemble.says("first", "protected", |side| side.state.as_str() == "protected");
     ensemble.says("second", "following", |side| side.state.as_str() == "following");
-    pair.backup.signal(Signal::SIGKILL);
+    pair.signal(1, Signal::SIGKILL);
     ensemble.says("first", "unprotected", |side| side.state.as_str() == "unprotected" && side.generation == 2);
     load.finish(&mut random);
 }

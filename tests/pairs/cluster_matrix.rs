@@ -8,8 +8,9 @@
 //! all pairs, and many sequences. `LOCKSTEP_CASE="TEXT|TEXT"` runs only the cases whose names contain one of these
 //! texts.
 
-use crate::common::pair::{needs_kvm, turn};
-use crate::common::{Random, count_from, seed};
+use support::pair::{needs_kvm, turn};
+use support::{Random, count_from, seed};
+
 use crate::matrix::case::{Case, Matrix, Row};
 use crate::matrix::fault::{ArbiterRole, Fault, Net, Part, all};
 use crate::matrix::table;

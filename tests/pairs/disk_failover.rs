@@ -8,12 +8,12 @@
 
 use std::time::Duration;
 
-use crate::common::load::kills;
-use crate::common::pair::Setup;
-use crate::common::{Random, seed};
-use crate::net::crowd::Crowd;
-use crate::successive_hosts::{Chain, DISKS, Disks, moment};
 use lockstep::testbed::site::{SERVER, Site};
+use support::disk_pair::{DISKS, DiskPair, Disks, moment};
+use support::load::kills;
+use support::net::crowd::Crowd;
+use support::pair::Setup;
+use support::{Random, seed};
 
 /// The disk stress test, without an end.
 fn stress_test(seed: u64, depth: u64) -> Setup {
@@ -23,38 +23,38 @@ fn stress_test(seed: u64, depth: u64) -> Setup {
 /// Runs one guest through `rounds` kills, joins and switches.
 fn life(disks: Disks, rounds: u64, random: &mut Random) {
     let guest = stress_test(random.below(1 << 30), 16 + random.below(48));
-    let mut chain = Chain::start(None, disks, &guest, "");
-    chain.joins(None, "");
-    chain.goes_on(400);
+    let mut pair = DiskPair::start(None, disks, &guest, "");
+    pair.joins(None, "");
+    pair.goes_on(400);
     for round in 0..rounds {
         moment(random, 300);
         // The first round always kills the primary, because that is the most important case.
         let choice = if round == 0 { 0 } else { random.below(5) };
         let back = match choice {
-            0 | 1 => chain.kills_live(),
-            2 => chain.kills_backup(),
+            0 | 1 => pair.kills_live(),
+            2 => pair.kills_backup(),
             _ => {
-                chain.switches();
-                chain.goes_on(200);
+                pair.switches();
+                pair.goes_on(200);
                 moment(random, 100);
-                if choice == 3 { chain.kills_live() } else { chain.kills_backup() }
+                if choice == 3 { pair.kills_live() } else { pair.kills_backup() }
             }
         };
-        chain.goes_on(200);
+        pair.goes_on(200);
         // The next backup uses the dead host's own image, which is stale, or a new one.
         let image = (random.below(2) == 0).then_some(back);
         if random.below(3) == 0 {
             // Kill the backup during the transfer of the state, or shortly after it.
-            chain.comes(image.clone(), "");
+            pair.comes(image.clone(), "");
             moment(random, 400);
-            chain.kills_backup();
-            chain.goes_on(200);
+            pair.kills_backup();
+            pair.goes_on(200);
         }
-        chain.joins(image, "");
-        chain.goes_on(200);
+        pair.joins(image, "");
+        pair.goes_on(200);
     }
-    println!("{disks:?}: {rounds} rounds of kills survived, {} operations", chain.operations());
-    chain.stops();
+    println!("{disks:?}: {rounds} rounds of kills survived, {} operations", pair.operations());
+    pair.stops();
 }
 
 #[test]
@@ -73,28 +73,28 @@ fn the_stress_test_finds_its_disk_right_whoever_dies() {
 #[test]
 fn a_disk_that_changes_as_fast_as_it_is_copied_gets_its_backup_all_the_same() {
     let guest = stress_test(seed(), 32);
-    let mut chain = Chain::start(None, Disks::Separate, &guest, " --transfer-rate 40");
+    let mut pair = DiskPair::start(None, Disks::Separate, &guest, " --transfer-rate 40");
     // The first backup joins before the guest starts.
-    chain.joins(None, "");
-    chain.goes_on(200);
-    chain.kills_backup();
-    chain.joins(None, "");
-    chain.goes_on(200);
-    chain.stops();
+    pair.joins(None, "");
+    pair.goes_on(200);
+    pair.kills_backup();
+    pair.joins(None, "");
+    pair.goes_on(200);
+    pair.stops();
 }
 
 #[test]
 fn a_backup_gets_its_copy_however_long_its_storage_takes_for_it() {
-    let mut chain = Chain::start(None, Disks::Separate, &stress_test(seed(), 32), "");
-    chain.joins(None, "");
-    chain.goes_on(200);
-    chain.kills_backup();
+    let mut pair = DiskPair::start(None, Disks::Separate, &stress_test(seed(), 32), "");
+    pair.joins(None, "");
+    pair.goes_on(200);
+    pair.kills_backup();
     // Longer than the timeout between the hosts.
-    chain.joins(None, ",faults=stall:1500000");
-    chain.goes_on(200);
-    chain.kills_live();
-    chain.goes_on(200);
-    chain.stops();
+    pair.joins(None, ",faults=stall:1500000");
+    pair.goes_on(200);
+    pair.kills_live();
+    pair.goes_on(200);
+    pair.stops();
 }
 
 #[test]
@@ -104,16 +104,16 @@ fn a_primary_that_slept_over_its_survivors_work_changes_none_of_it() {
     for disks in DISKS {
         let guest = stress_test(random.below(1 << 30), 32);
         println!("seed {seed}: {disks:?}");
-        let mut chain = Chain::start(None, disks, &guest, "");
+        let mut pair = DiskPair::start(None, disks, &guest, "");
         for _ in 0..2 {
-            chain.joins(None, "");
-            chain.goes_on(200);
+            pair.joins(None, "");
+            pair.goes_on(200);
             moment(&mut random, 200);
-            chain.stops_live_for_a_while();
+            pair.stops_live_for_a_while();
             // From here on the guest checks what it has written before.
-            chain.goes_on(400);
+            pair.goes_on(400);
         }
-        chain.stops();
+        pair.stops();
     }
 }
 
@@ -125,22 +125,22 @@ fn clients_of_a_server_with_a_disk_do_not_notice_that_its_hosts_die() {
     for round in 0..rounds {
         let disks = DISKS[round as usize % 3];
         println!("seed {seed} round {round}: {disks:?}");
-        let mut chain = Chain::start(Some(Site::new(2, 0).unwrap()), disks, &Setup::durable_redis(), "");
-        chain.joins(None, "");
-        let crowd = Crowd::gather(SERVER, &chain.site().client(), 8, &mut random);
+        let mut pair = DiskPair::start(Some(Site::new(2, 0).unwrap()), disks, &Setup::durable_redis(), "");
+        pair.joins(None, "");
+        let crowd = Crowd::gather(SERVER, &pair.site().client(), 8, &mut random);
         crowd.goes_on(5);
         crowd.work_for(Duration::from_micros(random.below(500_000)));
-        let first = chain.kills_live();
+        let first = pair.kills_live();
         crowd.goes_on(5);
         // The dead host's image is stale. It is updated by the transfer.
-        chain.joins(Some(first), "");
+        pair.joins(Some(first), "");
         crowd.work_for(Duration::from_micros(random.below(300_000)));
-        chain.kills_live();
+        pair.kills_live();
         crowd.goes_on(5);
         let seen = crowd.finish();
         seen.is_linearizable();
         calls += seen.calls;
-        chain.live.is_sound();
+        pair.is_sound();
     }
     println!("{rounds} rounds of two kills, {calls} calls of 8 clients: no reset, no error, linearizable");
 }

@@ -10,14 +10,15 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::common::pair::{Setup, needs_kvm, turn};
-use crate::common::{Random, count_from, eventually, seed};
-use crate::recording::machine::read_log;
-use crate::recording::process::LOCKSTEP;
-use crate::successive_hosts::{self, Chain, DISKS, Disks};
 use lockstep::log::entry::Body;
 use lockstep::machine::blocks::Outcome;
 use lockstep::testbed::process::Process;
+use support::disk_pair::{self, DISKS, DiskPair, Disks};
+use support::pair::{Setup, needs_kvm, turn};
+use support::recording::machine::read_log;
+use support::{Random, count_from, eventually, seed};
+
+use crate::LOCKSTEP;
 
 fn stress_test(seed: u64) -> Setup {
     Setup::of(&format!("disk operations=0 report=200 size=8388608 overlap=1 faults=1 depth=32 seed={seed}"))
@@ -34,35 +35,35 @@ fn guest_and_backup_agree_on_every_error_of_the_primarys_disk() {
     for round in 0..count_from("LOCKSTEP_ROUNDS", 1) {
         let disks = DISKS[(seed.wrapping_add(round) % 3) as usize];
         println!("seed {seed} round {round}: {disks:?}");
-        let mut chain = Chain::start(None, disks, &stress_test(random.below(1 << 30)), &faults(&mut random));
+        let mut pair = DiskPair::start(None, disks, &stress_test(random.below(1 << 30)), &faults(&mut random));
         // A shared image may fail on both hosts. A backup that reads by itself or has its own image leaves the pair if
         // that fails; the next test covers this.
         let whole = disks == Disks::Shared;
         let at_backup = if whole { faults(&mut random) } else { String::new() };
-        chain.joins(None, &at_backup);
-        chain.goes_on(1000);
-        let failed = eventually("the disk's figures", || chain.live.status()?.disk).errors;
+        pair.joins(None, &at_backup);
+        pair.goes_on(1000);
+        let failed = eventually("the disk's figures", || pair.status()?.disk).errors;
         assert!(failed > 0, "no request failed: this test has shown nothing");
         std::thread::sleep(Duration::from_micros(random.below(100_000)));
-        if chain.live.status().is_some_and(|status| status.state.as_str() == "protected") {
-            chain.kills_live();
-            chain.goes_on(400);
+        if pair.status().is_some_and(|status| status.state.as_str() == "protected") {
+            pair.kills_live();
+            pair.goes_on(400);
             let mut again = 0;
             while whole && again == 0 {
-                chain.goes_on(400);
-                again = eventually("the disk's figures", || chain.live.status()?.disk).errors;
-                assert!(again > 0 || chain.operations() < 100_000, "no request failed on the survivor");
+                pair.goes_on(400);
+                again = eventually("the disk's figures", || pair.status()?.disk).errors;
+                assert!(again > 0 || pair.operations() < 100_000, "no request failed on the survivor");
             }
             println!(
                 "{failed} requests failed on the primary, {again} on the survivor, {} operations",
-                chain.operations()
+                pair.operations()
             );
         } else {
-            panic!("the backup has left: {:?}", chain.backup.map(|backup| backup.side.said()));
+            panic!("the backup has left: {:?}", pair.backup().said());
         }
-        chain.joins(None, "");
-        chain.goes_on(200);
-        chain.stops();
+        pair.joins(None, "");
+        pair.goes_on(200);
+        pair.stops();
     }
 }
 
@@ -70,27 +71,26 @@ fn guest_and_backup_agree_on_every_error_of_the_primarys_disk() {
 fn a_backup_whose_own_image_fails_leaves_by_name_and_its_primary_goes_on() {
     let seed = seed();
     let mut random = Random::new(seed);
-    let mut chain = Chain::start(None, Disks::Separate, &stress_test(random.below(1 << 30)), "");
+    let mut pair = DiskPair::start(None, Disks::Separate, &stress_test(random.below(1 << 30)), "");
     // The probability is high enough for an early error, but low enough for a complete copy.
     let errors = format!(",faults=seed:{}+errors:0.002", random.below(1 << 30));
-    chain.comes(None, &errors);
-    let mut backup = chain.backup.take().expect("it has come");
+    pair.comes(None, &errors);
     // Now and then a step of the copy fails. Then this host was no backup yet, and the guest still waits for one.
-    let code = backup.side.ends().unwrap().code();
-    let said = backup.side.said();
+    let code = pair.backup().ends().unwrap().code();
+    let (said, image) = (pair.backup().said(), pair.backup_is_gone());
     let how = if code == Some(1) { "lockstep: cannot " } else { "lockstep: stopped" };
-    let named = |line: &String| line.starts_with(how) && line.contains(&backup.image.display().to_string());
+    let named = |line: &String| line.starts_with(how) && line.contains(&image.display().to_string());
     assert!(matches!(code, Some(1 | 3)) && said.iter().any(named), "{code:?}: {said:?}");
-    chain.live.waits_for("unprotected");
+    pair.waits_for("unprotected");
     if code == Some(3) {
-        chain.goes_on(400);
+        pair.goes_on(400);
     }
     // With a good image, a new backup can join.
-    chain.joins(None, "");
-    chain.goes_on(200);
-    chain.kills_live();
-    chain.goes_on(200);
-    chain.stops();
+    pair.joins(None, "");
+    pair.goes_on(200);
+    pair.kills_live();
+    pair.goes_on(200);
+    pair.stops();
 }
 
 /// A small file system in memory.
@@ -120,7 +120,7 @@ fn a_full_file_system_is_an_error_in_the_log_and_replays_without_the_image() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
     let small = Small::mount(directory.path().join("small"));
     let (file, log) = (small.0.join("disk.img"), directory.path().join("full.lslog"));
-    successive_hosts::image(&file);
+    disk_pair::image(&file);
     let line = format!(
         "record --detached --digest-interval 100 --memory 32 --log {} --disk {},cache=writeback --guest disk -- \
          operations=3000 size=8388608 overlap=1 faults=1 depth=32",

@@ -5,12 +5,11 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use support::console::reports;
+use support::disk_pair::{DiskPair, Disks, image};
+use support::pair::{Setup, needs_kvm};
+use support::{eventually, seed};
 use tempfile::TempDir;
-
-use crate::common::console::reports;
-use crate::common::pair::{Setup, needs_kvm};
-use crate::common::{eventually, seed};
-use crate::successive_hosts::{Chain, Disks, image};
 
 /// An image in a directory, and a server for it that is killed at the end.
 struct Export {
@@ -63,14 +62,14 @@ impl Drop for Export {
 }
 
 /// Runs the disk stress test on the export, with a backup. Also returns the settings of further backups.
-fn pair_on(export: &Export, directory: TempDir) -> (Chain, String) {
+fn pair_on(export: &Export, directory: TempDir) -> (DiskPair, String) {
     let stamp = format!(",stamp={}", directory.path().join("stamp").display());
     let guest = Setup::of(&format!("disk operations=0 report=50 size=8388608 overlap=1 depth=32 seed={}", seed()));
     let uri = format!("nbd://127.0.0.1:{}/", export.port).into();
-    let mut chain = Chain::start_on(uri, directory, None, Disks::Shared, &guest, &stamp);
-    chain.joins(None, &stamp);
-    chain.goes_on(100);
-    (chain, stamp)
+    let mut pair = DiskPair::start_on(uri, directory, None, Disks::Shared, &guest, &stamp);
+    pair.joins(None, &stamp);
+    pair.goes_on(100);
+    (pair, stamp)
 }
 
 fn directory() -> TempDir {
@@ -81,20 +80,20 @@ fn directory() -> TempDir {
 fn a_guest_on_nbdkit_waits_for_its_server_and_survives_its_hosts() {
     let directory = directory();
     let mut export = Export::start("nbdkit --foreground --ipaddr=127.0.0.1 --port PORT file IMAGE", &directory);
-    let (mut chain, stamp) = pair_on(&export, directory);
+    let (mut pair, stamp) = pair_on(&export, directory);
     export.fails();
-    let trouble = reports(&chain.live.side, "what its disk waits for", |status| status.disk.as_ref()?.trouble.clone());
+    let trouble = reports(pair.live(), "what its disk waits for", |status| status.disk.as_ref()?.trouble.clone());
     assert!(trouble.contains(&format!("waiting for nbd://127.0.0.1:{}/", export.port)), "{trouble}");
     export.returns();
-    chain.goes_on(100);
+    pair.goes_on(100);
     for _ in 0..2 {
-        chain.kills_live();
+        pair.kills_live();
         // nbdkit 1.32 fails an assertion at times when a client dies that waits for replies.
         export.returns();
-        chain.goes_on(100);
-        chain.joins(None, &stamp);
+        pair.goes_on(100);
+        pair.joins(None, &stamp);
     }
-    chain.stops();
+    pair.stops();
 }
 
 #[test]
@@ -102,13 +101,13 @@ fn a_primary_that_slept_changes_nothing_on_qemu_nbd() {
     let directory = directory();
     let command = "qemu-nbd --shared=0 --persistent --format=raw --bind=127.0.0.1 --port PORT IMAGE";
     let export = Export::start(command, &directory);
-    let (mut chain, stamp) = pair_on(&export, directory);
-    chain.stops_live_for_a_while();
-    chain.goes_on(100);
-    chain.joins(None, &stamp);
-    chain.kills_live();
-    chain.goes_on(100);
-    chain.stops();
+    let (mut pair, stamp) = pair_on(&export, directory);
+    pair.stops_live_for_a_while();
+    pair.goes_on(100);
+    pair.joins(None, &stamp);
+    pair.kills_live();
+    pair.goes_on(100);
+    pair.stops();
 }
 
 #[test]

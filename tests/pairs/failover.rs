@@ -6,11 +6,11 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::load::{Job, LOADS, Load, kills};
-use crate::common::pair::{Pair, lost};
-use crate::common::{Random, eventually, seed};
-use crate::net::print_pauses;
 use nix::sys::signal::Signal;
+use support::load::{Job, LOADS, Load, kills};
+use support::net::print_pauses;
+use support::pair::{Pair, lost};
+use support::{Random, eventually, seed};
 
 /// The failure of a pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,23 +47,23 @@ fn fail(failure: Failure, job: Job, random: &mut Random, pauses: &mut Pauses) {
     // The host that continues. `None`: either may win.
     let survivor = match failure {
         Failure::KillPrimary | Failure::KillSlow => {
-            pair.primary.kill();
+            pair.kill(0);
             Some(1)
         }
         Failure::KillBackup => {
-            pair.backup.kill();
+            pair.kill(1);
             Some(0)
         }
         Failure::StopPrimary => {
-            pair.primary.signal(Signal::SIGSTOP);
+            pair.signal(0, Signal::SIGSTOP);
             Some(1)
         }
         Failure::StopBackup => {
-            pair.backup.signal(Signal::SIGSTOP);
+            pair.signal(1, Signal::SIGSTOP);
             Some(0)
         }
         Failure::Cut => {
-            pair.relay().cut(true);
+            pair.relay().cut();
             None
         }
         Failure::Silence => {
@@ -100,15 +100,15 @@ fn fail(failure: Failure, job: Job, random: &mut Random, pauses: &mut Pauses) {
     load.work_for(Duration::from_millis(random.below(100)), random);
     match failure {
         Failure::StopPrimary => {
-            pair.primary.signal(Signal::SIGCONT);
-            lost(&mut pair.primary);
+            pair.signal(0, Signal::SIGCONT);
+            lost(pair.side_mut(0));
         }
         Failure::StopBackup => {
-            pair.backup.signal(Signal::SIGCONT);
-            lost(&mut pair.backup);
+            pair.signal(1, Signal::SIGCONT);
+            lost(pair.side_mut(1));
         }
         Failure::Cut | Failure::Silence => {
-            lost(if survivor == 0 { &mut pair.backup } else { &mut pair.primary });
+            lost(pair.side_mut(1 - survivor));
         }
         Failure::KillPrimary | Failure::KillBackup | Failure::KillSlow => {}
     }
@@ -122,7 +122,7 @@ fn fail(failure: Failure, job: Job, random: &mut Random, pauses: &mut Pauses) {
         assert!(witnessed.len() as u64 <= acknowledged, "{late} bytes after waking, {acknowledged} acknowledged");
     }
     assert!(all.attached.iter().all(|attachment| attachment.generation <= 2));
-    let ended = if survivor == 0 { pair.primary.ends().unwrap() } else { pair.backup.ends().unwrap() };
+    let ended = pair.side_mut(survivor).ends().unwrap();
     assert_eq!(ended.code(), all.ended.map(|(_, code)| code.into()), "the survivor ends as its guest did");
 }
 

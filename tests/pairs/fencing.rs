@@ -3,13 +3,13 @@
 //! The test sends a message of an earlier pair on the connection of a running one. The receiver closes the connection
 //! and reports the message, and the arbiter decides which host continues.
 
-use crate::common::load::{Job, Load};
-use crate::common::pair::Pair;
-use crate::common::relay::To;
-use crate::common::{Random, eventually, seed};
 use lockstep::log::frame::{Frame, FrameKind};
 use lockstep::machine::execution_point::ExecutionPoint;
 use lockstep::replication::message::{Envelope, Message};
+use support::load::{Job, Load};
+use support::pair::Pair;
+use support::relay::To;
+use support::{Random, eventually, seed};
 
 /// Messages that acknowledge everything, let the guest run forever, and report all output as released.
 fn of_the_old_pair(to: To) -> Vec<(FrameKind, Message)> {
@@ -45,12 +45,12 @@ fn what_is_said_for_an_older_generation_is_named_and_has_no_effect() {
             pair.relay().inject(to, &Frame { kind, number: head.number, count: head.count, payload: &payload });
             let named = format!("{kind:?} of the old generation 0: this is 1");
             eventually("it is refused by name", || {
-                let said = [&pair.primary, &pair.backup][side].said();
+                let said = pair.side(side).said();
                 said.iter().any(|line| line.contains(&named)).then_some(())
             });
             // The arbiter decides, and the guest continues normally.
             let survivor = eventually("one lives and the other has stopped", || {
-                let gone = [pair.primary.has_ended(), pair.backup.has_ended()];
+                let gone = [pair.side(0).has_ended(), pair.side(1).has_ended()];
                 assert!(gone != [true, true], "nobody lives");
                 (0..2).find(|&lives| {
                     gone[1 - lives] && pair.status(lives).is_some_and(|status| status.state.as_str() == "unprotected")

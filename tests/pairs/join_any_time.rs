@@ -4,41 +4,40 @@
 
 use std::time::Duration;
 
-use crate::common::linux::postgres_image;
-use crate::common::load::{Job, Load, kills};
-use crate::common::pair::{Pair, Setup};
-use crate::common::{Random, seed};
-use crate::net::cluster::Cluster;
 use lockstep::console::status::Status;
 use lockstep::testbed::process::{Process, lockstep};
 use lockstep::testbed::site::Site;
+use support::linux::postgres_image;
+use support::load::{Job, Load, kills};
+use support::pair::{Pair, Setup};
+use support::{Random, seed};
 
 /// Under constant load, a backup joins and the primary dies, `LOCKSTEP_KILLS` times.
 fn joins_under(job: Job, joins: u64) {
     let mut random = Random::new(seed());
     let site = Site::new(2, 0).unwrap();
-    let mut cluster = Cluster::alone(&site, &job.setup());
-    let mut load = Load::begin(job, cluster.console(), &mut random);
+    let mut pair = Pair::alone(&site, &job.setup());
+    let mut load = Load::begin(job, pair.console(), &mut random);
     let mut lives = 0;
     for _ in 0..kills(joins) {
         load.work_for(Duration::from_micros(random.below(150_000)), &mut random);
-        cluster.joins(1 - lives);
+        pair.joins(1 - lives);
         // The load continues while the state is transferred.
         load.work_for(Duration::from_micros(random.below(250_000)), &mut random);
-        cluster.protected(lives);
+        pair.protected(lives);
         load.work_for(Duration::from_micros(random.below(250_000)), &mut random);
-        cluster.nothing_is_wrong();
+        pair.nothing_is_wrong();
         let before = load.console.seen().output.len();
-        cluster.kill(lives);
+        pair.kill(lives);
         lives = 1 - lives;
         load.work_for(Duration::from_micros(random.below(100_000)), &mut random);
-        cluster.waits_for(lives, "unprotected");
+        pair.waits_for(lives, "unprotected");
         println!("{job:?}: joined and killed after {before} bytes of output");
     }
     load.finish(&mut random);
-    let ended = cluster.side(lives).ends().unwrap();
+    let ended = pair.side_mut(lives).ends().unwrap();
     assert!(ended.code().is_some(), "{ended}");
-    cluster.nothing_is_wrong();
+    pair.nothing_is_wrong();
 }
 
 #[test]
@@ -69,7 +68,7 @@ fn before_a_linux_guest_is_reset() {
     let console = pair.console();
     console.shows("booted");
     pair.lose_backup();
-    pair.join_backup(&[]);
+    pair.joins_with(1, &[]);
     pair.waits_for(0, "protected");
     Process::start("reset", lockstep(["reset", &pair.consoles[0]]), None).unwrap().succeeds().unwrap();
     console.sees("the second boot", |seen| (seen.text().matches("booted").count() == 2).then_some(()));
@@ -78,7 +77,7 @@ fn before_a_linux_guest_is_reset() {
     pair.says(0, "another digest", |status| digests(status).filter(|now| *now > before));
     console.type_bytes(b"\n");
     // The backup replays the whole log before it ends.
-    assert!(pair.backup.ends().unwrap().success(), "{:?}", pair.backup.said());
+    assert!(pair.side_mut(1).ends().unwrap().success(), "{:?}", pair.side(1).said());
 }
 
 #[test]
@@ -86,23 +85,23 @@ fn before_the_guest_boots_and_right_after() {
     let mut random = Random::new(seed());
     for boots_first in [false, true] {
         let site = Site::new(2, 0).unwrap();
-        let mut cluster = Cluster::new(&site, &Job::Typing.setup());
+        let mut pair = Pair::idle(&site, &Job::Typing.setup());
         if boots_first {
             // Join as soon as the process exists. The guest may not have executed its first instruction.
-            cluster.boots(0, true);
-            cluster.joins(1);
+            pair.boots(0, true);
+            pair.joins(1);
         } else {
-            cluster.joins(1);
-            cluster.boots(0, false);
+            pair.joins(1);
+            pair.boots(0, false);
         }
-        cluster.protected(0);
-        let mut load = Load::begin(Job::Typing, cluster.console(), &mut random);
+        pair.protected(0);
+        let mut load = Load::begin(Job::Typing, pair.console(), &mut random);
         load.work_for(Duration::from_millis(50), &mut random);
-        cluster.kill(0);
+        pair.kill(0);
         load.work_for(Duration::from_millis(50), &mut random);
-        cluster.waits_for(1, "unprotected");
+        pair.waits_for(1, "unprotected");
         load.finish(&mut random);
-        cluster.nothing_is_wrong();
+        pair.nothing_is_wrong();
     }
 }
 
@@ -113,34 +112,32 @@ fn while_the_guest_is_paused() {
     let mut random = Random::new(seed());
     for switch in [false, true] {
         let site = Site::new(2, 0).unwrap();
-        let mut cluster = Cluster::alone(&site, &Job::Typing.setup());
-        let mut load = Load::begin(Job::Typing, cluster.console(), &mut random);
+        let mut pair = Pair::alone(&site, &Job::Typing.setup());
+        let mut load = Load::begin(Job::Typing, pair.console(), &mut random);
         load.work_for(Duration::from_millis(50), &mut random);
-        cluster.operates("pause");
-        cluster.joins(1);
-        cluster.protected(0);
-        let still = |cluster: &Cluster, side: usize| {
-            cluster
-                .status(side)
-                .map(|status| (status.instant_exits, status.instant_polls, status.console.produced_bytes))
+        pair.operates("pause");
+        pair.joins(1);
+        pair.protected(0);
+        let still = |pair: &Pair, side: usize| {
+            pair.status(side).map(|status| (status.instant_exits, status.instant_polls, status.console.produced_bytes))
         };
-        let before = still(&cluster, 0);
+        let before = still(&pair, 0);
         // The guest reads this input after the pause.
         load.work_for(Duration::from_millis(30), &mut random);
-        assert_eq!(still(&cluster, 0), before, "a paused guest stands still");
+        assert_eq!(still(&pair, 0), before, "a paused guest stands still");
         if switch {
-            cluster.operates("switch");
-            cluster.protected(1);
-            cluster.kill(0);
+            pair.operates("switch");
+            pair.protected(1);
+            pair.kill(0);
         } else {
-            cluster.kill(0);
+            pair.kill(0);
         }
-        cluster.waits_for(1, "unprotected");
+        pair.waits_for(1, "unprotected");
         std::thread::sleep(Duration::from_millis(100));
-        assert_eq!(still(&cluster, 1), before, "on the survivor, too");
-        cluster.operates("resume");
+        assert_eq!(still(&pair, 1), before, "on the survivor, too");
+        pair.operates("resume");
         load.work_for(Duration::from_millis(50), &mut random);
         load.finish(&mut random);
-        cluster.nothing_is_wrong();
+        pair.nothing_is_wrong();
     }
 }

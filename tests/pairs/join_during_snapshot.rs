@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::mpsc::channel;
 use std::thread;
 
-use crate::common::PATIENCE;
-use crate::common::console::{Console, Seen};
-use crate::common::pair::{Pair, Setup};
 use lockstep::console::control;
 use lockstep::log::frame::FrameKind;
 use lockstep::os::task::Runtime;
+use support::PATIENCE;
+use support::console::{Console, Seen};
+use support::pair::{Pair, Setup};
 
 /// The number of results of the shell's `memory` so far.
 fn results(seen: &Seen) -> usize {
@@ -58,7 +58,7 @@ fn a_backup_joins_while_a_snapshot_is_taken() {
                 writes(&console, 2);
             }
         });
-        pair.join_backup(&[]);
+        pair.joins_with(1, &[]);
         pair.says(0, "it copies memory", |status| status.transfer.filter(|transfer| transfer.copied_bytes > 0));
         go_on.send(()).expect("the snapshot waits");
         pair.waits_for(0, "protected");
@@ -70,7 +70,7 @@ fn a_backup_joins_while_a_snapshot_is_taken() {
     pair.waits_for(1, "following");
     // The earlier client does not know the new backup.
     let console = pair.console();
-    pair.primary.kill();
+    pair.kill(0);
     writes(&console, 20);
     let (accepted, last) = snapshot.join().expect("the snapshot's client does not panic");
     assert!(matches!((&accepted, last), (Ok(true), Some(FrameKind::Close))), "{accepted:?} {last:?}");
@@ -78,6 +78,6 @@ fn a_backup_joins_while_a_snapshot_is_taken() {
     let wrong: Vec<&str> =
         text.lines().filter(|line| line.contains("words wrong") && !line.contains(" 0 words")).collect();
     assert!(wrong.is_empty(), "{wrong:?}");
-    let said = pair.backup.said();
+    let said = pair.side(1).said();
     assert!(!said.iter().any(|line| line.contains("diverge")), "{said:?}");
 }

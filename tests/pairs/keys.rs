@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use crate::common::console::status;
-use crate::common::eventually;
-use crate::common::pair::{needs_kvm, turn};
 use lockstep::testbed::pair::{Host, Vm, words};
 use lockstep::testbed::process::{Process, lockstep, run};
 use lockstep::testbed::site::Site;
 use lockstep::testbed::store::Store;
+use support::console::status;
+use support::eventually;
+use support::pair::{needs_kvm, turn};
 
 /// Runs `lockstep keys`. A program with the name `ssh` beside the keys stands for the other hosts.
 fn keys(directory: &Path, arguments: &str) {

@@ -8,17 +8,16 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::common::pair::Setup;
-use crate::common::{Random, count_from, eventually, seed, within};
-use crate::net::cluster::Cluster;
-use crate::net::crowd::Crowd;
-use crate::net::open;
 use lockstep::console::control;
 use lockstep::console::wire::Command;
 use lockstep::os::task::Runtime;
 use lockstep::testbed::pair::words;
 use lockstep::testbed::site::{SERVER, Site};
 use nix::sys::signal::Signal;
+use support::net::crowd::Crowd;
+use support::net::open;
+use support::pair::{Pair, Setup};
+use support::{Random, count_from, eventually, seed, within};
 
 /// The number of recording clients.
 const CLIENTS: usize = 5;
@@ -65,7 +64,7 @@ const BLOWS: [(During, Hit); 12] = [
 
 /// A guest, its clients, and the host that runs it.
 struct Ground {
-    cluster: Cluster,
+    pair: Pair,
     crowd: Crowd,
     /// The host that runs the guest.
     host: usize,
@@ -75,14 +74,14 @@ impl Ground {
     /// A guest on host a without a backup. Its memory has enough data for a transfer of some time.
     fn new(site: &Site, random: &mut Random) -> Ground {
         let setup = Setup { options: words("--transfer-rate 16 --rejoin"), ..Setup::redis() };
-        let cluster = Cluster::alone(site, &setup);
+        let pair = Pair::alone(site, &setup);
         let crowd = Crowd::gather(SERVER, &site.client(), CLIENTS, random);
         let mut filler = open(SERVER, &site.client()).expect("one more client connects");
         for key in 0..50 {
             let value: String = (0..100_000).map(|_| char::from(b'!' + random.below(90) as u8)).collect();
             filler.ask(&["SET", &format!("filler:{key}"), &value]).expect("it is set");
         }
-        Ground { cluster, crowd, host: 0 }
+        Ground { pair, crowd, host: 0 }
     }
 
     fn backup(&self) -> usize {
@@ -93,8 +92,8 @@ impl Ground {
     fn states(&self) -> [String; 2] {
         let (host, backup) = (self.host, self.backup());
         std::thread::scope(|scope| {
-            let other = scope.spawn(|| self.cluster.state(backup));
-            let ours = self.cluster.status(host).map_or_else(
+            let other = scope.spawn(|| self.pair.state(backup));
+            let ours = self.pair.status(host).map_or_else(
                 || "-".into(),
                 |status| {
                     let taken = status.transfer.is_some_and(|transfer| transfer.stop_ns > 0);
@@ -110,18 +109,18 @@ impl Ground {
     }
 
     fn protect(&mut self) {
-        if self.cluster.state(self.host) == "unprotected" && self.cluster.state(self.backup()) == "-" {
-            self.cluster.joins(self.backup());
+        if self.pair.state(self.host) == "unprotected" && self.pair.state(self.backup()) == "-" {
+            self.pair.joins(self.backup());
         }
-        self.cluster.protected(self.host);
-        self.cluster.agrees(self.host);
+        self.pair.protected(self.host);
+        self.pair.agrees(self.host);
     }
 
     fn unprotect(&mut self) {
-        if self.cluster.state(self.backup()) != "-" {
-            self.cluster.kill(self.backup());
+        if self.pair.state(self.backup()) != "-" {
+            self.pair.kill(self.backup());
         }
-        self.cluster.waits_for(self.host, "unprotected");
+        self.pair.waits_for(self.host, "unprotected");
     }
 
     /// Waits until `side` has given up the other host. Returns true if it runs the guest alone, and false if it looks
@@ -129,7 +128,7 @@ impl Ground {
     fn settles(&mut self, side: usize) -> bool {
         let mut both = 0;
         let lives =
-            self.cluster.says(side, "goes on alone, or looks for a primary", |status| match status.state.as_str() {
+            self.pair.says(side, "goes on alone, or looks for a primary", |status| match status.state.as_str() {
                 "unprotected" => Some(true),
                 "connecting" => Some(false),
                 _ => {
@@ -137,7 +136,7 @@ impl Ground {
                     None
                 }
             });
-        let states = [0, 1].map(|side| self.cluster.state(side));
+        let states = [0, 1].map(|side| self.pair.state(side));
         assert!(states.iter().filter(|state| *state == "unprotected").count() < 2, "both live: {states:?}");
         lives
     }
@@ -192,11 +191,11 @@ fn round(
     match during {
         During::Transfer => {
             ground.unprotect();
-            ground.cluster.joins(backup);
+            ground.pair.joins(backup);
             let begun = |status: &lockstep::console::status::Status| {
                 matches!(status.state.as_str(), "transferring" | "joining" | "protected").then_some(())
             };
-            ground.cluster.says(host, "has begun a transfer", begun);
+            ground.pair.says(host, "has begun a transfer", begun);
             if aimed {
                 // The state was captured but not yet sent. Outputs already wait for a backup that does not protect the
                 // guest yet.
@@ -205,14 +204,14 @@ fn round(
                         || status.transfer.is_some_and(|transfer| transfer.stop_ns > 0);
                     taken.then_some(())
                 };
-                ground.cluster.says(host, "has taken the state", taken);
+                ground.pair.says(host, "has taken the state", taken);
             } else {
                 pause(random, 1500);
             }
         }
         During::Switch => {
             ground.protect();
-            let (namespace, address) = (site.host(0), ground.cluster.console_of(host).to_owned());
+            let (namespace, address) = (site.host(0), ground.pair.consoles[host].clone());
             switching = Some(std::thread::spawn(move || {
                 within(Some(&namespace), || {
                     let runtime = Runtime::single_threaded();
@@ -229,17 +228,17 @@ fn round(
         }
         During::TakeOver => {
             ground.protect();
-            said_before = ground.cluster.side(backup).said().len();
-            ground.cluster.kill(host);
+            said_before = ground.pair.side(backup).said().len();
+            ground.pair.kill(host);
             pause(random, 12);
         }
         During::TakeOverFromSleeper => {
             ground.protect();
-            said_before = ground.cluster.side(backup).said().len();
-            ground.cluster.signal(host, Signal::SIGSTOP);
+            said_before = ground.pair.side(backup).said().len();
+            ground.pair.signal(host, Signal::SIGSTOP);
             if aimed {
                 eventually("the backup gives its primary up", || {
-                    (stage(&ground.cluster.side(backup).said()[said_before..]) != "following").then_some(())
+                    (stage(&ground.pair.side(backup).said()[said_before..]) != "following").then_some(())
                 });
             } else {
                 std::thread::sleep(Duration::from_millis(950));
@@ -251,14 +250,14 @@ fn round(
     // A host that takes over is hit at once. Its output shows how far it got.
     let mut states = if taking_over { ["gone".into(), String::new()] } else { ground.states() };
     match hit {
-        Hit::KillBackup => ground.cluster.kill(backup),
-        Hit::KillHost => ground.cluster.kill(host),
-        Hit::SleepBackup => ground.cluster.signal(backup, Signal::SIGSTOP),
-        Hit::SleepHost => ground.cluster.signal(host, Signal::SIGSTOP),
-        Hit::Return => ground.cluster.joins(host),
+        Hit::KillBackup => ground.pair.kill(backup),
+        Hit::KillHost => ground.pair.kill(host),
+        Hit::SleepBackup => ground.pair.signal(backup, Signal::SIGSTOP),
+        Hit::SleepHost => ground.pair.signal(host, Signal::SIGSTOP),
+        Hit::Return => ground.pair.joins(host),
     }
     if taking_over {
-        states[1] = stage(&ground.cluster.side(backup).said()[said_before..]).into();
+        states[1] = stage(&ground.pair.side(backup).said()[said_before..]).into();
     }
     let place = format!("{during:?}, {hit:?}: {} / {}", states[0], states[1]);
     println!("  {place}");
@@ -267,10 +266,10 @@ fn round(
     let fate = match (during, hit) {
         (During::TakeOverFromSleeper, Hit::SleepBackup | Hit::KillBackup) => {
             // No host is running. The old primary resumes, and has either won or lost.
-            ground.cluster.signal(host, Signal::SIGCONT);
+            ground.pair.signal(host, Signal::SIGCONT);
             let host_lives = ground.settles(host);
             if hit == Hit::SleepBackup {
-                ground.cluster.signal(backup, Signal::SIGCONT);
+                ground.pair.signal(backup, Signal::SIGCONT);
             }
             match (host_lives, hit) {
                 (true, _) => {
@@ -289,7 +288,7 @@ fn round(
             // No other host is left, so the stopped one resumes and goes live.
             if hit == Hit::SleepBackup {
                 std::thread::sleep(Duration::from_millis(1200));
-                ground.cluster.signal(backup, Signal::SIGCONT);
+                ground.pair.signal(backup, Signal::SIGCONT);
             }
             ground.runs_on(backup);
             Fate::GoesOn
@@ -299,14 +298,14 @@ fn round(
             assert!(ground.settles(host), "the guest's host lives on: {states:?}");
             ground.runs_on(host);
             if hit == Hit::SleepBackup {
-                ground.cluster.signal(backup, Signal::SIGCONT);
+                ground.pair.signal(backup, Signal::SIGCONT);
             }
             Fate::GoesOn
         }
         (_, Hit::KillHost | Hit::SleepHost | Hit::Return) => {
             let backup_lives = ground.settles(backup);
             if hit == Hit::SleepHost {
-                ground.cluster.signal(host, Signal::SIGCONT);
+                ground.pair.signal(host, Signal::SIGCONT);
             }
             if backup_lives {
                 ground.runs_on(backup);
@@ -327,7 +326,7 @@ fn round(
     if let Some(switching) = switching {
         let _ = switching.join().expect("asking does not panic");
     }
-    ground.cluster.nothing_is_wrong();
+    ground.pair.nothing_is_wrong();
     fate
 }
 
@@ -353,7 +352,7 @@ fn exactly_one_host_goes_on_whenever_the_other_dies() {
             Fate::Lost => {
                 lost += 1;
                 for side in [0, 1] {
-                    let state = standing.cluster.state(side);
+                    let state = standing.pair.state(side);
                     assert!(matches!(&*state, "-" | "connecting"), "nobody goes on with a lost guest: {state}");
                 }
                 // Until then there was one guest.

@@ -4,14 +4,13 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::pair::Setup;
-use crate::common::{Random, count_from, seed};
-use crate::net::bench::Bench;
-use crate::net::cluster::Cluster;
-use crate::net::crowd::Crowd;
-use crate::net::open;
 use lockstep::testbed::load::redis::Reply;
 use lockstep::testbed::site::{SERVER, Site};
+use support::net::bench::Bench;
+use support::net::crowd::Crowd;
+use support::net::open;
+use support::pair::{Pair, Setup};
+use support::{Random, count_from, seed};
 
 /// The length of a value, in bytes.
 const VALUE: usize = 250_000;
@@ -21,7 +20,7 @@ fn a_guest_of_a_gibibyte_with_a_hot_working_set_gets_a_backup() {
     let mut random = Random::new(seed());
     let fill_mib = count_from("LOCKSTEP_FILL_MIB", 128);
     let site = Site::new(2, 0).unwrap();
-    let mut cluster = Cluster::alone(&site, &Setup { memory_mib: 1024, ..Setup::redis() });
+    let mut pair = Pair::alone(&site, &Setup { memory_mib: 1024, ..Setup::redis() });
     let crowd = Crowd::gather(SERVER, &site.client(), 4, &mut random);
     let mut filler = open(SERVER, &site.client()).expect("one more client connects");
     let begun = Instant::now();
@@ -38,16 +37,16 @@ fn a_guest_of_a_gibibyte_with_a_hot_working_set_gets_a_backup() {
     crowd.work_for(Duration::from_secs(1));
     let alone_per_s = crowd.answers() - calls;
     let (calls, begun) = (crowd.answers(), Instant::now());
-    cluster.joins(1);
-    cluster.protected(0);
+    pair.joins(1);
+    pair.protected(0);
     let (during, took) = (crowd.answers() - calls, begun.elapsed());
-    let transfer = cluster.status(0).and_then(|status| status.transfer).expect("there was a transfer");
+    let transfer = pair.status(0).and_then(|status| status.transfer).expect("there was a transfer");
     assert!(transfer.sent_bytes > fill_mib << 19 && transfer.stop_ns > 0, "{transfer:?}");
-    cluster.agrees(0);
+    pair.agrees(0);
     crowd.turn_the_page();
-    cluster.kill(0);
+    pair.kill(0);
     crowd.goes_on(20);
-    cluster.waits_for(1, "unprotected");
+    pair.waits_for(1, "unprotected");
     bench.goes_on();
     // The data is also on the backup.
     for key in [0, (fill_mib << 20) / VALUE as u64 - 1] {
@@ -57,7 +56,7 @@ fn a_guest_of_a_gibibyte_with_a_hot_working_set_gets_a_backup() {
     }
     let seen = crowd.finish();
     seen.is_linearizable();
-    cluster.nothing_is_wrong();
+    pair.nothing_is_wrong();
     println!(
         "transfer of 1 GiB: {transfer}; protected after {:.2} s, {:.1} MiB/s; clients' calls a second: {alone_per_s} \
          before, {:.0} during",

@@ -1,13 +1,6 @@
 //! Tests of pairs and clusters with real processes, in which hosts are killed, stopped, disconnected and moved.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
-#[path = "../common/mod.rs"]
-mod common;
-#[path = "../net/mod.rs"]
-mod net;
-#[path = "../recording/mod.rs"]
-mod recording;
-
 mod agent_changes;
 mod agent_cluster;
 mod agent_ends;
@@ -45,9 +38,11 @@ mod planned_switch;
 mod postgres;
 mod power_failure;
 mod reprotection;
-mod successive_hosts;
 mod top;
 mod two_hosts;
 mod upgrade;
 mod vm_names;
 mod web_page;
+
+/// The program under test.
+const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");

@@ -7,10 +7,10 @@ use std::time::{Instant, SystemTime};
 
 use lockstep::testbed::process::{program, run};
 use lockstep::testbed::site::NAMES;
+use support::linux::redis_image;
+use support::pair::{needs_kvm, turn};
+use support::{Random, count_from, eventually};
 
-use crate::common::linux::redis_image;
-use crate::common::pair::{needs_kvm, turn};
-use crate::common::{Random, count_from, eventually};
 use crate::matrix::cluster::{Cluster, VM, protect};
 use crate::matrix::schedule::{Step, round};
 use crate::matrix::storage::STORED;

@@ -4,10 +4,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::{Random, count_from, seed};
-use crate::net::linear::{Call, explain};
-use crate::net::object::{Ask, Items, Object, Told};
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
+use support::net::linear::{Call, explain};
+use support::net::object::{Ask, Items, Object, Told};
+use support::{Random, count_from, seed};
 
 /// A history from lines of `client, begin, end, request, answer`. An `end` of 0 means that no answer came.
 struct Script(Instant, Vec<Call>);

@@ -4,13 +4,13 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::pair::{Pair, Setup};
-use crate::common::{Random, count_from, seed};
-use crate::net;
-use crate::net::crowd::Crowd;
-use crate::net::print_pauses;
 use lockstep::testbed::process::Process;
 use lockstep::testbed::site::{GUEST, SERVER, Site};
+use support::net;
+use support::net::crowd::Crowd;
+use support::net::print_pauses;
+use support::pair::{Pair, Setup};
+use support::{Random, count_from, seed};
 
 /// Loads that run in parallel and are repeated: small requests, a pipeline with many kinds of requests, bulk data to
 /// the guest, and bulk data from it.
@@ -63,7 +63,7 @@ fn mixed_load_goes_on_when_the_backup_dies() {
             assert!(pair.status(0).is_some_and(|status| status.state.as_str() == "protected"), "{:?}", pair.status(0));
             println!("protected, after half the time: {:?}", pair.status(0).and_then(|status| status.net));
             killed = Some(Instant::now());
-            pair.backup.kill();
+            pair.kill(1);
             pair.waits_for(0, "unprotected");
         }
         if Instant::now() >= page {

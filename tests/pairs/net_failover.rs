@@ -7,13 +7,13 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::load::kills;
-use crate::common::pair::{Pair, Setup};
-use crate::common::{Random, seed};
-use crate::net::capture::{Capture, silence};
-use crate::net::crowd::Crowd;
-use crate::net::print_pauses;
 use lockstep::testbed::site::{SERVER, Site};
+use support::load::kills;
+use support::net::capture::{Capture, silence};
+use support::net::crowd::Crowd;
+use support::net::print_pauses;
+use support::pair::{Pair, Setup};
+use support::{Random, seed};
 
 /// The number of clients.
 const CLIENTS: usize = 10;
@@ -34,7 +34,7 @@ fn clients_keep_their_connections_and_their_writes_when_the_primary_is_killed() 
         crowd.goes_on(5);
         crowd.work_for(Duration::from_micros(random.below(800_000)));
         let killed = Instant::now();
-        pair.primary.kill();
+        pair.kill(0);
         crowd.goes_on(20);
         pair.waits_for(1, "unprotected");
         let seen = crowd.finish();
@@ -74,8 +74,8 @@ fn nothing_was_answered_that_the_backup_did_not_know() {
         pair.relay().freeze(true);
         crowd.work_for(Duration::from_micros(random.below(100_000)));
         let killed = Instant::now();
-        pair.primary.kill();
-        pair.relay().cut(true);
+        pair.kill(0);
+        pair.relay().cut();
         crowd.goes_on(20);
         pair.waits_for(1, "unprotected");
         let seen = crowd.finish();

@@ -5,16 +5,15 @@ use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::sync::Barrier;
 
-use nix::libc::linger;
-use nix::sys::socket::{setsockopt, sockopt};
-
-use crate::common::pair::{Setup, needs_kvm, turn};
-use crate::common::{PATIENCE, eventually};
-use crate::net::open;
-use crate::net::start;
 use lockstep::testbed::load::redis::{Connection, Reply};
 use lockstep::testbed::process::{Process, run};
 use lockstep::testbed::site::{SERVER, Site, net_option};
+use nix::libc::linger;
+use nix::sys::socket::{setsockopt, sockopt};
+use support::net::open;
+use support::net::start;
+use support::pair::{Setup, needs_kvm, turn};
+use support::{PATIENCE, eventually};
 
 /// A guest that serves Redis clients, and a client connection.
 fn serving(site: &Site, card: &str) -> (Process, Connection) {

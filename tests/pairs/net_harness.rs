@@ -4,13 +4,13 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::common::{Random, eventually, seed, within};
-use crate::net::capture::Capture;
-use crate::net::crowd::Crowd;
-use crate::net::open;
-use crate::net::start;
 use lockstep::testbed::process::{Process, run};
 use lockstep::testbed::site::{Cable, GUEST, MAC, SERVER, Site};
+use support::net::capture::Capture;
+use support::net::crowd::Crowd;
+use support::net::open;
+use support::net::start;
+use support::{Random, eventually, seed, within};
 
 /// The panic message of a check that must fail.
 #[track_caller]

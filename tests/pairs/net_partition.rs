@@ -6,14 +6,14 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::pair::{Pair, Setup, lost};
-use crate::common::{Random, count_from, seed};
-use crate::net::capture::{ANNOUNCEMENTS, Capture, Heard};
-use crate::net::crowd::Crowd;
-use crate::net::print_pauses;
 use lockstep::testbed::process::run;
 use lockstep::testbed::site::{Cable, SERVER, Site};
 use nix::sys::signal::Signal;
+use support::net::capture::{ANNOUNCEMENTS, Capture, Heard};
+use support::net::crowd::Crowd;
+use support::net::print_pauses;
+use support::pair::{Pair, Setup, lost};
+use support::{Random, count_from, seed};
 
 const CLIENTS: usize = 8;
 
@@ -78,7 +78,7 @@ fn the_logging_link_is_cut() {
         let side = random.below(2) as usize;
         site.cut(Cable::Channel(side)).unwrap();
         let survivor = pair.one_lives();
-        lost(pair.side(1 - survivor));
+        lost(pair.side_mut(1 - survivor));
         site.mend(Cable::Channel(side)).unwrap();
         end(crowd, capture, survivor, cut);
         pair.runs(survivor);
@@ -114,7 +114,7 @@ fn the_primary_is_cut_off_from_its_clients_and_its_backup() {
         site.cut(Cable::Channel(0)).unwrap();
         // Both hosts reach the arbiter, and either may win.
         let survivor = pair.one_lives();
-        lost(pair.side(1 - survivor));
+        lost(pair.side_mut(1 - survivor));
         if survivor == 1 {
             crowd.goes_on(20);
         }
@@ -147,7 +147,7 @@ fn the_logging_link_is_slow_or_lossy() {
                 .find(|&side| pair.status(side).is_some_and(|status| matches!(status.state.as_str(), "unprotected")));
             let begun = Instant::now();
             let survivor = alone.unwrap_or_else(|| {
-                pair.primary.kill();
+                pair.kill(0);
                 1
             });
             println!("{how}: {}", if alone.is_some() { "the pair had parted" } else { "the primary was killed" });
@@ -164,12 +164,12 @@ fn the_primary_is_asleep() {
         let mut pair = Pair::on(&site, &Setup::redis());
         let (crowd, capture) = begin(&pair, &site, random);
         let stopped = Instant::now();
-        pair.primary.signal(Signal::SIGSTOP);
+        pair.signal(0, Signal::SIGSTOP);
         pair.waits_for(1, "unprotected");
         crowd.goes_on(20);
         // It resumes while the survivor is active, and sends nothing more.
-        pair.primary.signal(Signal::SIGCONT);
-        lost(pair.side(0));
+        pair.signal(0, Signal::SIGCONT);
+        lost(pair.side_mut(0));
         end(crowd, capture, 1, stopped);
         pair.runs(1);
     });
@@ -182,11 +182,11 @@ fn the_backup_is_asleep() {
         let mut pair = Pair::on(&site, &Setup::redis());
         let (crowd, capture) = begin(&pair, &site, random);
         let stopped = Instant::now();
-        pair.backup.signal(Signal::SIGSTOP);
+        pair.signal(1, Signal::SIGSTOP);
         pair.waits_for(0, "unprotected");
         crowd.goes_on(20);
-        pair.backup.signal(Signal::SIGCONT);
-        lost(pair.side(1));
+        pair.signal(1, Signal::SIGCONT);
+        lost(pair.side_mut(1));
         end(crowd, capture, 0, stopped);
         pair.runs(0);
     });

@@ -6,20 +6,21 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use crate::common::linux::redis_image;
-use crate::common::pair::{Setup, needs_kvm, turn};
-use crate::common::{Random, count_from, eventually, seed};
-use crate::net::open;
-use crate::net::start;
-use crate::recording;
-use crate::recording::machine::{read_log, write_log};
-use crate::recording::process::LOCKSTEP;
-use crate::successive_hosts::volume;
 use lockstep::log::entry::Body;
 use lockstep::machine::packets::{HEADER, Packets};
 use lockstep::testbed::load::redis::Reply;
 use lockstep::testbed::process::{Process, confine};
 use lockstep::testbed::site::{GUEST, SERVER, Site, net_option};
+use support::disk_pair::volume;
+use support::linux::redis_image;
+use support::net::open;
+use support::net::start;
+use support::pair::{Setup, needs_kvm, turn};
+use support::recording;
+use support::recording::machine::{read_log, write_log};
+use support::{Random, count_from, eventually, seed};
+
+use crate::LOCKSTEP;
 
 /// A running recording.
 struct Recorder {

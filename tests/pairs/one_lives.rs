@@ -4,9 +4,9 @@
 
 use std::fs;
 
-use crate::common::load::{Job, Load, kills};
-use crate::common::pair::Pair;
-use crate::common::{Random, eventually, seed};
+use support::load::{Job, Load, kills};
+use support::pair::Pair;
+use support::{Random, eventually, seed};
 
 /// Waits until one host runs the guest and the other has stopped. Returns the survivor. Checks all the time that there
 /// are never two.
@@ -16,11 +16,11 @@ fn one_lives(pair: &mut Pair) -> usize {
         let states = [0, 1].map(|side| pair.status(side).map_or("gone".into(), |status| status.state.to_string()));
         let lives = |state: &str| matches!(state, "unprotected");
         assert!(!(lives(&states[0]) && lives(&states[1])), "both live: {states:?}");
-        let gone = [pair.primary.has_ended(), pair.backup.has_ended()];
+        let gone = [pair.side(0).has_ended(), pair.side(1).has_ended()];
         assert!(gone != [true, true], "nobody lives");
         (0..2).find(|&side| lives(&states[side]) && gone[1 - side])
     });
-    let loser = if survivor == 0 { &mut pair.backup } else { &mut pair.primary };
+    let loser = pair.side_mut(1 - survivor);
     assert_eq!(loser.ends().unwrap().code(), Some(1));
     let said = loser.said();
     let winner = ["first", "second"][survivor];
@@ -42,7 +42,7 @@ fn separated_from_each_other_exactly_one_lives() {
         let mut load = Load::begin(Job::Typing, pair.console(), &mut random);
         load.work_for(std::time::Duration::from_micros(random.below(100_000)), &mut random);
         if round % 2 == 0 {
-            pair.relay().cut(true);
+            pair.relay().cut();
         } else {
             pair.relay().freeze(true);
         }
@@ -102,7 +102,7 @@ fn without_an_arbiter_both_wait_and_release_nothing() {
         let mut load = Load::begin(Job::Typing, pair.console(), &mut random);
         load.work_for(std::time::Duration::from_millis(50), &mut random);
         trouble.set(&pair, true);
-        pair.relay().cut(true);
+        pair.relay().cut();
         pair.waits_for(0, "asking");
         pair.waits_for(1, "asking");
         let released = pair.says(0, "what it has released", |status| Some(status.console.released_bytes));
@@ -110,7 +110,7 @@ fn without_an_arbiter_both_wait_and_release_nothing() {
         load.work_for(std::time::Duration::from_millis(50), &mut random);
         let produced = pair.says(0, "what it has produced", |status| Some(status.console.produced_bytes));
         pair.says(0, "more", |status| (status.console.produced_bytes > produced + 200).then_some(()));
-        for side in [&pair.primary, &pair.backup] {
+        for side in pair.sides() {
             side.hears("that it has no answer, and asks again", |line| {
                 line.contains("no answer; asking again").then_some(())
             })

@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use crate::common::checker::check_transcript;
-use crate::common::console::Seen;
-use crate::common::load::{Job, LOADS, Load, kills};
-use crate::common::pair::{Pair, Setup};
-use crate::common::relay::To;
-use crate::common::{Random, eventually, seed};
+use support::checker::check_transcript;
+use support::console::Seen;
+use support::load::{Job, LOADS, Load, kills};
+use support::pair::{Pair, Setup};
+use support::relay::To;
+use support::{Random, eventually, seed};
 
 /// Checks that an acknowledgement for each byte was passed on before the client got the byte.
 #[track_caller]
@@ -80,8 +80,8 @@ fn what_has_left_a_killed_primary_is_what_the_backup_goes_on_from() {
         pair.relay().froze();
         // The guest does more work that the backup never gets.
         load.work_for(Duration::from_millis(random.below(30)), &mut random);
-        pair.primary.kill();
-        pair.relay().cut(true);
+        pair.kill(0);
+        pair.relay().cut();
         pair.waits_for(1, "unprotected");
         let left = eventually("the witness notices", || {
             let seen = witness.seen();
@@ -93,6 +93,6 @@ fn what_has_left_a_killed_primary_is_what_the_backup_goes_on_from() {
         assert!(seen.output.starts_with(&left.output), "the backup goes on from something else than what had left");
         let all = later.sees("the guest's end", |seen| seen.ended.is_some().then(|| seen.output.clone()));
         assert!(all == seen.output, "two clients saw two machines");
-        assert!(pair.backup.ends().unwrap().code().is_some());
+        assert!(pair.side_mut(1).ends().unwrap().code().is_some());
     }
 }

@@ -3,8 +3,9 @@
 //! divergence: it changes the check value of one output and corrects all checksums.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, TcpStream};
 use std::process::Command;
+use std::sync::Arc;
 use std::thread;
 
 use lockstep::log::codec::Encoder;
@@ -12,10 +13,10 @@ use lockstep::log::entry::Body;
 use lockstep::log::frame::{self, FrameKind};
 use lockstep::log::stream::EntryStream;
 use lockstep::replication::message::ENTRIES_HEAD;
-
-use crate::common::console::{Console, status};
-use crate::common::eventually;
-use lockstep::testbed::process::Process;
+use lockstep::testbed::pair::Vm;
+use lockstep::testbed::proxy::{Link, Proxy};
+use support::console::{Console, status};
+use support::eventually;
 
 /// The index of the changed output.
 const FORGED: u64 = 12;
@@ -59,33 +60,25 @@ fn pass(mut from: TcpStream, mut to: TcpStream) {
     let _ = to.shutdown(Shutdown::Both);
 }
 
-fn words(text: &str) -> Vec<String> {
-    text.split(' ').map(str::to_owned).collect()
+/// The link of a proxy in the logging channel.
+struct Forger;
+
+impl Link for Forger {
+    fn carry(self: Arc<Self>, backup: TcpStream, primary: TcpStream) -> std::io::Result<()> {
+        let (from, to) = (backup.try_clone()?, primary.try_clone()?);
+        thread::spawn(move || pass(from, to));
+        thread::spawn(move || forge(primary, backup));
+        Ok(())
+    }
 }
 
 #[test]
 fn a_backup_that_diverges_stops_and_keeps_the_log_and_the_primary_goes_on() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let arbiter = directory.path().display();
-    let addresses = "--control 127.0.0.1:0 --name forged";
-    let arguments =
-        format!("primary --arbiter {arbiter} {addresses} --channel 127.0.0.1:0 --timeout 1000 --guest transcript");
-    let primary = Process::lockstep("primary", None, words(&arguments)).unwrap();
-    let (channel, console) = (primary.address("channel").unwrap(), primary.address("console").unwrap());
-
-    let forger = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let forged = forger.local_addr().expect("bound");
-    let relay = thread::spawn(move || {
-        let (backup, _) = forger.accept().expect("the backup comes");
-        let primary = TcpStream::connect(&channel).expect("the primary listens");
-        let (there, back) = (primary.try_clone().expect("a descriptor"), backup.try_clone().expect("a descriptor"));
-        let acknowledgements = thread::spawn(move || pass(back, there));
-        forge(primary, backup);
-        acknowledgements.join().expect("no panic");
-    });
-    let mut backup =
-        Process::lockstep("backup", None, words(&format!("backup --arbiter {arbiter} {addresses} --primary {forged}")))
-            .unwrap();
+    let vm = Vm::loopback("--timeout 1000 --guest transcript").unwrap();
+    let primary = vm.primary(&vm.hosts[0], &[]).unwrap();
+    let (channel, console) = (primary.channel().unwrap(), primary.control().unwrap());
+    let forger = Proxy::with(Ipv4Addr::LOCALHOST.into(), channel.parse().unwrap(), Forger).expect("a port");
+    let mut backup = vm.backup(&vm.hosts[1], &forger.address().to_string(), &[]).unwrap();
 
     let client = Console::attach(std::slice::from_ref(&console), None);
     client.shows("transcript\r\n");
@@ -105,5 +98,4 @@ fn a_backup_that_diverges_stops_and_keeps_the_log_and_the_primary_goes_on() {
     });
     client.type_bytes(b"after it\r");
     client.shows("after it sum=");
-    relay.join().expect("the forger does not panic");
 }

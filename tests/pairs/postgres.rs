@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 use lockstep::testbed::process::{Process, run};
 use lockstep::testbed::site::{Site, net_option};
 use nix::sys::signal::Signal;
-
-use crate::common::pair::{Pair, Setup};
-use crate::common::{Random, count_from, seed};
-use crate::net::print_pauses;
-use crate::net::tellers::{TELLERS, Tellers, audit, database, server};
+use support::net::print_pauses;
+use support::net::tellers::{TELLERS, Tellers, audit, database, server};
+use support::pair::{Pair, Setup};
+use support::{Random, count_from, seed};
 
 /// A pair that serves the database on this disk.
 fn setup(disk: String) -> Setup {
@@ -34,7 +33,7 @@ fn sessions_and_committed_transactions_survive_the_primary() {
         tellers.go_on(5);
         std::thread::sleep(Duration::from_micros(random.below(500_000)));
         let killed = Instant::now();
-        pair.primary.kill();
+        pair.kill(0);
         tellers.go_on(10);
         pair.waits_for(1, "unprotected");
         let ended = tellers.finish();
@@ -66,9 +65,9 @@ fn committed_transactions_survive_a_power_failure_of_both_hosts() {
     tellers.go_on(5);
     std::thread::sleep(Duration::from_micros(random.below(500_000)));
     // Both at once.
-    pair.primary.signal(Signal::SIGKILL);
-    pair.backup.kill();
-    pair.primary.kill();
+    pair.signal(0, Signal::SIGKILL);
+    pair.kill(1);
+    pair.kill(0);
     let committed = tellers.give_up();
 
     let checked = directory.path().join("checked.img");

@@ -13,12 +13,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::common::pair::Setup;
-use crate::common::{Random, count_from, eventually, seed};
-use crate::net::crowd::Crowd;
-use crate::successive_hosts::{Chain, DISKS, Disks, moment, stamp};
 use lockstep::testbed::process::Process;
 use lockstep::testbed::site::{SERVER, Site};
+use support::disk_pair::{DISKS, DiskPair, Disks, moment, stamp};
+use support::net::crowd::Crowd;
+use support::pair::Setup;
+use support::{Random, count_from, eventually, seed};
 
 /// How the hosts fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,34 +34,39 @@ enum Failure {
 const FAILURES: [Failure; 3] = [Failure::Together, Failure::OneAfterTheOther, Failure::DuringTransfer];
 
 /// Starts a pair. Both hosts lose unflushed data.
-fn start(site: Option<Site>, disks: Disks, failure: Failure, guest: &Setup, random: &mut Random) -> Chain {
+fn start(site: Option<Site>, disks: Disks, failure: Failure, guest: &Setup, random: &mut Random) -> DiskPair {
     // A shared image is written through, so that the guest can outlive a host's cache. That would hide a missing flush,
     // so it is cached where both hosts die together and only one of them reads.
     let cache = if disks == Disks::Shared && failure == Failure::Together { ",cache=writeback" } else { "" };
     let mut volatile = || format!("{cache},faults=seed:{}+volatile+delay:0.05@3000", random.below(1 << 30));
-    let mut chain = Chain::start(site, disks, guest, &volatile());
-    chain.joins(None, &volatile());
-    chain
+    let mut pair = DiskPair::start(site, disks, guest, &volatile());
+    pair.joins(None, &volatile());
+    pair
 }
 
 /// Kills all hosts. Returns the images of the last hosts.
-fn fail(chain: &mut Chain, failure: Failure, random: &mut Random, goes_on: impl FnOnce(&mut Chain)) -> Vec<PathBuf> {
+fn fail(
+    pair: &mut DiskPair,
+    failure: Failure,
+    random: &mut Random,
+    goes_on: impl FnOnce(&mut DiskPair),
+) -> Vec<PathBuf> {
     match failure {
-        Failure::Together => chain.power_fails(),
+        Failure::Together => pair.power_fails(),
         Failure::OneAfterTheOther => {
-            chain.live.side.kill();
+            pair.live().kill();
             // A takeover needs some milliseconds.
             moment(random, 30);
-            let mut images = chain.power_fails();
+            let mut images = pair.power_fails();
             images.dedup();
             images
         }
         Failure::DuringTransfer => {
-            let first = chain.kills_live();
-            goes_on(chain);
-            chain.comes(None, "");
+            let first = pair.kills_live();
+            goes_on(pair);
+            pair.comes(None, "");
             moment(random, 400);
-            let mut images = chain.power_fails();
+            let mut images = pair.power_fails();
             images.push(first);
             images.dedup();
             images
@@ -71,9 +76,9 @@ fn fail(chain: &mut Chain, failure: Failure, random: &mut Random, goes_on: impl 
 
 /// Boots the guest from the image of the last live host. The other images must be refused.
 #[track_caller]
-fn recovers(chain: &mut Chain, disks: Disks, images: &[PathBuf], guest: &Setup) -> (Process, bool) {
+fn recovers(pair: &mut DiskPair, disks: Disks, images: &[PathBuf], guest: &Setup) -> (Process, bool) {
     if !disks.are_two() {
-        return (chain.boots(&images[0], "", guest), false);
+        return (pair.boots(&images[0], "", guest), false);
     }
     let stamps: Vec<_> = images.iter().map(|image| stamp(image)).collect();
     let last = (0..images.len()).filter(|&at| stamps[at].0 == "live").max_by_key(|&at| stamps[at].1);
@@ -85,22 +90,22 @@ fn recovers(chain: &mut Chain, disks: Disks, images: &[PathBuf], guest: &Setup) 
             continue;
         }
         let words = ["is a backup's copy", "stale", "incomplete copy"];
-        assert!(refused(chain, image, guest, &words), "{stamps:?}: {at} must not be used");
+        assert!(refused(pair, image, guest, &words), "{stamps:?}: {at} must not be used");
     }
     // A backup won the generation but died before it changed its image. The images alone cannot show this.
-    let claimed = chain.register();
+    let claimed = pair.register();
     if claimed > stamps[last].1 {
-        assert!(refused(chain, &images[last], guest, &["stale"]), "generation {claimed}: {stamps:?}");
-        return (chain.boots(&images[last], ",force", guest), true);
+        assert!(refused(pair, &images[last], guest, &["stale"]), "generation {claimed}: {stamps:?}");
+        return (pair.boots(&images[last], ",force", guest), true);
     }
-    (chain.boots(&images[last], "", guest), false)
+    (pair.boots(&images[last], "", guest), false)
 }
 
 /// Whether the image is refused for one of these reasons. Its stamp must not change.
-fn refused(chain: &mut Chain, image: &Path, guest: &Setup, reasons: &[&str]) -> bool {
+fn refused(pair: &mut DiskPair, image: &Path, guest: &Setup, reasons: &[&str]) -> bool {
     let stamp = || std::fs::read(format!("{}.lockstep", image.display())).expect("the stamp");
     let before = stamp();
-    let mut side = chain.boots(image, "", guest);
+    let mut side = pair.boots(image, "", guest);
     let boots = eventually("it boots, or is refused", || {
         let boots = side.said().iter().any(|line| line.contains("logging channel"));
         (boots || side.ended().is_some()).then_some(boots)
@@ -130,14 +135,14 @@ fn acknowledged_writes_survive_the_death_of_both_hosts() {
     let guest = Setup::durable_redis();
     for (round, disks, failure) in rounds(3) {
         println!("seed {seed} round {round}: {failure:?}, {disks:?}");
-        let mut chain = start(Some(Site::new(2, 0).unwrap()), disks, failure, &guest, &mut random);
-        let crowd = Crowd::gather(SERVER, &chain.site().client(), 8, &mut random);
+        let mut pair = start(Some(Site::new(2, 0).unwrap()), disks, failure, &guest, &mut random);
+        let crowd = Crowd::gather(SERVER, &pair.site().client(), 8, &mut random);
         crowd.goes_on(5);
         crowd.work_for(Duration::from_micros(random.below(500_000)));
-        let images = fail(&mut chain, failure, &mut random, |_| crowd.goes_on(3));
+        let images = fail(&mut pair, failure, &mut random, |_| crowd.goes_on(3));
         let orphans = crowd.gives_up();
         (all, calls) = (all + 1, calls + orphans.calls);
-        let (mut anew, forced) = recovers(&mut chain, disks, &images, &guest);
+        let (mut anew, forced) = recovers(&mut pair, disks, &images, &guest);
         undecided += u64::from(forced);
         orphans.find_everything();
         assert_eq!(anew.ended(), None, "{:?}", anew.said());
@@ -157,12 +162,12 @@ fn the_stress_test_finds_after_it_what_it_had_flushed() {
         let (depth, plan) = (16 + random.below(48), random.below(1 << 30));
         let same = format!("size=8388608 seed={plan}");
         let guest = Setup::of(&format!("disk operations=0 report=200 overlap=1 depth={depth} {same}"));
-        let mut chain = start(None, disks, failure, &guest, &mut random);
-        chain.goes_on(400);
+        let mut pair = start(None, disks, failure, &guest, &mut random);
+        pair.goes_on(400);
         moment(&mut random, 500);
-        let images = fail(&mut chain, failure, &mut random, |chain| chain.goes_on(200));
-        (all, operations) = (all + 1, operations + chain.operations());
-        let (mut anew, forced) = recovers(&mut chain, disks, &images, &Setup::of(&format!("disk verify {same}")));
+        let images = fail(&mut pair, failure, &mut random, |pair| pair.goes_on(200));
+        (all, operations) = (all + 1, operations + pair.operations());
+        let (mut anew, forced) = recovers(&mut pair, disks, &images, &Setup::of(&format!("disk verify {same}")));
         undecided += u64::from(forced);
         assert_eq!(anew.ends().unwrap().code(), Some(0), "the disk is not what was flushed: {:?}", anew.said());
     }

@@ -4,13 +4,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::pair::Setup;
-use crate::common::{Random, count_from, seed};
-use crate::net::bench::Bench;
-use crate::net::cluster::Cluster;
-use crate::net::crowd::Crowd;
-use crate::net::print_pauses;
 use lockstep::testbed::site::{Cable, SERVER, Site};
+use support::net::bench::Bench;
+use support::net::crowd::Crowd;
+use support::net::print_pauses;
+use support::pair::{Pair, Setup};
+use support::{Random, count_from, seed};
 
 /// The number of recording clients.
 const CLIENTS: usize = 8;
@@ -25,7 +24,7 @@ fn a_survivor_takes_the_next_backup_again_and_again() {
     let mut random = Random::new(seed);
     let rounds = count_from("LOCKSTEP_ROUNDS", 2);
     let site = Site::new(2, 0).unwrap();
-    let mut cluster = Cluster::alone(&site, &Setup::redis());
+    let mut pair = Pair::alone(&site, &Setup::redis());
     let crowd = Crowd::gather(SERVER, &site.client(), CLIENTS, &mut random);
     let mut bench = Bench::start(&site.client(), "-t set,get,incr,lpush,lpop -n 1500 -c 10 -r 2000 -d 100");
     let (mut transfers, mut stops, mut sent) = (Vec::new(), Vec::new(), Vec::new());
@@ -34,30 +33,30 @@ fn a_survivor_takes_the_next_backup_again_and_again() {
     for round in 0..rounds {
         crowd.goes_on(5);
         let begun = Instant::now();
-        cluster.joins(1 - lives);
-        cluster.protected(lives);
+        pair.joins(1 - lives);
+        pair.protected(lives);
         crowd.turn_the_page();
-        let transfer = cluster.status(lives).and_then(|status| status.transfer).expect("there was a transfer");
+        let transfer = pair.status(lives).and_then(|status| status.transfer).expect("there was a transfer");
         assert!(transfer.stop_ns > 0, "the guest's state was taken: {transfer:?}");
         transfers.push(begun.elapsed());
         stops.push(Duration::from_nanos(transfer.stop_ns));
         sent.push(transfer.sent_bytes);
-        cluster.agrees(lives);
+        pair.agrees(lives);
         bench.goes_on();
         // In some rounds, the new host first takes over the guest by a switch, and then dies.
         if round % 3 == 1 {
             let asked = Instant::now();
-            cluster.operates("switch");
+            pair.operates("switch");
             lives = 1 - lives;
             crowd.goes_on(5);
-            cluster.protected(lives);
+            pair.protected(lives);
             switches.push((asked, Instant::now()));
-            cluster.agrees(lives);
+            pair.agrees(lives);
         }
         crowd.work_for(Duration::from_micros(random.below(800_000)));
         crowd.turn_the_page();
-        cluster.nothing_is_wrong();
-        let protected = cluster.state(lives);
+        pair.nothing_is_wrong();
+        let protected = pair.state(lives);
         assert_eq!(protected, "protected", "up to the kill");
         // In some rounds, the end of the log never reaches the backup. Then no client may have got answers from that
         // time.
@@ -68,10 +67,10 @@ fn a_survivor_takes_the_next_backup_again_and_again() {
             crowd.work_for(Duration::from_micros(50_000 + random.below(100_000)));
         }
         let killed = Instant::now();
-        cluster.kill(dead);
+        pair.kill(dead);
         lives = 1 - lives;
         crowd.goes_on(10);
-        cluster.waits_for(lives, "unprotected");
+        pair.waits_for(lives, "unprotected");
         if silent {
             site.mend(Cable::Channel(dead)).unwrap();
             silent_kills += 1;
@@ -85,7 +84,7 @@ fn a_survivor_takes_the_next_backup_again_and_again() {
     bench.comes_to_an_end();
     let seen = crowd.finish();
     seen.is_linearizable();
-    cluster.nothing_is_wrong();
+    pair.nothing_is_wrong();
     println!(
         "{rounds} rounds of join and kill, {silent_kills} of them behind a silent channel, {} with a switch, {} \
          recorded calls, {} runs of redis-benchmark: no reset, no error, no reconnect, linearizable, every protected \

@@ -8,7 +8,6 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus};
 use std::sync::{Arc, Mutex};
 
-use crate::common::eventually;
 use lockstep::arbiter::Claim;
 use lockstep::testbed::ensemble::{Arbiters, Kind};
 use nix::libc;
@@ -16,6 +15,7 @@ use nix::pty::{Winsize, openpty};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::termios::{LocalFlags, tcgetattr};
 use nix::unistd::Pid;
+use support::eventually;
 
 /// `lockstep top` on a terminal of 80 columns and 24 lines.
 struct Top {

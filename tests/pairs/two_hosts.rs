@@ -6,13 +6,13 @@ use std::process::Command;
 use std::sync::MutexGuard;
 use std::time::Duration;
 
-use crate::common::console::{Console, status};
-use crate::common::load::{Job, Load};
-use crate::common::pair::{lost, needs_kvm, turn};
-use crate::common::{Random, eventually, seed};
 use lockstep::testbed::keys;
 use lockstep::testbed::process::{Process, program};
 use lockstep::testbed::site::Namespace;
+use support::console::{Console, status};
+use support::load::{Job, Load};
+use support::pair::{lost, needs_kvm, turn};
+use support::{Random, eventually, seed};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/two-hosts");
 const CONSOLES: [&str; 2] = ["10.77.2.1:7701", "10.77.2.2:7701"];

@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 use lockstep::testbed::process::program;
 use lockstep::testbed::site::{Machine, NAMES};
 use nix::sys::signal::{Signal, kill};
+use support::linux::{postgres_image_by, postgres_program};
+use support::net::tellers::{Tellers, audit, database};
+use support::pair::{needs_kvm, turn};
+use support::{Random, count_from, eventually, seed};
 
-use crate::common::linux::{postgres_image_by, postgres_program};
-use crate::common::pair::{needs_kvm, turn};
-use crate::common::{Random, count_from, eventually, seed};
 use crate::matrix::cluster::{Cluster, VM, machines, protect};
 use crate::matrix::schedule::{Fault, Group};
 use crate::matrix::storage::STORED;
 use crate::matrix::{ARBITERS, HOSTS};
-use crate::net::tellers::{Tellers, audit, database};
 
 /// A cluster under load.
 struct Upgrade {

@@ -2,25 +2,26 @@
 //! runs. If the second one takes the name by force, the first VM continues to run, and both its hosts report that it
 //! can no longer fail over.
 
-use crate::common::eventually;
-use crate::common::load::Job;
-use crate::common::pair::{Pair, Setup, needs_kvm, turn};
+use std::path::Path;
+use support::eventually;
+use support::load::Job;
+use support::pair::{Pair, Setup, needs_kvm, turn};
+
 use lockstep::console::status::RegisterStatus;
 use lockstep::testbed::ensemble::{Arbiters, Kind};
+use lockstep::testbed::pair::{Host, Vm};
 use lockstep::testbed::process::Process;
 
-/// Starts a primary on loopback.
-fn primary(host: &str, arbiter: &str, options: &[&str]) -> Process {
-    let ends = ["--control", "127.0.0.1:0", "--channel", "127.0.0.1:0"];
-    let words = [&["primary", "--name", "vm", "--host", host, "--arbiter", arbiter], &ends[..], options].concat();
-    Process::lockstep("another primary", None, words).unwrap()
+/// Another VM with the name and the arbiter of `vm`, and the default guest.
+fn namesake(vm: &Vm) -> Vm {
+    Vm { arbiter: vm.arbiter.clone(), ..Vm::loopback("").unwrap() }
 }
 
 #[test]
 fn a_name_under_which_a_vm_runs_is_refused_and_whoever_loses_it_says_so() {
     let pair = Pair::start(&Job::Typing.setup());
-    let arbiter = pair.vm.directory.path().join("arbiter").display().to_string();
-    let mut other = primary("other", &arbiter, &["--start-alone"]);
+    let (namesake, host) = (namesake(&pair.vm), Host::loopback("other"));
+    let mut other = namesake.primary(&host, &["--start-alone"]).unwrap();
     assert_eq!(other.ends().unwrap().code(), Some(1));
     let said = other.said();
     let refused = format!("a VM `vm` already runs on first ({}, generation 1)", pair.consoles[0]);
@@ -31,9 +32,9 @@ fn a_name_under_which_a_vm_runs_is_refused_and_whoever_loses_it_says_so() {
         });
     }
 
-    let other = primary("other", &arbiter, &["--start-alone", "--replace"]);
+    let other = namesake.primary(&host, &["--start-alone", "--replace"]).unwrap();
     let taken = RegisterStatus::Taken { generation: 2, host: "other".into() };
-    for (side, process) in [&pair.primary, &pair.backup].into_iter().enumerate() {
+    for (side, process) in pair.sides().into_iter().enumerate() {
         pair.says(side, "that its name is taken", |status| (status.arbiter.as_ref()?.register == taken).then_some(()));
         let warned = |line: &String| line.contains("no failover is possible: the VM's name is TAKEN: host other");
         assert!(process.said().iter().any(warned), "{:?}", process.said());
@@ -45,15 +46,13 @@ fn a_name_under_which_a_vm_runs_is_refused_and_whoever_loses_it_says_so() {
 fn of_two_primaries_that_wait_under_one_name_one_boots() {
     needs_kvm();
     let _turn = turn();
-    let directory = tempfile::tempdir().expect("a directory");
-    let arbiter = directory.path().display().to_string();
-    let mut first = primary("first", &arbiter, &[]);
-    let channel = first.address("logging channel").unwrap();
-    let second = primary("second", &arbiter, &["--start-alone"]);
-    second.address("console").unwrap();
-    eventually("the second one has booted", || directory.path().join("vm.1").exists().then_some(()));
-    let words = ["backup", "--name", "vm", "--arbiter", &arbiter, "--control", "127.0.0.1:0", "--primary", &channel];
-    let _backup = Process::lockstep("backup", None, words).unwrap();
+    let vm = Vm::loopback("").unwrap();
+    let mut first = vm.primary(&Host::loopback("first"), &[]).unwrap();
+    let channel = first.channel().unwrap();
+    let second = vm.primary(&Host::loopback("second"), &["--start-alone"]).unwrap();
+    second.control().unwrap();
+    eventually("the second one has booted", || Path::new(&vm.arbiter).join("vm.1").exists().then_some(()));
+    let _backup = vm.backup(&Host::loopback("third"), &channel, &[]).unwrap();
     assert_eq!(first.ends().unwrap().code(), Some(1));
     let lost = |line: &String| line.contains("lost generation 1 at the arbiter: host second ");
     assert!(first.said().iter().any(lost), "{:?}", first.said());
@@ -79,13 +78,12 @@ fn a_console_finds_the_vm_by_its_name(arbiter: Option<String>) {
         })
     };
     attaches("first");
-    pair.primary.kill();
+    pair.kill(0);
     attaches("second");
-    let channel = pair.backup.address("logging channel").unwrap();
-    let words = ["backup", "--name", "vm", "--host", "third", "--arbiter", &arbiter, "--control", "127.0.0.1:0"];
-    let _third = Process::lockstep("third", None, [&words[..], &["--primary", &channel]].concat()).unwrap();
+    let channel = pair.side(1).address("logging channel").unwrap();
+    let _third = pair.vm.backup(&Host::loopback("third"), &channel, &[]).unwrap();
     pair.waits_for(1, "protected");
-    pair.backup.kill();
+    pair.kill(1);
     attaches("third");
     let shown = prints(&["status", "vm", "--arbiter", &arbiter]);
     assert!(shown.contains("vm on third") && shown.contains("unprotected"), "{shown}");

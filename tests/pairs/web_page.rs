@@ -3,13 +3,13 @@
 
 use std::path::Path;
 
-use crate::common::eventually;
-use crate::common::pair::{Pair, Setup, needs_kvm, turn};
-use crate::common::web::{ask, browse, get, json, site};
 use lockstep::cluster::view::View;
 use lockstep::testbed::agents::Agents;
 use lockstep::testbed::process::Process;
 use lockstep::testbed::store::address;
+use support::eventually;
+use support::pair::{Pair, Setup, needs_kvm, turn};
+use support::web::{ask, browse, get, json, site};
 
 /// The kinds of a VM's events, the oldest first.
 fn events(site: &str, vm: &str) -> Vec<String> {
@@ -21,7 +21,7 @@ fn events(site: &str, vm: &str) -> Vec<String> {
 fn a_browser_shows_what_happened_to_a_vm_also_after_its_host_has_died() {
     let options = ["--http", "0"].map(str::to_owned).to_vec();
     let mut pair = Pair::start(&Setup { options, ..Setup::of("transcript tick") });
-    let sites = [&pair.primary, &pair.backup].map(site);
+    let sites = pair.sides().map(site);
     eventually("the backup is ready", || (ask(&sites[1], "GET /health", "").0 == 200).then_some(()));
     for (site, host, role) in [(&sites[0], "first", "primary"), (&sites[1], "second", "backup")] {
         let metrics = get(site, "/metrics");
@@ -37,9 +37,9 @@ fn a_browser_shows_what_happened_to_a_vm_also_after_its_host_has_died() {
     let (status, _) = ask(&sites[0], "POST /api/vms/vm/stop", "Origin: http://evil.example\r\n");
     assert_eq!((status, ask(&sites[0], "GET /api/vms/vm/stop", "").0), (403, 405));
 
-    pair.primary.kill();
+    pair.kill(0);
     pair.waits_for(1, "unprotected");
-    let next = pair.vm.backup(&pair.vm.hosts[0], &pair.backup.channel().unwrap(), &[]).unwrap();
+    pair.joins_with(0, &[]);
     pair.waits_for(1, "protected");
     let told = ["protected", "peer-lost", "took-over", "protected"];
     eventually("the survivor tells everything", || (events(&sites[1], "vm") == told).then_some(()));
@@ -52,11 +52,10 @@ fn a_browser_shows_what_happened_to_a_vm_also_after_its_host_has_died() {
 
     let (status, answer) = ask(&sites[1], "POST /api/vms/vm/switch", &format!("Origin: http://{}\r\n", sites[1]));
     assert_eq!(status, 200, "{answer}");
-    pair.primary = next;
     pair.waits_for(0, "protected");
     let (status, answer) = ask(&sites[1], "POST /api/vms/vm/stop", "");
     assert_eq!(status, 200, "{answer}");
-    assert_eq!(pair.primary.ends().unwrap().code(), Some(0));
+    assert_eq!(pair.side_mut(0).ends().unwrap().code(), Some(0));
 }
 
 #[test]

@@ -4,9 +4,6 @@
 //! `scripts/keep-release` adds a release; `writer/write.sh` says what its files contain.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
-#[path = "../common/mod.rs"]
-mod common;
-
 mod emulated;
 mod guests;
 mod interface;

@@ -120,9 +120,8 @@ fn a_volume_has_its_blocks_and_its_snapshot() {
         assert!(stored.run("volume list --arbiter @/catalogue").contains("data@first"));
         for (export, copy) in [("data", "volume.img"), ("data@first", "first.img")] {
             let convert = format!("qemu-img convert -f raw nbd://127.0.0.1/{export} {}", stored.path(copy).display());
-            let copy_out =
-                || crate::common::within(stored.namespace.as_ref(), || lockstep::testbed::process::run(&convert));
-            crate::common::eventually("the node serves the volume", || copy_out().ok());
+            let copy_out = || support::within(stored.namespace.as_ref(), || lockstep::testbed::process::run(&convert));
+            support::eventually("the node serves the volume", || copy_out().ok());
             let output =
                 stored.run(&format!("run --disk {copy},cache=writeback --guest disk -- verify seed=3 size=65536"));
             assert!(output.contains("disk: verified 30 operations, ok"), "{export}: {output}");

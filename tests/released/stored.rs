@@ -78,7 +78,7 @@ impl Stored {
     /// The output of a command that succeeds as soon as its server is ready.
     #[track_caller]
     pub fn run_when_ready(&self, words: &str) -> String {
-        crate::common::eventually(words, || self.start(words).succeeds().inspect_err(|error| println!("{error}")).ok())
+        support::eventually(words, || self.start(words).succeeds().inspect_err(|error| println!("{error}")).ok())
     }
 
     /// The JSON lines that a command prints.

@@ -3,8 +3,8 @@
 use lockstep::testbed::process::run;
 use lockstep::testbed::site::Site;
 use lockstep::testbed::store::Store;
+use support::eventually;
 
-use crate::common::eventually;
 use crate::nodes::start;
 
 /// The lines of all nodes about the chain.

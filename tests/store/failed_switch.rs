@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use lockstep::testbed::pair::words;
 use lockstep::testbed::process::{Process, lockstep};
+use support::load::{Job, Load};
+use support::pair::{Pair, Setup};
+use support::{Random, seed};
 
-use crate::common::load::{Job, Load};
-use crate::common::pair::{Pair, Setup};
-use crate::common::{Random, seed};
 use crate::nodes;
 
 #[test]
@@ -24,9 +24,9 @@ fn the_old_primary_goes_on_behind_what_its_lost_successor_has_logged() {
     let begun = pair
         .says(1, "that it has taken over", |status| (status.state.as_str() == "protected").then_some(status.entries));
     pair.says(1, "that its guest runs", |status| (status.entries > begun + 20).then_some(()));
-    pair.backup.kill();
+    pair.kill(1);
     // What the new primary has said is lost with it.
-    pair.relay().cut(true);
+    pair.relay().cut();
     pair.waits_for(0, "unprotected");
     load.work_for(Duration::from_millis(300), &mut random);
     load.finish(&mut random);

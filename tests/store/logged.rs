@@ -9,10 +9,9 @@ use lockstep::testbed::process::{Process, lockstep};
 use lockstep::testbed::store::{Store, address};
 use nix::sys::signal::Signal;
 use serde_json::Value;
-
-use crate::common::console::{Console, reports};
-use crate::common::eventually;
-use crate::common::pair::Setup;
+use support::console::{Console, reports};
+use support::eventually;
+use support::pair::Setup;
 
 /// A VM whose log the storage nodes keep.
 pub struct Logged {

@@ -9,14 +9,14 @@ use lockstep::testbed::pair::words;
 use lockstep::testbed::process::Process;
 use lockstep::testbed::store::{Store, address};
 use serde_json::Value;
+use support::console::reports;
+use support::disk_pair::operations;
+use support::load::{Job, Load, kills};
+use support::pair::Setup;
+use support::{Random, eventually, seed};
 
-use crate::common::console::reports;
-use crate::common::load::{Job, Load, kills};
-use crate::common::pair::Setup;
-use crate::common::{Random, eventually, seed};
 use crate::logged::Logged;
 use crate::nodes;
-use crate::successive_hosts::operations;
 
 #[test]
 fn a_vm_without_a_backup_survives_the_loss_of_its_host() {

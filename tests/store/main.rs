@@ -1,15 +1,6 @@
 //! Tests of storage nodes as real processes: their volumes, and guests that use them as disks.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
-#[path = "../common/mod.rs"]
-mod common;
-#[path = "../net/mod.rs"]
-#[allow(dead_code, reason = "every test program uses the part it needs")]
-mod net;
-#[path = "../pairs/successive_hosts/mod.rs"]
-#[allow(dead_code, reason = "every test program uses the part it needs")]
-mod successive_hosts;
-
 mod cut_link;
 mod failed_switch;
 mod guest;

@@ -10,13 +10,13 @@ use lockstep_store::catalogue::Known;
 use lockstep_store::chain::clients::MAX_CLIENTS;
 use lockstep_store::client::ChainVolume;
 use nix::sys::signal::Signal;
+use support::console::reports;
+use support::disk_pair::{DiskPair, Disks, image};
+use support::pair::Setup;
+use support::seed;
 
-use crate::common::console::reports;
-use crate::common::pair::Setup;
-use crate::common::seed;
 use crate::logged::Logged;
 use crate::nodes;
-use crate::successive_hosts::{Chain, Disks, image};
 
 /// The least writes before and after a restore.
 const WRITES: u64 = 50;
@@ -27,13 +27,13 @@ fn stress() -> Setup {
 }
 
 /// Starts that guest on the volume `v`, with a backup.
-fn pair_on(store: &Store) -> Chain {
+fn pair_on(store: &Store) -> DiskPair {
     let guest = Setup { relay: false, arbiter: Some(store.arbiter.clone()), ..stress() };
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
-    let mut chain = Chain::start_on("chain://v".into(), files, None, Disks::Shared, &guest, "");
-    chain.joins(None, "");
-    chain.goes_on(200);
-    chain
+    let mut pair = DiskPair::start_on("chain://v".into(), files, None, Disks::Shared, &guest, "");
+    pair.joins(None, "");
+    pair.goes_on(200);
+    pair
 }
 
 fn kill_nodes(store: &mut Store) {
@@ -74,21 +74,21 @@ fn has_no_gap(image: &Path) {
 #[test]
 fn a_guest_waits_for_its_nodes_and_can_be_switched_and_stopped_meanwhile() {
     let (_turn, mut store) = nodes::start(None, "16M");
-    let mut chain = pair_on(&store);
+    let mut pair = pair_on(&store);
     kill_nodes(&mut store);
     restart_nodes(&mut store);
-    chain.goes_on(400);
+    pair.goes_on(400);
 
     kill_nodes(&mut store);
-    let trouble = reports(&chain.live.side, "what its disk waits for", |status| status.disk.as_ref()?.trouble.clone());
+    let trouble = reports(pair.live(), "what its disk waits for", |status| status.disk.as_ref()?.trouble.clone());
     assert!(trouble.contains("waiting for chain://v"), "{trouble}");
-    chain.switches();
-    chain.kills_live();
+    pair.switches();
+    pair.kills_live();
     restart_nodes(&mut store);
-    chain.goes_on(400);
+    pair.goes_on(400);
 
     kill_nodes(&mut store);
-    chain.stops();
+    pair.stops();
 }
 
 #[test]
@@ -118,8 +118,8 @@ fn a_vm_that_is_lost_together_with_the_cache_of_its_image_finds_what_it_wrote() 
 #[test]
 fn a_guest_that_the_nodes_have_forgotten_keeps_its_disk() {
     let (_turn, store) = nodes::start(None, "16M");
-    let mut chain = pair_on(&store);
-    chain.live.operates(&["pause"]);
+    let mut pair = pair_on(&store);
+    pair.operates(&["pause"]);
     let register = lockstep::arbiter::catalogue::open(&store.arbiter.parse().unwrap()).unwrap();
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let known = Known::read(register).await.unwrap();
@@ -132,6 +132,6 @@ fn a_guest_that_the_nodes_have_forgotten_keeps_its_disk() {
             opened.into_iter().for_each(|client| drop(client.unwrap()));
         }
     });
-    chain.live.operates(&["resume"]);
-    chain.goes_on(400);
+    pair.operates(&["resume"]);
+    pair.goes_on(400);
 }

@@ -5,10 +5,10 @@ use std::process::Command;
 use lockstep::testbed::pair::words;
 use lockstep::testbed::process::{Process, lockstep, run};
 use lockstep::testbed::store::Store;
+use support::console::Console;
+use support::eventually;
+use support::pair::{Pair, Setup};
 
-use crate::common::console::Console;
-use crate::common::eventually;
-use crate::common::pair::{Pair, Setup};
 use crate::nodes::start;
 
 const STRESS: &str = "disk operations=0 report=200 size=8388608 overlap=1 depth=32";
@@ -37,8 +37,8 @@ fn a_released_volume_is_not_taken_back_and_has_one_new_owner() {
     pair.console().shows("operations, ok");
     store.volume("release v").unwrap();
     // The backup takes over from the primary, but not the volume.
-    loses_disk(&mut pair.primary);
-    loses_disk(&mut pair.backup);
+    loses_disk(pair.side_mut(0));
+    loses_disk(pair.side_mut(1));
     let mut owner = machine(&store);
     let console = Console::attach(&[owner.control().unwrap()], None);
     console.shows("operations, ok");

@@ -6,14 +6,14 @@ use lockstep::testbed::process::{Process, lockstep};
 use lockstep::testbed::site::Site;
 use lockstep::testbed::store::Store;
 use nix::sys::signal::Signal;
+use support::disk_pair::{DiskPair, Disks, moment};
+use support::linux::{postgres_image, postgres_program};
+use support::net::print_pauses;
+use support::net::tellers::{TELLERS, Tellers, audit, database, server};
+use support::pair::Setup;
+use support::{Random, count_from, seed};
 
-use crate::common::linux::{postgres_image, postgres_program};
-use crate::common::pair::Setup;
-use crate::common::{Random, count_from, seed};
-use crate::net::print_pauses;
-use crate::net::tellers::{TELLERS, Tellers, audit, database, server};
 use crate::nodes::{fill, start};
-use crate::successive_hosts::{Chain, Disks, moment};
 
 /// A node is removed from its chain after 3 s. A host that dies this long before or after it can do so at any moment of
 /// that.
@@ -29,9 +29,9 @@ fn committed_transactions_survive_hosts_and_storage_nodes_that_die_together() {
     let (image, host) = (database(files.path()), site.host(0));
     fill(&store, &host, &image);
     let guest = Setup { arbiter: Some(store.arbiter.clone()), ..server() };
-    let mut chain = Chain::start_on("chain://v".into(), files, Some(site), Disks::Shared, &guest, "");
-    chain.joins(None, "");
-    let tellers = Tellers::begin(chain.site(), &mut random);
+    let mut pair = DiskPair::start_on("chain://v".into(), files, Some(site), Disks::Shared, &guest, "");
+    pair.joins(None, "");
+    let tellers = Tellers::begin(pair.site(), &mut random);
     let mut kills = Vec::new();
     for round in 0..rounds {
         tellers.go_on(5);
@@ -52,20 +52,20 @@ fn committed_transactions_survive_hosts_and_storage_nodes_that_die_together() {
             kills_node(&mut store);
             moment(&mut random, BETWEEN_MS);
         } else {
-            chain.live.side.signal(Signal::SIGKILL);
+            pair.live().signal(Signal::SIGKILL);
             moment(&mut random, BETWEEN_MS);
             kills_node(&mut store);
         }
-        chain.kills_live();
+        pair.kills_live();
         tellers.go_on(5);
         store.nodes[node].process.restart().unwrap();
-        chain.joins(None, "");
+        pair.joins(None, "");
         store.has_copies(3).unwrap();
     }
     let ended = tellers.finish();
     let committed: Vec<u64> = ended.iter().map(|ended| ended.len() as u64).collect();
-    assert_eq!(audit(chain.site()), committed, "what is there, and what was committed");
-    chain.stops();
+    assert_eq!(audit(pair.site()), committed, "what is there, and what was committed");
+    pair.stops();
 
     // Every page of the database, as the nodes have it.
     let check = ["run", "--user", "postgres", "--disk", "chain://v", "--root", &postgres_image(), "--"];

@@ -3,13 +3,13 @@
 
 use lockstep::testbed::pair::{Host, words};
 use lockstep::testbed::site::Site;
+use support::disk_pair::moment;
+use support::net::tellers::{Tellers, audit, database, server};
+use support::pair::Setup;
+use support::{Random, count_from, seed};
 
-use crate::common::pair::Setup;
-use crate::common::{Random, count_from, seed};
 use crate::logged::Logged;
-use crate::net::tellers::{Tellers, audit, database, server};
 use crate::nodes;
-use crate::successive_hosts::moment;
 
 #[test]
 fn sessions_and_committed_transactions_survive_the_loss_of_all_hosts() {

@@ -16,8 +16,8 @@ use lockstep_store::catalogue::Known;
 use lockstep_store::client::ChainVolume;
 use lockstep_store::volume::Volume;
 use nix::sys::signal::Signal;
+use support::{Random, count_from, eventually, seed};
 
-use crate::common::{Random, count_from, eventually, seed};
 use crate::nodes::start;
 
 const BLOCK: u64 = 4096;

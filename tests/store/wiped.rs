@@ -9,10 +9,10 @@ use lockstep::testbed::process::{Process, run};
 use lockstep::testbed::store::{Store, address};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
+use support::eventually;
+use support::pair::needs_kvm;
+use support::web::{browse, get, site};
 
-use crate::common::eventually;
-use crate::common::pair::needs_kvm;
-use crate::common::web::{browse, get, site};
 use crate::nodes::{start, turn};
 
 #[test]

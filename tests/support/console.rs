@@ -12,7 +12,7 @@ use lockstep::testbed::process::Process;
 use lockstep::testbed::site::Namespace;
 use tokio::sync::{mpsc, watch};
 
-use super::{eventually, within};
+use crate::{eventually, within};
 
 /// A connection to a live host.
 #[derive(Clone, Debug)]

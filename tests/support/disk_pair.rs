@@ -1,23 +1,20 @@
-//! Runs one VM with a disk on a sequence of hosts: a primary, a backup, and a new backup after each failure. The hosts
-//! are on loopback, or on the two hosts of a site if the guest has a network. The output of the disk stress test is
-//! read from the live host's console.
+//! A [`Pair`] with a disk: keeps track of the live host and of each host's image, and reads the output of the disk's
+//! stress test. The hosts are on loopback, or those of a site if the guest has a network.
 
 use std::path::{Path, PathBuf};
-use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 use lockstep::arbiter::Arbiter;
 use lockstep::arbiter::register::RegisterFile;
 use lockstep::console::status::Status;
-use lockstep::testbed::pair::{self, Vm, words};
-use lockstep::testbed::process::{Process, lockstep, run};
+use lockstep::testbed::pair::{Host, words};
+use lockstep::testbed::process::{Process, run};
 use lockstep::testbed::site::Site;
+use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
-use crate::common::Random;
-use crate::common::console::{Console, reports, status};
-use crate::common::pair::{Setup, needs_kvm, turn};
-use crate::common::{PATIENCE, eventually};
+use crate::pair::{Pair, Setup};
+use crate::{PATIENCE, Random, eventually, scratch};
 
 /// The size of an image, bytes.
 pub const IMAGE: u64 = 16 << 20;
@@ -68,66 +65,27 @@ pub fn volume(path: &Path) {
     run(&format!("/usr/sbin/mke2fs -q -t ext4 {}", path.display())).unwrap();
 }
 
-/// A host of the VM.
-pub struct Host {
-    pub side: Process,
-    pub image: PathBuf,
-    /// Its index among the VM's hosts.
-    number: usize,
-}
-
-impl Host {
-    pub fn status(&self) -> Option<Status> {
-        status(&self.side.control().ok()?, self.side.namespace())
-    }
-
-    /// Runs a `lockstep` command for this host.
-    #[track_caller]
-    pub fn operates(&self, command: &[&str]) {
-        let command = lockstep(command.iter().copied().chain([&*self.side.control().unwrap()]));
-        Process::start("command", command, self.side.namespace()).and_then(Process::succeeds).unwrap();
-    }
-
-    /// Waits until it is in this protocol state. Panics if it ends.
-    #[track_caller]
-    pub fn waits_for(&self, state: &str) {
-        reports(&self.side, state, |status| (status.state.as_str() == state).then_some(()));
-    }
-
-    /// Checks that its execution did not diverge, neither from its primary nor from its backups. (A backup whose image
-    /// failed leaves with a similar message, which is ignored here.)
-    #[track_caller]
-    pub fn is_sound(&self) {
-        let said = self.side.said();
-        for line in said.iter().filter(|line| !line.contains("that succeeded on the primary's")) {
-            let lower = line.to_lowercase();
-            assert!(!lower.contains("diverge") && !lower.contains("panicked"), "{line}");
-        }
-    }
-}
-
 /// The VM with its current hosts.
-pub struct Chain {
+pub struct DiskPair {
+    pair: Pair,
     disks: Disks,
-    /// The live host.
-    pub live: Host,
-    pub backup: Option<Host>,
+    /// The side of the live host.
+    live: usize,
+    /// The image of each host that runs.
+    images: [Option<PathBuf>; 2],
     /// The number of operations of the stress test when it was last read.
     operations: u64,
-    images: u64,
-    vm: Vm,
     /// The images. They are not in the VM's own directory, because that may be in memory.
     files: TempDir,
     site: Option<Site>,
-    _turn: MutexGuard<'static, ()>,
 }
 
-impl Chain {
+impl DiskPair {
     /// Starts the primary of a VM that runs `guest`. `faults` are added to its `--disk` option, and may be followed by
     /// other options. With a site, the guest has a network.
     #[track_caller]
-    pub fn start(site: Option<Site>, disks: Disks, guest: &Setup, faults: &str) -> Chain {
-        let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
+    pub fn start(site: Option<Site>, disks: Disks, guest: &Setup, faults: &str) -> DiskPair {
+        let files = tempfile::tempdir_in(scratch()).expect("a temporary directory");
         let file = files.path().join("0.img");
         if guest.root.is_some() {
             volume(&file)
@@ -146,35 +104,75 @@ impl Chain {
         disks: Disks,
         guest: &Setup,
         faults: &str,
-    ) -> Chain {
-        needs_kvm();
-        let turn = turn();
-        let vm = guest.vm([0, 1].map(|host| match &site {
-            Some(site) => pair::Host::of(site, host),
-            None => pair::Host::loopback(["a", "b"][host]),
-        }));
+    ) -> DiskPair {
+        let hosts = [0, 1].map(|host| match &site {
+            Some(site) => Host::of(site, host),
+            None => Host::loopback(["a", "b"][host]),
+        });
+        let mut pair = Pair::new(hosts, guest);
+        // A backup whose own image has failed leaves with this message.
+        pair.expected_divergence = Some("that succeeded on the primary's");
         let disk = words(&format!("--disk {}{}{faults}", file.display(), disks.settings()));
-        let side = vm.primary(&vm.hosts[0], &disk.iter().map(String::as_str).collect::<Vec<_>>()).unwrap();
-        side.channel().unwrap();
-        let live = Host { side, image: file, number: 0 };
-        Chain { disks, live, backup: None, operations: 0, images: 1, vm, files, site, _turn: turn }
+        pair.boots_with(0, &disk.iter().map(String::as_str).collect::<Vec<_>>());
+        pair.side(0).channel().unwrap();
+        DiskPair { pair, disks, live: 0, images: [Some(file), None], operations: 0, files, site }
     }
 
     pub fn site(&self) -> &Site {
-        self.site.as_ref().expect("a chain with a network")
+        self.site.as_ref().expect("a pair with a network")
+    }
+
+    /// The process on the live host.
+    pub fn live(&mut self) -> &mut Process {
+        self.pair.side_mut(self.live)
+    }
+
+    /// The last process on the other host.
+    pub fn backup(&mut self) -> &mut Process {
+        self.pair.side_mut(1 - self.live)
+    }
+
+    /// The status of the live host.
+    pub fn status(&self) -> Option<Status> {
+        self.pair.status(self.live)
+    }
+
+    /// Waits until the live host is in this state of the protocol.
+    #[track_caller]
+    pub fn waits_for(&self, state: &str) {
+        self.pair.waits_for(self.live, state);
+    }
+
+    /// Runs a `lockstep` command for the live host. It must succeed.
+    #[track_caller]
+    pub fn operates(&self, command: &[&str]) {
+        let output = self.pair.lockstep(self.live, &[command, &[self.pair.consoles[self.live].as_str()]].concat());
+        assert!(output.status.success(), "{command:?}: {output:?}");
+    }
+
+    /// Checks that no host that runs has diverged or panicked.
+    #[track_caller]
+    pub fn is_sound(&mut self) {
+        self.running().into_iter().for_each(|side| self.pair.is_sound(side));
+    }
+
+    /// The sides of the hosts that run, the live one first.
+    fn running(&self) -> Vec<usize> {
+        [self.live, 1 - self.live].into_iter().filter(|&side| self.images[side].is_some()).collect()
     }
 
     /// Boots the guest again from `file` on host a, as an operator would after a power failure. The options confirm
     /// that no other host runs it.
     pub fn boots(&mut self, file: &Path, settings: &str, guest: &Setup) -> Process {
         let disk = format!("{}{}{settings}", file.display(), self.disks.settings());
-        self.vm.boots = guest.vm(self.vm.hosts.clone()).boots;
-        self.vm.primary(&self.vm.hosts[0], &["--disk", &disk, "--start-alone", "--replace"]).unwrap()
+        let vm = &mut self.pair.vm;
+        vm.boots = guest.vm(vm.hosts.clone()).boots;
+        vm.primary(&vm.hosts[0], &["--disk", &disk, "--start-alone", "--replace"]).unwrap()
     }
 
     /// The generation in the arbiter's register.
     pub fn register(&self) -> u64 {
-        let register = RegisterFile::open(Path::new(&self.vm.arbiter)).and_then(|file| file.read("vm"));
+        let register = RegisterFile::open(Path::new(&self.pair.vm.arbiter)).and_then(|file| file.read("vm"));
         register.expect("the register can be read").map_or(0, |claim| claim.generation)
     }
 
@@ -187,81 +185,85 @@ impl Chain {
     #[track_caller]
     pub fn comes(&mut self, file: Option<PathBuf>, faults: &str) {
         let file = match (self.disks.are_two(), file) {
-            (false, _) => self.live.image.clone(),
+            (false, _) => self.images[self.live].clone().expect("the live host has an image"),
             (true, Some(file)) => file,
             (true, None) => {
-                let file = self.file(&format!("{}.img", self.images));
-                self.images += 1;
+                let file = self.file(&format!("{}.img", self.pair.started));
                 image(&file);
                 file
             }
         };
-        let number = 1 - self.live.number;
         let disk = format!("{}{}{faults}", file.display(), self.disks.settings());
         // The copy of the log is in this directory, so it is removed even after SIGKILL.
         let log = self.file("backup.lslog").display().to_string();
-        let options = ["--disk", &disk, "--log", &log, "--log-limit", "64"];
-        let side = self.vm.backup(&self.vm.hosts[number], &self.live.side.channel().unwrap(), &options).unwrap();
-        side.control().unwrap();
-        self.backup = Some(Host { side, image: file, number });
+        self.pair.joins_with(1 - self.live, &["--disk", &disk, "--log", &log, "--log-limit", "64"]);
+        self.backup().control().unwrap();
+        self.images[1 - self.live] = Some(file);
     }
 
     /// Starts another backup and waits until the guest is protected.
     #[track_caller]
     pub fn joins(&mut self, file: Option<PathBuf>, faults: &str) {
         self.comes(file, faults);
-        self.live.waits_for("protected");
+        self.waits_for("protected");
+    }
+
+    /// Notes that the backup has ended. Returns its image.
+    #[track_caller]
+    pub fn backup_is_gone(&mut self) -> PathBuf {
+        self.images[1 - self.live].take().expect("a backup")
+    }
+
+    /// Waits until the backup has taken over. Returns the image of the host that was live.
+    #[track_caller]
+    fn fails_over(&mut self) -> PathBuf {
+        self.live = 1 - self.live;
+        self.waits_for("unprotected");
+        self.backup_is_gone()
     }
 
     /// Kills the live host, and its backup takes over. Returns the dead host's image.
     #[track_caller]
     pub fn kills_live(&mut self) -> PathBuf {
-        self.live.side.kill();
-        self.live.is_sound();
-        let survivor = self.backup.take().expect("a backup");
-        survivor.waits_for("unprotected");
-        std::mem::replace(&mut self.live, survivor).image
+        self.pair.kill(self.live);
+        self.fails_over()
     }
 
     /// Stops the live host until its backup has taken over and worked for a while, then resumes it. It must end and
     /// report why. Returns its image.
     #[track_caller]
     pub fn stops_live_for_a_while(&mut self) -> PathBuf {
-        self.live.side.signal(nix::sys::signal::Signal::SIGSTOP);
-        let survivor = self.backup.take().expect("a backup");
-        survivor.waits_for("unprotected");
-        let mut old = std::mem::replace(&mut self.live, survivor);
+        let old = self.live;
+        self.pair.signal(old, Signal::SIGSTOP);
+        let image = self.fails_over();
         self.goes_on(400);
-        old.side.signal(nix::sys::signal::Signal::SIGCONT);
-        assert_eq!(old.side.ends().unwrap().code(), Some(1), "{:?}", old.side.said());
-        let said = old.side.said();
-        assert!(said.iter().any(|line| line.contains("stopped: lost ")), "{said:?}");
-        old.is_sound();
-        old.image
+        self.pair.signal(old, Signal::SIGCONT);
+        let (status, said) = (self.pair.side_mut(old).ends().unwrap(), self.pair.side(old).said());
+        assert!(status.code() == Some(1) && said.iter().any(|line| line.contains("stopped: lost ")), "{said:?}");
+        self.pair.is_sound(old);
+        image
     }
 
     /// Kills the backup. Returns its image.
     #[track_caller]
     pub fn kills_backup(&mut self) -> PathBuf {
-        let mut dead = self.backup.take().expect("a backup");
-        dead.side.kill();
-        dead.is_sound();
-        self.live.waits_for("unprotected");
-        dead.image
+        self.pair.kill(1 - self.live);
+        self.waits_for("unprotected");
+        self.backup_is_gone()
     }
 
     /// Switches the roles.
     #[track_caller]
     pub fn switches(&mut self) {
-        self.live.operates(&["switch"]);
-        std::mem::swap(&mut self.live, self.backup.as_mut().expect("a backup"));
-        self.live.waits_for("protected");
+        self.operates(&["switch"]);
+        self.live = 1 - self.live;
+        self.waits_for("protected");
     }
 
     /// Waits until the stress test has done at least `more` operations since the last check.
     #[track_caller]
     pub fn goes_on(&mut self, more: u64) {
-        let console = Console::attach(&[self.live.side.control().unwrap()], self.live.side.namespace());
+        let console = self.pair.witness(self.live);
         let goal = self.operations + more;
         let begun = Instant::now();
         loop {
@@ -273,31 +275,21 @@ impl Chain {
                 self.operations = done;
                 break;
             }
-            if let Some(ended) = self.live.side.ended() {
+            if let Some(ended) = self.live().ended() {
                 panic!("the machine has ended: {ended:?}: {tail}");
             }
             assert!(begun.elapsed() < PATIENCE, "the stress test does not get to {goal} operations: {tail}");
             std::thread::sleep(Duration::from_millis(5));
         }
-        self.live.is_sound();
-        self.backup.iter().for_each(Host::is_sound);
+        self.is_sound();
     }
 
     /// Kills all hosts at once. Returns their images, the live host's first.
     pub fn power_fails(&mut self) -> Vec<PathBuf> {
-        let backup = self.backup.take();
-        for side in [Some(&self.live), backup.as_ref()].into_iter().flatten() {
-            side.side.signal(nix::sys::signal::Signal::SIGKILL);
-        }
-        self.live.side.kill();
-        let mut images = vec![self.live.image.clone()];
-        if let Some(mut dead) = backup {
-            dead.side.kill();
-            dead.is_sound();
-            images.push(dead.image.clone());
-        }
-        self.live.is_sound();
-        images
+        let running = self.running();
+        running.iter().for_each(|&side| self.pair.signal(side, Signal::SIGKILL));
+        running.iter().for_each(|&side| self.pair.kill(side));
+        running.iter().filter_map(|&side| self.images[side].take()).collect()
     }
 
     /// The number of operations that the stress test has done.
@@ -309,13 +301,12 @@ impl Chain {
     #[track_caller]
     pub fn stops(&mut self) {
         // On a busy machine, a database takes longer than usual to end.
-        self.live.operates(&["stop", "--grace", "100"]);
-        let backup = self.backup.as_mut().map(|backup| &mut backup.side);
-        for side in [Some(&mut self.live.side), backup].into_iter().flatten() {
-            assert!(side.ends().unwrap().success(), "{:?}", side.said());
+        self.operates(&["stop", "--grace", "100"]);
+        for side in self.running() {
+            let process = self.pair.side_mut(side);
+            assert!(process.ends().unwrap().success(), "{:?}", process.said());
         }
-        self.live.is_sound();
-        self.backup.iter().for_each(Host::is_sound);
+        self.is_sound();
     }
 }
 

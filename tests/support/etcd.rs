@@ -7,7 +7,7 @@ use lockstep::testbed::ensemble::Port;
 use lockstep::testbed::process::Process;
 use tempfile::TempDir;
 
-use super::eventually;
+use crate::eventually;
 
 pub struct Etcd {
     members: Vec<Process>,

@@ -1,24 +1,38 @@
-//! Shared code of the tests that run real pairs on the test bed of `src/lockstep/testbed`: a relay for the logging channel,
-//! console clients that record what they receive, and checks of a guest's output.
-#![allow(dead_code, reason = "every test program uses the part it needs")]
+//! What the test suites share. It builds on [`lockstep::testbed`], which starts all processes, networks and proxies.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`pair`] | a primary and its backup, which a test kills, stops and replaces |
+//! | [`disk_pair`] | the same with disk images |
+//! | [`relay`], [`account`] | faults in the logging channel, and a record of its frames |
+//! | [`console`], [`load`], [`checker`] | a console client, work for a guest, and checks of its output |
+//! | [`net`] | clients of a guest on a network, and checks of what they saw |
+//! | [`recording`] | recording and replay of machines in this process |
+//! | [`linux`] | root images of this host's programs |
+//! | [`etcd`], [`qemu`], [`web`] | other programs that tests need |
+#![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
 pub mod account;
 pub mod checker;
 pub mod console;
+pub mod disk_pair;
 pub mod etcd;
 pub mod linux;
 pub mod load;
+pub mod net;
 pub mod pair;
 pub mod qemu;
+pub mod recording;
 pub mod relay;
-pub mod valve;
 pub mod web;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use lockstep::os::task::Runtime;
 use lockstep::testbed;
 use lockstep::testbed::site::Namespace;
+pub use lockstep_kernels::random::Random;
 
 /// The longest time that a test waits for an expected event.
 pub const PATIENCE: Duration = testbed::PATIENCE;
@@ -47,32 +61,17 @@ pub fn background() -> tokio::runtime::Handle {
     handle
 }
 
-/// Random numbers from a seed.
-pub struct Random(lockstep_kernels::random::SplitMix64);
-
-impl Random {
-    /// The generator for `seed`.
-    pub fn new(seed: u64) -> Self {
-        Random(lockstep_kernels::random::SplitMix64::new(seed))
-    }
-
-    /// A number below `end`.
-    pub fn below(&mut self, end: u64) -> u64 {
-        self.0.next_u64() % end
-    }
-
-    /// A random element.
-    pub fn pick<'a, T>(&mut self, all: &'a [T]) -> &'a T {
-        &all[self.below(all.len() as u64) as usize]
-    }
+/// Cargo's directory for the files of tests, `target/tmp`. Unlike `/tmp`, it is on a disk.
+pub fn scratch() -> PathBuf {
+    let program = testbed::process::program();
+    let scratch = program.ancestors().nth(2).expect("the program is TARGET/PROFILE/lockstep").join("tmp");
+    std::fs::create_dir_all(&scratch).expect("a directory");
+    scratch
 }
 
-/// The seed of a run: `LOCKSTEP_SEED`, or one from the clock. It is printed, so that a failure can be repeated.
+/// The seed of a run: `LOCKSTEP_SEED`, or a random one. It is printed, so that a failure can be repeated.
 pub fn seed() -> u64 {
-    let seed = std::env::var("LOCKSTEP_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(|| {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970");
-        now.as_nanos() as u64 % 1_000_000_007
-    });
+    let seed = count_from("LOCKSTEP_SEED", getrandom::u64().expect("a random number") % 1_000_000_007);
     println!("LOCKSTEP_SEED={seed}");
     seed
 }

@@ -10,7 +10,7 @@ use lockstep::testbed::process;
 /// Makes the root image of a program, and registers it in this process. Other test programs that run at the same time
 /// use the same cache, so nothing in it may be removed.
 fn image_of(maker: &Path, name: &str, program: &str) -> String {
-    let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+    let cache = crate::scratch().join(name);
     fs::create_dir_all(&cache).expect("a directory");
     // The first run of a program makes its image, and each run marks it as used.
     let mut lockstep = process::lockstep_at(maker, ["run", "--", program, "--version"]);

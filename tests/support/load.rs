@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use lockstep_kernels::work::Work;
 
-use super::checker::check_transcript;
-use super::console::{Console, Seen};
-use super::pair::Setup;
-use super::{Random, count_from};
+use crate::checker::check_transcript;
+use crate::console::{Console, Seen};
+use crate::pair::Setup;
+use crate::{Random, count_from};
 
 /// The kinds of load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,19 +1,22 @@
-//! Runs a primary and its backup as processes, on loopback or on the hosts of a site, with a relay between them if the
-//! test needs one.
+//! Runs a VM on two hosts, on loopback or of a site, with a relay between them if the test needs one. A test starts,
+//! stops and kills their processes as often as it likes.
 
 use std::path::PathBuf;
+use std::process::Output;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use lockstep::arbiter::register::RegisterFile;
 use lockstep::console::status::Status;
 use lockstep::testbed::pair::{Host, Vm, words};
-use lockstep::testbed::process::Process;
+use lockstep::testbed::process::{self, Process};
 use lockstep::testbed::site::{Site, net_option};
+use nix::sys::signal::Signal;
 
-use super::console::{Console, reports, status};
-use super::eventually;
-use super::linux::redis_image;
-use super::relay::Relay;
+use crate::console::{Console, reports, status};
+use crate::eventually;
+use crate::linux::redis_image;
+use crate::relay::Relay;
 
 /// The configuration of a VM.
 #[derive(Clone, Debug)]
@@ -108,16 +111,29 @@ pub fn durable_redis() -> Vec<String> {
     [&redis()[..], &options].concat()
 }
 
-/// A running pair.
+/// The exit status of a backup that has diverged.
+const DIVERGED: i32 = 3;
+
+/// A VM and the processes on its two hosts. Side 0 has the first primary, and side 1 its backup.
 pub struct Pair {
-    pub primary: Process,
-    pub backup: Process,
+    sides: [Option<Process>; 2],
+    /// Which of them are stopped. They do not answer.
+    asleep: [bool; 2],
     relay: Option<Relay>,
-    /// The console ports of the primary and the backup.
+    /// The console ports. Those of a site's hosts never change.
     pub consoles: [String; 2],
+    /// The number of processes that were started.
+    pub started: u64,
+    /// Words in the report of a divergence that the test causes on purpose.
+    pub(crate) expected_divergence: Option<&'static str>,
     pub vm: Vm,
     /// Only one pair of a test process runs at a time: two pairs on two processors would mostly test the scheduler.
     _turn: MutexGuard<'static, ()>,
+}
+
+/// Whether a process chooses the port of this address, so that only the process can tell it.
+fn is_chosen_later(address: &str) -> bool {
+    address.ends_with(":0")
 }
 
 static TURN: Mutex<()> = Mutex::new(());
@@ -144,6 +160,23 @@ pub fn lost(replica: &mut Process) {
 }
 
 impl Pair {
+    /// Two hosts without processes.
+    #[track_caller]
+    pub fn new(hosts: [Host; 2], setup: &Setup) -> Pair {
+        needs_kvm();
+        let turn = turn();
+        Pair {
+            sides: [None, None],
+            asleep: [false; 2],
+            relay: None,
+            consoles: hosts.each_ref().map(|host| host.control.clone()),
+            started: 0,
+            expected_divergence: None,
+            vm: setup.vm(hosts),
+            _turn: turn,
+        }
+    }
+
     /// Starts a pair on loopback and waits until the guest runs and is protected.
     #[track_caller]
     pub fn start(setup: &Setup) -> Pair {
@@ -158,17 +191,80 @@ impl Pair {
 
     #[track_caller]
     fn at(hosts: [Host; 2], setup: &Setup) -> Pair {
-        needs_kvm();
-        let turn = turn();
-        let vm = setup.vm(hosts);
-        let primary = vm.primary(&vm.hosts[0], &[]).unwrap();
-        let channel = primary.channel().unwrap();
-        let relay = setup.relay.then(|| Relay::to(&channel, vm.hosts[1].namespace.as_ref()));
-        let backup = vm.backup(&vm.hosts[1], &relay.as_ref().map_or(channel, Relay::address), &[]).unwrap();
-        let consoles = [&primary, &backup].map(|replica| replica.control().unwrap());
-        let pair = Pair { primary, backup, relay, consoles, vm, _turn: turn };
+        let mut pair = Pair::new(hosts, setup);
+        pair.boots_with(0, &[]);
+        let channel = pair.side(0).channel().unwrap();
+        pair.relay = setup.relay.then(|| Relay::to(&channel, pair.vm.hosts[1].namespace.as_ref()));
+        let backup = pair.vm.backup(&pair.vm.hosts[1], &pair.relay.as_ref().map_or(channel, Relay::address), &[]);
+        pair.replace(1, backup);
+        pair.side(1).control().unwrap();
         pair.waits_for(0, "protected");
         pair
+    }
+
+    /// The first two hosts of a site without processes. Digests are frequent, for [`Pair::agrees`].
+    #[track_caller]
+    pub fn idle(site: &Site, setup: &Setup) -> Pair {
+        let mut pair = Pair::new([0, 1].map(|host| Host::of(site, host)), setup);
+        pair.vm.options.extend(words("--digest-interval 200"));
+        pair
+    }
+
+    /// The same with a guest that runs on side 0 without a backup.
+    #[track_caller]
+    pub fn alone(site: &Site, setup: &Setup) -> Pair {
+        let mut pair = Pair::idle(site, setup);
+        pair.boots(0, true);
+        pair.waits_for(0, "unprotected");
+        pair
+    }
+
+    #[track_caller]
+    fn replace(&mut self, side: usize, process: anyhow::Result<Process>) {
+        let process = process.unwrap();
+        if is_chosen_later(&self.vm.hosts[side].control) {
+            self.consoles[side] = process.control().unwrap();
+        }
+        self.started += 1;
+        self.asleep[side] = false;
+        self.sides[side] = Some(process);
+    }
+
+    /// Boots the guest on a host. With `alone`, it does not wait for a backup.
+    #[track_caller]
+    pub fn boots(&mut self, side: usize, alone: bool) {
+        let peer = self.vm.hosts[1 - side].channel.clone();
+        let mut options = if alone { vec!["--start-alone"] } else { Vec::new() };
+        if self.vm.options.iter().any(|option| option == "--rejoin") {
+            options.extend(["--peer", &peer]);
+        }
+        self.boots_with(side, &options);
+    }
+
+    /// Starts a primary with these options.
+    #[track_caller]
+    pub fn boots_with(&mut self, side: usize, options: &[&str]) {
+        self.is_sound(side);
+        self.replace(side, self.vm.primary(&self.vm.hosts[side], options));
+    }
+
+    /// Starts a backup on a host. Does not wait until it has joined.
+    #[track_caller]
+    pub fn joins(&mut self, side: usize) {
+        // The copy of the log is in this directory, so it is removed even after SIGKILL.
+        let log = self.vm.directory.path().join(format!("{}.lslog", self.started)).display().to_string();
+        self.joins_with(side, &["--log", &log, "--log-limit", "64"]);
+    }
+
+    /// The same with these options. It does not use the relay, which has to record a channel from the boot on.
+    #[track_caller]
+    pub fn joins_with(&mut self, side: usize, options: &[&str]) {
+        self.is_sound(side);
+        let channel = match &self.vm.hosts[1 - side].channel {
+            channel if is_chosen_later(channel) => self.side(1 - side).channel().unwrap(),
+            channel => channel.clone(),
+        };
+        self.replace(side, self.vm.backup(&self.vm.hosts[side], &channel, options));
     }
 
     /// The relay between the hosts.
@@ -176,45 +272,90 @@ impl Pair {
         self.relay.as_ref().expect("a pair with a relay")
     }
 
-    /// The process on a host: 0 is the first primary, 1 its backup.
-    pub fn side(&mut self, side: usize) -> &mut Process {
-        [&mut self.primary, &mut self.backup].into_iter().nth(side).expect("one of two")
+    /// The last process that was started on a host.
+    #[track_caller]
+    pub fn side(&self, side: usize) -> &Process {
+        self.sides[side].as_ref().expect("a process on this host")
     }
 
-    /// Kills the backup and waits until the guest runs unprotected.
+    /// The same, to wait for its end.
+    #[track_caller]
+    pub fn side_mut(&mut self, side: usize) -> &mut Process {
+        self.sides[side].as_mut().expect("a process on this host")
+    }
+
+    /// The processes of both hosts.
+    #[track_caller]
+    pub fn sides(&self) -> [&Process; 2] {
+        [self.side(0), self.side(1)]
+    }
+
+    /// The same, to wait for their ends.
+    pub fn sides_mut(&mut self) -> [&mut Process; 2] {
+        self.sides.each_mut().map(|side| side.as_mut().expect("a process on each host"))
+    }
+
+    /// Kills the process on a host.
+    #[track_caller]
+    pub fn kill(&mut self, side: usize) {
+        self.side_mut(side).kill();
+        self.asleep[side] = false;
+        self.is_sound(side);
+    }
+
+    /// Sends a signal to the process on a host.
+    #[track_caller]
+    pub fn signal(&mut self, side: usize, signal: Signal) {
+        self.side(side).signal(signal);
+        self.asleep[side] = signal == Signal::SIGSTOP;
+    }
+
+    /// Kills the backup on side 1 and waits until the guest runs unprotected.
     #[track_caller]
     pub fn lose_backup(&mut self) {
-        self.backup.kill();
+        self.kill(1);
         self.waits_for(0, "unprotected");
-    }
-
-    /// Starts another backup with these options for the guest on the primary. It does not use the relay, because the
-    /// relay has to record a channel from the boot on.
-    #[track_caller]
-    pub fn join_backup(&mut self, options: &[&str]) {
-        self.backup = self.vm.backup(&self.vm.hosts[1], &self.primary.channel().unwrap(), options).unwrap();
-        self.consoles[1] = self.backup.control().unwrap();
     }
 
     /// A console client that knows both hosts.
     pub fn console(&self) -> Console {
-        Console::attach(&self.consoles, None)
+        Console::attach(&self.consoles, self.vm.hosts[0].namespace.as_ref())
     }
 
     /// A console client that knows only one host.
     pub fn witness(&self, side: usize) -> Console {
-        Console::attach(&self.consoles[side..=side], None)
+        Console::attach(&self.consoles[side..=side], self.vm.hosts[side].namespace.as_ref())
     }
 
-    /// The status of a host.
+    /// Runs a `lockstep` command on a host.
+    #[track_caller]
+    pub fn lockstep(&self, side: usize, arguments: &[&str]) -> Output {
+        let namespace = self.vm.hosts[side].namespace.as_ref();
+        Process::start(arguments[0], process::lockstep(arguments), namespace).and_then(Process::output).unwrap()
+    }
+
+    /// Runs `lockstep COMMAND` with both hosts' addresses. It must succeed.
+    #[track_caller]
+    pub fn operates(&self, command: &str) {
+        let output = self.lockstep(0, &[command, &self.consoles.join(",")]);
+        assert!(output.status.success(), "lockstep {command}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+
+    /// The status of a host. `None`: it does not answer.
     pub fn status(&self, side: usize) -> Option<Status> {
-        status(&self.consoles[side], self.vm.hosts[side].namespace.as_ref())
+        let process = self.sides[side].as_ref().filter(|_| !self.asleep[side])?;
+        status(&self.consoles[side], process.namespace())
     }
 
-    /// Waits until `wanted` returns a value for a host's status.
+    /// The protocol state of a host. `-`: it does not answer.
+    pub fn state(&self, side: usize) -> String {
+        self.status(side).map_or_else(|| "-".into(), |status| status.state.to_string())
+    }
+
+    /// Waits until `wanted` returns a value for a host's status. Panics if the process has ended.
     #[track_caller]
     pub fn says<T: Send>(&self, side: usize, what: &str, wanted: impl FnMut(&Status) -> Option<T> + Send) -> T {
-        reports([&self.primary, &self.backup][side], what, wanted)
+        reports(self.side(side), what, wanted)
     }
 
     /// Waits until a host is in this state of the protocol.
@@ -223,12 +364,33 @@ impl Pair {
         self.says(side, state, |status| (status.state.as_str() == state).then_some(()));
     }
 
+    /// Waits until the other host protects the guest on `primary`.
+    #[track_caller]
+    pub fn protected(&self, primary: usize) {
+        self.waits_for(primary, "protected");
+        self.waits_for(1 - primary, "following");
+    }
+
+    /// Waits until the backup has replayed all entries that its primary has logged so far. They include digests, so the
+    /// backup has not diverged.
+    #[track_caller]
+    pub fn agrees(&self, primary: usize) {
+        let begun = Instant::now();
+        let entries = self.says(primary, "is protected for three digests", |status| {
+            assert_eq!(status.state.as_str(), "protected", "{status}");
+            (begun.elapsed() > Duration::from_millis(700)).then_some(status.entries)
+        });
+        self.says(1 - primary, "has replayed what there was", |status| {
+            let executed = status.entries.checked_sub(status.execution_lag_entries.unwrap_or(0))?;
+            (executed >= entries).then_some(())
+        });
+    }
+
     /// Waits until one host runs the guest alone, and returns it. There must never be two.
     #[track_caller]
     pub fn one_lives(&self) -> usize {
         eventually("one lives", || {
-            let lives =
-                [0, 1].map(|side| self.status(side).is_some_and(|status| status.state.as_str() == "unprotected"));
+            let lives = [0, 1].map(|side| self.state(side) == "unprotected");
             assert!(lives != [true, true], "both live");
             lives.iter().position(|&lives| lives)
         })
@@ -237,8 +399,31 @@ impl Pair {
     /// Checks that a process has not ended.
     #[track_caller]
     pub fn runs(&mut self, side: usize) {
-        let process = self.side(side);
+        let process = self.side_mut(side);
         assert_eq!(process.ended(), None, "{:?}", process.said());
+    }
+
+    /// Checks that the last process on a host has neither diverged nor panicked.
+    #[track_caller]
+    pub fn is_sound(&mut self, side: usize) {
+        let Some(process) = &mut self.sides[side] else { return };
+        let (status, said) = (process.ended(), process.said());
+        let is_expected = |line: &String| self.expected_divergence.is_some_and(|words| line.contains(words));
+        let is_wrong = |line: &String| {
+            !is_expected(line) && ["diverge", "panicked"].iter().any(|word| line.to_lowercase().contains(word))
+        };
+        let has_diverged = status.is_some_and(|status| status.code() == Some(DIVERGED));
+        assert!(
+            !said.iter().any(is_wrong) && (!has_diverged || said.iter().any(is_expected)),
+            "host {side}: {status:?}: {said:?}"
+        );
+    }
+
+    /// The same for both hosts.
+    #[track_caller]
+    pub fn nothing_is_wrong(&mut self) {
+        self.is_sound(0);
+        self.is_sound(1);
     }
 
     /// The contents of the arbiter's register.

@@ -1,5 +1,5 @@
-//! A relay for the logging channel that simulates network faults. The backup connects to the relay, and the relay to
-//! the primary.
+//! A [`Proxy`] in the logging channel that simulates network faults. The backup connects to the relay, and the relay
+//! to the primary.
 //!
 //! It parses frames and records them in an [`Account`]. It can delay or withhold acknowledgements, stop traffic, limit
 //! the bandwidth and cut connections. For each direction of a connection, one thread reads frames into a queue and
@@ -7,18 +7,18 @@
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use lockstep::log::frame::{self, Frame, FrameKind};
 use lockstep::os::task::Runtime;
+use lockstep::testbed::proxy::{Link, Proxy};
 use lockstep::testbed::site::Namespace;
 use lockstep_transport::Service;
 
-use super::account::Account;
-use super::{eventually, within};
+use crate::account::Account;
+use crate::{eventually, within};
 
 /// The direction of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,8 +45,6 @@ pub struct Rules {
     pub withhold_took: bool,
     /// The bandwidth in each direction, bytes per second. 0: no limit.
     pub bytes_per_second: u64,
-    /// New connections are refused.
-    pub refuse: bool,
     /// Both directions stop after this many more frames in the given direction.
     pub freeze_after: Option<(To, u64)>,
 }
@@ -57,14 +55,12 @@ struct Queued {
     bytes: Vec<u8>,
 }
 
+#[derive(Default)]
 struct State {
     rules: Rules,
     account: Account,
     /// Counts cuts. The threads of older connections end.
     epoch: u64,
-    closed: bool,
-    /// Both sockets of each current connection.
-    sockets: Vec<TcpStream>,
     /// The directions of each current connection, with their queues.
     lanes: Vec<(To, Arc<Mutex<Lane>>)>,
     /// The number of frames passed on in each direction.
@@ -72,6 +68,7 @@ struct State {
     trouble: Option<String>,
 }
 
+#[derive(Default)]
 struct Shared {
     state: Mutex<State>,
     changed: Condvar,
@@ -83,51 +80,63 @@ impl Shared {
     }
 }
 
-pub struct Relay {
-    address: SocketAddr,
-    namespace: Option<Namespace>,
-    shared: Arc<Shared>,
-    acceptor: Option<JoinHandle<()>>,
+impl Link for Shared {
+    /// The relay must read the frames, so it is one end of the encryption if the primary is on another host.
+    fn connect(&self, primary: SocketAddr) -> std::io::Result<TcpStream> {
+        if primary.ip().is_loopback() {
+            return TcpStream::connect(primary);
+        }
+        let runtime = Runtime::single_threaded().map_err(std::io::Error::other)?;
+        let primary = primary.to_string();
+        let connecting = lockstep_transport::connect(&primary, Service::Channel, crate::PATIENCE);
+        let mut primary = runtime.block_on(connecting).map_err(std::io::Error::other)?;
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let near = TcpStream::connect(listener.local_addr()?)?;
+        let far = listener.accept()?.0;
+        far.set_nodelay(true)?;
+        far.set_nonblocking(true)?;
+        std::thread::spawn(move || {
+            runtime.block_on(async {
+                let mut far = tokio::net::TcpStream::from_std(far)?;
+                tokio::io::copy_bidirectional(&mut far, &mut primary).await
+            })
+        });
+        Ok(near)
+    }
+
+    fn carry(self: Arc<Self>, backup: TcpStream, primary: TcpStream) -> std::io::Result<()> {
+        pump(self.clone(), primary.try_clone()?, backup.try_clone()?, To::Backup);
+        pump(self, backup, primary, To::Primary);
+        Ok(())
+    }
+
+    fn closed(&self) {
+        let mut state = self.lock();
+        state.epoch += 1;
+        state.lanes.clear();
+        self.changed.notify_all();
+    }
 }
+
+pub struct Relay(Proxy<Shared>);
 
 impl Relay {
     /// A relay to the primary's logging channel at `target`, in the network namespace of the backup.
     pub fn to(target: &str, namespace: Option<&Namespace>) -> Relay {
-        let listener = within(namespace, || TcpListener::bind("127.0.0.1:0")).expect("a free port on loopback");
-        let address = listener.local_addr().expect("a bound socket has an address");
-        let state = State {
-            rules: Rules::default(),
-            account: Account::default(),
-            epoch: 0,
-            closed: false,
-            sockets: Vec::new(),
-            lanes: Vec::new(),
-            passed: [0; 2],
-            trouble: None,
-        };
-        let shared = Arc::new(Shared { state: Mutex::new(state), changed: Condvar::new() });
-        let (accepting, target) = (shared.clone(), target.to_owned());
-        let accept = move || {
-            for backup in listener.incoming().map_while(Result::ok) {
-                if accepting.lock().closed {
-                    return;
-                }
-                connect(&accepting, backup, &target);
-            }
-        };
-        let acceptor = within(namespace, || std::thread::spawn(accept));
-        Relay { address, namespace: namespace.cloned(), shared, acceptor: Some(acceptor) }
+        let target = target.parse().expect("an address");
+        let proxy = within(namespace, || Proxy::with(Ipv4Addr::LOCALHOST.into(), target, Shared::default()));
+        Relay(proxy.expect("a free port on loopback"))
     }
 
     /// The address for the backup.
     pub fn address(&self) -> String {
-        self.address.to_string()
+        self.0.address().to_string()
     }
 
     /// Changes the network's behaviour.
     pub fn rule(&self, change: impl FnOnce(&mut Rules)) {
-        change(&mut self.shared.lock().rules);
-        self.shared.changed.notify_all();
+        change(&mut self.0.link().lock().rules);
+        self.0.link().changed.notify_all();
     }
 
     /// Stops or resumes traffic in both directions.
@@ -138,95 +147,39 @@ impl Relay {
     /// Waits until [`Rules::freeze_after`] has stopped the traffic.
     #[track_caller]
     pub fn froze(&self) {
-        eventually("the relay freezes", || (self.shared.lock().rules.frozen == [true; 2]).then_some(()));
+        eventually("the relay freezes", || (self.0.link().lock().rules.frozen == [true; 2]).then_some(()));
     }
 
-    /// Closes all connections and drops frames that were not delivered. `refuse`: also refuses new connections.
-    pub fn cut(&self, refuse: bool) {
-        let mut state = self.shared.lock();
-        state.rules.refuse = refuse;
-        state.epoch += 1;
-        for socket in state.sockets.drain(..) {
-            let _ = socket.shutdown(Shutdown::Both);
-        }
-        state.lanes.clear();
-        drop(state);
-        self.shared.changed.notify_all();
+    /// Closes all connections, drops frames that were not delivered, and refuses new connections.
+    pub fn cut(&self) {
+        self.0.cut();
     }
 
     /// Adds a forged frame after all frames that are queued.
     pub fn inject(&self, to: To, frame: &Frame<'_>) {
         let mut bytes = Vec::new();
         frame.encode_into(&mut bytes).expect("a frame");
-        let state = self.shared.lock();
+        let state = self.0.link().lock();
         let (_, lane) = state.lanes.iter().rfind(|(towards, _)| *towards == to).expect("a connection");
         let mut lane = lane.lock().unwrap_or_else(PoisonError::into_inner);
         lane.bytes += bytes.len();
         lane.frames.push_back(Queued { came: Instant::now(), kind: frame.kind, bytes });
         drop(lane);
         drop(state);
-        self.shared.changed.notify_all();
+        self.0.link().changed.notify_all();
     }
 
     /// Reads the record of the traffic.
     pub fn account<T>(&self, read: impl FnOnce(&Account) -> T) -> T {
-        let state = self.shared.lock();
+        let state = self.0.link().lock();
         assert_eq!(state.trouble, None, "the relay is in trouble");
         read(&state.account)
     }
 
     /// The number of frames passed on in this direction.
     pub fn passed(&self, to: To) -> u64 {
-        self.shared.lock().passed[to as usize]
+        self.0.link().lock().passed[to as usize]
     }
-}
-
-impl Drop for Relay {
-    fn drop(&mut self) {
-        self.shared.lock().closed = true;
-        self.cut(true);
-        // Wake the accepting thread.
-        let _ = within(self.namespace.as_ref(), || TcpStream::connect(self.address));
-        if let Some(acceptor) = self.acceptor.take() {
-            let _ = acceptor.join();
-        }
-    }
-}
-
-/// Connects to the primary. The relay must read the frames, so it is one end of the encryption if the primary is on
-/// another host.
-fn reach(target: &str) -> Option<TcpStream> {
-    if target.parse::<SocketAddr>().is_ok_and(|target| target.ip().is_loopback()) {
-        return TcpStream::connect(target).ok();
-    }
-    let runtime = Runtime::single_threaded().ok()?;
-    let mut primary = runtime.block_on(lockstep_transport::connect(target, Service::Channel, super::PATIENCE)).ok()?;
-    let listener = TcpListener::bind("127.0.0.1:0").ok()?;
-    let near = TcpStream::connect(listener.local_addr().ok()?).ok()?;
-    let far = listener.accept().ok()?.0;
-    far.set_nodelay(true).and_then(|()| far.set_nonblocking(true)).ok()?;
-    std::thread::spawn(move || {
-        runtime.block_on(async {
-            let mut far = tokio::net::TcpStream::from_std(far)?;
-            tokio::io::copy_bidirectional(&mut far, &mut primary).await
-        })
-    });
-    Some(near)
-}
-
-fn connect(shared: &Arc<Shared>, backup: TcpStream, target: &str) {
-    let refuse = shared.lock().rules.refuse;
-    let Some(primary) = (!refuse).then(|| reach(target)).flatten() else { return };
-    let clone = |stream: &TcpStream| stream.try_clone().expect("a descriptor for a socket");
-    for stream in [&backup, &primary] {
-        stream.set_nodelay(true).expect("a socket takes options");
-    }
-    let mut state = shared.lock();
-    let epoch = state.epoch;
-    state.sockets.extend([clone(&backup), clone(&primary)]);
-    drop(state);
-    pump(shared.clone(), epoch, clone(&primary), clone(&backup), To::Backup);
-    pump(shared.clone(), epoch, backup, primary, To::Primary);
 }
 
 /// One direction of a connection.
@@ -236,14 +189,13 @@ struct Lane {
     ended: bool,
 }
 
-fn pump(shared: Arc<Shared>, epoch: u64, from: TcpStream, onto: TcpStream, to: To) {
+fn pump(shared: Arc<Shared>, from: TcpStream, onto: TcpStream, to: To) {
     let lane = Arc::new(Mutex::new(Lane { frames: VecDeque::new(), bytes: 0, ended: false }));
-    {
+    let epoch = {
         let mut state = shared.lock();
-        if state.epoch == epoch {
-            state.lanes.push((to, lane.clone()));
-        }
-    }
+        state.lanes.push((to, lane.clone()));
+        state.epoch
+    };
     let (reading, filled) = (shared.clone(), lane.clone());
     std::thread::spawn(move || {
         let result = read_frames(&reading, epoch, from, to, &filled);

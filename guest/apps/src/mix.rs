@@ -4,7 +4,7 @@
 
 use alloc::boxed::Box;
 use alloc::vec;
-use lockstep_kernels::random::{SplitMix64, mix};
+use lockstep_kernels::random::{Random, mix};
 use lockstep_runtime::{Args, console, entropy, println, ring0, safepoint, time};
 
 /// Words of memory that are written at random: 512 KiB.
@@ -18,7 +18,7 @@ const ASK_EVERY: u64 = 5_000;
 
 struct Mix {
     hash: u64,
-    random: SplitMix64,
+    random: Random,
     memory: Box<[u64]>,
     floats: [f64; LANES],
 }
@@ -67,7 +67,7 @@ pub fn main(args: &Args) -> u8 {
     let rounds = args.number_at(2).unwrap_or(100);
     let mut state = Mix {
         hash: mix(seed),
-        random: SplitMix64::new(seed),
+        random: Random::new(seed),
         memory: vec![0; WORDS].into(),
         floats: core::array::from_fn(|lane| 0.1 + 0.1 * lane as f64),
     };

@@ -7,7 +7,7 @@ use core::alloc::Layout;
 use core::cmp::Ordering;
 use core::ffi::{c_char, c_int, c_void};
 use core::hint::black_box;
-use lockstep_kernels::random::SplitMix64;
+use lockstep_kernels::random::Random;
 use lockstep_runtime::{Args, memory, println, safepoint, time, wait};
 
 // The functions that the compiler calls for copies, fills and comparisons.
@@ -55,7 +55,7 @@ fn check(right: bool, what: &'static str) -> Found {
     if right { Ok(()) } else { Err(what) }
 }
 
-fn below(random: &mut SplitMix64, bound: usize) -> usize {
+fn below(random: &mut Random, bound: usize) -> usize {
     (random.next_u64() % bound as u64) as usize
 }
 
@@ -65,7 +65,7 @@ fn same(left: &[u8], right: &[u8]) -> bool {
 }
 
 fn copy_and_fill() -> Found {
-    let mut random = SplitMix64::new(1);
+    let mut random = Random::new(1);
     let mut space = [0_u8; SPACE];
     for round in 0..ROUNDS {
         safepoint();
@@ -96,7 +96,7 @@ fn copy_and_fill() -> Found {
 }
 
 fn compare() -> Found {
-    let mut random = SplitMix64::new(2);
+    let mut random = Random::new(2);
     for _ in 0..ROUNDS {
         safepoint();
         // Only a few different byte values, so that texts have long common prefixes. 0xff is negative as a signed byte.
@@ -158,7 +158,7 @@ impl Block {
 }
 
 fn heap() -> Found {
-    let mut random = SplitMix64::new(3);
+    let mut random = Random::new(3);
     let mut blocks: Vec<Block> = Vec::with_capacity(64);
     let (before, _) = memory::usage();
     for round in 0..ROUNDS {

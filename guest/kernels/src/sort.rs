@@ -110,12 +110,12 @@ fn sift_down(values: &mut [u64], mut root: usize) {
 #[cfg(test)]
 mod tests {
     use super::{heap_sort, sort};
-    use crate::random::SplitMix64;
+    use crate::random::Random;
 
     /// Inputs that are difficult for quicksort: random, few values, sorted, reversed, sawtooth.
     fn inputs() -> impl Iterator<Item = Vec<u64>> {
         [0, 1, 2, 3, 24, 25, 26, 27, 100, 1000, 20_000].into_iter().flat_map(|length: u64| {
-            let mut random = SplitMix64::new(length);
+            let mut random = Random::new(length);
             let mut of = |value: &dyn Fn(u64, u64) -> u64| (0..length).map(|i| value(i, random.next_u64())).collect();
             [
                 of(&|_, r| r),
@@ -145,7 +145,7 @@ mod tests {
     /// An interrupt must not wait for the whole sort.
     #[test]
     fn polls_all_the_time() {
-        let mut random = SplitMix64::new(1);
+        let mut random = Random::new(1);
         let mut values: Vec<u64> = (0..100_000).map(|_| random.next_u64()).collect();
         let mut polls = 0;
         sort(&mut values, &mut || polls += 1);

@@ -2,7 +2,7 @@
 //! is allocated once.
 
 use crate::matrix::multiply_add;
-use crate::random::SplitMix64;
+use crate::random::Random;
 use crate::sha256::Sha256;
 use crate::sort::sort;
 use alloc::boxed::Box;
@@ -84,8 +84,8 @@ impl Work {
         self.round(&Kind::ALL, &mut || {})
     }
 
-    fn random(&self) -> SplitMix64 {
-        SplitMix64::new(u64::from_le_bytes(self.hash[..8].try_into().expect("eight bytes")))
+    fn random(&self) -> Random {
+        Random::new(u64::from_le_bytes(self.hash[..8].try_into().expect("eight bytes")))
     }
 
     fn sha256(&mut self, poll: &mut impl FnMut()) {

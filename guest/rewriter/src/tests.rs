@@ -190,11 +190,8 @@ fn damaged_files() {
         let _ = rewrite(&file[..length], &TARGETS);
     }
     // Damage headers, unwind tables and the rest at random positions, with a fixed seed.
-    let mut state = 1u64;
-    let mut random = |below: usize| {
-        state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        (state >> 33) as usize % below
-    };
+    let mut generator = lockstep_kernels::random::Random::new(1);
+    let mut random = |below: usize| generator.index(below);
     let mut answers = [0; 3];
     for round in 0..1000 {
         let mut damaged: Vec<u8> = file.clone();

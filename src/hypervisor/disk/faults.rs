@@ -24,6 +24,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use lockstep_kernels::random::Random;
 use lockstep_machine::machine::blocks::SECTOR;
 use lockstep_store::nbd::remote::Remote;
 use nix::libc;
@@ -86,39 +87,33 @@ impl FromStr for FaultSpec {
     }
 }
 
-/// SplitMix64, a simple generator that gives the same numbers on every host.
+/// Kept for programs that name it. [`Random`] gives the same numbers.
+#[doc(hidden)]
 #[derive(Clone, Debug)]
-pub struct Dice(u64);
+pub struct Dice(Random);
 
 impl Dice {
-    /// A generator with this seed.
     pub fn new(seed: u64) -> Self {
-        Dice(seed)
+        Dice(Random::new(seed))
     }
 
-    /// The next number.
     pub fn roll(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
 
-    /// A number below `bound`, which is not 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.roll() % bound
+        self.0.below(bound)
     }
+}
 
-    fn happens(&mut self, probability: f64) -> bool {
-        probability > 0.0 && (self.roll() >> 11) as f64 / ((1u64 << 53) as f64) < probability
-    }
+fn happens(random: &mut Random, probability: f64) -> bool {
+    probability > 0.0 && (random.next_u64() >> 11) as f64 / ((1u64 << 53) as f64) < probability
 }
 
 type Sector = [u8; SECTOR as usize];
 
 struct State {
-    dice: Dice,
+    random: Random,
     /// Delay of the next flush.
     stall_us: u64,
     /// Written but not flushed sectors, by number.
@@ -149,7 +144,8 @@ pub struct Faulty<M> {
 impl<M: Medium> Faulty<M> {
     /// Adds the faults of `spec` to `inner`, which uses blocks of `align` bytes.
     pub fn new(inner: M, spec: FaultSpec, align: u64) -> Self {
-        let state = Mutex::new(State { dice: Dice::new(spec.seed), stall_us: spec.stall_us, cache: BTreeMap::new() });
+        let state =
+            Mutex::new(State { random: Random::new(spec.seed), stall_us: spec.stall_us, cache: BTreeMap::new() });
         Faulty { inner, spec, align: align.max(SECTOR), state }
     }
 
@@ -160,9 +156,9 @@ impl<M: Medium> Faulty<M> {
     /// Delays a call or makes it fail, by chance.
     fn inject(&self, full: f64) -> io::Result<()> {
         let (error, is_full, delay_us) = {
-            let dice = &mut self.state().dice;
-            let delay_us = if dice.happens(self.spec.delay) { dice.below(self.spec.delay_us + 1) } else { 0 };
-            (dice.happens(self.spec.errors), dice.happens(full), delay_us)
+            let random = &mut self.state().random;
+            let delay_us = if happens(random, self.spec.delay) { random.below(self.spec.delay_us + 1) } else { 0 };
+            (happens(random, self.spec.errors), happens(random, full), delay_us)
         };
         if delay_us > 0 {
             thread::sleep(Duration::from_micros(delay_us));
@@ -176,10 +172,10 @@ impl<M: Medium> Faulty<M> {
 
     /// How many of `length` bytes a call processes.
     fn cut(&self, length: usize) -> usize {
-        let dice = &mut self.state().dice;
+        let random = &mut self.state().random;
         let blocks = length as u64 / self.align;
-        if blocks > 1 && dice.happens(self.spec.short) {
-            return ((1 + dice.below(blocks - 1)) * self.align) as usize;
+        if blocks > 1 && happens(random, self.spec.short) {
+            return ((1 + random.below(blocks - 1)) * self.align) as usize;
         }
         length
     }
@@ -230,7 +226,7 @@ impl<M: Medium> Medium for Faulty<M> {
         let mut blocks: Vec<u64> = state.cache.keys().map(|sector| sector / block).collect();
         blocks.dedup();
         for last in (1..blocks.len()).rev() {
-            let other = state.dice.below(last as u64 + 1) as usize;
+            let other = state.random.below(last as u64 + 1) as usize;
             blocks.swap(last, other);
         }
         // Write whole blocks from aligned memory, because the medium may use O_DIRECT.

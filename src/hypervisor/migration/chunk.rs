@@ -357,11 +357,8 @@ mod tests {
     #[test]
     fn what_does_not_shrink_is_sent_as_it_is() {
         let mut packer = Packer::default();
-        let mut state = 1u64;
-        let noise: [u8; PAGE] = std::array::from_fn(|_| {
-            state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-            (state >> 56) as u8
-        });
+        let mut random = lockstep_kernels::random::Random::new(1);
+        let noise: [u8; PAGE] = std::array::from_fn(|_| random.next_u64() as u8);
         packer.page(0, Some(&noise));
         assert_eq!(packer.take(true)[0], PLAIN);
         packer.page(0, Some(&[1; PAGE]));

@@ -10,6 +10,7 @@ use anyhow::{Context, ensure};
 use lockstep_hypervisor::console_port::wire::Command;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::TransferStatus;
+use lockstep_kernels::random::Random;
 use lockstep_replication::phase::Phase;
 
 use super::net::redis::{READY, REDIS};
@@ -125,16 +126,9 @@ async fn filled(site: &Site) -> anyhow::Result<Alone> {
     hear(&mut guest.console().await?, READY).await?;
     let mut client = Connection::open(SERVER)?;
     let ok = Reply::Simple("OK".into());
-    let mut state = getrandom::u64()? | 1;
+    let mut random = Random::new(getrandom::u64()?);
     for key in 0..FILLED_MIB * 16 {
-        let value: String = (0..(64 << 10) / 16)
-            .map(|_| {
-                state ^= state << 13;
-                state ^= state >> 7;
-                state ^= state << 17;
-                format!("{state:016x}")
-            })
-            .collect();
+        let value: String = (0..(64 << 10) / 16).map(|_| format!("{:016x}", random.next_u64())).collect();
         client.expect(&["SET", &format!("filled:{key}"), &value], &ok)?;
     }
     Ok(guest)

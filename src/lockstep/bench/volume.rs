@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use lockstep_arbiter::catalogue;
-use lockstep_kernels::random::SplitMix64;
+use lockstep_kernels::random::Random;
 use lockstep_machine::os::task;
 use lockstep_store::catalogue::{Known, VolumeRecord};
 use lockstep_store::chain::client::FIRST_OTHER_ID;
@@ -67,7 +67,7 @@ async fn open(store: &Store) -> anyhow::Result<(VolumeRecord, Arc<ChainVolume>)>
 }
 
 fn noise(bytes: u64) -> Vec<u8> {
-    let mut random = SplitMix64::new(1);
+    let mut random = Random::new(1);
     (0..bytes / 8).flat_map(|_| random.next_u64().to_le_bytes()).collect()
 }
 
@@ -103,7 +103,7 @@ impl Load<'_> {
             Link::new(move || Some(address.clone()), move |_| Caller::Client { volume }, received)
         };
         let links: Vec<Link<Request>> = nodes.iter().map(link).collect();
-        let mut random = SplitMix64::new(1);
+        let mut random = Random::new(1);
         let ask = |number: u64, at: u64| {
             let request = Request {
                 client: 0,
@@ -277,7 +277,7 @@ pub fn flush(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let file = File::options().write(true).open(&path)?;
     file.sync_all()?;
     let data = Bytes::from(noise(BLOCK));
-    let mut random = SplitMix64::new(2);
+    let mut random = Random::new(2);
     let mut waits = [const { Vec::new() }; 2];
     let writes = bench.size(200, 1000);
     bench.say(format!("{FLUSH}: {writes} writes"));

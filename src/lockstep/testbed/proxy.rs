@@ -1,40 +1,65 @@
-//! A TCP proxy: a simulated cable that is as long as wanted, and that can be cut or connected to another server. Its
-//! clients only know the proxy's address, so they move to another server by a normal reconnection.
+//! A TCP proxy: a simulated cable that can be cut or connected to another server. Its clients only know the proxy's
+//! address, so they move to another server by a normal reconnection. A [`Link`] decides what happens to the data.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-#[derive(Default)]
-struct State {
-    /// The server. `None`: the cable is cut.
-    target: Option<SocketAddr>,
-    /// Both sockets of every connection.
-    sockets: Vec<TcpStream>,
+/// Carries the data of a proxy's connections.
+pub trait Link: Send + Sync + 'static {
+    /// Connects to the server.
+    fn connect(&self, server: SocketAddr) -> std::io::Result<TcpStream> {
+        TcpStream::connect(server)
+    }
+
+    /// Starts threads that carry a new connection's data in both directions.
+    fn carry(self: Arc<Self>, client: TcpStream, server: TcpStream) -> std::io::Result<()>;
+
+    /// Called when the proxy has closed all connections, and never during [`Link::carry`].
+    fn closed(&self) {}
 }
 
-/// A simulated cable.
-pub struct Proxy {
-    listener: TcpListener,
-    state: Arc<Mutex<State>>,
-    acceptor: Option<JoinHandle<()>>,
+/// A link that passes data on unchanged, each part a fixed time after it has arrived.
+pub struct Delay {
+    delay: Duration,
+    holds_replies: Mutex<bool>,
+    released: Condvar,
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
+impl Link for Delay {
+    fn carry(self: Arc<Self>, client: TcpStream, server: TcpStream) -> std::io::Result<()> {
+        let (from, to, delay) = (client.try_clone()?, server.try_clone()?, self.delay);
+        std::thread::spawn(move || copy(from, to, delay, || ()));
+        let released = move || drop(self.released.wait_while(lock(&self.holds_replies), |holds| *holds));
+        std::thread::spawn(move || copy(server, client, delay, released));
+        Ok(())
+    }
+
+    fn closed(&self) {
+        self.hold_replies(false);
+    }
 }
 
-/// Copies data, each part `delay` after it has arrived, until either side closes. Then closes both.
-fn copy(mut from: TcpStream, mut to: TcpStream, delay: Duration) {
+impl Delay {
+    /// Holds back what the server sends, or lets it pass again. The connections stay open.
+    pub fn hold_replies(&self, hold: bool) {
+        *lock(&self.holds_replies) = hold;
+        self.released.notify_all();
+    }
+}
+
+/// Copies data until either side closes, and then closes both. Each part waits for `delay`, and then for `wait`.
+fn copy(mut from: TcpStream, mut to: TcpStream, delay: Duration, wait: impl Fn() + Send) {
     let (arrived, due) = mpsc::sync_channel::<(Instant, Vec<u8>)>(1024);
     std::thread::scope(|scope| {
         let to = &mut to;
         scope.spawn(move || {
             for (at, data) in due {
                 std::thread::sleep(at.saturating_duration_since(Instant::now()));
+                wait();
                 if to.write_all(&data).is_err() {
                     break;
                 }
@@ -52,32 +77,73 @@ fn copy(mut from: TcpStream, mut to: TcpStream, delay: Duration) {
     let _ = from.shutdown(Shutdown::Both);
 }
 
+struct State {
+    /// The server. `None`: the cable is cut.
+    target: Option<SocketAddr>,
+    /// Both sockets of every connection.
+    sockets: Vec<TcpStream>,
+}
+
+/// A simulated cable.
+pub struct Proxy<L: Link = Delay> {
+    listener: TcpListener,
+    link: Arc<L>,
+    state: Arc<Mutex<State>>,
+    acceptor: Option<JoinHandle<()>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Connects a client with the server, unless the cable is cut.
+fn connect<L: Link>(link: &Arc<L>, state: &Mutex<State>, client: TcpStream) -> std::io::Result<()> {
+    let Some(target) = lock(state).target else { return Ok(()) };
+    // Without the lock, because a server that is stopped must not delay a cut.
+    let server = link.connect(target)?;
+    let mut state = lock(state);
+    if state.target != Some(target) {
+        return Ok(());
+    }
+    for socket in [&client, &server] {
+        socket.set_nodelay(true)?;
+    }
+    state.sockets.extend([client.try_clone()?, server.try_clone()?]);
+    link.clone().carry(client, server)
+}
+
 impl Proxy {
-    /// A proxy at a free port of `address`, which passes data on after `delay`. It stays in the network namespace of
-    /// the calling thread.
+    /// A proxy that passes data on after `delay`. See [`Proxy::with`].
     pub fn new(address: IpAddr, target: SocketAddr, delay: Duration) -> std::io::Result<Proxy> {
+        Proxy::with(address, target, Delay { delay, holds_replies: Mutex::new(false), released: Condvar::new() })
+    }
+}
+
+impl<L: Link> Proxy<L> {
+    /// A proxy at a free port of `address`. It stays in the network namespace of the calling thread.
+    pub fn with(address: IpAddr, target: SocketAddr, link: L) -> std::io::Result<Self> {
         let listener = TcpListener::bind((address, 0))?;
-        let state = Arc::new(Mutex::new(State { target: Some(target), ..State::default() }));
-        let (accepting, incoming) = (state.clone(), listener.try_clone()?);
-        let acceptor = std::thread::spawn(move || {
-            for client in incoming.incoming().map_while(Result::ok) {
-                let mut state = lock(&accepting);
-                // If the server cannot be reached, the connection is closed and the client tries again.
-                let Some(Ok(server)) = state.target.map(TcpStream::connect) else { continue };
-                for (from, to) in [(&client, &server), (&server, &client)] {
-                    let _ = from.set_nodelay(true);
-                    let (Ok(from), Ok(to)) = (from.try_clone(), to.try_clone()) else { continue };
-                    std::thread::spawn(move || copy(from, to, delay));
+        let (link, state) = (Arc::new(link), Arc::new(Mutex::new(State { target: Some(target), sockets: Vec::new() })));
+        let acceptor = std::thread::spawn({
+            let (listener, link, state) = (listener.try_clone()?, link.clone(), state.clone());
+            move || {
+                for client in listener.incoming().map_while(Result::ok) {
+                    // If the server cannot be reached, the connection is closed and the client tries again.
+                    let _ = connect(&link, &state, client);
                 }
-                state.sockets.extend([client, server]);
             }
         });
-        Ok(Proxy { listener, state, acceptor: Some(acceptor) })
+        Ok(Proxy { listener, link, state, acceptor: Some(acceptor) })
     }
 
     /// The address for clients.
     pub fn address(&self) -> SocketAddr {
         self.listener.local_addr().expect("a bound socket has an address")
+    }
+
+    /// What carries the data.
+    pub fn link(&self) -> &L {
+        &self.link
     }
 
     /// Cuts the cable: closes all connections and refuses new ones.
@@ -96,10 +162,11 @@ impl Proxy {
         for socket in state.sockets.drain(..) {
             let _ = socket.shutdown(Shutdown::Both);
         }
+        self.link.closed();
     }
 }
 
-impl Drop for Proxy {
+impl<L: Link> Drop for Proxy<L> {
     fn drop(&mut self) {
         self.cut();
         // On Linux, this also ends the wait for the next connection.

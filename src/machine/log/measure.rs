@@ -1,5 +1,7 @@
 //! Measures the speed of the codec. The caller passes the clock, because `log` has none.
 
+use lockstep_kernels::random::Random;
+
 use super::codec::{CodecError, Decoder, Encoder};
 use super::entry::{Answer, Body, Entry};
 use crate::machine::digest::{Digest, PageCheck};
@@ -55,7 +57,8 @@ const NETWORK_TURN: usize = 256;
 /// Encodes and decodes at least `entries` entries of a mix. `now_ns` reads a clock, in nanoseconds. The times do not
 /// include generating the entries and comparing the results.
 pub fn measure_codec(mix: Mix, entries: u64, mut now_ns: impl FnMut() -> u64) -> Result<CodecRates, MeasureError> {
-    let mut source = Source { mix, number: 0, at: ExecutionPoint::BOOT, clock_ns: 0, offset: 0, seed: 1 };
+    let mut source =
+        Source { mix, number: 0, at: ExecutionPoint::BOOT, clock_ns: 0, offset: 0, random: Random::new(1) };
     let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new());
     let entries_per_turn = if mix == Mix::Network { NETWORK_TURN } else { TURN };
     let mut rates = CodecRates { entries: 0, bytes: 0, packets: 0, encode_ns: 0, decode_ns: 0 };
@@ -93,18 +96,10 @@ struct Source {
     at: ExecutionPoint,
     clock_ns: u64,
     offset: u64,
-    seed: u64,
+    random: Random,
 }
 
 impl Source {
-    /// A pseudo-random number (splitmix64).
-    fn next(&mut self) -> u64 {
-        self.seed = self.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.seed ^ self.seed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ z >> 31
-    }
-
     fn entry(&mut self) -> Entry {
         let number = self.number;
         self.number += 1;
@@ -114,63 +109,65 @@ impl Source {
             Mix::Network => (number % 8, false),
         };
         // Between two entries: ten milliseconds of computing, or the few safepoints of an interactive guest.
-        let far = 1 << (if computing { 14 + self.next() % 9 } else { self.next() % 14 });
-        self.at.polls += self.next() % far;
+        let far = 1 << (if computing { 14 + self.random.next_u64() % 9 } else { self.random.next_u64() % 14 });
+        self.at.polls += self.random.next_u64() % far;
         let body = match (self.mix, kind) {
             (Mix::TicksAndClocks, 0) => Body::Tick,
             (Mix::TicksAndClocks, _) => self.clock(10_000_000),
             (Mix::Interactive, 0) => self.digest(),
-            (Mix::Interactive, 1) => Body::Answer(Answer::Entropy(self.next())),
+            (Mix::Interactive, 1) => Body::Answer(Answer::Entropy(self.random.next_u64())),
             (Mix::Interactive, 2..8) => self.console(),
             (Mix::Interactive, 8..16) => Body::Tick,
             (Mix::Interactive, 16..32) => self.clock(300_000),
             (Mix::Network, kind @ 0..3) => self.packets(1 << kind),
             (Mix::Network, 3..6) => {
-                let packets = 1 + (self.next() % 4) as u32;
-                Body::Sent { packets, bytes: packets * 78, check: self.next() as u32 }
+                let packets = 1 + (self.random.next_u64() % 4) as u32;
+                Body::Sent { packets, bytes: packets * 78, check: self.random.next_u64() as u32 }
             }
             (Mix::Network, 6) => self.clock(1_000_000),
             (Mix::Network, _) => Body::Tick,
-            (Mix::Interactive, _) => Body::Output { length: 1 + (self.next() % 80) as u32, check: self.next() as u32 },
+            (Mix::Interactive, _) => {
+                Body::Output { length: 1 + (self.random.next_u64() % 80) as u32, check: self.random.next_u64() as u32 }
+            }
         };
         // Every answer and every output has its own exit.
         if !matches!(body, Body::Tick | Body::Console(_) | Body::Packets(_) | Body::Digest(_)) {
-            self.at.exits += 1 + if computing { 0 } else { self.next() % 4 };
+            self.at.exits += 1 + if computing { 0 } else { self.random.next_u64() % 4 };
         }
         Entry { at: self.at, body }
     }
 
     fn clock(&mut self, up_to_ns: u64) -> Body {
-        self.clock_ns += self.next() % up_to_ns;
+        self.clock_ns += self.random.next_u64() % up_to_ns;
         Body::Clock(self.clock_ns)
     }
 
     fn console(&mut self) -> Body {
-        let bytes = vec![b'x'; 1 + (self.next() % 16) as usize];
+        let bytes = vec![b'x'; 1 + (self.random.next_u64() % 16) as usize];
         let input = ConsoleInput { session: 0x5e55_1011, offset: self.offset, bytes };
         self.offset += input.bytes.len() as u64;
         Body::Console(input)
     }
 
     fn packets(&mut self, count: usize) -> Body {
-        let frame = [self.next() as u8; 1514];
+        let frame = [self.random.next_u64() as u8; 1514];
         let mut packets = Packets::new();
         for _ in 0..count {
-            packets.push_frame(&[0; HEADER], &frame[..60 + self.next() as usize % 1455]);
+            packets.push_frame(&[0; HEADER], &frame[..60 + self.random.next_u64() as usize % 1455]);
         }
         Body::Packets(packets)
     }
 
     fn digest(&mut self) -> Body {
         let mut registers = [0; 18];
-        registers.fill_with(|| self.next());
-        let pages = (0..40).map(|i| PageCheck { page: i * 7, check: self.next() as u16 }).collect();
+        registers.fill_with(|| self.random.next_u64());
+        let pages = (0..40).map(|i| PageCheck { page: i * 7, check: self.random.next_u64() as u16 }).collect();
         Body::Digest(Box::new(Digest {
-            memory: u128::from(self.next()) << 64 | u128::from(self.next()),
+            memory: u128::from(self.random.next_u64()) << 64 | u128::from(self.random.next_u64()),
             registers,
             system: 1,
-            fpu: self.next(),
-            devices: self.next(),
+            fpu: self.random.next_u64(),
+            devices: self.random.next_u64(),
             pages,
         }))
     }

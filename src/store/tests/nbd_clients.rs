@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_kernels::random::Random;
 use lockstep_store::nbd::handshake::Exports;
 use lockstep_store::nbd::server::serve;
 use lockstep_store::volume::File;
@@ -65,16 +66,13 @@ fn fill(path: &Path, size: u64) {
     use std::os::unix::fs::FileExt;
     let file = fs::File::create(path).unwrap();
     file.set_len(size).unwrap();
-    let mut number = 1_u64;
+    let mut random = Random::new(1);
     let mut piece = vec![0; 1 << 20];
     for at in (0..size).step_by(piece.len()) {
         match (at >> 20) % 4 {
             0 => continue,
             1 => piece.fill(0),
-            _ => piece.as_chunks_mut::<8>().0.iter_mut().for_each(|bytes| {
-                number = number.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-                *bytes = number.to_le_bytes();
-            }),
+            _ => piece.as_chunks_mut::<8>().0.iter_mut().for_each(|bytes| *bytes = random.next_u64().to_le_bytes()),
         }
         file.write_all_at(&piece[..piece.len().min((size - at) as usize)], at).unwrap();
     }

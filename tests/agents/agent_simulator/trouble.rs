@@ -6,9 +6,9 @@ use lockstep::agent::times::Times;
 use lockstep::cluster::placement::{Placement, Wish};
 use lockstep::cluster::records::Host;
 use lockstep::cluster::spec::Spec;
+use support::Random;
 
 use super::world::{Part, Proc, World};
-use crate::common::Random;
 
 impl World {
     /// A host dies with all its processes.

@@ -16,8 +16,7 @@ use lockstep::cluster::view::{HostView, Versioned, View, Vm};
 use lockstep::console::status::Role;
 use lockstep::replication::ReleaseOn;
 use lockstep::replication::phase::Phase;
-
-use crate::common::Random;
+use support::Random;
 
 mod agent;
 

@@ -2,11 +2,12 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::common::etcd::Etcd;
-use crate::kinds::quorum::{self, Quorum};
-use crate::kinds::{Place, VM, claim};
 use lockstep::arbiter::{ArbiterError, Verdict};
 use lockstep::testbed::process::Process;
+use support::etcd::Etcd;
+
+use crate::kinds::quorum::{self, Quorum};
+use crate::kinds::{Place, VM, claim};
 
 /// Only one cluster runs at a time.
 static TURN: Mutex<()> = Mutex::new(());

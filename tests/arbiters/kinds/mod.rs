@@ -17,8 +17,7 @@ use lockstep::arbiter::register::Flaw;
 use lockstep::arbiter::{Arbiter, ArbiterError, Claim, Verdict};
 use lockstep::cluster::history::{self, History};
 use lockstep::host::events::Event;
-
-use crate::common::eventually;
+use support::eventually;
 
 /// The VM name in these tests. It has characters that must be escaped in some paths.
 pub const VM: &str = "a vm, 100 %";

@@ -1,11 +1,11 @@
 //! Tests registers on several servers, for every protocol.
 
 use lockstep::arbiter::Verdict;
-use nix::sys::signal::Signal;
-
-use crate::common::eventually;
-use crate::kinds::{self, Place, Uri, VM, claim, generation, goes_on};
 use lockstep::testbed::process::Process;
+use nix::sys::signal::Signal;
+use support::eventually;
+
+use crate::kinds::{self, Place, Uri, VM, claim, generation, goes_on};
 
 /// Servers that decide by majority.
 pub trait Quorum: Place {

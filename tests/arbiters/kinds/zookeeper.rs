@@ -1,15 +1,18 @@
 //! Tests registers in a ZooKeeper ensemble, for every kind of server.
 
+use std::net::Ipv4Addr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use crate::common::valve::Valve;
-use crate::kinds::quorum::Quorum;
-use crate::kinds::{self, Place, VM, claim};
 use lockstep::arbiter::zookeeper::Session;
 use lockstep::arbiter::{ArbiterError, Verdict};
 use lockstep::testbed::ensemble::{Arbiters, Kind, Settings};
 use lockstep::testbed::process::Process;
+use lockstep::testbed::proxy::Proxy;
 use zookeeper_client as zk;
+
+use crate::kinds::quorum::Quorum;
+use crate::kinds::{self, Place, VM, claim};
 
 /// Only one ensemble of a kind runs at a time, because three Java processes are enough for two processors.
 static TURNS: [Mutex<()>; 2] = [Mutex::new(()), Mutex::new(())];
@@ -40,22 +43,24 @@ impl Ensemble {
 
     /// Three of Debian's servers. Data from the others to the first one can be held back. Then it still answers with
     /// its old data.
-    pub fn with_a_straggler() -> (Self, Vec<Valve>) {
+    pub fn with_a_straggler() -> (Self, Vec<Proxy>) {
         let turn = turn(Kind::Debian);
-        let mut valves = Vec::new();
+        let mut proxies = Vec::new();
         let detour = |port| {
-            valves.push(Valve::before(port));
-            valves.last().map(|valve| valve.port)
+            proxies.push(
+                Proxy::new(Ipv4Addr::LOCALHOST.into(), (Ipv4Addr::LOCALHOST, port).into(), Duration::ZERO).unwrap(),
+            );
+            proxies.last().map(|proxy| proxy.address().port())
         };
         let settings = Settings { sync_limit: 60, ..Settings::default() };
         let servers = Arbiters::start_with(Kind::Debian, 3, settings, detour).unwrap();
         // The first server is not the first to be elected.
         assert_ne!(servers.leader().unwrap(), 0, "the straggler leads");
-        (Self::with(servers, turn), valves)
+        (Self::with(servers, turn), proxies)
     }
 
     fn with(servers: Arbiters, turn: MutexGuard<'static, ()>) -> Self {
-        let runtime = crate::common::background();
+        let runtime = support::background();
         let client = runtime.block_on(zk::Client::connect(&servers.addresses())).unwrap();
         Ensemble { servers, root: ROOT.into(), runtime, client, _turn: turn }
     }
@@ -125,7 +130,7 @@ impl Quorum for Ensemble {
 /// A server that lags behind must not cause a wrong verdict: a winner is not told that it lost, and a loser is not told
 /// that it won.
 pub fn a_server_that_lags_behind_misleads_nobody() {
-    let (ensemble, valves) = Ensemble::with_a_straggler();
+    let (ensemble, proxies) = Ensemble::with_a_straggler();
     let arbiter = kinds::open(&format!("zk://{}{ROOT}", ensemble.servers.address(1)));
     // A host that only knows the lagging server.
     let alone = kinds::open(&format!("zk://{}{ROOT}", ensemble.servers.address(0)));
@@ -138,7 +143,7 @@ pub fn a_server_that_lags_behind_misleads_nobody() {
         let known = 2 * round + 1;
         assert_eq!(alone.read(VM).unwrap(), Some(claim(known, 1)));
         let straggler = ensemble.runtime.block_on(zk::Client::connect(&ensemble.servers.address(0))).unwrap();
-        valves.iter().for_each(|valve| valve.shut(true));
+        proxies.iter().for_each(|proxy| proxy.link().hold_replies(true));
         won(known + 1, 2);
         won(known + 2, 1);
         let (old, _) = ensemble.runtime.block_on(straggler.get_data(&ensemble.path(VM))).unwrap();
@@ -155,7 +160,7 @@ pub fn a_server_that_lags_behind_misleads_nobody() {
             assert!(kinds::is_no_answer(&error), "{error}");
         }
         assert!(kinds::is_no_answer(&alone.read(VM).expect_err("the word of a server that lags")));
-        valves.iter().for_each(|valve| valve.shut(false));
+        proxies.iter().for_each(|proxy| proxy.link().hold_replies(false));
         assert_eq!(again().unwrap(), Verdict::Won, "the winner was told that it has lost");
         assert_eq!(over().unwrap(), Verdict::Lost(newest.clone()), "won what the register does not hold any more");
         assert_eq!(next().unwrap(), Verdict::Lost(newest.clone()));

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use support::PATIENCE;
 
 use super::driver::{Driver, Request, set};
 use super::library::show_list;
-use crate::common::PATIENCE;
 
 /// Its optional capabilities.
 const CAPABILITIES: &[&str] = &[

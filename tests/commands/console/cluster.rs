@@ -1,6 +1,12 @@
 //! Two hosts in one process, with real console buffers and servers, and a scripted guest with a log. A host can be
 //! killed, which closes its sockets, or stopped, which keeps its connections open as SIGSTOP does.
 
+use std::collections::VecDeque;
+use std::os::fd::AsRawFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, mpsc};
+use std::thread::JoinHandle;
+
 use lockstep::console::buffer::ConsoleBuffer;
 use lockstep::console::server::{ControlError, ControlHandler, Pending, Requester, serve};
 use lockstep::console::status::{Role, Status};
@@ -11,29 +17,9 @@ use lockstep::replication::output_gate::{Gated, Protection};
 use lockstep::testbed::ensemble::Port;
 use lockstep_transport::{Listener, Service};
 use nix::sys::socket::{Shutdown, shutdown};
-use std::collections::VecDeque;
-use std::os::fd::AsRawFd;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
-use std::thread::JoinHandle;
+use support::Random;
 use tokio::net::TcpSocket;
 use tokio::sync::oneshot;
-
-/// xorshift64*: a seed always gives the same numbers.
-pub struct Random(u64);
-
-impl Random {
-    pub fn new(seed: u64) -> Self {
-        Random(seed | 1)
-    }
-
-    pub fn below(&mut self, n: usize) -> usize {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        (self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33) as usize % n
-    }
-}
 
 /// An entry in the scripted guest's log.
 pub enum Item {
@@ -62,7 +48,7 @@ pub struct Log {
 impl Log {
     /// Drops the end of the log when the live host dies. All acknowledged entries survive, and perhaps a few more.
     pub fn cut(&mut self, random: &mut Random) {
-        let survives = self.acknowledged + random.below(20);
+        let survives = self.acknowledged + random.index(20);
         self.items.truncate(survives);
     }
 }
@@ -136,8 +122,8 @@ impl Vcpu {
                 match guest.to_do.pop_front() {
                     Some(Act::Write(out)) => {
                         console.output(append(&log, Item::Output(out.len())), &out);
-                        if random.below(4) == 0 {
-                            acknowledge(&console, &log, random.below(12));
+                        if random.index(4) == 0 {
+                            acknowledge(&console, &log, random.index(12));
                         }
                         continue;
                     }
@@ -148,7 +134,7 @@ impl Vcpu {
                     }
                     None => {}
                 }
-                match console.take_input(1 + random.below(64)) {
+                match console.take_input(1 + random.index(64)) {
                     Some(input) => {
                         console.input_logged(&input, append(&log, Item::Input(input.clone())));
                         input.bytes.iter().for_each(|&byte| guest.feed(byte));

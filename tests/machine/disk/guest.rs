@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use lockstep::disk::faults::Dice;
 use lockstep::machine::blocks::{Completions, Operation, Outcome, Request, Requests};
+use support::Random;
 
 /// The number of sectors. It is small, so that requests overlap.
 pub const SECTORS: u64 = 96;
@@ -16,7 +16,7 @@ type Value = u64;
 /// The guest's state. It can be cloned to save it.
 #[derive(Clone)]
 pub struct Guest {
-    dice: Dice,
+    random: Random,
     next_id: u64,
     next_value: Value,
     /// All expected contents of each sector, in order.
@@ -42,7 +42,7 @@ fn sector(number: u64, value: Value) -> [u8; 512] {
 impl Guest {
     pub fn new(seed: u64) -> Self {
         Guest {
-            dice: Dice::new(seed),
+            random: Random::new(seed),
             next_id: 0,
             next_value: 1,
             history: vec![vec![0]; SECTORS as usize],
@@ -53,8 +53,8 @@ impl Guest {
         }
     }
 
-    pub fn dice(&mut self) -> &mut Dice {
-        &mut self.dice
+    pub fn random(&mut self) -> &mut Random {
+        &mut self.random
     }
 
     pub fn in_flight(&self) -> usize {
@@ -79,16 +79,16 @@ impl Guest {
 
     /// Makes some requests.
     pub fn ask(&mut self) -> Requests {
-        let count = 1 + self.dice.below(6);
+        let count = 1 + self.random.below(6);
         (0..count).map(|_| self.ask_one()).collect()
     }
 
     fn ask_one(&mut self) -> Request {
-        let sectors = 1 + self.dice.below(12);
-        let first = self.dice.below(SECTORS - sectors + 1);
+        let sectors = 1 + self.random.below(12);
+        let first = self.random.below(SECTORS - sectors + 1);
         let places =
             self.history[first as usize..][..sectors as usize].iter().map(|history| history.len() - 1).collect();
-        let operation = match self.dice.below(100) {
+        let operation = match self.random.below(100) {
             0..45 => Operation::Read { sector: first, bytes: sectors as u32 * 512 },
             45..80 => {
                 let value = self.next_value;

@@ -103,7 +103,7 @@ impl Pair {
 
     /// Makes one random step.
     pub fn step(&mut self) {
-        match self.guest().dice().below(6) {
+        match self.guest().random().below(6) {
             0 | 1 if self.guest().in_flight() < 30 => self.ask(),
             2 | 3 => {
                 if let Some(completions) = self.live.port.take() {
@@ -114,7 +114,7 @@ impl Pair {
             _ => {
                 if let Some(backup) = &self.backup {
                     let behind = (self.acked - backup.executed) as u64;
-                    let some = self.guest().dice().below(behind + 1) as usize;
+                    let some = self.guest().random().below(behind + 1) as usize;
                     self.replay(some);
                 }
             }
@@ -125,7 +125,7 @@ impl Pair {
     fn ack(&mut self) {
         if self.backup.is_some() {
             let more = (self.log.len() - self.acked) as u64;
-            self.acked += self.guest().dice().below(more + 1) as usize;
+            self.acked += self.guest().random().below(more + 1) as usize;
             self.live.port.release(self.acked as u64);
         }
     }
@@ -150,7 +150,7 @@ impl Pair {
     /// The live host dies. Entries that the backup has not received are lost.
     pub fn fail_over(&mut self) {
         let lost = (self.log.len() - self.acked) as u64;
-        let received = self.acked + self.guest().dice().below(lost + 1) as usize;
+        let received = self.acked + self.guest().random().below(lost + 1) as usize;
         self.log.truncate(received);
         self.guests.truncate(received + 1);
         let executed = self.backup.as_ref().expect("a backup").executed;

@@ -15,8 +15,7 @@ use lockstep::testbed::site::Namespace;
 use nix::libc;
 use nix::sys::socket::{AddressFamily, LinkAddr, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrLike};
 use nix::sys::socket::{bind, recv, send, socket};
-
-use crate::common::eventually;
+use support::eventually;
 
 pub const GUEST_MAC: [u8; 6] = [0x52, 0x54, 0, 0xaa, 0xbb, 0xcc];
 /// The address of the other station on the network.

@@ -12,9 +12,9 @@ use lockstep::net::port::Port;
 use lockstep::net::socket::SocketError;
 use lockstep::net::spec::Backend;
 use lockstep::replication::output_gate::{Gated, Protection};
+use support::{Random, eventually, seed};
 
 use super::outside::{Carried, OUTSIDE_MAC, batch, frame, number_of};
-use crate::common::{Random, eventually, seed};
 
 /// The listening socket and the accepted connection.
 struct Peer {

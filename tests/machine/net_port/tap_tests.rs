@@ -12,9 +12,9 @@ use lockstep::net::spec::{Backend, NetSpec, SpecError};
 use lockstep::net::tap::TapError;
 use lockstep::os::clock::boot_clock_ns;
 use lockstep::replication::output_gate::{Gated, Protection};
+use support::eventually;
 
 use super::outside::{GUEST_IP, Outside, arp, batch, number_of};
-use crate::common::eventually;
 
 /// The time of a lease that expired long ago.
 const OVER: u64 = 1;

@@ -13,18 +13,18 @@ use std::time::{Duration, Instant};
 
 use lockstep::cluster::view::Condition;
 use lockstep::console::status::Status;
+use lockstep::testbed::load::redis::Reply;
+use lockstep::testbed::site::{Machine, NAMES, SERVER};
+use support::net::capture::{Capture, Heard};
+use support::net::crowd::{Crowd, Seen};
+use support::net::open;
+use support::{PATIENCE, Random, eventually};
 
 use super::HOSTS;
 use super::cluster::{Cluster, VM};
 use super::fault::{Fault, Injection, Parts};
 use super::model::{Fate, World};
 use super::ping::Pinger;
-use crate::common::{PATIENCE, Random, eventually};
-use crate::net::capture::{Capture, Heard};
-use crate::net::crowd::{Crowd, Seen};
-use crate::net::open;
-use lockstep::testbed::load::redis::Reply;
-use lockstep::testbed::site::{Machine, NAMES, SERVER};
 
 /// For each client, the longest time between two calls, in microseconds.
 const CLIENTS_US: [u64; 4] = [1000, 1000, 5000, 20_000];

@@ -12,13 +12,13 @@ use lockstep::testbed::process::{Process, program};
 use lockstep::testbed::site::{CLIENT, Cable, GUEST, MAC, Machine, NAMES, Site, arbiter_address, channel_address};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
+use support::console::status;
+use support::linux::redis_image;
+use support::{eventually, within};
 use tempfile::TempDir;
 
 use super::fault::{Injection, Parts};
 use super::{ARBITERS, HOSTS};
-use crate::common::console::status;
-use crate::common::linux::redis_image;
-use crate::common::{eventually, within};
 
 pub const VM: &str = "vm";
 

@@ -8,14 +8,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use lockstep::testbed::site::Namespace;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, connect, recv, send, setsockopt, socket,
     sockopt,
 };
 use nix::sys::time::TimeVal;
-
-use crate::common::within;
-use lockstep::testbed::site::Namespace;
+use support::within;
 
 /// The time between two requests.
 pub const EVERY: Duration = Duration::from_millis(5);

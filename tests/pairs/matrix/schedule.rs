@@ -10,11 +10,11 @@ use std::time::Duration;
 use lockstep::testbed::site::{Cable, Machine, NAMES};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use support::Random;
 
 use super::cluster::{Cluster, machines};
 use super::fault::Injection;
 use super::{ARBITERS, HOSTS};
-use crate::common::Random;
 
 /// The longest time between two steps, ms. It is a little more than the time-out of the pair.
 const GAP_MS: u64 = 1200;

@@ -9,11 +9,11 @@ use lockstep::testbed::process::run;
 use lockstep::testbed::site::{Machine, NAMES, channel_address};
 use lockstep::testbed::store::nbd_with_keys;
 use serde_json::Value;
+use support::{PATIENCE, eventually};
 
 use super::HOSTS;
 use super::cluster::{Cluster, VM};
 use super::fault::{Injection, Parts};
-use crate::common::{PATIENCE, eventually};
 
 /// The options of `lockstep protect` for a VM whose disk and log are on the storage nodes.
 pub const STORED: &str = "--disk chain://v --log-quorum 2/3";

@@ -11,8 +11,7 @@ use std::time::Duration;
 use lockstep::testbed::load::redis::{Connection, Reply};
 use lockstep::testbed::process::run;
 use lockstep::testbed::site::{SERVER, Site};
-
-use crate::common::{Random, eventually, within};
+use support::{Random, eventually, within};
 
 /// The server. `lockstep protect` gets its words separated by spaces, so none of them can be empty.
 pub const PROGRAM: &str = "redis-server --protected-mode no --save 86400 1 --dir /data --appendonly yes \

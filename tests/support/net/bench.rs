@@ -4,7 +4,7 @@ use lockstep::testbed::process::Process;
 use lockstep::testbed::site::{GUEST, Namespace};
 
 use super::start;
-use crate::common::eventually;
+use crate::eventually;
 
 /// A load on the guest's server.
 pub struct Bench {

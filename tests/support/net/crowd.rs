@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::linear::{Call, explain};
 use super::object::{Ask, Items, Object, Told};
 use super::open;
-use crate::common::{PATIENCE, Random, eventually};
+use crate::{PATIENCE, Random, eventually};
 use lockstep::testbed::load::redis::{Connection, Reply};
 use lockstep::testbed::site::Namespace;
 

@@ -1,9 +1,8 @@
-//! Shared code of the network tests: hosts that come and go, clients that record every call, the checker of their
-//! histories, and a capture of the guest's frames.
+//! For guests on a network: clients that record every call, the checker of their histories, and a capture of the
+//! guest's frames.
 
 pub mod bench;
 pub mod capture;
-pub mod cluster;
 pub mod crowd;
 pub mod linear;
 pub mod object;

@@ -19,9 +19,9 @@ use lockstep::testbed::site::Site;
 use nix::unistd::User;
 
 use super::postgres::Session;
-use crate::common::linux::{postgres_image, postgres_program};
-use crate::common::pair::Setup;
-use crate::common::{PATIENCE, Random, eventually};
+use crate::linux::{postgres_image, postgres_program};
+use crate::pair::Setup;
+use crate::{PATIENCE, Random, eventually};
 
 /// The number of sessions that transfer money, each with its own connection.
 pub const TELLERS: usize = 8;

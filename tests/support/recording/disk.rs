@@ -13,7 +13,7 @@ use lockstep::machine::blocks::{
 use lockstep::machine::snapshot::DiskConfig;
 use lockstep::os::host_events::HostEvents;
 
-use super::load::next;
+use crate::Random;
 
 /// The disk's configuration: 4 MiB.
 pub const CONFIG: DiskConfig =
@@ -96,7 +96,7 @@ impl Drop for SlowDisk {
 }
 
 fn work(shared: &Shared, world: &HostEvents) {
-    let mut random = shared.manner.seed | 1;
+    let mut random = Random::new(shared.manner.seed);
     loop {
         let mut state = shared.state();
         while state.queue.is_empty() && !state.over {
@@ -107,16 +107,15 @@ fn work(shared: &Shared, world: &HostEvents) {
         }
         drop(state);
         // Mostly short delays, so that the guest makes progress, and sometimes long ones.
-        let longest =
-            if next(&mut random).is_multiple_of(8) { shared.manner.slow_us } else { shared.manner.slow_us / 8 };
-        thread::sleep(Duration::from_micros(next(&mut random) % (longest + 1)));
+        let longest = if random.one_in(8) { shared.manner.slow_us } else { shared.manner.slow_us / 8 };
+        thread::sleep(Duration::from_micros(random.below(longest + 1)));
         let mut state = shared.state();
-        let some = 1 + next(&mut random) as usize % state.queue.len();
+        let some = 1 + random.index(state.queue.len());
         for _ in 0..some {
             let may: Vec<usize> = (0..state.queue.len()).filter(|&at| may_go(&state.queue, at)).collect();
-            let at = may[next(&mut random) as usize % may.len()];
+            let at = may[random.index(may.len())];
             let request = state.queue.remove(at);
-            let fails = shared.manner.fails > 0 && next(&mut random).is_multiple_of(shared.manner.fails);
+            let fails = shared.manner.fails > 0 && random.one_in(shared.manner.fails);
             let outcome = if fails { Outcome::Failed } else { carry_out(&mut state.image, &request.operation) };
             state.work.requests += 1;
             state.work.overtaken += u64::from(at > 0);

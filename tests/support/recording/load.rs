@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use crate::Random;
+
 /// The load. It ends when this is dropped.
 pub struct Load {
     over: Arc<AtomicBool>,
@@ -38,23 +40,15 @@ impl Drop for Load {
 
 fn burn(seed: u64, over: &AtomicBool) {
     let mut memory = vec![0u64; 1 << 18];
-    let mut random = seed | 1;
+    let mut random = Random::new(seed);
     while !over.load(Relaxed) {
-        let until = Instant::now() + Duration::from_micros(50 + next(&mut random) % 3000);
+        let until = Instant::now() + Duration::from_micros(50 + random.below(3000));
         while Instant::now() < until {
             for _ in 0..256 {
-                let at = next(&mut random) as usize % memory.len();
-                memory[at] = memory[at].wrapping_add(random);
+                let at = random.index(memory.len());
+                memory[at] = memory[at].wrapping_add(at as u64);
             }
         }
-        thread::sleep(Duration::from_micros(next(&mut random) % 4000));
+        thread::sleep(Duration::from_micros(random.below(4000)));
     }
-}
-
-/// The next number of xorshift64.
-pub fn next(random: &mut u64) -> u64 {
-    *random ^= *random << 13;
-    *random ^= *random >> 7;
-    *random ^= *random << 17;
-    *random
 }

@@ -22,6 +22,8 @@ use lockstep::machine::snapshot::Boot;
 use lockstep::machine::{Machine, Tracking, cpuid, vcpu};
 use lockstep::os::host_events::HostEvents;
 
+use crate::Random;
+
 /// The time limit for a guest that should end by itself.
 pub const DEADLINE: Duration = Duration::from_secs(120);
 
@@ -162,13 +164,13 @@ pub fn record_with(
     let disk = disk(&world);
     let terminal = Arc::new(Terminal::default());
     let log = FileLog::new(LogWriter::create(file, boot).expect("a log file"));
-    let mut random = how.typist.unwrap_or(1) | 1;
+    let mut random = Random::new(how.typist.unwrap_or(1));
     let mut typed = 0;
-    let mut types = |random: &mut u64| {
+    let mut types = |random: &mut Random| {
         if how.typist.is_some() && typed < how.typed_bytes && terminal.waiting() < 64 {
-            let length = 1 + super::load::next(random) % 80;
+            let length = 1 + random.below(80);
             typed += length;
-            let bytes = (0..length).map(|_| super::load::next(random) as u8);
+            let bytes = (0..length).map(|_| random.next_u64() as u8);
             terminal.state().waiting.extend(bytes);
             world.input_waits();
         }
@@ -195,7 +197,7 @@ pub fn record_with(
     let began = Instant::now();
     loop {
         let pause = match how.typist {
-            Some(_) => Duration::from_micros(super::load::next(&mut random) % 4000),
+            Some(_) => Duration::from_micros(random.below(4000)),
             None => how.deadline.saturating_sub(began.elapsed()),
         };
         match done.recv_timeout(pause) {

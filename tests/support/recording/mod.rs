@@ -1,6 +1,4 @@
-//! Shared code of several tests: recording and replay of machines in this process, `lockstep` as a child process, and
-//! load on the host.
-#![allow(dead_code, reason = "every test uses its own part of it")]
+//! Recording and replay of machines in this process, `lockstep` as a child process, and load on the host.
 
 pub mod disk;
 pub mod image;

@@ -17,13 +17,13 @@ use lockstep::machine::pages::Pages;
 use lockstep::machine::snapshot::MachineState;
 use lockstep::machine::{Blank, Machine, Tracking};
 
-use super::load::next;
 use super::machine::Terminal;
+use crate::Random;
 
 /// A replayer that sometimes asks for the machine's state.
 struct Moving<S> {
     replay: Replayer<S>,
-    random: u64,
+    random: Random,
     /// The machine moves at one of this many possible execution points.
     one_in: u64,
     captured: Option<MachineState>,
@@ -91,7 +91,7 @@ impl<S: Source> Inputs for Moving<S> {
     }
 
     fn event(&mut self, at: ExecutionPoint, ready: Readiness) -> Result<Option<Event>, Halt> {
-        if self.restored.is_some() || next(&mut self.random).is_multiple_of(self.one_in) {
+        if self.restored.is_some() || self.random.one_in(self.one_in) {
             return Ok(Some(Event::Capture));
         }
         self.replay.event(at, ready)
@@ -202,7 +202,7 @@ pub fn replay_moving_with(
     let terminal = Arc::new(Terminal::default());
     let backends = Backends { disk, ..Backends::console(terminal.clone()) };
     let replay = Replayer::new(FileSource::new(reader, Arc::new(Watch::default())), backends);
-    let mut door = Moving { replay, random: seed | 1, one_in, captured: None, restored: None };
+    let mut door = Moving { replay, random: Random::new(seed), one_in, captured: None, restored: None };
     let mut moves = Moves::default();
     loop {
         let end = machine.run(&mut door);

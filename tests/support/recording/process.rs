@@ -5,9 +5,6 @@ use std::process::{Command, Output};
 
 use lockstep::testbed::process::{self, Process};
 
-/// The program under test.
-pub const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
-
 /// Starts `lockstep` with these arguments.
 #[track_caller]
 pub fn start(arguments: &[&str]) -> Process {

@@ -3,7 +3,7 @@
 use super::{Trouble, number, wait};
 use alloc::vec;
 use lockstep_disk::{Disk, Operation, SECTOR, SLOTS};
-use lockstep_kernels::random::SplitMix64;
+use lockstep_kernels::random::Random;
 use lockstep_runtime::{Args, println, safepoint, time};
 
 const USAGE: &str =
@@ -29,7 +29,7 @@ pub(super) fn run(disk: &mut Disk, args: &Args) -> Result<(), Trouble> {
         return Err(Trouble::Usage("the disk or its span= is too small"));
     }
     let sequential = get("sequential", 0)? != 0;
-    let mut random = SplitMix64::new(get("seed", 1)?);
+    let mut random = Random::new(get("seed", 1)?);
 
     // Reading the clock costs an exit, so this is done only occasionally.
     let begin_ns = time::clock_ns();

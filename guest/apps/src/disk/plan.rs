@@ -4,7 +4,7 @@
 use super::{Trouble, number};
 use alloc::vec::Vec;
 use lockstep_disk::{SECTOR, Shape};
-use lockstep_kernels::random::{SplitMix64, mix};
+use lockstep_kernels::random::{Random, mix};
 use lockstep_runtime::Args;
 
 /// Sectors at the start of the disk that are reserved for two copies of the header.
@@ -112,7 +112,7 @@ impl Plan {
 
     /// The operation with this number.
     pub(super) fn operation(&self, number: u32) -> Operation {
-        let mut random = SplitMix64::new(mix(self.settings.seed ^ u64::from(number) << 32));
+        let mut random = Random::new(mix(self.settings.seed ^ u64::from(number) << 32));
         let mut below = |bound: u64| random.next_u64() % bound;
         let kind = match below(100) {
             0..42 => Kind::Read,

@@ -3,7 +3,7 @@
 use crate::crash::crash;
 use alloc::vec;
 use lockstep_kernels::primes::primes;
-use lockstep_kernels::random::SplitMix64;
+use lockstep_kernels::random::Random;
 use lockstep_kernels::sha256::Sha256;
 use lockstep_runtime::{console, entropy, host_name, memory, print, println, safepoint, time, wait};
 
@@ -111,12 +111,12 @@ fn test_memory(mib: u64) {
         return;
     };
     let mut words = vec![0_u64; bytes / 8];
-    let mut random = SplitMix64::new(mib);
+    let mut random = Random::new(mib);
     for part in words.chunks_mut(512) {
         part.fill_with(|| random.next_u64());
         safepoint();
     }
-    let mut random = SplitMix64::new(mib);
+    let mut random = Random::new(mib);
     let wrong = words.chunks(512).map(|part| {
         safepoint();
         part.iter().filter(|&&word| word != random.next_u64()).count()

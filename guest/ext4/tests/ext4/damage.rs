@@ -1,8 +1,11 @@
 //! Tests that damaged file systems cause named errors, but no panics or endless loops.
 
-use crate::support::{Disk, File, Random, make, mount};
-use lockstep_ext4::{Device, Error, FileSystem, FileType, New, Node, ROOT, RenameMode};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use lockstep_ext4::{Device, Error, FileSystem, FileType, New, Node, ROOT, RenameMode};
+use lockstep_kernels::random::Random;
+
+use crate::support::{Disk, File, make, mount};
 
 /// Accesses everything in the file system. Continues with the next part after an error.
 fn use_everything<D: Device>(fs: &mut FileSystem<D>) {

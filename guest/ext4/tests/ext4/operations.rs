@@ -1,8 +1,10 @@
 //! Tests that all operations agree with the model, on the layouts that `mke2fs -t ext4` creates, and that `e2fsck`
 //! finds no errors afterwards.
 
+use lockstep_kernels::random::Random;
+
 use crate::support::model::{Driver, Model};
-use crate::support::{Disk, Random, assert_clean, make, mount};
+use crate::support::{Disk, assert_clean, make, mount};
 
 const LAYOUTS: [(usize, &[&str]); 7] = [
     (16 << 10, &["-b", "4096"]),

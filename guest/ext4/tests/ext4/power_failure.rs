@@ -2,10 +2,13 @@
 //! flushed. The names must have the state of one moment since the last commit, and all committed contents must be
 //! present. This is tested with the recovery of this crate and of `e2fsck`.
 
-use crate::support::model::{Driver, Kind, Model};
-use crate::support::{Disk, File, Random, assert_clean, make, mount};
-use lockstep_ext4::{Error, FileSystem, New, Node, ROOT};
 use std::collections::BTreeSet;
+
+use lockstep_ext4::{Error, FileSystem, New, Node, ROOT};
+use lockstep_kernels::random::Random;
+
+use crate::support::model::{Driver, Kind, Model};
+use crate::support::{Disk, File, assert_clean, make, mount};
 
 /// The allowed states after the failure.
 struct Expected {

@@ -5,9 +5,8 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use lockstep_ensemble::raft::machine::SnapshotStore;
+use lockstep_kernels::random::Random;
 use redb::{Database, StorageBackend};
-
-use super::random::Random;
 
 const SECTOR: usize = 512;
 

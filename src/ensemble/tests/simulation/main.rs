@@ -7,17 +7,8 @@
 //! The members are the real ones, on a simulated network (`turmoil`) and on disks that lose unflushed data. Each seed
 //! gives one run. `LOCKSTEP_SEED=n` repeats the run of seed n, and `LOCKSTEP_SEEDS=n` runs n seeds.
 
-#[path = "common/client.rs"]
-mod client;
-#[path = "simulation/disk.rs"]
 mod disk;
-#[path = "common/history.rs"]
-mod history;
-#[path = "simulation/member.rs"]
 mod member;
-#[path = "common/random.rs"]
-mod random;
-#[path = "simulation/sessions.rs"]
 mod sessions;
 
 use std::collections::BTreeMap;
@@ -26,12 +17,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lockstep_ensemble::core::Core;
+use lockstep_kernels::random::Random;
+use workload::client::Client;
+use workload::history::History;
 
-use client::Client;
 use disk::Disk;
-use history::History;
 use member::{MEMBERS, Running, Simulated, member, name};
-use random::Random;
 
 const CLIENTS: usize = 3;
 /// Simulated time at which the faults end, and how long the run continues after them.

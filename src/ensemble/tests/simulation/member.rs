@@ -10,10 +10,10 @@ use lockstep_ensemble::net::Net;
 use lockstep_ensemble::raft::group::Beginning;
 use lockstep_ensemble::server::{Member, Plan, Storage};
 use lockstep_ensemble::settings::{Environment, Settings};
+use lockstep_kernels::random::Random;
 use lockstep_transport::Service;
 
 use super::disk::Disk;
-use super::random::Random;
 
 /// turmoil's network.
 #[derive(Clone, Copy)]
@@ -57,7 +57,7 @@ pub async fn member(id: u32, disk: Disk, random: Arc<Mutex<Random>>, running: Ru
     let peers: BTreeMap<u32, String> = (1..=MEMBERS).map(|id| (id, format!("{}:7710", name(id)))).collect();
     let fill = {
         let random = random.clone();
-        move |bytes: &mut [u8]| bytes.iter_mut().for_each(|byte| *byte = random.lock().unwrap().next() as u8)
+        move |bytes: &mut [u8]| bytes.iter_mut().for_each(|byte| *byte = random.lock().unwrap().next_u64() as u8)
     };
     let wall_ms = || turmoil::sim_elapsed().unwrap_or_default().as_millis() as i64;
     // Take snapshots often, so that members that were down receive them.

@@ -7,13 +7,13 @@ use std::time::Duration;
 use lockstep_ensemble::net::Net;
 use lockstep_ensemble::wire::jute::{Reader, Write};
 use lockstep_ensemble::wire::request::op;
+use lockstep_kernels::random::Random;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 use turmoil::net::TcpStream;
 
 use super::disk::Disk;
 use super::member::{MEMBERS, Running, Simulated, member, name};
-use super::random::Random;
 
 const TIMEOUT_MS: i32 = 3000;
 

@@ -9,10 +9,10 @@ use lockstep_ensemble::tree::acl;
 use lockstep_ensemble::wire::jute::{Reader, Write};
 use lockstep_ensemble::wire::request::op;
 use lockstep_ensemble::wire::stat::write_acl;
+use lockstep_kernels::random::Random;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::history::{Asked, History, Told};
-use super::random::Random;
 
 /// Nodes that all clients use.
 pub const NODES: usize = 3;
@@ -96,7 +96,7 @@ impl<N: Net> Client<N> {
     }
 
     async fn connect(&mut self) -> Result<(), Lost> {
-        let member = self.random.pick(&self.members);
+        let member = self.random.pick(&self.members).clone();
         self.buffer.clear();
         self.watched = [None; NODES];
         let mut stream = self.net.connect(&member).await?;

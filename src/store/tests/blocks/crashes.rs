@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use lockstep_kernels::random::Random;
 use lockstep_store::blocks::error::StoreError;
 use lockstep_store::blocks::store::Store;
 use lockstep_store::chain::clients::Clients;
 use lockstep_store::chain::snapshots::Snapshot;
 use lockstep_store::chain::storage::{self, BLOCK_BYTES, Change, Command, Record, Storage, Uncommitted, Version, View};
 
-use crate::disk::{Dice, Disk};
+use crate::disk::Disk;
 use crate::model::{self, Seen, Volume, see};
 use crate::options;
 
@@ -22,7 +23,7 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 type Volumes = BTreeMap<&'static str, Volume>;
 
 struct Run {
-    dice: Dice,
+    random: Random,
     disk: Disk,
     store: Arc<Store>,
     /// The states since the last flush. A crash may leave any of them.
@@ -47,7 +48,7 @@ impl Run {
         let disk = Disk::new(space);
         let store = disk.open(&options()).unwrap();
         let history = vec![Volumes::new()];
-        Run { dice: Dice(seed), disk, store, history, written: 0, crashes: 0, full: 0 }
+        Run { random: Random::new(seed), disk, store, history, written: 0, crashes: 0, full: 0 }
     }
 
     fn now(&self) -> &Volumes {
@@ -56,22 +57,22 @@ impl Run {
 
     /// The size of a volume, in blocks.
     fn next_size(&mut self) -> u64 {
-        let most = if self.dice.one_in(3) { 250 } else { 30 };
-        1 + self.dice.below(most)
+        let most = if self.random.one_in(3) { 250 } else { 30 };
+        1 + self.random.below(most)
     }
 
     fn next_record(&mut self, volume: &Volume) -> Record {
         let size = volume.size() as u64 * 8;
-        let from = self.dice.below(size);
-        let most = if self.dice.one_in(4) { size - from } else { (size - from).min(24) };
-        let length = (1 + self.dice.below(most)) * 512;
+        let from = self.random.below(size);
+        let most = if self.random.one_in(4) { size - from } else { (size - from).min(24) };
+        let length = (1 + self.random.below(most)) * 512;
         // Half of the requests have whole blocks.
-        let (at, length) = match self.dice.one_in(2) {
+        let (at, length) = match self.random.one_in(2) {
             true => (from / 8 * BLOCK_BYTES, length.next_multiple_of(BLOCK_BYTES).min((size - from / 8 * 8) * 512)),
             false => (from * 512, length),
         };
-        let name = format!("s{}", self.dice.below(4));
-        let change = match self.dice.below(10) {
+        let name = format!("s{}", self.random.below(4));
+        let change = match self.random.below(10) {
             0 => Change::Claim,
             8 => Change::Snapshot { name, blocks: volume.size() as u64 },
             9 => Change::DeleteSnapshot { name },
@@ -85,25 +86,25 @@ impl Run {
             }
         };
         let last = volume.last();
-        let version = Version { epoch: last.epoch.max(volume.since), number: last.number + 1 + self.dice.below(2) };
-        let client = self.dice.below(5);
-        Record { version, client, request: u64::from(self.written), generation: self.dice.below(4), change }
+        let version = Version { epoch: last.epoch.max(volume.since), number: last.number + 1 + self.random.below(2) };
+        let client = self.random.below(5);
+        Record { version, client, request: u64::from(self.written), generation: self.random.below(4), change }
     }
 
     /// Makes blocks as another node would send them.
     fn copied_blocks(&mut self, volume: &mut Volume) -> Vec<storage::Block> {
-        let first = self.dice.below(volume.size() as u64) as usize;
-        let count = 1 + self.dice.below(10) as usize;
+        let first = self.random.below(volume.size() as u64) as usize;
+        let count = 1 + self.random.below(10) as usize;
         let mut blocks = Vec::new();
         for (number, newest) in volume.newest().into_iter().enumerate().skip(first).take(count) {
-            let (version, block) = match self.dice.below(3) {
+            let (version, block) = match self.random.below(3) {
                 // The same version means the same content.
                 0 => newest,
                 1 => (Version::ZERO, model::Block::default()),
                 _ => {
                     self.written += 1;
                     // No record has this epoch.
-                    let epoch = 2 * self.dice.below(volume.since + 2) + 1_000_001;
+                    let epoch = 2 * self.random.below(volume.since + 2) + 1_000_001;
                     (Version { epoch, number: u64::from(self.written) }, [self.written; 8])
                 }
             };
@@ -117,7 +118,7 @@ impl Run {
     /// One random operation. Returns the state after it, and whether it is stable.
     fn operate(&mut self) -> (Volumes, Result<bool, StoreError>) {
         let mut next = self.now().clone();
-        let name = NAMES[self.dice.below(NAMES.len() as u64) as usize];
+        let name = NAMES[self.random.below(NAMES.len() as u64) as usize];
         let Some(volume) = next.get_mut(name) else {
             let size = self.next_size();
             next.insert(name, Volume::new(size as usize));
@@ -127,7 +128,7 @@ impl Run {
             Ok(stored) => stored,
             Err(error) => return (next, Err(error)),
         };
-        let result = match self.dice.below(100) {
+        let result = match self.random.below(100) {
             0..50 => {
                 let record = self.next_record(volume);
                 volume.append(record.clone());
@@ -135,14 +136,14 @@ impl Run {
             }
             50..65 => {
                 let versions = volume.uncommitted();
-                let upto = versions.get(self.dice.below(versions.len() as u64 + 1) as usize);
+                let upto = versions.get(self.random.below(versions.len() as u64 + 1) as usize);
                 let upto = upto.copied().unwrap_or(volume.last());
                 volume.commit(upto);
                 stored.give(Command::Commit(upto)).map(|()| false)
             }
             65..80 => stored.give(Command::Sync { upto: volume.last() }).map(|()| true),
             80..83 => {
-                let uncommitted = if self.dice.one_in(2) { Uncommitted::Commit } else { Uncommitted::Forget };
+                let uncommitted = if self.random.one_in(2) { Uncommitted::Commit } else { Uncommitted::Forget };
                 match uncommitted {
                     Uncommitted::Commit => volume.commit(volume.last()),
                     Uncommitted::Forget => volume.forget(),
@@ -151,7 +152,7 @@ impl Run {
                 stored.give(Command::Enter { since: volume.since, uncommitted }).map(|()| true)
             }
             83..85 => {
-                let last = Version { epoch: volume.since, number: self.dice.below(100) };
+                let last = Version { epoch: volume.since, number: self.random.below(100) };
                 let clients = Clients::default();
                 volume.begin(last, clients.clone());
                 let began =
@@ -164,7 +165,7 @@ impl Run {
             }
             90..93 => {
                 // As after the copy of a snapshot.
-                let name = format!("s{}", self.dice.below(4));
+                let name = format!("s{}", self.random.below(4));
                 volume.keep(name.clone(), volume.size());
                 self.written += 1;
                 let version = Version { epoch: 1_000_000_000, number: u64::from(self.written) };
@@ -201,10 +202,10 @@ impl Run {
     fn restart(&mut self) {
         self.crashes += 1;
         loop {
-            self.disk.restart(&mut self.dice);
+            self.disk.restart(&mut self.random);
             // The power may fail again while the store starts.
-            if self.dice.one_in(3) {
-                self.disk.fail_after(1 + self.dice.below(30));
+            if self.random.one_in(3) {
+                self.disk.fail_after(1 + self.random.below(30));
             }
             match self.disk.open(&options()) {
                 Ok(store) => {
@@ -273,8 +274,8 @@ fn a_crash_at_any_change_leaves_a_prefix_with_everything_that_was_flushed() {
         // In every fourth run the disk is too small for what is written.
         let mut run = Run::new(seed, if seed % 4 == 3 { 7 << 20 } else { 1 << 40 });
         for _ in 0..30 {
-            let most = if run.dice.one_in(2) { 20 } else { 100 };
-            let changes = 1 + run.dice.below(most);
+            let most = if run.random.one_in(2) { 20 } else { 100 };
+            let changes = 1 + run.random.below(most);
             run.disk.fail_after(changes);
             run.go_on(30);
             run.disk.fail_after(u64::MAX);

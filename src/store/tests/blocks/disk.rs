@@ -4,36 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use lockstep_kernels::random::Random;
 use lockstep_store::blocks::error::StoreError;
 use lockstep_store::blocks::medium::Medium;
 use lockstep_store::blocks::store::{Options, Store};
 use redb::StorageBackend;
 
 const SECTOR: usize = 512;
-
-/// SplitMix64.
-#[derive(Clone, Debug)]
-pub struct Dice(pub u64);
-
-impl Dice {
-    fn roll(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// A number below `bound`.
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.roll() % bound
-    }
-
-    /// Whether an event with this probability, 1/`n`, happens.
-    pub fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-}
 
 #[derive(Debug, Default)]
 struct Content {
@@ -102,20 +79,20 @@ impl Disk {
     }
 
     /// The power returns. What was not flushed is randomly kept or lost.
-    pub fn restart(&self, dice: &mut Dice) {
+    pub fn restart(&self, random: &mut Random) {
         let mut platter = self.0.lock().unwrap();
         platter.owner += 1;
         platter.changes_left = u64::MAX;
         // Some crashes lose everything that was not flushed, some nothing.
-        let kept_in_8 = [0, 1, 4, 7, 8][dice.below(5) as usize];
+        let kept_in_8 = [0, 1, 4, 7, 8][random.below(5) as usize];
         for file in &mut platter.files {
             for (sector, old) in std::mem::take(&mut file.before) {
                 let (from, to) = (sector * SECTOR, (sector * SECTOR + old.len()).min(file.now.len()));
-                if from < to && dice.below(8) >= kept_in_8 {
+                if from < to && random.below(8) >= kept_in_8 {
                     file.now[from..to].copy_from_slice(&old[..to - from]);
                 }
             }
-            if file.now.len() > file.flushed_length && dice.below(8) >= kept_in_8 {
+            if file.now.len() > file.flushed_length && random.below(8) >= kept_in_8 {
                 file.now.truncate(file.flushed_length);
             }
             file.flushed_length = file.now.len();

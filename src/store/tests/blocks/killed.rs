@@ -8,13 +8,13 @@ use std::process::{Command as Process, Stdio};
 use std::sync::mpsc;
 use std::thread;
 
+use lockstep_kernels::random::Random;
 use lockstep_store::blocks::access::StoredVolume;
 use lockstep_store::blocks::store::{Options, Store};
 use lockstep_store::chain::storage::{
     BLOCK_BYTES, Change, Command, Event, Record, Storage, Uncommitted, Version, View,
 };
 
-use crate::disk::Dice;
 use crate::{give, options};
 
 const DIRECTORY: &str = "LOCKSTEP_KILLED_DIRECTORY";
@@ -25,9 +25,9 @@ fn blocks(number: u64) -> Range<u64> {
     if [40, 90].contains(&(number % 100)) {
         return 0..0;
     }
-    let mut dice = Dice(number);
-    let first = dice.below(BLOCKS - 8);
-    first..first + 1 + dice.below(8)
+    let mut random = Random::new(number);
+    let first = random.below(BLOCKS - 8);
+    first..first + 1 + random.below(8)
 }
 
 /// The content that a record gives its blocks. Every fifth one clears them.
@@ -95,7 +95,7 @@ fn a_killed_process_loses_nothing_that_was_flushed() {
         store.create_volume(name, BLOCKS * BLOCK_BYTES, 0).unwrap();
     }
     drop(store);
-    let mut dice = Dice(1);
+    let mut random = Random::new(1);
     let mut flushed = [0, 0];
     for round in 0..20 {
         let mut writer = Process::new(std::env::current_exe().unwrap())
@@ -111,7 +111,7 @@ fn a_killed_process_loses_nothing_that_was_flushed() {
                 flushed[usize::from(name == "b")] = number.parse().unwrap();
             }
         };
-        lines.by_ref().take(1 + dice.below(200) as usize).for_each(&mut note);
+        lines.by_ref().take(1 + random.below(200) as usize).for_each(&mut note);
         writer.kill().unwrap();
         assert_eq!(writer.wait().unwrap().signal(), Some(9), "the process ended by itself");
         // The last line may be cut.

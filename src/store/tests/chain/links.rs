@@ -4,9 +4,9 @@
 
 use std::ops::Range;
 
+use lockstep_kernels::random::Random;
 use lockstep_store::chain::config::{Config, NodeId};
 
-use crate::network::Rng;
 use crate::schedules::from_environment;
 use crate::world::World;
 
@@ -59,9 +59,9 @@ fn mend(mut world: World, seconds: u64, case: &str) {
 fn a_chain_keeps_the_largest_set_of_nodes_that_reach_each_other() {
     for seed in seeds(126) {
         // The first seeds are all ways to cut the six directions between three nodes.
-        let (nodes, mut rng) = (if seed < 63 { 3 } else { 4 + seed % 2 }, Rng(seed));
+        let (nodes, mut random) = (if seed < 63 { 3 } else { 4 + seed % 2 }, Random::new(seed));
         let links = (1..=nodes).flat_map(|from| (1..=nodes).map(move |to| (from, to))).filter(|(from, to)| from != to);
-        let is_cut = |(index, _): &(usize, _)| if seed < 63 { (seed + 1) >> index & 1 == 1 } else { rng.one_in(5) };
+        let is_cut = |(index, _): &(usize, _)| if seed < 63 { (seed + 1) >> index & 1 == 1 } else { random.one_in(5) };
         let cuts: Cuts = links.enumerate().filter(is_cut).map(|(_, link)| link).collect();
         let case = format!("seed {seed}, cuts {cuts:?}");
         let mut world = whole(seed, nodes, &[]);

@@ -2,30 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lockstep_kernels::random::Random;
 use lockstep_store::chain::config::{Config, NodeId};
 use lockstep_store::chain::message::{Envelope, Reply, Request};
 use lockstep_store::chain::node::Status;
-
-/// SplitMix64: a seed always gives the same run.
-pub struct Rng(pub u64);
-
-impl Rng {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let value = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        value ^ (value >> 31)
-    }
-
-    /// A number in `low..high`.
-    pub fn range(&mut self, low: u64, high: u64) -> u64 {
-        low + self.next() % (high - low)
-    }
-
-    pub fn one_in(&mut self, n: u64) -> bool {
-        self.next().is_multiple_of(n)
-    }
-}
 
 /// What a connection carries.
 #[derive(Clone, Debug)]
@@ -64,12 +44,12 @@ impl Network {
     }
 
     /// When a message that is sent now arrives, and the number of its connection. `None`: the cable is cut.
-    pub fn send(&mut self, now: u64, from: NodeId, to: NodeId, rng: &mut Rng) -> Option<(u64, u64)> {
+    pub fn send(&mut self, now: u64, from: NodeId, to: NodeId, random: &mut Random) -> Option<(u64, u64)> {
         if !self.works(from, to) {
             return None;
         }
         let connection = self.connections.entry((from, to)).or_default();
-        connection.free_at = (connection.free_at + 1).max(now + rng.range(50_000, self.delay_ns));
+        connection.free_at = (connection.free_at + 1).max(now + random.range(50_000, self.delay_ns));
         Some((connection.free_at, connection.number))
     }
 

@@ -5,13 +5,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
+use lockstep_kernels::random::Random;
 use lockstep_store::blocks::access::StoredVolume;
 use lockstep_store::blocks::error::StoreError;
 use lockstep_store::blocks::store::{Options, Store};
 use lockstep_store::chain::snapshots::Snapshots;
 use lockstep_store::chain::storage::{BLOCK_BYTES, Block, Command, Contents, Event, Storage, Version, View};
 
-use crate::medium::{self, Dice};
+use crate::medium;
 use crate::simple::cells_of;
 pub use crate::simple::{CELL_BYTES, Cells, bytes_of};
 
@@ -81,13 +82,13 @@ impl Disk {
     }
 
     pub fn lose_power(&mut self, _kept: usize) {
-        let mut dice = Dice(self.given);
+        let mut random = Random::new(self.given);
         // The power may fail in the middle of a flush.
-        if dice.one_in(2) {
-            self.medium.fail_after(1 + dice.below(5));
+        if random.one_in(2) {
+            self.medium.fail_after(1 + random.below(5));
             let _ = self.process.get_mut().store.flush();
         }
-        self.medium.restart(&mut dice);
+        self.medium.restart(&mut random);
     }
 
     /// Starts a new process.

@@ -1,7 +1,14 @@
 //! Tests a log on real processes of storage nodes. They are killed alone, in pairs and all at once, while one host
 //! after the other writes. Nothing that was durable is missing afterwards.
 
-use super::simulated::Rng;
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use lockstep_kernels::random::Random;
 use lockstep_store::machine_log::client::{ConfigurationRegister, LogAccess, MachineLog, Progress, RegisterError};
 use lockstep_store::machine_log::configuration::{Configuration, Member, Replicas};
 use lockstep_store::machine_log::server::Logs;
@@ -10,12 +17,6 @@ use lockstep_store::machine_log::{Addresses, NodeId};
 use lockstep_store::wire::{Caller, Hello, read};
 use lockstep_transport::accept::Acceptor;
 use lockstep_transport::{Listener, Service};
-use std::fs;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
 use tokio::io::BufReader;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -135,9 +136,9 @@ impl Host {
     }
 
     /// Appends as many batches of up to `entries` entries.
-    fn append(&mut self, rng: &mut Rng, batches: u64, entries: u64) {
+    fn append(&mut self, random: &mut Random, batches: u64, entries: u64) {
         for _ in 0..batches {
-            let entries: Vec<u64> = (0..rng.range(entries / 2, entries)).map(|_| rng.next()).collect();
+            let entries: Vec<u64> = (0..random.range(entries / 2, entries)).map(|_| random.next_u64()).collect();
             let bytes: Vec<u8> = entries.iter().flat_map(|entry| entry.to_le_bytes()).collect();
             self.log.append(entries.len() as u32, bytes.into());
             self.content.extend(entries);
@@ -186,7 +187,7 @@ fn a_flipped_bit_is_repaired_from_another_node() {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let mut host = Host::take_over(&log_on(&nodes).await, 1).await;
         // A single batch: most of the file is its content.
-        host.append(&mut Rng::new(1), 1, 2000);
+        host.append(&mut Random::new(1), 1, 2000);
         while read().len() < 8000 {
             sleep(Duration::from_millis(10)).await;
         }
@@ -203,7 +204,7 @@ fn a_flipped_bit_is_repaired_from_another_node() {
 fn nothing_durable_is_missing_whichever_processes_are_killed() {
     let mut nodes = Nodes::start();
     let rounds = std::env::var("LOCKSTEP_ROUNDS").map_or(3, |rounds| rounds.parse().unwrap());
-    let mut rng = Rng::new(rounds);
+    let mut random = Random::new(rounds);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let access = log_on(&nodes).await;
         let mut earlier: Option<Host> = None;
@@ -211,25 +212,25 @@ fn nothing_durable_is_missing_whichever_processes_are_killed() {
             let mut host = Host::take_over(&access, generation).await;
             if let Some(mut earlier) = earlier.take() {
                 // It was at work until now, and learns it from the nodes.
-                earlier.append(&mut rng, 1, 20);
+                earlier.append(&mut random, 1, 20);
                 earlier.progress.wait_for(|progress| progress.fenced.is_some()).await.unwrap();
                 let durable = earlier.durable();
                 assert_eq!(host.content.get(..durable.len()), Some(durable), "generation {generation}");
             }
             // A recovery that copies for long leaves the rest to the writer. Until then the log needs all that have it.
             host.progress.wait_for(|progress| progress.durable.is_some()).await.unwrap();
-            let one = rng.range(0, 3) as usize;
+            let one = random.range(0, 3) as usize;
             let other = (one + 1) % 3;
-            host.append(&mut rng, 200, 20);
+            host.append(&mut random, 200, 20);
             nodes.kill(one);
-            host.append(&mut rng, 200, 20);
+            host.append(&mut random, 200, 20);
             host.all_is_durable().await;
             nodes.kill(other);
-            host.append(&mut rng, 20, 20);
+            host.append(&mut random, 20, 20);
             nodes.restart(other);
             host.all_is_durable().await;
             nodes.restart(one);
-            host.append(&mut rng, 200, 20);
+            host.append(&mut random, 200, 20);
             (0..3).for_each(|node| nodes.kill(node));
             (0..3).for_each(|node| nodes.restart(node));
             println!("generation {generation}: {} entries, {} durable", host.content.len(), host.durable().len());

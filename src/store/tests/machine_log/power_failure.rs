@@ -3,15 +3,16 @@
 //!
 //! A disk may have written any part of what was not flushed, and in any order. A removed file may be there again.
 
-use super::simulated::Rng;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use lockstep_kernels::random::{Random, mix};
 use lockstep_store::machine_log::files::LogFiles;
 use lockstep_store::machine_log::history::Generations;
 use lockstep_store::machine_log::message::Extent;
 use lockstep_store::machine_log::node::{NodeState, Record};
 use lockstep_store::machine_log::{Batch, Token};
-use std::collections::BTreeMap;
-use std::fs;
-use std::path::{Path, PathBuf};
 
 const SEGMENT: u64 = 2000;
 
@@ -56,9 +57,9 @@ impl Node {
         (path, bytes.len() as u64)
     }
 
-    fn append(&mut self, rng: &mut Rng) {
-        let (first, count) = (self.state.log.end, rng.range(1, 5) as u32);
-        let bytes: Vec<u8> = (0..rng.range(0, 300)).map(|_| rng.next() as u8).collect();
+    fn append(&mut self, random: &mut Random) {
+        let (first, count) = (self.state.log.end, random.range(1, 5) as u32);
+        let bytes: Vec<u8> = (0..random.range(0, 300)).map(|_| random.next_u64() as u8).collect();
         let batch = Batch { first, count, bytes: bytes.into() };
         let before = self.last_segment().0;
         self.files.write(&Record::Entries(batch.clone())).unwrap();
@@ -89,24 +90,24 @@ impl Node {
         (self.stable, self.stable_bytes) = (end, self.last_segment().1);
     }
 
-    fn fail(&mut self, rng: &mut Rng) {
+    fn fail(&mut self, random: &mut Random) {
         let (path, length) = self.last_segment();
         let mut bytes = fs::read(&path).unwrap();
-        bytes.truncate(rng.range(self.stable_bytes, length + 1) as usize);
+        bytes.truncate(random.range(self.stable_bytes, length + 1) as usize);
         let unstable = &mut bytes[self.stable_bytes as usize..];
-        if !unstable.is_empty() && rng.one_in(2) {
+        if !unstable.is_empty() && random.one_in(2) {
             // This part was never written.
-            let from = rng.range(0, unstable.len() as u64) as usize;
-            let to = rng.range(from as u64, unstable.len() as u64) as usize + 1;
+            let from = random.range(0, unstable.len() as u64) as usize;
+            let to = random.range(from as u64, unstable.len() as u64) as usize + 1;
             unstable[from..to].fill(0);
         }
         fs::write(&path, bytes).unwrap();
         for (path, bytes) in std::mem::take(&mut self.removed) {
-            if rng.one_in(2) {
+            if random.one_in(2) {
                 fs::write(path, bytes).unwrap();
             }
         }
-        if rng.one_in(3) {
+        if random.one_in(3) {
             fs::write(self.directory.join("9999999999999999.new"), b"half a segm").unwrap();
         }
         self.files = LogFiles::open(&self.directory, SEGMENT).unwrap();
@@ -132,25 +133,25 @@ fn nothing_stable_is_lost_and_nothing_removed_returns() {
     let base = if memory.exists() { memory.to_owned() } else { std::env::temp_dir() };
     for seed in 0..150 {
         println!("seed {seed}");
-        let (directory, mut rng) = (tempfile::tempdir_in(&base).unwrap(), Rng::new(seed));
+        let (directory, mut random) = (tempfile::tempdir_in(&base).unwrap(), Random::new(mix(seed)));
         let mut node = Node::new(&directory.path().join("log"));
         for generation in 2..60 {
-            match rng.range(0, 16) {
-                0..=7 => node.append(&mut rng),
+            match random.range(0, 16) {
+                0..=7 => node.append(&mut random),
                 8..=10 => node.flush(),
                 11 => {
                     // At the end of a batch, since nobody divides one.
                     let start = node.state.log.start;
                     let ends = node.batches.iter().map(Batch::end).filter(|end| *end >= start);
                     let ends: Vec<u64> = ends.chain([node.state.log.end]).collect();
-                    node.change(generation, start, ends[rng.range(0, ends.len() as u64) as usize]);
+                    node.change(generation, start, ends[random.range(0, ends.len() as u64) as usize]);
                 }
                 12 => {
                     let Extent { start, end, .. } = node.state.log;
-                    node.change(generation, rng.range(start, end + 1), end);
+                    node.change(generation, random.range(start, end + 1), end);
                 }
                 _ => {
-                    node.fail(&mut rng);
+                    node.fail(&mut random);
                     node.check();
                 }
             }

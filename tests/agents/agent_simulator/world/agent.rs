@@ -6,9 +6,9 @@ use lockstep::agent::reconciler::{Action, Origin, Process as State, Started, Wha
 use lockstep::agent::scheduler::{Act, Place, decide};
 use lockstep::arbiter::Claim;
 use lockstep::cluster::view::{Versioned, View};
+use support::Random;
 
 use super::{InjectedBug, Part, Proc, ROUND_NS, World};
-use crate::common::Random;
 
 impl World {
     /// Simulates the agent of a host.

@@ -3,36 +3,17 @@
 
 pub mod model;
 
-use lockstep_ext4::{Device, DeviceError, FileSystem};
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::rc::Rc;
+
+use lockstep_ext4::{Device, DeviceError, FileSystem};
+use lockstep_kernels::random::Random;
 use tempfile::TempDir;
 
 /// The time that the tests set.
 pub const TIME: i64 = 1_800_000_000_123_456_789;
-
-/// xorshift64*, a random number generator with a seed.
-pub struct Random(u64);
-
-impl Random {
-    pub fn new(seed: u64) -> Self {
-        Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
-    }
-
-    /// A number below `end`.
-    pub fn below(&mut self, end: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 16) % end
-    }
-
-    pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
-        &from[self.below(from.len() as u64) as usize]
-    }
-}
 
 #[derive(Default)]
 struct State {

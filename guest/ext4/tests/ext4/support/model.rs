@@ -1,9 +1,12 @@
 //! A model of a file system in memory, and random operations on both the model and a real file system.
 
-use super::{Disk, Random};
-use lockstep_ext4::{Changes, Device, Error, FileSystem, FileType, New, Node, ROOT, RenameMode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+
+use lockstep_ext4::{Changes, Device, Error, FileSystem, FileType, New, Node, ROOT, RenameMode};
+use lockstep_kernels::random::Random;
+
+use super::Disk;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Kind {

@@ -10,39 +10,40 @@ impl World {
             return;
         }
         let primary = if self.hosts[0].primary().is_some() { A } else { B };
-        let side = if self.rng.one_in(3) { !primary } else { primary };
-        match self.rng.range(0, 9) {
+        let side = if self.random.one_in(3) { !primary } else { primary };
+        match self.random.range(0, 9) {
             0 | 1 => self.kill(side),
             2 | 3 => self.pause(side),
             4 => {
-                let keep = self.rng.one_in(2);
+                let keep = self.random.one_in(2);
                 self.break_connection(keep);
             }
             5 | 6 => {
                 // A cut link. Data is sent again after the repair, unless a host has closed the connection. Sometimes
                 // the cut is just long enough for one host to give up the other while the other still receives.
-                let (least, most) = if self.rng.one_in(3) { (190 * MS, 420 * MS) } else { (20 * MS, 900 * MS) };
-                let until = self.now + self.rng.range(least, most);
-                let both = self.rng.one_in(2);
-                let first = self.rng.range(0, 2) as usize;
+                let (least, most) = if self.random.one_in(3) { (190 * MS, 420 * MS) } else { (20 * MS, 900 * MS) };
+                let until = self.now + self.random.range(least, most);
+                let both = self.random.one_in(2);
+                let first = self.random.range(0, 2) as usize;
                 for wire in if both { vec![0, 1] } else { vec![first] } {
                     self.cut(wire, until);
                 }
             }
             7 => {
                 // First one direction, then the other, so that acknowledgements still arrive for a while.
-                let (later, until) = (self.rng.range(MS, 200 * MS), self.now + self.rng.range(300 * MS, 900 * MS));
+                let (later, until) =
+                    (self.random.range(MS, 200 * MS), self.now + self.random.range(300 * MS, 900 * MS));
                 self.cut(0, until);
                 self.after(later, Event::Cut { wire: 1, until });
             }
-            _ => match self.rng.range(0, 3) {
+            _ => match self.random.range(0, 3) {
                 0 => {
                     self.log(|| "the arbiter goes away".into());
                     self.arbiter_down = true;
                 }
                 1 => self.register_goes(),
                 _ => {
-                    for _ in 0..self.rng.range(1, 4) {
+                    for _ in 0..self.random.range(1, 4) {
                         self.member_fails();
                     }
                 }
@@ -58,7 +59,7 @@ impl World {
         self.log(|| "the register is gone".into());
         self.unmounted = self.register.take();
         self.members.iter_mut().for_each(|member| member.holds = None);
-        let away = self.rng.range(10 * MS, 900 * MS);
+        let away = self.random.range(10 * MS, 900 * MS);
         self.after(away, Event::RegisterReturns);
     }
 
@@ -72,17 +73,17 @@ impl World {
 
     /// A member of the arbiter fails and returns later with its old data.
     fn member_fails(&mut self) {
-        let member = self.rng.range(0, self.members.len() as u64) as usize;
+        let member = self.random.range(0, self.members.len() as u64) as usize;
         self.log(|| format!("member {member} of the arbiter fails"));
         self.members[member].up = false;
-        let away = self.rng.range(10 * MS, 700 * MS);
+        let away = self.random.range(10 * MS, 700 * MS);
         self.after(away, Event::MemberReturns(member));
     }
 
     pub(super) fn member_returns(&mut self, member: usize) {
         if !std::mem::replace(&mut self.members[member].up, true) {
             self.fact("a member of the arbiter fails and returns");
-            let delay = self.rng.range(0, 300 * MS);
+            let delay = self.random.range(0, 300 * MS);
             self.after(delay, Event::CatchUp(member));
         }
     }
@@ -110,19 +111,19 @@ impl World {
             self.fact("a host dies with released outputs in its hands");
         }
         self.host(side).dead = true;
-        if !self.rng.one_in(4) {
-            let delay = self.rng.range(MS, 400 * MS);
+        if !self.random.one_in(4) {
+            let delay = self.random.range(MS, 400 * MS);
             self.after(delay, Event::Return(side));
         }
         let connection = self.host(side).connection;
-        match (connection, self.rng.range(0, 3)) {
+        match (connection, self.random.range(0, 3)) {
             // The kernel delivers the remaining data, then closes the connection.
             (Some(_), 0) => self.hang_up(side),
             // The kernel drops data that is on its way.
             (Some(_), 1) => self.break_connection(false),
             // A power failure: nothing more arrives.
             (Some(connection), _) => {
-                let keep = self.rng.one_in(2);
+                let keep = self.random.one_in(2);
                 self.broken.insert(connection, keep);
             }
             (None, _) => {}
@@ -138,7 +139,8 @@ impl World {
         if process.writing {
             self.fact("a host is stopped with released outputs in its hands");
         }
-        let length = if self.rng.one_in(3) { self.rng.range(MS, 190 * MS) } else { self.rng.range(190 * MS, 900 * MS) };
+        let length =
+            if self.random.one_in(3) { self.random.range(MS, 190 * MS) } else { self.random.range(190 * MS, 900 * MS) };
         self.log(|| format!("{side:?} is stopped for {} ms", length / MS));
         self.own(side, length, Own::Wake);
     }
@@ -166,7 +168,7 @@ impl World {
         self.write(side);
         let inbox = std::mem::take(&mut self.host(side).inbox);
         // A timer event may come before the data that waits in the buffers.
-        if self.rng.one_in(3) {
+        if self.random.one_in(3) {
             self.deliver(side, In::Tick);
         }
         for input in inbox {

@@ -15,8 +15,8 @@ impl World {
         let taking_over =
             matches!(self.host(side).backup_state(), Some(backup::State::Taking(_) | backup::State::GoingLive));
         let idle = self.guest_idles && !self.healed && !taking_over;
-        let longest = if idle { 500 * MS } else { [6 * MS, 30 * MS][usize::from(self.rng.one_in(40))] };
-        let pause = self.rng.range(300 * US, longest);
+        let longest = if idle { 500 * MS } else { [6 * MS, 30 * MS][usize::from(self.random.one_in(40))] };
+        let pause = self.random.range(300 * US, longest);
         self.own(side, pause, Own::Work);
         if self.host(side).paused {
             return;
@@ -30,8 +30,8 @@ impl World {
 
     fn make(&mut self, side: Side, bytes: &mut Vec<u8>) -> (u32, Vec<(u64, u64)>) {
         let (mut entries, mut outputs) = (0, Vec::new());
-        for _ in 0..self.rng.range(1, 4) {
-            let (output, value) = (self.rng.one_in(2), self.rng.next());
+        for _ in 0..self.random.range(1, 4) {
+            let (output, value) = (self.random.one_in(2), self.random.next_u64());
             let guest = &mut self.host(side).guest;
             let entry = if output { guest.output() } else { guest.event(value) };
             outputs.extend(guest.outputs.last().filter(|_| output));
@@ -57,15 +57,15 @@ impl World {
             if entry < last { host.held.push(entry, content) } else { host.unqueued = Some((entry, content)) }
         }
         self.append(side, entries, bytes, is_awaited);
-        if !self.rng.one_in(4) {
+        if !self.random.one_in(4) {
             self.queue_outputs(side);
         }
-        if self.rng.one_in(4) {
+        if self.random.one_in(4) {
             let entries = self.host(side).guest.passed;
             let at = ExecutionPoint::new(entries, self.now);
             self.on(side, Input::Horizon { entries, at });
         }
-        if self.guest_ends && self.now > 300 * MS && self.rng.one_in(50) && self.host(side).running {
+        if self.guest_ends && self.now > 300 * MS && self.random.one_in(50) && self.host(side).running {
             self.host(side).ended = true;
             self.queue_outputs(side);
             self.on(side, Input::GuestEnded);
@@ -104,7 +104,7 @@ impl World {
     }
 
     fn replay(&mut self, side: Side) {
-        for _ in 0..self.rng.range(0, 12) {
+        for _ in 0..self.random.range(0, 12) {
             let host = self.host(side);
             let Some(&entry) = host.log.get((host.guest.passed - host.log_base) as usize) else { break };
             host.guest.replay(entry);
@@ -134,11 +134,11 @@ impl World {
         if self.host(side).writing {
             return;
         }
-        if !self.rng.one_in(one_in) {
+        if !self.random.one_in(one_in) {
             return self.write(side);
         }
         self.host(side).writing = true;
-        let delay = self.rng.range(US, longest);
+        let delay = self.random.range(US, longest);
         self.own(side, delay, Own::Write);
     }
 

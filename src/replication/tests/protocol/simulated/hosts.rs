@@ -80,7 +80,7 @@ impl World {
         let id = self.host(side).id;
         let holder = self.register.clone().filter(|holder| holder.host != id);
         match (answer, holder) {
-            (Answer::Won, Some(holder)) if self.rng.one_in(2) => {
+            (Answer::Won, Some(holder)) if self.random.one_in(2) => {
                 self.fact("a winner hears that it was overtaken");
                 Answer::Lost(holder)
             }
@@ -90,12 +90,12 @@ impl World {
 
     /// Keeps a frame that came too late, or a copy of one, to deliver it again later.
     fn keep_stray(&mut self, side: Side, current: bool, head: Head, payload: &[u8]) {
-        if !current || self.rng.one_in(30) {
+        if !current || self.random.one_in(30) {
             let stray = (side, head, payload.to_vec());
             if self.strayed.len() < 64 {
                 self.strayed.push(stray);
             } else {
-                let at = self.rng.range(0, 64) as usize;
+                let at = self.random.range(0, 64) as usize;
                 self.strayed[at] = stray;
             }
         }
@@ -103,7 +103,7 @@ impl World {
 
     /// Delivers a frame of an older generation on the current connection.
     fn deliver_stray(&mut self, side: Side) {
-        if !self.rng.one_in(60) || self.host(side).connection.is_none() {
+        if !self.random.one_in(60) || self.host(side).connection.is_none() {
             return;
         }
         let host = self.host(side);
@@ -301,7 +301,7 @@ impl World {
                 self.fact("a transfer is broken off");
             }
             primary::Action::SwitchGuest => {
-                let delay = self.rng.range(10 * US, 20 * MS);
+                let delay = self.random.range(10 * US, 20 * MS);
                 self.own(side, delay, Own::Deliver(In::Park));
             }
             primary::Action::NoSwitch(_) => self.fact("a switch does not take place"),
@@ -382,7 +382,7 @@ impl World {
     }
 
     fn load_soon(&mut self, side: Side) {
-        let delay = self.rng.range(MS, 60 * MS);
+        let delay = self.random.range(MS, 60 * MS);
         if let Some(connection) = self.host(side).connection {
             self.own(side, delay, Own::Deliver(In::Loaded(connection)));
         }
@@ -403,10 +403,10 @@ impl World {
             StopReason::Lost { .. } => {
                 self.fact("a side loses at the arbiter and stops");
                 self.judge_loser(side);
-                if self.rng.one_in(5) {
+                if self.random.one_in(5) {
                     self.host(side).dead = true;
                 } else {
-                    let delay = self.rng.range(MS, 100 * MS);
+                    let delay = self.random.range(MS, 100 * MS);
                     self.after(delay, Event::Return(side));
                 }
             }
@@ -429,7 +429,8 @@ impl World {
         let deadline = self.now + deadline.saturating_sub(self.clock(side));
         if self.host(side).tick_at.is_none_or(|at| deadline < at) {
             self.host(side).tick_at = Some(deadline);
-            let late = if self.rng.one_in(50) { self.rng.range(0, 30 * MS) } else { self.rng.range(0, 200 * US) };
+            let late =
+                if self.random.one_in(50) { self.random.range(0, 30 * MS) } else { self.random.range(0, 200 * US) };
             self.own(side, deadline - self.now + late, Own::Tick);
         }
     }

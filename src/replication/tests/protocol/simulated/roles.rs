@@ -15,11 +15,11 @@ impl World {
         self.say(side, Message::Transfer(b"boot".as_slice().into()));
         self.host(side).transfer = Some(transfer);
         let mut delay = 0;
-        for _ in 0..self.rng.range(0, 4) {
-            delay += self.rng.range(10 * US, 30 * MS);
+        for _ in 0..self.random.range(0, 4) {
+            delay += self.random.range(10 * US, 30 * MS);
             self.own(side, delay, Own::Deliver(In::Chunk(transfer)));
         }
-        delay += self.rng.range(10 * US, 20 * MS);
+        delay += self.random.range(10 * US, 20 * MS);
         self.own(side, delay, Own::Deliver(In::Capture(transfer)));
     }
 
@@ -78,7 +78,7 @@ impl World {
         }
         if phase == Phase::Protected && self.states.last().is_some_and(|last| last.passed <= acked) {
             self.queue_outputs(side);
-            for _ in 0..self.rng.range(1, 4) {
+            for _ in 0..self.random.range(1, 4) {
                 self.send_chunk(side, transfer);
             }
             self.captured(side, transfer);
@@ -95,7 +95,7 @@ impl World {
             return;
         }
         self.queue_outputs(side);
-        let (mut bytes, value) = (Vec::new(), self.rng.next());
+        let (mut bytes, value) = (Vec::new(), self.random.next_u64());
         self.host(side).guest.event(value).encode(&mut bytes);
         self.host(side).parked = true;
         self.append(side, 1, bytes, true);
@@ -274,9 +274,9 @@ impl World {
         let aims = !self.faultless && !self.healed;
         if aims
             && (changing.contains(&state) || (state == "protected" && self.host(side).base > 0))
-            && self.rng.one_in(10)
+            && self.random.one_in(10)
         {
-            let delay = self.rng.range(0, 4 * MS);
+            let delay = self.random.range(0, 4 * MS);
             self.after(delay, super::world::Event::Fault);
             self.fact("a fault strikes while something is changing");
         }

@@ -13,7 +13,7 @@ impl World {
     // ---- the network ----
 
     pub(super) fn delay(&mut self) -> u64 {
-        self.delay_ns + self.rng.range(0, self.jitter_ns)
+        self.delay_ns + self.random.range(0, self.jitter_ns)
     }
 
     pub(super) fn put(&mut self, from: Side, connection: u64, item: Item) {
@@ -84,7 +84,7 @@ impl World {
             _ => false,
         };
         if skips {
-            let delay = self.rng.range(MS / 10, MS);
+            let delay = self.random.range(MS / 10, MS);
             return self.own(side, delay, Own::Deliver(In::Answer(number, Answer::Won)));
         }
         self.ask_arbiter(side, question);
@@ -94,9 +94,9 @@ impl World {
         let other = self.host(!side).life;
         let host = self.host(side);
         let (life, host, number) = (host.life, host.id, host.asked);
-        let delay = self.rng.range(MS / 10, self.arbiter_delay_ns);
+        let delay = self.random.range(MS / 10, self.arbiter_delay_ns);
         // The request may be given up before it takes effect, or its answer may be lost afterwards.
-        let (early, late) = (self.lose_verdicts && self.rng.one_in(4), self.lose_verdicts && self.rng.one_in(3));
+        let (early, late) = (self.lose_verdicts && self.random.one_in(4), self.lose_verdicts && self.random.one_in(3));
         let lost = Own::Deliver(In::Answer(number, Answer::Unreachable));
         if early {
             self.own(side, delay / 2, lost);
@@ -105,7 +105,7 @@ impl World {
         }
         let silent = early || late;
         // A request that was given up may take effect much later, when it was repeated or another host has made one.
-        let overdue = if early && self.rng.one_in(2) { self.rng.range(0, 700 * MS) } else { 0 };
+        let overdue = if early && self.random.one_in(2) { self.random.range(0, 700 * MS) } else { 0 };
         self.after(delay + overdue, Event::Arbitrate { side, life, host, number, question, silent, other });
     }
 
@@ -134,7 +134,7 @@ impl World {
         if silent {
             self.fact("a verdict gets lost");
         } else {
-            let delay = self.rng.range(0, self.arbiter_delay_ns);
+            let delay = self.random.range(0, self.arbiter_delay_ns);
             let at = self.now + delay;
             self.at(at, Event::Own(side, life, Own::Deliver(In::Answer(number, answer))));
         }
@@ -144,7 +144,7 @@ impl World {
         let held = self.register.as_ref().map(|claim| claim.generation);
         // Any running member answers a read with the data that it has.
         let up: Vec<usize> = (0..self.members.len()).filter(|member| self.members[*member].up).collect();
-        let member = up[self.rng.range(0, up.len() as u64) as usize];
+        let member = up[self.random.range(0, up.len() as u64) as usize];
         let known = self.members[member].holds.as_ref().map(|claim| claim.generation);
         match question {
             Question::Read => {
@@ -186,10 +186,10 @@ impl World {
     /// A majority gets the claim at once, the other members later.
     fn commit(&mut self, claim: &Claim, up: &[usize]) {
         self.register = Some(claim.clone());
-        let late = self.rng.range(0, up.len() as u64) as usize;
+        let late = self.random.range(0, up.len() as u64) as usize;
         for (at, member) in up.iter().enumerate() {
             if at == late && up.len() == self.members.len() {
-                let delay = self.rng.range(MS, 400 * MS);
+                let delay = self.random.range(MS, 400 * MS);
                 self.after(delay, Event::CatchUp(*member));
             } else {
                 self.members[*member].holds = Some(claim.clone());

@@ -1,17 +1,20 @@
 //! The simulated world: two hosts that run the real state machines in either role, the network, the arbiter and the
 //! faults. A seed always gives the same run.
 
-use super::process::{Machine, Process};
-use super::{Broken, Checker, Entry, Guest, Rng, Side};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
 use lockstep_arbiter::Claim;
+use lockstep_kernels::random::{Random, mix};
 use lockstep_replication::backup::Backup;
 use lockstep_replication::claim::{Answer, Question};
 use lockstep_replication::input::Input;
 use lockstep_replication::message::Head;
 use lockstep_replication::primary::Primary;
 use lockstep_replication::{Identity, Method, Settings};
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+
+use super::process::{Machine, Process};
+use super::{Broken, Checker, Entry, Guest, Side};
 
 pub const US: u64 = 1_000;
 pub const MS: u64 = 1_000_000;
@@ -170,7 +173,7 @@ pub struct World {
     pub(super) seed: u64,
     pub(super) bug: InjectedBug,
     pub(super) trace: bool,
-    pub(super) rng: Rng,
+    pub(super) random: Random,
     pub(super) now: u64,
     pub(super) queue: BinaryHeap<Reverse<(u64, u64)>>,
     pub(super) events: BTreeMap<u64, Event>,
@@ -231,15 +234,16 @@ fn identity(host: u64) -> Identity {
 
 impl World {
     pub fn new(seed: u64, bug: InjectedBug, trace: bool) -> Self {
-        let mut rng = Rng::new(seed);
-        let method = if rng.one_in(4) { Method::Checkpoint { every_ms: rng.range(5, 100) } } else { Method::Replay };
+        let mut random = Random::new(mix(seed));
+        let method =
+            if random.one_in(4) { Method::Checkpoint { every_ms: random.range(5, 100) } } else { Method::Replay };
         let settings = Settings {
-            window_bytes: if rng.one_in(4) { 20 * Entry::BYTES as u64 } else { 1 << 20 },
-            start_alone: rng.one_in(3) || method != Method::Replay,
+            window_bytes: if random.one_in(4) { 20 * Entry::BYTES as u64 } else { 1 << 20 },
+            start_alone: random.one_in(3) || method != Method::Replay,
             method,
             ..Settings::default()
         };
-        let register = rng.one_in(3).then(|| Claim {
+        let register = random.one_in(3).then(|| Claim {
             generation: 6,
             host: 99,
             host_name: "earlier".into(),
@@ -261,28 +265,32 @@ impl World {
                 Process::new(2, 2, Machine::Backup(Backup::new(identity(2), settings))),
             ],
             lives: 2,
-            clocks: [rng.range(0, 10_000 * MS), rng.range(0, 10_000 * MS)],
+            clocks: [random.range(0, 10_000 * MS), random.range(0, 10_000 * MS)],
             states: Vec::new(),
             connections: 0,
             broken: BTreeMap::new(),
             wires: Default::default(),
             // A round trip is shorter than the timeout, which the protocol requires.
-            delay_ns: if rng.one_in(5) { rng.range(MS, 50 * MS) } else { rng.range(30 * US, 3 * MS) },
-            jitter_ns: if rng.one_in(3) { rng.range(MS, 30 * MS) } else { rng.range(10 * US, MS) },
+            delay_ns: if random.one_in(5) { random.range(MS, 50 * MS) } else { random.range(30 * US, 3 * MS) },
+            jitter_ns: if random.one_in(3) { random.range(MS, 30 * MS) } else { random.range(10 * US, MS) },
             members: [(); 3].map(|()| Member { up: true, holds: register.clone() }),
             strayed: Vec::new(),
-            frames_stray: rng.one_in(4),
+            frames_stray: random.one_in(4),
             register,
             unmounted: None,
             won: BTreeMap::new(),
             held_by_backup: BTreeMap::new(),
             machine_log: (Vec::new(), 0),
             arbiter_down: false,
-            arbiter_delay_ns: if rng.one_in(4) { rng.range(50 * MS, 400 * MS) } else { rng.range(MS, 20 * MS) },
-            lose_verdicts: rng.one_in(5),
-            guest_ends: rng.one_in(8),
-            guest_idles: rng.one_in(6),
-            slow_writes: rng.one_in(4),
+            arbiter_delay_ns: if random.one_in(4) {
+                random.range(50 * MS, 400 * MS)
+            } else {
+                random.range(MS, 20 * MS)
+            },
+            lose_verdicts: random.one_in(5),
+            guest_ends: random.one_in(8),
+            guest_idles: random.one_in(6),
+            slow_writes: random.one_in(4),
             faultless: true,
             guest_started: false,
             guest_ended: false,
@@ -290,7 +298,7 @@ impl World {
             over: false,
             checker: Checker::default(),
             facts: BTreeMap::new(),
-            rng,
+            random,
         }
     }
 
@@ -299,17 +307,17 @@ impl World {
         for side in [A, B] {
             self.begin(side);
         }
-        let faults = self.rng.range(0, 6);
+        let faults = self.random.range(0, 6);
         self.frames_stray &= faults > 0;
         self.faultless = faults == 0;
         for _ in 0..faults {
-            let at = self.rng.range(5 * MS, HEAL);
+            let at = self.random.range(5 * MS, HEAL);
             self.at(at, Event::Fault);
         }
-        for _ in 0..self.rng.range(0, 4) {
+        for _ in 0..self.random.range(0, 4) {
             // A slow arbiter during a switch is not a fault, but can make a host give up the other one.
             self.faultless &= !self.lose_verdicts && self.arbiter_delay_ns <= 50 * MS;
-            let at = self.rng.range(100 * MS, HEAL);
+            let at = self.random.range(100 * MS, HEAL);
             self.at(at, Event::Switch);
         }
         self.at(HEAL, Event::Heal);

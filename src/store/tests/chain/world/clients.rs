@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use lockstep_kernels::random::Random;
 use lockstep_store::chain::client::{self, Client};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::chain::message::{Consistency, Refusal, Reply, Wish};
@@ -11,7 +12,7 @@ use lockstep_store::chain::storage::{BLOCK_BYTES, Change};
 use super::{Bug, FIRST_CLIENT, MS, What, World};
 use crate::disk::{CELL_BYTES, bytes_of};
 use crate::history::{Broken, NEVER, Operation};
-use crate::network::{Packet, Rng};
+use crate::network::Packet;
 
 pub(super) struct SimulatedClient {
     pub client: Client,
@@ -36,19 +37,19 @@ pub(super) struct Workload {
 }
 
 impl Workload {
-    pub fn new(rng: &mut Rng) -> Self {
-        Workload { pause_ns: [20, 100, 500][rng.range(0, 3) as usize] * MS, writers_flush: !rng.one_in(3) }
+    pub fn new(random: &mut Random) -> Self {
+        Workload { pause_ns: [20, 100, 500][random.range(0, 3) as usize] * MS, writers_flush: !random.one_in(3) }
     }
 
     /// What a client asks for next. The first cells are used most, so that some blocks keep old versions.
-    fn next_wish(&self, blocks: u64, only_reads: bool, value: u64, rng: &mut Rng) -> Wish {
+    fn next_wish(&self, blocks: u64, only_reads: bool, value: u64, random: &mut Random) -> Wish {
         let cells = blocks * 2;
-        let bound = rng.range(1, cells + 1);
-        let first = rng.range(0, bound);
-        let count = rng.range(1, 5).min(cells - first);
+        let bound = random.range(1, cells + 1);
+        let first = random.range(0, bound);
+        let count = random.range(1, 5).min(cells - first);
         let (at, length) = (first * CELL_BYTES, (count * CELL_BYTES) as u32);
-        let stable = self.writers_flush && rng.one_in(5);
-        let consistency = match rng.range(0, 20) {
+        let stable = self.writers_flush && random.one_in(5);
+        let consistency = match random.range(0, 20) {
             0 if only_reads || self.writers_flush => return Wish::Flush,
             0..9 if !only_reads => {
                 let data = bytes_of(&vec![value; count as usize]);
@@ -72,7 +73,7 @@ impl World {
         client.on_reply(self.now, 0, chain, &mut out);
         let claim = (self.now, Wish::Change { change: Change::Claim, stable: true }, 0);
         let waiting = BTreeMap::from([(1, claim)]);
-        let only_reads = id > FIRST_CLIENT && self.rng.one_in(3);
+        let only_reads = id > FIRST_CLIENT && self.random.one_in(3);
         let (has_written, has_failed) = (false, false);
         let client =
             SimulatedClient { client, generation, blocks: self.blocks(), only_reads, has_written, waiting, has_failed };
@@ -91,9 +92,9 @@ impl World {
             self.next_value += 1;
             let client = self.clients.get_mut(&id).unwrap();
             let (blocks, only_reads) = (client.blocks, client.only_reads);
-            let wish = match self.rng.one_in(12) {
+            let wish = match self.random.one_in(12) {
                 true => self.next_snapshot_wish(blocks, only_reads),
-                false => self.workload.next_wish(blocks, only_reads, self.next_value, &mut self.rng),
+                false => self.workload.next_wish(blocks, only_reads, self.next_value, &mut self.random),
             };
             let client = self.clients.get_mut(&id).unwrap();
             if wish == Wish::Flush && self.bug == Bug::FlushOfOneClient && !client.has_written {
@@ -114,7 +115,7 @@ impl World {
     fn next_snapshot_wish(&mut self, blocks: u64, only_reads: bool) -> Wish {
         // The list is as old as in the arbiter's catalogue.
         let listed = self.nodes.values().find_map(|node| node.node.as_ref()?.snapshots().cloned()).unwrap_or_default();
-        let chosen = listed.0.iter().nth(self.rng.range(0, 3) as usize);
+        let chosen = listed.0.iter().nth(self.random.range(0, 3) as usize);
         let change = match chosen {
             None if only_reads => {
                 return Wish::Read { at: 0, length: BLOCK_BYTES as u32, consistency: Consistency::Strong };
@@ -124,7 +125,7 @@ impl World {
                 self.history.snapshots.insert(name.clone(), (self.now, NEVER));
                 Change::Snapshot { name, blocks }
             }
-            Some((name, _)) if !only_reads && self.rng.one_in(3) => {
+            Some((name, _)) if !only_reads && self.random.one_in(3) => {
                 self.deleted.insert(name.clone());
                 Change::DeleteSnapshot { name: name.clone() }
             }

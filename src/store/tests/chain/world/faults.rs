@@ -37,7 +37,7 @@ impl World {
     fn kill(&mut self, id: NodeId, power_fails: bool) {
         let node = self.nodes.get_mut(&id).unwrap();
         if power_fails {
-            node.disk.lose_power(self.rng.range(0, node.disk.unsynced() as u64 + 1) as usize);
+            node.disk.lose_power(self.random.range(0, node.disk.unsynced() as u64 + 1) as usize);
         }
         if node.node.take().is_none() {
             return;
@@ -53,12 +53,12 @@ impl World {
         if self.now >= CALM {
             return;
         }
-        let (one, other) = (self.rng.range(1, NODES + 1), self.rng.range(1, NODES + 1));
-        match self.rng.range(0, 20) {
+        let (one, other) = (self.random.range(1, NODES + 1), self.random.range(1, NODES + 1));
+        match self.random.range(0, 20) {
             0..3 => {
                 self.fact("a node dies");
                 self.say(|| format!("node {one}"));
-                let power_fails = self.rng.one_in(2);
+                let power_fails = self.random.one_in(2);
                 self.kill(one, power_fails);
             }
             3 => {
@@ -66,7 +66,7 @@ impl World {
                 self.kill(one, true);
                 self.kill(other, true);
             }
-            4 if self.rng.one_in(3) => {
+            4 if self.random.one_in(3) => {
                 self.fact("all nodes lose their power");
                 for id in 1..=NODES {
                     self.kill(id, true);
@@ -74,7 +74,7 @@ impl World {
             }
             5 | 6 => {
                 self.fact("a node is stopped for a while");
-                let until = self.now + self.rng.range(MS, 4_000 * MS);
+                let until = self.now + self.random.range(MS, 4_000 * MS);
                 self.say(|| format!("node {one} until {} ms", until / MS));
                 let node = self.nodes.get_mut(&one).unwrap();
                 node.paused_until = until.max(node.paused_until);
@@ -86,7 +86,7 @@ impl World {
                     self.network.cut(one, id);
                 }
                 // Clients still reach it. The arbiter may.
-                if !self.rng.one_in(3) {
+                if !self.random.one_in(3) {
                     self.network.cut(one, ARBITER);
                 }
             }
@@ -100,14 +100,14 @@ impl World {
             }
             11 => {
                 let newest = self.clients.values().map(|client| client.generation).max().unwrap();
-                if self.rng.one_in(3) {
+                if self.random.one_in(3) {
                     self.fact("a new generation opens the volume");
                     self.add_client(newest + 1);
                 }
             }
             12 => {
                 self.fact("a client dies");
-                let id = FIRST_CLIENT + self.rng.range(0, self.clients.len() as u64);
+                let id = FIRST_CLIENT + self.random.range(0, self.clients.len() as u64);
                 let client = self.clients.get_mut(&id).unwrap();
                 let generation = client.generation;
                 if !std::mem::replace(&mut client.has_failed, true) {
@@ -117,7 +117,7 @@ impl World {
             13 => {
                 self.fact("the network falls apart");
                 // Clients and the arbiter reach both halves.
-                let half = self.rng.range(1, (1 << NODES) - 1);
+                let half = self.random.range(1, (1 << NODES) - 1);
                 self.say(|| format!("halves {half:b}"));
                 let side = |id: NodeId| half >> (id - 1) & 1;
                 for from in 1..=NODES {
@@ -134,7 +134,7 @@ impl World {
             }
             15 if self.blocks() < MAX_BLOCKS => {
                 self.fact("the volume grows");
-                let blocks = self.blocks() + self.rng.range(1, 4);
+                let blocks = self.blocks() + self.random.range(1, 4);
                 self.register = Config { epoch: self.register.epoch + 1, blocks, ..self.register.clone() };
             }
             16 if one != other => {

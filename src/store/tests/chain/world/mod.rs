@@ -8,6 +8,7 @@ mod released;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
+use lockstep_kernels::random::Random;
 use lockstep_store::chain::config::{Config, NodeId};
 use lockstep_store::chain::message::{Envelope, Message};
 use lockstep_store::chain::node::{Action, Input, Node};
@@ -16,7 +17,7 @@ use lockstep_store::chain::storage::{BLOCK_BYTES, Change, Command, Event, Record
 
 use crate::disk::Disk;
 use crate::history::{Broken, History, NEVER};
-use crate::network::{Network, Packet, Rng};
+use crate::network::{Network, Packet};
 use clients::{SimulatedClient, Workload};
 use managers::Managing;
 
@@ -107,7 +108,7 @@ pub struct World {
     now: u64,
     bug: Bug,
     trace: bool,
-    rng: Rng,
+    random: Random,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
     events: BTreeMap<u64, What>,
     sequence: u64,
@@ -135,13 +136,13 @@ pub struct World {
 impl World {
     /// A schedule with random faults. In every fourth one, some nodes run the previous release.
     pub fn new(seed: u64, bug: Bug, trace: bool) -> Self {
-        let mut rng = Rng(!seed);
-        let released: Vec<NodeId> = (1..=NODES).filter(|_| seed % 4 == 3 && rng.one_in(2)).collect();
+        let mut random = Random::new(!seed);
+        let released: Vec<NodeId> = (1..=NODES).filter(|_| seed % 4 == 3 && random.one_in(2)).collect();
         let mut world = World { bug, ..Self::without_faults(seed, NODES, &released, trace) };
         if !released.is_empty() {
             world.fact("some nodes run the previous release");
         }
-        for _ in 0..world.rng.range(1, 4) {
+        for _ in 0..world.random.range(1, 4) {
             world.add_client(1);
         }
         world.at(3_000 * MS, What::Fault);
@@ -151,14 +152,14 @@ impl World {
 
     /// So many nodes, without clients. Those in `released` run the previous release.
     pub fn without_faults(seed: u64, nodes: u64, released: &[NodeId], trace: bool) -> Self {
-        let mut rng = Rng(seed);
-        let delay_ns = [MS, 5 * MS, 40 * MS][rng.range(0, 3) as usize];
-        let workload = Workload::new(&mut rng);
+        let mut random = Random::new(seed);
+        let delay_ns = [MS, 5 * MS, 40 * MS][random.range(0, 3) as usize];
+        let workload = Workload::new(&mut random);
         let mut world = World {
             now: 0,
             bug: Bug::Nothing,
             trace,
-            rng,
+            random,
             queue: BinaryHeap::new(),
             events: BTreeMap::new(),
             sequence: 0,
@@ -187,7 +188,7 @@ impl World {
                 reads: 0,
                 process: 0,
                 paused_until: 0,
-                drift: world.rng.range(0, 80_000) as i64 - 40_000,
+                drift: world.random.range(0, 80_000) as i64 - 40_000,
                 synced_at: 0,
             };
             world.nodes.insert(id, node);
@@ -312,7 +313,7 @@ impl World {
     }
 
     fn later(&mut self, low: u64, high: u64, what: What) {
-        let delay = self.rng.range(low, high);
+        let delay = self.random.range(low, high);
         self.at(self.now + delay, what);
     }
 
@@ -330,7 +331,7 @@ impl World {
     }
 
     fn send(&mut self, from: NodeId, to: NodeId, packet: Packet) {
-        if let Some((at, connection)) = self.network.send(self.now, from, to, &mut self.rng) {
+        if let Some((at, connection)) = self.network.send(self.now, from, to, &mut self.random) {
             self.at(at, What::Deliver { from, to, connection, packet });
         }
     }
@@ -516,7 +517,7 @@ impl World {
                 }
                 node.reads += u64::from(matches!(command, Command::Enter { .. }));
                 if let Some((upto, event)) = node.disk.give(command) {
-                    node.synced_at = node.synced_at.max(self.now) + self.rng.range(MS / 10, 10 * MS);
+                    node.synced_at = node.synced_at.max(self.now) + self.random.range(MS / 10, 10 * MS);
                     let at = node.synced_at;
                     self.at(at, What::Durable(id, process, upto, event));
                 }
@@ -539,7 +540,7 @@ impl World {
                 let message = Message::Piece { snapshot, first, count: versions.len() as u64, blocks };
                 let packet = Packet::Chain(Envelope { from: id, epoch, message });
                 if self.bug == Bug::PieceReadEarly {
-                    let connection = self.network.send(self.now, id, to, &mut self.rng);
+                    let connection = self.network.send(self.now, id, to, &mut self.random);
                     if let Some((at, connection)) = connection {
                         self.at(at + 100 * MS, What::Deliver { from: id, to, connection, packet });
                     }

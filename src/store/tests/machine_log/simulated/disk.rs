@@ -1,8 +1,10 @@
 //! A storage node with its disk. What was not flushed may be lost when it fails.
 
-use super::{InjectedBug, Rng};
+use lockstep_kernels::random::Random;
 use lockstep_store::machine_log::node::{Node, NodeState, Record};
 use lockstep_store::machine_log::{Batch, Token};
+
+use super::InjectedBug;
 
 /// The records of a node's log, in the order in which they were written.
 #[derive(Default)]
@@ -62,9 +64,9 @@ impl Disk {
     }
 
     /// Damages a batch of entries below `end`, and returns its first entry.
-    pub fn damage(&mut self, end: u64, rng: &mut Rng) -> Option<u64> {
+    pub fn damage(&mut self, end: u64, random: &mut Random) -> Option<u64> {
         let durable = self.batches.partition_point(|batch| batch.end() <= end);
-        let which = rng.range(0, durable as u64 + 1) as usize;
+        let which = random.range(0, durable as u64 + 1) as usize;
         self.damaged = self.batches[..durable].get(which).map(|batch| batch.first);
         self.damaged
     }

@@ -12,11 +12,11 @@ use std::sync::Arc;
 impl World {
     pub fn strike(&mut self) {
         let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
-        let node = nodes[self.rng.range(0, nodes.len() as u64) as usize];
+        let node = nodes[self.random.range(0, nodes.len() as u64) as usize];
         let newest = self.hosts.len() as u64;
-        let length = self.rng.range(5 * MS, 700 * MS);
+        let length = self.random.range(5 * MS, 700 * MS);
         let until = (self.now + length).min(HEAL);
-        match self.rng.range(0, 14) {
+        match self.random.range(0, 14) {
             0..=2 => self.fail(node, length),
             3 => {
                 // All nodes lose power at once.
@@ -37,7 +37,7 @@ impl World {
                 self.log(|| format!("the host of generation {newest} dies"));
                 self.fact("a host dies");
                 self.hosts.get_mut(&newest).unwrap().role = Role::Stopped;
-                let delay = self.rng.range(MS, 200 * MS);
+                let delay = self.random.range(MS, 200 * MS);
                 self.after(delay, Event::Takeover);
             }
             8 | 9 => {
@@ -46,7 +46,7 @@ impl World {
                 self.fact("the network is divided");
                 for host in [newest, newest + 1] {
                     for node in &nodes {
-                        if self.rng.one_in(2) {
+                        if self.random.one_in(2) {
                             self.cuts.insert((host, *node), until);
                         }
                     }
@@ -66,7 +66,7 @@ impl World {
         let end = self.told.len() as u64;
         if self.machines.values().all(|machine| machine.disk.damaged().is_none())
             && let Some(machine) = self.machines.get_mut(&node).filter(|machine| machine.is_up)
-            && let Some(entry) = machine.disk.damage(end, &mut self.rng)
+            && let Some(entry) = machine.disk.damage(end, &mut self.random)
         {
             self.log(|| format!("entry {entry} of {node:?} is damaged"));
             self.tell_node(node, node::Input::Damaged { entry });
@@ -79,7 +79,7 @@ impl World {
         self.fact("all nodes fail during a recovery");
         self.hosts.get_mut(&host).unwrap().paused_until = self.now + 150 * MS;
         for node in self.machines.keys().copied().collect::<Vec<_>>() {
-            let length = self.rng.range(MS, 20 * MS);
+            let length = self.random.range(MS, 20 * MS);
             self.fail(node, length);
         }
     }
@@ -91,7 +91,7 @@ impl World {
             machine.life += 1;
             // The disk may have written more than it was told to.
             let (stable, written) = (machine.disk.stable, machine.disk.records.len());
-            let kept = self.rng.range(stable as u64, written as u64 + 1) as usize;
+            let kept = self.random.range(stable as u64, written as u64 + 1) as usize;
             let plant = self.plant;
             let machine = self.machines.get_mut(&node).unwrap();
             machine.node = Node::new(machine.disk.fail(kept, plant));
@@ -125,11 +125,11 @@ impl World {
     fn replace(&mut self, host: u64) {
         let replicas = self.configuration.replicas.clone();
         let members = replicas.members();
-        let target = if self.configuration.next.is_some() && self.rng.one_in(2) {
+        let target = if self.configuration.next.is_some() && self.random.one_in(2) {
             self.fact("a change of nodes is taken back");
             replicas
         } else {
-            let leaving = self.rng.range(1, members.len() as u64) as usize;
+            let leaving = self.random.range(1, members.len() as u64) as usize;
             let mut members = members.to_vec();
             for member in members.iter_mut().take(leaving) {
                 let node = self.add_machine();
@@ -170,8 +170,8 @@ impl World {
         let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
         nodes.iter().for_each(|node| self.restart(*node));
         // One node less must not keep the next host from going on, whatever only this node has.
-        let node = nodes[self.rng.range(0, nodes.len() as u64) as usize];
-        let delay = self.rng.range(0, 60 * MS);
+        let node = nodes[self.random.range(0, nodes.len() as u64) as usize];
+        let delay = self.random.range(0, 60 * MS);
         self.after(delay, Event::Loss(node));
     }
 

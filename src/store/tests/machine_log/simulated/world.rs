@@ -3,17 +3,20 @@
 mod hosts;
 mod snapshots;
 
-use super::disk::Machine;
-use super::host::{Host, Role};
-use super::{Broken, InjectedBug, Rng};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use lockstep_kernels::random::{Random, mix};
 use lockstep_store::machine_log::configuration::{Configuration, Member, Replicas};
 use lockstep_store::machine_log::history::Generations;
 use lockstep_store::machine_log::message::{Reply, ReplyBody, Request, RequestBody};
 use lockstep_store::machine_log::node::{self, Peer, Record};
 use lockstep_store::machine_log::reader::{self, Reader};
 use lockstep_store::machine_log::{NodeId, Token, recovery, writer};
-use std::collections::BTreeMap;
-use std::sync::Arc;
+
+use super::disk::Machine;
+use super::host::{Host, Role};
+use super::{Broken, InjectedBug};
 
 pub const MS: u64 = 1_000_000;
 /// Faults and changes only occur before this time.
@@ -54,7 +57,7 @@ pub enum Event {
 pub struct World {
     pub plant: InjectedBug,
     pub trace: bool,
-    pub rng: Rng,
+    pub random: Random,
     pub now: u64,
     pub events: BTreeMap<(u64, u64), Event>,
     sequence: u64,
@@ -93,8 +96,8 @@ fn as_peer(node: NodeId) -> Peer {
 
 impl World {
     pub fn new(seed: u64, plant: InjectedBug, trace: bool) -> Self {
-        let mut rng = Rng::new(seed);
-        let (write_quorum, sites) = match rng.range(0, 3) {
+        let mut random = Random::new(mix(seed));
+        let (write_quorum, sites) = match random.range(0, 3) {
             0 => (2, vec!["a", "b", "c"]),
             1 => (3, vec!["a", "a", "b", "b", "c"]),
             _ => (4, vec!["a", "a", "b", "b", "c", "c"]),
@@ -116,8 +119,8 @@ impl World {
             hosts: BTreeMap::new(),
             configuration: Arc::new(configuration),
             cuts: BTreeMap::new(),
-            loss: if rng.one_in(2) { u64::MAX } else { rng.range(5, 60) },
-            delay_ns: rng.range(MS / 10, 8 * MS),
+            loss: if random.one_in(2) { u64::MAX } else { random.range(5, 60) },
+            delay_ns: random.range(MS / 10, 8 * MS),
             told: vec![],
             told_by: vec![],
             recovered: BTreeMap::new(),
@@ -125,7 +128,7 @@ impl World {
             told_at_heal: 0,
             broken: BTreeMap::new(),
             facts: BTreeMap::new(),
-            rng,
+            random,
         };
         for _ in &sites {
             let node = world.add_machine();
@@ -135,12 +138,12 @@ impl World {
         world.after(0, Event::Takeover);
         world.follow(reader::Input::Start);
         world.after(TICK, Event::Tick(0));
-        for _ in 0..world.rng.range(0, 14) {
-            let at = world.rng.range(10 * MS, HEAL);
+        for _ in 0..world.random.range(0, 14) {
+            let at = world.random.range(10 * MS, HEAL);
             world.after(at, Event::Fault);
         }
-        for _ in 0..world.rng.range(1, 6) {
-            let at = world.rng.range(50 * MS, HEAL);
+        for _ in 0..world.random.range(1, 6) {
+            let at = world.random.range(50 * MS, HEAL);
             world.after(at, Event::Takeover);
         }
         world.after(HEAL, Event::Heal);
@@ -148,8 +151,8 @@ impl World {
     }
 
     pub fn add_machine(&mut self) -> NodeId {
-        let (least, most) = if self.rng.one_in(4) { (20 * MS, 120 * MS) } else { (MS / 10, 9 * MS) };
-        let flush_ns = self.rng.range(least, most);
+        let (least, most) = if self.random.one_in(4) { (20 * MS, 120 * MS) } else { (MS / 10, 9 * MS) };
+        let flush_ns = self.random.range(least, most);
         let node = NodeId(self.identities);
         self.identities += 1;
         self.machines.insert(node, Machine::new(flush_ns));
@@ -272,7 +275,7 @@ impl World {
                 {
                     self.configured(set);
                 }
-                let delay = self.rng.range(MS, 20 * MS);
+                let delay = self.random.range(MS, 20 * MS);
                 self.after(delay, Event::Configuration(host, self.configuration.clone()));
             }
             Event::Configuration(host, configuration) => {
@@ -301,11 +304,11 @@ impl World {
     /// Sends a message over the network.
     fn send(&mut self, between: (u64, NodeId), make: impl Fn() -> Event) {
         let is_cut = self.cuts.get(&between).is_some_and(|until| *until > self.now);
-        if is_cut || (!self.healed && self.rng.one_in(self.loss)) {
+        if is_cut || (!self.healed && self.random.one_in(self.loss)) {
             return;
         }
-        for _ in 0..if !self.healed && self.rng.one_in(self.loss) { 2 } else { 1 } {
-            let delay = self.rng.range(self.delay_ns / 2, self.delay_ns * 2);
+        for _ in 0..if !self.healed && self.random.one_in(self.loss) { 2 } else { 1 } {
+            let delay = self.random.range(self.delay_ns / 2, self.delay_ns * 2);
             self.after(delay, make());
         }
     }
@@ -424,12 +427,12 @@ impl World {
     }
 
     fn work(&mut self, generation: u64) {
-        let count = self.rng.range(1, 6);
-        let content: Vec<u64> = (0..count).map(|_| self.rng.next()).collect();
+        let count = self.random.range(1, 6);
+        let content: Vec<u64> = (0..count).map(|_| self.random.next_u64()).collect();
         let host = self.hosts.get_mut(&generation).unwrap();
         if host.is_live() && !host.is_stalled {
             let batch = host.append(content.into_iter());
-            let snapshot = self.rng.one_in(60).then(|| self.hosts[&generation].durable);
+            let snapshot = self.random.one_in(60).then(|| self.hosts[&generation].durable);
             self.tell_host(generation, |role, now, out| {
                 if let Role::Writing(writer, _) = role {
                     writer.on(now, writer::Input::Appended(batch), &mut out.writer);
@@ -440,7 +443,7 @@ impl World {
             }
             self.release(generation);
         }
-        let delay = self.rng.range(MS / 2, 12 * MS);
+        let delay = self.random.range(MS / 2, 12 * MS);
         self.after(delay, Event::Work(generation));
     }
 }

@@ -35,13 +35,13 @@ impl World {
         });
         self.after(TICK, Event::Tick(generation));
         self.after(TICK, Event::Work(generation));
-        if !self.healed && self.rng.one_in(3) {
+        if !self.healed && self.random.one_in(3) {
             // A rival, while this one recovers or has just begun.
-            let delay = self.rng.range(5 * MS, 150 * MS);
+            let delay = self.random.range(5 * MS, 150 * MS);
             self.after(delay, Event::Takeover);
         }
-        if !self.healed && self.rng.one_in(4) {
-            let delay = self.rng.range(0, 100 * MS);
+        if !self.healed && self.random.one_in(4) {
+            let delay = self.random.range(0, 100 * MS);
             self.after(delay, Event::Blackout(generation));
         }
     }
@@ -101,7 +101,7 @@ impl World {
     }
 
     pub(super) fn ask_arbiter(&mut self, generation: u64, set: Option<Configuration>) {
-        let delay = self.rng.range(MS, 30 * MS);
+        let delay = self.random.range(MS, 30 * MS);
         self.after(delay, Event::Arbitrate(generation, set));
     }
 

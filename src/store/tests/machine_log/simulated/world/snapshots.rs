@@ -15,7 +15,7 @@ impl World {
         self.snapshot = log.to_vec();
         let configuration = self.configuration.clone();
         for member in configuration.members() {
-            let stores = !self.rng.one_in(5);
+            let stores = !self.random.one_in(5);
             if let Some(machine) = self.machines.get_mut(&member.node).filter(|machine| machine.is_up && stores) {
                 machine.snapshot = Some(start);
             }
@@ -48,7 +48,7 @@ impl World {
             return self.tell_writer(generation, writer::Input::Prepared { epoch: configuration.epoch });
         }
         for node in answering {
-            if self.rng.one_in(4) {
+            if self.random.one_in(4) {
                 self.machines.get_mut(&node).unwrap().snapshot = newest;
                 self.fact("a node copies a snapshot");
             }
@@ -63,7 +63,7 @@ impl World {
             return self.snapshot.len();
         }
         let mut asked: Vec<NodeId> = configuration.members().map(|member| member.node).collect();
-        while let which = self.rng.range(0, asked.len() as u64) as usize
+        while let which = self.random.range(0, asked.len() as u64) as usize
             && configuration.is_read_quorum(|node| node != asked[which] && asked.contains(&node))
         {
             asked.remove(which);
