@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use lockstep::testbed::process::program;
+use support::eventually;
 
-use crate::common::eventually;
 use crate::manual::{Page, Step, root};
 
 /// The pages whose commands these tests run.

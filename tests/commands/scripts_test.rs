@@ -1,5 +1,5 @@
 //! Tests that `scripts/test` runs all tests, also after failures, and ends with the numbers of passed and failed tests.
-//! It also reinstalls packages that another installation removes.
+//! It also reinstalls packages that another installation removes, and names the tests that it leaves out.
 //!
 //! The script is the real one. `cargo`, `apt-get` and the other programs are replaced.
 
@@ -8,8 +8,8 @@ use std::path::Path;
 use std::process::Command;
 
 /// The commands that the script needs besides those that it installs.
-const MACHINE: [&str; 12] =
-    ["bash", "dirname", "env", "mktemp", "tee", "awk", "rm", "cat", "gcc", "unshare", "ip", "true"];
+const MACHINE: [&str; 14] =
+    ["bash", "dirname", "env", "mktemp", "tee", "awk", "rm", "cat", "gcc", "unshare", "ip", "true", "sort", "wc"];
 /// Commands that are already installed. They do nothing here.
 const INSTALLED: [&str; 27] = [
     "chrt",
@@ -41,6 +41,20 @@ const INSTALLED: [&str; 27] = [
     "gdb",
 ];
 
+const TIERS: &str = "pairs * kvm\npairs short:: kvm quick\npairs pure:: quick\n";
+
+/// A `cargo` whose suite `pairs` has four tests, which pass.
+const FOUR_TESTS: &str = r#"case "$*" in
+    *pairs*--list*) printf '%s: test\n' long::a long::pure::b pure::c short::d ;;
+    *pairs*--exact*) all=$*; set -- ${all#*--exact}; echo "ran: $*"; echo "test result: ok. $# passed; 0 failed" ;;
+    esac"#;
+
+const WITHOUT_KVM: &str = "mount -t tmpfs tmpfs /dev && mknod /dev/null c 1 3 && ln -s /proc/self/fd /dev/fd";
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
 fn program(directory: &Path, name: &str, text: &str) {
     let path = directory.join(name);
     std::fs::write(&path, format!("#!/bin/bash\n{text}\n")).expect("a file");
@@ -51,6 +65,11 @@ fn program(directory: &Path, name: &str, text: &str) {
 /// status. The tests on the other kinds of KVM use the same program. The script runs it once to build, and then once for
 /// each part of the tests.
 fn run(cargo: &str) -> (String, Option<i32>) {
+    run_after("true", "test", cargo)
+}
+
+/// The same for a script with its arguments, in a mount namespace that `setup` has prepared.
+fn run_after(setup: &str, script: &str, cargo: &str) -> (String, Option<i32>) {
     let machine = tempfile::tempdir().expect("a directory");
     let here = machine.path();
     for name in MACHINE {
@@ -76,10 +95,17 @@ fn run(cargo: &str) -> (String, Option<i32>) {
     // Copy the script into a new directory, because it runs other scripts beside it.
     let scripts = here.join("scripts");
     std::fs::create_dir(&scripts).expect("a directory");
-    let script = scripts.join("test");
-    std::fs::copy(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/test"), &script).expect("a copy");
+    for name in ["test", "demo", "emulate"] {
+        std::fs::copy(root().join("scripts").join(name), scripts.join(name)).expect("a copy");
+    }
+    std::fs::create_dir(here.join("tests")).expect("a directory");
+    std::fs::write(here.join("tests/tiers.txt"), TIERS).expect("a file");
     program(&scripts, "test-emulated", cargo);
-    let output = Command::new("/bin/bash").arg(script).env("PATH", here).output().expect("bash");
+    let output = Command::new("unshare")
+        .args(["--mount", "sh", "-c", &format!("{setup} && PATH=$0 exec bash \"$0\"/scripts/{script}")])
+        .arg(here)
+        .output()
+        .expect("unshare");
     let said = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     (said, output.status.code())
 }
@@ -127,11 +153,53 @@ fn a_build_that_fails_is_a_failure() {
     assert!(said.ends_with("\n0 passed, 1 failed\n") && status == Some(1), "{status:?}: {said}");
 }
 
+#[test]
+fn the_quick_tests_install_nothing() {
+    let (said, status) = run_after("true", "test --quick", FOUR_TESTS);
+    assert!(said.contains("ran: pure::c short::d\n") && !said.contains("installing"), "{said}");
+    assert!(said.ends_with("\n2 passed, 0 failed, 2 left out\n") && status == Some(0), "{status:?}: {said}");
+}
+
+#[test]
+fn without_kvm_the_tests_that_need_it_are_named() {
+    let (said, status) = run_after(WITHOUT_KVM, "test", FOUR_TESTS);
+    let left = "left out, because there is no /dev/kvm: pairs";
+    let end = format!("{left} long (2)\n{left} short (1)\n1 passed, 0 failed, 3 left out\n");
+    assert!(said.contains("ran: pure::c\n") && said.contains(&end) && status == Some(0), "{status:?}: {said}");
+}
+
+#[test]
+fn without_kvm_the_demo_names_what_the_emulator_needs_before_it_builds() {
+    let (said, status) = run_after(WITHOUT_KVM, "demo", "echo building");
+    assert!(said.contains("QEMU emulates") && said.contains("apt-get install qemu-system-x86"), "{said}");
+    assert!(!said.contains("building") && status == Some(1), "{status:?}: {said}");
+}
+
+/// The names of the suites that the script runs.
+fn suites() -> Vec<String> {
+    let script = std::fs::read_to_string(root().join("scripts/test")).expect("the script");
+    let lists = script.lines().filter_map(|line| line.trim().strip_prefix("run "));
+    lists.flat_map(str::split_whitespace).map(str::to_owned).collect()
+}
+
+#[test]
+fn tiers_name_suites_and_modules_that_exist() {
+    let (tiers, suites) = (std::fs::read_to_string(root().join("tests/tiers.txt")).expect("the table"), suites());
+    for row in tiers.lines().filter(|row| !row.is_empty() && !row.starts_with('#')) {
+        let words: Vec<&str> = row.split_whitespace().collect();
+        assert!(suites.iter().any(|suite| suite == words[0]), "{row}");
+        assert!(words[2..].iter().all(|word| ["kvm", "quick"].contains(word)), "{row}");
+        // The suites of other crates are not in this directory.
+        if let Ok(main) = std::fs::read_to_string(root().join("tests").join(words[0]).join("main.rs")) {
+            assert!(words[1] == "*" || main.contains(&format!("mod {}", words[1].split(':').next().unwrap())), "{row}");
+        }
+    }
+}
+
 /// The script names the test programs, because it runs some of them beside the others.
 #[test]
 fn no_test_program_is_forgotten() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let script = std::fs::read_to_string(root.join("scripts/test")).expect("the script");
+    let (root, suites) = (root(), suites());
     let crates = std::fs::read_dir(root.join("src")).expect("the crates").flatten().map(|entry| entry.path());
     let entries =
         crates.chain([root.into(), root.join("tests/fuzz")]).map(|path| std::fs::read_dir(path.join("tests")));
@@ -139,8 +207,7 @@ fn no_test_program_is_forgotten() {
         let path = entry.path();
         let is_program = path.join("main.rs").exists() || path.extension().is_some_and(|kind| kind == "rs");
         let name = path.file_stem().expect("a name").to_string_lossy();
-        let is_run =
-            script.split_whitespace().zip(script.split_whitespace().skip(1)).any(|pair| pair == ("--test", &*name));
+        let is_run = suites.iter().any(|suite| *suite == name);
         assert!(!is_program || is_run, "scripts/test does not run {name}");
     }
 }
