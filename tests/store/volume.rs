@@ -156,3 +156,24 @@ fn nothing_acknowledged_is_lost_when_nodes_are_killed_and_wiped_under_load() {
         }
     }
 }
+
+/// A node that is killed during a flush keeps its ports and its directory until the flush returns.
+#[test]
+fn a_node_waits_until_its_predecessor_has_ended() {
+    let (_turn, mut store) = start(None, "1M");
+    store.has_copies(3).unwrap();
+    store.nodes.iter_mut().for_each(|node| node.process.kill());
+    let port = std::net::TcpListener::bind(format!("{}:7720", store.nodes[0].address)).unwrap();
+    let lock = std::fs::File::open(store.nodes[1].data.join("blocks")).unwrap();
+    lock.lock().unwrap();
+    store.nodes.iter_mut().for_each(|node| node.process.restart().unwrap());
+    for node in &store.nodes[..2] {
+        node.process
+            .hears("that it waits", |line| line.contains("waiting for the process that has").then_some(()))
+            .unwrap();
+    }
+    drop((port, lock));
+    for node in 0..3 {
+        eventually("the node serves the volume", || run(&format!("qemu-img info -f raw {}", store.nbd(node))).ok());
+    }
+}

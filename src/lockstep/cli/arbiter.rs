@@ -157,6 +157,7 @@ fn plan(args: &ArbiterArgs) -> anyhow::Result<Plan> {
     let listen_clients = args.listen_clients.clone().unwrap_or_else(|| client.clone());
     super::shared::listen::check(&listen_peers, "--listen-peers")?;
     super::shared::listen::check(&listen_clients, "--listen-clients")?;
+    super::shared::listen::wait_for_predecessor([&listen_peers, &listen_clients], || false);
     let ms = Duration::from_millis;
     let settings = Settings {
         heartbeat: ms(args.heartbeat),

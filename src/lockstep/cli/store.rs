@@ -8,6 +8,7 @@ use anyhow::{Context, bail};
 use lockstep_cluster::side::reachable;
 use lockstep_hypervisor::host::machine_log::replayer::KvmReplayer;
 use lockstep_machine::os::task::AnyFuture;
+use lockstep_store::blocks::store::Store;
 use lockstep_store::catalogue::{CatalogueError, Known};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::daemon::number::{self, Number};
@@ -21,7 +22,7 @@ use nix::libc;
 use tokio::time::{sleep, timeout};
 
 use super::shared::http::{HttpArgs, Metrics, Report, Source};
-use super::shared::listen::listen;
+use super::shared::listen::{listen, wait_for_predecessor};
 use super::shared::remote::address;
 use super::volume::{CatalogueArgs, NODE_PATIENCE, state_of};
 use crate::process::{raise_descriptor_limit, runtime};
@@ -41,8 +42,8 @@ const NUMBER_PAUSE: Duration = Duration::from_secs(1);
 /// Then run `lockstep volume create NAME …`. Every node serves every volume by NBD: nbd://10.0.0.1/NAME
 ///
 /// If a node has lost its disk, start it again with an empty directory, at its old address or with its
-/// old number (--id): it gets new copies of its volumes from the others. Logs of running VMs get another
-/// node by themselves, at once, or after ten minutes if a node is only gone. `--remove` does not wait.
+/// old number (--id): it gets new copies of its volumes from the others. Logs of VMs get another node by
+/// themselves. If a node is only gone, those of running VMs do after ten minutes. `--remove` does not wait.
 #[derive(Clone, Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct StoreArgs {
@@ -106,6 +107,7 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
     };
     let archive = args.archive.as_deref().map(Archive::open).transpose().context("--archive")?;
     let register = args.catalogue.open()?;
+    wait_for_predecessor([&listen_at, &nbd], || Store::is_in_use(&data));
     keep_buffers();
     // Each log of a machine takes five, and more for its connections.
     raise_descriptor_limit();

@@ -56,6 +56,11 @@ impl Store {
         Self::open_on(Arc::new(blocks), Arc::new(index), options)
     }
 
+    /// Whether a process has opened the store in this directory.
+    pub fn is_in_use(directory: &Path) -> bool {
+        File::open(directory.join(BLOCKS)).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+    }
+
     /// Opens the store in two files.
     pub fn open_on(
         blocks: Arc<dyn Medium>,

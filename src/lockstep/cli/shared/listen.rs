@@ -19,6 +19,29 @@ pub async fn plain(address: &str, option: &str) -> anyhow::Result<tokio::net::Tc
     tokio::net::TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address} ({option})"))
 }
 
+/// Waits for a limited time until a daemon can listen on `addresses`, and its directory is not locked. A predecessor
+/// that was killed keeps both until its last flush has returned, and a daemon that gave up would stay missing.
+#[cfg(any(feature = "arbiter", feature = "store"))]
+pub fn wait_for_predecessor(addresses: [&str; 2], is_locked: impl Fn() -> bool) {
+    use std::time::{Duration, Instant};
+
+    const PATIENCE: Duration = Duration::from_secs(20);
+    const PAUSE: Duration = Duration::from_millis(20);
+    let is_taken = |address: &&str| {
+        std::net::TcpListener::bind(address).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse)
+    };
+    let (begun, mut has_told) = (Instant::now(), false);
+    while let Some(taken) = addresses.into_iter().find(is_taken).or_else(|| is_locked().then_some("the data directory"))
+        && begun.elapsed() < PATIENCE
+    {
+        if begun.elapsed() >= lockstep_hypervisor::output::wait::FIRST_NOTICE && !std::mem::replace(&mut has_told, true)
+        {
+            note!("waiting for the process that has {taken} to end, {} s at most", PATIENCE.as_secs());
+        }
+        std::thread::sleep(PAUSE);
+    }
+}
+
 /// Refuses a host name that resolves to a loopback address. Debian's `/etc/hosts` maps a host's own name to 127.0.1.1.
 /// Other hosts resolve the name differently, so they would never reach this one, and all would wait for ever.
 pub fn check(address: &str, option: &str) -> anyhow::Result<()> {
