@@ -22,6 +22,8 @@ use crate::clock::wall_clock_ns;
 
 /// Time between two looks at the catalogue.
 const PAUSE: Duration = Duration::from_secs(1);
+/// Time after a look that has left a snapshot overdue. It doubles with each further one.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// Snapshots that are kept, however old they are. The newest one could be damaged.
 const LEAST: usize = 2;
 /// How long a look waits for the archive, and how long it does if a disk is full.
@@ -77,10 +79,10 @@ pub async fn keep(known: Known, me: NodeId, policy: Policy, replayer: impl Repla
         for (vm, log) in logs {
             let Some(rank) = log.configuration.members().position(|member| member.node == me) else { continue };
             let last = looks.entry(log.number).or_default();
-            if last.at.is_some_and(|at| at.elapsed() < policy.every) {
+            if last.at.is_some_and(|at| at.elapsed() < last.pause(policy.every)) {
                 continue;
             }
-            last.at = Some(Instant::now());
+            (last.at, last.failures) = (Some(Instant::now()), last.failures.saturating_add(1));
             let Some(access) = LogAccess::open(&known, vm, Settings::default()) else { continue };
             let renewed = last.renew(vm, &access, rank as u32, &policy, &replayer).await;
             let problem = renewed.err().map(|error| format!("{error:#}"));
@@ -101,6 +103,8 @@ pub async fn keep(known: Known, me: NodeId, policy: Policy, replayer: impl Repla
 #[derive(Default)]
 struct Look {
     at: Option<Instant>,
+    /// Looks in a row that have failed, or have left a snapshot overdue.
+    failures: u32,
     /// Entries below this number have been replayed.
     entries: u64,
     /// The last replay was too slow to come to the next snapshot in its time. The next one makes it before this entry.
@@ -110,6 +114,13 @@ struct Look {
 }
 
 impl Look {
+    /// The time until the next look. The first one after a node's start often fails, because the other nodes or the
+    /// writer are not back yet. A node that then waited for `every`, and restarted sooner, would make no snapshot.
+    fn pause(&self, every: Duration) -> Duration {
+        let doublings = self.failures.checked_sub(1);
+        doublings.map_or(every, |doublings| RETRY_PAUSE.saturating_mul(2u32.saturating_pow(doublings)).min(every))
+    }
+
     /// Makes the snapshots of this log that are due, and archives and deletes old ones.
     async fn renew(
         &mut self,
@@ -137,6 +148,9 @@ impl Look {
         let history = if is_full { Duration::ZERO } else { policy.history + policy.every * rank };
         let safe = access.newest_safe().await?.unwrap_or(0);
         let snapshots = access.snapshots().await?;
+        if !is_due || snapshots.last().is_some_and(|last| last.entry > newest.entry) {
+            self.failures = 0;
+        }
         let mut old = too_old(&snapshots, wall_clock_ns(), history);
         old.retain(|entry| *entry < safe);
         if policy.archive.is_some() && !old.is_empty() {
@@ -248,6 +262,12 @@ fn too_old(snapshots: &[SnapshotRecord], now_ns: u64, history: Duration) -> Vec<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_look_that_has_failed_is_repeated_soon() {
+        let pause = |failures| Look { failures, ..Look::default() }.pause(Duration::from_secs(60)).as_secs();
+        assert_eq!([0, 1, 2, 5, 6, u32::MAX].map(pause), [60, 2, 4, 32, 60, 60]);
+    }
 
     #[test]
     fn the_snapshots_that_are_kept_reach_back_far_enough() {
