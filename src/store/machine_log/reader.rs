@@ -102,7 +102,11 @@ impl Reader {
             Input::Tick if now >= self.again_at => self.ask_another(now, out),
             Input::Tick => {}
             Input::Received { from, reply: Reply { body: ReplyBody::Entries { start, batches }, .. } } => {
-                if self.nodes.get(self.asked) == Some(&from) {
+                // A late answer counts too, or nothing would be read while all nodes take longer than `retry_ns`.
+                let has_next = batches.iter().any(|batch| (batch.first..batch.end()).contains(&self.next));
+                let node = self.nodes.iter().position(|node| *node == from);
+                if let Some(node) = node.filter(|node| *node == self.asked || has_next && start <= self.next) {
+                    self.asked = node;
                     self.on_entries(now, start, batches, out);
                 }
             }
