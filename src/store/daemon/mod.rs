@@ -6,6 +6,7 @@
 //! | [`member`] | runs one node's part of one volume |
 //! | [`commands`] | carries out the commands to a volume's storage |
 //! | `history` | logs the changes of a volume's chain |
+//! | `logs` | has machine logs repaired that nobody writes |
 //! | [`number`] | finds the number of a node that is started without one |
 //! | [`serve`] | accepts connections of other nodes and of clients |
 //! | [`export`] | a volume as NBD clients get it |
@@ -20,6 +21,7 @@
 pub mod commands;
 pub mod export;
 mod history;
+mod logs;
 pub mod member;
 pub mod number;
 pub mod repair;
@@ -262,6 +264,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     tasks.spawn(nbd::server::serve_after(plan.nbd.0, exports.subscribe(), move || asked.clone().catch_up()));
     tasks.spawn(repair::repair(shared.clone()));
     tasks.spawn(shared.clone().delete_logs());
+    tasks.spawn(logs::repair(shared.clone()));
     tasks.spawn(snapshots(known.clone(), log_node));
     let scrubbed = shared.clone();
     tasks.spawn(async move { scrubbed.logs.scrub_snapshots().await });

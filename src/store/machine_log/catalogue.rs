@@ -156,7 +156,7 @@ pub(super) async fn replacement(
 }
 
 /// The nodes that answer and have room, and what is wrong with the others.
-async fn usable(catalogue: &Catalogue) -> (Vec<Member>, Vec<String>) {
+pub(super) async fn usable(catalogue: &Catalogue) -> (Vec<Member>, Vec<String>) {
     let mut asked = JoinSet::new();
     for (number, record) in catalogue.nodes.clone() {
         asked.spawn(async move {

@@ -69,14 +69,14 @@ pub struct Gone {
 }
 
 /// What a state machine hears.
-enum Event {
+pub(super) enum Event {
     Connected(NodeId),
     Reply(NodeId, Reply),
     Configuration(Arc<Configuration>),
 }
 
 /// The way from a state machine to the nodes and the arbiter.
-struct Connections {
+pub(super) struct Connections {
     access: LogAccess,
     begun: Instant,
     links: BTreeMap<NodeId, Link<Request>>,
@@ -84,25 +84,30 @@ struct Connections {
 }
 
 impl Connections {
-    fn new(access: LogAccess) -> (Self, mpsc::Receiver<Event>) {
+    pub(super) fn new(access: LogAccess) -> (Self, mpsc::Receiver<Event>) {
         let (events, inbox) = mpsc::channel(REPLIES);
         (Connections { access, begun: Instant::now(), links: BTreeMap::new(), events }, inbox)
     }
 
     /// The clock of the state machines, ns.
-    fn now(&self) -> u64 {
+    pub(super) fn now(&self) -> u64 {
         self.begun.elapsed().as_nanos() as u64
     }
 
+    /// The time after which a request is repeated, ns.
+    pub(super) fn retry_ns(&self) -> u64 {
+        self.access.settings.retry_ns
+    }
+
     /// Waits for a deadline of a state machine.
-    async fn wait_until(&self, deadline: Option<u64>) {
+    pub(super) async fn wait_until(&self, deadline: Option<u64>) {
         match deadline {
             Some(deadline) => sleep_until(self.begun + Duration::from_nanos(deadline)).await,
             None => std::future::pending().await,
         }
     }
 
-    fn send(&mut self, to: NodeId, request: Request) {
+    pub(super) fn send(&mut self, to: NodeId, request: Request) {
         let (access, events) = (&self.access, &self.events);
         let link = self.links.entry(to).or_insert_with(|| {
             let (log, addresses) = (access.log, access.addresses.clone());

@@ -20,6 +20,7 @@
 //! | [`catalogue`] | finds logs in the store's catalogue, and chooses the nodes of new ones |
 //! | [`archive`] | keeps old snapshots and entries in an object store |
 //! | [`upkeep`] | drops old entries, and replaces lost nodes |
+//! | [`repair`] | replaces the lost nodes of a log that nobody writes |
 //! | [`snapshots`] | stores snapshots of the machine on the same nodes |
 //! | [`keeper`] | has those snapshots made when they are due, and archives or deletes old ones |
 
@@ -39,6 +40,7 @@ pub mod message;
 pub mod node;
 pub mod reader;
 pub mod recovery;
+pub mod repair;
 #[cfg(feature = "node")]
 pub mod server;
 pub mod snapshots;

@@ -155,6 +155,12 @@ impl Recovery {
                     self.seal(now, out);
                 }
             },
+            // A storage node has begun a repair, and the nodes refuse the epoch of this search.
+            Ordering::Equal if self.configuration.as_ref().is_some_and(|own| own.epoch < held.epoch) => {
+                (self.configuration, self.copying) = (Some(held), None);
+                self.sealed.clear();
+                self.seal(now, out);
+            }
             Ordering::Equal => {}
         }
     }
@@ -191,7 +197,7 @@ impl Recovery {
         if !configuration.is_read_quorum(|node| self.sealed.contains_key(&node)) {
             return;
         }
-        let Some(found) = self.longest() else { return };
+        let Some(found) = longest(self.sealed.values()) else { return };
         let stored = |node| {
             let log = self.sealed.get(&node)?;
             Some(log.history.agrees_until(&found.history, found.start, log.end))
@@ -203,15 +209,6 @@ impl Recovery {
         self.copying = Some(Box::new(Writer::new(configuration, found, settings)));
         self.copying_ends = now.saturating_add(self.retry_ns.saturating_mul(COPYING_PAUSES));
         self.copy(now, writer::Input::Start, out);
-    }
-
-    /// The log from which the new generation goes on.
-    fn longest(&self) -> Option<Extent> {
-        let logs = self.sealed.values();
-        let start = logs.clone().map(|log| log.start).max()?;
-        // A node that has not received all of a generation's log yet counts for the one that its last entry is from.
-        let Extent { end, history, .. } = logs.max_by_key(|log| (log.history.generation_at(log.end), log.end))?;
-        Some(Extent { start, end: *end, history: history.clone() })
     }
 
     /// Gives the writer that copies the log an input.
@@ -264,4 +261,12 @@ impl Recovery {
         let history = found.history.continued(found.start, found.end, self.generation);
         out.push(Action::Recovered { configuration, log: Extent { history, ..found } });
     }
+}
+
+/// Of the logs of sealed nodes, the one that has everything durable.
+pub(super) fn longest<'a>(logs: impl Iterator<Item = &'a Extent> + Clone) -> Option<Extent> {
+    let start = logs.clone().map(|log| log.start).max()?;
+    // A node that has not received all of a generation's log yet counts for the one that its last entry is from.
+    let Extent { end, history, .. } = logs.max_by_key(|log| (log.history.generation_at(log.end), log.end))?;
+    Some(Extent { start, end: *end, history: history.clone() })
 }

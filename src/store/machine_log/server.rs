@@ -11,6 +11,7 @@ use super::node::{Action, Input, Node, Peer, Record};
 use super::snapshots::SnapshotRequest;
 use super::snapshots::server::SnapshotServer;
 use super::{Addresses, Batch, MESSAGE_BYTES, NodeId};
+use crate::clock::boot_clock_ns;
 use crate::link::{Link, Outgoing};
 use crate::wire::{Caller, FrameError, put, read};
 use lockstep_transport::Stream;
@@ -89,6 +90,8 @@ struct LogThread {
     runtime: Handle,
     /// Ends it.
     end: mpsc::Sender<()>,
+    /// When the last request other than a read has arrived, ns.
+    asked_ns: Arc<AtomicU64>,
 }
 
 #[derive(Default)]
@@ -106,6 +109,7 @@ pub struct Logs {
     snapshots: SnapshotServer,
     connections: AtomicU64,
     memory: Arc<Semaphore>,
+    opened_ns: u64,
 }
 
 impl Logs {
@@ -121,6 +125,7 @@ impl Logs {
             numbers: Mutex::default(),
             connections: AtomicU64::new(0),
             memory: Arc::new(Semaphore::new(MEMORY_BYTES)),
+            opened_ns: boot_clock_ns(),
         })
     }
 
@@ -129,17 +134,23 @@ impl Logs {
         self.identity
     }
 
+    /// For how long no writer, recovery or repair has sent this node a request for the log with this number.
+    pub fn silence(&self, log: u64) -> Duration {
+        let asked_ns = self.numbers().open.get(&log).map_or(0, |thread| thread.asked_ns.load(Ordering::Relaxed));
+        Duration::from_nanos(boot_clock_ns().saturating_sub(asked_ns.max(self.opened_ns)))
+    }
+
     /// Serves a connection that wants to use the log with this number on `node`, until it ends. A log that does not
     /// exist is created.
     pub async fn serve(&self, (node, log): (NodeId, u64), stream: BufReader<Stream>) -> Result<(), ServeError> {
         if node != self.identity {
             return Err(ServeError::Another(node));
         }
-        let LogThread { log: shared, runtime, .. } = self.thread(log)?;
+        let LogThread { log: shared, runtime, asked_ns, .. } = self.thread(log)?;
         let peer = Peer(self.connections.fetch_add(1, Ordering::Relaxed));
         // Ends the connection when this call is cancelled.
         let mut connection = JoinSet::new();
-        connection.spawn_on(async move { talk(stream, peer, &shared).await }, &runtime);
+        connection.spawn_on(async move { talk(stream, peer, &shared, &asked_ns).await }, &runtime);
         match connection.join_next().await {
             Some(Ok(Err(error))) => Err(error),
             // The thread has ended.
@@ -215,7 +226,8 @@ impl Logs {
         }
         let (end, ended) = mpsc::channel(1);
         let runtime = Builder::new_current_thread().enable_io().enable_time().build().map_err(ServeError::Thread)?;
-        let thread = LogThread { log: SharedLog::default(), runtime: runtime.handle().clone(), end };
+        let thread =
+            LogThread { log: SharedLog::default(), runtime: runtime.handle().clone(), end, asked_ns: Arc::default() };
         let (directory, addresses) = (self.directory.join(format!("{log:016x}")), self.addresses.clone());
         let (shared, memory) = (thread.log.clone(), self.memory.clone());
         // It stays among the logs if it fails, so nobody opens these files again before the node is started again.
@@ -256,7 +268,12 @@ async fn scrub(log: &SharedLog, mut ended: mpsc::Receiver<()>) {
 }
 
 /// Serves a connection until it fails, or the log cannot be used any more. This blocks the thread while the disk works.
-async fn talk(mut stream: BufReader<Stream>, peer: Peer, log: &SharedLog) -> Result<(), ServeError> {
+async fn talk(
+    mut stream: BufReader<Stream>,
+    peer: Peer,
+    log: &SharedLog,
+    asked_ns: &AtomicU64,
+) -> Result<(), ServeError> {
     stream.get_mut().move_to_this_runtime().map_err(FrameError::from)?;
     let (mut reader, writer) = split(stream);
     let (replies, ready) = mpsc::channel(REPLIES);
@@ -282,6 +299,9 @@ async fn talk(mut stream: BufReader<Stream>, peer: Peer, log: &SharedLog) -> Res
                 }
             };
             request.check()?;
+            if !matches!(request.body, RequestBody::Read { .. }) {
+                asked_ns.store(boot_clock_ns(), Ordering::Relaxed);
+            }
             unflushed += 1;
             if with(log, |log| log.on(Input::Received { from: peer, request })).is_none() {
                 return Ok(());

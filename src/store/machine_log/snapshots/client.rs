@@ -8,7 +8,7 @@ use crate::machine_log::configuration::{Configuration, Member};
 use crate::wire::{Caller, FrameError, read};
 use lockstep_transport::Stream;
 use serde::de::DeserializeOwned;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
 use std::io;
 use std::iter::successors;
@@ -186,6 +186,18 @@ impl LogAccess {
         }
         let start = all().map(|record| record.batch).min();
         Ok(Coverage { start, prepared: prepared.map(|_| configuration.epoch) })
+    }
+
+    /// Has snapshots copied that nodes lack. Returns whether each of `nodes` has all; `None`: one does not answer.
+    pub(in crate::machine_log) async fn spread_snapshots(
+        &self,
+        nodes: &BTreeSet<NodeId>,
+    ) -> Result<Option<bool>, SnapshotError> {
+        let lists = self.list().await?;
+        self.have_copied(&lists);
+        let all_answer = nodes.iter().all(|node| lists.iter().any(|(of, _)| of == node));
+        let mut all = lists.iter().flat_map(|(_, list)| list);
+        Ok(all_answer.then(|| all.all(|record| nodes.iter().copied().all(has(&lists, record.entry)))))
     }
 
     /// Which nodes keep the log, as the arbiter says.

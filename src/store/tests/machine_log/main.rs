@@ -6,4 +6,5 @@ mod nodes;
 mod power_failure;
 mod simulated;
 mod simulator;
+mod slow_nodes;
 mod snapshots;

@@ -11,7 +11,8 @@ use lockstep_store::link;
 use lockstep_store::machine_log::Batch;
 use lockstep_store::machine_log::archive::{Archive, ArchiveError};
 use lockstep_store::machine_log::catalogue::CreateError;
-use lockstep_store::machine_log::client::{LogAccess, LogState};
+use lockstep_store::machine_log::client::{LogAccess, LogState, MachineLog};
+use lockstep_store::machine_log::repair::{RepairError, lost_nodes};
 use lockstep_store::machine_log::snapshots::{Refusal, SnapshotError, SnapshotFile, SnapshotRecord, SnapshotRequest};
 use lockstep_store::machine_log::writer::Settings;
 use lockstep_store::wire::{self, Caller};
@@ -88,6 +89,38 @@ impl Machine {
         let before = address(&self.known.newest().catalogue);
         self.store.nodes[node].start(self.store.arbiter.clone());
         self.runtime.block_on(until(&self.known, "the node is back", |catalogue| address(catalogue) != before));
+    }
+
+    /// Starts a node again with an empty disk.
+    fn wipe(&mut self, node: usize) {
+        self.store.nodes[node].kill();
+        self.store.nodes[node].data = TempDir::new().unwrap();
+        self.restart(node);
+    }
+
+    /// Appends two entries, and waits until they are durable.
+    fn append(&self, log: &mut MachineLog) {
+        let (end, mut progress) = (log.append(2, b"ab".as_slice().into()), log.progress());
+        self.until("they are durable", || progress.borrow_and_update().durable == Some(end));
+    }
+
+    fn lacks_no_node(&self) -> bool {
+        let catalogue = &self.known.newest().catalogue;
+        lost_nodes(catalogue, &catalogue.logs["vm"].configuration).is_empty()
+    }
+
+    /// The number of entries that the host of a generation recovers and reads.
+    fn recovers(&self, generation: u64) -> u64 {
+        self.runtime.block_on(async {
+            let log = self.access.recover(generation).await.unwrap();
+            let mut entries = self.access.read(log.configuration().token(), log.configuration(), 0, log.next());
+            let mut count = 0;
+            while let Some(batch) = timeout(Duration::from_secs(60), entries.next()).await.unwrap().unwrap() {
+                assert_eq!(batch.bytes, b"ab".as_slice());
+                count = batch.end();
+            }
+            count
+        })
     }
 
     /// Repeats something until it is done.
@@ -232,6 +265,52 @@ fn a_lost_node_is_replaced_by_one_that_gets_the_log_and_a_snapshot() {
     }
     let found = machine.runtime.block_on(machine.access.recover(2)).unwrap();
     assert_eq!((found.recovered().end, machine.fetch(0).unwrap()), (6, true));
+}
+
+#[test]
+fn a_log_that_nobody_writes_outlives_all_its_disks() {
+    let mut machine = Machine::start();
+    [0, 2].into_iter().for_each(|entry| machine.store(entry).unwrap());
+    let mut log = machine.runtime.block_on(machine.access.recover(1)).unwrap();
+    machine.append(&mut log);
+    // After the first loss, only one node has the last entries.
+    machine.store.nodes[2].kill();
+    machine.append(&mut log);
+    drop(log);
+    machine.wipe(0);
+    let refused = machine.runtime.block_on(machine.access.repair(&machine.known));
+    assert!(matches!(refused, Err(RepairError::TooFew)), "{refused:?}");
+    machine.restart(2);
+    machine.until("the nodes repair the log by themselves", || machine.lacks_no_node());
+    for node in [1, 2] {
+        machine.wipe(node);
+        machine.until("the log is repaired", || {
+            machine.runtime.block_on(machine.access.repair(&machine.known)).is_ok() && machine.lacks_no_node()
+        });
+    }
+    assert_eq!((machine.recovers(2), machine.list()), (4, vec![0, 2]));
+    assert!(machine.fetch(0).unwrap() && machine.fetch(2).unwrap());
+}
+
+/// A host that seemed lost was only cut off.
+#[test]
+fn a_writer_goes_on_after_a_repair() {
+    let mut machine = Machine::start();
+    machine.store(0).unwrap();
+    let mut log = machine.runtime.block_on(machine.access.recover(1)).unwrap();
+    machine.runtime.spawn(log.upkeep().run(machine.known.clone()));
+    for node in 0..3 {
+        machine.append(&mut log);
+        machine.wipe(node);
+        // Either of the two may be faster.
+        let (access, known) = (machine.access.clone(), machine.known.clone());
+        machine.runtime.spawn(async move { access.repair(&known).await });
+        machine.until("the node is replaced", || {
+            machine.append(&mut log);
+            machine.lacks_no_node()
+        });
+    }
+    assert_eq!(machine.recovers(2), log.next());
 }
 
 #[test]
