@@ -4,7 +4,9 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixListener;
 use std::process::Command;
+use std::time::Duration;
 
 use lockstep::os::task::Runtime;
 use lockstep::testbed::pair::{Vm, console, hear, words};
@@ -19,7 +21,7 @@ struct Bed {
     _visit: Visit,
     site: Site,
     image: String,
-    _directory: TempDir,
+    directory: TempDir,
 }
 
 impl Bed {
@@ -33,7 +35,7 @@ impl Bed {
         assert!(process::lockstep(["image", "make"]).args([&image, &root]).status().unwrap().success());
         let site = Site::new(2, 0).unwrap();
         let (_visit, image) = (Visit::to(&site.client()).unwrap(), image.display().to_string());
-        Bed { _visit, site, image, _directory: directory }
+        Bed { _visit, site, image, directory }
     }
 
     /// Runs the program without a backup.
@@ -112,4 +114,34 @@ fn a_datagram_is_sent_although_its_socket_was_closed() {
     let length = receiver.recv(&mut datagram).unwrap();
     assert_eq!(&datagram[..length], b"last words");
     assert_eq!(host.ends().unwrap().code(), Some(0));
+}
+
+/// The link is a socket whose reader is slower than the guest, so the host holds most packets when the guest ends.
+#[test]
+fn a_slow_link_gets_all_packets_and_a_dead_one_does_not_keep_the_host() {
+    const DATAGRAMS: usize = 1000;
+    let bed = Bed::new();
+    let (path, arbiter) = (bed.directory.path().join("link"), bed.directory.path().display());
+    let link = UnixListener::bind(&path).unwrap();
+    let guest = format!("--net socket={},ip=10.9.0.2/24 --root {}", path.display(), bed.image);
+    let primary = format!("primary --name vm --arbiter {arbiter} --start-alone --channel 127.0.0.1:0");
+    for (command, reads) in [("run --detached", true), (&primary, true), ("run --detached", false)] {
+        let line = format!("{command} --control 127.0.0.1:0 {guest} -- /last_words burst {DATAGRAMS}");
+        let mut host = Process::lockstep("host", None, words(&line)).unwrap();
+        host.control().unwrap();
+        let (mut link, _) = link.accept().unwrap();
+        link.set_read_timeout(Some(PATIENCE)).unwrap();
+        let (mut length, mut datagrams) = ([0; 4], 0);
+        while reads && link.read_exact(&mut length).is_ok() {
+            let mut frame = vec![0; u32::from_be_bytes(length) as usize];
+            link.read_exact(&mut frame).expect("a whole frame");
+            datagrams += usize::from(frame.len() > 1400);
+            if datagrams % 100 == 1 {
+                std::thread::sleep(Duration::from_millis(100));
+            }
+        }
+        assert_eq!(host.ends().unwrap().code(), Some(0), "{command}");
+        let warns = host.said().iter().any(|line| line.contains("did not take the guest's last packets"));
+        assert_eq!((datagrams, warns), if reads { (DATAGRAMS, false) } else { (0, true) }, "{command}");
+    }
 }

@@ -41,8 +41,8 @@ pub type Reminder = Box<dyn Fn() + Send>;
 /// The most bytes that wait to be sent, released or not. Further packets are dropped, as by a congested switch.
 const MAX_HELD_BYTES: usize = 16 << 20;
 
-/// How long the link may take for the last packets of a guest that has ended.
-const DRAIN_TIME: Duration = Duration::from_secs(1);
+/// How long the link may take for each of the last packets of a guest that has ended.
+const DRAIN_TIME: Duration = Duration::from_secs(5);
 
 /// The state shared by the vCPU thread and the network.
 #[derive(Default)]
@@ -211,13 +211,15 @@ impl Port {
     /// After the guest's end: waits until [`run`](Self::run) has sent its last packets, but not for a link that takes
     /// none.
     pub async fn drain(&self) {
-        let sent = async {
-            while self.counters().tx_held > 0 {
-                tokio::time::sleep(Duration::from_millis(1)).await;
+        while let packets @ 1.. = self.counters().tx_held {
+            let sent = async {
+                while self.counters().tx_held == packets {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+            };
+            if tokio::time::timeout(DRAIN_TIME, sent).await.is_err() {
+                return tracing::warn!(packets, "the network link did not take the guest's last packets");
             }
-        };
-        if tokio::time::timeout(DRAIN_TIME, sent).await.is_err() {
-            tracing::warn!(packets = self.counters().tx_held, "the network link did not take the guest's last packets");
         }
     }
 
