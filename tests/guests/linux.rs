@@ -2,11 +2,13 @@
 //! death of their host.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use lockstep::console::wire::{self, ClientMessage};
 use lockstep::log::file::LogReader;
 use lockstep::testbed::process::Process;
 use nix::sys::signal::Signal;
@@ -187,6 +189,33 @@ fn who_stops_a_machine_asks_its_program_first() {
     let (mut host, _) = started(&image, OBEDIENT);
     host.signal(Signal::SIGTERM);
     assert_eq!(host.ends().unwrap().code(), Some(4));
+}
+
+/// A proxy holds the forced stop back until the machine has ended.
+#[test]
+fn a_machine_that_ends_at_the_end_of_its_grace_counts_as_stopped() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut host, address) = started(&image(directory.path()), DEAF);
+    let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+    let stop =
+        Process::lockstep("stop", None, ["stop", "--grace", "1", &proxy.local_addr().unwrap().to_string()]).unwrap();
+    let (mut forced, mut buffer) = (Vec::new(), [0; 4096]);
+    ClientMessage::Control(wire::Command::Stop).encode(&mut forced);
+    let held = 'held: loop {
+        let (mut near, mut far) = (proxy.accept().unwrap().0, TcpStream::connect(&address).unwrap());
+        let (mut from, mut to) = (far.try_clone().unwrap(), near.try_clone().unwrap());
+        std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+        while let Ok(length @ 1..) = near.read(&mut buffer) {
+            if buffer[..length].ends_with(&forced) {
+                break 'held near;
+            }
+            far.write_all(&buffer[..length]).unwrap();
+        }
+    };
+    drop(proxy);
+    host.kill();
+    held.shutdown(Shutdown::Both).unwrap();
+    stop.succeeds().unwrap();
 }
 
 #[test]

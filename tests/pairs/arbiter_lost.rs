@@ -5,11 +5,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use lockstep::console::status::{ArbiterStatus, RegisterStatus};
+use lockstep::testbed::pair::words;
 use lockstep::testbed::process::run;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
 use support::load::{Job, Load};
-use support::pair::Pair;
+use support::pair::{Pair, Setup};
 use support::{Random, seed};
 
 /// The arbiter's status on both hosts, when it is as wanted.
@@ -165,4 +166,26 @@ fn a_primary_that_waits_for_a_lost_register_ends_on_a_signal() {
     pair.waits_for(0, "asking");
     pair.signal(0, Signal::SIGTERM);
     assert_eq!(pair.side_mut(0).ends().unwrap().code(), Some(0), "{:?}", pair.side(0).said());
+}
+
+#[test]
+fn a_primary_that_gets_a_signal_while_it_waits_does_not_rejoin() {
+    let peer = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let primary_options = words(&format!("--rejoin --peer {}", peer.local_addr().expect("its number")));
+    let mut pair = Pair::start(&Setup { primary_options, ..Job::Typing.setup() });
+    pair.waits_for(1, "following");
+    pair.signal(0, Signal::SIGSTOP);
+    pair.relay().freeze(true);
+    pair.waits_for(1, "unprotected");
+    let (here, away) = (pair.vm.directory.path().join("arbiter"), pair.vm.directory.path().join("away"));
+    std::fs::rename(&here, &away).expect("a directory can be renamed");
+    pair.signal(0, Signal::SIGCONT);
+    pair.waits_for(0, "asking");
+    pair.signal(0, Signal::SIGTERM);
+    pair.side(0).hears("that it stops", |line| line.contains("stopping").then_some(())).unwrap();
+    // Now it learns that it has lost.
+    std::fs::rename(&away, &here).expect("and back");
+    pair.side_mut(0).ends().unwrap();
+    let said = pair.side(0).said();
+    assert!(!said.iter().any(|line| line.contains("joining as its backup")), "{said:?}");
 }
