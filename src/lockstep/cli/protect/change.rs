@@ -69,6 +69,15 @@ fn name_of(variable: &str) -> &str {
     variable.split_once('=').map_or(variable, |(name, _)| name)
 }
 
+/// `NAME=VALUE`. A name alone gets its value here, because the host that boots the guest has the agent's environment.
+fn with_value(variable: &str) -> Option<String> {
+    if variable.contains('=') {
+        return Some(variable.into());
+    }
+    let value = std::env::var(variable).inspect_err(|error| note!("--env {variable} sets nothing: {error}"));
+    Some(format!("{variable}={}", value.ok()?))
+}
+
 /// Parses the `--net` option.
 fn card(text: &str) -> anyhow::Result<Card> {
     let (taps, settings): (Vec<&str>, Vec<&str>) = text.split(',').partition(|setting| setting.starts_with("tap="));
@@ -113,10 +122,10 @@ fn unset(setting: &Setting, spec: &mut Spec, program: &mut LinuxArgs) {
 
 /// Sets the options of a Linux program that are `given`.
 fn set(given: &LinuxArgs, program: &mut LinuxArgs) {
-    for variable in &given.env {
-        match program.env.iter_mut().rfind(|known| name_of(known) == name_of(variable)) {
-            Some(known) => known.clone_from(variable),
-            None => program.env.push(variable.clone()),
+    for variable in given.env.iter().filter_map(|variable| with_value(variable)) {
+        match program.env.iter_mut().rfind(|known| name_of(known) == name_of(&variable)) {
+            Some(known) => *known = variable,
+            None => program.env.push(variable),
         }
     }
     if !given.volume.is_empty() {
@@ -295,6 +304,8 @@ mod tests {
             ("--root /v1", "", ""),
             ("--env A=3", "A=1", "A=3"),
             ("--env C=3", "B=2", "B=2 --env C=3"),
+            ("--env CARGO_PKG_NAME", "B=2", concat!("B=2 --env CARGO_PKG_NAME=", env!("CARGO_PKG_NAME"))),
+            ("--env NOT_SET_HERE", "", ""),
             ("--user 8", "user 7", "user 8"),
             ("--volume /other", "/db", "/other"),
             ("--log-quorum 3/5", "2/3", "3/5"),
