@@ -191,6 +191,11 @@ pub struct Status {
 }
 
 impl Status {
+    /// The phase, if it says more than the role.
+    fn phase(&self) -> Option<Phase> {
+        Some(self.state).filter(|phase| *phase != Phase::Unknown && phase.as_str() != self.role.to_string())
+    }
+
     /// A one-line summary, for the status key of the console.
     pub fn line(&self) -> String {
         let lag = match self.execution_lag_ns {
@@ -212,7 +217,7 @@ impl Status {
             self.vm,
             self.host,
             self.role,
-            if self.state == Phase::Unknown { String::new() } else { format!(" ({})", self.state) },
+            self.phase().map(|phase| format!(" ({phase})")).unwrap_or_default(),
             self.generation,
             self.entries,
             self.outputs_held,
@@ -237,14 +242,7 @@ impl fmt::Display for Status {
         };
         let mut rows = vec![
             ("machine", format!("{} on {}", self.vm, self.host)),
-            (
-                "role",
-                if self.state == Phase::Unknown {
-                    self.role.to_string()
-                } else {
-                    format!("{}, {}", self.role, self.state)
-                },
-            ),
+            ("role", self.phase().map_or_else(|| self.role.to_string(), |phase| format!("{}, {phase}", self.role))),
             ("generation", self.generation.to_string()),
             ("peer", or_none(self.peer.as_ref())),
             ("last heard", or_none(self.last_heard_ms.map(|ms| format!("{ms} ms ago")))),
@@ -324,6 +322,14 @@ mod tests {
         assert_eq!(serde_json::from_slice::<Status>(&json).unwrap(), status);
         let sparse: Status = serde_json::from_str(r#"{"vm":"v","role":"primary","new_field":1}"#).unwrap();
         assert_eq!((sparse.vm.as_str(), sparse.role, sparse.peer), ("v", Role::Primary, None));
+    }
+
+    #[test]
+    fn a_phase_does_not_repeat_the_role() {
+        let status = Status { role: Role::Unprotected, state: Phase::Unprotected, ..Status::default() };
+        assert!([status.to_string(), status.line()].iter().all(|text| text.matches("unprotected").count() == 1));
+        let status = Status { role: Role::Primary, state: Phase::Protected, ..status };
+        assert!(status.to_string().contains("primary, protected") && status.line().contains("primary (protected)"));
     }
 
     #[test]
