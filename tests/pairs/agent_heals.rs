@@ -303,7 +303,7 @@ fn an_agent_starts_processes_after_its_program_was_replaced() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let [installed, new, used] = ["lockstep", "new", "used"].map(|name| directory.path().join(name));
     std::fs::hard_link(program(), &installed).unwrap();
-    cluster.agents.boot_installed("beta", &installed, "--capacity 40").unwrap();
+    cluster.agents.boot_at(&installed, "beta", None, "--capacity 40").unwrap();
     cluster.lists("beta");
     cluster.does(&PROTECT.replace("--timeout", "--primary alpha --timeout"));
     let gets_another_backup = || {

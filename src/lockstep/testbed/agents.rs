@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Output;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
@@ -80,15 +80,6 @@ impl Agents {
         let words = words.into_iter().chain(options.split_whitespace());
         let agent = Process::daemon(program, &format!("agent of {host}"), namespace, words)?;
         self.agents.insert(host, agent);
-        Ok(())
-    }
-
-    /// The same for an agent on loopback that is started from this file.
-    pub fn boot_installed(&mut self, host: &'static str, program: &Path, options: &str) -> anyhow::Result<()> {
-        let mut command = Command::new(program);
-        command.args(["agent", "--arbiter", &self.uri, "--host", host, "--data"]).arg(self.data(host));
-        command.args(options.split_whitespace()).envs(lockstep_transport::environment());
-        self.agents.insert(host, Process::start(&format!("agent of {host}"), command, None)?);
         Ok(())
     }
 
