@@ -10,7 +10,7 @@
 //!
 //! A request is *in flight* from the time when the machine hands it out until the event that completes it. Meanwhile
 //! its data is not in guest memory. Data to write is copied when the request is taken. Data that was read comes in with
-//! the completing event, so it is the same on every replay (the paper's bounce buffers, section 3.2). So the host may
+//! the completing event, so it is the same on every replay (the paper's bounce buffers, section 3.4). So the host may
 //! carry out requests at any time and in any order.
 
 use std::collections::BTreeMap;
