@@ -40,7 +40,6 @@ mod power_failure;
 mod reprotection;
 mod top;
 mod two_hosts;
-mod upgrade;
 mod vm_names;
 mod web_page;
 

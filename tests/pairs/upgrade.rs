@@ -1,18 +1,26 @@
 //! Tests that a cluster of the previous release is upgraded by the steps of `docs/guide/upgrading.md` while PostgreSQL
 //! runs on it: no connection breaks, no commit is lost, and no old process is left.
+//!
+//! This is a test program of its own, which only `scripts/campaign upgrade` runs: it needs the previous release.
+#![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
+
+#[allow(dead_code, reason = "the suite `pairs` uses the rest")]
+mod matrix;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use lockstep::testbed::process::program;
+use lockstep::testbed::pair::words;
+use lockstep::testbed::process::{Process, lockstep_at, program};
 use lockstep::testbed::site::{Machine, NAMES};
 use nix::sys::signal::{Signal, kill};
+use support::console::Console;
 use support::linux::{postgres_image_by, postgres_program};
 use support::net::tellers::{Tellers, audit, database};
 use support::pair::{needs_kvm, turn};
 use support::{Random, count_from, eventually, seed};
 
-use crate::matrix::cluster::{Cluster, VM, machines, protect};
+use crate::matrix::cluster::{Cluster, VM, install, machines, protect};
 use crate::matrix::schedule::{Fault, Group};
 use crate::matrix::storage::STORED;
 use crate::matrix::{ARBITERS, HOSTS};
@@ -62,7 +70,7 @@ impl Upgrade {
     /// Installs a program on a machine, and restarts the machine's daemon as systemd does.
     #[track_caller]
     fn installs(&mut self, machine: Machine, program: &Path) {
-        self.cluster.install(machine, program);
+        install(program, &self.cluster.path(machine, "lockstep"));
         let daemon = self.cluster.daemon(machine);
         daemon.signal(Signal::SIGTERM);
         assert!(daemon.ends().unwrap().success(), "{:?}", daemon.said());
@@ -96,17 +104,21 @@ impl Upgrade {
     }
 }
 
+/// The program of the previous release.
+fn released() -> PathBuf {
+    std::env::var_os("LOCKSTEP_RELEASED").expect("LOCKSTEP_RELEASED names the old program").into()
+}
+
 fn file_of(path: impl AsRef<Path>) -> (u64, u64) {
     let file = path.as_ref().metadata().expect("a program");
     (file.dev(), file.ino())
 }
 
 #[test]
-#[ignore = "needs the previous release: scripts/campaign upgrade"]
 fn a_cluster_is_upgraded_under_load() {
     needs_kvm();
     let _turn = turn();
-    let old = PathBuf::from(std::env::var_os("LOCKSTEP_RELEASED").expect("LOCKSTEP_RELEASED names the old program"));
+    let old = released();
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
     let (cluster, image) = (Cluster::without_vm(&old, true), PathBuf::from(database(files.path())));
     cluster.create_volume(&old, &image);
@@ -182,4 +194,27 @@ fn a_cluster_is_upgraded_under_load() {
     assert_eq!(audit(&cluster.site), committed, "after a boot with the new kernel");
     cluster.nothing_is_wrong();
     println!("{} transactions: none lost, no connection broke, no old process is left", committed.iter().sum::<u64>());
+}
+
+/// With shadow paging, the page faults after a reset depend on whether KVM keeps its translations to the root image. The
+/// emulated AMD-V has nested paging, so no recording in `tests/released` can show a difference.
+#[test]
+fn a_recording_of_a_linux_guest_that_was_reset_replays() {
+    needs_kvm();
+    let _turn = turn();
+    let (old, files) = (released(), tempfile::tempdir().expect("a temporary directory"));
+    let (log, root) = (files.path().join("reset.log").display().to_string(), postgres_image_by(&old));
+    let start =
+        |program: &Path, words: Vec<String>| Process::start("lockstep", lockstep_at(program, words), None).unwrap();
+    let mut record = words(&format!("record --detached --control 127.0.0.1:0 --log {log} --root {root} -- /bin/sh -c"));
+    record.push("/bin/true; echo booted; read line".into());
+    let mut host = start(&old, record);
+    let address = host.address("console").unwrap();
+    let console = Console::attach(std::slice::from_ref(&address), None);
+    console.shows("booted");
+    start(&old, words(&format!("reset {address}"))).succeeds().unwrap();
+    console.sees("the second boot", |seen| (seen.text().matches("booted").count() == 2).then_some(()));
+    console.type_bytes(b"\n");
+    host.ends().unwrap();
+    start(&program(), words(&format!("replay {log} --root {root}"))).succeeds().unwrap();
 }

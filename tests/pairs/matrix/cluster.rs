@@ -70,7 +70,7 @@ fn path_on(directory: &Path, machine: Machine, name: &str) -> PathBuf {
 }
 
 /// Replaces the file `installed` by a program, as a package does.
-fn install(program: &Path, installed: &Path) {
+pub fn install(program: &Path, installed: &Path) {
     let new = installed.with_extension("new");
     std::fs::create_dir_all(installed.parent().expect("a machine's directory")).expect("a directory");
     std::fs::hard_link(program, &new).or_else(|_| std::fs::copy(program, &new).map(drop)).expect("a copy");
@@ -140,11 +140,6 @@ impl Cluster {
     /// A machine's file or directory of this name.
     pub fn path(&self, machine: Machine, name: &str) -> PathBuf {
         path_on(self.directory.path(), machine, name)
-    }
-
-    /// Replaces the program on a machine. Its processes go on.
-    pub fn install(&self, machine: Machine, program: &Path) {
-        install(program, &self.path(machine, "lockstep"));
     }
 
     /// The agent or the arbiter of a machine.
