@@ -70,8 +70,10 @@ pub struct Host {
     pub capacity_mib: u64,
     /// Memory that guests use on the host, in MiB.
     pub used_mib: u64,
-    /// The host's processor type. Both hosts of a pair must have the same.
+    /// The host's processor type. Both hosts of a pair must have the same model.
     pub cpu: String,
+    /// The most that `--cpu` can ask for there. Empty for an agent of a release without that option.
+    pub instruction_sets: String,
     /// Labels that its owner has given it, for placement.
     pub labels: BTreeMap<String, String>,
     /// The program's version.

@@ -46,6 +46,9 @@ pub struct Spec {
     /// Whether the agents boot the VM again after its guest has crashed, and when it is certain that all its hosts have
     /// lost it.
     pub restart: bool,
+    /// Whether the hosts of its pair may have different models of one vendor's processors.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_other_cpu: bool,
     /// The settings for the next boot, if they differ.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_boot: Option<Box<BootSettings>>,
@@ -72,6 +75,9 @@ pub struct Guest {
     pub name: String,
     /// The path of a Linux program's root image on each host.
     pub root: Option<String>,
+    /// The value of `--cpu`. `None`: what all hosts share on which the VM may run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu: Option<String>,
     /// More options for the host that boots the program.
     pub options: Vec<String>,
     /// The program's arguments; for a Linux program, the program and its arguments.
@@ -125,6 +131,7 @@ impl Default for Spec {
             primary: None,
             backup: None,
             restart: false,
+            allow_other_cpu: false,
             next_boot: None,
         }
     }

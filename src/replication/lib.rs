@@ -54,7 +54,15 @@ pub struct Identity {
     host: u64,
     host_name: String,
     cpu: String,
+    allows_other_cpu: bool,
     control: Option<String>,
+}
+
+/// Whether processors of these kinds (`VENDOR family F model M stepping S`) can be a pair. They need the same model,
+/// because undefined flags and approximating instructions differ between models. With `any_model`, the vendor will do.
+pub fn cpus_match(one: &str, other: &str, any_model: bool) -> bool {
+    let ignored = if any_model { " family " } else { " stepping " };
+    one.split(ignored).next() == other.split(ignored).next()
 }
 
 /// A name in an [`Identity`] is not valid.
@@ -77,12 +85,29 @@ impl Identity {
         if vm.contains('/') {
             return Err(IdentityError { which: "VM name" });
         }
-        Ok(Identity { vm: vm.into(), host, host_name: host_name.into(), cpu: cpu.into(), control: None })
+        Ok(Identity {
+            vm: vm.into(),
+            host,
+            host_name: host_name.into(),
+            cpu: cpu.into(),
+            allows_other_cpu: false,
+            control: None,
+        })
     }
 
     /// Adds the address of this process's console port, `HOST:PORT`.
     pub fn at(self, control: String) -> Self {
         Identity { control: Some(control), ..self }
+    }
+
+    /// Accepts a peer with any processor of the same vendor, or only one with the same model.
+    pub fn allowing_other_cpu(self, allows_other_cpu: bool) -> Self {
+        Identity { allows_other_cpu, ..self }
+    }
+
+    /// Whether a peer may have another model of processor.
+    pub fn allows_other_cpu(&self) -> bool {
+        self.allows_other_cpu
     }
 
     /// The name of the virtual machine. The arbiter's register has the same name.
@@ -100,8 +125,7 @@ impl Identity {
         &self.host_name
     }
 
-    /// The kind of processor. Both hosts must have the same kind, because the results of approximating instructions
-    /// differ between kinds.
+    /// The kind of processor. See [`cpus_match`].
     pub fn cpu(&self) -> &str {
         &self.cpu
     }

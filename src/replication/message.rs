@@ -292,7 +292,7 @@ impl Hello {
             Some(Refusal::Role(self.role))
         } else if self.vm != me.vm() {
             Some(Refusal::Vm(pair(me.vm(), &self.vm)))
-        } else if self.cpu != me.cpu() {
+        } else if !crate::cpus_match(&self.cpu, me.cpu(), me.allows_other_cpu()) {
             Some(Refusal::Cpu(pair(me.cpu(), &self.cpu)))
         } else if !Settings::times_are_sane(self.heartbeat_ns, self.timeout_ns) {
             Some(Refusal::Times { heartbeat_ns: self.heartbeat_ns, timeout_ns: self.timeout_ns })
@@ -354,7 +354,10 @@ impl fmt::Display for Refusal {
             Refusal::Role(Role::Backup) => write!(f, "both sides are backups; start one as `lockstep primary`"),
             Refusal::Vm(Wanted { ours, theirs }) => write!(f, "VM `{theirs}` meets VM `{ours}`"),
             Refusal::Cpu(Wanted { ours, theirs }) => {
-                write!(f, "CPU kind `{theirs}` meets `{ours}`; a pair must have one kind")
+                write!(
+                    f,
+                    "CPU kind `{theirs}` meets `{ours}`; a pair must have one model, or one vendor and --allow-other-cpu on both hosts"
+                )
             }
             Refusal::Times { heartbeat_ns, timeout_ns } => {
                 write!(f, "the time-out of {timeout_ns} ns must be at least two heartbeats of {heartbeat_ns} ns")

@@ -112,15 +112,66 @@ pub mod pv {
     /// write u64: the virtual address of a [thread](super::thread) of a Linux program, and what happens to the thread.
     /// The guest writes it only if the host [asks](super::safepoint::SHOWN) for it. Does not count as an exit.
     pub const THREAD: u64 = 0x088;
+    /// write u64: virtual addresses at which the host does not preempt the guest: the first one in the low half, the
+    /// one after the last in the high half. Anywhere else, a guest that passes no safepoint for a tick gets its events
+    /// and interrupts between any two instructions. It then stops at its next safepoint, on every host.
+    pub const NO_PREEMPTION: u64 = 0x090;
+    /// read u64: the [features](super::cpu) in `ecx` of CPUID leaf 1 (low half) and `ebx` of leaf 7 (high half). Unlike
+    /// `cpuid`, this and the next two registers never show the host. Older machines answer with all ones.
+    pub const CPU_FEATURES: u64 = 0x098;
+    /// read u64: `ecx` of CPUID leaf 0x8000_0001 (low half), and what is known of the [host](super::cpu::host) that
+    /// booted the guest (high half).
+    pub const CPU_EXTENDED: u64 = 0x0a0;
+    /// read u64: the components of the XSAVE state (low half), which XCR0 has from the start, and the bytes of an XSAVE
+    /// area for them (high half).
+    pub const CPU_STATE: u64 = 0x0a8;
 
     /// The value of [`IDENTITY`]: `"lockstep"` in ASCII, little endian.
     pub const MAGIC: u64 = u64::from_le_bytes(*b"lockstep");
 }
 
+/// The features that a guest's processor may have beyond x86-64, as bits of CPUID.
+pub mod cpu {
+    /// Leaf 1 `ecx` of x86-64-v2: SSE3, SSSE3, CMPXCHG16B, SSE4.1, SSE4.2, POPCNT.
+    pub const V2: u32 = 1 | 1 << 9 | 1 << 13 | 1 << 19 | 1 << 20 | 1 << 23;
+    /// Leaf 1 `ecx` of x86-64-v3 besides these: FMA, MOVBE, XSAVE, AVX, F16C.
+    pub const V3: u32 = 1 << 12 | 1 << 22 | XSAVE | 1 << 28 | 1 << 29;
+    /// Leaf 7 `ebx` of x86-64-v3: BMI1, AVX2, BMI2.
+    pub const V3_LEAF7: u32 = 1 << 3 | 1 << 5 | 1 << 8;
+    /// Leaf 0x8000_0001 `ecx` of x86-64-v3: LZCNT.
+    pub const V3_EXTENDED: u32 = 1 << 5;
+    /// Leaf 1 `ecx`.
+    pub const PCLMUL: u32 = 1 << 1;
+    /// Leaf 1 `ecx`.
+    pub const AES: u32 = 1 << 25;
+    /// Leaf 1 `ecx`.
+    pub const XSAVE: u32 = 1 << 26;
+    /// Leaf 7 `ebx`.
+    pub const SHA: u32 = 1 << 29;
+
+    /// Components of the XSAVE state.
+    pub mod state {
+        /// x87 and SSE, which FXSAVE covers too.
+        pub const LEGACY: u32 = 3;
+        /// The upper halves of the YMM registers.
+        pub const AVX: u32 = 4;
+        /// The three components of AVX-512.
+        pub const AVX512: u32 = 0xe0;
+    }
+
+    /// What is known of a host.
+    pub mod host {
+        /// Its KVM has no hardware virtualisation (PVM). Ring 3 then sees the host's `cpuid` and `rdtsc`.
+        pub const SOFTWARE: u32 = 1;
+        /// It runs guests on the efficiency cores of a hybrid processor.
+        pub const EFFICIENCY_CORES: u32 = 2;
+    }
+}
+
 /// The time record, in guest RAM, from which the guest can read the time without an exit. The machine fills it when the
 /// guest [registers](pv::TIME_RECORD) it, and updates it with every event that it delivers (a timer tick, packets, a
-/// key, …) and whenever the guest reads [`pv::CLOCK_NS`]. It does not change while the guest runs from one safepoint or
-/// exit to the next.
+/// key, …) and whenever the guest reads [`pv::CLOCK_NS`]. It changes only at safepoints and exits, and where the guest is
+/// [preempted](pv::NO_PREEMPTION).
 pub mod time {
     /// Offset of the clock (u64) in the record: the value of [`CLOCK_NS`](super::pv::CLOCK_NS) at the last update.
     /// Never goes backwards.

@@ -97,7 +97,6 @@ const DEVICES: sched::Devices = sched::Devices {
         disk::before_run();
         net::before_run();
     },
-    before_slice: net::before_run,
     sleep: |seen| {
         // If a disk request has completed meanwhile, no interrupt will report it: check again instead of sleeping.
         if !disk::before_sleep() {

@@ -6,6 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::any::Any;
 
+use crate::arch::cpu;
 use crate::clock;
 use crate::errno::{Answer, EINVAL, ENOENT, ENOTDIR};
 use crate::fs::files::{File, OpenLink};
@@ -103,10 +104,7 @@ fn text(path: &str) -> String {
     let kib = |pages: u64| pages * PAGE / 1024;
     let seconds = clock::now_ns() as f64 / 1e9;
     match path {
-        "cpuinfo" => "processor\t: 0\nvendor_id\t: AuthenticAMD\ncpu family\t: 15\nmodel\t\t: 0\n\
-                      model name\t: lockstep\ncpu MHz\t\t: 1000.000\ncache size\t: 1024 KB\n\
-                      flags\t\t: fpu tsc cx8 cmov fxsr sse sse2 syscall nx lm\n\n"
-            .into(),
+        "cpuinfo" => cpu::get().describe(),
         "loadavg" => format!("0.00 0.00 0.00 1/{} 1\n", process::all().len()),
         "meminfo" => format!(
             "MemTotal:       {} kB\nMemFree:        {} kB\nMemAvailable:   {} kB\nBuffers:        0 kB\n\

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `syscall` | a jump into the kernel, which is in the same address space |
 //! | `rdtsc`, `cpuid`, … : their results are not in the log | an invalid opcode of the same length: [`Trapped`] |
+//! | `xsave` | the same, and then its header marks all saved components as in use |
 //! | backward jumps, indirect jumps, calls that may recurse | the same, with a *safepoint* before them |
 //!
 //! No instruction changes its address. Nothing is pushed on the stack, because programs use the 128 bytes below it. At
@@ -33,8 +34,8 @@
 //! **An invalid opcode** in a program: use [`Trapped::decode`]. **A fault in a stub**: [`Rewritten::origin`] returns
 //! the address of the original instruction.
 //!
-//! All threads use the same scratch words for safepoints, so the kernel may switch threads only at these two places, or
-//! at a fault.
+//! All threads use the same scratch words for safepoints, so inside a stub the kernel may switch threads only at these
+//! two places, or at a fault.
 #![no_std]
 #![forbid(unsafe_code)]
 
@@ -77,6 +78,15 @@ pub struct Targets {
     pub preempt: u32,
     /// [`scratch::SIZE`] bytes for the safepoints. Must be zero at the start.
     pub scratch: u32,
+}
+
+/// What the rewriter needs to know of the machine besides its [`Targets`].
+#[derive(Clone, Copy)]
+pub struct Machine<'a> {
+    /// The components of the XSAVE state that programs can reach.
+    pub components: u8,
+    /// Called often, because a large file takes a second.
+    pub progress: &'a dyn Fn(),
 }
 
 /// The words at [`Targets::scratch`].
@@ -166,12 +176,20 @@ pub struct Statistics {
 /// # Errors
 /// The file is no such ELF file, or is damaged.
 pub fn rewrite(file: &[u8], targets: &Targets) -> Result<Option<Rewritten>, Error> {
+    rewrite_with(file, targets, &Machine { components: 3, progress: &|| () })
+}
+
+/// Like [`rewrite`], for a machine that may have more than x87 and SSE.
+///
+/// # Errors
+/// As for [`rewrite`].
+pub fn rewrite_with(file: &[u8], targets: &Targets, machine: &Machine) -> Result<Option<Rewritten>, Error> {
     let image = elf::Image::read(file)?;
     let functions = functions::find(&image);
     if functions.is_empty() {
         return Ok(None);
     }
-    let mut found = scan::scan(&image, &functions)?;
+    let mut found = scan::scan(&image, &functions, machine.progress)?;
     let recursive = recursion::find(&functions, &found);
-    Ok(Some(sites::rewrite(&image, &mut found, &recursive, targets)?))
+    Ok(Some(sites::rewrite(&image, &mut found, &recursive, targets, machine)?))
 }

@@ -21,6 +21,8 @@ pub struct PatchSite {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     SystemCall,
+    /// `xsave`.
+    SaveState,
     /// A direct jump or call, and the address after it.
     Jump {
         target: u64,
@@ -52,7 +54,7 @@ pub struct Found {
     pub statistics: Statistics,
 }
 
-pub fn scan(image: &Image, functions: &[Function]) -> Result<Found, Error> {
+pub fn scan(image: &Image, functions: &[Function], progress: &dyn Fn()) -> Result<Found, Error> {
     let mut found = Found {
         targets: JumpTargets::new(image),
         sites: Vec::new(),
@@ -67,6 +69,7 @@ pub fn scan(image: &Image, functions: &[Function]) -> Result<Found, Error> {
         let first = functions.partition_point(|function| function.start < segment.address);
         let last = functions.partition_point(|function| function.start < segment.end());
         for (index, function) in functions.iter().enumerate().take(last).skip(first) {
+            progress();
             let before = (found.sites.len(), found.calls.len(), branches.len(), found.patches.len());
             let start = (function.start - segment.address) as usize;
             if decoder.set_position(start).is_err() {
@@ -120,6 +123,12 @@ impl Found {
                         }
                         Code::Mov_r32_imm32 | Code::Mov_rm64_imm32 => {
                             self.targets.indirect.insert(instruction.immediate32().into());
+                        }
+                        Code::Xsave_mem | Code::Xsave64_mem => {
+                            self.sites.push(PatchSite { address, kind: Kind::SaveState, before });
+                            // No other patch may move it.
+                            before = 0;
+                            continue;
                         }
                         code => compiled &= !reads_carry(code),
                     }

@@ -5,10 +5,10 @@ use crate::liveness::Liveness;
 use crate::scan::{Found, Kind, PatchSite};
 use crate::stubs::Stubs;
 use crate::targets::{AddressSet, JumpTargets};
-use crate::{Patch, Rewritten, Statistics, Targets, Trapped};
+use crate::{Machine, Patch, Rewritten, Statistics, Targets, Trapped};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use iced_x86::{Decoder, DecoderOptions, FlowControl, Instruction};
+use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction};
 
 /// Size of a jump with a 32-bit distance.
 const JUMP: u64 = 5;
@@ -34,6 +34,7 @@ pub fn rewrite(
     found: &mut Found,
     recursive: &[PatchSite],
     targets: &Targets,
+    machine: &Machine,
 ) -> Result<Rewritten, Error> {
     let stubs_at = image.end.next_multiple_of(PAGE);
     let mut rewriter = Rewriter {
@@ -47,7 +48,8 @@ pub fn rewrite(
         on_the_way: BTreeMap::new(),
     };
     for site in found.sites.iter().chain(recursive) {
-        rewriter.site(site);
+        (machine.progress)();
+        rewriter.site(site, machine);
     }
     rewriter.stubs.finish();
     let Rewriter { mut patches, stubs, statistics, .. } = rewriter;
@@ -59,10 +61,17 @@ pub fn rewrite(
     Ok(Rewritten { patches, stubs_at, stubs: stubs.code, statistics, moved: stubs.moved })
 }
 
+/// Whether a copy of this instruction will do, because it needs no patch of its own.
+fn is_plain(instruction: &Instruction) -> bool {
+    !matches!(instruction.code(), Code::INVALID | Code::Xsave_mem | Code::Xsave64_mem)
+        && Trapped::of(instruction).is_none()
+}
+
 impl Rewriter<'_> {
-    fn site(&mut self, site: &PatchSite) {
+    fn site(&mut self, site: &PatchSite, machine: &Machine) {
         let done = match site.kind {
             Kind::SystemCall => self.system_call(site),
+            Kind::SaveState => return self.save_state(site, machine.components),
             Kind::Jump { target, next } => {
                 target < site.address && self.unroll(target, next)
                     || next - site.address >= JUMP && self.redirect(target, next)
@@ -92,6 +101,24 @@ impl Rewriter<'_> {
             self.stubs.system_call(site.address + 2);
             self.detour(start, stub);
             true
+        }
+    }
+
+    /// Moves an `xsave` into a stub, which makes the header independent of the host. A processor marks a component that
+    /// is zero as in use or not, depending on when the host has last switched threads.
+    fn save_state(&mut self, site: &PatchSite, components: u8) {
+        let Some(code) = self.image.code(site.address) else { return };
+        let instruction = Decoder::with_ip(64, code, site.address, DecoderOptions::NONE).decode();
+        let end = instruction.next_ip();
+        let start = self.places(site).find(|start| end - start >= JUMP).filter(|start| self.may_change(*start, end));
+        let stub = self.stubs.next();
+        if let Some(start) = start
+            && self.relocate(start, end)
+            && self.stubs.mark_in_use(&instruction, components)
+        {
+            self.stubs.jump(end);
+            self.targets.direct.insert(end);
+            self.detour(start, stub);
         }
     }
 
@@ -126,7 +153,7 @@ impl Rewriter<'_> {
             decoder.decode_out(&mut instruction);
             let flow = instruction.flow_control();
             let may_move = match flow {
-                FlowControl::Next => !instruction.is_invalid() && Trapped::of(&instruction).is_none(),
+                FlowControl::Next => is_plain(&instruction),
                 FlowControl::ConditionalBranch => instruction.is_jcc_short_or_near(),
                 FlowControl::UnconditionalBranch | FlowControl::IndirectBranch => true,
                 _ => false,
@@ -174,7 +201,7 @@ impl Rewriter<'_> {
             let target = instruction.near_branch_target();
             let last = instruction.next_ip() == next;
             let may_move = match instruction.flow_control() {
-                FlowControl::Next => !instruction.is_invalid() && Trapped::of(&instruction).is_none(),
+                FlowControl::Next => is_plain(&instruction),
                 FlowControl::UnconditionalBranch => last,
                 FlowControl::ConditionalBranch if instruction.is_jcc_short_or_near() => {
                     last || target > instruction.ip()

@@ -10,7 +10,7 @@
 use crate::liveness::Free;
 use crate::{Targets, scratch};
 use alloc::vec::Vec;
-use iced_x86::{ConditionCode, ConstantOffsets, FlowControl, Instruction};
+use iced_x86::{ConditionCode, ConstantOffsets, FlowControl, Instruction, Register};
 
 const RAX: u8 = 0;
 /// Registers that a safepoint may use: not the stack pointer, and not r12, which needs a longer encoding in the slow
@@ -139,13 +139,7 @@ impl Stubs {
     pub fn safepoint(&mut self, resume: u64, free: Free) {
         let means = Means::of(free);
         let register = means.register();
-        if !matches!(means, Means::Free(_)) {
-            self.store(register, self.targets.scratch + scratch::REGISTER);
-        }
-        if matches!(means, Means::SavedFlags) {
-            self.code.extend([0x9f, 0x0f, 0x90, 0xc0]); // lahf; seto al
-            self.store(RAX, self.targets.scratch + scratch::FLAGS);
-        }
+        self.save(means);
         self.load(register, self.targets.count);
         self.code.extend([0x48 | register >> 3, 0xff, 0xc0 | register & 7]); // inc
         self.store(register, self.targets.count);
@@ -154,6 +148,39 @@ impl Stubs {
         let back = self.code.len();
         self.pending.push(Pending { jump: back, back, resume, means });
         self.restore(means);
+    }
+
+    /// Saves the register and the flags, if the program needs them.
+    fn save(&mut self, means: Means) {
+        if !matches!(means, Means::Free(_)) {
+            self.store(means.register(), self.targets.scratch + scratch::REGISTER);
+        }
+        if matches!(means, Means::SavedFlags) {
+            self.code.extend([0x9f, 0x0f, 0x90, 0xc0]); // lahf; seto al
+            self.store(RAX, self.targets.scratch + scratch::FLAGS);
+        }
+    }
+
+    /// Follows this `xsave`: marks the components that it has written as in use. That cannot fault, because `xsave` has
+    /// just written there. Returns false unless its operand is a register and a displacement.
+    pub fn mark_in_use(&mut self, xsave: &Instruction, components: u8) -> bool {
+        const HEADER: u32 = 512;
+        let base = xsave.memory_base();
+        if !base.is_gpr64()
+            || base == Register::RAX
+            || xsave.memory_index() != Register::None
+            || xsave.has_segment_prefix()
+        {
+            return false;
+        }
+        let base = base.number() as u8;
+        self.save(Means::SavedFlags);
+        self.load(RAX, self.targets.scratch + scratch::REGISTER);
+        self.code.extend([0x24, components]); // and al, components
+        self.code.extend([0x40 | base >> 3, 0x08, 0x84, 0x20 | base & 7]); // or [base + displacement], al
+        self.code.extend(xsave.memory_displacement32().wrapping_add(HEADER).to_le_bytes());
+        self.restore(Means::SavedFlags);
+        true
     }
 
     /// Restores the register and flags for the program. If it does not need them, sets them to a fixed state.

@@ -68,6 +68,15 @@ impl Trapped {
         ([INVALID, kind | (length as u8) << 4, register], length.min(3))
     }
 
+    /// `rdtsc` or `rdtscp` itself at the start of these bytes, and its length.
+    pub fn decode_clock(code: &[u8]) -> Option<(Trapped, usize)> {
+        match code {
+            [0x0f, 0x31, ..] => Some((Trapped::Rdtsc, 2)),
+            [0x0f, 0x01, 0xf9, ..] => Some((Trapped::Rdtscp, 3)),
+            _ => None,
+        }
+    }
+
     /// The replaced instruction at the start of these bytes, and its length. `None`: the program itself has an invalid
     /// opcode there.
     pub fn decode(code: &[u8]) -> Option<(Trapped, usize)> {

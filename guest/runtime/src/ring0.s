@@ -219,6 +219,7 @@ set_handler:
     iretq
 .endm
 
+.globl irq_timer
 irq_timer:
     count_interrupt 0
 irq_com1:

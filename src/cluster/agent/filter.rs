@@ -4,6 +4,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use lockstep_machine::machine::cpu::Cpu;
+use lockstep_replication::cpus_match;
+
 use super::times::Times;
 use crate::placement::Why;
 use crate::records::Host;
@@ -39,6 +42,12 @@ pub enum PlacementError {
         there: String,
         /// The type that the VM runs on.
         here: String,
+    },
+    /// Its processor lacks instructions that the VM's specification asks for.
+    #[error("it does not offer {needed} (--cpu)")]
+    InstructionSets {
+        /// What the VM needs.
+        needed: String,
     },
     /// Another VM is there that must not share a host with this one.
     #[error("`{vm}` runs there, and the two must not share a host")]
@@ -126,6 +135,22 @@ pub fn avoided<'a>(view: &'a View, name: &str, spec: &'a Spec) -> BTreeSet<&'a s
     named.chain(view.vms.iter().filter_map(names_it)).filter(|other| *other != name).collect()
 }
 
+fn instruction_sets(agent: &Host) -> Option<Cpu> {
+    agent.instruction_sets.parse().ok()
+}
+
+/// What all hosts share on which a VM that boots on `first` may run later. `None`: one of them has the previous release.
+pub fn shared_cpu(view: &View, spec: &Spec, first: &Host) -> Option<Cpu> {
+    // A VM with a log can be restored on any model, and then needs no peer of its first one.
+    let any_model = spec.allow_other_cpu || spec.log.is_some();
+    let is_possible = |agent: &&Host| {
+        cpus_match(&first.cpu, &agent.cpu, any_model)
+            && spec.require.iter().all(|(key, value)| agent.labels.get(key) == Some(value))
+    };
+    let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref()).filter(is_possible).chain([first]);
+    agents.try_fold(Cpu::HIGHEST, |shared, agent| Some(shared.shared_with(instruction_sets(agent)?)))
+}
+
 impl<'a> Fitting<'a> {
     /// The agent of a host.
     fn agent(&self, host: &str) -> Option<&'a Host> {
@@ -153,8 +178,13 @@ impl<'a> Fitting<'a> {
             let (capacity_mib, wanted_mib) = (agent.capacity_mib, wanted.spec.memory_mib);
             return Err(PlacementError::Capacity { free_mib, capacity_mib, wanted_mib });
         }
-        if let Some(here) = self.cpu(wanted).filter(|here| *here != agent.cpu) {
+        if let Some(here) = self.cpu(wanted).filter(|here| !cpus_match(here, &agent.cpu, wanted.spec.allow_other_cpu)) {
             return Err(PlacementError::Cpu { there: agent.cpu.clone(), here: here.into() });
+        }
+        if let Some(needed) = wanted.spec.guest.as_ref().and_then(|guest| guest.cpu.as_ref()?.parse().ok())
+            && !instruction_sets(agent).is_some_and(|offered| offered.covers(needed))
+        {
+            return Err(PlacementError::InstructionSets { needed: needed.to_string() });
         }
         let avoided = avoided(self.view, wanted.vm, wanted.spec);
         if let Some(vm) = there.keys().find(|vm| avoided.contains(**vm)) {
@@ -202,5 +232,31 @@ impl<'a> Fitting<'a> {
             }
         }
         fitting.into_iter().min().map(|(_, _, host)| host.clone()).ok_or(reasons)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::view::HostView;
+
+    #[test]
+    fn a_guest_gets_what_its_possible_hosts_share() {
+        let host = |cpu: &str, sets: &str| Host { cpu: cpu.into(), instruction_sets: sets.into(), ..Host::default() };
+        let first = host("A family 1 model 1 stepping 1", "x86-64-v3+aes+sha");
+        let shared = |other: Host, spec: Spec| {
+            let mut view = View::default();
+            view.hosts.insert("other".into(), HostView { record: Some(other), ..HostView::default() });
+            shared_cpu(&view, &spec, &first).map(|cpu| cpu.to_string())
+        };
+        let (same, older) = ("A family 1 model 1 stepping 2", "A family 1 model 0 stepping 1");
+        let any_model = || Spec { allow_other_cpu: true, ..Spec::default() };
+        let labelled = Spec { require: [("rack".into(), "1".into())].into(), ..Spec::default() };
+        assert_eq!(shared(host(same, "x86-64-v3+aes"), Spec::default()).unwrap(), "x86-64-v3+aes");
+        assert_eq!(shared(host(same, "x86-64"), labelled).unwrap(), "x86-64-v3+aes+sha");
+        assert_eq!(shared(host(older, "x86-64-v2"), Spec::default()).unwrap(), "x86-64-v3+aes+sha");
+        assert_eq!(shared(host(older, "x86-64-v2+aes"), any_model()).unwrap(), "x86-64-v2+aes");
+        assert_eq!(shared(host("B family 1", "x86-64"), any_model()).unwrap(), "x86-64-v3+aes+sha");
+        assert_eq!(shared(host(same, ""), Spec::default()), None);
     }
 }

@@ -488,7 +488,7 @@ impl Agent {
                 }
                 What::Start { number, boot, origin, spec } => {
                     if self.confirmed(&vm, version).await {
-                        self.start((&vm, number, boot), &origin, &spec).await;
+                        self.start((&vm, number, boot), &origin, &spec, view).await;
                     }
                 }
             }

@@ -2,15 +2,17 @@
 
 use anyhow::Context;
 
+use super::filter::shared_cpu;
 use super::plug;
 use super::process_table::Order;
 use super::reconciler::Origin;
 use super::run::Agent;
 use crate::spec::{Card, Spec};
+use crate::view::View;
 
 impl Agent {
     /// Starts a replica of a VM for the placement with this number and `boot` value.
-    pub(super) async fn start(&mut self, place: (&str, u64, Option<u64>), origin: &Origin, spec: &Spec) {
+    pub(super) async fn start(&mut self, place: (&str, u64, Option<u64>), origin: &Origin, spec: &Spec, view: &View) {
         let (vm, number, boot) = place;
         let what = match origin {
             Origin::Boot { .. } => "the primary that boots it".into(),
@@ -18,7 +20,7 @@ impl Agent {
             Origin::Log { .. } => "the replica that restores it from its log".into(),
         };
         note!("`{vm}` (placement {number}): starting {what}");
-        let started = match self.order(place, origin, spec).await {
+        let started = match self.order(place, origin, spec, view).await {
             Ok(order) => self.processes.start(order).map_err(anyhow::Error::from),
             Err(error) => Err(error),
         };
@@ -34,6 +36,7 @@ impl Agent {
         (vm, number, boot): (&str, u64, Option<u64>),
         origin: &Origin,
         spec: &Spec,
+        view: &View,
     ) -> anyhow::Result<Order> {
         let card = spec.net.as_ref();
         let bridged = card.is_some_and(|card| card.tap.is_none());
@@ -53,6 +56,9 @@ impl Agent {
         add(&["--outcome", &self.processes.outcome(vm).display().to_string()]);
         if let Some(user) = &self.settings.run_as {
             add(&["--run-as", &user.name]);
+        }
+        if spec.allow_other_cpu {
+            add(&["--allow-other-cpu"]);
         }
         if let Some(disk) = &spec.disk {
             add(&["--disk", disk]);
@@ -81,6 +87,10 @@ impl Agent {
                 add(&["--guest", &guest.name]);
             }
             add(&["--memory", &spec.memory_mib.to_string(), "--protect", &spec.method.to_string()]);
+            match guest.cpu.clone().or_else(|| Some(shared_cpu(view, spec, &self.settings.host)?.to_string())) {
+                Some(cpu) => add(&["--cpu", &cpu]),
+                None => add(&["--previous-machine"]),
+            }
             add(&guest.options.iter().map(String::as_str).collect::<Vec<_>>());
             if let Some(log) = &spec.log {
                 add(&["--log-quorum", &log.quorum]);

@@ -14,6 +14,7 @@ use lockstep_machine::machine::interface::{
     Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until,
 };
 use lockstep_machine::machine::packets::{Offloads, Packets};
+use lockstep_machine::machine::preemption::Part;
 use lockstep_machine::machine::snapshot::MachineState;
 use lockstep_machine::os::clock::wall_offset_ns;
 use lockstep_machine::os::host_events::{Captured, HostEvents};
@@ -22,7 +23,7 @@ use super::Backends;
 
 /// Receives the log entries of a live machine.
 pub trait Log {
-    /// Whether this log needs digests.
+    /// Whether this log can be replayed, and so needs digests and the state of a preempted guest.
     const DIGESTS: bool;
     /// Appends an entry and returns its number. May block while the log is full.
     fn append(&mut self, entry: &Entry) -> Result<u64, Halt>;
@@ -283,13 +284,18 @@ impl<L: Log> Inputs for Recorder<L> {
             Some(Event::Tick | Event::Console(_) | Event::Packets(_) | Event::Disk(_)) => self.time_due = true,
             // A pause may have taken any length of time.
             Some(Event::Control(_)) => (self.time_due, self.wall_seen_ns) = (true, None),
-            Some(Event::Clock(_) | Event::WallClock(_) | Event::Digest | Event::Capture | Event::Stop) => {}
+            Some(Event::Clock(_) | Event::WallClock(_) | Event::Preemption(_)) => {}
+            Some(Event::Digest | Event::Capture | Event::Stop) => {}
         }
         Ok(event)
     }
 
     fn interrupted(&mut self, at: ExecutionPoint) -> Result<(), Halt> {
         if self.events.abandoned() { Err(Halt::Requested(at)) } else { Ok(()) }
+    }
+
+    fn is_overdue(&mut self) -> bool {
+        self.events.is_overdue()
     }
 }
 
@@ -326,6 +332,14 @@ impl<L: Log> Outputs for Recorder<L> {
         // Measured from the end of the digest, so that the guest always runs in between.
         self.last_digest_ns = self.events.now_ns();
         self.log(at, Body::Digest(Box::new(digest))).map(|_| ())
+    }
+
+    fn logs_preemptions(&self) -> bool {
+        L::DIGESTS
+    }
+
+    fn preempted(&mut self, at: ExecutionPoint, part: Part) -> Result<(), Halt> {
+        self.log(at, Body::Preemption(Box::new(part))).map(drop)
     }
 
     fn report(&mut self, text: &str) {

@@ -10,7 +10,10 @@ use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{
     Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until,
 };
+use lockstep_machine::machine::memory;
 use lockstep_machine::machine::packets::Packets;
+use lockstep_machine::machine::preemption::Part;
+use lockstep_machine::machine::safepoint::PAGE;
 use lockstep_machine::machine::snapshot::MachineState;
 
 /// What a source knows about the next entry.
@@ -122,6 +125,30 @@ impl<S: Source> Replayer<S> {
             Some(Body::Packets(packets)) => Some(Event::Packets(packets)),
             _ => None,
         })
+    }
+
+    /// Takes the parts of a preempted guest's state that come next. `None`: the last one is missing, because their host
+    /// was lost while it logged them. The host that took over went on from `at`, and so does this replay.
+    fn preemption(&mut self, at: ExecutionPoint) -> Result<Option<Vec<Part>>, Halt> {
+        let mut parts: Vec<Part> = Vec::new();
+        while parts.last().is_none_or(|part| !part.is_last) {
+            let (number, entry) = self.source.next_entry(at)?;
+            match &entry.body {
+                Body::Preemption(part) if part.index as usize == parts.len() && entry.at == at => {}
+                Body::Preemption(part) if part.index > 0 => {
+                    return Err(diverged(number, at, entry, "it has not the parts before that one".into()));
+                }
+                _ => return Ok(None),
+            }
+            if parts.len() * Part::MAX_PAGES * PAGE as usize > memory::MAX as usize {
+                return Err(diverged(number, at, entry, "no guest has so many pages".into()));
+            }
+            if let Some(Body::Preemption(part)) = self.source.take().map(|entry| entry.body) {
+                parts.push(*part);
+            }
+        }
+        self.tally.events += 1;
+        Ok(Some(parts))
     }
 
     /// Delivers the disk completions that are the next entry. Reads data from the disk if the log does not have it.
@@ -255,6 +282,8 @@ impl<S: Source> Inputs for Replayer<S> {
             Body::Disk(_) => return self.disk_completions(at, number),
             Body::Console(input) => Event::Console(input.clone()),
             Body::Packets(_) => return self.packets(),
+            // Without all parts nothing happens, but the machine has to ask again how far it may run.
+            Body::Preemption(_) => return Ok(Some(Event::Preemption(self.preemption(at)?.unwrap_or_default()))),
             // These two entries are taken later, when the machine reports the digest or its end.
             Body::Digest(_) => return Ok(Some(Event::Digest)),
             Body::End(EndReason::Stopped) => return Ok(Some(Event::Stop)),

@@ -12,6 +12,7 @@ use lockstep_machine::machine::interface::{
     Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until,
 };
 use lockstep_machine::machine::packets::Packets;
+use lockstep_machine::machine::preemption::Part;
 use lockstep_machine::machine::snapshot::MachineState;
 
 /// The current role.
@@ -158,6 +159,10 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> Inputs for RoleSwitch<S, L, T> {
     fn interrupted(&mut self, at: ExecutionPoint) -> Result<(), Halt> {
         self.call(at, |replay| replay.interrupted(at), |live| live.interrupted(at))
     }
+
+    fn is_overdue(&mut self) -> bool {
+        if let Mode::Recording(live) = &mut self.mode { live.is_overdue() } else { false }
+    }
 }
 
 impl<S: Source, L: Log, T: RoleChange<S, L>> Outputs for RoleSwitch<S, L, T> {
@@ -183,6 +188,17 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> Outputs for RoleSwitch<S, L, T> {
 
     fn digest(&mut self, at: ExecutionPoint, digest: Digest) -> Result<(), Halt> {
         self.call(at, |replay| replay.digest(at, digest.clone()), |live| live.digest(at, digest.clone()))
+    }
+
+    fn logs_preemptions(&self) -> bool {
+        L::DIGESTS
+    }
+
+    fn preempted(&mut self, at: ExecutionPoint, part: Part) -> Result<(), Halt> {
+        match &mut self.mode {
+            Mode::Recording(live) => live.preempted(at, part),
+            Mode::Replaying(_) | Mode::Switching => Err(Halt::EndOfLog(at)),
+        }
     }
 
     fn report(&mut self, text: &str) {

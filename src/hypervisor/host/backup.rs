@@ -13,9 +13,12 @@ use lockstep_machine::log::boot::decode_boot;
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::log::entry::Entry;
 use lockstep_machine::log::stream::{EntryStream, StreamError};
+use lockstep_machine::machine::divergence::possible_cause;
 use lockstep_machine::machine::interface::{EndReason, Halt};
 use lockstep_machine::machine::packets::Packets;
-use lockstep_machine::machine::{Machine, Tracking};
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::vcpu::host_cpuid;
+use lockstep_machine::machine::{Machine, MachineError, Tracking, cpuid};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_replication::StopReason;
 use lockstep_replication::backup::{Action, Backup};
@@ -160,10 +163,20 @@ impl<'a> Driver<'a> {
         Self::with(host, protocol, role)
     }
 
+    /// Checks that this host can follow the guest, and configures its devices.
+    fn prepare_for(&mut self, boot: &Boot) -> Result<(), HostError> {
+        if !self.host.me.allows_other_cpu()
+            && let Some(difference) = cpuid::difference_in_kind(&boot.cpuid, &host_cpuid().map_err(MachineError::Kvm)?)
+        {
+            return Err(HostError::OtherCpu(difference));
+        }
+        self.host.backends.configure(boot)
+    }
+
     /// Creates the machine that the primary is about to boot, and lets it wait for the log.
     fn load(&mut self, boot: &[u8]) -> Result<(), HostError> {
         let boot = decode_boot(boot)?;
-        self.host.backends.configure(&boot)?;
+        self.prepare_for(&boot)?;
         let machine = Machine::new(&boot, Tracking::On)?;
         self.host.copy_log(&boot, log_copy::Start::Boot);
         self.follow_from_boot(machine)
@@ -253,7 +266,9 @@ impl<'a> Driver<'a> {
                 Ok(())
             }
             Err(Halt::Diverged(divergence)) => {
-                let (entry, text) = (divergence.entry, divergence.to_string().into());
+                let cause = self.host.guest.as_ref().and_then(|guest| possible_cause(&guest.boot));
+                let cause = cause.map(|cause| format!(" (a possible cause: {cause})")).unwrap_or_default();
+                let (entry, text) = (divergence.entry, format!("{divergence}{cause}").into());
                 self.host.divergence = Some(divergence);
                 self.feed(Input::Diverged { entry, text })
             }
@@ -311,7 +326,7 @@ impl RoleDriver for Driver<'_> {
             Action::LoadBlank(boot) => {
                 self.host.use_settings(self.protocol.common().settings());
                 let boot = decode_boot(&boot)?;
-                self.host.backends.configure(&boot)?;
+                self.prepare_for(&boot)?;
                 if self.host.takes_checkpoints() {
                     self.host.log_copy = None;
                 } else {

@@ -70,6 +70,9 @@ pub enum HostError {
         #[source]
         source: std::io::Error,
     },
+    /// This host is not of the kind that booted the guest.
+    #[error("{0}: a backup there may diverge (--allow-other-cpu accepts that)")]
+    OtherCpu(String),
     /// The guest has a network card, but this host has no network to connect it to.
     #[error("the guest has a network card: name this host's network device with --net")]
     NoNetwork,

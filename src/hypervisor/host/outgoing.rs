@@ -210,6 +210,7 @@ fn is_awaited(body: &Body) -> bool {
         | Body::Answer(_)
         | Body::Packets(_)
         | Body::Disk(_)
+        | Body::Preemption(_)
         | Body::Digest(_) => false,
         Body::Console(_)
         | Body::Output { .. }

@@ -6,15 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread::{self, JoinHandle};
 
 use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
+use lockstep_machine::os::kick::{self, KICK};
 use lockstep_machine::os::priority::set_ordinary_priority;
 use nix::sys::pthread::pthread_kill;
-use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
-
-/// Not a real-time signal, because those are queued: a thread that receives them faster than it handles them would make
-/// no progress.
-const KICK: Signal = Signal::SIGUSR1;
-
-extern "C" fn do_nothing(_: i32) {}
 
 /// A running vCPU thread.
 pub struct VcpuThread<T> {
@@ -25,10 +19,7 @@ pub struct VcpuThread<T> {
 impl<T: Send + 'static> VcpuThread<T> {
     /// Runs `body` on a thread of its own, with ordinary priority and the limits of [`ThreadKind::Vcpu`].
     pub fn spawn(body: impl FnOnce() -> T + Send + 'static) -> std::io::Result<Self> {
-        // The handler does nothing; the signal itself ends KVM_RUN.
-        let action = SigAction::new(SigHandler::Handler(do_nothing), SaFlags::empty(), SigSet::empty());
-        // SAFETY: the handler accesses nothing.
-        unsafe { sigaction(KICK, &action) }?;
+        kick::install_handler()?;
         let finished = Arc::new(AtomicBool::new(false));
         let done = Finish(finished.clone());
         let thread = thread::Builder::new().name("vcpu".into()).spawn(move || {

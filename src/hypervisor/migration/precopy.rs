@@ -187,17 +187,8 @@ fn bytes_of(written: &[u64]) -> u64 {
     written.iter().map(|word| u64::from(word.count_ones())).sum::<u64>() * PAGE as u64
 }
 
-/// The numbers of the pages whose bits are set in `written`.
-pub fn page_numbers(written: &[u64]) -> impl Iterator<Item = u32> + '_ {
-    written.iter().enumerate().flat_map(|(index, &word)| {
-        let mut bits = word;
-        std::iter::from_fn(move || {
-            let bit = (bits != 0).then(|| bits.trailing_zeros())?;
-            bits &= bits - 1;
-            Some(index as u32 * 64 + bit)
-        })
-    })
-}
+#[doc(hidden)]
+pub use lockstep_machine::machine::pages::page_numbers;
 
 /// Encodes pages and pieces of the disk into chunks.
 struct Copier<'a, D> {

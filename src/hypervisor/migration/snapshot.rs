@@ -134,7 +134,7 @@ pub fn restore<R: Read>(
     reader: &mut LogReader<R>,
     tracking: Tracking,
 ) -> Result<(Machine, Option<GuestState>), RestoreError> {
-    restore_as(Revision::CURRENT, reader, tracking)
+    restore_as(Revision::of(reader.boot()), reader, tracking)
 }
 
 /// The same for a machine that only replays the log: it behaves as the revision that recorded it.

@@ -1,5 +1,6 @@
 //! The status of a host and its machine: the answer to `lockstep status`.
 
+use lockstep_machine::log::describe::Kind;
 use lockstep_replication::Method;
 use lockstep_replication::phase::Phase;
 use serde::{Deserialize, Serialize};
@@ -270,6 +271,11 @@ impl fmt::Display for Status {
         }
         if let Some(waits_for) = &self.waits_for {
             rows.insert(3, ("waits for", waits_for.clone()));
+        }
+        if let Some(kind) = self.log_kinds.iter().find(|kind| kind.kind == Kind::Preemption.name()) {
+            let LogKindStatus { entries, bytes, entries_per_s, bytes_per_s, .. } = kind;
+            let text = format!("{entries_per_s} entries/s, {bytes_per_s} B/s; {entries} entries, {bytes} bytes so far");
+            rows.insert(rows.len() - 1, ("preemptions", text));
         }
         if let Some(why) = &self.log_copy_given_up {
             rows.insert(rows.len() - 1, ("copy of log", format!("given up: {why}")));

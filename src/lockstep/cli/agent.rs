@@ -126,7 +126,8 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
             bail!("there is no network interface `{interface}` ({option})");
         }
     }
-    let cpu = cpuid::CpuKind::of(&cpuid::template(&vcpu::host_cpuid()?)).to_string();
+    let processor = vcpu::host_cpuid()?;
+    let cpu = cpuid::CpuKind::of(&cpuid::template(&processor)).to_string();
     let address = args.address.or_else(|| own_ip(&args.cluster.arbiter.servers()));
     let address = address.context(
         "this host has no route to its arbiters: give the address where others reach it with \
@@ -143,6 +144,7 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
         addresses: vec![address.to_string()],
         capacity_mib,
         cpu,
+        instruction_sets: cpuid::offered(&processor).to_string(),
         labels,
         program: lockstep_transport::program_version().into(),
         bridge: args.bridge.is_some(),

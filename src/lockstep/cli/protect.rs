@@ -15,6 +15,7 @@ use lockstep_cluster::view::{View, Vm};
 use lockstep_cluster::write::Written;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::Role;
+use lockstep_machine::machine::cpu::Cpu;
 use lockstep_replication::Method;
 
 use self::change::Setting;
@@ -63,6 +64,13 @@ pub struct ProtectArgs {
     /// Memory of the guest, in MiB; by default 64, or 1024 for a Linux program
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..))]
     memory: Option<u64>,
+    /// The guest's instruction sets, as in `lockstep run --cpu`; by default what all its possible hosts share
+    #[arg(long, value_name = "LEVEL")]
+    cpu: Option<Cpu>,
+    /// Let the pair have processors of different models, as in `lockstep primary --allow-other-cpu`. It holds for
+    /// replicas that start from now on
+    #[arg(long, value_name = "YES|NO", num_args = 0..=1, default_missing_value = "yes", value_parser = ["yes", "no"])]
+    allow_other_cpu: Option<String>,
     /// A disk for the guest, as in `lockstep primary --disk`. The path must be the same on each host
     #[arg(long, value_name = "SPEC")]
     disk: Option<String>,
@@ -116,7 +124,7 @@ pub struct ProtectArgs {
     /// Remove settings, before the other options take effect
     ///
     /// `program` (then the image's entry point runs), `env=NAME`, `env` (all variables), `workdir`, `user`, `volume`,
-    /// `strace`, `disk`, `net`, `log-quorum`, `primary`, `backup`, `avoid` or `require`.
+    /// `strace`, `cpu`, `disk`, `net`, `log-quorum`, `primary`, `backup`, `avoid` or `require`.
     #[arg(long, value_name = "SETTING,…", value_delimiter = ',')]
     unset: Vec<Setting>,
     /// Boot the guest again after it has ended or was lost. You must be sure that none of its hosts still runs it

@@ -18,9 +18,10 @@ use lockstep_hypervisor::host::replay::{Listener, Replayed, open, replay_from};
 use lockstep_hypervisor::host::snapshot_maker;
 use lockstep_hypervisor::output;
 use lockstep_machine::log::file::LogReader;
-use lockstep_machine::machine::divergence::Divergence;
+use lockstep_machine::machine::divergence::{Divergence, possible_cause};
 use lockstep_machine::machine::interface::Halt;
 use lockstep_machine::machine::root_image;
+use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::machine::system_calls::CallNames;
 use lockstep_machine::os::confinement::allow_all_calls;
 
@@ -123,13 +124,15 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<ExitCode> {
     if let Some(port) = args.gdb {
         // The debugger opens the log and makes machines on the vCPU's thread.
         allow_all_calls();
-        return conclude(&args, server::serve(port, &args.file, &until_signal()?));
+        let boot = LogReader::open(&args.file)?.boot().clone();
+        return conclude(&args, &boot, server::serve(port, &args.file, &until_signal()?));
     }
     if let Some(file) = &args.save {
         args.overwrite.check(file)?;
     }
     let near = if let Some(When::Entry(number)) = args.until { Some(number) } else { None };
     let reader = open(&args.file, args.from_entry.or(near))?;
+    let boot = reader.boot().clone();
     args.limits.confine(false)?;
     let watch = until_signal()?;
     let bar = if std::io::stderr().is_terminal() && !args.show {
@@ -185,15 +188,15 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<ExitCode> {
     if args.tamper.is_some() && result.is_ok() {
         note!("no later output or digest depends on it");
     }
-    conclude(&args, result)
+    conclude(&args, &boot, result)
 }
 
 /// Prints the result, and returns the exit status for it.
-fn conclude(args: &ReplayArgs, result: anyhow::Result<Replayed>) -> anyhow::Result<ExitCode> {
+fn conclude(args: &ReplayArgs, boot: &Boot, result: anyhow::Result<Replayed>) -> anyhow::Result<ExitCode> {
     let (text, status) = match result {
         Ok(replayed) => (report(args, &replayed), ExitCode::SUCCESS),
         Err(error) => match error.downcast_ref::<Halt>() {
-            Some(Halt::Diverged(divergence)) => (diverged(args, divergence), ExitCode::from(super::DIVERGED)),
+            Some(Halt::Diverged(divergence)) => (diverged(args, boot, divergence), ExitCode::from(super::DIVERGED)),
             _ => return Err(error),
         },
     };
@@ -204,9 +207,11 @@ fn conclude(args: &ReplayArgs, result: anyhow::Result<Replayed>) -> anyhow::Resu
     }
 }
 
-fn diverged(args: &ReplayArgs, divergence: &Divergence) -> String {
+fn diverged(args: &ReplayArgs, boot: &Boot, divergence: &Divergence) -> String {
+    let cause = possible_cause(boot);
     if !args.json {
-        return format!("{divergence}\n");
+        let cause = cause.map(|cause| format!("a possible cause: {cause}\n")).unwrap_or_default();
+        return format!("{divergence}\n{cause}");
     }
     let object = serde_json::json!({
         "equivalent": false,
@@ -214,6 +219,7 @@ fn diverged(args: &ReplayArgs, divergence: &Divergence) -> String {
         "exits": divergence.at.exits,
         "polls": divergence.at.polls,
         "difference": divergence.to_string(),
+        "possible_cause": cause,
     });
     format!("{object}\n")
 }

@@ -20,6 +20,7 @@ use crate::machine::interface::{ConsoleInput, Control, EndReason};
 mod disk;
 mod error;
 mod packets;
+mod preemption;
 
 pub use error::{CodecError, Field};
 
@@ -39,6 +40,7 @@ const DISK_REQUESTS: u64 = 3;
 const DISK: u64 = 4;
 const CONTROL: u64 = 5;
 const WALL_CLOCK: u64 = 6;
+const PREEMPTION: u64 = 7;
 
 /// The operator's commands, each at the index that is its number in the log.
 const CONTROLS: [Control; 5] = [Control::Pause, Control::Resume, Control::Reset, Control::Switch, Control::PowerButton];
@@ -150,6 +152,7 @@ impl Encoder {
             | Body::DiskRequests { .. }
             | Body::Disk(_)
             | Body::Control(_)
+            | Body::Preemption(_)
             | Body::WallClock(_) => EXTENDED,
         };
         let mut short = Short::new();
@@ -217,6 +220,10 @@ impl Encoder {
                 short.put(CONTROL, 1);
                 short.put(CONTROLS.iter().position(|known| known == control).expect("all are listed") as u64, 1);
                 out.extend_from_slice(short.bytes());
+            }
+            Body::Preemption(part) => {
+                short.put(PREEMPTION, 1);
+                preemption::encode(part, short, out)?;
             }
             Body::Digest(digest) => self.encode_digest(digest, short, out)?,
             Body::End(reason) => {
@@ -374,6 +381,7 @@ impl Decoder {
                     Body::Control(*control)
                 }
                 WALL_CLOCK => Body::WallClock(bytes.take(8)?),
+                PREEMPTION => Body::Preemption(Box::new(preemption::decode(&mut bytes)?)),
                 other => return Err(CodecError::UnknownKind(other as u8)),
             },
             _ => Body::End(match bytes.take(1)? as u8 {
@@ -400,6 +408,7 @@ impl Decoder {
             | Body::DiskRequests { .. }
             | Body::Disk(_)
             | Body::Control(_)
+            | Body::Preemption(_)
             | Body::WallClock(_) => {}
         }
         self.state.at = at;

@@ -36,11 +36,13 @@ pub enum Kind {
     Control,
     /// [`Body::WallClock`].
     WallClock,
+    /// [`Body::Preemption`].
+    Preemption,
 }
 
 impl Kind {
     /// All kinds, in the order of their numbers in the byte format.
-    pub const ALL: [Kind; 14] = [
+    pub const ALL: [Kind; 15] = [
         Kind::Clock,
         Kind::Entropy,
         Kind::Tick,
@@ -55,6 +57,7 @@ impl Kind {
         Kind::Disk,
         Kind::Control,
         Kind::WallClock,
+        Kind::Preemption,
     ];
 
     /// The name in the output of `lockstep log`.
@@ -72,6 +75,7 @@ impl Kind {
             Kind::Disk => "disk",
             Kind::Control => "control",
             Kind::WallClock => "wall",
+            Kind::Preemption => "preempt",
             Kind::Digest => "digest",
             Kind::End => "end",
         }
@@ -95,6 +99,7 @@ impl Body {
             Body::Disk(_) => Kind::Disk,
             Body::Control(_) => Kind::Control,
             Body::WallClock(_) => Kind::WallClock,
+            Body::Preemption(_) => Kind::Preemption,
             Body::Digest(_) => Kind::Digest,
             Body::End(_) => Kind::End,
         }
@@ -129,6 +134,10 @@ pub fn details(body: &Body) -> String {
             let read: usize = completions.iter().map(|c| read_bytes(&c.outcome)).sum();
             let count = completions.len() as u32;
             format!("{count} request{} done {failed} failed {read} bytes read", plural(count))
+        }
+        Body::Preemption(part) => {
+            let (pages, rest) = (u32::from(part.pages), if part.is_last { " and the processor" } else { "" });
+            format!("part {}: {pages} page{}{rest} in {} bytes", part.index, plural(pages), part.bytes.len())
         }
         Body::Control(control) => format!("{control:?}").to_lowercase(),
         Body::Answer(Answer::HostName(word)) => format!("\"{}\"", host_name_part(*word).escape_ascii()),

@@ -5,6 +5,7 @@ use crate::machine::digest::Digest;
 use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{ConsoleInput, Control, EndReason, Question};
 use crate::machine::packets::Packets;
+use crate::machine::preemption::Part;
 
 /// One entry of the log. Entries are numbered from 0, and their execution points never decrease.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +62,8 @@ pub enum Body {
     Disk(Completions),
     /// Event: an operator's command.
     Control(Control),
+    /// The guest ran on from here without reaching an execution point, and was preempted: a part of its state then.
+    Preemption(Box<Part>),
     /// Check: a digest of the machine's state here.
     Digest(Box<Digest>),
     /// The guest ended here. Always the last entry.
@@ -87,6 +90,8 @@ impl Entry {
             Body::Digest(digest) => digest.memory ^= 1,
             Body::End(EndReason::Exit(code)) => *code ^= 1,
             Body::Console(input) if !input.bytes.is_empty() => input.bytes[0] ^= 1,
+            // A replay would run for ever in search of a later safepoint, so this drops the state instead.
+            Body::Preemption(part) => part.bytes.clear(),
             Body::Tick | Body::Console(_) | Body::Packets(_) | Body::Disk(_) | Body::Control(_) | Body::End(_) => {
                 self.at.polls += 1;
             }

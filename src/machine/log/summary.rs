@@ -127,6 +127,7 @@ impl Summary {
             | Body::Disk(_)
             | Body::Control(_)
             | Body::WallClock(_)
+            | Body::Preemption(_)
             | Body::Digest(_)
             | Body::End(_) => {}
         }

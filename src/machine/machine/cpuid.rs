@@ -1,6 +1,6 @@
 //! The guest's CPUID leaves: a fixed template, so that a guest sees the same processor on every host.
 //!
-//! The template is baseline x86-64. It does not offer features with which KVM writes to guest memory by itself
+//! The template has the instruction sets of a [`Cpu`]. It does not offer features with which KVM writes to guest memory by itself
 //! (kvmclock, steal time, asynchronous page faults, PV EOI), nor those whose results cannot be logged (TSC, RDRAND,
 //! RDSEED).
 //!
@@ -9,7 +9,22 @@
 use kvm_bindings::{CpuId, KVM_CPUID_FLAG_SIGNIFCANT_INDEX, kvm_cpuid_entry2};
 use std::fmt;
 
+use lockstep_abi::cpu::{XSAVE, host, state};
+
+use super::cpu::{Cpu, Level};
+use super::revision::Revision;
 use super::snapshot::CpuidLeaf;
+use super::vcpu_state::XSAVE_BYTES;
+
+/// The leaf that describes the XSAVE state.
+const STATE: u32 = 0xd;
+/// Bytes of an XSAVE area with only x87 and SSE.
+const LEGACY_BYTES: u32 = 576;
+/// lockstep's own leaf: the number of the [`Revision`] in `eax`, the kind of [`host`] in `ebx`. Releases without it
+/// refuse such a guest. Leaf 0x4000_0001 stays empty, because guests look for the features of KVM there.
+const MACHINE: u32 = 0x4000_0002;
+/// Bits of a guest's physical addresses, so that it can move to any host with at least as many.
+const ADDRESS_BITS: u32 = 39;
 
 /// Leaf 1 `ecx`: "a hypervisor is present". Set by lockstep, whether KVM offers it or not.
 const HYPERVISOR: u32 = 1 << 31;
@@ -43,7 +58,7 @@ const EXTENDED_EDX: u32 = 1 << 11 | 1 << 20 | 1 << 29;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this host cannot offer the guest's processor: CPUID leaf {leaf:#x}, {register}: needed {needed:#010x}, offered \
-         {offered:#010x} (use a host with the same kind of CPU as the one where the guest was started)"
+         {offered:#010x} (use a host of the same vendor with all features of the guest; --cpu boots one with fewer)"
 )]
 pub struct CpuMismatch {
     /// The leaf.
@@ -62,42 +77,128 @@ fn registers(host: &CpuId, leaf: u32) -> [u32; 4] {
     entry.map_or([0; 4], |e| [e.eax, e.ebx, e.ecx, e.edx])
 }
 
-/// The template for guests that start on this host. Vendor, model and address width are those of the host, so a guest
-/// can only move to hosts with the same kind of CPU.
-pub fn template(host: &CpuId) -> Vec<CpuidLeaf> {
-    let [_, ebx, ecx, edx] = registers(host, 0);
-    let [signature, ..] = registers(host, 1);
-    let [address_width, ..] = registers(host, 0x8000_0008);
-    let text = |bytes: &[u8; 4]| u32::from_le_bytes(*bytes);
-    [
-        (0, [7, ebx, ecx, edx]),
-        (1, [signature, 1 << 16 | 8 << 8, HYPERVISOR, LEAF1_EDX]),
-        (7, [0, FSGSBASE, 0, 0]),
-        (0x4000_0000, [0x4000_0000, text(b"Lock"), text(b"step"), text(b"FTVM")]),
-        (0x8000_0000, [0x8000_0008, ebx, ecx, edx]),
-        (0x8000_0001, [signature, 0, EXTENDED_ECX, EXTENDED_EDX]),
-        (0x8000_0008, [address_width & 0xffff, 0, 0, 0]),
-    ]
-    // Leaf 7 has several subleaves; the guest gets only the first.
-    .map(|(leaf, registers)| CpuidLeaf { leaf, subleaf: (leaf == 7).then_some(0), registers })
-    .to_vec()
+/// The most that guests can get on `host`.
+pub fn offered(host: &CpuId) -> Cpu {
+    Cpu::within([registers(host, 1)[2], registers(host, 7)[1], registers(host, 0x8000_0001)[2]])
 }
 
-/// Checks that `host` can offer every leaf of `guest`: the same identification, and a superset of the features.
+/// The template for guests that start on this host, with all that it offers.
+pub fn template(host: &CpuId) -> Vec<CpuidLeaf> {
+    template_for(host, offered(host), Revision::CURRENT)
+}
+
+/// The template of a guest with the processor `cpu`, which keeps `revision` for as long as it lives. Before
+/// [`Revision::V5`], all guests had [`Cpu::BASELINE`]. Vendor and model are those of the host.
+pub fn template_for(host: &CpuId, cpu: Cpu, revision: Revision) -> Vec<CpuidLeaf> {
+    let [_, ebx, ecx, edx] = registers(host, 0);
+    let [signature, ..] = registers(host, 1);
+    let [_, host_kind, ..] = registers(host, MACHINE);
+    let mut address_width = registers(host, 0x8000_0008)[0] & 0xffff;
+    let [mut leaf1, leaf7, extended] = cpu.bits();
+    let (mut highest, mut highest_own, mut more) = (7, 0x4000_0000, Vec::new());
+    if revision >= Revision::V5 {
+        address_width = (address_width & 0xff).min(ADDRESS_BITS) | 48 << 8;
+        // Without hardware virtualisation, generated code sees the host's features and uses their registers.
+        let usable = match (host_kind & host::SOFTWARE != 0, cpu.level) {
+            (true, _) => state::AVX | state::AVX512,
+            (false, Level::V3) => state::AVX,
+            (false, Level::V1 | Level::V2) => 0,
+        };
+        more = state_leaves(host, state::LEGACY | usable & registers(host, STATE)[0]);
+        if more.len() > 1 {
+            (highest, leaf1) = (STATE, leaf1 | XSAVE);
+        }
+        highest_own = MACHINE;
+        more.push(CpuidLeaf { leaf: MACHINE, subleaf: None, registers: [revision.number(), host_kind, 0, 0] });
+    }
+    let text = |bytes: &[u8; 4]| u32::from_le_bytes(*bytes);
+    let leaves = [
+        (0, [highest, ebx, ecx, edx]),
+        (1, [signature, 1 << 16 | 8 << 8, HYPERVISOR | leaf1, LEAF1_EDX]),
+        (7, [0, FSGSBASE | leaf7, 0, 0]),
+        (0x4000_0000, [highest_own, text(b"Lock"), text(b"step"), text(b"FTVM")]),
+        (0x8000_0000, [0x8000_0008, ebx, ecx, edx]),
+        (0x8000_0001, [signature, 0, EXTENDED_ECX | extended, EXTENDED_EDX]),
+        (0x8000_0008, [address_width, 0, 0, 0]),
+    ]
+    // Leaf 7 has several subleaves; the guest gets only the first.
+    .map(|(leaf, registers)| CpuidLeaf { leaf, subleaf: (leaf == 7).then_some(0), registers });
+    leaves.into_iter().chain(more).collect()
+}
+
+/// The subleaves of [`STATE`] for these components. Also a guest without XSAVE gets the first one: without it, Linux
+/// 5.17 to 5.19.11 leaves the x87 and SSE registers out of the processor's state.
+fn state_leaves(host: &CpuId, components: u32) -> Vec<CpuidLeaf> {
+    let extended = host.as_slice().iter().filter(|entry| entry.function == STATE && (2..8).contains(&entry.index));
+    let mut leaves: Vec<CpuidLeaf> = extended
+        .filter(|entry| components >> entry.index & 1 == 1)
+        .map(|entry| CpuidLeaf { leaf: STATE, subleaf: Some(entry.index), registers: [entry.eax, entry.ebx, 0, 0] })
+        .collect();
+    let bytes = leaves.iter().map(|leaf| leaf.registers[0] + leaf.registers[1]).max().unwrap_or(LEGACY_BYTES);
+    leaves.insert(0, CpuidLeaf { leaf: STATE, subleaf: Some(0), registers: [components, bytes, bytes, 0] });
+    leaves
+}
+
+/// The registers of `leaf` (subleaf 0) in a template; zeros where it is missing.
+fn registers_in(guest: &[CpuidLeaf], leaf: u32) -> [u32; 4] {
+    guest
+        .iter()
+        .find(|known| known.leaf == leaf && known.subleaf.unwrap_or(0) == 0)
+        .map_or([0; 4], |leaf| leaf.registers)
+}
+
+/// What a template says, in the terms of the machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Description {
+    /// The instruction sets.
+    pub cpu: Cpu,
+    /// The revision of the machine that booted the guest; [`Revision::V4`] stands for earlier ones too.
+    pub revision: Revision,
+    /// The bits of [`host`] for the host that booted it. Unknown, and 0, before [`Revision::V5`].
+    pub host: u32,
+    /// The components of the XSAVE state.
+    pub components: u32,
+    /// The bytes of an XSAVE area for them.
+    pub state_bytes: u32,
+}
+
+impl Description {
+    /// Describes a template.
+    pub fn of(guest: &[CpuidLeaf]) -> Self {
+        let leaf = |leaf| registers_in(guest, leaf);
+        let ([number, host, ..], [components, _, bytes, _]) = (leaf(MACHINE), leaf(STATE));
+        Description {
+            cpu: Cpu::within([leaf(1)[2], leaf(7)[1], leaf(0x8000_0001)[2]]),
+            revision: if number >= Revision::V5.number() { Revision::V5 } else { Revision::V4 },
+            host,
+            components: components | state::LEGACY,
+            state_bytes: bytes.clamp(LEGACY_BYTES, XSAVE_BYTES as u32),
+        }
+    }
+
+    /// Whether the guest has XSAVE, and so XCR0.
+    pub fn has_xsave(&self) -> bool {
+        self.components != state::LEGACY
+    }
+}
+
+/// Checks that `host` can run a guest with this template: it has the same vendor, and all the features.
 pub fn check(guest: &[CpuidLeaf], host: &CpuId) -> Result<(), CpuMismatch> {
-    for wanted in guest {
+    // The layout of the XSAVE state is the same for all processors of a vendor.
+    for wanted in guest.iter().filter(|wanted| wanted.leaf != STATE || wanted.subleaf == Some(0)) {
         let offered = registers(host, wanted.leaf);
         for (i, register) in ["eax", "ebx", "ecx", "edx"].into_iter().enumerate() {
             let (needed, offered) = (wanted.registers[i], offered[i]);
             let fits = match (wanted.leaf, register) {
                 (0 | 0x8000_0000, "eax") => needed <= offered,
-                (0, _) | (1, "eax") => needed == offered,
-                // AMD repeats vendor and model here, and so does the template. Intel reserves these registers.
-                (0x8000_0000, _) | (0x8000_0001, "eax") => needed == offered || offered == 0,
-                (0x8000_0008, "eax") => needed == offered & 0xffff,
+                (0, _) => needed == offered,
+                (0x8000_0008, "eax") => (needed & 0xff).min(ADDRESS_BITS) <= offered & 0xff,
                 (1, "ecx") => needed & !HYPERVISOR & !offered == 0,
                 (7, "ebx") => needed & !FSGSBASE & !offered == 0,
-                (1, "ebx") | (0x4000_0000, _) => true, // set by lockstep
+                (STATE, "eax") => needed & !state::LEGACY & !offered == 0,
+                (MACHINE, "eax") => needed <= Revision::CURRENT.number(),
+                // The model, the vendor once more, and what lockstep sets.
+                (1 | 0x8000_0001, "eax") | (1, "ebx") | (0x8000_0000 | 0x4000_0000 | STATE | MACHINE, _) => true,
                 _ => needed & !offered == 0,
             };
             if !fits {
@@ -106,6 +207,51 @@ pub fn check(guest: &[CpuidLeaf], host: &CpuId) -> Result<(), CpuMismatch> {
         }
     }
     Ok(())
+}
+
+/// How `host` differs from the one that booted `guest`, in ways that can change an execution: undefined flags,
+/// approximating instructions, and what generated code sees. `None`: it does not.
+pub fn difference(guest: &[CpuidLeaf], host: &CpuId) -> Option<String> {
+    let [there, here] = [guest, &template(host)].map(CpuKind::of);
+    let models = (there.model() != here.model()).then(|| contrast(there.model(), here.model()));
+    models.or_else(|| difference_in_kind(guest, host))
+}
+
+/// The same without the model: another kind of KVM, or of core.
+pub fn difference_in_kind(guest: &[CpuidLeaf], host: &CpuId) -> Option<String> {
+    const NAMES: [(u32, [&str; 2]); 2] = [
+        (host::SOFTWARE, ["hardware virtualisation", "KVM without hardware virtualisation"]),
+        (host::EFFICIENCY_CORES, ["performance cores", "efficiency cores"]),
+    ];
+    let there = Some(Description::of(guest)).filter(|booted| booted.revision >= Revision::V5)?.host;
+    let here = registers(host, MACHINE)[1];
+    let (bit, names) = NAMES.into_iter().find(|(bit, _)| (there ^ here) & bit != 0)?;
+    Some(contrast(names[usize::from(there & bit != 0)], names[usize::from(here & bit != 0)]))
+}
+
+fn contrast(there: &str, here: &str) -> String {
+    format!("the guest booted on {there}, and this host has {here}")
+}
+
+/// Completes what KVM says that it supports: adds the kind of host, and what ring 3 can use on it anyway.
+pub(super) fn complete(supported: &mut CpuId, host_kind: u32) {
+    let mut entries: Vec<kvm_cpuid_entry2> = supported.as_slice().to_vec();
+    entries.retain(|entry| entry.function != MACHINE);
+    let revision = Revision::CURRENT.number();
+    entries.push(kvm_cpuid_entry2 { function: MACHINE, eax: revision, ebx: host_kind, ..Default::default() });
+    if host_kind & host::SOFTWARE != 0 {
+        let [leaf1, leaf7, extended] = Cpu::HIGHEST.bits();
+        for entry in entries.iter_mut().filter(|entry| entry.index == 0) {
+            let native = std::arch::x86_64::__cpuid_count(entry.function, 0);
+            match entry.function {
+                1 => entry.ecx |= native.ecx & leaf1,
+                7 => entry.ebx |= native.ebx & leaf7,
+                0x8000_0001 => entry.ecx |= native.ecx & extended,
+                _ => {}
+            }
+        }
+    }
+    *supported = CpuId::from_entries(&entries).expect("KVM has fewer leaves than it has room for");
 }
 
 /// The template as KVM needs it.
@@ -133,7 +279,7 @@ pub struct CpuKind(String);
 impl CpuKind {
     /// The kind in `guest`.
     pub fn of(guest: &[CpuidLeaf]) -> Self {
-        let leaf = |n| guest.iter().find(|l| l.leaf == n).map_or([0; 4], |l| l.registers);
+        let leaf = |leaf| registers_in(guest, leaf);
         let [_, b, c, d] = leaf(0);
         let vendor: Vec<u8> = [b, d, c].iter().flat_map(|r| r.to_le_bytes()).collect();
         let eax = leaf(1)[0];
@@ -141,6 +287,11 @@ impl CpuKind {
         let family = if base == 0xf { base + (eax >> 20 & 0xff) } else { base };
         let model = (eax >> 4 & 0xf) | if base == 0xf || base == 6 { eax >> 12 & 0xf0 } else { 0 };
         CpuKind(format!("{} family {family} model {model} stepping {}", String::from_utf8_lossy(&vendor), eax & 0xf))
+    }
+
+    /// Vendor, family and model. Steppings only mend errata, so they do not matter for a pair.
+    pub fn model(&self) -> &str {
+        self.0.rsplit_once(" stepping ").map_or(&self.0, |(model, _)| model)
     }
 }
 
@@ -187,15 +338,47 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_feature_or_another_model_is_named() {
+    fn a_missing_feature_is_named() {
         let guest = template(&host());
         let mut other = host();
         other.as_mut_slice()[1].edx &= !(1 << 26);
         let refused = check(&guest, &other).unwrap_err();
         assert_eq!((refused.leaf, refused.register), (1, "edx"));
-        let mut other = host();
+    }
+
+    #[test]
+    fn another_model_runs_the_guest_and_is_named_but_another_stepping_is_not() {
+        let (guest, mut other) = (template(&host()), host());
         other.as_mut_slice()[1].eax += 1;
-        let refused = check(&guest, &other).unwrap_err();
-        assert_eq!((refused.leaf, refused.register), (1, "eax"));
+        other.as_mut_slice()[4].eax = 0x3027;
+        assert_eq!((check(&guest, &other), difference(&guest, &other)), (Ok(()), None));
+        other.as_mut_slice()[1].eax += 0x10;
+        assert_eq!(check(&guest, &other), Ok(()));
+        let said = difference(&guest, &other).unwrap();
+        assert!(said.contains("family 26 model 2, and this host has") && said.ends_with("model 3"), "{said}");
+    }
+
+    #[test]
+    fn another_kind_of_kvm_or_core_is_named() {
+        for (kind, end) in
+            [(host::SOFTWARE, "without hardware virtualisation"), (host::EFFICIENCY_CORES, "efficiency cores")]
+        {
+            let mut other = host();
+            complete(&mut other, kind);
+            assert!(difference(&template(&host()), &other).is_some_and(|said| said.ends_with(end)));
+            assert_eq!(
+                difference(&template_for(&host(), Cpu::BASELINE, Revision::V4), &other),
+                None,
+                "it is not known"
+            );
+        }
+    }
+
+    #[test]
+    fn a_guest_of_a_later_revision_is_refused() {
+        let mut guest = template(&host());
+        assert_eq!(Description::of(&guest).revision, Revision::CURRENT);
+        guest.last_mut().unwrap().registers[0] += 1;
+        assert_eq!(check(&guest, &host()).unwrap_err().leaf, MACHINE);
     }
 }

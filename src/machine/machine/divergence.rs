@@ -2,6 +2,8 @@
 
 use super::digest::{Digest, REGISTER_NAMES};
 use super::execution_point::ExecutionPoint;
+use super::snapshot::Boot;
+use super::{cpuid, vcpu};
 use std::fmt;
 
 /// The first place where an execution differs from the log.
@@ -32,6 +34,11 @@ pub enum Difference {
         /// The digest of this machine.
         found: Box<Digest>,
     },
+}
+
+/// How this host differs from the one that booted the guest, if that may explain a divergence.
+pub fn possible_cause(boot: &Boot) -> Option<String> {
+    cpuid::difference(&boot.cpuid, vcpu::last_host_cpuid()?)
 }
 
 impl std::error::Error for Divergence {}

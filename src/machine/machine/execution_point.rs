@@ -9,7 +9,7 @@ use std::fmt;
 /// execution point of its own.
 #[derive(bincode::Encode, bincode::Decode, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ExecutionPoint {
-    /// Exits caused by the guest so far (device accesses, `hlt`); doorbells do not count.
+    /// Exits caused by the guest so far (device accesses, `hlt`), and preemptions; doorbells do not count.
     pub exits: u64,
     /// Safepoints passed so far: the count in the safepoint page; 0 until the guest has one.
     pub polls: u64,

@@ -15,6 +15,7 @@ use super::blocks::{Completions, Requests};
 use super::digest::Digest;
 use super::execution_point::ExecutionPoint;
 use super::packets::{Offloads, Packets};
+use super::preemption::Part;
 use super::snapshot::MachineState;
 
 /// What can stop a machine, reported by [`Inputs`] or [`Outputs`].
@@ -59,6 +60,9 @@ pub enum Event {
     WallClock(u64),
     /// An operator's command.
     Control(Control),
+    /// The recorded guest ran on from here, and was preempted in the state that these parts have. A replay takes it.
+    /// Without parts, nothing happens.
+    Preemption(Vec<Part>),
     /// Take a digest here (see [`Outputs::digest`]). The guest does not notice.
     Digest,
     /// Hand out the machine's state here (see [`Outputs::captured`]). The guest does not notice, and the log has no
@@ -157,6 +161,11 @@ pub trait Inputs {
     fn event(&mut self, at: ExecutionPoint, ready: Readiness) -> Result<Option<Event>, Halt>;
     /// A signal interrupted the guest between two execution points. `Err` stops the machine.
     fn interrupted(&mut self, at: ExecutionPoint) -> Result<(), Halt>;
+    /// After [`interrupted`](Self::interrupted): whether an event has waited so long that the guest must be preempted
+    /// where it is. Never in a replay.
+    fn is_overdue(&mut self) -> bool {
+        false
+    }
 }
 
 /// The receiver of everything that goes out.
@@ -172,6 +181,14 @@ pub trait Outputs {
     fn captured(&mut self, at: ExecutionPoint, state: Box<MachineState>) -> Result<(), Halt>;
     /// The digest of the state at `at`, requested by [`Event::Digest`].
     fn digest(&mut self, at: ExecutionPoint, digest: Digest) -> Result<(), Halt>;
+    /// Whether [`preempted`](Self::preempted) needs the state of a preempted guest.
+    fn logs_preemptions(&self) -> bool {
+        false
+    }
+    /// The guest ran on from `_at` and was preempted. This is the next part of its state.
+    fn preempted(&mut self, _at: ExecutionPoint, _part: Part) -> Result<(), Halt> {
+        Ok(())
+    }
     /// The guest's kernel reports `text` to the person who runs the machine. It does not affect the machine.
     fn report(&mut self, _text: &str) {}
     /// The guest has ended at `at` and will not run again.

@@ -5,6 +5,7 @@
 pub mod blank;
 pub mod blocks;
 pub mod boot;
+pub mod cpu;
 pub mod cpuid;
 pub mod devices;
 pub mod digest;
@@ -15,6 +16,7 @@ pub mod memory;
 pub mod memory_digest;
 pub mod packets;
 pub mod pages;
+pub mod preemption;
 pub mod processors;
 pub mod revision;
 pub mod root_image;

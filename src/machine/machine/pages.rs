@@ -2,8 +2,8 @@
 //!
 //! The guest writes pages, which KVM's dirty log records. So does the host, mainly through devices, which the bitmap of
 //! `vm-memory` records. Reading either record clears it. So a single collector, behind a lock, reads both and copies
-//! the result to several bitmaps: one for the digests, and one for each copier of the memory. That way a joining backup
-//! and a snapshot do not take pages from each other.
+//! the result to several bitmaps: one for the digests, one for preemptions, and one for each copier of the memory. That
+//! way a joining backup and a snapshot do not take pages from each other.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,11 +31,27 @@ struct Inner {
 /// One bit per page.
 type Bitmap = Vec<u64>;
 
+/// The numbers of the pages whose bits are set in `written`.
+pub fn page_numbers(written: &[u64]) -> impl Iterator<Item = u32> + '_ {
+    written.iter().enumerate().flat_map(|(index, &word)| {
+        let mut bits = word;
+        std::iter::from_fn(move || {
+            let bit = (bits != 0).then(|| bits.trailing_zeros())?;
+            bits &= bits - 1;
+            Some(index as u32 * 64 + bit)
+        })
+    })
+}
+
 struct Collector {
     /// KVM logs which pages the guest writes.
     logging: bool,
     /// Pages written since the last digest, for a machine that takes digests.
     digest: Option<Bitmap>,
+    /// Pages written since an execution point, for the next preemption. `None`: KVM has not logged all of them.
+    stretch: Option<Bitmap>,
+    /// The guest has been preempted for a log, so KVM goes on logging for the next time.
+    was_preempted: bool,
     /// Pages written since the last [`DirtyLog::take`], by the number of the log.
     copiers: BTreeMap<u64, Bitmap>,
     /// Number of the next [`DirtyLog`].
@@ -67,9 +83,10 @@ impl Drop for DirtyLog {
     fn drop(&mut self) {
         let mut collector = self.pages.collector();
         collector.copiers.remove(&self.number);
-        if collector.logging && collector.digest.is_none() && collector.copiers.is_empty() {
+        if collector.logging && collector.digest.is_none() && collector.copiers.is_empty() && !collector.was_preempted {
             // No copier or digest needs the log any more. If KVM refuses to stop it, the guest is only slower.
             collector.logging = self.pages.inner.vm.log_written_pages(false).is_err();
+            collector.stretch = None;
         }
     }
 }
@@ -81,7 +98,15 @@ impl Pages {
         let bytes: u64 = memory.iter().map(GuestMemoryRegion::len).sum();
         let count = (bytes / PAGE) as usize;
         let digest = digests.then(|| vec![0; count.div_ceil(64)]);
-        let collector = Mutex::new(Collector { logging: digests, digest, copiers: BTreeMap::new(), next_copier: 0 });
+        let (stretch, was_preempted) = (digest.clone(), false);
+        let collector = Mutex::new(Collector {
+            logging: digests,
+            digest,
+            stretch,
+            was_preempted,
+            copiers: BTreeMap::new(),
+            next_copier: 0,
+        });
         Pages { inner: Arc::new(Inner { memory, vm, safepoints, count, collector }) }
     }
 
@@ -134,7 +159,30 @@ impl Pages {
         let mut collector = self.collector();
         self.inner.collect(&mut collector)?;
         let none = vec![0; self.inner.count.div_ceil(64)];
+        collector.stretch = collector.logging.then(|| none.clone());
         Ok(collector.digest.as_mut().map_or_else(Vec::new, |digest| std::mem::replace(digest, none)))
+    }
+
+    /// vCPU thread, at an execution point: the next preemption needs no page that was collected so far.
+    pub(super) fn begin_stretch(&self) {
+        let mut collector = self.collector();
+        collector.stretch = collector.logging.then(|| vec![0; self.inner.count.div_ceil(64)]);
+    }
+
+    /// vCPU thread: the numbers of the pages written since the last execution point, and of some written before it.
+    pub(super) fn take_for_preemption(&self) -> Result<Vec<u32>, KvmError> {
+        let mut collector = self.collector();
+        if !collector.logging {
+            self.inner.vm.log_written_pages(true)?;
+        }
+        (collector.logging, collector.was_preempted) = (true, true);
+        self.inner.collect(&mut collector)?;
+        let words = self.inner.count.div_ceil(64);
+        let written = collector.stretch.replace(vec![0; words]);
+        drop(collector);
+        let all = || memory::allocated(&self.inner.memory).unwrap_or_else(|_| vec![u64::MAX; words]);
+        let safepoint_page = self.safepoint_page();
+        Ok(page_numbers(&written.unwrap_or_else(all)).filter(|page| Some(*page) != safepoint_page).collect())
     }
 
     /// Marks the pages at these addresses as written: digests now include or exclude them.
@@ -158,7 +206,7 @@ impl Pages {
 
 impl Collector {
     fn accumulators(&mut self) -> impl Iterator<Item = &mut Bitmap> {
-        self.digest.iter_mut().chain(self.copiers.values_mut())
+        self.digest.iter_mut().chain(&mut self.stretch).chain(self.copiers.values_mut())
     }
 }
 

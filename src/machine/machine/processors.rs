@@ -1,24 +1,83 @@
-//! Pins the guest to one of the host's processors.
+//! Chooses the host's processors on which the guest runs.
 //!
-//! This is necessary only for code that reads the number of its processor (see
-//! [`NEW_CODE`](lockstep_abi::pv::NEW_CODE)).
+//! The two kinds of cores of a hybrid processor differ in undefined flags, which guests store in memory. So a guest
+//! stays on one kind. Without hardware virtualisation, code that the guest's kernel has not rewritten can also read the
+//! number of its processor. While there may be such code ([`NEW_CODE`](lockstep_abi::pv::NEW_CODE)), the guest stays on
+//! one processor.
 
+use std::path::Path;
+use std::sync::LazyLock;
+
+use lockstep_abi::cpu::host;
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::{Pid, getpid};
 
-/// Pins the calling thread to the first processor that this process may use, or allows all of them again.
+/// The performance cores of a hybrid processor. Linux has a performance monitor for each kind of core.
+static PERFORMANCE_CORES: LazyLock<Vec<usize>> =
+    LazyLock::new(|| parse_list(&std::fs::read_to_string("/sys/devices/cpu_core/cpus").unwrap_or_default()));
+
+static IS_SOFTWARE: LazyLock<bool> = LazyLock::new(|| {
+    use std::arch::x86_64::__cpuid;
+    let has_extensions = __cpuid(1).ecx & 1 << 5 != 0 || __cpuid(0x8000_0001).ecx & 1 << 2 != 0;
+    !has_extensions || Path::new("/sys/module/kvm_pvm").exists()
+});
+
+/// The numbers in a list such as `0-7,16`.
+fn parse_list(text: &str) -> Vec<usize> {
+    let range = |part: &str| {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        Some(first.parse::<usize>().ok()?..=last.parse().ok()?)
+    };
+    text.trim().split(',').filter_map(range).flatten().collect()
+}
+
+/// The `allowed` processors of one kind: the performance cores among them, if there are any.
+fn of_one_kind(allowed: Vec<usize>, performance: &[usize]) -> Vec<usize> {
+    let (fast, others): (Vec<usize>, Vec<usize>) = allowed.into_iter().partition(|core| performance.contains(core));
+    if fast.is_empty() { others } else { fast }
+}
+
+/// The processors on which this process runs guests.
+fn usable() -> Vec<usize> {
+    let Ok(all) = sched_getaffinity(getpid()) else { return Vec::new() };
+    of_one_kind((0..CpuSet::count()).filter(|&number| all.is_set(number) == Ok(true)).collect(), &PERFORMANCE_CORES)
+}
+
+/// The bits of [`host`] for this process.
+pub fn host_kind() -> u32 {
+    let is_efficient = !PERFORMANCE_CORES.is_empty() && !usable().iter().any(|core| PERFORMANCE_CORES.contains(core));
+    (if *IS_SOFTWARE { host::SOFTWARE } else { 0 }) | if is_efficient { host::EFFICIENCY_CORES } else { 0 }
+}
+
+/// Whether the host has two kinds of cores.
+pub fn is_hybrid() -> bool {
+    !PERFORMANCE_CORES.is_empty()
+}
+
+/// Pins the calling thread to the first processor for guests, or allows all of them again. With hardware
+/// virtualisation, KVM answers `cpuid` itself, and the thread may always use all.
 pub fn stay_on_first(stays: bool) {
     /// The calling thread.
     const THIS: Pid = Pid::from_raw(0);
-    let Ok(all) = sched_getaffinity(getpid()) else { return };
-    let first = (0..CpuSet::count()).find(|&number| all.is_set(number) == Ok(true));
-    let mut wanted = all;
-    if let Some(first) = first.filter(|_| stays) {
-        wanted = CpuSet::new();
+    let mut wanted = CpuSet::new();
+    for number in usable().into_iter().take(if stays && *IS_SOFTWARE { 1 } else { usize::MAX }) {
         // Cannot fail: the number is from a set of the same size.
-        let _ = wanted.set(first);
+        let _ = wanted.set(number);
     }
     if let Err(error) = sched_setaffinity(THIS, &wanted) {
-        tracing::warn!(%error, "the guest may run on any processor while its programs ask for its number");
+        tracing::warn!(%error, "the guest may run on any processor, and its replay may diverge");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guest_stays_on_one_kind_of_core() {
+        let performance = parse_list("0-3,8\n");
+        assert_eq!(of_one_kind((2..12).collect(), &performance), [2, 3, 8]);
+        assert_eq!(of_one_kind(vec![4, 5], &performance), [4, 5], "only efficiency cores are allowed");
+        assert_eq!(of_one_kind(vec![0, 1], &parse_list("")), [0, 1], "the processor is not hybrid");
     }
 }

@@ -1,9 +1,13 @@
 //! Revisions of the machine: the ways in which earlier releases behaved differently, as far as a replay can see it.
 //!
-//! A log replays on the revision that recorded it. A live machine always has the current one, also if it continues from
-//! an old snapshot, so only the current revision is ever written or sent.
+//! A log replays on the revision that recorded it. A guest keeps the revision that booted it for as long as it lives,
+//! so that hosts of the previous release can still be its backup. Its CPUID says which. Only a guest of
+//! [`Revision::V3`] continues on the next one.
 
-/// A revision of the machine, named after the version of the log format that it writes.
+use super::cpuid::Description;
+use super::snapshot::Boot;
+
+/// A revision of the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Revision {
@@ -13,15 +17,30 @@ pub enum Revision {
     /// - The safepoint count is whatever the current safepoint page holds, and 0 without one.
     /// - Digests have the devices' state of version 4, and the processor's state as KVM reports it.
     V3,
-    /// The current revision.
+    /// Differs from [`V5`](Self::V5) in this:
+    /// - The guest is never preempted, and its processor has only baseline x86-64.
+    /// - The paravirtual page does not describe the processor.
+    /// - Digests have what KVM remembers of past exceptions and interrupts, and all of unusable segments.
     V4,
+    /// The current revision.
+    V5,
 }
 
 impl Revision {
-    /// The revision of every live machine.
-    pub const CURRENT: Revision = Revision::V4;
+    /// The revision of a guest that boots now.
+    pub const CURRENT: Revision = Revision::V5;
 
-    /// The revision that wrote logs of this format version. `None`: no release did.
+    /// The revision on which this guest runs live.
+    pub fn of(boot: &Boot) -> Revision {
+        Description::of(&boot.cpuid).revision
+    }
+
+    /// Its number.
+    pub const fn number(self) -> u32 {
+        self as u32 + 3
+    }
+
+    /// The first revision that wrote logs of this format version. `None`: no release did.
     pub fn of_log_version(version: u16) -> Option<Revision> {
         match version {
             3 => Some(Revision::V3),

@@ -12,6 +12,7 @@
 //!                                      ──► doorbell: nothing counted      ──► settle
 //!                                      ──► interrupt window: inject       ──► KVM_RUN (guests without safepoints)
 //!                                      ──► signal: call `interrupted`     ──► KVM_RUN
+//!                                      ──► signal, and an event is overdue: log the state, exits += 1 ──► settle
 //! ```
 
 use std::sync::Arc;
@@ -35,9 +36,11 @@ use super::threads::Shown;
 use super::vcpu::{Exit, KvmError, Vcpu, traps};
 use super::vcpu_state::VcpuState;
 use crate::machine::devices::Devices;
+use crate::machine::devices::pv::describe_cpu;
 use lockstep_abi::{port, pv, safepoint, virtio};
 
 pub mod debug;
+mod preempt;
 mod state;
 
 /// Why a machine cannot be created.
@@ -129,7 +132,7 @@ pub struct Machine {
 impl Machine {
     /// Makes the machine that `boot` describes, ready to run its first instruction.
     pub fn new(boot: &Boot, tracking: Tracking) -> Result<Self, MachineError> {
-        Self::of_revision(Revision::CURRENT, boot, tracking)
+        Self::of_revision(Revision::of(boot), boot, tracking)
     }
 
     /// The same for the replay of a log that this revision of the machine has recorded.
@@ -201,8 +204,8 @@ impl Machine {
     }
 
     fn run_to_end<D: Inputs + Outputs>(&mut self, interface: &mut D) -> Result<EndReason, Halt> {
-        if self.devices.pv.new_code {
-            processors::stay_on_first(true);
+        if self.devices.pv.new_code || processors::is_hybrid() {
+            processors::stay_on_first(self.devices.pv.new_code);
         }
         let reason = loop {
             if !std::mem::take(&mut self.between_points)
@@ -250,7 +253,7 @@ impl Machine {
             // A waiting guest does not wait for these: digests, captures, operator's commands, the time.
             self.waiting &= match event {
                 None | Some(Event::Digest | Event::Capture | Event::Control(_)) => true,
-                Some(Event::Clock(_) | Event::WallClock(_)) => true,
+                Some(Event::Clock(_) | Event::WallClock(_) | Event::Preemption(_)) => true,
                 Some(Event::Tick | Event::Console(_) | Event::Packets(_) | Event::Disk(_) | Event::Stop) => false,
             };
             match event {
@@ -275,6 +278,7 @@ impl Machine {
                         return Ok(Some(EndReason::Stopped));
                     }
                 }
+                Some(Event::Preemption(parts)) => self.skip_to_preemption(&parts)?,
                 Some(Event::Capture) => self.capture(interface)?,
                 Some(Event::Digest) => {
                     let digest = self.digest().map_err(failed("take a digest"))?;
@@ -309,7 +313,7 @@ impl Machine {
                 pending = self.devices.pic.pending();
             }
         }
-        if pending && self.safepoints.page().is_some() {
+        if (pending || self.devices.preemption.is_preempted) && self.safepoints.page().is_some() {
             self.safepoints.stop_at_next();
             pending = false;
         }
@@ -329,12 +333,17 @@ impl Machine {
     /// Runs the guest to its next execution point. `Some` if it has ended.
     fn execute<D: Inputs + Outputs>(&mut self, interface: &mut D) -> Result<Option<EndReason>, Halt> {
         let least_count = self.least_count();
+        let description = *self.vcpu.description();
+        self.devices.preemption.is_preempted = false;
         loop {
             self.set_traps().map_err(failed("set breakpoints"))?;
             let exit = self.vcpu.run().map_err(failed("run the vCPU"))?;
             match exit {
                 Exit::Interrupted => {
                     interface.interrupted(self.at).inspect_err(|_| self.between_points = true)?;
+                    if interface.is_overdue() && self.preempt(interface)? {
+                        return Ok(None);
+                    }
                     continue;
                 }
                 Exit::InterruptWindow => {
@@ -416,7 +425,10 @@ impl Machine {
                 Exit::MmioRead { address, data } => {
                     self.access = Access::Pending;
                     match (offset_in(address, pv::BASE, pv::SIZE), offset_in(address, VIRTIO_BASE, VIRTIO_SIZE)) {
-                        (Some(offset), _) => self.devices.pv.read(at, offset, data, &self.memory, interface)?,
+                        (Some(offset), _) => {
+                            self.devices.pv.read(at, offset, data, &self.memory, interface)?;
+                            describe_cpu(&description, offset, data);
+                        }
                         (_, Some(offset)) => self.devices.read_virtio(offset, data),
                         (None, None) => data.fill(0xff),
                     }
@@ -435,6 +447,11 @@ impl Machine {
                                 interface.report(&text);
                             }
                             self.devices.pv.write(at, offset, data, &self.memory, interface)?;
+                            if let (pv::NO_PREEMPTION, Ok(range), true) =
+                                (offset, data.try_into(), self.revision >= Revision::V5)
+                            {
+                                self.devices.preemption.excluded = u64::from_le_bytes(range);
+                            }
                             if offset == pv::NEW_CODE {
                                 processors::stay_on_first(self.devices.pv.new_code);
                             }

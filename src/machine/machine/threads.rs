@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lockstep_abi::thread::{ENDS, NUMBER, PROCESS, REGISTERS, RFLAGS, RIP, RUNS, SIZE};
+use lockstep_abi::thread::{ENDS, NUMBER, PROCESS, REGISTERS, RFLAGS, RIP, SIZE};
 
 /// A thread, and what happens to it.
 pub struct Shown {
@@ -60,9 +60,8 @@ impl Threads {
             return;
         }
         self.known.insert(shown.number, shown.address);
-        if shown.event == RUNS {
-            self.running = shown.number;
-        }
+        // Not only at a switch: a replay that skips to a preemption may not see that.
+        self.running = shown.number;
     }
 
     /// The number of the running thread.

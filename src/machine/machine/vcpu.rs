@@ -1,19 +1,20 @@
 //! The KVM virtual machine and its one vCPU. Only this module uses KVM's exits: it converts them to [`Exit`].
 
 use kvm_bindings::{
-    KVM_CAP_X86_MSR_FILTER, KVM_EXIT_IO, KVM_EXIT_IO_IN, KVM_EXIT_MMIO, KVM_MAX_CPUID_ENTRIES, KVM_MEM_LOG_DIRTY_PAGES,
-    KVM_MEM_READONLY, Msrs, kvm_interrupt, kvm_msr_entry, kvm_run, kvm_sregs, kvm_userspace_memory_region,
-    kvm_vcpu_events,
+    KVM_CAP_X86_MSR_FILTER, KVM_EXIT_FAIL_ENTRY, KVM_EXIT_INTERNAL_ERROR, KVM_EXIT_IO, KVM_EXIT_IO_IN, KVM_EXIT_MMIO,
+    KVM_INTERNAL_ERROR_EMULATION, KVM_MAX_CPUID_ENTRIES, KVM_MEM_LOG_DIRTY_PAGES, KVM_MEM_READONLY, Msrs,
+    kvm_interrupt, kvm_msr_entry, kvm_run, kvm_sregs, kvm_userspace_memory_region, kvm_vcpu_events, kvm_xcrs,
 };
 use kvm_ioctls::{Cap, Kvm, MsrFilterDefaultAction, MsrFilterRange, MsrFilterRangeFlags, VcpuExit, VcpuFd, VmFd};
-use lockstep_abi::root_image;
-use std::sync::Arc;
+use lockstep_abi::{pv, root_image};
+use std::sync::{Arc, OnceLock};
 use vm_memory::{GuestAddress, GuestMemoryBackend};
 use vmm_sys_util::ioctl::ioctl_with_ref;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::cpuid;
+use super::cpuid::{self, Description};
 use super::memory::Memory;
+use super::processors;
 use super::revision::Revision;
 use super::root_image::RootImage;
 use super::snapshot::CpuidLeaf;
@@ -38,6 +39,10 @@ const GUEST_MSRS: [(u32, u32); 4] = [
     (0xc000_0100, 3), // FS, GS and kernel GS base
 ];
 
+/// The index under which a state has XCR0, after the model-specific registers, if the guest has XSAVE. Processors leave
+/// this range to hypervisors.
+const XCR0: u32 = 0x4000_00ff;
+
 /// What can go wrong with KVM.
 #[derive(Debug, thiserror::Error)]
 pub enum KvmError {
@@ -59,6 +64,14 @@ pub enum KvmError {
     /// The processor state is not valid.
     #[error("invalid processor state: {0}")]
     State(&'static str),
+    /// KVM cannot go on for a reason of its own, which another host need not have.
+    #[error("this host's KVM failed: {what} {code:#x}")]
+    Failed {
+        /// What KVM reports.
+        what: &'static str,
+        /// Its number.
+        code: u64,
+    },
     /// A call failed.
     #[error("KVM: {call} failed")]
     Call {
@@ -117,7 +130,7 @@ pub enum Exit<'a> {
     Interrupted,
     /// Triple fault.
     Shutdown,
-    /// KVM cannot continue this guest.
+    /// KVM cannot emulate an instruction of the guest.
     CannotExecute,
 }
 
@@ -131,8 +144,41 @@ fn open() -> Result<Kvm, KvmError> {
 
 /// The CPUID leaves that this host's KVM offers to guests. Also checks that there is a KVM.
 pub fn host_cpuid() -> Result<kvm_bindings::CpuId, KvmError> {
-    let kvm = open()?;
-    kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES).map_err(failed("KVM_GET_SUPPORTED_CPUID"))
+    supported_cpuid(&open()?)
+}
+
+static HOST_CPUID: OnceLock<kvm_bindings::CpuId> = OnceLock::new();
+
+/// The same if it is known already. A confined thread may not open `/dev/kvm`.
+pub(super) fn last_host_cpuid() -> Option<&'static kvm_bindings::CpuId> {
+    HOST_CPUID.get()
+}
+
+fn supported_cpuid(kvm: &Kvm) -> Result<kvm_bindings::CpuId, KvmError> {
+    let mut supported = kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES).map_err(failed("KVM_GET_SUPPORTED_CPUID"))?;
+    cpuid::complete(&mut supported, processors::host_kind());
+    HOST_CPUID.get_or_init(|| supported.clone());
+    Ok(supported)
+}
+
+/// An exit that lockstep has not asked for. An instruction that KVM cannot emulate ends the guest, on every host.
+/// Anything else is a failure of this host, and a backup must take over.
+fn unexpected_exit(run: &kvm_run) -> Result<Exit<'static>, KvmError> {
+    // SAFETY: KVM has set the member of the union that belongs to the exit reason.
+    let (what, code) = unsafe {
+        let details = &run.__bindgen_anon_1;
+        match run.exit_reason {
+            KVM_EXIT_INTERNAL_ERROR if details.internal.suberror == KVM_INTERNAL_ERROR_EMULATION => {
+                return Ok(Exit::CannotExecute);
+            }
+            KVM_EXIT_INTERNAL_ERROR => ("internal error", details.internal.suberror.into()),
+            KVM_EXIT_FAIL_ENTRY => {
+                ("the processor refused the guest, reason", details.fail_entry.hardware_entry_failure_reason)
+            }
+            other => ("unexpected exit", other.into()),
+        }
+    };
+    Err(KvmError::Failed { what, code })
 }
 
 /// The part of a virtual machine that all threads may use.
@@ -182,6 +228,21 @@ impl Vm {
         self.map_root_image(true)
     }
 
+    /// Makes KVM and the processor forget all translations. Call it after the host has written pages that may be page
+    /// tables. KVM has no call for this, but does it whenever a memory slot is deleted.
+    pub fn forget_translations(&self) -> Result<(), KvmError> {
+        let start =
+            self.memory.get_host_address(GuestAddress(0)).map_err(|_| KvmError::Missing("guest memory at 0"))?;
+        for memory_size in [pv::SIZE, 0] {
+            let (guest_phys_addr, userspace_addr) = (pv::BASE + pv::SIZE, start as u64);
+            let region =
+                kvm_userspace_memory_region { slot: 3, flags: 0, guest_phys_addr, memory_size, userspace_addr };
+            // SAFETY: the region lies in `memory`, and is gone before the guest runs again.
+            unsafe { self.fd.set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))?;
+        }
+        Ok(())
+    }
+
     /// The pages that the guest has written since the last call, one bit each. May include pages that were not written.
     pub fn take_written_pages(&self) -> Result<Vec<u64>, KvmError> {
         self.fd.get_dirty_log(0, self.bytes() as usize).map_err(failed("KVM_GET_DIRTY_LOG"))
@@ -199,6 +260,7 @@ pub struct Vcpu {
     /// Completing an access led to another exit, which [`run`](Self::run) has not returned yet.
     exit_unreported: bool,
     traps: Option<traps::Traps>,
+    description: Description,
 }
 
 impl Vcpu {
@@ -215,7 +277,7 @@ impl Vcpu {
                 return Err(KvmError::Missing(name));
             }
         }
-        cpuid::check(cpu, &kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES).map_err(failed("KVM_GET_SUPPORTED_CPUID"))?)?;
+        cpuid::check(cpu, &supported_cpuid(&kvm)?)?;
         let vm = kvm.create_vm().map_err(failed("KVM_CREATE_VM"))?;
         if vm.check_extension_raw(u64::from(KVM_CAP_X86_MSR_FILTER)) <= 0 {
             return Err(KvmError::Missing("KVM_CAP_X86_MSR_FILTER"));
@@ -234,7 +296,22 @@ impl Vcpu {
         let fd = vm.fd.create_vcpu(0).map_err(failed("KVM_CREATE_VCPU"))?;
         let leaves = cpuid::to_kvm(cpu).ok_or(KvmError::Missing("room for the guest's CPUID leaves"))?;
         fd.set_cpuid2(&leaves).map_err(failed("KVM_SET_CPUID2"))?;
-        Ok(Vcpu { fd, vm, exit_unreported: false, traps: None })
+        let vcpu = Vcpu { fd, vm, exit_unreported: false, traps: None, description: Description::of(cpu) };
+        if vcpu.description.has_xsave() {
+            vcpu.set_xcr0(vcpu.description.components.into())?;
+        }
+        Ok(vcpu)
+    }
+
+    fn set_xcr0(&self, value: u64) -> Result<(), KvmError> {
+        let mut registers = kvm_xcrs { nr_xcrs: 1, ..Default::default() };
+        registers.xcrs[0].value = value;
+        self.fd.set_xcrs(&registers).map_err(failed("KVM_SET_XCRS"))
+    }
+
+    /// What its CPUID says.
+    pub fn description(&self) -> &Description {
+        &self.description
     }
 
     /// The virtual machine.
@@ -253,7 +330,7 @@ impl Vcpu {
     /// Runs the guest to its next exit.
     pub fn run(&mut self) -> Result<Exit<'_>, KvmError> {
         if std::mem::take(&mut self.exit_unreported) {
-            return Ok(self.unreported_exit());
+            return self.unreported_exit();
         }
         let run: *const kvm_run = self.fd.get_kvm_run();
         // SAFETY: `run` points to the mapped `kvm_run` of this vCPU, which lives as long as `self.fd`; only called
@@ -268,8 +345,8 @@ impl Vcpu {
             Ok(VcpuExit::IrqWindowOpen) => Ok(Exit::InterruptWindow),
             Ok(VcpuExit::Intr) => Ok(Exit::Interrupted),
             Ok(VcpuExit::Shutdown) => Ok(Exit::Shutdown),
-            // lockstep does not enable any other kind of exit. What remains is an instruction that KVM cannot emulate.
-            Ok(_) => Ok(Exit::CannotExecute),
+            // SAFETY: as above; the exit's data are not used any more.
+            Ok(_) => unexpected_exit(unsafe { &*run }),
             Err(e) if matches!(e.errno(), libc_errno::EINTR | libc_errno::EAGAIN) => Ok(Exit::Interrupted),
             Err(source) => Err(KvmError::Call { call: "KVM_RUN", source }),
         }
@@ -295,13 +372,13 @@ impl Vcpu {
     }
 
     /// The exit that followed when an access was completed, read from `kvm_run`.
-    fn unreported_exit(&mut self) -> Exit<'_> {
+    fn unreported_exit(&mut self) -> Result<Exit<'_>, KvmError> {
         let run: *mut kvm_run = self.fd.get_kvm_run();
         // SAFETY: `run` points to the mapped `kvm_run` of this vCPU, which lives as long as `self.fd` and which no
         // other code uses while `self` is borrowed. KVM has set the union member that belongs to the exit reason, and
         // the data of a port access lies within the same mapping, as KVM's API documents.
         unsafe {
-            match (*run).exit_reason {
+            Ok(match (*run).exit_reason {
                 KVM_EXIT_MMIO => {
                     let mmio = &mut (*run).__bindgen_anon_1.mmio;
                     let length = (mmio.len as usize).min(mmio.data.len());
@@ -322,8 +399,8 @@ impl Vcpu {
                         _ => Exit::PortWrite { port: io.port, size, data: std::slice::from_raw_parts(start, length) },
                     }
                 }
-                _ => Exit::CannotExecute,
-            }
+                _ => unexpected_exit(&*run)?,
+            })
         }
     }
 
@@ -364,7 +441,7 @@ impl Vcpu {
 
     /// Hash of segment, control, debug and model-specific registers, and of pending events.
     pub fn system_hash(&self) -> Result<u64, KvmError> {
-        self.system_hash_as(Revision::CURRENT)
+        self.system_hash_as(self.description.revision)
     }
 
     /// The [hash](Self::system_hash) that this revision of the machine takes.
@@ -379,6 +456,10 @@ impl Vcpu {
                 let mut events = self.events()?;
                 events.interrupt.shadow = vcpu_state::shadow(&events);
                 (self.sregs()?, events)
+            }
+            Revision::V5 => {
+                let events = vcpu_state::defined_events(self.events()?);
+                (vcpu_state::defined_sregs(self.sregs()?), events)
             }
         };
         for segment in [s.cs, s.ds, s.es, s.fs, s.gs, s.ss, s.tr, s.ldt] {
@@ -429,7 +510,11 @@ impl Vcpu {
         if read != entries.len() {
             return Err(KvmError::Missing("an MSR of the x86-64 architecture"));
         }
-        Ok(msrs.as_slice().iter().map(|m| (m.index, m.data)).collect())
+        let mut all: Vec<(u32, u64)> = msrs.as_slice().iter().map(|m| (m.index, m.data)).collect();
+        if self.description.has_xsave() {
+            all.push((XCR0, self.fd.get_xcrs().map_err(failed("KVM_GET_XCRS"))?.xcrs[0].value));
+        }
+        Ok(all)
     }
 
     /// Hash of the x87, SSE and AVX registers.
@@ -444,7 +529,8 @@ impl Vcpu {
         hash.update(&bytes[0..5]); // control, status and tag words
         hash.update(&bytes[24..28]); // MXCSR
         hash.update(&bytes[32..416]); // x87/MMX and XMM registers
-        hash.update(&bytes[576..832]); // upper halves of the YMM registers
+        // The upper halves of the YMM registers, and the registers of AVX-512 if the guest can reach them.
+        hash.update(&bytes[576..(self.description.state_bytes as usize).max(832)]);
         Ok(hash.digest())
     }
 
@@ -465,11 +551,12 @@ impl Vcpu {
     pub fn set_state(&mut self, state: &VcpuState) -> Result<(), KvmError> {
         let xsave = state.kvm_xsave().ok_or(KvmError::State("the FPU's state has another size"))?;
         let known = GUEST_MSRS.iter().flat_map(|&(base, count)| base..base + count);
-        if !known.eq(state.msrs.iter().map(|(index, _)| *index)) {
+        if !known.chain(self.description.has_xsave().then_some(XCR0)).eq(state.msrs.iter().map(|(index, _)| *index)) {
             return Err(KvmError::State("it has other model-specific registers than guests have"));
         }
+        let (xcr0, msrs): (Vec<_>, Vec<_>) = state.msrs.iter().copied().partition(|(index, _)| *index == XCR0);
         let entries: Vec<kvm_msr_entry> =
-            state.msrs.iter().map(|&(index, data)| kvm_msr_entry { index, data, ..Default::default() }).collect();
+            msrs.iter().map(|&(index, data)| kvm_msr_entry { index, data, ..Default::default() }).collect();
         let msrs = Msrs::from_entries(&entries).map_err(|_| KvmError::Missing("room for the guest's MSRs"))?;
         // Otherwise the next run would complete the last access, in the new state.
         while !self.complete_access()? {
@@ -477,6 +564,7 @@ impl Vcpu {
         }
         self.fd.set_sregs(&state.sregs()).map_err(failed("KVM_SET_SREGS"))?;
         self.fd.set_regs(&state.regs()).map_err(failed("KVM_SET_REGS"))?;
+        xcr0.iter().try_for_each(|(_, value)| self.set_xcr0(*value))?;
         // SAFETY: KVM_SET_XSAVE reads as many bytes as KVM_CHECK_EXTENSION(KVM_CAP_XSAVE2) reports. That is more than
         // this structure has only if the process has requested additional features (`arch_prctl`), which this one does
         // not.
@@ -501,4 +589,22 @@ impl Vcpu {
 mod libc_errno {
     pub const EINTR: i32 = 4;
     pub const EAGAIN: i32 = 11;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_instruction_that_cannot_be_emulated_is_the_fault_of_the_guest() {
+        let exit = |exit_reason, code| {
+            let mut run = kvm_run { exit_reason, ..Default::default() };
+            run.__bindgen_anon_1.internal.suberror = code;
+            unexpected_exit(&run).map(|exit| matches!(exit, Exit::CannotExecute)).map_err(|error| error.to_string())
+        };
+        assert_eq!(exit(KVM_EXIT_INTERNAL_ERROR, KVM_INTERNAL_ERROR_EMULATION), Ok(true));
+        assert_eq!(exit(KVM_EXIT_INTERNAL_ERROR, 4), Err("this host's KVM failed: internal error 0x4".into()));
+        assert!(exit(KVM_EXIT_FAIL_ENTRY, 0x8000_0021).is_err_and(|said| said.ends_with("reason 0x80000021")));
+        assert!(exit(0, 0).is_err());
+    }
 }

@@ -28,7 +28,7 @@ pub struct VcpuState {
     pub debug: [u64; 6],
     /// Exceptions and interrupts that are pending or being delivered.
     pub events: Events,
-    /// The model-specific registers that guests may use, by their index.
+    /// The model-specific registers that guests may use, by their index; then XCR0, if the guest has XSAVE.
     pub msrs: Vec<(u32, u64)>,
     /// x87, SSE and AVX registers in the layout of XSAVE, [`XSAVE_BYTES`] long.
     pub xsave: Vec<u8>,
@@ -51,6 +51,33 @@ pub(super) fn returnable_sregs(mut s: kvm_sregs) -> kvm_sregs {
 pub(super) fn returnable_events(mut e: kvm_vcpu_events) -> kvm_vcpu_events {
     e.exception.pending = 0;
     e
+}
+
+/// The events without what depends on the host. KVM reports the numbers of the last exception and interrupt also when
+/// none is in flight, and a fault of the host during their delivery changes them.
+pub(super) fn defined_events(mut e: kvm_vcpu_events) -> kvm_vcpu_events {
+    if e.exception.injected == 0 {
+        e.exception = Default::default();
+    }
+    if e.interrupt.injected == 0 {
+        (e.interrupt.nr, e.interrupt.soft) = (0, 0);
+    }
+    e.interrupt.shadow = shadow(&e);
+    e
+}
+
+/// The system registers without what VT-x leaves undefined in an unusable segment: all but its selector, and the base
+/// of `fs` and `gs`.
+pub(super) fn defined_sregs(mut s: kvm_sregs) -> kvm_sregs {
+    let bases = (s.fs.base, s.gs.base);
+    for segment in [&mut s.ds, &mut s.es, &mut s.fs, &mut s.gs, &mut s.ss, &mut s.ldt] {
+        // In long mode a null selector is unusable, whatever the kind of KVM reports for it.
+        if segment.unusable != 0 || segment.present == 0 || segment.selector & !3 == 0 && s.efer & EFER_LMA != 0 {
+            *segment = kvm_segment { selector: segment.selector, unusable: 1, ..Default::default() };
+        }
+    }
+    (s.fs.base, s.gs.base) = bases;
+    s
 }
 
 /// A segment register with its hidden part.
@@ -88,6 +115,12 @@ pub struct Events {
 }
 
 impl VcpuState {
+    /// Whether the processor is delivering an exception or an interrupt, or blocks interrupts for one instruction.
+    pub(super) fn has_event_in_flight(&self) -> bool {
+        let Events { exception, interrupt, nmi, .. } = self.events;
+        [exception[0], exception[3], interrupt[0], interrupt[3], nmi[0], nmi[1]] != [0; 6]
+    }
+
     /// Converts KVM's structures.
     pub(super) fn from_kvm(
         r: &kvm_regs,
@@ -226,5 +259,29 @@ impl From<Segment> for kvm_segment {
             unusable,
             padding: 0,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_event_in_flight_has_a_number() {
+        let mut events = kvm_vcpu_events::default();
+        (events.exception.nr, events.interrupt.nr) = (14, 32);
+        assert_eq!(defined_events(events), kvm_vcpu_events::default());
+        (events.exception.injected, events.interrupt.injected) = (1, 1);
+        assert_eq!(defined_events(events), events);
+    }
+
+    #[test]
+    fn an_unusable_segment_has_only_a_selector_and_perhaps_a_base() {
+        let with = |limit| {
+            let segment = kvm_segment { base: 7, limit, dpl: limit as u8, unusable: 1, ..Default::default() };
+            defined_sregs(kvm_sregs { ds: segment, fs: segment, ..Default::default() })
+        };
+        assert_eq!(with(0), with(3));
+        assert_eq!((with(3).fs.base, with(3).ds.base), (7, 0));
     }
 }

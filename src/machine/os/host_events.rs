@@ -3,6 +3,8 @@
 //! The thread that has an event sets its flag and then stops the guest at its next safepoint, or wakes it from its
 //! halt. The vCPU thread sets the safepoint limit first and reads the flags afterwards, so it cannot miss an event in
 //! between.
+//!
+//! A guest may pass no safepoint. The timer thread notices that, and interrupts it, so that it is preempted.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -14,6 +16,7 @@ use lockstep_abi::pv::HOST_NAME_WORDS;
 
 use super::clock::{GuestClock, wall_clock_ns};
 use super::confinement::{ThreadKind, confine_thread};
+use super::kick::{self, GuestThread};
 use super::priority::set_realtime_priority;
 use crate::log::codec::Encoder;
 use crate::machine::interface::{Control, Halt, Question};
@@ -22,6 +25,28 @@ use crate::machine::snapshot::MachineState;
 
 /// Bytes of the host's name that a guest can read, padded with zeros.
 const HOST_NAME_BYTES: usize = 8 * HOST_NAME_WORDS as usize;
+
+/// An event is overdue when the guest has used this much processor time since it was asked to stop, in nanoseconds.
+/// Time on the clock would not do: on a busy host, every guest would be preempted. The timer thread looks at each tick.
+const OVERDUE_NS: u64 = 5_000_000;
+/// How often it looks at a guest without a timer that was asked to stop.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// How often it interrupts a guest until that is preempted.
+const KICK_EVERY: Duration = Duration::from_millis(1);
+
+/// How long the guest has not stopped for its events.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Delay {
+    /// It was not asked to.
+    #[default]
+    None,
+    /// It was asked to, and the timer thread has not looked yet.
+    Asked,
+    /// The timer thread has seen that, when the guest had used this much processor time, in nanoseconds.
+    Since(u64),
+    /// It must be preempted.
+    Overdue,
+}
 
 /// The events that are due.
 #[derive(Clone, Copy, Debug, Default)]
@@ -69,6 +94,7 @@ pub type Capture = Box<dyn FnOnce(Captured) + Send>;
 #[derive(Default)]
 struct State {
     due: Due,
+    delay: Delay,
     /// Period of the guest's timer, as last reported by the vCPU thread; 0: off.
     period_ns: u64,
     /// The vCPU thread sleeps until an event is due.
@@ -87,6 +113,8 @@ pub struct HostEvents {
     /// The host's name as the guest reads it, once it is set.
     host_name: OnceLock<[u8; HOST_NAME_BYTES]>,
     began: Instant,
+    /// The vCPU thread, once it has asked for events.
+    guest_thread: OnceLock<GuestThread>,
     safepoints: Safepoints,
     clock: Mutex<GuestClock>,
     state: Mutex<State>,
@@ -136,6 +164,7 @@ impl HostEvents {
         Arc::new(HostEvents {
             host_name: OnceLock::new(),
             began: Instant::now(),
+            guest_thread: OnceLock::new(),
             safepoints,
             clock: Mutex::new(GuestClock::starting_at(shown_ns, due_ns, 0)),
             state: Mutex::new(State::default()),
@@ -153,6 +182,7 @@ impl HostEvents {
 
     /// Starts the timer thread, which ends with the machine.
     pub fn start_timer(self: &Arc<Self>) {
+        kick::install_handler().expect("the signal is valid");
         let timer = Arc::downgrade(self);
         thread::Builder::new().name("timer".into()).spawn(move || run_timer(&timer)).expect("a thread for the timer");
     }
@@ -215,12 +245,38 @@ impl HostEvents {
         let mut state = self.state();
         what(&mut state);
         let idle = state.idle;
+        // Without a timer, its thread does not wake by itself.
+        let needs_watch = state.delay == Delay::None && state.period_ns == 0 && !idle;
+        if state.delay == Delay::None {
+            state.delay = Delay::Asked;
+        }
         drop(state);
         self.anything.store(true, SeqCst);
         self.safepoints.ring();
         if idle {
             self.woken.notify_all();
         }
+        if needs_watch {
+            self.reprogrammed.notify_all();
+        }
+    }
+
+    /// Timer thread: interrupts a guest that has not stopped for its events in time.
+    fn watch(&self, state: &mut State) {
+        let Some(thread) = self.guest_thread.get().filter(|_| !state.idle) else { return };
+        state.delay = match state.delay {
+            Delay::Asked => thread.used_ns().map_or(Delay::None, Delay::Since),
+            Delay::Since(ns) if thread.used_ns().is_some_and(|used| used - ns >= OVERDUE_NS) => Delay::Overdue,
+            unchanged => unchanged,
+        };
+        if state.delay == Delay::Overdue {
+            thread.kick();
+        }
+    }
+
+    /// vCPU thread: whether the guest must be preempted, so that it gets its events.
+    pub fn is_overdue(&self) -> bool {
+        self.state().delay == Delay::Overdue
     }
 
     /// Reports console input.
@@ -245,8 +301,9 @@ impl HostEvents {
 
     /// Stops a running guest at its next safepoint if it has not taken its packets yet.
     pub fn remind_of_packets(&self) {
-        if self.state().due.packets {
-            self.safepoints.ring();
+        let is_due = self.state().due.packets;
+        if is_due {
+            self.raise(|_| ());
         }
     }
 
@@ -335,6 +392,7 @@ impl HostEvents {
     /// called, such as [`looking_for_input`](Self::looking_for_input). `period_ns` is the current period of the guest's
     /// timer.
     pub fn take_due(&self, period_ns: u64) -> Due {
+        self.guest_thread.get_or_init(GuestThread::current);
         if self.period_ns.load(SeqCst) != period_ns {
             self.period_ns.store(period_ns, SeqCst);
             self.state().period_ns = period_ns;
@@ -344,6 +402,7 @@ impl HostEvents {
             return Due::default();
         }
         let mut state = self.state();
+        state.delay = Delay::None;
         let due = Due { paused: state.paused, ..state.due };
         // The caller handles one event and then asks again. It handles these before a tick, so the tick must stay due.
         if !(due.stop || due.capture || due.control || due.paused) {
@@ -492,6 +551,12 @@ fn run_timer(events: &Weak<HostEvents>) {
             Some(at) => at - now,
             // Wake up sometimes to check whether the machine still exists.
             None => Duration::from_millis(500),
+        };
+        events.watch(&mut state);
+        let rest = match state.delay {
+            Delay::Overdue => rest.min(KICK_EVERY),
+            Delay::Since(_) if deadline.is_none() => LOOK_EVERY,
+            Delay::None | Delay::Asked | Delay::Since(_) => rest,
         };
         state = events.reprogrammed.wait_timeout(state, rest).expect("no thread panics while it holds this lock").0;
         drop(state);

@@ -4,5 +4,6 @@
 pub mod clock;
 pub mod confinement;
 pub mod host_events;
+pub mod kick;
 pub mod priority;
 pub mod task;

@@ -161,3 +161,12 @@ fn a_message_too_short_for_its_token_is_none_and_other_versions_need_none() {
     let busy = Envelope::decode(Head { kind: Kind::Refuse, number: 0, count: 7 }, b"").unwrap();
     assert_eq!(busy, Envelope::refuse(Refusal::Busy));
 }
+
+#[test]
+fn a_pair_needs_one_model_unless_that_is_waived() {
+    let matches = |other, any_model| crate::cpus_match("GenuineIntel family 6 model 85 stepping 4", other, any_model);
+    assert!(matches("GenuineIntel family 6 model 85 stepping 7", false));
+    assert!(!matches("GenuineIntel family 6 model 8 stepping 4", false));
+    assert!(matches("GenuineIntel family 6 model 8 stepping 4", true));
+    assert!(!matches("AuthenticAMD family 6 model 85 stepping 4", true));
+}

@@ -2,8 +2,11 @@
 
 use core::mem::offset_of;
 
+use lockstep_abi::pv::NO_PREEMPTION;
 use lockstep_abi::thread;
-use lockstep_runtime::gate;
+use lockstep_runtime::{gate, pv};
+
+use crate::arch::cpu;
 
 /// A program's registers on its thread's kernel stack, in the order in which `entry.s` pushes them.
 #[repr(C, align(16))]
@@ -102,6 +105,7 @@ unsafe extern "C" {
 
     fn ring0_syscall();
     fn ring0_page_fault();
+    fn ring0_timer();
     fn ring0_trap_0();
     fn ring0_trap_1();
     fn ring0_trap_6();
@@ -127,16 +131,27 @@ pub fn is_kernel(rip: u64) -> bool {
     (&raw const stack_guard as u64..&raw const image_end as u64).contains(&rip)
 }
 
-/// Model-specific registers of `syscall`, and the bit of CR4 that lets ring 3 set its FS base.
+/// Model-specific registers of `syscall`.
 const STAR: u32 = 0xc000_0081;
 const LSTAR: u32 = 0xc000_0082;
 const FMASK: u32 = 0xc000_0084;
 const EFER: u32 = 0xc000_0080;
+/// Bits of CR4: `rdtsc` faults at ring 3, ring 3 may set its FS base, and XSAVE and AVX are on.
+const TSD: u64 = 1 << 2;
 const FSGSBASE: u64 = 1 << 16;
+const OSXSAVE: u64 = 1 << 18;
+
+/// The vector of the timer's interrupt.
+pub const TIMER: u64 = 32;
 
 /// Sets up the exception handlers and `syscall`. Long mode must be on.
 pub fn init() {
-    let handlers: [(usize, unsafe extern "C" fn()); 10] = [
+    cpu::init();
+    if pv::present() {
+        // The entries use the stack of ring 0 with interrupts on, and the kernel cannot switch threads anyway.
+        pv::write(NO_PREEMPTION, (&raw const image_end as u64) << 32 | image_start());
+    }
+    let handlers: [(usize, unsafe extern "C" fn()); 11] = [
         (0, ring0_trap_0),
         (1, ring0_trap_1),
         (6, ring0_trap_6),
@@ -147,6 +162,7 @@ pub fn init() {
         (16, ring0_trap_16),
         (17, ring0_trap_17),
         (19, ring0_trap_19),
+        (TIMER as usize, ring0_timer),
     ];
     for (vector, handler) in handlers {
         let at = handler as usize as u64;
@@ -158,13 +174,13 @@ pub fn init() {
     }
     // SAFETY: `syscall` enters ring 0 at a handler that returns to ring 3 at once. The mask clears only the trap and
     // direction flags. It leaves the interrupt flag set, because a software hypervisor does not restore it; on a
-    // lockstep machine, interrupts come only at safepoints and exits. EFER has long mode enabled and active.
+    // lockstep machine, the kernel gets interrupts only at safepoints and exits. EFER has long mode enabled and active.
     unsafe {
         gate::write_msr(EFER, 0x501);
         gate::write_msr(STAR, 8 << 32 | 0x23 << 48);
         gate::write_msr(LSTAR, ring0_syscall as *const () as u64);
         gate::write_msr(FMASK, 0x500);
-        gate::set_cr4_bits(FSGSBASE);
+        gate::set_cr4_bits(TSD | FSGSBASE | if cpu::get().has_xsave() { OSXSAVE } else { 0 });
     }
 }
 

@@ -17,12 +17,12 @@
 .balign 16
 to_page_fault:      trap_return_to page_fault
 to_system_call:     trap_return_to system_call_trapped
-.irp vector, 0, 1, 6, 11, 12, 13, 16, 17, 19
+.irp vector, 0, 1, 6, 11, 12, 13, 16, 17, 19, 32
 to_trap_\vector:    trap_return_to trap_\vector
 .endr
 
 .text
-.globl ring0_page_fault, ring0_syscall
+.globl ring0_page_fault, ring0_syscall, ring0_timer
 .irp vector, 0, 1, 6, 11, 12, 13, 16, 17, 19
 .globl ring0_trap_\vector
 ring0_trap_\vector:
@@ -34,6 +34,15 @@ ring0_page_fault:
     mov [trap_rax], rax
     mov rax, cr2
     mov esp, offset to_page_fault
+    iretq
+
+ring0_timer:                            // the kernel only counts ticks; a program enters the kernel
+    cmp qword ptr [rsp], offset stack_guard
+    jb 1f
+    cmp qword ptr [rsp], offset image_end
+    jb irq_timer
+1:  inc qword ptr [LOCKSTEP_INTERRUPTS]
+    mov esp, offset to_trap_32
     iretq
 
 ring0_syscall:
@@ -153,7 +162,7 @@ page_fault:                             // rax is the address; its own value was
     mov qword ptr [trap_number], 14
     jmp trap
 
-.irp vector, 0, 1, 6, 11, 12, 13, 16, 17, 19
+.irp vector, 0, 1, 6, 11, 12, 13, 16, 17, 19, 32
 trap_\vector:
     mov [trap_rax], rax
     mov qword ptr [trap_number], \vector
@@ -161,6 +170,7 @@ trap_\vector:
 .endr
 
 trap:
+    and qword ptr [TOP - 24], ~(1 << 16)    // the resume flag is missing if KVM had to deliver the fault again
     mov rax, [TOP - 40]
     cmp rax, offset stack_guard
     jb 1f

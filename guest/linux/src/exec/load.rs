@@ -4,12 +4,12 @@ use alloc::rc::Rc;
 use alloc::vec::Vec;
 
 use linux_raw_sys::auxvec::{
-    AT_BASE, AT_CLKTCK, AT_EGID, AT_ENTRY, AT_EUID, AT_EXECFN, AT_FLAGS, AT_GID, AT_HWCAP, AT_NULL, AT_PAGESZ, AT_PHDR,
-    AT_PHENT, AT_PHNUM, AT_PLATFORM, AT_RANDOM, AT_SECURE, AT_SYSINFO_EHDR, AT_UID,
+    AT_BASE, AT_CLKTCK, AT_EGID, AT_ENTRY, AT_EUID, AT_EXECFN, AT_FLAGS, AT_GID, AT_HWCAP, AT_MINSIGSTKSZ, AT_NULL,
+    AT_PAGESZ, AT_PHDR, AT_PHENT, AT_PHNUM, AT_PLATFORM, AT_RANDOM, AT_SECURE, AT_SYSINFO_EHDR, AT_UID,
 };
 
-use crate::arch::context::FloatState;
 use crate::arch::entry::Registers;
+use crate::arch::{cpu, float};
 use crate::device;
 use crate::errno::{Answer, E2BIG, EACCES, ELOOP, ENOEXEC};
 use crate::exec::text::Text;
@@ -317,7 +317,8 @@ fn build_stack(
         (AT_GID, who.real_group.into()),
         (AT_EGID, who.group.into()),
         (AT_PLATFORM, platform),
-        (AT_HWCAP, 0x078b_fbff),
+        (AT_HWCAP, cpu::LEAF1_EDX.into()),
+        (AT_MINSIGSTKSZ, (float::size() + 1024).max(2048) as u64),
         (AT_CLKTCK, 100),
         (AT_SECURE, who.is_set_id().into()),
         (AT_RANDOM, random),
@@ -345,6 +346,6 @@ pub fn begin(process: &Rc<Process>) {
     thread.signal_stack.set((0, 0));
     thread.clear_at_exit.set(0);
     thread.robust_list.set(0);
-    thread.float.set_bytes(FloatState::new().bytes());
+    thread.float.reset();
     thread.float.load();
 }

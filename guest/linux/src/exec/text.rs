@@ -7,16 +7,16 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use lockstep_abi::{pv, safepoint as safepoint_page};
-use lockstep_rewriter::{Rewritten, Targets, Trapped, rewrite, scratch};
-use lockstep_runtime::{entropy, safepoint};
+use lockstep_rewriter::{Machine, Rewritten, Targets, rewrite_with, scratch};
+use lockstep_runtime::safepoint;
 
-use crate::arch::entry::{self, Registers};
+use crate::arch::{cpu, entry};
 use crate::errno::Answer;
 use crate::exec::load::Segment;
 use crate::memory::frames::PAGE;
 use crate::memory::pages::{Pages, Source};
-use crate::memory::{Area, Backing, Memory, Protection, user};
-use crate::{clock, sched};
+use crate::memory::{Area, Backing, Code, Memory, Protection};
+use crate::sched;
 
 /// The rewritten code of a file.
 #[derive(Debug)]
@@ -43,7 +43,8 @@ impl Text {
                 Cow::Owned(bytes)
             }
         };
-        let rewritten = rewrite(&bytes, &targets()).ok()??;
+        let machine = Machine { components: cpu::get().components as u8, progress: &lockstep_runtime::safepoint };
+        let rewritten = rewrite_with(&bytes, &targets(), &machine).ok()??;
         let pages = Pages::new(Source::Pages(file.clone()));
         for patch in &rewritten.patches {
             let segment = segments.iter().find(|s| s.holds(patch.address))?;
@@ -71,6 +72,7 @@ impl Text {
         let protection = Protection { read: true, write: false, execute: true };
         let area = Area {
             backing: Backing::Pages(self.stubs.clone(), 0),
+            code: Code::Stubs,
             name: Rc::from(*b"[safepoints]"),
             ..memory.anonymous(protection)
         };
@@ -99,60 +101,3 @@ fn targets() -> Targets {
 }
 
 const _: () = assert!(scratch::RESUME == 24 && scratch::SIZE == 32, "entry.s says so");
-
-/// Emulates an instruction that the rewriter has replaced. Returns false if the program's own code is invalid here.
-pub fn emulate(registers: &mut Registers) -> bool {
-    let Ok(code) = user::input(registers.rip, 3).or_else(|_| user::input(registers.rip, 2)) else { return false };
-    let Some((trapped, length)) = Trapped::decode(code) else { return false };
-    let mut split = |value: u64| (registers.rax, registers.rdx) = (value & 0xffff_ffff, value >> 32);
-    match trapped {
-        // 1 GHz, from the same clock as all other time.
-        Trapped::Rdtsc => split(clock::now_ns()),
-        Trapped::Rdtscp => {
-            split(clock::now_ns());
-            registers.rcx = 0;
-        }
-        Trapped::Cpuid => {
-            let [rax, rbx, rcx, rdx] = cpuid(registers.rax as u32, registers.rcx as u32);
-            (registers.rax, registers.rbx, registers.rcx, registers.rdx) = (rax, rbx, rcx, rdx);
-        }
-        // x87 and SSE state.
-        Trapped::Xgetbv => split(3),
-        Trapped::Rdpmc => return false,
-        Trapped::Rdpid { register } => *registers.general(register) = 0,
-        Trapped::Random { register, width } => {
-            let random = entropy::random();
-            let place = registers.general(register);
-            *place = match width {
-                2 => *place & !0xffff | random & 0xffff,
-                4 => random & 0xffff_ffff,
-                _ => random,
-            };
-            /// The carry flag reports success; the other status flags are zero.
-            const STATUS: u64 = 0x8d5;
-            registers.flags = registers.flags & !STATUS | 1;
-        }
-    }
-    registers.rip += length as u64;
-    true
-}
-
-/// The processor that programs see: plain x86-64, so that a program chooses the same code on every host.
-fn cpuid(leaf: u32, _subleaf: u32) -> [u64; 4] {
-    let name = |text: &[u8; 12]| {
-        let word = |at: usize| u64::from(u32::from_le_bytes([text[at], text[at + 1], text[at + 2], text[at + 3]]));
-        [word(0), word(8), word(4)]
-    };
-    match leaf {
-        0 => {
-            let [b, c, d] = name(b"AuthenticAMD");
-            [1, b, c, d]
-        }
-        // Family 15; SSE3 and CMPXCHG16B; FPU to SSE2.
-        1 => [0x0f00, 0x0000_0800, 1 | 1 << 13, 0x078b_fbff],
-        0x8000_0000 => [0x8000_0001, 0, 0, 0],
-        // LAHF in long mode; SYSCALL, NX, long mode.
-        0x8000_0001 => [0x0f00, 0, 1, 0x2010_0800],
-        _ => [0; 4],
-    }
-}

@@ -9,7 +9,7 @@ use crate::clock;
 use crate::errno::Answer;
 use crate::memory::frames::PAGE;
 use crate::memory::pages::{Pages, Source};
-use crate::memory::{Area, Backing, Memory, Protection};
+use crate::memory::{Area, Backing, Code, Memory, Protection};
 
 core::arch::global_asm!(
     include_str!("vdso.s"),
@@ -21,6 +21,16 @@ core::arch::global_asm!(
 unsafe extern "C" {
     static vdso_start: u8;
     static vdso_end: u8;
+    static vdso_now: u8;
+    static vdso_now_end: u8;
+}
+
+/// Where a thread continues that was interrupted at this address of the vDSO. Other threads may read the clock
+/// meanwhile, and it must not set that back.
+pub fn restart_address(address: u64) -> u64 {
+    let place = |label: *const u8| (address & !(PAGE - 1)) + label as u64 - &raw const vdso_start as u64;
+    let sequence = place(&raw const vdso_now)..place(&raw const vdso_now_end);
+    if sequence.contains(&address) { sequence.start } else { address }
 }
 
 /// Maps the vDSO into a new address space. Returns its address, or 0 if the machine has no time record.
@@ -42,6 +52,11 @@ pub fn map(memory: &mut Memory) -> Answer {
         }
     };
     let protection = Protection { read: true, write: false, execute: true };
-    let area = Area { backing: Backing::Pages(image, 0), name: Rc::from(*b"[vdso]"), ..memory.anonymous(protection) };
+    let area = Area {
+        backing: Backing::Pages(image, 0),
+        code: Code::Vdso,
+        name: Rc::from(*b"[vdso]"),
+        ..memory.anonymous(protection)
+    };
     memory.map(None, PAGE, 0, area)
 }

@@ -66,10 +66,10 @@ name_time:          .asciz "__vdso_time"
 
 .balign 16
 vdso_code:
-// The same as `clock::now_ns`: the time in rax, the time record's address in r9. Nothing interrupts a program between
-// its safepoints, and there is none here. The page has no fixed address, so it accesses the kernel's words by their
-// absolute addresses.
-.macro now
+// The same as `clock::now_ns`: the time in rax, the time record's address in r9. A thread that is interrupted here
+// begins again. The page has no fixed address, so it accesses the kernel's words by their absolute addresses.
+.globl vdso_now, vdso_now_end
+vdso_now:
     mov r8d, offset {told}
     mov r9d, offset {record}
     mov rax, [r8]
@@ -78,7 +78,8 @@ vdso_code:
     cmp rax, rdx
     cmovb rax, rdx
     mov [r8], rax
-.endm
+vdso_now_end:
+    ret
 
 vdso_clock_gettime:                     // edi: the clock, rsi: pointer to the result
     cmp edi, 7
@@ -90,10 +91,10 @@ vdso_clock_gettime:                     // edi: the clock, rsi: pointer to the r
     jnz 1f
     test dl, 0x21                       // CLOCK_REALTIME, _COARSE
     jz 3f
-    now
+    call vdso_now
     add rax, [r9 + 8]
     jmp 2f
-1:  now
+1:  call vdso_now
 2:  xor edx, edx
     mov ecx, 1000000000
     div rcx
@@ -110,7 +111,7 @@ vdso_clock_gettime:                     // edi: the clock, rsi: pointer to the r
 vdso_gettimeofday:                      // rdi: pointer to the result or null; rsi: pointer to the time zone or null
     test rdi, rdi
     jz 1f
-    now
+    call vdso_now
     add rax, [r9 + 8]
     xor edx, edx
     mov ecx, 1000000000
@@ -128,7 +129,7 @@ vdso_gettimeofday:                      // rdi: pointer to the result or null; r
     ret
 
 vdso_time:                              // rdi: pointer to a second copy of the result, or null
-    now
+    call vdso_now
     add rax, [r9 + 8]
     xor edx, edx
     mov ecx, 1000000000

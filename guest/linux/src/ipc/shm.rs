@@ -9,7 +9,7 @@ use lockstep_runtime::single::Single;
 use crate::errno::{Answer, EACCES, EEXIST, EINVAL, ENOENT, ENOMEM, EPERM};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::{Pages, Source};
-use crate::memory::{self, Area, Backing, Protection, user};
+use crate::memory::{self, Area, Backing, Code, Protection, user};
 use crate::process::credentials::{Credentials, may};
 use crate::{clock, process};
 
@@ -159,6 +159,7 @@ pub fn attach(id: u32, address: u64, flags: u32) -> Answer {
         shared: true,
         may_write: write,
         backing: Backing::Pages(pages, 0),
+        code: Code::Program,
         name: Rc::from(*b"/SYSV (shared memory)"),
         file: None,
     };

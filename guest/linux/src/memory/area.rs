@@ -36,6 +36,17 @@ pub enum Backing {
     Pages(Rc<Pages>, u64),
 }
 
+/// Whose code an area has. The kernel's own must not be interrupted everywhere.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Code {
+    /// The program's, or none.
+    Program,
+    /// The rewriter's stubs.
+    Stubs,
+    /// The vDSO.
+    Vdso,
+}
+
 /// The file of an area. It stays in use as long as it is mapped.
 pub trait MappedFile {
     /// Its current size in bytes.
@@ -55,6 +66,8 @@ pub struct Area {
     pub may_write: bool,
     /// Its contents.
     pub backing: Backing,
+    /// Whose code it has.
+    pub code: Code,
     /// Its name in `/proc/self/maps`.
     pub name: Rc<[u8]>,
     /// The mapped file. Pages after its end are not accessible.

@@ -149,6 +149,8 @@ impl Frame {
 
     /// Like `take`, but when memory is used up, frees cached pages that can be read from a disk again.
     fn take_or_reclaim() -> Option<(Self, bool)> {
+        // The kernel is not preempted, and most of its long stretches take frames.
+        lockstep_runtime::safepoint();
         Self::take().or_else(|| {
             let reclaim = *RECLAIM.borrow_mut();
             reclaim();

@@ -14,11 +14,12 @@ use core::ops::Range;
 
 use lockstep_runtime::single::Single;
 
+use crate::arch::cpu;
 use crate::errno::{Answer, EACCES, EEXIST, EFAULT, EINVAL, ENOMEM, ENXIO};
 use crate::memory::frames::{Frame, PAGE};
 use crate::memory::page_map::{Access, Mapping, PageMap};
 
-pub use area::{Area, Backing, MappedFile, Protection};
+pub use area::{Area, Backing, Code, MappedFile, Protection};
 
 /// The identity of a futex.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,9 +91,14 @@ impl Memory {
         (address < area.end).then_some((start, area))
     }
 
+    /// Whose code is at this address.
+    pub fn code_at(&self, address: u64) -> Code {
+        self.area_at(address).map_or(Code::Program, |(_, area)| area.code)
+    }
+
     /// Makes the page at `address` present, and writable if `write`. Fails with EFAULT if the address is in no area or
-    /// the area does not allow the access, and with ENXIO after the end of the mapped file. Returns true if the page
-    /// has a new frame, while the TLB may still have the old one.
+    /// the area does not allow the access, and with ENXIO after the end of the mapped file. Returns true if the TLB
+    /// may have an old frame or old rights.
     pub fn fault(&mut self, address: u64, write: bool) -> Answer<bool> {
         let page = address & !(PAGE - 1);
         let (start, area) = self.area_at(address).ok_or(EFAULT)?;
@@ -114,7 +120,9 @@ impl Memory {
             let first = (page & !(AROUND * PAGE - 1)).max(start);
             let last = (page | (AROUND * PAGE - 1)).min(area.end - 1);
             self.map.change(first, last, |_, old| Some(Mapping { access: access(old.frame), ..old }));
-            return Ok(false);
+            // A processor may fault once more for the old rights, on one host and not on the other. KVM's shadow page
+            // tables hide such faults.
+            return Ok(cpu::get().is_hardware());
         }
         match &area.backing {
             Backing::Zero => {
@@ -250,7 +258,16 @@ impl Memory {
     /// An anonymous area with this protection.
     pub fn anonymous(&self, protection: Protection) -> Area {
         let name = self.anonymous.clone();
-        Area { end: 0, protection, shared: false, may_write: true, backing: Backing::Zero, name, file: None }
+        Area {
+            end: 0,
+            protection,
+            shared: false,
+            may_write: true,
+            backing: Backing::Zero,
+            code: Code::Program,
+            name,
+            file: None,
+        }
     }
 
     /// Joins two areas that meet at `address` if they have the same properties. Some system calls accept only a single

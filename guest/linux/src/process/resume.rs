@@ -30,7 +30,7 @@ pub fn leave(registers: &mut Registers) -> bool {
     }
 }
 
-/// Called by a safepoint in a program after a tick.
+/// Called for a program after a tick, by a safepoint or by the interrupt.
 pub extern "C" fn preempt(registers: &mut Registers) {
     sched::yield_now();
     leave(registers);

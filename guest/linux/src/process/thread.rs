@@ -7,8 +7,9 @@ use core::cell::{Cell, RefCell};
 use lockstep_abi::thread::{ENDS, RETURNS, RUNS};
 use lockstep_runtime::single::Single;
 
-use crate::arch::context::{FloatState, KernelStack};
+use crate::arch::context::KernelStack;
 use crate::arch::entry::{self, Registers};
+use crate::arch::float::FloatState;
 use crate::fs::Context;
 use crate::memory::{self, user};
 use crate::process::{Process, futex, new_id, resume, usage};
@@ -76,11 +77,10 @@ impl Thread {
             (at as *mut Registers).write(registers);
             ((at - 8) as *mut u64).write(thread_start as *const () as u64);
         }
-        let float = FloatState::new();
-        if let Some(like) = like {
+        let float = like.map_or_else(FloatState::new, |like| {
             like.float.save();
-            float.set_bytes(like.float.bytes());
-        }
+            like.float.clone()
+        });
         let thread = Rc::new(Thread {
             id,
             process: process.clone(),

@@ -46,8 +46,6 @@ pub struct Devices {
     pub poll: fn(),
     /// Notifies them of new requests before a thread from the run queue continues.
     pub before_run: fn(),
-    /// The same before the running thread gets another time slice.
-    pub before_slice: fn(),
     /// Sleeps until an event. Returns at once if there was one since the number of interrupts was the argument.
     pub sleep: fn(u64),
 }
@@ -145,7 +143,7 @@ pub fn yield_now() {
     console::flush();
     poll_devices();
     if SCHEDULER.borrow_mut().ready.is_empty() {
-        (devices().before_slice)();
+        (devices().before_run)();
     } else {
         make_ready(thread);
         switch();

@@ -2,7 +2,9 @@
 
 use linux_raw_sys::general::{SA_ONSTACK, SA_RESTORER};
 
+use crate::arch::cpu;
 use crate::arch::entry::Registers;
+use crate::arch::float::{self, LEGACY_BYTES, XMM};
 use crate::errno::Answer;
 use crate::memory::user;
 use crate::process::thread::{self, Thread};
@@ -62,20 +64,16 @@ pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Regist
         // Below the red zone.
         false => r.rsp.wrapping_sub(128),
     };
-    let float = (top.wrapping_sub(512)) & !63;
+    let float = (top.wrapping_sub(float::size() as u64 + 4)) & !63;
     let at = ((float.wrapping_sub(size_of::<SignalFrame>() as u64)) & !15).wrapping_sub(8);
 
-    thread.float.save();
-    let mut float_bytes = thread.float.bytes();
-    for (place, value) in float_bytes[160..416].chunks_exact_mut(16).zip(r.xmm) {
-        place.copy_from_slice(&value.to_le_bytes());
-    }
-    user::put(float, float_bytes)?;
+    push_float(thread, &r, float)?;
     user::put(
         at,
         SignalFrame {
             restorer: if action.flags & u64::from(SA_RESTORER) != 0 { action.restorer } else { 0 },
-            flags: 6, // the stack segment's selector is valid
+            // The stack segment's selector is valid, and there may be an XSAVE state.
+            flags: 6 | u64::from(cpu::get().has_xsave()),
             link: 0,
             stack: [stack, if bytes == 0 { 2 } else { u64::from(on_stack) }, bytes],
             machine: MachineContext {
@@ -102,6 +100,9 @@ pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Regist
             info: sent.info(),
         },
     )?;
+    // The program may have been anywhere, with a full x87 stack and any rounding mode.
+    thread.float.reset();
+    thread.float.load();
     *registers = Registers {
         rdi: u64::from(sent.signal),
         rsi: at + INFO,
@@ -116,6 +117,40 @@ pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Regist
     Ok(())
 }
 
+/// Where `struct _fpx_sw_bytes` lies in the state. It begins with the first word, and the second one follows the state.
+const EXTENSION: usize = 464;
+const MAGIC: [u32; 2] = [0x4650_5853, 0x4650_5845];
+
+/// Writes the thread's floating-point and vector state to the frame.
+fn push_float(thread: &Thread, registers: &Registers, at: u64) -> Answer<()> {
+    thread.float.save();
+    let mut bytes = thread.float.bytes().to_vec();
+    for (place, value) in bytes[XMM].chunks_exact_mut(16).zip(registers.xmm) {
+        place.copy_from_slice(&value.to_le_bytes());
+    }
+    let (cpu, size) = (cpu::get(), bytes.len() as u32);
+    if cpu.has_xsave() {
+        let words = [MAGIC[0], size + 4, cpu.components, 0, size];
+        bytes[EXTENSION..][..20].copy_from_slice(words.map(u32::to_le_bytes).as_flattened());
+        bytes.extend(MAGIC[1].to_le_bytes());
+    }
+    user::put_bytes(at, bytes.len(), &bytes).map(drop)
+}
+
+/// Reads that state from the frame. As on Linux, a frame without the right words has only the state of FXSAVE.
+fn pop_float(thread: &Thread, registers: &mut Registers, at: u64) -> Answer<()> {
+    let ([magic, _, _, _, size], whole): ([u32; 5], _) = (user::get(at.wrapping_add(EXTENSION as u64))?, float::size());
+    let is_whole =
+        magic == MAGIC[0] && size as usize == whole && user::get(at.wrapping_add(size.into())) == Ok(MAGIC[1]);
+    let bytes = user::input(at, if is_whole { whole } else { LEGACY_BYTES })?;
+    for (value, place) in registers.xmm.iter_mut().zip(bytes[XMM].chunks_exact(16)) {
+        *value = u128::from_le_bytes(place.try_into().unwrap_or_default());
+    }
+    thread.float.set(bytes);
+    thread.float.load();
+    Ok(())
+}
+
 /// `sigreturn`: restores the registers after a handler.
 pub fn pop(registers: &mut Registers) -> Answer {
     let thread = thread::current();
@@ -124,12 +159,7 @@ pub fn pop(registers: &mut Registers) -> Answer {
     let m = frame.machine;
     thread.blocked.set(frame.mask & !UNBLOCKABLE);
     if m.float != 0 {
-        let bytes: [u8; 512] = user::get(m.float)?;
-        for (value, place) in registers.xmm.iter_mut().zip(bytes[160..416].chunks_exact(16)) {
-            *value = u128::from_le_bytes(place.try_into().unwrap_or_default());
-        }
-        thread.float.set_bytes(bytes);
-        thread.float.load();
+        pop_float(&thread, registers, m.float)?;
     }
     let [r8, r9, r10, r11, r12, r13, r14, r15] = m.r8_to_r15;
     *registers = Registers {

@@ -31,6 +31,9 @@ pub fn entry_json(number: u64, entry: &Entry) -> Value {
         Body::WallClock(ns) => json!({ "offset_ns": ns }),
         Body::Answer(Answer::Entropy(value)) => json!({ "value": hex(*value) }),
         Body::Tick => json!({}),
+        Body::Preemption(part) => {
+            json!({ "part": part.index, "last": part.is_last, "pages": part.pages, "compressed": part.bytes.len() })
+        }
         Body::Console(input) => json!({
             "session": hex(input.session),
             "offset": input.offset,

@@ -40,6 +40,7 @@ impl<W: io::Write> Extract<W> {
             Body::Packets(packets) => self.packets(packets),
             Body::Answer(_)
             | Body::Tick
+            | Body::Preemption(_)
             | Body::Console(_)
             | Body::Output { .. }
             | Body::Sent { .. }

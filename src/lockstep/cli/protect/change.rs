@@ -27,6 +27,7 @@ pub enum Setting {
     User,
     Volume,
     Strace,
+    Cpu,
     Disk,
     Net,
     LogQuorum,
@@ -36,13 +37,14 @@ pub enum Setting {
     Require,
 }
 
-const SETTINGS: [(&str, Setting); 13] = [
+const SETTINGS: [(&str, Setting); 14] = [
     ("program", Setting::Program),
     ("env", Setting::Environment),
     ("workdir", Setting::Workdir),
     ("user", Setting::User),
     ("volume", Setting::Volume),
     ("strace", Setting::Strace),
+    ("cpu", Setting::Cpu),
     ("disk", Setting::Disk),
     ("net", Setting::Net),
     ("log-quorum", Setting::LogQuorum),
@@ -110,6 +112,7 @@ fn unset(setting: &Setting, spec: &mut Spec, program: &mut LinuxArgs) {
         Setting::User => program.user = None,
         Setting::Volume => program.volume.clear(),
         Setting::Strace => program.strace = None,
+        Setting::Cpu => spec.guest.iter_mut().for_each(|guest| guest.cpu = None),
         Setting::Disk => spec.disk = None,
         Setting::Net => spec.net = None,
         Setting::LogQuorum => spec.log = None,
@@ -139,7 +142,9 @@ fn set(given: &LinuxArgs, program: &mut LinuxArgs) {
 impl ProtectArgs {
     /// Applies the given options to `spec`.
     pub(super) fn change(&self, spec: &mut Spec) -> anyhow::Result<()> {
+        let cpu = spec.guest.as_ref().and_then(|guest| guest.cpu.clone());
         self.change_image(spec)?;
+        spec.guest.iter_mut().for_each(|guest| guest.cpu.clone_from(&cpu));
         let mut program = LinuxArgs::from_options(spec.guest.as_ref().map_or(&[], |guest| &guest.options))?;
         self.unset.iter().for_each(|setting| unset(setting, spec, &mut program));
         set(&self.linux, &mut program);
@@ -209,8 +214,12 @@ impl ProtectArgs {
         Ok(())
     }
 
-    /// Memory, disk and network card.
+    /// Processor, memory, disk and network card.
     fn change_devices(&self, spec: &mut Spec, program: &LinuxArgs) -> anyhow::Result<()> {
+        if let Some(cpu) = self.cpu {
+            spec.guest.as_mut().context("--cpu is for a guest that the agents boot (--root, --guest)")?.cpu =
+                Some(cpu.to_string());
+        }
         spec.memory_mib = self.memory.unwrap_or(spec.memory_mib);
         if spec.guest.as_ref().is_some_and(|guest| guest.root.is_some()) {
             check_memory(spec.memory_mib)?;
@@ -261,6 +270,9 @@ impl ProtectArgs {
             if option.is_some() {
                 part.clone_from(option);
             }
+        }
+        if let Some(allow) = &self.allow_other_cpu {
+            spec.allow_other_cpu = allow == "yes";
         }
         if spec.primary.is_some() && spec.primary == spec.backup {
             bail!("the primary and its backup cannot be on the same host");

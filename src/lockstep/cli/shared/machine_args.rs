@@ -3,15 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::port::DiskPort;
 use lockstep_hypervisor::disk::spec::{DiskSpec, Remote};
 use lockstep_hypervisor::net::port::Port;
 use lockstep_hypervisor::net::spec::NetSpec;
-use lockstep_machine::machine::snapshot::Boot;
-use lockstep_machine::machine::{boot, cpuid, memory, vcpu};
+use lockstep_machine::machine::cpu::Cpu;
+use lockstep_machine::machine::snapshot::{Boot, CpuidLeaf};
+use lockstep_machine::machine::{Revision, boot, cpuid, memory, vcpu};
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_replication::Settings;
 
@@ -59,6 +60,15 @@ pub struct MachineArgs {
     /// Memory of the guest, in MiB; by default 64, or 1024 for a Linux program
     #[arg(long, value_name = "MIB")]
     pub memory: Option<u64>,
+    /// The guest's instruction sets: x86-64, x86-64-v2 or x86-64-v3, each with any of +aes, +pclmul and +sha; by default
+    /// all that this host has
+    ///
+    /// Every host that is to run or replay the guest needs them.
+    #[arg(long, value_name = "LEVEL")]
+    pub cpu: Option<Cpu>,
+    /// Boot a guest that hosts of the previous release can run too. It has only x86-64, and is never preempted
+    #[arg(long, conflicts_with = "cpu")]
+    pub previous_machine: bool,
     /// Name of the VM. Both hosts of a pair and the arbiter identify the VM by it
     #[arg(long, default_value = "lockstep")]
     pub name: String,
@@ -140,7 +150,6 @@ impl MachineArgs {
         if root.is_some() {
             check_memory(memory_mib)?;
         }
-        let host = vcpu::host_cpuid()?;
         let (image, command_line) = match (&linux, guest::find(self.guest())) {
             (Some(linux), app) => {
                 let kernel = if app.is_some() { guest::LINUX.to_vec() } else { self.read_image()? };
@@ -163,13 +172,25 @@ impl MachineArgs {
             net: self.net.as_ref().map(|net| net.card(&self.name)),
             disk: disk.as_ref().map(|disk| disk.config()),
             root,
-            cpuid: cpuid::template(&host),
+            cpuid: self.processor()?,
             image,
         };
         let memory = memory::map(boot.memory_bytes)?;
         // Loading is tried here, because the error message can name the image's file here.
         boot::load(&boot, &memory).with_context(|| format!("cannot boot {}", self.guest()))?;
         Ok(boot)
+    }
+
+    /// The CPUID of the processor that these options ask for.
+    fn processor(&self) -> anyhow::Result<Vec<CpuidLeaf>> {
+        let host = vcpu::host_cpuid()?;
+        if self.previous_machine {
+            return Ok(cpuid::template_for(&host, Cpu::BASELINE, Revision::V4));
+        }
+        let offered = cpuid::offered(&host);
+        let cpu = self.cpu.unwrap_or(offered);
+        ensure!(offered.covers(cpu), "--cpu {cpu}: this host has only {offered}");
+        Ok(cpuid::template_for(&host, cpu, Revision::CURRENT))
     }
 
     /// Opens the link of the network card.

@@ -75,6 +75,13 @@ pub struct PairArgs {
     /// to the other one
     #[arg(long)]
     pub rejoin: bool,
+    /// Accept another host whose processor is another model of the same vendor, or that has another kind of KVM or of
+    /// core. Both hosts need this option
+    ///
+    /// Such hosts may compute different results in rare instructions. Then the backup diverges, and the VM is
+    /// unprotected until a new backup has joined.
+    #[arg(long)]
+    pub allow_other_cpu: bool,
     /// Limit for the transfer of a running guest's state to a new backup, in MiB per second
     #[arg(long, value_name = "MIB")]
     pub transfer_rate: Option<u64>,
@@ -155,6 +162,7 @@ impl PairArgs {
             self.arbiter.servers().into_iter().chain(peers.clone()).chain(self.peer_control.clone()).collect();
         let addresses = [control.local_addr()?, listener.local_addr()?].map(|address| reachable(address, &others));
         let me = Identity::new(vm, number, &host, &cpu.to_string())?.at(addresses[0].clone());
+        let me = me.allowing_other_cpu(self.allow_other_cpu);
         let advice = format!("lockstep backup --name {vm} --arbiter {} --primary {}", self.arbiter, addresses[1]);
         let entry = sessions.map(|sessions| {
             let [control, channel] = addresses;

@@ -97,6 +97,7 @@ pub enum Field {
     ReadLength,
     Registers,
     Pages,
+    Preemption,
 }
 
 impl std::fmt::Display for Field {
@@ -115,6 +116,7 @@ impl std::fmt::Display for Field {
             Field::ReadLength => "the length of a disk read",
             Field::Registers => "the register mask of a digest",
             Field::Pages => "the page list of a digest",
+            Field::Preemption => "the state of a preempted guest",
         })
     }
 }

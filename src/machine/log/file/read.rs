@@ -214,7 +214,7 @@ impl<R: Read> LogReader<R> {
 
     /// The revision of the machine that wrote the log, and on which it replays.
     pub fn revision(&self) -> Revision {
-        self.revision
+        if self.revision == Revision::V3 { Revision::V3 } else { Revision::of(&self.boot) }
     }
 
     /// The next entry; its number was [`entries`](Self::entries) before the call. `None` at the end of the log (see

@@ -10,7 +10,8 @@ pub mod uart;
 pub mod virtio;
 
 use bincode::de::Decoder;
-use bincode::error::DecodeError;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use lockstep_abi::virtio::{DISK_SLOT, FIRST_IRQ, MMIO_STRIDE, NET_SLOT};
 use lockstep_abi::{irq, port};
@@ -21,6 +22,7 @@ use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{Halt, Inputs, Question};
 use crate::machine::memory::Memory;
 use crate::machine::packets::{Offloads, Packets};
+use crate::machine::preemption::PreemptionState;
 use crate::machine::revision::Revision;
 use crate::machine::snapshot::{DiskConfig, NicConfig};
 
@@ -40,15 +42,18 @@ pub struct Devices {
     pub blk: Option<virtio::blk::Blk>,
     /// What the guest wrote to the debug-exit port.
     pub exit_code: Option<u8>,
+    pub(super) preemption: PreemptionState,
 }
 
 /// Version of [`DevicesState`]; included in digests.
-const STATE_VERSION: u32 = 6;
+const STATE_VERSION: u32 = 7;
+/// The version of a state in which nothing is remembered for preemptions, so that the previous release can read it.
+const V4_STATE_VERSION: u32 = 6;
 /// The version that [`Revision::V3`] wrote. Of the paravirtual page, it has only the safepoint page and the wall clock.
 const V3_STATE_VERSION: u32 = 4;
 
 /// The state of all devices, for digests and snapshots.
-#[derive(Clone, Debug, PartialEq, Eq, Encode)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DevicesState {
     version: u32,
     pic: pic::Pic,
@@ -58,22 +63,34 @@ pub struct DevicesState {
     nic: Option<virtio::net::NicState>,
     blk: Option<virtio::blk::BlkState>,
     exit_code: Option<u8>,
+    preemption: PreemptionState,
+}
+
+impl Encode for DevicesState {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        let DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code, preemption } = self;
+        let is_v4 = *version == STATE_VERSION && *preemption == PreemptionState::default();
+        (if is_v4 { V4_STATE_VERSION } else { *version }, pic, pit, uart, pv, nic, blk, exit_code).encode(encoder)?;
+        if *version == STATE_VERSION && !is_v4 { preemption.encode(encoder) } else { Ok(()) }
+    }
 }
 
 /// Decodes a state of a released version as one of the current version.
 impl<Context> Decode<Context> for DevicesState {
     fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
         let (version, pic, pit, uart) = Decode::decode(decoder)?;
-        let (version, pv) = if version == V3_STATE_VERSION {
+        let pv = if version == V3_STATE_VERSION {
             let (safepoint_page, wall_offset_ns) = Decode::decode(decoder)?;
             let mut pv = pv::Pv::new(wall_offset_ns);
             pv.safepoint_page = safepoint_page;
-            (STATE_VERSION, pv)
+            pv
         } else {
-            (version, Decode::decode(decoder)?)
+            Decode::decode(decoder)?
         };
         let (nic, blk, exit_code) = Decode::decode(decoder)?;
-        Ok(DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code })
+        let preemption = if version == STATE_VERSION { Decode::decode(decoder)? } else { PreemptionState::default() };
+        let version = if matches!(version, V3_STATE_VERSION | V4_STATE_VERSION) { STATE_VERSION } else { version };
+        Ok(DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code, preemption })
     }
 }
 bincode::impl_borrow_decode!(DevicesState);
@@ -142,6 +159,7 @@ impl Devices {
             nic: net.map(virtio::net::Nic::new),
             blk: disk.map(virtio::blk::Blk::new),
             exit_code: None,
+            preemption: PreemptionState::default(),
         }
     }
 
@@ -180,7 +198,16 @@ impl Devices {
             }
             _ => return Err(DeviceStateError::OtherMachine("disk")),
         };
-        Ok(Devices { pic: state.pic, pit: state.pit, uart, pv: state.pv, nic, blk, exit_code: None })
+        Ok(Devices {
+            pic: state.pic,
+            pit: state.pit,
+            uart,
+            pv: state.pv,
+            nic,
+            blk,
+            exit_code: None,
+            preemption: state.preemption,
+        })
     }
 
     /// Resets the devices to their state after power-on. The guest's clock and the wall clock continue.
@@ -340,6 +367,7 @@ impl Devices {
             nic: self.nic.as_ref().map(virtio::net::Nic::state),
             blk: self.blk.as_ref().map(virtio::blk::Blk::state),
             exit_code: self.exit_code,
+            preemption: self.preemption,
         }
     }
 
@@ -353,11 +381,11 @@ impl Devices {
         let (state, config) = (self.state(), bincode::config::standard());
         let bytes = match revision {
             Revision::V3 => {
-                let DevicesState { version: _, pic, pit, uart, pv, nic, blk, exit_code } = state;
+                let DevicesState { pic, pit, uart, pv, nic, blk, exit_code, .. } = state;
                 let pv = (pv.safepoint_page, pv.wall_offset_ns());
                 bincode::encode_to_vec((V3_STATE_VERSION, pic, pit, uart, pv, nic, blk, exit_code), config)
             }
-            Revision::V4 => bincode::encode_to_vec(state, config),
+            Revision::V4 | Revision::V5 => bincode::encode_to_vec(state, config),
         };
         xxh3_64(&bytes.expect("encoding to memory"))
     }

@@ -5,9 +5,11 @@ use bincode::{Decode, Encode};
 use lockstep_abi::{pv, report, time};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 
+use crate::machine::cpuid::Description;
 use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{Halt, Inputs, Question};
 use crate::machine::memory::Memory;
+use crate::machine::revision::Revision;
 
 /// The page's registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -27,6 +29,20 @@ const HOST_NAME: std::ops::Range<u64> = pv::HOST_NAME..pv::HOST_NAME + 8 * pv::H
 /// Whether `address` is valid for a time record; 0 is, too.
 fn is_time_record(address: u64, memory: &Memory) -> bool {
     address.is_multiple_of(8) && memory.check_range(GuestAddress(address), time::SIZE as usize)
+}
+
+/// Answers a read at `offset` if it is one of the registers that describe the processor.
+pub(in crate::machine) fn describe_cpu(description: &Description, offset: u64, data: &mut [u8]) {
+    let [leaf1, leaf7, extended] = description.cpu.bits();
+    let (low, high) = match offset {
+        pv::CPU_FEATURES => (leaf1, leaf7),
+        pv::CPU_EXTENDED => (extended, description.host),
+        pv::CPU_STATE => (description.components, description.state_bytes),
+        _ => return,
+    };
+    if let (Ok(register), true) = (<&mut [u8; 8]>::try_from(data), description.revision >= Revision::V5) {
+        *register = (u64::from(high) << 32 | u64::from(low)).to_le_bytes();
+    }
 }
 
 impl Pv {

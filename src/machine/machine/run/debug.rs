@@ -47,6 +47,8 @@ pub(in crate::machine) struct Debug {
     program: Option<Program>,
     /// The guest has reached the goal.
     reached: bool,
+    /// The debugger waits for the end of an instruction. A preemption ends it too.
+    is_stepping: bool,
     /// The machine was reset, so its count of safepoints has begun again.
     pub(super) was_reset: bool,
 }
@@ -81,7 +83,15 @@ impl Machine {
         self.safepoints.show(safepoint::THREADS);
         let goal = Goal::Return(Some(FIRST_THREAD));
         let threads = Threads::default();
-        self.debug = Some(Debug { goal, threads, in_kernel: false, program: None, reached: false, was_reset: false });
+        self.debug = Some(Debug {
+            goal,
+            threads,
+            in_kernel: false,
+            program: None,
+            reached: false,
+            is_stepping: false,
+            was_reset: false,
+        });
     }
 
     /// From now on, stops only in the program that has an instruction at this virtual address, and in its forks. Call
@@ -105,6 +115,13 @@ impl Machine {
     /// Executes one instruction of the running program, with everything that the kernel does for it. Returns like
     /// [`run_to`](Self::run_to).
     pub fn step<D: Inputs + Outputs>(&mut self, interface: &mut D) -> Result<Option<EndReason>, Halt> {
+        self.debug.as_mut().expect("`debug` was called").is_stepping = true;
+        let result = self.step_once(interface);
+        self.debug.as_mut().expect("`debug` was called").is_stepping = false;
+        result
+    }
+
+    fn step_once<D: Inputs + Outputs>(&mut self, interface: &mut D) -> Result<Option<EndReason>, Halt> {
         loop {
             let at = self.instruction_pointer()?;
             if KERNEL.contains(&at) {
@@ -113,7 +130,7 @@ impl Machine {
             if !self.between_points {
                 // Events may be due here, and the processor would save the trap flag for an interrupt.
                 let ended = self.run_to(interface, &[at])?;
-                if ended.is_some() {
+                if ended.is_some() || self.debug.as_ref().is_some_and(|debug| !debug.is_stepping) {
                     return Ok(ended);
                 }
             }
@@ -216,6 +233,15 @@ impl Machine {
             debug.goal = Goal::Stops(vec![shown.word(RIP)]);
         }
         Ok(())
+    }
+
+    /// The replay skips a stretch of the guest. A step into it ends where a program is next executed.
+    pub(super) fn debugger_skips(&mut self) {
+        let Some(debug) = &mut self.debug else { return };
+        debug.in_kernel = false;
+        if std::mem::take(&mut debug.is_stepping) {
+            debug.goal = Goal::Return(None);
+        }
     }
 
     /// A trap has stopped the guest. `Err` if the debugger waits for it.

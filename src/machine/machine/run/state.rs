@@ -12,7 +12,10 @@ impl Machine {
     /// Hands out the state, here or at the next execution point between two instructions.
     pub(super) fn capture(&mut self, interface: &mut impl Outputs) -> Result<(), Halt> {
         match self.state().map_err(failed("capture the machine's state"))? {
-            Some(state) => interface.captured(self.at, Box::new(state)),
+            Some(state) => {
+                self.pages.begin_stretch();
+                interface.captured(self.at, Box::new(state))
+            }
             None => {
                 self.capture_due = true;
                 Ok(())

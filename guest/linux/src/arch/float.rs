@@ -1,0 +1,128 @@
+//! The floating-point and vector state of a thread. The kernel uses only the XMM registers, which its entries save. The
+//! rest stays in the processor until another thread runs.
+
+use alloc::boxed::Box;
+use core::arch::asm;
+use core::cell::{RefCell, RefMut};
+use core::ops::Range;
+
+use lockstep_abi::cpu::state;
+
+use crate::arch::cpu;
+
+/// Places in the layout of FXSAVE and XSAVE.
+const LAST_INSTRUCTION: Range<usize> = 6..24;
+const MXCSR: Range<usize> = 24..28;
+const MXCSR_MASK: Range<usize> = 28..32;
+/// The XMM registers.
+pub const XMM: Range<usize> = 160..416;
+/// The bytes of FXSAVE.
+pub const LEGACY_BYTES: usize = 512;
+const HEADER: Range<usize> = 512..576;
+const AVX: Range<usize> = 576..832;
+
+#[repr(C, align(64))]
+#[derive(Clone, Copy)]
+struct Line([u8; 64]);
+
+/// The state in the layout of XSAVE, or of FXSAVE if there is no more.
+#[derive(Clone)]
+pub struct FloatState(RefCell<Box<[Line]>>);
+
+/// The bytes of a state.
+pub fn size() -> usize {
+    let cpu = cpu::get();
+    if cpu.has_xsave() { cpu.state_bytes as usize } else { LEGACY_BYTES }
+}
+
+impl FloatState {
+    /// The state in which a program or a signal handler starts.
+    pub fn new() -> Self {
+        let state = FloatState(RefCell::new(alloc::vec![Line([0; 64]); size().div_ceil(64)].into()));
+        state.reset();
+        state
+    }
+
+    /// The state's bytes.
+    pub fn bytes(&self) -> RefMut<'_, [u8]> {
+        // SAFETY: the lines are bytes without padding, and there are enough of them.
+        RefMut::map(self.0.borrow_mut(), |lines| unsafe {
+            core::slice::from_raw_parts_mut(lines.as_mut_ptr().cast(), size())
+        })
+    }
+
+    /// Makes it the state of [`new`](Self::new).
+    pub fn reset(&self) {
+        let bytes = &mut *self.bytes();
+        bytes.fill(0);
+        bytes[..2].copy_from_slice(&0x37f_u16.to_le_bytes());
+        bytes[MXCSR].copy_from_slice(&0x1f80_u32.to_le_bytes());
+        normalize(bytes);
+    }
+
+    /// Saves the processor's state here.
+    pub fn save(&self) {
+        let (cpu, bytes) = (cpu::get(), &mut *self.bytes());
+        // SAFETY: the area is aligned, and has room for these components.
+        unsafe {
+            match cpu.has_xsave() {
+                true => {
+                    asm!("xsave64 [{}]", in(reg) bytes.as_mut_ptr(), in("eax") cpu.components, in("edx") 0, options(nostack))
+                }
+                false => asm!("fxsave64 [{}]", in(reg) bytes.as_mut_ptr(), options(nostack)),
+            }
+        }
+        normalize(bytes);
+    }
+
+    /// Loads this state into the processor.
+    pub fn load(&self) {
+        let (cpu, bytes) = (cpu::get(), self.bytes());
+        // SAFETY: `normalize` has made the state valid. The compiler is told that it loses the XMM registers.
+        unsafe {
+            match cpu.has_xsave() {
+                true => {
+                    asm!("xrstor64 [{}]", in(reg) bytes.as_ptr(), in("eax") cpu.components, in("edx") 0, clobber_abi("C"), options(nostack))
+                }
+                false => asm!("fxrstor64 [{}]", in(reg) bytes.as_ptr(), clobber_abi("C"), options(nostack)),
+            }
+        }
+    }
+
+    /// Sets the state from a program's bytes: a whole state, or only that of FXSAVE.
+    pub fn set(&self, from: &[u8]) {
+        let bytes = &mut *self.bytes();
+        bytes.fill(0);
+        bytes[..from.len()].copy_from_slice(from);
+        // The processor would refuse the upper bits.
+        bytes[MXCSR][2..].fill(0);
+        if let Some(&in_use) = from.get(HEADER.start) {
+            for (components, place) in extended(bytes.len()) {
+                if u32::from(in_use) & components == 0 {
+                    bytes[place].fill(0);
+                }
+            }
+        }
+        normalize(bytes);
+    }
+}
+
+/// The components after the header, and their places in a state of this size.
+fn extended(size: usize) -> [(u32, Range<usize>); 2] {
+    [(state::AVX, AVX), (state::AVX512, AVX.end..size)]
+}
+
+/// Removes what differs between hosts that have executed the same. A processor may or may not notice that a component
+/// is zero again, so here the header says what the contents do.
+fn normalize(bytes: &mut [u8]) {
+    bytes[LAST_INSTRUCTION].fill(0);
+    bytes[MXCSR_MASK].fill(0);
+    if bytes.len() > LEGACY_BYTES {
+        let is_used = |place: Range<usize>| bytes[place].iter().fold(0, |any, byte| any | byte) != 0;
+        let used =
+            extended(bytes.len()).into_iter().map(|(components, place)| if is_used(place) { components } else { 0 });
+        let in_use = used.fold(state::LEGACY, |all, components| all | components);
+        bytes[HEADER].fill(0);
+        bytes[HEADER.start] = in_use as u8;
+    }
+}

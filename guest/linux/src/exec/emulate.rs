@@ -1,0 +1,46 @@
+//! Emulates the instructions whose results are not in the log. The rewriter makes them invalid. In code that it has not
+//! seen, the processor refuses `rdtsc` and `rdtscp`, if KVM has hardware virtualisation.
+
+use lockstep_rewriter::Trapped;
+use lockstep_runtime::entropy;
+
+use crate::arch::cpu;
+use crate::arch::entry::Registers;
+use crate::clock;
+use crate::memory::user;
+
+/// Emulates the instruction that has caused an exception. Returns false if it is none of these.
+pub fn emulate(registers: &mut Registers) -> bool {
+    let Some(code) = [3, 2].into_iter().find_map(|bytes| user::input(registers.rip, bytes).ok()) else { return false };
+    let Some((trapped, length)) = Trapped::decode(code).or_else(|| Trapped::decode_clock(code)) else { return false };
+    let mut split = |value: u64| (registers.rax, registers.rdx) = (value & 0xffff_ffff, value >> 32);
+    match trapped {
+        // 1 GHz, from the same clock as all other time.
+        Trapped::Rdtsc => split(clock::now_ns()),
+        Trapped::Rdtscp => {
+            split(clock::now_ns());
+            registers.rcx = 0;
+        }
+        Trapped::Cpuid => {
+            let [rax, rbx, rcx, rdx] = cpu::get().cpuid(registers.rax as u32, registers.rcx as u32).map(u64::from);
+            (registers.rax, registers.rbx, registers.rcx, registers.rdx) = (rax, rbx, rcx, rdx);
+        }
+        Trapped::Xgetbv => split(cpu::get().xcr0()),
+        Trapped::Rdpmc => return false,
+        Trapped::Rdpid { register } => *registers.general(register) = 0,
+        Trapped::Random { register, width } => {
+            let random = entropy::random();
+            let place = registers.general(register);
+            *place = match width {
+                2 => *place & !0xffff | random & 0xffff,
+                4 => random & 0xffff_ffff,
+                _ => random,
+            };
+            /// The carry flag reports success; the other status flags are zero.
+            const STATUS: u64 = 0x8d5;
+            registers.flags = registers.flags & !STATUS | 1;
+        }
+    }
+    registers.rip += length as u64;
+    true
+}

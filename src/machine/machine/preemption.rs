@@ -1,0 +1,154 @@
+//! What the log says about a guest that was stopped between two execution points.
+//!
+//! A replay cannot find such a place. So the log has the state there: the pages that the guest has written since its
+//! last execution point (or more), its processor, and its interrupt controller. No other device can change without an
+//! exit. A replay runs up to that execution point, and takes this state instead of running the stretch after it.
+
+use bincode::{Decode, Encode};
+
+use super::devices::pic::Pic;
+use super::safepoint::PAGE;
+use super::vcpu_state::{VcpuState, XSAVE_BYTES};
+
+/// A page in a part: its number, then its bytes.
+const RECORD: usize = size_of::<u32>() + PAGE as usize;
+/// The most bytes of an encoded [`Processor`].
+const PROCESSOR_BYTES: usize = 2 * XSAVE_BYTES;
+
+/// The state of a preempted guest, or a part of it: one entry of the log. A state counts only when its last part is
+/// there, because a log may end after any entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Part {
+    /// Its place among the parts of its state, from 0.
+    pub index: u32,
+    /// It is the last one, and has the processor after its pages.
+    pub is_last: bool,
+    /// How many pages it has, at most [`Part::MAX_PAGES`].
+    pub pages: u8,
+    /// Its contents, as a block of LZ4; at most [`Part::MAX_BYTES`].
+    pub bytes: Vec<u8>,
+}
+
+/// The state of a preempted guest without its memory.
+#[derive(Clone, Debug, Encode, Decode)]
+pub(super) struct Processor {
+    pub vcpu: VcpuState,
+    pub pic: Pic,
+}
+
+/// The contents of a part are not what it says.
+#[derive(Debug, thiserror::Error)]
+#[error("the log has an invalid state for a preempted guest: {0}")]
+pub struct InvalidPart(pub(super) &'static str);
+
+/// A part's contents.
+pub(super) struct Contents {
+    records: Vec<u8>,
+    /// In the last part.
+    pub processor: Option<Processor>,
+}
+
+impl Contents {
+    /// The numbers and the bytes of the pages.
+    pub fn pages(&self) -> impl Iterator<Item = (u32, &[u8])> {
+        let records = self.records.chunks_exact(RECORD).filter_map(|record| record.split_first_chunk());
+        records.map(|(number, bytes)| (u32::from_le_bytes(*number), bytes))
+    }
+}
+
+impl Part {
+    /// The most pages in one part.
+    pub const MAX_PAGES: usize = 48;
+    /// The most bytes of a part's contents. LZ4 makes random data slightly longer.
+    pub const MAX_BYTES: usize = 224 << 10;
+
+    /// Compresses these pages, and in the last part the processor.
+    pub(super) fn pack<'a>(
+        index: u32,
+        pages: impl ExactSizeIterator<Item = (u32, &'a [u8])>,
+        processor: Option<&Processor>,
+    ) -> Part {
+        let count = pages.len();
+        let mut plain = Vec::with_capacity(count * RECORD + PROCESSOR_BYTES);
+        for (number, bytes) in pages {
+            plain.extend_from_slice(&number.to_le_bytes());
+            plain.extend_from_slice(bytes);
+        }
+        if let Some(processor) = processor {
+            bincode::encode_into_std_write(processor, &mut plain, config()).expect("a Vec takes everything");
+        }
+        let mut bytes = vec![0; lz4_flex::block::get_maximum_output_size(plain.len())];
+        let length = lz4_flex::block::compress_into(&plain, &mut bytes).expect("there is room for the worst case");
+        bytes.truncate(length);
+        Part { index, is_last: processor.is_some(), pages: count as u8, bytes }
+    }
+
+    /// Decompresses and decodes the contents.
+    pub(super) fn unpack(&self) -> Result<Contents, InvalidPart> {
+        let pages = usize::from(self.pages) * RECORD;
+        let mut records = vec![0; pages + PROCESSOR_BYTES];
+        let length = lz4_flex::block::decompress_into(&self.bytes, &mut records).map_err(|_| InvalidPart("no LZ4"))?;
+        let rest = records.get(pages..length).ok_or(InvalidPart("too few pages"))?;
+        let (processor, used) = match self.is_last {
+            true => bincode::decode_from_slice(rest, config())
+                .map(|(processor, used)| (Some(processor), used))
+                .map_err(|_| InvalidPart("no processor"))?,
+            false => (None, 0),
+        };
+        if used != rest.len() {
+            return Err(InvalidPart("too many bytes"));
+        }
+        records.truncate(pages);
+        Ok(Contents { records, processor })
+    }
+}
+
+fn config() -> impl bincode::config::Config {
+    bincode::config::standard().with_limit::<{ 2 * PROCESSOR_BYTES }>()
+}
+
+/// What the machine remembers for preemptions. It is part of the state of its devices.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub(super) struct PreemptionState {
+    /// The guest's value for [`NO_PREEMPTION`](lockstep_abi::pv::NO_PREEMPTION).
+    pub excluded: u64,
+    /// The guest stands where it was preempted. That may be inside a safepoint, and the guest may not look at its
+    /// interrupts there. So it stops at its next safepoint, on every host: otherwise the limit would leave a trace.
+    pub is_preempted: bool,
+}
+
+impl PreemptionState {
+    /// Whether the guest may be preempted at this instruction.
+    pub fn allows(&self, address: u64) -> bool {
+        !(self.excluded & 0xffff_ffff..self.excluded >> 32).contains(&address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_that_do_not_compress_fit_and_come_back() {
+        let random = |at: usize| xxhash_rust::xxh3::xxh3_64(&at.to_le_bytes()) as u8;
+        let memory: Vec<u8> = (0..Part::MAX_PAGES * PAGE as usize).map(random).collect();
+        let pages: Vec<(u32, &[u8])> = (7..).zip(memory.chunks(PAGE as usize)).collect();
+        let part = Part::pack(3, pages.iter().copied(), None);
+        assert!(part.bytes.len() + PROCESSOR_BYTES * 2 <= Part::MAX_BYTES);
+        assert!(part.unpack().unwrap().pages().eq(pages));
+    }
+
+    #[test]
+    fn a_part_that_is_not_what_it_says_is_refused() {
+        let part = Part::pack(0, [(1, &[5; PAGE as usize][..]); 2].into_iter(), None);
+        let cut = part.bytes[..part.bytes.len() - 1].to_vec();
+        for wrong in [
+            Part { pages: 1, ..part.clone() },
+            Part { pages: 3, ..part.clone() },
+            Part { is_last: true, ..part.clone() },
+            Part { bytes: cut, ..part },
+        ] {
+            assert!(wrong.unpack().is_err(), "{wrong:?}");
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! Interrupts the guest of a vCPU thread from another thread.
+
+use nix::libc;
+use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
+use nix::time::ClockId;
+use nix::unistd::{Pid, getpid, gettid};
+
+/// Not a real-time signal, because those are queued: a thread that receives them faster than it handles them would make
+/// no progress.
+pub const KICK: Signal = Signal::SIGUSR1;
+
+extern "C" fn do_nothing(_: i32) {}
+
+/// Lets this process take [`KICK`]. The handler does nothing; the signal itself ends `KVM_RUN`.
+pub fn install_handler() -> nix::Result<()> {
+    let action = SigAction::new(SigHandler::Handler(do_nothing), SaFlags::empty(), SigSet::empty());
+    // SAFETY: the handler accesses nothing.
+    unsafe { sigaction(KICK, &action) }.map(drop)
+}
+
+/// A thread that runs a guest. It may have ended.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct GuestThread {
+    thread: Pid,
+    clock: ClockId,
+}
+
+impl GuestThread {
+    /// The calling thread.
+    pub fn current() -> Self {
+        let mut clock = 0;
+        // SAFETY: writes one number. It cannot fail for a thread that exists.
+        unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &mut clock) };
+        GuestThread { thread: gettid(), clock: ClockId::from_raw(clock) }
+    }
+
+    /// The processor time that it has used, in nanoseconds.
+    pub fn used_ns(self) -> Option<u64> {
+        self.clock.now().ok().map(|time| std::time::Duration::from(time).as_nanos() as u64)
+    }
+
+    /// Interrupts its guest, if that runs at this moment.
+    pub fn kick(self) {
+        // SAFETY: the call has no pointers. It fails if the thread has ended.
+        unsafe { libc::syscall(libc::SYS_tgkill, getpid().as_raw(), self.thread.as_raw(), KICK as i32) };
+    }
+}
