@@ -55,6 +55,7 @@ fn main() {
     let images = target_dir.join(TARGET).join("release");
     println!("cargo::rustc-env=LOCKSTEP_GUEST_ELF={}", images.join("lockstep-guest").display());
     println!("cargo::rustc-env=LOCKSTEP_LINUX_ELF={}", images.join("lockstep-linux").display());
+    println!("cargo::rustc-env=LOCKSTEP_STRESS_ELF={}", images.join("lockstep-stress").display());
     // For the test that boots the guide's example.
     println!("cargo::rustc-env=LOCKSTEP_HELLO_ELF={}", images.join("hello").display());
 }

@@ -2,12 +2,24 @@
 //! application.
 
 use std::fmt;
+use std::path::Path;
+
+use lockstep_image::cache;
+use lockstep_image::tree::{Node, Tree};
 
 /// The image (`guest/apps`, built by the build script).
 pub const IMAGE: &[u8] = include_bytes!(env!("LOCKSTEP_GUEST_ELF"));
 
 /// The kernel for unmodified Linux programs (`guest/linux`).
 pub const LINUX: &[u8] = include_bytes!(env!("LOCKSTEP_LINUX_ELF"));
+
+/// Writes a root image whose `/stress` is a Linux program that is hard to replay (`guest/stress`).
+pub fn write_stress_image(path: &Path) -> anyhow::Result<()> {
+    let mut tree = Tree::default();
+    let program = Node::file(include_bytes!(env!("LOCKSTEP_STRESS_ELF")).to_vec());
+    tree.insert(Path::new("stress"), Node { mode: 0o755, ..program });
+    cache::write(&tree, path)
+}
 
 /// An application of the built-in guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

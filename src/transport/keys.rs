@@ -67,6 +67,12 @@ fn path() -> PathBuf {
     settings().keys.or_else(own).unwrap_or_else(|| "/etc/lockstep/keys.pem".into())
 }
 
+/// Checks the keys that a connection to another host would use, and returns their file.
+pub fn check_keys() -> Result<PathBuf, KeysError> {
+    let path = path();
+    read(&path, None).map(|_| path)
+}
+
 /// A version of the file: a new one has another inode or time.
 type Version = (u64, i64, i64);
 

@@ -32,7 +32,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, ToSocketAddrs};
 use tokio::time::timeout;
 
-pub use keys::{KeysError, configure, environment, settings};
+pub use keys::{KeysError, check_keys, configure, environment, settings};
 pub use program::program_version;
 pub use socket::keep_alive;
 pub use stream::Stream;

@@ -60,13 +60,18 @@ fn take_overs(bench: &Bench, name: &str, signal: Signal, times: usize) -> anyhow
     (1..=times)
         .map(|time| {
             bench.say(format!("{name}: {time} of {times}"));
-            bench.block_on(take_over(signal))
+            bench.block_on(take_over("--guest ticker -- 1 hz=1000", signal))
         })
         .collect()
 }
 
-async fn take_over(signal: Signal) -> anyhow::Result<TakeOver> {
-    let pair = Vm::loopback("--guest ticker -- 1 hz=1000")?.pair()?;
+/// The time from the signal to new output, for a guest that prints often.
+pub async fn pause_ms(guest: &str, signal: Signal) -> anyhow::Result<f64> {
+    Ok(take_over(guest, signal).await?.live_byte_ms)
+}
+
+async fn take_over(guest: &str, signal: Signal) -> anyhow::Result<TakeOver> {
+    let pair = Vm::loopback(guest)?.pair()?;
     let mut console = pair.console().await?;
     let output = |event: &Event| matches!(event.what, What::Output { .. });
     next(&mut console, output).await?;

@@ -16,8 +16,10 @@ mod disk;
 mod failover;
 mod floor;
 mod heal;
+mod instructions;
 mod lag;
 mod log_rate;
+mod loops;
 mod machine_log;
 mod net;
 mod output_delay;
@@ -109,6 +111,19 @@ pub const MEASUREMENTS: &[Measurement] = &[
         about: "Python in a guest and natively (only if named; needs python3)",
         by_name_only: true,
         run: python::run,
+    },
+    Measurement {
+        name: loops::NAME,
+        about: "a pair that computes in generated code (only if named; needs nodejs)",
+        by_name_only: true,
+        run: loops::run,
+    },
+    Measurement {
+        name: instructions::NAME,
+        about: "AES, SHA, zstd, numpy and HTTPS, in a guest and natively (only if named; needs root, zstd, \
+                python3-numpy, nginx and wrk)",
+        by_name_only: true,
+        run: instructions::run,
     },
     Measurement {
         name: postgres::NAME,

@@ -15,7 +15,7 @@ pub const GROUPS: [(&str, &[&str]); 7] = [
         &["console", "status", "events", "switch", "pause", "resume", "reset", "stop", "register"],
     ),
     ("Commands to run a cluster", &["keys", "arbiter", "agent", "store", "volume", "hosts", "vms", "top", "versions"]),
-    ("Commands to try and install lockstep", &["demo", "bench", "completions", "man"]),
+    ("Commands to try and install lockstep", &["doctor", "demo", "bench", "completions", "man"]),
 ];
 
 /// The first sentence of a command's description, without its full stop.

@@ -9,6 +9,7 @@ pub mod bench;
 mod completions;
 pub mod console;
 pub mod demo;
+pub mod doctor;
 pub mod events;
 pub mod forget;
 pub mod help;
@@ -127,6 +128,7 @@ enum Command {
     Keys(keys::KeysArgs),
     Bench(bench::BenchArgs),
     Demo(demo::DemoArgs),
+    Doctor(doctor::DoctorArgs),
     Completions(completions::CompletionsArgs),
     Man(man::ManArgs),
 }
@@ -218,6 +220,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         #[cfg(feature = "tls")]
         Command::Keys(args) => keys::run(args),
         Command::Bench(args) => bench::run(args),
+        Command::Doctor(args) => doctor::run(args),
         Command::Demo(args) => demo::run(args),
         Command::Completions(args) => completions::run(args),
         Command::Man(args) => man::run(args),

@@ -1,0 +1,52 @@
+//! Measures a pair whose guest computes in generated code. Such code passes no safepoints, so the guest is preempted,
+//! and the log carries its state.
+
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::Context;
+use nix::sys::signal::Signal;
+
+use super::report::{Row, Target};
+use super::statistics::{largest, median, quantile};
+use super::{Bench, failover, lag, protected};
+
+pub const NAME: &str = "loops";
+
+const SCRIPT: &str = include_str!("loops.js");
+
+pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
+    Command::new("node").arg("--version").output().context("node is measured: install nodejs")?;
+    let scratch = tempfile::tempdir()?;
+    let script = scratch.path().join("loops.js");
+    std::fs::write(&script, SCRIPT)?;
+    let mut rows = Vec::new();
+    for name in ["spinning", "numeric", "allocating"] {
+        bench.say(format!("{NAME}: {name}"));
+        let guest = format!("-- node {} {name}", script.display());
+        let compared = protected::compare(bench, &guest, bench.size(1, 3), 30)?;
+        let (_, log_bytes_per_s) = compared.of(|window| window.log_bytes / window.seconds);
+        let (lags, _) = bench.block_on(lag::sample(&guest, Duration::from_secs(bench.size(8, 15))))?;
+        let ticking = format!("{guest} ticker");
+        let pauses = (0..bench.size(2, 5)).map(|_| bench.block_on(failover::pause_ms(&ticking, Signal::SIGKILL)));
+        let pauses = pauses.collect::<anyhow::Result<Vec<f64>>>()?;
+        rows.extend([
+            Row::new(
+                NAME,
+                format!("{name} loop in node: protected / unprotected, by CPU time"),
+                compared.by_cpu_time(),
+                "",
+            )
+            .target(Target::AtLeast(0.8))
+            .note(format!("by wall clock {:.2}", compared.by_wall_clock())),
+            Row::new(NAME, "  its log", log_bytes_per_s / 1e6, "MB/s"),
+            Row::new(NAME, "  execution lag: median", median(&lags), "ms")
+                .target(Target::AtMost(30.0))
+                .note(format!("p99 {:.0} ms", quantile(&lags, 0.99))),
+            Row::new(NAME, "  SIGKILL to new output of another thread: median", median(&pauses), "ms")
+                .target(Target::AtMost(100.0))
+                .note(format!("longest of {}: {:.0} ms", pauses.len(), largest(&pauses))),
+        ]);
+    }
+    Ok(rows)
+}

@@ -1,0 +1,156 @@
+//! Checks that only look at the host.
+
+use std::fs::OpenOptions;
+use std::io::ErrorKind;
+
+use caps::{CapSet, Capability};
+use lockstep_abi::cpu::host;
+use lockstep_machine::machine::cpu::Level;
+use lockstep_machine::machine::vcpu::{self, KvmError, Vcpu};
+use lockstep_machine::machine::{cpuid, memory, processors};
+use lockstep_machine::os::priority::set_realtime_priority;
+use lockstep_transport::KeysError;
+use nix::libc;
+
+use super::Finding;
+
+/// Whether KVM makes a machine as lockstep needs it.
+pub(super) fn kvm() -> Finding {
+    let made = || -> anyhow::Result<Vcpu> {
+        Ok(Vcpu::new(memory::map(memory::MIN)?, None, &cpuid::template(&vcpu::host_cpuid()?), true)?)
+    };
+    let error = match made() {
+        Ok(_) if processors::host_kind() & host::SOFTWARE == 0 => return Finding::ok("kvm", "hardware virtualisation"),
+        Ok(_) => {
+            let detail = "no hardware virtualisation (PVM): a backup diverges if generated code executes `rdtsc`";
+            return Finding::warning(
+                "kvm",
+                detail,
+                "Most programs never do. For the others, use a host with VT-x or AMD-V.",
+            );
+        }
+        Err(error) => error,
+    };
+    let remedy = match error.downcast_ref() {
+        Some(KvmError::Open(cause)) if matches!(cause.errno(), libc::EACCES | libc::EPERM) => {
+            "Join the group of /dev/kvm (sudo usermod -aG kvm $USER) and log in again."
+        }
+        Some(KvmError::Open(_) | KvmError::NotKvm(_)) => {
+            "Turn on VT-x or AMD-V in the firmware, or nested virtualisation in a cloud, and load kvm_intel or kvm_amd. \
+             A container needs --device /dev/kvm."
+        }
+        Some(KvmError::Missing(_)) => "Use Linux 5.10 or later.",
+        _ => "Stop other hypervisors, such as VirtualBox, and look at `dmesg`.",
+    };
+    Finding::failed("kvm", format!("{error:#}"), remedy)
+}
+
+/// Whether the kernel is recent enough, and has no known fault.
+pub(super) fn kernel() -> Finding {
+    judge_kernel(std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim())
+}
+
+fn judge_kernel(release: &str) -> Finding {
+    let mut numbers = release.split(|letter: char| !letter.is_ascii_digit()).map(|number| number.parse().unwrap_or(0));
+    let version: [u32; 3] = std::array::from_fn(|_| numbers.next().unwrap_or(0));
+    let named = format!("Linux {release}");
+    if version == [0; 3] {
+        Finding::warning("kernel", "its version is unknown", "Mount /proc.")
+    } else if version < [5, 10, 0] {
+        Finding::failed("kernel", format!("{named} may lack KVM's filter of MSRs"), "Use Linux 5.10 or later.")
+    } else if ([5, 17, 0]..=[5, 19, 11]).contains(&version) {
+        let detail = format!("{named} loses registers when it moves a guest that an earlier lockstep has booted");
+        Finding::warning("kernel", detail, "Use Linux 5.19.12 or later, or boot such guests again.")
+    } else {
+        Finding::ok("kernel", named)
+    }
+}
+
+/// What guests get of the processor.
+pub(super) fn processor() -> Finding {
+    let Ok(offered) = vcpu::host_cpuid() else { return Finding::skipped("processor") };
+    let cpu = cpuid::offered(&offered);
+    let cores = match (processors::is_hybrid(), processors::host_kind() & host::EFFICIENCY_CORES != 0) {
+        (false, _) => "",
+        (true, false) => ", on the performance cores",
+        (true, true) => ", on the efficiency cores",
+    };
+    let detail = format!("{}; guests get {cpu}{cores}", cpuid::CpuKind::of(&cpuid::template(&offered)));
+    if cpu.level == Level::V1 {
+        let remedy = "Images of RHEL 9 and its relatives need x86-64-v2. In a VM, ask for the host's processor model.";
+        return Finding::warning("processor", detail, remedy);
+    }
+    Finding::ok("processor", detail)
+}
+
+/// Whether heartbeats can get real-time priority.
+pub(super) fn priority() -> Finding {
+    if std::thread::spawn(set_realtime_priority).join().unwrap_or(false) {
+        return Finding::ok("priority", "heartbeats run in real time");
+    }
+    let detail = "heartbeats have no real-time priority, so a busy host may be taken for dead";
+    Finding::warning("priority", detail, "Run it as root or with CAP_SYS_NICE, or raise --timeout.")
+}
+
+/// Whether guests can get a TAP device.
+pub(super) fn network() -> Finding {
+    if let Err(error) = OpenOptions::new().read(true).write(true).open("/dev/net/tun") {
+        let remedy = "Load the module `tun`; a container needs --device /dev/net/tun. Or use --net socket=PATH.";
+        return Finding::warning("network", format!("cannot open /dev/net/tun: {error}"), remedy);
+    }
+    if caps::has_cap(None, CapSet::Effective, Capability::CAP_NET_ADMIN).unwrap_or(false) {
+        return Finding::ok("network", "TAP devices can be made");
+    }
+    let remedy = "Make one as root: ip tuntap add tap0 mode tap user $USER. Agents run as root.";
+    Finding::warning("network", "this user cannot make TAP devices", remedy)
+}
+
+/// Whether this host can prove to others who it is.
+pub(super) fn keys() -> Finding {
+    const ISSUE: &str =
+        "Make keys with `lockstep keys init` and `lockstep keys issue`, and copy this host's file there.";
+    let settings = lockstep_transport::settings();
+    if settings.insecure_plaintext {
+        let detail = "whoever reaches the network can read and change VMs (--insecure-plaintext)";
+        return Finding::warning("keys", detail, "Use keys: see `lockstep help keys`.");
+    }
+    match lockstep_transport::check_keys() {
+        Ok(path) => Finding::ok("keys", path.display().to_string()),
+        Err(KeysError::Read { path, source }) if source.kind() == ErrorKind::NotFound && settings.keys.is_none() => {
+            Finding::warning("keys", format!("there is no {}, so other hosts cannot be reached", path.display()), ISSUE)
+        }
+        Err(KeysError::Read { path, source }) => {
+            let remedy = "Name this host's file with --keys, and let this user read it.";
+            Finding::failed("keys", format!("cannot read {}: {source}", path.display()), remedy)
+        }
+        Err(KeysError::Exposed(path)) => {
+            Finding::failed("keys", format!("every user can read {path}"), &format!("chmod 600 {path}"))
+        }
+        Err(error @ KeysError::Invalid { .. }) => Finding::failed("keys", error.to_string(), ISSUE),
+        Err(KeysError::NotBuilt) => Finding::warning(
+            "keys",
+            "this program has no TLS, so other hosts cannot be reached",
+            "Build it with its default features.",
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Verdict;
+    use super::*;
+
+    #[test]
+    fn kernels_are_judged_by_their_numbers() {
+        for (release, verdict) in [
+            ("5.4.0-150-generic", Verdict::Failed),
+            ("5.10.0-28-amd64", Verdict::Ok),
+            ("5.19.0-50-generic", Verdict::Warning),
+            ("5.19.12", Verdict::Ok),
+            ("6.1-rc1", Verdict::Ok),
+            ("", Verdict::Warning),
+        ] {
+            assert_eq!(judge_kernel(release).verdict, verdict, "{release}");
+        }
+    }
+}
