@@ -278,14 +278,23 @@ impl Host<'_> {
         Ok(())
     }
 
-    /// Adds the names of Debian alternatives, for example `awk`, if the program that they link to was added.
+    /// Adds the names of Debian alternatives, for example `awk` or `libblas.so.3`, if the file that they link to was
+    /// added.
     fn add_alternatives(&mut self) {
         let Ok(alternatives) = fs::read_dir("/etc/alternatives") else { return };
         for alternative in alternatives.flatten() {
             let target = fs::canonicalize(alternative.path());
-            let name = Path::new("/usr/bin").join(alternative.file_name());
-            if target.is_ok_and(|target| self.tree.find(&target).is_some()) && name.exists() {
-                let _ = self.add(&name);
+            if !target.is_ok_and(|target| self.tree.find(&target).is_some()) {
+                continue;
+            }
+            // The alternative for a library ends with the name of its directory: `libblas.so.3-x86_64-linux-gnu`.
+            let name = alternative.file_name().to_string_lossy().into_owned();
+            let library =
+                |place: &PathBuf| Some(place.join(name.strip_suffix(place.file_name()?.to_str()?)?.strip_suffix('-')?));
+            let links: Vec<PathBuf> =
+                self.search.iter().filter_map(library).chain([Path::new("/usr/bin").join(&name)]).collect();
+            for link in links.iter().filter(|link| link.exists()) {
+                let _ = self.add(link);
             }
         }
     }

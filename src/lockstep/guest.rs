@@ -17,7 +17,7 @@ pub const LINUX: &[u8] = include_bytes!(env!("LOCKSTEP_LINUX_ELF"));
 pub fn write_stress_image(path: &Path) -> anyhow::Result<()> {
     let mut tree = Tree::default();
     let program = Node::file(include_bytes!(env!("LOCKSTEP_STRESS_ELF")).to_vec());
-    tree.insert(Path::new("stress"), Node { mode: 0o755, ..program });
+    tree.insert(Path::new("stress"), Node { permissions: 0o755, ..program });
     cache::write(&tree, path)
 }
 

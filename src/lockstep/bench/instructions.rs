@@ -19,6 +19,8 @@ pub const NAME: &str = "instructions";
 struct Load {
     what: &'static str,
     command: &'static [&'static str],
+    /// Options of `lockstep run` for it.
+    options: &'static [&'static str],
     package: &'static str,
     /// Finds the speed in its output.
     speed: fn(&str) -> Option<f64>,
@@ -36,6 +38,7 @@ const LOADS: [Load; 4] = [
     Load {
         what: "openssl speed, AES-128-GCM",
         command: &["openssl", "speed", "-mr", "-elapsed", "-seconds", "2", "-bytes", "16384", "-evp", "aes-128-gcm"],
+        options: &[],
         package: "openssl",
         speed: openssl_speed,
         unit: "MB/s",
@@ -43,6 +46,7 @@ const LOADS: [Load; 4] = [
     Load {
         what: "openssl speed, SHA-256",
         command: &["openssl", "speed", "-mr", "-elapsed", "-seconds", "2", "-bytes", "16384", "-evp", "sha256"],
+        options: &[],
         package: "openssl",
         speed: openssl_speed,
         unit: "MB/s",
@@ -50,6 +54,7 @@ const LOADS: [Load; 4] = [
     Load {
         what: "zstd, compression at level 3",
         command: &["zstd", "-q", "-b3", "-i2"],
+        options: &[],
         package: "zstd",
         speed: |said| said.split(" MB/s").next()?.split_whitespace().last()?.parse().ok(),
         unit: "MB/s",
@@ -57,6 +62,8 @@ const LOADS: [Load; 4] = [
     Load {
         what: "matrix product in numpy",
         command: &["/usr/bin/python3", "-c", PRODUCT],
+        // This program brings its package along.
+        options: &["--add", "/usr/bin/f2py3"],
         package: "python3-numpy",
         speed: |said| said.trim().parse().ok(),
         unit: "GFLOP/s",
@@ -84,7 +91,7 @@ fn ratio(what: &str, unit: &str, (guest, native): (Vec<f64>, Vec<f64>)) -> Row {
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let (samples, mut rows) = (bench.size(1, 3), Vec::new());
-    for Load { what, command, package, speed, unit } in LOADS {
+    for Load { what, command, options, package, speed, unit } in LOADS {
         bench.say(format!("{NAME}: {what}"));
         let measure = |command| {
             let said = Process::start(what, command, None)?.succeeds()?;
@@ -92,7 +99,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         };
         let sample = |_| {
             let native = measure(on_one_core(command)).with_context(|| format!("it needs the package {package}"))?;
-            Ok((measure(lockstep([&["run", "--"], command].concat()))?, native))
+            Ok((measure(lockstep([&["run"], options, &["--"], command].concat()))?, native))
         };
         rows.push(
             ratio(what, unit, (0..samples).map(sample).collect::<anyhow::Result<_>>()?).target(Target::AtLeast(0.8)),

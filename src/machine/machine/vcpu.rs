@@ -4,6 +4,7 @@ use kvm_bindings::{
     KVM_CAP_X86_MSR_FILTER, KVM_EXIT_FAIL_ENTRY, KVM_EXIT_INTERNAL_ERROR, KVM_EXIT_IO, KVM_EXIT_IO_IN, KVM_EXIT_MMIO,
     KVM_INTERNAL_ERROR_EMULATION, KVM_MAX_CPUID_ENTRIES, KVM_MEM_LOG_DIRTY_PAGES, KVM_MEM_READONLY, Msrs,
     kvm_interrupt, kvm_msr_entry, kvm_run, kvm_sregs, kvm_userspace_memory_region, kvm_vcpu_events, kvm_xcrs,
+    kvm_xsave,
 };
 use kvm_ioctls::{Cap, Kvm, MsrFilterDefaultAction, MsrFilterRange, MsrFilterRangeFlags, VcpuExit, VcpuFd, VmFd};
 use lockstep_abi::{pv, root_image};
@@ -39,9 +40,8 @@ const GUEST_MSRS: [(u32, u32); 4] = [
     (0xc000_0100, 3), // FS, GS and kernel GS base
 ];
 
-/// The index under which a state has XCR0, after the model-specific registers, if the guest has XSAVE. Processors leave
-/// this range to hypervisors.
-const XCR0: u32 = 0x4000_00ff;
+/// Where a state has XCR0, if the guest has XSAVE: in bytes of the XSAVE area that processors and KVM leave alone.
+const XCR0: std::ops::Range<usize> = 504..512;
 
 /// What can go wrong with KVM.
 #[derive(Debug, thiserror::Error)]
@@ -510,11 +510,7 @@ impl Vcpu {
         if read != entries.len() {
             return Err(KvmError::Missing("an MSR of the x86-64 architecture"));
         }
-        let mut all: Vec<(u32, u64)> = msrs.as_slice().iter().map(|m| (m.index, m.data)).collect();
-        if self.description.has_xsave() {
-            all.push((XCR0, self.fd.get_xcrs().map_err(failed("KVM_GET_XCRS"))?.xcrs[0].value));
-        }
-        Ok(all)
+        Ok(msrs.as_slice().iter().map(|m| (m.index, m.data)).collect())
     }
 
     /// Hash of the x87, SSE and AVX registers.
@@ -523,7 +519,7 @@ impl Vcpu {
     /// tracked. The hash leaves out the last x87 instruction and operand pointers, which not all processors preserve,
     /// and the header, which says what was tracked.
     pub fn fpu_hash(&self) -> Result<u64, KvmError> {
-        let xsave = self.fd.get_xsave().map_err(failed("KVM_GET_XSAVE"))?;
+        let xsave = self.xsave()?;
         let bytes: Vec<u8> = xsave.region.iter().flat_map(|word| word.to_le_bytes()).collect();
         let mut hash = Xxh3Default::new();
         hash.update(&bytes[0..5]); // control, status and tag words
@@ -531,7 +527,20 @@ impl Vcpu {
         hash.update(&bytes[32..416]); // x87/MMX and XMM registers
         // The upper halves of the YMM registers, and the registers of AVX-512 if the guest can reach them.
         hash.update(&bytes[576..(self.description.state_bytes as usize).max(832)]);
+        if self.description.has_xsave() {
+            hash.update(&bytes[XCR0]);
+        }
         Ok(hash.digest())
+    }
+
+    /// The XSAVE area, with [`XCR0`].
+    fn xsave(&self) -> Result<kvm_xsave, KvmError> {
+        let mut xsave = self.fd.get_xsave().map_err(failed("KVM_GET_XSAVE"))?;
+        if self.description.has_xsave() {
+            let value = self.fd.get_xcrs().map_err(failed("KVM_GET_XCRS"))?.xcrs[0].value;
+            xsave.region[XCR0.start / 4..XCR0.end / 4].copy_from_slice(&[value as u32, (value >> 32) as u32]);
+        }
+        Ok(xsave)
     }
 
     /// The whole state. Complete the last access first.
@@ -542,7 +551,7 @@ impl Vcpu {
             &self.sregs()?,
             &self.fd.get_debug_regs().map_err(failed("KVM_GET_DEBUGREGS"))?,
             &events,
-            &self.fd.get_xsave().map_err(failed("KVM_GET_XSAVE"))?,
+            &self.xsave()?,
             self.msrs()?,
         ))
     }
@@ -551,12 +560,11 @@ impl Vcpu {
     pub fn set_state(&mut self, state: &VcpuState) -> Result<(), KvmError> {
         let xsave = state.kvm_xsave().ok_or(KvmError::State("the FPU's state has another size"))?;
         let known = GUEST_MSRS.iter().flat_map(|&(base, count)| base..base + count);
-        if !known.chain(self.description.has_xsave().then_some(XCR0)).eq(state.msrs.iter().map(|(index, _)| *index)) {
+        if !known.eq(state.msrs.iter().map(|(index, _)| *index)) {
             return Err(KvmError::State("it has other model-specific registers than guests have"));
         }
-        let (xcr0, msrs): (Vec<_>, Vec<_>) = state.msrs.iter().copied().partition(|(index, _)| *index == XCR0);
         let entries: Vec<kvm_msr_entry> =
-            msrs.iter().map(|&(index, data)| kvm_msr_entry { index, data, ..Default::default() }).collect();
+            state.msrs.iter().map(|&(index, data)| kvm_msr_entry { index, data, ..Default::default() }).collect();
         let msrs = Msrs::from_entries(&entries).map_err(|_| KvmError::Missing("room for the guest's MSRs"))?;
         // Otherwise the next run would complete the last access, in the new state.
         while !self.complete_access()? {
@@ -564,7 +572,9 @@ impl Vcpu {
         }
         self.fd.set_sregs(&state.sregs()).map_err(failed("KVM_SET_SREGS"))?;
         self.fd.set_regs(&state.regs()).map_err(failed("KVM_SET_REGS"))?;
-        xcr0.iter().try_for_each(|(_, value)| self.set_xcr0(*value))?;
+        if self.description.has_xsave() {
+            self.set_xcr0(u64::from_le_bytes(state.xsave[XCR0].try_into().expect("eight bytes")))?;
+        }
         // SAFETY: KVM_SET_XSAVE reads as many bytes as KVM_CHECK_EXTENSION(KVM_CAP_XSAVE2) reports. That is more than
         // this structure has only if the process has requested additional features (`arch_prctl`), which this one does
         // not.

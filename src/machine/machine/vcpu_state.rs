@@ -28,9 +28,9 @@ pub struct VcpuState {
     pub debug: [u64; 6],
     /// Exceptions and interrupts that are pending or being delivered.
     pub events: Events,
-    /// The model-specific registers that guests may use, by their index; then XCR0, if the guest has XSAVE.
+    /// The model-specific registers that guests may use, by their index.
     pub msrs: Vec<(u32, u64)>,
-    /// x87, SSE and AVX registers in the layout of XSAVE, [`XSAVE_BYTES`] long.
+    /// x87, SSE and AVX registers in the layout of XSAVE, [`XSAVE_BYTES`] long. Bytes 504 to 511 have XCR0.
     pub xsave: Vec<u8>,
 }
 

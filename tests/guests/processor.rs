@@ -1,0 +1,128 @@
+//! Tests the processor that Linux programs get, and that a guest takes its ticks wherever it is.
+
+use std::path::Path;
+use std::process::Command;
+
+use lockstep::guest::write_stress_image;
+use lockstep::log::entry::Body;
+use lockstep::machine::cpu::Cpu;
+use lockstep::machine::{cpuid, vcpu};
+use support::recording::machine::{read_log, write_log};
+use support::recording::process::{lockstep, path, start, text};
+
+fn offered() -> Cpu {
+    cpuid::offered(&vcpu::host_cpuid().unwrap())
+}
+
+/// Records with these arguments and replays. Returns the program's output.
+#[track_caller]
+fn recorded_and_replayed(log: &Path, arguments: &[&str]) -> String {
+    let record = ["record", "--force", "--memory", "272", "--digest-interval", "20", "--log", path(log)];
+    let (recorded, replayed) = (lockstep(&[&record, arguments].concat()), lockstep(&["replay", path(log)]));
+    assert!(recorded.status.success(), "{arguments:?}: {}", text(&recorded));
+    assert!(replayed.status.success() && text(&replayed).starts_with("equivalent"), "{arguments:?}: {}", text(&replayed));
+    String::from_utf8(recorded.stdout).unwrap()
+}
+
+/// Compiles a static C program, and returns the options that run it.
+fn compiled(directory: &Path, code: &str) -> [String; 4] {
+    let [root, source, image] = ["root", "program.c", "image"].map(|name| directory.join(name));
+    std::fs::create_dir(&root).unwrap();
+    std::fs::write(&source, code).unwrap();
+    assert!(Command::new("gcc").args(["-O", "-static", "-o"]).args([&root.join("program"), &source]).status().unwrap().success());
+    assert!(lockstep(&["image", "make", path(&image), path(&root)]).status.success());
+    ["--root", path(&image), "--", "/program"].map(str::to_owned)
+}
+
+/// Without hardware virtualisation, its generated code uses AVX at every level.
+#[test]
+fn registers_survive_preemptions_and_signals_at_every_level() {
+    let directory = tempfile::tempdir().unwrap();
+    let (image, log) = (directory.path().join("image"), directory.path().join("log"));
+    write_stress_image(&image).unwrap();
+    for cpu in [Cpu::BASELINE, offered()].map(|cpu| cpu.to_string()) {
+        let said = recorded_and_replayed(&log, &["--cpu", &cpu, "--root", path(&image), "--", "/stress", "2"]);
+        assert_eq!(said, "round 1.\nround 2.\n");
+        assert!(text(&lockstep(&["log", "--summary", path(&log)])).contains("\npreempt "));
+    }
+}
+
+const FEATURES: &str = r#"
+#include <stdio.h>
+int main(void) {
+    const char *level = __builtin_cpu_supports("x86-64-v3") ? "-v3" : __builtin_cpu_supports("x86-64-v2") ? "-v2" : "";
+    printf("x86-64%s%s", level, __builtin_cpu_supports("aes") ? "+aes" : "");
+    printf("%s%s", __builtin_cpu_supports("pclmul") ? "+pclmul" : "", __builtin_cpu_supports("sha") ? "+sha" : "");
+}"#;
+
+#[test]
+fn programs_see_the_processor_that_was_asked_for() {
+    let directory = tempfile::tempdir().unwrap();
+    let (program, log) = (compiled(directory.path(), FEATURES), directory.path().join("log"));
+    let program = program.each_ref().map(String::as_str);
+    assert_eq!(recorded_and_replayed(&log, &program), offered().to_string());
+    assert_eq!(recorded_and_replayed(&log, &[&["--previous-machine"][..], &program].concat()), "x86-64");
+    for cpu in ["x86-64", "x86-64-v2", "x86-64-v2+aes", "x86-64-v3+pclmul+sha"] {
+        let arguments = [&["--cpu", cpu][..], &program].concat();
+        if offered().covers(cpu.parse().unwrap()) {
+            assert_eq!(recorded_and_replayed(&log, &arguments), cpu);
+        } else {
+            assert!(text(&lockstep(&[&["run"][..], &arguments].concat())).contains("this host has only"));
+        }
+    }
+}
+
+const SPINS: &str = r#"
+#include <signal.h>
+#include <unistd.h>
+static void ends(int signal) { _exit(7); }
+int main(void) { signal(SIGTERM, ends); write(1, "spinning\n", 9); for (;;); }"#;
+
+#[test]
+fn a_program_in_an_empty_loop_gets_sigterm() {
+    let directory = tempfile::tempdir().unwrap();
+    let program = compiled(directory.path(), SPINS);
+    let guest = start(&[&["run", "--detached"][..], &program.each_ref().map(String::as_str)].concat());
+    support::console::Console::attach(&[guest.control().unwrap()], None).shows("spinning");
+    guest.signal(nix::sys::signal::Signal::SIGTERM);
+    let output = guest.output().unwrap();
+    assert_eq!(output.status.code(), Some(7), "{}", text(&output));
+}
+
+/// A primary may die between two parts of a state. Its backup goes on from the point before them, and is preempted anew.
+#[test]
+fn a_state_without_its_last_part_is_dropped() {
+    let directory = tempfile::tempdir().unwrap();
+    let (image, log) = (directory.path().join("image"), directory.path().join("log"));
+    write_stress_image(&image).unwrap();
+    recorded_and_replayed(&log, &["--root", path(&image), "--", "/stress", "1"]);
+    let (boot, entries) = read_log(&log);
+    let mut with_abandoned = Vec::new();
+    for entry in entries {
+        if let Body::Preemption(part) = &entry.body
+            && part.index == 0
+        {
+            let mut abandoned = (entry.clone(), part.clone());
+            (abandoned.1.is_last, abandoned.1.bytes) = (false, b"never unpacked".into());
+            abandoned.0.body = Body::Preemption(abandoned.1);
+            with_abandoned.push(abandoned.0);
+        }
+        with_abandoned.push(entry);
+    }
+    write_log(&log, &boot, &with_abandoned);
+    assert!(text(&lockstep(&["replay", path(&log)])).starts_with("equivalent"));
+}
+
+#[test]
+fn a_recording_replays_on_another_model_which_a_divergence_names() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = directory.path().join("log");
+    assert!(lockstep(&["record", "--log", path(&log), "--guest", "compute", "--", "1"]).status.success());
+    let (mut boot, entries) = read_log(&log);
+    boot.cpuid.iter_mut().find(|leaf| leaf.leaf == 1).unwrap().registers[0] ^= 0x10;
+    write_log(&log, &boot, &entries);
+    assert!(text(&lockstep(&["replay", path(&log)])).starts_with("equivalent"));
+    let output = entries.iter().position(|entry| matches!(entry.body, Body::Output { .. })).unwrap().to_string();
+    let said = text(&lockstep(&["replay", "--tamper", &output, path(&log)]));
+    assert!(said.contains("a possible cause: the guest booted on ") && said.contains(" model "), "{said}");
+}
