@@ -8,6 +8,7 @@ mod arbiter_quorum;
 mod arbiter_register;
 mod etcd_keys;
 mod kinds;
+mod lost_answers;
 mod server_limits;
 mod zookeeper;
 mod zookeeper_differential;

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::ensure;
+use lockstep_cluster::view::Vm;
 
 use super::shared::cluster::ClusterArgs;
 use super::shared::managed::Managed;
@@ -26,8 +27,9 @@ pub fn run(args: ForgetArgs) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(async {
         let managed = Managed::open(&args.cluster).await?;
         let mut runs = false;
+        let remains = |vm: &Vm| vm.spec.is_some() || vm.sides.is_empty();
         managed
-            .write(async |managed| {
+            .remove(&args.vm, remains, async |managed| {
                 let view = managed.view()?;
                 let vm = managed.vm(&view, &args.vm)?;
                 runs = !vm.sides.is_empty();

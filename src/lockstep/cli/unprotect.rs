@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use lockstep_cluster::spec::Spec;
 
 use super::shared::cluster::ClusterArgs;
-use super::shared::managed::{Until, order};
+use super::shared::managed::{Managed, Until, order};
+use crate::process::runtime;
 
 /// Remove the backup of a VM. The VM continues to run without protection.
 ///
@@ -30,9 +31,12 @@ pub struct UnprotectArgs {
 /// Runs `lockstep unprotect`.
 pub fn run(args: UnprotectArgs) -> anyhow::Result<ExitCode> {
     if args.forget {
-        order(&args.cluster, &args.vm, None, async |managed| {
+        let unspecify = async |managed: &Managed| {
             let (spec, placement) = managed.specified(&args.vm)?;
             Ok(managed.writer.unspecify(&args.vm, spec.version, placement.map(|placement| placement.version)).await?)
+        };
+        runtime()?.block_on(async {
+            Managed::open(&args.cluster).await?.remove(&args.vm, |vm| vm.spec.is_some(), unspecify).await
         })?;
         super::print(&format!("{}: forgotten; its processes keep running, without management\n", args.vm))?;
         return Ok(ExitCode::SUCCESS);

@@ -108,6 +108,23 @@ impl Managed {
         Ok(())
     }
 
+    /// The same for an order that removes a VM's records. If the answer to it is lost, the next attempt finds nothing to
+    /// remove: `remains` says whether there is anything left.
+    pub async fn remove(
+        &self,
+        name: &str,
+        remains: impl Fn(&Vm) -> bool,
+        mut attempt: impl AsyncFnMut(&Self) -> anyhow::Result<Written>,
+    ) -> anyhow::Result<()> {
+        while attempt(self).await? == Written::Overtaken {
+            self.renewed().await?;
+            if !self.view()?.vms.get(name).is_some_and(&remains) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// The state of a VM.
     pub fn vm<'a>(&self, view: &'a View, name: &str) -> anyhow::Result<&'a Vm> {
         view.vms.get(name).with_context(|| format!("there is no VM `{name}` in {} (lockstep vms)", self.location))

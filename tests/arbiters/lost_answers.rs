@@ -1,0 +1,52 @@
+//! Tests commands whose order takes effect while the arbiter's answer to it is lost.
+
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, Shutdown, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use lockstep::testbed::ensemble::{Arbiters, Kind};
+use lockstep::testbed::proxy::{Link, Proxy};
+use support::recording::process::{lockstep, text};
+
+/// The operation code of a transaction, which follows a request's number.
+const MULTI: [u8; 4] = 14u32.to_be_bytes();
+
+/// Disconnects the first client that sends a transaction, and passes the transaction on.
+#[derive(Default)]
+struct LosesAnAnswer(AtomicBool);
+
+impl Link for LosesAnAnswer {
+    fn carry(self: Arc<Self>, mut client: TcpStream, mut server: TcpStream) -> std::io::Result<()> {
+        let (mut from, mut to) = (server.try_clone()?, client.try_clone()?);
+        std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+        std::thread::spawn(move || -> std::io::Result<()> {
+            loop {
+                let mut length = [0; 4];
+                client.read_exact(&mut length)?;
+                let mut request = vec![0; u32::from_be_bytes(length) as usize];
+                client.read_exact(&mut request)?;
+                if request.get(4..8) == Some(&MULTI) && !self.0.swap(true, Ordering::Relaxed) {
+                    client.shutdown(Shutdown::Both)?;
+                }
+                server.write_all(&[&length[..], &request].concat())?;
+            }
+        });
+        Ok(())
+    }
+}
+
+#[test]
+fn a_vm_that_was_forgotten_without_an_answer_is_no_error() {
+    let arbiters = Arbiters::start(Kind::Lockstep, 1).unwrap();
+    let (server, uri) = (arbiters.address(0), arbiters.uri("/cluster"));
+    for command in [&["forget"][..], &["unprotect", "--forget"]] {
+        let output = lockstep(&["protect", "vm", "--arbiter", &uri, "--no-wait", "--guest", "counter"]);
+        assert!(output.status.success(), "{}", text(&output));
+        let proxy = Proxy::with(Ipv4Addr::LOCALHOST.into(), server.parse().unwrap(), LosesAnAnswer::default()).unwrap();
+        let proxied = uri.replace(&server, &proxy.address().to_string());
+        let output = lockstep(&[command, &["vm", "--arbiter", &proxied]].concat());
+        assert!(output.status.success() && text(&output).contains("vm: forgotten"), "{}", text(&output));
+        assert!(proxy.link().0.load(Ordering::Relaxed), "no answer was lost");
+    }
+}
