@@ -9,7 +9,6 @@ fn finding<'a>(report: &'a Value, check: &str) -> &'a Value {
     report["findings"].as_array().unwrap().iter().find(|finding| finding["check"] == check).unwrap()
 }
 
-/// This also runs on the emulated hosts. There the program's generated code executes `rdtsc`.
 #[test]
 fn a_good_host_replays_and_a_fault_comes_with_its_remedy() {
     let keys = tempfile::NamedTempFile::new().unwrap();

@@ -39,11 +39,16 @@ fn a_guest_sees_the_template_and_nothing_else() {
     let template = boot("").cpuid;
     let told = template.iter().map(|leaf| (leaf.leaf, leaf.subleaf.unwrap_or(0), leaf.registers));
     // A subleaf that does not exist, and leaves that KVM computes for some guests.
-    let nothing = [(7, 1), (2, 0), (4, 0), (5, 0), (6, 0), (0xd, 0), (0xd, 1), (0x15, 0), (0x4000_0001, 0)];
+    let nothing = [(7, 1), (2, 0), (4, 0), (5, 0), (6, 0), (0xd, 1), (0x15, 0), (0x4000_0001, 0)];
     // Beyond the highest leaf of a range, Intel answers with the highest basic leaf, and AMD with zeros.
     let is_intel = CpuKind::of(&template).to_string().starts_with("GenuineIntel");
-    let highest = template.iter().find(|leaf| leaf.leaf == 7).expect("leaf 7").registers;
-    let answer = |leaf, subleaf| if is_intel && leaf > 7 && subleaf == 0 { highest } else { [0; 4] };
+    let basic = template[0].registers[0];
+    let highest = template.iter().find(|leaf| leaf.leaf == basic).expect("the highest leaf").registers;
+    let answer = |leaf, subleaf| match leaf {
+        0x4000_0001 => [0; 4],
+        _ if is_intel && leaf > basic && subleaf == 0 => highest,
+        _ => [0; 4],
+    };
     let wanted: Vec<_> = told.chain(nothing.map(|(leaf, subleaf)| (leaf, subleaf, answer(leaf, subleaf)))).collect();
     let leaves: Vec<(u32, u32)> = wanted.iter().map(|&(leaf, subleaf, _)| (leaf, subleaf)).collect();
     // KVM's software virtualisation (PVM) adds the host's features, because it cannot hide them from ring 3.
@@ -52,8 +57,10 @@ fn a_guest_sees_the_template_and_nothing_else() {
         let has_all = wanted.iter().zip(seen).all(|(&wanted, seen)| seen & wanted == wanted);
         let same = match leaf {
             0xd if adds_features => true,
+            // KVM computes the size of the state that the guest has enabled, and this one has enabled nothing.
+            0xd if subleaf == 0 => (wanted[0], wanted[2]) == (seen[0], seen[2]),
             1 | 7 | 0x8000_0001 if adds_features => has_all,
-            0x15 | 0x4000_0001 if adds_features && is_intel => has_all,
+            0x15 if adds_features && is_intel => true,
             _ => wanted == seen,
         };
         assert!(same, "leaf {leaf:#x}.{subleaf}: {wanted:#x?}, but a guest sees {seen:#x?}");

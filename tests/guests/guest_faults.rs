@@ -12,6 +12,7 @@ use lockstep::log::entry::Body;
 use lockstep::machine::interface::{EndReason, Halt};
 use lockstep::machine::snapshot::Boot;
 use lockstep::os::task::Runtime;
+use support::console::Console;
 use support::recording;
 use support::recording::image::image;
 use support::recording::machine::{Ran, Recording, boot, boot_image, read_log, record, replay};
@@ -46,13 +47,11 @@ enum Expected {
     EndsOrGivenUp,
     /// It runs until it is asked to stop, and stops at an execution point.
     Stops,
-    /// It reaches no more execution points and is given up.
-    GivenUp,
 }
 
 #[test]
 fn foreign_images_that_misbehave() {
-    use Expected::{Ends, EndsOrGivenUp, EndsSomehow, GivenUp, Stops};
+    use Expected::{Ends, EndsOrGivenUp, EndsSomehow, Stops};
     let exit = |code| Ends(EndReason::Exit(code));
     let images: [(&str, &[u8], Expected); 19] = [
         ("cli; hlt", &[0xfa, 0xf4], Ends(EndReason::HaltedForever)),
@@ -98,8 +97,8 @@ fn foreign_images_that_misbehave() {
             &[0xb8, 0, 0, 0, 0xf0, 0x0f, 0x22, 0xd8, 0x0f, 0x20, 0xc0, 0x0d, 0, 0, 0, 0x80, 0x0f, 0x22, 0xc0],
             EndsOrGivenUp,
         ),
-        ("jmp $", &[0xeb, 0xfe], GivenUp),
-        ("sti; jmp $", &[0xfb, 0xeb, 0xfe], GivenUp),
+        ("jmp $", &[0xeb, 0xfe], Stops),
+        ("sti; jmp $", &[0xfb, 0xeb, 0xfe], Stops),
         ("sti; hlt without a timer", &[0xfb, 0xf4], Stops),
         ("doorbells for ever", &[0xc7, 5, 0, 0, 0, 0xd0, 1, 0, 0, 0, 0xeb, 0xf4], Stops),
     ];
@@ -107,7 +106,7 @@ fn foreign_images_that_misbehave() {
     for (what, code, expected) in images {
         let file = directory.path().join("image.log");
         let deadline = match expected {
-            Stops | GivenUp | EndsOrGivenUp => Duration::from_millis(300),
+            Stops | EndsOrGivenUp => Duration::from_millis(300),
             Ends(_) | EndsSomehow => recording::machine::DEADLINE,
         };
         let ran = record_and_replay(&boot_image(image(code), ""), &file, deadline);
@@ -115,7 +114,7 @@ fn foreign_images_that_misbehave() {
             (Ends(wanted), Ok(end)) => assert_eq!(wanted, end, "{what}"),
             (EndsSomehow | EndsOrGivenUp, Ok(EndReason::TripleFault | EndReason::CannotExecute(_))) => {}
             (Stops, Ok(EndReason::Stopped)) => {}
-            (GivenUp | EndsOrGivenUp, Err(Halt::Requested(_))) => {}
+            (EndsOrGivenUp, Ok(EndReason::Stopped) | Err(Halt::Requested(_))) => {}
             (_, end) => panic!("{what}: {end:?}"),
         }
         if what.starts_with("rep outsb") {
@@ -152,15 +151,32 @@ fn the_built_in_guest_in_trouble() {
     }
 }
 
-/// Runs the program with a guest that never exits to its host. Its status is still available, it can be stopped, and
-/// the log replays as far as it goes.
 #[test]
-fn a_guest_that_loops_for_ever_holds_up_nobody() {
+fn a_guest_that_loops_for_ever_is_preempted_and_stops() {
+    let directory = tempfile::tempdir().expect("a directory");
+    for guest in ["probe-spin", "probe-spin0"] {
+        let file = directory.path().join(format!("{guest}.log"));
+        let recorder = start(&["record", "--detached", "--log", path(&file), "--guest", guest, "--", "hz=1000"]);
+        let address = recorder.control().unwrap();
+        Console::attach(std::slice::from_ref(&address), None).shows("spinning at ring");
+        lockstep(&["stop", "--grace", "0", &address]);
+        recorder.output().unwrap();
+        let (_, entries) = read_log(&file);
+        assert!(matches!(entries.last().expect("entries").body, Body::End(EndReason::Stopped)), "{entries:?}");
+        assert!(text(&lockstep(&["replay", path(&file)])).starts_with("equivalent"));
+    }
+}
+
+/// The previous machine cannot preempt. The guest's status is still available, it can be given up, and the log replays
+/// as far as it goes.
+#[test]
+fn a_guest_that_loops_for_ever_on_the_previous_machine_holds_up_nobody() {
     let directory = tempfile::tempdir().expect("a directory");
     let runtime = Runtime::single_threaded().expect("a runtime");
     for guest in ["probe-spin", "probe-spin0"] {
         let file = directory.path().join(format!("{guest}.log"));
-        let recorder = start(&["record", "--detached", "--log", path(&file), "--guest", guest, "--", "hz=1000"]);
+        let record = ["record", "--previous-machine", "--detached", "--log", path(&file)];
+        let recorder = start(&[&record[..], &["--guest", guest, "--", "hz=1000"]].concat());
         let address = recorder.control().unwrap();
 
         // The guest is in its loop when its last output is there and its execution point no longer changes.

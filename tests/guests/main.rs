@@ -1,6 +1,7 @@
 //! Tests of guests: the built-in one, unmodified Linux programs, and the same images on other machines.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
+mod doctor;
 mod guest_cpuid;
 mod guest_faults;
 mod guest_runtime;
@@ -9,6 +10,7 @@ mod last_words;
 mod linux;
 mod linux_calls;
 mod linux_volume;
+mod processor;
 mod programs;
 mod qemu_boot;
 mod qemu_disk;

@@ -17,10 +17,14 @@ fn offered() -> Cpu {
 /// Records with these arguments and replays. Returns the program's output.
 #[track_caller]
 fn recorded_and_replayed(log: &Path, arguments: &[&str]) -> String {
-    let record = ["record", "--force", "--memory", "272", "--digest-interval", "20", "--log", path(log)];
+    let record = ["record", "--overwrite", "--memory", "272", "--digest-interval", "20", "--log", path(log)];
     let (recorded, replayed) = (lockstep(&[&record, arguments].concat()), lockstep(&["replay", path(log)]));
     assert!(recorded.status.success(), "{arguments:?}: {}", text(&recorded));
-    assert!(replayed.status.success() && text(&replayed).starts_with("equivalent"), "{arguments:?}: {}", text(&replayed));
+    assert!(
+        replayed.status.success() && text(&replayed).starts_with("equivalent"),
+        "{arguments:?}: {}",
+        text(&replayed)
+    );
     String::from_utf8(recorded.stdout).unwrap()
 }
 
@@ -29,7 +33,14 @@ fn compiled(directory: &Path, code: &str) -> [String; 4] {
     let [root, source, image] = ["root", "program.c", "image"].map(|name| directory.join(name));
     std::fs::create_dir(&root).unwrap();
     std::fs::write(&source, code).unwrap();
-    assert!(Command::new("gcc").args(["-O", "-static", "-o"]).args([&root.join("program"), &source]).status().unwrap().success());
+    assert!(
+        Command::new("gcc")
+            .args(["-O", "-static", "-o"])
+            .args([&root.join("program"), &source])
+            .status()
+            .unwrap()
+            .success()
+    );
     assert!(lockstep(&["image", "make", path(&image), path(&root)]).status.success());
     ["--root", path(&image), "--", "/program"].map(str::to_owned)
 }
@@ -40,8 +51,11 @@ fn registers_survive_preemptions_and_signals_at_every_level() {
     let directory = tempfile::tempdir().unwrap();
     let (image, log) = (directory.path().join("image"), directory.path().join("log"));
     write_stress_image(&image).unwrap();
+    // Only hardware virtualisation can trap `rdtsc` in generated code.
+    let clock = if Path::new("/sys/module/kvm_pvm").exists() { &[][..] } else { &["rdtsc"] };
     for cpu in [Cpu::BASELINE, offered()].map(|cpu| cpu.to_string()) {
-        let said = recorded_and_replayed(&log, &["--cpu", &cpu, "--root", path(&image), "--", "/stress", "2"]);
+        let arguments = ["--cpu", &cpu, "--root", path(&image), "--", "/stress", "2"];
+        let said = recorded_and_replayed(&log, &[&arguments, clock].concat());
         assert_eq!(said, "round 1.\nround 2.\n");
         assert!(text(&lockstep(&["log", "--summary", path(&log)])).contains("\npreempt "));
     }

@@ -45,6 +45,13 @@ fn python() {
     works(&[PYTHON, "python.py"], &[]);
 }
 
+/// Debian chooses its BLAS through a link in /etc/alternatives, which no package lists.
+#[test]
+fn numpy() {
+    let product = "import numpy; m = numpy.ones((64, 64)); assert (m @ m).sum() == 64 ** 3; print('done')";
+    works(&[PYTHON, "-c", product], &["f2py3"]);
+}
+
 #[test]
 fn redis() {
     works(&["bash", "redis.sh"], &["redis-server", "redis-cli", "redis-benchmark"]);

@@ -113,3 +113,42 @@ $2 = 0
 No more reverse-execution history.";
     debug(CRASHES, "-static", 139, session);
 }
+
+const SPINS_IN_GENERATED_CODE: &str = r#"
+#include <signal.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <unistd.h>
+volatile int stop;
+void stops(int signal) { stop = 1; }
+void before(void) {}
+void after(void) {}
+int main(void) {
+    void (*spin)(volatile int *) = mmap(0, 4096, 7, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    memcpy(spin, "\x83\x3f\x00\x74\xfb\xc3", 6); /* again: cmp dword [rdi], 0; je again; ret */
+    signal(SIGALRM, stops);
+    before();
+    ualarm(200000, 0);
+    spin(&stop);
+    after();
+}"#;
+
+#[test]
+fn gdb_crosses_preemptions_in_both_directions() {
+    let session = "\
+(gdb) target remote :1234
+(gdb) break after
+(gdb) continue
+after ()
+(gdb) print stop
+$1 = 1
+(gdb) break before
+(gdb) reverse-continue
+before ()
+(gdb) print stop
+$2 = 0
+(gdb) continue
+after ()
+(gdb) delete";
+    debug(SPINS_IN_GENERATED_CODE, "-static", 0, session);
+}

@@ -122,6 +122,7 @@ fn try_round(directory: &Path, name: &str, round: &Round, totals: &Mutex<Totals>
             | Body::Disk(_)
             | Body::Control(_)
             | Body::WallClock(_)
+            | Body::Preemption(_)
             | Body::End(_) => {}
         }
     }

@@ -37,6 +37,7 @@ mod pair_diverges;
 mod planned_switch;
 mod postgres;
 mod power_failure;
+mod preemption;
 mod reprotection;
 mod top;
 mod two_hosts;

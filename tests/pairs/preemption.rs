@@ -31,7 +31,7 @@ fn backups_join_a_guest_that_forks_and_spins_while_snapshots_are_taken() {
         pair.waits_for(primary, "unprotected");
         pair.joins(1 - primary);
         pair.protected(primary);
-        let output = lockstep(&["snapshot", "--force", &pair.consoles[primary], path(&snapshot)]);
+        let output = lockstep(&["snapshot", "--overwrite", &pair.consoles[primary], path(&snapshot)]);
         assert!(output.status.success(), "{}", text(&output));
         pair.agrees(primary);
         let status = pair.status(primary).unwrap().to_string();

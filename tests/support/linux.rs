@@ -9,11 +9,12 @@ use lockstep::testbed::process;
 
 /// Makes the root image of a program, and registers it in this process. Other test programs that run at the same time
 /// use the same cache, so nothing in it may be removed.
-fn image_of(maker: &Path, name: &str, program: &str) -> String {
+fn image_of(maker: &Path, name: &str, program: &str, files: &[&str]) -> String {
     let cache = crate::scratch().join(name);
     fs::create_dir_all(&cache).expect("a directory");
     // The first run of a program makes its image, and each run marks it as used.
-    let mut lockstep = process::lockstep_at(maker, ["run", "--", program, "--version"]);
+    let mut lockstep = process::lockstep_at(maker, ["run"]);
+    lockstep.args(files.iter().flat_map(|file| ["--add", file])).args(["--", program, "--version"]);
     lockstep.env("XDG_CACHE_HOME", &cache).current_dir(&cache);
     process::Process::start("guest", lockstep, None).and_then(process::Process::succeeds).unwrap();
     let images = cache.join("lockstep/images").read_dir().expect("a directory of images").flatten();
@@ -42,21 +43,26 @@ pub fn image_with_volume(directory: &Path, volume: &str) -> String {
     image.display().to_string()
 }
 
+/// The root image of an interpreter, with a source file at its path on this host.
+pub fn image_with(interpreter: &str, source: &str) -> String {
+    image_of(&process::program(), interpreter, interpreter, &[source])
+}
+
 /// The root image of Debian's redis-server.
 pub fn redis_image() -> String {
     static IMAGE: OnceLock<String> = OnceLock::new();
-    IMAGE.get_or_init(|| image_of(&process::program(), "redis", "redis-server")).clone()
+    IMAGE.get_or_init(|| image_of(&process::program(), "redis", "redis-server", &[])).clone()
 }
 
 /// The root image of Debian's PostgreSQL.
 pub fn postgres_image() -> String {
     static IMAGE: OnceLock<String> = OnceLock::new();
-    IMAGE.get_or_init(|| image_of(&process::program(), "postgres", &postgres_program("postgres"))).clone()
+    IMAGE.get_or_init(|| image_of(&process::program(), "postgres", &postgres_program("postgres"), &[])).clone()
 }
 
 /// The same, made by another release of lockstep.
 pub fn postgres_image_by(release: &Path) -> String {
-    image_of(release, "postgres-released", &postgres_program("postgres"))
+    image_of(release, "postgres-released", &postgres_program("postgres"), &[])
 }
 
 /// The path of a PostgreSQL program. Debian does not put them into `PATH`.

@@ -6,6 +6,7 @@ use lockstep::machine::digest::{Digest, PageCheck};
 use lockstep::machine::execution_point::ExecutionPoint;
 use lockstep::machine::interface::{ConsoleInput, Control, EndReason};
 use lockstep::machine::packets::{HEADER, Packets};
+use lockstep::machine::preemption::Part;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -85,6 +86,8 @@ fn body() -> impl Strategy<Value = Body> {
         2 => completions().prop_map(Body::Disk),
         1 => prop_oneof![Just(Control::Pause), Just(Control::Resume), Just(Control::Reset), Just(Control::Switch)]
             .prop_map(Body::Control),
+        1 => (any::<u32>(), any::<bool>(), 1..=Part::MAX_PAGES as u8, vec(any::<u8>(), 1..40))
+            .prop_map(|(index, is_last, pages, bytes)| Body::Preemption(Part { index, is_last, pages, bytes })),
         1 => digest().prop_map(|digest| Body::Digest(Box::new(digest))),
     ]
 }
@@ -133,6 +136,7 @@ pub fn log() -> impl Strategy<Value = Vec<Entry>> {
                     | Body::Disk(_)
                     | Body::Control(_)
                     | Body::WallClock(_)
+                    | Body::Preemption(_)
                     | Body::Digest(_)
                     | Body::End(_) => {}
                 }
