@@ -87,7 +87,7 @@ fn body() -> impl Strategy<Value = Body> {
         1 => prop_oneof![Just(Control::Pause), Just(Control::Resume), Just(Control::Reset), Just(Control::Switch)]
             .prop_map(Body::Control),
         1 => (any::<u32>(), any::<bool>(), 1..=Part::MAX_PAGES as u8, vec(any::<u8>(), 1..40))
-            .prop_map(|(index, is_last, pages, bytes)| Body::Preemption(Part { index, is_last, pages, bytes })),
+            .prop_map(|(index, is_last, pages, bytes)| Body::Preemption(Box::new(Part { index, is_last, pages, bytes }))),
         1 => digest().prop_map(|digest| Body::Digest(Box::new(digest))),
     ]
 }
