@@ -153,7 +153,7 @@ impl Elf {
         let moved = match (self.relocatable, base) {
             (false, _) => 0,
             (true, Some(base)) => base.wrapping_sub(start),
-            (true, None) => memory.map(None, end - start, 0, whole)?.wrapping_sub(start),
+            (true, None) => memory.map(None, end - start, whole)?.wrapping_sub(start),
         };
         for s in self.loads() {
             let at = (s.address & !(PAGE - 1)).wrapping_add(moved);
@@ -168,11 +168,11 @@ impl Elf {
                     _ => &self.pages,
                 };
                 let backing = Backing::Pages(pages.clone(), s.offset / PAGE);
-                memory.map(Some((at, true)), file_end - at, 0, area(backing))?;
+                memory.map(Some((at, true)), file_end - at, area(backing))?;
             }
             let file_pages_end = if s.file_bytes > 0 { file_end.next_multiple_of(PAGE) } else { at };
             if memory_end > file_pages_end {
-                memory.map(Some((file_pages_end, true)), memory_end - file_pages_end, 0, area(Backing::Zero))?;
+                memory.map(Some((file_pages_end, true)), memory_end - file_pages_end, area(Backing::Zero))?;
             }
             if s.memory_bytes > s.file_bytes && s.file_bytes > 0 && protection.write {
                 // To the end of the page, because `ld.so` allocates its first memory there.
@@ -252,7 +252,7 @@ pub fn execute(
     }
     let clock = vdso::map(&mut memory)?;
     let stack = Area { name: Rc::from(*b"[stack]"), ..memory.anonymous(Protection::READ_WRITE) };
-    memory.map(Some((HIGHEST - STACK, false)), STACK, 0, stack)?;
+    memory.map(Some((HIGHEST - STACK, false)), STACK, stack)?;
 
     // From here on, the old program no longer exists.
     process.replace_memory(memory);

@@ -61,9 +61,17 @@ impl Text {
         (self.stubs_at + self.stubs_bytes).next_multiple_of(PAGE)
     }
 
-    /// Maps the stubs of an image that is loaded `moved` bytes above its segments' addresses. If `reserved`, the range
-    /// was reserved for the stubs. If not, and the range is in use, the stubs are already mapped. Maps all pages now,
-    /// or none: not every host takes the slow path of a safepoint, so it must never fault.
+    /// Whether the stubs are in their place or can be put there, if the image is loaded `moved` bytes above its
+    /// segments' addresses, and a part of it is about to be mapped up to `end`.
+    pub fn fits(&self, memory: &Memory, moved: u64, end: u64) -> bool {
+        let at = self.stubs_at.wrapping_add(moved);
+        let is_ours = |area: &Area| matches!(&area.backing, Backing::Pages(pages, 0) if Rc::ptr_eq(pages, &self.stubs));
+        let is_there = memory.area_at(at).is_some_and(|(start, area)| start == at && is_ours(area));
+        self.stubs_bytes == 0 || end <= at && (is_there || memory.is_free(at, self.stubs_bytes))
+    }
+
+    /// Maps the stubs of an image that [fits](Self::fits), or for whose stubs the range was `reserved`. Maps all pages
+    /// now, or none: not every host takes the slow path of a safepoint, so it must never fault.
     pub fn map_stubs(&self, memory: &mut Memory, moved: u64, reserved: bool) -> Answer<()> {
         let at = self.stubs_at.wrapping_add(moved);
         if self.stubs_bytes == 0 || !reserved && !memory.is_free(at, self.stubs_bytes) {
@@ -76,7 +84,7 @@ impl Text {
             name: Rc::from(*b"[safepoints]"),
             ..memory.anonymous(protection)
         };
-        memory.map(Some((at, reserved)), self.stubs_bytes, 0, area)?;
+        memory.map(Some((at, reserved)), self.stubs_bytes, area)?;
         let whole = memory.populate(at, self.stubs_bytes);
         if whole.is_err() {
             memory.unmap(at, self.stubs_bytes)?;

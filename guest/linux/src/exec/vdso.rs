@@ -58,5 +58,5 @@ pub fn map(memory: &mut Memory) -> Answer {
         name: Rc::from(*b"[vdso]"),
         ..memory.anonymous(protection)
     };
-    memory.map(None, PAGE, 0, area)
+    memory.map(None, PAGE, area)
 }

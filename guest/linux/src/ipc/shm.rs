@@ -163,7 +163,7 @@ pub fn attach(id: u32, address: u64, flags: u32) -> Answer {
         name: Rc::from(*b"/SYSV (shared memory)"),
         file: None,
     };
-    let at = memory::current().borrow_mut().map(place, bytes, 0, area).map_err(|error| match error {
+    let at = memory::current().borrow_mut().map(place, bytes, area).map_err(|error| match error {
         EEXIST => EINVAL,
         other => other,
     })?;

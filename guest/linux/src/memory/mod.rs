@@ -86,7 +86,8 @@ impl Memory {
         self.areas.iter().map(|(&start, area)| (start, area))
     }
 
-    fn area_at(&self, address: u64) -> Option<(u64, &Area)> {
+    /// The area that contains this address, and its start.
+    pub fn area_at(&self, address: u64) -> Option<(u64, &Area)> {
         let (&start, area) = self.areas.range(..=address).next_back()?;
         (address < area.end).then_some((start, area))
     }
@@ -206,8 +207,9 @@ impl Memory {
         }
     }
 
-    /// The highest free range of `bytes`.
-    fn find_room(&self, bytes: u64) -> Answer<u64> {
+    /// The highest free range of `bytes`, with `spare` more free bytes after it.
+    pub fn find_room(&self, bytes: u64, spare: u64) -> Answer<u64> {
+        let bytes = end_of(end_of(0, bytes)?, spare)?;
         let mut end = MAP_TOP;
         for (&start, area) in self.areas.range(MAP_BOTTOM..MAP_TOP).rev() {
             if end.saturating_sub(area.end) >= bytes {
@@ -219,14 +221,14 @@ impl Memory {
     }
 
     /// Maps an area and returns its address. `place`: the exact address, and whether existing areas there are replaced.
-    /// With `None`, takes free space, and leaves `spare` bytes after the area free.
-    pub fn map(&mut self, place: Option<(u64, bool)>, bytes: u64, spare: u64, area: Area) -> Answer {
+    /// With `None`, takes free space.
+    pub fn map(&mut self, place: Option<(u64, bool)>, bytes: u64, area: Area) -> Answer {
         if bytes == 0 {
             return Err(EINVAL);
         }
         let length = end_of(0, bytes)?;
         let start = match place {
-            None => self.find_room(end_of(length, spare)?)?,
+            None => self.find_room(length, 0)?,
             Some((start, replace)) => {
                 if !start.is_multiple_of(PAGE) {
                     return Err(EINVAL);
@@ -416,7 +418,7 @@ impl Memory {
                 }
                 _ => {
                     let heap = Area { name: Rc::from(*b"[heap]"), ..self.anonymous(Protection::READ_WRITE) };
-                    if self.map(Some((from, false)), bytes, 0, heap).is_err() {
+                    if self.map(Some((from, false)), bytes, heap).is_err() {
                         return old;
                     }
                 }
@@ -459,7 +461,7 @@ impl Memory {
         self.split(start);
         self.split(old_end);
         let area = self.areas.get(&start).ok_or(EFAULT)?.clone();
-        let new = self.map(to.map(|to| (to, true)), length, 0, area)?;
+        let new = self.map(to.map(|to| (to, true)), length, area)?;
         let mut moved = Vec::new();
         self.map.change(start, start + old_length.min(length), |at, old| {
             moved.push((at - start, old));

@@ -5,8 +5,10 @@ use alloc::vec::Vec;
 
 use linux_raw_sys::general::{
     MADV_DONTNEED, MADV_FREE, MAP_ANONYMOUS, MAP_FIXED, MAP_FIXED_NOREPLACE, MAP_HUGETLB, MAP_NORESERVE, MAP_SHARED,
-    MAP_SHARED_VALIDATE, MAP_TYPE, MREMAP_DONTUNMAP, MREMAP_FIXED, MREMAP_MAYMOVE, MS_ASYNC, MS_INVALIDATE, MS_SYNC,
+    MAP_SHARED_VALIDATE, MAP_STACK, MAP_TYPE, MREMAP_DONTUNMAP, MREMAP_FIXED, MREMAP_MAYMOVE, MS_ASYNC, MS_INVALIDATE,
+    MS_SYNC,
 };
+use lockstep_runtime::report;
 
 use crate::arch::entry::Registers;
 use crate::errno::{Answer, EACCES, EINVAL, ENODEV, ENOMEM, EOVERFLOW};
@@ -16,8 +18,11 @@ use crate::fs;
 use crate::ipc::shm;
 use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::{Pages, Source};
-use crate::memory::{self, Area, Backing, MappedFile, Protection};
+use crate::memory::{self, Area, Backing, MappedFile, Protection, user};
 use crate::process::descriptors::Files;
+
+/// More than the stubs of any library need.
+const MOST_STUBS: u64 = 64 << 20;
 
 pub fn mmap(r: &mut Registers) -> Answer {
     let [address, bytes, protection, flags, descriptor, offset] = r.arguments();
@@ -67,21 +72,30 @@ pub fn mmap(r: &mut Registers) -> Answer {
         return Err(ENOMEM);
     }
     let mut memory = memory.borrow_mut();
-    let spare = library.as_ref().map_or(0, |(elf, _)| elf.spare());
-    let code = library.as_ref().filter(|_| protection.execute).and_then(|(elf, offset)| elf.code_at(*offset));
+    let spare = match &library {
+        Some((elf, _)) => elf.spare(),
+        // For a library that is aligned to more than a page, `ld.so` first reserves a range without naming the file.
+        None if !protection.read && flags & (MAP_STACK | MAP_NORESERVE) == 0 => bytes.min(MOST_STUBS),
+        None => 0,
+    };
+    // Without MAP_FIXED, the address is only a hint.
+    let wish = address & !(PAGE - 1);
+    let (start, replace) = if flags & (MAP_FIXED | MAP_FIXED_NOREPLACE) != 0 {
+        (address, flags & MAP_FIXED_NOREPLACE == 0)
+    } else if wish != 0 && memory.is_free(wish, bytes.saturating_add(spare)) {
+        (wish, false)
+    } else {
+        (memory.find_room(bytes, spare)?, false)
+    };
+    let mut code = library.as_ref().filter(|_| protection.execute).and_then(|(elf, offset)| elf.code_at(*offset));
+    let end = start.saturating_add(bytes);
+    if code.take_if(|(text, belongs)| !text.fits(&memory, start.wrapping_sub(*belongs), end)).is_some() {
+        report!("linux: {} is not rewritten: the addresses after it are in use", user::text(&area.name));
+    }
     if let Some((text, _)) = code {
         area.backing = Backing::Pages(text.pages.clone(), offset / PAGE);
     }
-    if flags & (MAP_FIXED | MAP_FIXED_NOREPLACE) != 0 {
-        if let Some((text, belongs)) = code {
-            text.map_stubs(&mut memory, address.wrapping_sub(belongs), false)?;
-        }
-        return memory.map(Some((address, flags & MAP_FIXED_NOREPLACE == 0)), bytes, 0, area);
-    }
-    // Without MAP_FIXED, the address is only a hint.
-    let wish = address & !(PAGE - 1);
-    let place = (wish != 0 && memory.is_free(wish, bytes.saturating_add(spare))).then_some((wish, false));
-    let start = memory.map(place, bytes, spare, area)?;
+    memory.map(Some((start, replace)), bytes, area)?;
     if let Some((text, belongs)) = code {
         text.map_stubs(&mut memory, start.wrapping_sub(belongs), false).or_else(|error| {
             memory.unmap(start, bytes)?;
