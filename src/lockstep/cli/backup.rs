@@ -14,7 +14,7 @@ use lockstep_replication::Settings;
 use super::shared::machine_args::{open_disk, plug_in};
 use super::shared::pair::{PairArgs, channel_runtime, run_side, with_exit_report};
 
-/// Run as the backup of a pair: replays the primary's execution, and takes over when the primary fails.
+/// Run as the backup of a pair: replays the primary, and takes over when it fails.
 ///
 /// If the primary runs with `--protect checkpoint`, this host keeps the guest's last checkpoint instead.
 ///

@@ -19,11 +19,10 @@ use super::shared::table::Table;
 /// How long it may take to write a host's last events into the VM's history.
 const LAST_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Show the history of a VM: when it was protected, which hosts were lost, which host took over, and how its guest
-/// ended, with the last lines of its output.
+/// Show what happened to a VM: its protection, lost hosts, failovers, and how its guest ended.
 ///
-/// Shows the newest events from all its hosts, the oldest first. Each time comes from the clock of the host that
-/// reported the event.
+/// Shows the newest events from all its hosts, the oldest first. An end comes with the guest's last lines of output.
+/// Each time comes from the clock of the host that reported the event.
 #[derive(Clone, Debug, clap::Args)]
 pub struct EventsArgs {
     /// Name of the VM

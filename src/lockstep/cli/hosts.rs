@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use super::shared::cluster::{ClusterArgs, host_json, hosts_table, look};
 use crate::process::runtime;
 
-/// List the hosts of a cluster: those with a running agent, and those with a primary or backup of a VM.
+/// List the hosts of a cluster: those with an agent, a primary or a backup.
 #[derive(Clone, Debug, clap::Args)]
 pub struct HostsArgs {
     #[command(flatten)]

@@ -25,7 +25,7 @@ use super::shared::linux_args::{LinuxArgs, warn_of_data_in_memory_for};
 use super::shared::managed::{Managed, Until, order};
 use super::shared::protection::{Quorum, ReleaseArgs};
 
-/// Let the cluster's agents manage a VM: they start it, protect it, and restore its protection after every loss.
+/// Let the agents start a VM, protect it, and restore its protection after every loss.
 ///
 /// For a new VM: `lockstep protect db --root /images/redis.img --net ip=10.9.0.2/24,gw=10.9.0.1 -- redis-server`. Each
 /// host must have the root image (`lockstep image make`) at this path.

@@ -24,8 +24,9 @@ use super::shared::protection::{self, ReleaseArgs};
 use super::shared::solo;
 use super::volume::CatalogueArgs;
 
-/// Start a VM from its log, after all its hosts were lost: it goes on where it was, and contradicts nothing that any
-/// client was told.
+/// Start a VM from its log, after all its hosts were lost.
+///
+/// It goes on where it was, and contradicts nothing that any client was told.
 ///
 /// Storage nodes must have the VM's log (`lockstep primary --log-quorum`). The VM needs the same links as before: give
 /// the network device and the shared disk of this host.

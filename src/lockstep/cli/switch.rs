@@ -7,7 +7,7 @@ use lockstep_hypervisor::console_port::wire::Command;
 use super::shared::operate::{SWITCH_PATIENCE, operate};
 use super::shared::remote::Hosts;
 
-/// Swap the roles of a pair: the backup runs the machine from now on, and the host that ran it becomes the backup.
+/// Swap the roles of a pair: the backup becomes the primary, and the primary its backup.
 ///
 /// The guest's connections stay open, and clients see a pause of some milliseconds. Before maintenance of a host,
 /// switch, and then stop the backup there.

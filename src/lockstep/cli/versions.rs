@@ -11,7 +11,7 @@ use super::shared::table::Table;
 use super::volume::CatalogueArgs;
 use crate::process::runtime;
 
-/// List the arbiters, agents, storage nodes, primaries and backups of a cluster, with the version that each one runs.
+/// List the version of each arbiter, agent, storage node, primary and backup of a cluster.
 ///
 /// A process keeps its version when the program's file is replaced. So this shows what an upgrade has left to do.
 #[derive(Clone, Debug, clap::Args)]

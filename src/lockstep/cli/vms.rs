@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use super::shared::cluster::{ClusterArgs, advices, look_and_ask, vm_json, vms_table};
 use crate::process::runtime;
 
-/// List the VMs of a cluster: which hosts run them, whether they are protected, and how far their backups are behind.
+/// List the VMs of a cluster: their hosts, their protection, and the lag of their backups.
 ///
 /// The list comes from the arbiter, the figures from the hosts themselves. A host that does not answer is shown as
 /// unreachable.

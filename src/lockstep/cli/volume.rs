@@ -55,8 +55,7 @@ impl CatalogueArgs {
     }
 }
 
-/// Create, list, resize, snapshot, release and delete volumes: disks that several storage nodes keep (see `lockstep
-/// store`).
+/// Manage volumes: disks that several storage nodes keep (see `lockstep store`).
 #[derive(Clone, Debug, clap::Args)]
 pub struct VolumeArgs {
     #[command(subcommand)]

@@ -22,7 +22,7 @@ use lockstep_machine::machine::snapshot::{Boot, NicConfig};
 use self::entries::Printer;
 use super::shared::files::Overwrite;
 
-/// Show the contents of a log: every answer and event that went into the guest, and a checksum of each output.
+/// Show a log: every answer and event that the guest got, and a checksum of each output.
 ///
 /// Each line is one entry: its number, the guest's time in seconds, its execution point, and what happened. An
 /// execution point is written EXITS:POLLS: the number of device accesses that the guest had made, and the number of
