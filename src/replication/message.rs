@@ -356,7 +356,8 @@ impl fmt::Display for Refusal {
             Refusal::Cpu(Wanted { ours, theirs }) => {
                 write!(
                     f,
-                    "CPU kind `{theirs}` meets `{ours}`; a pair must have one model, or one vendor and --allow-other-cpu on both hosts"
+                    "CPU kind `{theirs}` meets `{ours}`; a pair must have one kind: the same model, or the same vendor \
+                     with --allow-other-cpu on both hosts"
                 )
             }
             Refusal::Times { heartbeat_ns, timeout_ns } => {

@@ -163,7 +163,7 @@ fn a_guest_that_loops_for_ever_is_preempted_and_stops() {
         recorder.output().unwrap();
         let (_, entries) = read_log(&file);
         assert!(matches!(entries.last().expect("entries").body, Body::End(EndReason::Stopped)), "{entries:?}");
-        assert!(text(&lockstep(&["replay", path(&file)])).starts_with("equivalent"));
+        assert!(text(&lockstep(&["replay", path(&file)])).contains("stdout: equivalent"));
     }
 }
 

@@ -21,7 +21,7 @@ fn recorded_and_replayed(log: &Path, arguments: &[&str]) -> String {
     let (recorded, replayed) = (lockstep(&[&record, arguments].concat()), lockstep(&["replay", path(log)]));
     assert!(recorded.status.success(), "{arguments:?}: {}", text(&recorded));
     assert!(
-        replayed.status.success() && text(&replayed).starts_with("equivalent"),
+        replayed.status.success() && text(&replayed).contains("stdout: equivalent"),
         "{arguments:?}: {}",
         text(&replayed)
     );
@@ -124,7 +124,7 @@ fn a_state_without_its_last_part_is_dropped() {
         with_abandoned.push(entry);
     }
     write_log(&log, &boot, &with_abandoned);
-    assert!(text(&lockstep(&["replay", path(&log)])).starts_with("equivalent"));
+    assert!(text(&lockstep(&["replay", path(&log)])).contains("stdout: equivalent"));
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn a_recording_replays_on_another_model_which_a_divergence_names() {
     let (mut boot, entries) = read_log(&log);
     boot.cpuid.iter_mut().find(|leaf| leaf.leaf == 1).unwrap().registers[0] ^= 0x10;
     write_log(&log, &boot, &entries);
-    assert!(text(&lockstep(&["replay", path(&log)])).starts_with("equivalent"));
+    assert!(text(&lockstep(&["replay", path(&log)])).contains("stdout: equivalent"));
     let output = entries.iter().position(|entry| matches!(entry.body, Body::Output { .. })).unwrap().to_string();
     let said = text(&lockstep(&["replay", "--tamper", &output, path(&log)]));
     assert!(said.contains("a possible cause: the guest booted on ") && said.contains(" model "), "{said}");

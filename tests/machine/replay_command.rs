@@ -96,8 +96,8 @@ fn a_processor_that_this_host_cannot_offer_is_refused_by_name() {
     type Change = fn(u32) -> u32;
     let change: [(u32, usize, Change, &str); 4] = [
         (0, 1, |_| u32::from_le_bytes(*b"Nobo"), "leaf 0x0, ebx"),
-        (1, 0, |signature| signature ^ 0x10, "leaf 0x1, eax"),
-        (1, 3, |features| features | 1 << 20, "leaf 0x1, edx"), // reserved: no processor has it
+        (1, 2, |features| features | 1 << 16, "leaf 0x1, ecx"), // reserved
+        (1, 3, |features| features | 1 << 20, "leaf 0x1, edx"), // also reserved
         (0x8000_0001, 3, |features| features | 1 << 10, "leaf 0x80000001, edx"), // also reserved
     ];
     for (leaf, register, change, named) in change {

@@ -266,7 +266,7 @@ fn bytes_that_are_no_entry_are_refused_by_name() {
     let polls = |class: u8| class << 5;
     let digest_with = |rest: &[u8]| [&[digest], &[0; 16][..], rest].concat();
 
-    assert_eq!(refused(&[], &[7, 7]), UnknownKind(7));
+    assert_eq!(refused(&[], &[7, 8]), UnknownKind(8));
     assert_eq!(refused(&[], &[7, 255]), UnknownKind(255));
     assert_eq!(refused(&[], &[end, 6]), UnknownEnd(6));
     assert_eq!(refused(&[entry(0, 0, Body::End(EndReason::Stopped))], &[tick]), AfterEnd);
