@@ -80,7 +80,9 @@ impl Port {
                     self.continue_later(more).await;
                 }
                 () = self.changed.notified() => {
-                    if !full {
+                    // `full` may be out of date: whoever changes the gate also sends.
+                    let is_full = self.wire().full;
+                    if !is_full {
                         let (more, _) = self.send_turn();
                         self.continue_later(more).await;
                     }
@@ -134,5 +136,52 @@ async fn due(at: Option<Instant>) {
     match at {
         Some(at) => tokio::time::sleep_until(at).await,
         None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::os::unix::net::UnixListener;
+    use std::time::Duration;
+
+    use lockstep_machine::machine::packets::Packets;
+    use lockstep_machine::os::task::{self, Runtime};
+    use lockstep_replication::output_gate::{Gated, Protection};
+
+    use super::*;
+    use crate::execution::Network;
+    use crate::net::spec::Backend;
+
+    #[test]
+    fn packets_leave_if_a_release_is_the_first_to_find_room_on_a_full_link() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("link");
+        let listener = UnixListener::bind(&path).unwrap();
+        let port = Port::open(&Backend::Socket(path)).unwrap();
+        let (mut link, _) = listener.accept().unwrap();
+        link.set_nonblocking(true).unwrap();
+        let mut empty_link = || link.read_to_end(&mut Vec::new()).unwrap_err();
+        port.go_live(Protection::Unprotected);
+        for entry in 0..2000 {
+            let mut packets = Packets::new();
+            assert!(packets.push(&[0; 1000]));
+            port.sent(entry, packets);
+        }
+        let test = async {
+            task::spawn(port.clone().run());
+            while !port.wire().full {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            empty_link();
+            port.release(u64::MAX);
+            while port.counters().tx_held > 0 {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+                empty_link();
+            }
+        };
+        let runtime = Runtime::single_threaded().unwrap();
+        runtime.block_on(async { tokio::time::timeout(Duration::from_secs(20), test).await }).expect("all have left");
     }
 }
