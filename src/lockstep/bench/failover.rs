@@ -60,23 +60,23 @@ fn take_overs(bench: &Bench, name: &str, signal: Signal, times: usize) -> anyhow
     (1..=times)
         .map(|time| {
             bench.say(format!("{name}: {time} of {times}"));
-            bench.block_on(take_over("--guest ticker -- 1 hz=1000", signal))
+            bench.block_on(take_over("--guest ticker -- 1 hz=1000", signal, Duration::from_millis(200)))
         })
         .collect()
 }
 
-/// The time from the signal to new output, for a guest that prints often.
-pub async fn pause_ms(guest: &str, signal: Signal) -> anyhow::Result<f64> {
-    Ok(take_over(guest, signal).await?.live_byte_ms)
+/// The time from the signal to new output, for a guest that has printed often for `warm_up`.
+pub async fn pause_ms(guest: &str, signal: Signal, warm_up: Duration) -> anyhow::Result<f64> {
+    Ok(take_over(guest, signal, warm_up).await?.live_byte_ms)
 }
 
-async fn take_over(guest: &str, signal: Signal) -> anyhow::Result<TakeOver> {
+async fn take_over(guest: &str, signal: Signal, warm_up: Duration) -> anyhow::Result<TakeOver> {
     let pair = Vm::loopback(guest)?.pair()?;
     let mut console = pair.console().await?;
     let output = |event: &Event| matches!(event.what, What::Output { .. });
     next(&mut console, output).await?;
     // A random phase between ticks, heartbeats and digests.
-    let settle = Duration::from_micros(200_000 + getrandom::u64()? % 40_000);
+    let settle = warm_up + Duration::from_micros(getrandom::u64()? % 40_000);
     let settled = Instant::now() + settle;
     while Instant::now() < settled {
         next(&mut console, output).await?;

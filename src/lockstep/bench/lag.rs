@@ -1,5 +1,5 @@
 //! Measures how far the backup's execution is behind the primary's: the time since the primary was at the point where
-//! the backup is now. Both report their safepoint counts alternately. Between two reports, the primary's count is
+//! the backup is now. Both report their execution points alternately. Between two reports, the primary's is
 //! interpolated.
 
 use std::time::{Duration, Instant};
@@ -15,10 +15,11 @@ pub const NAME: &str = "lag";
 const EVERY: Duration = Duration::from_millis(20);
 const WARM_UP: Duration = Duration::from_secs(1);
 
-/// A machine's safepoint count, and the middle of the time that the query took.
+/// A machine's count of safepoints and exits, and the middle of the time that the query took. Generated code passes no
+/// safepoints, but each preemption is an exit.
 struct Look {
     at_ms: f64,
-    polls: f64,
+    steps: f64,
 }
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
@@ -46,7 +47,10 @@ pub async fn sample(guest: &str, long: Duration) -> anyhow::Result<(Vec<f64>, Ve
         for (watch, looks) in [(&mut primary, &mut ahead), (&mut backup, &mut behind)] {
             let asked = Instant::now();
             let status = watch.status().await?;
-            looks.push(Look { at_ms: (ms(asked) + ms(Instant::now())) / 2.0, polls: status.instant_polls as f64 });
+            looks.push(Look {
+                at_ms: (ms(asked) + ms(Instant::now())) / 2.0,
+                steps: (status.instant_polls + status.instant_exits) as f64,
+            });
             own.extend(status.execution_lag_ns.map(|ns| ns as f64 / 1e6));
         }
         pause(EVERY).await;
@@ -62,9 +66,9 @@ pub async fn sample(guest: &str, long: Duration) -> anyhow::Result<(Vec<f64>, Ve
 /// left out.
 fn lags(ahead: &[Look], behind: &[Look]) -> Vec<f64> {
     let passed = |look: &Look| {
-        let after = ahead.partition_point(|other| other.polls < look.polls);
+        let after = ahead.partition_point(|other| other.steps < look.steps);
         let (from, to) = (ahead.get(after.checked_sub(1)?)?, ahead.get(after)?);
-        let share = (look.polls - from.polls) / (to.polls - from.polls).max(1.0);
+        let share = (look.steps - from.steps) / (to.steps - from.steps).max(1.0);
         Some((look.at_ms - (from.at_ms + share * (to.at_ms - from.at_ms))).max(0.0))
     };
     behind.iter().filter_map(passed).collect()
@@ -76,7 +80,7 @@ mod tests {
 
     #[test]
     fn the_time_since_the_primary_stood_there() {
-        let look = |at_ms: f64, polls: f64| Look { at_ms, polls };
+        let look = |at_ms: f64, steps: f64| Look { at_ms, steps };
         let ahead = [look(0.0, 0.0), look(10.0, 1000.0), look(20.0, 3000.0)];
         let behind = [look(5.0, 400.0), look(16.0, 2000.0), look(30.0, 9000.0)];
         assert_eq!(lags(&ahead, &behind), [1.0, 1.0]);

@@ -13,6 +13,9 @@ use super::{Bench, failover, lag, protected};
 
 pub const NAME: &str = "loops";
 
+/// The first preemption carries all pages that node has written at its start. The backup catches up within this time.
+const WARM_UP: Duration = Duration::from_secs(2);
+
 const SCRIPT: &str = include_str!("loops.js");
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
@@ -28,7 +31,8 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         let (_, log_bytes_per_s) = compared.of(|window| window.log_bytes / window.seconds);
         let (lags, _) = bench.block_on(lag::sample(&guest, Duration::from_secs(bench.size(8, 15))))?;
         let ticking = format!("{guest} ticker");
-        let pauses = (0..bench.size(2, 5)).map(|_| bench.block_on(failover::pause_ms(&ticking, Signal::SIGKILL)));
+        let pauses =
+            (0..bench.size(2, 5)).map(|_| bench.block_on(failover::pause_ms(&ticking, Signal::SIGKILL, WARM_UP)));
         let pauses = pauses.collect::<anyhow::Result<Vec<f64>>>()?;
         rows.extend([
             Row::new(
