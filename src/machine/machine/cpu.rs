@@ -83,7 +83,10 @@ impl fmt::Display for Cpu {
 
 /// A text names no processor.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is unknown: use x86-64, x86-64-v2 or x86-64-v3, each with any of +aes, +pclmul and +sha")]
+#[error(
+    "`{0}` is unknown: use x86-64, x86-64-v2 or x86-64-v3 (with AVX2), each with any of +aes, +pclmul and +sha; \
+     the default is all of these that the host has"
+)]
 pub struct UnknownCpu(String);
 
 impl FromStr for Cpu {
