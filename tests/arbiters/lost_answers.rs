@@ -5,8 +5,13 @@ use std::net::{Ipv4Addr, Shutdown, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use lockstep::cluster::spec::Spec;
+use lockstep::cluster::write::{Writer, Written};
+use lockstep::os::task::Runtime;
 use lockstep::testbed::ensemble::{Arbiters, Kind};
 use lockstep::testbed::proxy::{Link, Proxy};
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_arbiter::zookeeper::Sessions;
 use support::recording::process::{lockstep, text};
 
 /// The operation code of a transaction, which follows a request's number.
@@ -40,9 +45,11 @@ impl Link for LosesAnAnswer {
 fn a_vm_that_was_forgotten_without_an_answer_is_no_error() {
     let arbiters = Arbiters::start(Kind::Lockstep, 1).unwrap();
     let (server, uri) = (arbiters.address(0), arbiters.uri("/cluster"));
+    let Ok(ArbiterUri::ZooKeeper(parsed)) = uri.parse() else { panic!("a URI") };
+    let (writer, runtime) = (Writer::new(Sessions::open(&parsed).unwrap()), Runtime::single_threaded().unwrap());
     for command in [&["forget"][..], &["unprotect", "--forget"]] {
-        let output = lockstep(&["protect", "vm", "--arbiter", &uri, "--no-wait", "--guest", "counter"]);
-        assert!(output.status.success(), "{}", text(&output));
+        let written = runtime.block_on(writer.specify("vm", (&Spec::default(), None), None));
+        assert_eq!(written.unwrap(), Written::Done);
         let proxy = Proxy::with(Ipv4Addr::LOCALHOST.into(), server.parse().unwrap(), LosesAnAnswer::default()).unwrap();
         let proxied = uri.replace(&server, &proxy.address().to_string());
         let output = lockstep(&[command, &["vm", "--arbiter", &proxied]].concat());
