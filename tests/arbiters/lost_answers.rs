@@ -14,10 +14,10 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
 use support::recording::process::{lockstep, text};
 
-/// The operation code of a transaction, which follows a request's number.
-const MULTI: [u8; 4] = 14u32.to_be_bytes();
+/// The codes of `multi` and of its first operation, `delete`. They follow a request's number.
+const DELETES: [u8; 8] = [0, 0, 0, 14, 0, 0, 0, 2];
 
-/// Disconnects the first client that sends a transaction, and passes the transaction on.
+/// Disconnects the first client that deletes nodes, and passes its request on.
 #[derive(Default)]
 struct LosesAnAnswer(AtomicBool);
 
@@ -31,7 +31,7 @@ impl Link for LosesAnAnswer {
                 client.read_exact(&mut length)?;
                 let mut request = vec![0; u32::from_be_bytes(length) as usize];
                 client.read_exact(&mut request)?;
-                if request.get(4..8) == Some(&MULTI) && !self.0.swap(true, Ordering::Relaxed) {
+                if request.get(4..12) == Some(&DELETES) && !self.0.swap(true, Ordering::Relaxed) {
                     client.shutdown(Shutdown::Both)?;
                 }
                 server.write_all(&[&length[..], &request].concat())?;
