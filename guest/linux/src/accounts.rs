@@ -66,17 +66,5 @@ pub fn find_account(root: &Rc<Dentry>, wanted: &[u8]) -> Answer<Account> {
             field(3).and_then(|id| number(id)).unwrap_or(0)
         }
     };
-    Ok(Account {
-        credentials: Credentials {
-            real_user: id,
-            user: id,
-            saved_user: id,
-            real_group: group,
-            group,
-            saved_group: group,
-            groups: others,
-            ..Credentials::default()
-        },
-        home: field(5).cloned().unwrap_or_default(),
-    })
+    Ok(Account { credentials: Credentials::of(id, group, &mut others), home: field(5).cloned().unwrap_or_default() })
 }

@@ -258,7 +258,7 @@ fn start(
     if let Some(user) = user {
         let account = accounts::find_account(&root, &user)
             .inspect_err(|_| report!("linux: no user or group {} in the image", user::text(&user)))?;
-        process.credentials.replace(account.credentials);
+        process::credentials::replace(account.credentials);
         if !account.home.is_empty() && !environment.iter().any(|text| text.starts_with(b"HOME=")) {
             environment.push([b"HOME=", account.home.as_slice()].concat());
         }

@@ -217,7 +217,7 @@ pub fn poll(at: u64, count: u64, deadline_ns: Option<u64>) -> Answer {
         events: u16,
         ready: u16,
     }
-    if count > process::current().limits.borrow()[7].0 {
+    if count > process::limits::soft(linux_raw_sys::general::RLIMIT_NOFILE) {
         return Err(EINVAL);
     }
     let all: Vec<PollFile> = (0..count).map(|index| user::get(at + 8 * index)).collect::<Answer<_>>()?;

@@ -256,7 +256,7 @@ pub fn execute(
 
     // From here on, the old program no longer exists.
     process.replace_memory(memory);
-    process.credentials.borrow_mut().execute(&file.node.attributes());
+    crate::process::credentials::execute(&file.node.attributes());
     for (at, bytes) in zero {
         user::output(at, bytes as usize)?.fill(0);
     }

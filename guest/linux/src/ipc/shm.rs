@@ -36,7 +36,7 @@ struct Segment {
     permissions: u32,
     user: u32,
     group: u32,
-    creator: Credentials,
+    creator: Rc<Credentials>,
     creator_process: u32,
     last_process: u32,
     /// When it was last attached, detached and changed, in seconds since 1970 UTC.

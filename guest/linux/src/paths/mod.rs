@@ -111,8 +111,8 @@ fn walk(from: &Rc<Dentry>, path: &[u8], follow: bool, links: &mut u32) -> Answer
 pub fn new(mode: u32) -> New {
     let process = process::current();
     let umask = process.context.borrow().umask.get();
-    let who = process.credentials.borrow();
-    New { mode: mode & !umask, user: who.user, group: who.group, device: 0, target: Vec::new() }
+    let who = process::credentials::current();
+    New { mode: mode & !umask, user: who.fs_user, group: who.fs_group, device: 0, target: Vec::new() }
 }
 
 /// Creates a file at `path`.

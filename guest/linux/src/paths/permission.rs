@@ -4,12 +4,11 @@ use linux_raw_sys::general::{CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER};
 
 use crate::errno::{Answer, EACCES, EPERM};
 use crate::fs::{Attributes, Change, EXECUTE, Node, TYPE, mode};
-use crate::process;
-use crate::process::credentials::Credentials;
+use crate::process::credentials::{self, Credentials};
 
 /// Checks that the running process may access a file.
 pub fn permit(node: &dyn Node, wanted: u32) -> Answer<()> {
-    permits(&process::current().credentials.borrow(), &node.attributes(), wanted)
+    permits(&credentials::current(), &node.attributes(), wanted)
 }
 
 /// Checks that a user may access a file.
@@ -19,7 +18,7 @@ pub fn permits(who: &Credentials, attributes: &Attributes, wanted: u32) -> Answe
         let runs = wanted & EXECUTE == 0 || attributes.mode & 0o111 != 0 || attributes.mode & TYPE == mode::DIRECTORY;
         return if runs { Ok(()) } else { Err(EACCES) };
     }
-    let bits = if attributes.user == who.user {
+    let bits = if attributes.user == who.fs_user {
         attributes.mode >> 6
     } else if who.is_in(attributes.group) {
         attributes.mode >> 3
@@ -32,8 +31,7 @@ pub fn permits(who: &Credentials, attributes: &Attributes, wanted: u32) -> Answe
 /// Checks that the running process may change the owner. Root may; others may only change the group of their own files
 /// to one of their groups.
 pub fn permit_giving(attributes: &Attributes, change: &Change) -> Answer<()> {
-    let process = process::current();
-    let who = process.credentials.borrow();
+    let who = credentials::current();
     let keeps =
         change.user.is_none_or(|user| user == attributes.user) && change.group.is_none_or(|group| who.is_in(group));
     if who.may(CAP_CHOWN) || keeps { Ok(()) } else { Err(EPERM) }
@@ -41,7 +39,6 @@ pub fn permit_giving(attributes: &Attributes, change: &Change) -> Answer<()> {
 
 /// Checks that the running process owns a file, or is root.
 pub fn permit_owner(node: &dyn Node) -> Answer<()> {
-    let process = process::current();
-    let who = process.credentials.borrow();
-    if who.may(CAP_FOWNER) || who.user == node.attributes().user { Ok(()) } else { Err(EPERM) }
+    let who = credentials::current();
+    if who.may(CAP_FOWNER) || who.fs_user == node.attributes().user { Ok(()) } else { Err(EPERM) }
 }

@@ -38,7 +38,7 @@ impl Files {
 
     /// Adds a file at the lowest free descriptor from `least` on. Of `flags`, only `O_CLOEXEC` is used.
     pub fn add_from(&self, least: u64, open: Rc<Open>, flags: u32) -> Answer {
-        let most = process::current().limits.borrow()[7].0;
+        let most = process::limits::soft(linux_raw_sys::general::RLIMIT_NOFILE);
         let mut slots = self.slots.borrow_mut();
         let free = (least as usize..slots.len()).find(|&index| slots[index].is_none());
         let index = free.unwrap_or(slots.len().max(least as usize));

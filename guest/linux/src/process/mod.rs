@@ -3,6 +3,7 @@
 pub mod credentials;
 pub mod descriptors;
 pub mod futex;
+pub mod limits;
 pub mod resume;
 pub mod thread;
 pub mod usage;
@@ -21,6 +22,7 @@ use crate::fs::{Context, locks};
 use crate::memory::{self, Memory};
 use crate::process::credentials::Credentials;
 use crate::process::descriptors::Files;
+use crate::process::limits::Limits;
 use crate::process::thread::Thread;
 use crate::process::usage::Usage;
 use crate::sched::{self, WaitQueue};
@@ -43,8 +45,11 @@ pub struct Process {
     pub files: RefCell<Rc<Files>>,
     /// Working directory, root directory and file mode mask.
     pub context: RefCell<Rc<Context>>,
-    /// User and groups.
-    pub credentials: RefCell<Credentials>,
+    /// The credentials of its first thread, which other processes see. The running thread acts with
+    /// [`credentials::current`].
+    pub credentials: RefCell<Rc<Credentials>>,
+    /// Whether its own user may inspect it (`PR_SET_DUMPABLE`).
+    pub dumpable: Cell<bool>,
     /// Signal actions.
     pub actions: RefCell<Rc<RefCell<Actions>>>,
     /// Pending signals that any of its threads may take.
@@ -79,8 +84,8 @@ pub struct Process {
     pub alarm: Cell<Option<((u64, u64), u64)>>,
     /// Processor time used.
     pub usage: Usage,
-    /// Resource limits by number: soft, hard.
-    pub limits: RefCell<[(u64, u64); 16]>,
+    /// Resource limits.
+    pub limits: Limits,
     /// When it started.
     pub started_ns: u64,
 }
@@ -161,11 +166,6 @@ impl Process {
     }
 
     fn without_parent(id: u32, memory: Option<Memory>, files: Files, context: Context) -> Self {
-        let infinite = u64::MAX;
-        let mut limits = [(infinite, infinite); 16];
-        limits[3] = (8 << 20, infinite);
-        limits[4] = (0, infinite);
-        limits[7] = (1024, 1 << 20);
         Process {
             id,
             parent: RefCell::new(Weak::new()),
@@ -176,6 +176,7 @@ impl Process {
             files: RefCell::new(Rc::new(files)),
             context: RefCell::new(Rc::new(context)),
             credentials: RefCell::default(),
+            dumpable: Cell::new(true),
             actions: RefCell::default(),
             pending: RefCell::default(),
             exit_signal: 0,
@@ -193,7 +194,7 @@ impl Process {
             program: RefCell::default(),
             alarm: Cell::new(None),
             usage: Usage::default(),
-            limits: RefCell::new(limits),
+            limits: Limits::default(),
             started_ns: 0,
         }
     }
@@ -223,7 +224,8 @@ impl Process {
             memory: RefCell::new(Some(memory)),
             files: RefCell::new(files),
             context: RefCell::new(context),
-            credentials: self.credentials.clone(),
+            credentials: RefCell::new(credentials::current()),
+            dumpable: self.dumpable.clone(),
             actions: RefCell::new(actions),
             pending: RefCell::default(),
             exit_signal,

@@ -11,7 +11,8 @@ use crate::arch::context::KernelStack;
 use crate::arch::entry::{self, Registers};
 use crate::arch::float::FloatState;
 use crate::fs::Context;
-use crate::memory::{self, user};
+use crate::memory::{self, frames, user};
+use crate::process::credentials::Credentials;
 use crate::process::{Process, futex, new_id, resume, usage};
 use crate::sched::{self, Reason, Task, Waits};
 use crate::signal::{self, Pending};
@@ -21,6 +22,11 @@ static CURRENT: Single<Option<Rc<Thread>>> = Single::new(None);
 /// The running thread.
 pub fn current() -> Rc<Thread> {
     CURRENT.borrow_mut().clone().expect("a thread runs")
+}
+
+/// How many threads may exist. Their kernel stacks then take about half of the memory.
+pub fn most() -> u64 {
+    frames::usage().1 / 32
 }
 
 /// The policy and priority that a program has set for a thread.
@@ -37,6 +43,8 @@ pub struct Thread {
     pub id: u32,
     /// Its process.
     pub process: Rc<Process>,
+    /// Its users, groups and capabilities.
+    pub credentials: RefCell<Rc<Credentials>>,
     /// Its kernel stack.
     pub stack: KernelStack,
     /// The stack pointer when it was last switched out.
@@ -84,6 +92,7 @@ impl Thread {
         let thread = Rc::new(Thread {
             id,
             process: process.clone(),
+            credentials: like.map_or(&process.credentials, |like| &like.credentials).clone(),
             stack,
             stack_pointer: Cell::new(at - 8 - 48),
             float,

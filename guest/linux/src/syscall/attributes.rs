@@ -101,12 +101,8 @@ fn access_at(directory: u64, path: u64, wanted: u64, flags: u64) -> Answer {
     }
     let path = user::path(path)?;
     let found = paths::find(&paths::start(directory, &path)?, &path, flags & AT_SYMLINK_NOFOLLOW == 0)?;
-    let process = process::current();
-    let mut who = process.credentials.borrow().clone();
-    if flags & AT_EACCESS == 0 {
-        // `access` checks the rights of the real user, who has started the program.
-        (who.user, who.group) = (who.real_user, who.real_group);
-    }
+    let who = process::credentials::current();
+    let who = if flags & AT_EACCESS == 0 { who.as_real().into() } else { who };
     permission::permits(&who, &found.node.attributes(), wanted as u32 & (READ | WRITE | EXECUTE)).map(|()| 0)
 }
 

@@ -60,7 +60,7 @@ pub fn dup3(r: &mut Registers) -> Answer {
 
 fn replace(old: u64, new: u64, flags: u32) -> Answer {
     let open = Files::get(old)?;
-    if new >= process::current().limits.borrow()[7].0 {
+    if new >= process::limits::soft(linux_raw_sys::general::RLIMIT_NOFILE) {
         return Err(EBADF);
     }
     Files::current().set(new, open, flags)
@@ -72,7 +72,7 @@ pub fn fcntl(r: &mut Registers) -> Answer {
     let files = Files::current();
     match command as u32 {
         F_DUPFD | F_DUPFD_CLOEXEC => {
-            if argument >= process::current().limits.borrow()[7].0 {
+            if argument >= process::limits::soft(linux_raw_sys::general::RLIMIT_NOFILE) {
                 return Err(EINVAL);
             }
             files.add_from(argument, open, if command as u32 == F_DUPFD_CLOEXEC { O_CLOEXEC } else { 0 })

@@ -2,12 +2,15 @@
 
 use alloc::vec::Vec;
 
-use linux_raw_sys::general::{CAP_KILL, CAP_SETGID, CAP_SETUID};
+use linux_raw_sys::general::{
+    _LINUX_CAPABILITY_VERSION_1, _LINUX_CAPABILITY_VERSION_2, _LINUX_CAPABILITY_VERSION_3, CAP_KILL, CAP_SETGID,
+    CAP_SETUID, NGROUPS_MAX,
+};
 
 use crate::arch::entry::Registers;
 use crate::errno::{Answer, EINVAL, EPERM, ESRCH};
 use crate::memory::user;
-use crate::process::credentials::Credentials;
+use crate::process::credentials::{self, Credentials};
 use crate::process::{self, Process, thread};
 
 pub fn getpid(_: &mut Registers) -> Answer {
@@ -66,159 +69,197 @@ pub fn setsid(_: &mut Registers) -> Answer {
     Ok(process.id.into())
 }
 
-fn who<T>(with: impl FnOnce(&Credentials) -> T) -> T {
-    with(&process::current().credentials.borrow())
-}
-
 pub fn getuid(_: &mut Registers) -> Answer {
-    Ok(who(|who| who.real_user.into()))
+    Ok(credentials::current().real_user.into())
 }
 
 pub fn geteuid(_: &mut Registers) -> Answer {
-    Ok(who(|who| who.user.into()))
+    Ok(credentials::current().user.into())
 }
 
 pub fn getgid(_: &mut Registers) -> Answer {
-    Ok(who(|who| who.real_group.into()))
+    Ok(credentials::current().real_group.into())
 }
 
 pub fn getegid(_: &mut Registers) -> Answer {
-    Ok(who(|who| who.group.into()))
+    Ok(credentials::current().group.into())
 }
 
-/// Sets real, effective and saved number; -1 keeps one. Unprivileged processes may only use numbers that they already
-/// have.
-fn set(new: [u64; 3], privileged: bool, now: [&mut u32; 3]) -> Answer {
-    let known = [*now[0], *now[1], *now[2]];
-    let wanted = new.map(|id| (id as u32 != u32::MAX).then_some(id as u32));
-    if !privileged && wanted.iter().flatten().any(|id| !known.contains(id)) {
-        return Err(EPERM);
+/// The number that keeps a user or group as it is.
+const KEEP: u32 = u32::MAX;
+
+/// A call's rule: from its arguments, the real, effective and saved number, and whether the caller is privileged, it
+/// computes the new numbers.
+type Rule = fn([u32; 3], [u32; 3], bool) -> Answer<[u32; 3]>;
+
+/// `wanted`, or `old` for [`KEEP`]. An unprivileged caller may choose only from `allowed`.
+fn choose(wanted: u32, old: u32, allowed: &[u32], privileged: bool) -> Answer<u32> {
+    match wanted {
+        KEEP => Ok(old),
+        _ if privileged || allowed.contains(&wanted) => Ok(wanted),
+        _ => Err(EPERM),
     }
-    for (place, id) in now.into_iter().zip(wanted) {
-        *place = id.unwrap_or(*place);
+}
+
+/// The rule of `setuid` and `setgid`.
+fn set_one([id, ..]: [u32; 3], [real, effective, saved]: [u32; 3], privileged: bool) -> Answer<[u32; 3]> {
+    match id {
+        KEEP => Err(EINVAL),
+        _ if privileged => Ok([id; 3]),
+        _ => Ok([real, choose(id, effective, &[real, saved], false)?, saved]),
     }
-    Ok(0)
 }
 
-fn set_users(new: [u64; 3]) -> Answer {
-    let process = process::current();
-    let who = &mut *process.credentials.borrow_mut();
-    let before = who.users();
-    set(new, who.may(CAP_SETUID), [&mut who.real_user, &mut who.user, &mut who.saved_user])?;
-    who.users_changed(before);
-    Ok(0)
+/// The rule of `setreuid` and `setregid`.
+fn set_two(wanted: [u32; 3], old: [u32; 3], privileged: bool) -> Answer<[u32; 3]> {
+    let real = choose(wanted[0], old[0], &old[..2], privileged)?;
+    let effective = choose(wanted[1], old[1], &old, privileged)?;
+    let saves = wanted[0] != KEEP || wanted[1] != KEEP && effective != old[0];
+    Ok([real, effective, if saves { effective } else { old[2] }])
 }
 
-fn set_groups(new: [u64; 3]) -> Answer {
-    let process = process::current();
-    let who = &mut *process.credentials.borrow_mut();
-    set(new, who.may(CAP_SETGID), [&mut who.real_group, &mut who.group, &mut who.saved_group])
+/// The rule of `setresuid` and `setresgid`.
+fn set_three(wanted: [u32; 3], old: [u32; 3], privileged: bool) -> Answer<[u32; 3]> {
+    let new = |index: usize| choose(wanted[index], old[index], &old, privileged);
+    Ok([new(0)?, new(1)?, new(2)?])
 }
 
-const KEEP: u64 = u64::MAX;
+fn set_users(r: &Registers, rule: Rule) -> Answer {
+    credentials::change(|who| {
+        who.set_users(rule([r.rdi, r.rsi, r.rdx].map(|id| id as u32), who.users(), who.may(CAP_SETUID))?);
+        Ok(0)
+    })
+}
+
+fn set_groups(r: &Registers, rule: Rule) -> Answer {
+    credentials::change(|who| {
+        who.set_groups(rule([r.rdi, r.rsi, r.rdx].map(|id| id as u32), who.primary_groups(), who.may(CAP_SETGID))?);
+        Ok(0)
+    })
+}
 
 pub fn setuid(r: &mut Registers) -> Answer {
-    let root = who(|who| who.may(CAP_SETUID));
-    set_users(if root { [r.rdi; 3] } else { [KEEP, r.rdi, KEEP] })
+    set_users(r, set_one)
 }
 
 pub fn setgid(r: &mut Registers) -> Answer {
-    let root = who(|who| who.may(CAP_SETGID));
-    set_groups(if root { [r.rdi; 3] } else { [KEEP, r.rdi, KEEP] })
+    set_groups(r, set_one)
 }
 
 pub fn setreuid(r: &mut Registers) -> Answer {
-    set_users([r.rdi, r.rsi, if r.rdi as u32 == u32::MAX { KEEP } else { r.rsi }])
+    set_users(r, set_two)
 }
 
 pub fn setregid(r: &mut Registers) -> Answer {
-    set_groups([r.rdi, r.rsi, if r.rdi as u32 == u32::MAX { KEEP } else { r.rsi }])
+    set_groups(r, set_two)
 }
 
 pub fn setresuid(r: &mut Registers) -> Answer {
-    set_users([r.rdi, r.rsi, r.rdx])
+    set_users(r, set_three)
 }
 
 pub fn setresgid(r: &mut Registers) -> Answer {
-    set_groups([r.rdi, r.rsi, r.rdx])
+    set_groups(r, set_three)
+}
+
+/// Returns the old user, whether or not it changes.
+pub fn setfsuid(r: &mut Registers) -> Answer {
+    credentials::change(|who| {
+        let old = who.fs_user;
+        who.set_fs_user(choose(r.rdi as u32, old, &who.users(), who.may(CAP_SETUID)).unwrap_or(old));
+        Ok(old.into())
+    })
+}
+
+/// Returns the old group, whether or not it changes.
+pub fn setfsgid(r: &mut Registers) -> Answer {
+    credentials::change(|who| {
+        let old = who.fs_group;
+        who.fs_group = choose(r.rdi as u32, old, &who.primary_groups(), who.may(CAP_SETGID)).unwrap_or(old);
+        Ok(old.into())
+    })
+}
+
+fn put_three(r: &Registers, ids: [u32; 3]) -> Answer {
+    r.arguments().into_iter().zip(ids).try_for_each(|(at, id)| user::put(at, id)).map(|()| 0)
 }
 
 pub fn getresuid(r: &mut Registers) -> Answer {
-    let [real, user, saved] = who(|who| [who.real_user, who.user, who.saved_user]);
-    user::put(r.rdi, real)?;
-    user::put(r.rsi, user)?;
-    user::put(r.rdx, saved).map(|()| 0)
+    put_three(r, credentials::current().users())
 }
 
 pub fn getresgid(r: &mut Registers) -> Answer {
-    let [real, group, saved] = who(|who| [who.real_group, who.group, who.saved_group]);
-    user::put(r.rdi, real)?;
-    user::put(r.rsi, group)?;
-    user::put(r.rdx, saved).map(|()| 0)
+    put_three(r, credentials::current().primary_groups())
 }
 
 pub fn getgroups(r: &mut Registers) -> Answer {
-    let [count, list, ..] = r.arguments();
-    let groups = who(|who| who.groups.clone());
-    if count != 0 {
-        if (count as usize) < groups.len() {
+    let (room, groups) = (r.rdi as i32, credentials::current().groups.clone());
+    if room != 0 {
+        if room < groups.len() as i32 {
             return Err(EINVAL);
         }
-        for (index, group) in groups.iter().enumerate() {
-            user::put(list + 4 * index as u64, *group)?;
+        for (place, group) in user::output(r.rsi, 4 * groups.len())?.chunks_exact_mut(4).zip(&*groups) {
+            place.copy_from_slice(&group.to_le_bytes());
         }
     }
     Ok(groups.len() as u64)
 }
 
 pub fn setgroups(r: &mut Registers) -> Answer {
-    let [count, list, ..] = r.arguments();
-    if count > 65536 {
+    credentials::require(CAP_SETGID)?;
+    let count = r.rdi as u32;
+    if count > NGROUPS_MAX {
         return Err(EINVAL);
     }
-    if !who(|who| who.may(CAP_SETGID)) {
-        return Err(EPERM);
+    let (words, _) = user::input(r.rsi, 4 * count as usize)?.as_chunks();
+    let mut groups: Vec<u32> = words.iter().copied().map(u32::from_le_bytes).collect();
+    if groups.contains(&KEEP) {
+        return Err(EINVAL);
     }
-    let groups = (0..count).map(|index| user::get(list + 4 * index)).collect::<Answer<Vec<u32>>>()?;
-    let process = process::current();
-    process.credentials.borrow_mut().groups = groups;
-    Ok(0)
+    groups.sort_unstable();
+    credentials::change(|who| {
+        who.groups = groups.into();
+        Ok(0)
+    })
 }
 
-/// The newest version of the capability header. Its data are two structures of three words.
-const CAPABILITY_VERSION: u32 = 0x2008_0522;
-
-fn check_capability_version(header: u64) -> Answer<()> {
-    if user::get::<u32>(header)? != CAPABILITY_VERSION {
-        user::put(header, CAPABILITY_VERSION)?;
-        return Err(EINVAL);
+/// How many 32-bit parts each set has in the version of this header. Tells the program a version that is known.
+fn capability_parts(header: u64) -> Answer<usize> {
+    match user::get(header)? {
+        _LINUX_CAPABILITY_VERSION_1 => Ok(1),
+        _LINUX_CAPABILITY_VERSION_2 | _LINUX_CAPABILITY_VERSION_3 => Ok(2),
+        _ => user::put(header, _LINUX_CAPABILITY_VERSION_3).and(Err(EINVAL)),
     }
-    Ok(())
 }
 
 pub fn capget(r: &mut Registers) -> Answer {
     let [header, data, ..] = r.arguments();
-    let known = check_capability_version(header);
-    if data == 0 {
-        return Ok(0); // The program asks for the version only.
+    let parts = match capability_parts(header) {
+        Ok(_) | Err(EINVAL) if data == 0 => return Ok(0), // The program asks for the version only.
+        parts => parts?,
+    };
+    let sets = match user::get::<i32>(header + 4)? {
+        ..0 => return Err(EINVAL),
+        0 => credentials::current().capabilities,
+        id => process::find_thread(id as u32)?.credentials.borrow().capabilities,
+    };
+    for part in 0..parts {
+        let words = [sets.effective, sets.permitted, sets.inheritable].map(|set| (set >> (32 * part)) as u32);
+        user::put(data + 12 * part as u64, words)?;
     }
-    known?;
-    let id = user::get::<u32>(header + 4)?;
-    let sets = process(id.into())?.credentials.borrow().capabilities;
-    let halves = [0, 32].map(|half| [sets.effective, sets.permitted, sets.inheritable].map(|set| (set >> half) as u32));
-    user::put(data, halves).map(|()| 0)
+    Ok(0)
 }
 
 pub fn capset(r: &mut Registers) -> Answer {
     let [header, data, ..] = r.arguments();
-    check_capability_version(header)?;
-    let process = process::current();
-    if ![0, process.id].contains(&user::get::<u32>(header + 4)?) {
+    let parts = capability_parts(header)?;
+    if ![0, thread::current().id].contains(&user::get::<u32>(header + 4)?) {
         return Err(EPERM);
     }
-    let [low, high]: [[u32; 3]; 2] = user::get(data)?;
-    let [effective, permitted, inheritable] = [0, 1, 2].map(|set| u64::from(low[set]) | u64::from(high[set]) << 32);
-    process.credentials.borrow_mut().set_capabilities(effective, permitted, inheritable).map(|()| 0)
+    let low: [u32; 3] = user::get(data)?;
+    let high: [u32; 3] = if parts == 2 { user::get(data + 12)? } else { [0; 3] };
+    let sets = [0, 1, 2].map(|set| u64::from(low[set]) | u64::from(high[set]) << 32);
+    credentials::change(|who| who.set_capabilities(sets)).map(|()| 0)
 }
 
 /// Whether the running process may send signals to another one.
@@ -228,7 +269,7 @@ pub fn permit_signal(target: &Process) -> Answer<()> {
         who.may(CAP_KILL)
             || [who.real_user, who.user].iter().any(|id| [target.real_user, target.saved_user].contains(id))
     };
-    if who(may) { Ok(()) } else { Err(EPERM) }
+    if may(&credentials::current()) { Ok(()) } else { Err(EPERM) }
 }
 
 /// The processes that a number of `kill` stands for, and to which the caller may send signals.

@@ -10,6 +10,7 @@ pub mod file;
 pub mod identity;
 pub mod memory;
 pub mod message;
+pub mod prctl;
 pub mod process;
 pub mod schedule;
 pub mod signals;

@@ -1,11 +1,6 @@
 //! System calls for information about the system, and for limits.
 
-use linux_raw_sys::general::{CAP_LAST_CAP, CAP_SYS_ADMIN, CAP_SYS_RESOURCE, SIGSYS, rusage};
-use linux_raw_sys::prctl::{
-    PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL, PR_CAP_AMBIENT_IS_SET, PR_CAPBSET_READ, PR_GET_DUMPABLE, PR_GET_KEEPCAPS,
-    PR_GET_NAME, PR_GET_NO_NEW_PRIVS, PR_GET_PDEATHSIG, PR_GET_SECUREBITS, PR_SET_DUMPABLE, PR_SET_KEEPCAPS,
-    PR_SET_NAME, PR_SET_NO_NEW_PRIVS, PR_SET_PDEATHSIG, PR_SET_SECCOMP, PR_SET_THP_DISABLE, PR_SET_TIMERSLACK,
-};
+use linux_raw_sys::general::{CAP_SYS_ADMIN, CAP_SYS_RESOURCE, rusage};
 use linux_raw_sys::system::{new_utsname, sysinfo};
 
 use crate::arch::entry::Registers;
@@ -13,7 +8,7 @@ use crate::errno::{Answer, EINVAL, EPERM};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::user;
 use crate::net::names;
-use crate::process::credentials::may;
+use crate::process::credentials::{self, may};
 use crate::process::{self, thread};
 use crate::{clock, device, sched};
 
@@ -74,31 +69,23 @@ pub fn getrandom(r: &mut Registers) -> Answer {
 }
 
 pub fn getrlimit(r: &mut Registers) -> Answer {
-    let limit = *process::current().limits.borrow().get(r.rdi as usize).ok_or(EINVAL)?;
-    user::put(r.rsi, limit).map(|()| 0)
+    user::put(r.rsi, process::current().limits.get(r.rdi as u32)?).map(|()| 0)
 }
 
 pub fn setrlimit(r: &mut Registers) -> Answer {
-    limit(&process::current(), r.rdi, r.rsi, 0)
+    process::current().limits.set(r.rdi as u32, user::get(r.rsi)?).map(|()| 0)
 }
 
 pub fn prlimit64(r: &mut Registers) -> Answer {
     let [id, resource, new, old, ..] = r.arguments();
-    let process = if id == 0 { process::current() } else { process::find(id as u32)? };
-    limit(&process, resource, new, old)
-}
-
-fn limit(process: &process::Process, resource: u64, new: u64, old: u64) -> Answer {
-    let new: Option<(u64, u64)> = user::get_option(new)?;
-    let before = *process.limits.borrow().get(resource as usize).ok_or(EINVAL)?;
-    if let Some((soft, hard)) = new {
-        if soft > hard {
-            return Err(EINVAL);
-        }
-        if hard > before.1 && !may(CAP_SYS_RESOURCE) {
-            return Err(EPERM);
-        }
-        process.limits.borrow_mut()[resource as usize] = (soft, hard);
+    let (new, this) = (user::get_option(new)?, process::current());
+    let process = if id as u32 == 0 { this.clone() } else { process::find_thread(id as u32)?.process.clone() };
+    if process.id != this.id && !credentials::current().is_same_as(&process.credentials.borrow()) {
+        credentials::require(CAP_SYS_RESOURCE)?;
+    }
+    let before = process.limits.get(resource as u32)?;
+    if let Some(new) = new {
+        process.limits.set(resource as u32, new)?;
     }
     user::put_option(old, before).map(|()| 0)
 }
@@ -123,53 +110,6 @@ pub fn getrusage(r: &mut Registers) -> Answer {
         _ => return Err(EINVAL),
     };
     user::put(r.rsi, usage_of(used)).map(|()| 0)
-}
-
-pub fn prctl(r: &mut Registers) -> Answer {
-    let [option, argument, ..] = r.arguments();
-    let process = process::current();
-    match option as u32 {
-        PR_SET_NAME => {
-            let name = user::path(argument)?;
-            process.program.borrow_mut().name = name[..name.len().min(15)].to_vec();
-            Ok(0)
-        }
-        PR_GET_NAME => {
-            let mut name = process.program.borrow().name.clone();
-            name.resize(16, 0);
-            user::put_bytes(argument, 16, &name).map(|_| 0)
-        }
-        PR_GET_DUMPABLE => Ok(1),
-        PR_SET_PDEATHSIG if argument > 64 => Err(EINVAL),
-        PR_SET_PDEATHSIG => {
-            process.orphaned_signal.set(argument as u32);
-            Ok(0)
-        }
-        PR_GET_PDEATHSIG => user::put(argument, process.orphaned_signal.get()).map(|()| 0),
-        // The bounding set has all capabilities, and there are no ambient ones.
-        PR_CAPBSET_READ if argument <= CAP_LAST_CAP.into() => Ok(1),
-        PR_CAP_AMBIENT if matches!(argument as u32, PR_CAP_AMBIENT_IS_SET | PR_CAP_AMBIENT_CLEAR_ALL) => Ok(0),
-        PR_GET_SECUREBITS => Ok(0),
-        PR_SET_KEEPCAPS if argument > 1 => Err(EINVAL),
-        PR_SET_KEEPCAPS => {
-            process.credentials.borrow_mut().capabilities.kept = argument == 1;
-            Ok(0)
-        }
-        PR_GET_KEEPCAPS => Ok(process.credentials.borrow().capabilities.kept.into()),
-        PR_SET_NO_NEW_PRIVS if argument != 1 => Err(EINVAL),
-        PR_SET_NO_NEW_PRIVS => {
-            process.credentials.borrow_mut().no_new_privileges = true;
-            Ok(0)
-        }
-        PR_GET_NO_NEW_PRIVS => Ok(process.credentials.borrow().no_new_privileges.into()),
-        PR_SET_DUMPABLE | PR_SET_TIMERSLACK | PR_SET_THP_DISABLE => Ok(0),
-        // System call filters are not supported, and the program must know that.
-        PR_SET_SECCOMP => {
-            let _ = SIGSYS;
-            Err(EINVAL)
-        }
-        _ => Err(EINVAL),
-    }
 }
 
 pub fn arch_prctl(r: &mut Registers) -> Answer {

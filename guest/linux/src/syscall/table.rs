@@ -112,6 +112,8 @@ system_calls! {
     119 setresgid(real group saved) identity::setresgid;
     120 getresgid(real group saved) identity::getresgid;
     121 getpgid(id) identity::getpgid;
+    122 setfsuid(user) identity::setfsuid;
+    123 setfsgid(group) identity::setfsgid;
     124 getsid(id) identity::getsid;
     125 capget(header data) identity::capget;
     126 capset(header data) identity::capset;
@@ -136,7 +138,7 @@ system_calls! {
     150 munlock(address bytes) process::nothing;
     151 mlockall(flags) process::nothing;
     152 munlockall() process::nothing;
-    157 prctl(option a b c d) system::prctl;
+    157 prctl(option a b c d) prctl::prctl;
     158 arch_prctl(code address) system::arch_prctl;
     160 setrlimit(resource new) system::setrlimit;
     161 chroot(path) directory::chroot;
