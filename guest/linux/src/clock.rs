@@ -21,7 +21,7 @@ pub fn now_ns() -> u64 {
 }
 
 /// The difference between the wall clock and [`now_ns`], in nanoseconds.
-fn wall_offset_ns() -> u64 {
+pub fn wall_offset_ns() -> u64 {
     time::coarse_wall_clock_ns().map_or(0, |wall| wall - time::coarse_clock_ns())
 }
 

@@ -4,15 +4,14 @@ use alloc::rc::Rc;
 use core::any::Any;
 
 use linux_raw_sys::general::O_NOCTTY;
-use lockstep_runtime::entropy;
 
 use crate::errno::{Answer, ENOSPC, ENXIO};
 use crate::fs::files::{File, MOST_BYTES};
 use crate::memory::pages::{Pages, Source};
-use crate::process;
 use crate::tty::pty::{self, Master};
 use crate::tty::terminal::{self, TerminalFile};
 use crate::tty::{self};
+use crate::{process, random};
 
 /// A device without state.
 enum Memory {
@@ -45,11 +44,6 @@ pub fn open(device: u64, flags: u32) -> Answer<Rc<dyn File>> {
     })
 }
 
-/// Fills a buffer with random bytes.
-pub fn fill_random(to: &mut [u8]) {
-    to.chunks_mut(8).for_each(|part| part.copy_from_slice(&entropy::random().to_le_bytes()[..part.len()]));
-}
-
 impl File for Memory {
     fn as_any(&self) -> &dyn Any {
         self
@@ -59,7 +53,7 @@ impl File for Memory {
         match self {
             Memory::Null => return Ok(0),
             Memory::Zero | Memory::Full => to.fill(0),
-            Memory::Random => fill_random(to),
+            Memory::Random => random::fill(to),
         }
         Ok(to.len())
     }

@@ -11,6 +11,7 @@
 //! | `errno` | error numbers |
 //! | `arch` | the processor: entries into the kernel, registers, kernel stacks |
 //! | `clock` | the time that programs see |
+//! | `random` | random bytes |
 //! | `memory` | frames, page tables, address spaces, the page cache, access to a program's memory |
 //! | `sched` | the scheduler, wait queues and timers |
 //! | `fs` | file systems, the disk, open files and their locks |
@@ -49,6 +50,7 @@ mod net;
 mod paths;
 mod process;
 mod procfs;
+mod random;
 mod sched;
 mod signal;
 mod syscall;

@@ -2,12 +2,11 @@
 //! seen, the processor refuses `rdtsc` and `rdtscp`, if KVM has hardware virtualisation.
 
 use lockstep_rewriter::Trapped;
-use lockstep_runtime::entropy;
 
 use crate::arch::cpu;
 use crate::arch::entry::Registers;
-use crate::clock;
 use crate::memory::user;
+use crate::{clock, random};
 
 /// Emulates the instruction that has caused an exception. Returns false if it is none of these.
 pub fn emulate(registers: &mut Registers) -> bool {
@@ -29,7 +28,7 @@ pub fn emulate(registers: &mut Registers) -> bool {
         Trapped::Rdpmc => return false,
         Trapped::Rdpid { register } => *registers.general(register) = 0,
         Trapped::Random { register, width } => {
-            let random = entropy::random();
+            let random = random::number();
             let place = registers.general(register);
             *place = match width {
                 2 => *place & !0xffff | random & 0xffff,

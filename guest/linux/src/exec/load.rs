@@ -10,7 +10,6 @@ use linux_raw_sys::auxvec::{
 
 use crate::arch::entry::Registers;
 use crate::arch::{cpu, float};
-use crate::device;
 use crate::errno::{Answer, E2BIG, EACCES, ELOOP, ENOEXEC};
 use crate::exec::text::Text;
 use crate::exec::vdso;
@@ -21,6 +20,7 @@ use crate::memory::pages::Pages;
 use crate::memory::{Area, Backing, Memory, Protection, user};
 use crate::paths::{self, permission};
 use crate::process::{Process, Program, thread};
+use crate::random;
 
 /// Bytes of a program's stack.
 const STACK: u64 = 8 << 20;
@@ -299,7 +299,7 @@ fn build_stack(
     let arguments = arguments.iter().map(|text| push(text)).collect::<Answer<Vec<u64>>>()?;
     let platform = push(b"x86_64")?;
     let mut random = [0; 16];
-    device::fill_random(&mut random);
+    random::fill(&mut random);
     let random = push(&random)?;
     let who = process.credentials.borrow().clone();
 

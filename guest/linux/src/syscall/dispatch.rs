@@ -63,8 +63,12 @@ pub extern "C" fn system_call(registers: &mut Registers) -> bool {
 fn report_unknown(number: u64) {
     static SAID: Single<alloc::collections::BTreeSet<(u64, alloc::vec::Vec<u8>)>> =
         Single::new(alloc::collections::BTreeSet::new());
+    /// Programs choose the numbers and their names, and must not fill the kernel's memory with them.
+    const MOST_REPORTS: usize = 1000;
     let name = crate::process::current().program.borrow().name.clone();
-    if SAID.borrow_mut().insert((number, name.clone())) {
-        report!("linux: {} called unsupported system call {number}", user::text(&name));
+    let said = &mut *SAID.borrow_mut();
+    if said.len() < MOST_REPORTS && said.insert((number, name.clone())) {
+        let call = syscalls::Sysno::new(number as usize).map_or("unknown", |call| call.name());
+        report!("linux: {} called unsupported system call {number} ({call})", user::text(&name));
     }
 }

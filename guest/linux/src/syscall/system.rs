@@ -10,7 +10,7 @@ use crate::memory::user;
 use crate::net::names;
 use crate::process::credentials::{self, may};
 use crate::process::{self, thread};
-use crate::{clock, device, sched};
+use crate::{clock, random, sched};
 
 /// The Linux version whose interface is implemented, in part.
 const RELEASE: &str = "5.15.0-lockstep";
@@ -62,9 +62,14 @@ pub fn sysinfo(r: &mut Registers) -> Answer {
 }
 
 pub fn getrandom(r: &mut Registers) -> Answer {
-    let [buffer, bytes, ..] = r.arguments();
-    let bytes = bytes.min(1 << 20) as usize;
-    device::fill_random(user::output(buffer, bytes)?);
+    use linux_raw_sys::general::{GRND_INSECURE, GRND_NONBLOCK, GRND_RANDOM};
+    const EXCLUSIVE: u32 = GRND_RANDOM | GRND_INSECURE;
+    let [buffer, bytes, flags, ..] = r.arguments();
+    if flags as u32 & !(GRND_NONBLOCK | EXCLUSIVE) != 0 || flags as u32 & EXCLUSIVE == EXCLUSIVE {
+        return Err(EINVAL);
+    }
+    let bytes = bytes.min(32 << 20) as usize;
+    random::fill(user::output(buffer, bytes)?);
     Ok(bytes as u64)
 }
 
