@@ -22,7 +22,7 @@
 //! | `tty` | the console and pseudo terminals |
 //! | `net` | sockets and the network |
 //! | `device` | character devices |
-//! | `procfs` | `/proc` |
+//! | `procfs` | `/proc` and `/sys` |
 //! | `event` | `epoll`, `poll`, `select`, and the files that report events |
 //! | `exec` | loads and rewrites programs; the vDSO |
 //! | `trap` | exceptions of programs |
@@ -198,14 +198,15 @@ fn mount_volumes(root: &Rc<Dentry>, volumes: &[Vec<u8>]) -> Answer<()> {
 /// Builds the file tree: the root image with a writable layer in memory, and the devices.
 fn mount() -> Answer<Rc<Dentry>> {
     let image = frames::root_image().map(|(start, bytes)| Image::new(start, bytes));
-    let root = Dentry::root(fs::memory::new(1, image, 0o755));
+    let root = Dentry::root(fs::memory::new(fs::system::ROOT, image, 0o755));
     let directory = mode::DIRECTORY | 0o755;
     for (name, kind) in [(&b"tmp"[..], mode::DIRECTORY | 0o1777), (b"proc", directory), (b"dev", directory)] {
         make(&root, name, kind, 0)?;
     }
-    root.child(b"proc")?.mount(procfs::new());
+    root.child(b"proc")?.mount(procfs::proc());
+    make(&root, b"sys", directory, 0)?.mount(procfs::sys());
     let devices = root.child(b"dev")?;
-    devices.mount(fs::memory::new(2, None, 0o755));
+    devices.mount(fs::memory::new(fs::system::DEVICES, None, 0o755));
     let devices = root.child(b"dev")?;
     for (name, major, minor) in [
         (&b"null"[..], 1, 3),

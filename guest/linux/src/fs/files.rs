@@ -269,13 +269,6 @@ impl File for Directory {
 /// A link to an open file, as in `/proc/self/fd`.
 pub struct OpenLink(pub Rc<Open>);
 
-impl OpenLink {
-    /// The file's place in the tree, or a temporary one for a file that is in no directory.
-    pub fn dentry(&self) -> Rc<Dentry> {
-        self.0.dentry.clone().unwrap_or_else(|| Dentry::root(Rc::new(Detached(self.0.file.clone()))))
-    }
-}
-
 /// The node of an open file that is in no directory. Programs reach it through links such as `/dev/stdout`.
 pub struct Detached(pub Rc<dyn File>);
 
@@ -297,7 +290,11 @@ impl Node for OpenLink {
     }
 
     fn attributes(&self) -> Attributes {
-        Attributes { mode: mode::LINK | 0o700, links: 1, size: 64, ..Attributes::default() }
+        Attributes { mode: mode::LINK | 0o700, links: 1, number: 1, size: 64, ..Attributes::default() }
+    }
+
+    fn leads_to(&self) -> Option<Rc<Dentry>> {
+        Some(self.0.dentry.clone().unwrap_or_else(|| Dentry::root(Rc::new(Detached(self.0.file.clone())))))
     }
 
     fn target(&self) -> Answer<Vec<u8>> {

@@ -30,6 +30,18 @@ pub mod mode {
     pub const SOCKET: u32 = 0o140000;
 }
 
+/// The numbers of file systems.
+pub mod system {
+    pub const ROOT: u64 = 1;
+    pub const DEVICES: u64 = 2;
+    pub const PROC: u64 = 3;
+    /// The other volumes follow it.
+    pub const FIRST_VOLUME: u64 = 4;
+    pub const SYS: u64 = 250;
+    /// The files of `memfd_create`.
+    pub const NAMELESS: u64 = 251;
+}
+
 /// A file's attributes, as for `stat`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Attributes {
@@ -142,6 +154,10 @@ pub trait Node {
     /// Symbolic link: its target.
     fn target(&self) -> Answer<Vec<u8>> {
         Err(EINVAL)
+    }
+    /// Symbolic link in `/proc`: the file that it stands for, even if that was renamed or removed.
+    fn leads_to(&self) -> Option<Rc<Dentry>> {
+        None
     }
     /// Regular file: its contents.
     fn pages(&self) -> Option<Rc<Pages>> {

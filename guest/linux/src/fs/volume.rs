@@ -23,8 +23,6 @@ use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::{self, Pages, Source, Store, Stored};
 use crate::sched::{self, Lock, Locked, WaitQueue};
 
-/// The file system number of the first volume, after the one of `/proc`.
-const NUMBER: u64 = 4;
 /// How long written data stay only in memory, unless a program syncs them.
 const WRITE_BACK_NS: u64 = 5_000_000_000;
 /// Pages per read when a file is read sequentially.
@@ -82,7 +80,7 @@ pub fn mount(disk: Disk, place: &Rc<Dentry>) -> Answer<()> {
     })?;
     let others = volumes();
     let volume = Rc::new(Volume {
-        number: NUMBER + others.len() as u64,
+        number: super::system::FIRST_VOLUME + others.len() as u64,
         directory: place.path(),
         read_only,
         system: Lock::new(system),

@@ -4,6 +4,7 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::rc::{Rc, Weak};
 use core::any::Any;
 use core::cell::{Cell, RefCell};
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use linux_raw_sys::general::{CAP_SYS_RESOURCE, O_NONBLOCK, O_RDONLY, O_WRONLY, POLLERR, POLLHUP, POLLIN, POLLOUT};
 use linux_raw_sys::ioctl::FIONREAD;
@@ -19,7 +20,7 @@ use crate::sched::{self, WaitQueue};
 /// Bytes of a new pipe's buffer.
 const CAPACITY: usize = 64 << 10;
 /// Maximum size that `fcntl` can set without privileges.
-const MOST_CAPACITY: usize = 1 << 20;
+pub static MOST_CAPACITY: AtomicU64 = AtomicU64::new(1 << 20);
 /// Writes of up to this many bytes are atomic.
 const ATOMIC: usize = 4096;
 /// Maximum number of messages in a pipe.
@@ -137,7 +138,7 @@ impl End {
     pub fn capacity(&self, new: Option<u64>) -> Answer {
         if let Some(new) = new {
             let new = (new as usize).max(ATOMIC).checked_next_power_of_two().ok_or(EINVAL)?;
-            if new > MOST_CAPACITY && !may(CAP_SYS_RESOURCE) {
+            if new as u64 > MOST_CAPACITY.load(Relaxed) && !may(CAP_SYS_RESOURCE) {
                 return Err(EPERM);
             }
             if new < self.held() {

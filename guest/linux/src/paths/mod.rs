@@ -9,7 +9,7 @@ use lockstep_runtime::single::Single;
 
 use self::permission::{permit, permit_owner};
 use crate::errno::{Answer, EBUSY, EEXIST, EINVAL, EISDIR, ELOOP, ENAMETOOLONG, ENOENT, ENOTDIR, EXDEV};
-use crate::fs::{Dentry, EXECUTE, New, TYPE, WRITE, files, mode};
+use crate::fs::{Dentry, EXECUTE, New, TYPE, WRITE, mode};
 use crate::process;
 use crate::process::descriptors::Files;
 
@@ -84,8 +84,8 @@ fn walk(from: &Rc<Dentry>, path: &[u8], follow: bool, links: &mut u32) -> Answer
                 return Err(ELOOP);
             }
             // Links to open files lead to the file itself, even if it was renamed or removed.
-            if let Some(open) = next.node.as_any().downcast_ref::<files::OpenLink>() {
-                at = open.dentry();
+            if let Some(file) = next.node.leads_to() {
+                at = file;
                 if last {
                     return Ok((at, None));
                 }

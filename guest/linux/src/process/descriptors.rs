@@ -30,8 +30,17 @@ impl Files {
 
     /// The open file for a descriptor of the running process.
     pub fn get(descriptor: u64) -> Answer<Rc<Open>> {
-        let files = Self::current();
-        let slots = files.slots.borrow();
+        Self::current().open(descriptor)
+    }
+
+    /// The number of descriptors that the table has room for.
+    pub fn size(&self) -> usize {
+        self.slots.borrow().capacity()
+    }
+
+    /// The open file for a descriptor.
+    pub fn open(&self, descriptor: u64) -> Answer<Rc<Open>> {
+        let slots = self.slots.borrow();
         let slot = slots.get(descriptor as u32 as usize).and_then(Option::as_ref);
         slot.map(|slot| slot.open.clone()).ok_or(EBADF)
     }

@@ -3,6 +3,7 @@
 use alloc::rc::Rc;
 use core::arch::asm;
 use core::cell::{Cell, RefCell};
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use lockstep_abi::thread::{ENDS, RETURNS, RUNS};
 use lockstep_runtime::single::Single;
@@ -18,6 +19,19 @@ use crate::sched::{self, Reason, Task, Waits};
 use crate::signal::{self, Pending};
 
 static CURRENT: Single<Option<Rc<Thread>>> = Single::new(None);
+
+static STARTED: AtomicU64 = AtomicU64::new(0);
+static SWITCHES: AtomicU64 = AtomicU64::new(0);
+
+/// The number of threads that were created since boot.
+pub fn started() -> u64 {
+    STARTED.load(Relaxed)
+}
+
+/// The number of switches between threads since boot.
+pub fn switches() -> u64 {
+    SWITCHES.load(Relaxed)
+}
 
 /// The running thread.
 pub fn current() -> Rc<Thread> {
@@ -108,6 +122,7 @@ impl Thread {
             waits: Waits::default(),
             ending: Cell::new(false),
         });
+        STARTED.fetch_add(1, Relaxed);
         process.threads.borrow_mut().push(thread.clone());
         thread
     }
@@ -198,6 +213,7 @@ impl Task for Thread {
 
     fn load(self: Rc<Self>) -> u64 {
         *CURRENT.borrow_mut() = Some(self.clone());
+        SWITCHES.fetch_add(1, Relaxed);
         // The kernel's own threads run in any address space.
         if let Some(memory) = self.process.try_memory() {
             memory::enter(&memory);

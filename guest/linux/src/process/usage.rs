@@ -2,6 +2,7 @@
 
 use alloc::rc::Rc;
 use core::cell::Cell;
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use linux_raw_sys::general::{SIGPROF, SIGVTALRM};
 
@@ -10,6 +11,13 @@ use crate::process::thread::{self, Thread};
 use crate::process::{self, Process};
 use crate::sched;
 use crate::signal::{self, Sent};
+
+static ALL_NS: AtomicU64 = AtomicU64::new(0);
+
+/// The processor time that all threads have used since boot.
+pub fn of_all() -> u64 {
+    ALL_NS.load(Relaxed)
+}
 
 /// Processor time that a process has used, in nanoseconds.
 #[derive(Debug, Default)]
@@ -31,6 +39,7 @@ impl Usage {
     /// Adds time that one of its threads has used.
     pub fn add(&self, ns: u64) {
         self.own.set(self.own.get() + ns);
+        ALL_NS.fetch_add(ns, Relaxed);
     }
 
     /// Adds the usage of a child that the process has waited for.

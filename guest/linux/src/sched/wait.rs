@@ -197,6 +197,16 @@ impl Waits {
         ends
     }
 
+    /// Whether the thread waits.
+    pub fn is_waiting(&self) -> bool {
+        self.waiting.get()
+    }
+
+    /// How often the thread has waited.
+    pub fn count(&self) -> u64 {
+        self.number.get()
+    }
+
     /// Whether the thread is still in the wait with this number.
     fn is_in(&self, wait: u64) -> bool {
         self.waiting.get() && self.number.get() == wait

@@ -47,7 +47,9 @@ fn read_into(open: &Rc<Open>, at: Option<u64>, buffer: u64, bytes: usize) -> Ans
         })?;
         return Ok(length as u64);
     }
-    if open.file.size().is_some_and(|size| at.unwrap_or(open.position.get()) >= size) {
+    if open.file.as_any().is::<Regular>()
+        && open.file.size().is_some_and(|size| at.unwrap_or(open.position.get()) >= size)
+    {
         return Ok(0); // The buffer is not checked.
     }
     open.with_disk(at, bytes, false, || open.read(at, user::output(buffer, bytes)?)).map(|length| length as u64)
@@ -273,7 +275,7 @@ pub fn memfd_create(r: &mut Registers) -> Answer {
     const CLOSE_ON_EXEC: u64 = 1;
     let [name, flags, ..] = r.arguments();
     let name = [b"memfd:", user::path(name)?.as_slice()].concat();
-    let place = Dentry::root(fs::memory::new(4, None, 0o700));
+    let place = Dentry::root(fs::memory::new(fs::system::NAMELESS, None, 0o700));
     place.node.create(&name, paths::new(mode::REGULAR | 0o777))?;
     let close = if flags & CLOSE_ON_EXEC != 0 { O_CLOEXEC } else { 0 };
     Files::add(open_dentry(place.child(&name)?, O_RDWR | close)?)

@@ -12,9 +12,6 @@ use crate::process::credentials::{self, may};
 use crate::process::{self, thread};
 use crate::{clock, random, sched};
 
-/// The Linux version whose interface is implemented, in part.
-const RELEASE: &str = "5.15.0-lockstep";
-
 fn set_name(name: &names::Name, r: &Registers) -> Answer {
     if !may(CAP_SYS_ADMIN) {
         return Err(EPERM);
@@ -42,7 +39,7 @@ pub fn uname(r: &mut Registers) -> Answer {
     };
     set(&mut name.sysname, b"Linux");
     set(&mut name.nodename, &names::HOST.get());
-    set(&mut name.release, RELEASE.as_bytes());
+    set(&mut name.release, crate::procfs::RELEASE.as_bytes());
     set(&mut name.version, b"#1");
     set(&mut name.machine, b"x86_64");
     set(&mut name.domainname, &names::DOMAIN.get());

@@ -1,0 +1,76 @@
+//! The files in `/proc` that describe the machine and the kernel.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+
+use lockstep_runtime::ring0;
+
+use super::Content::{Fixed, Link, Text};
+use super::Table;
+use crate::arch::cpu;
+use crate::process::{self, thread, usage};
+use crate::sched::Task;
+use crate::{clock, sched};
+
+/// The Linux version whose interface is implemented, in part.
+pub const RELEASE: &str = "5.15.0-lockstep";
+/// The unit of times in `/proc`: a hundredth of a second.
+pub const TICK_NS: u64 = 10_000_000;
+
+pub const FILES: Table = &[
+    // The command line has the first program's environment, which other users must not see.
+    ("cmdline", Fixed("\n")),
+    ("cpuinfo", Text(|| cpu::get().describe())),
+    ("devices", Fixed("Character devices:\n  1 mem\n  4 ttyS\n  5 /dev/tty\n136 pts\n\nBlock devices:\n")),
+    // Programs see no block devices.
+    ("diskstats", Fixed("")),
+    ("filesystems", Fixed("nodev\tsysfs\nnodev\ttmpfs\nnodev\tproc\n\text4\n")),
+    ("loadavg", Text(loadavg)),
+    ("modules", Fixed("")),
+    ("mounts", Link(|| "self/mounts".into())),
+    ("partitions", Fixed("major minor  #blocks  name\n\n")),
+    ("self", Link(|| process::current().id.to_string())),
+    ("stat", Text(stat)),
+    ("thread-self", Link(|| format!("{}/task/{}", process::current().id, thread::current().id))),
+    ("uptime", Text(uptime)),
+    ("version", Text(|| format!("Linux version {RELEASE} (lockstep) (rustc) #1\n"))),
+];
+
+/// The number of threads that can run, and of all threads.
+fn threads() -> (usize, usize) {
+    process::all().iter().fold((0, 0), |(running, all), process| {
+        let threads = process.threads.borrow();
+        (running + threads.iter().filter(|thread| !thread.waits().is_waiting()).count(), all + threads.len())
+    })
+}
+
+/// Ticks since boot in which threads ran, and in which none did.
+fn busy_and_idle() -> (u64, u64) {
+    sched::account();
+    let busy = usage::of_all();
+    (busy / TICK_NS, clock::now_ns().saturating_sub(busy) / TICK_NS)
+}
+
+fn loadavg() -> String {
+    let (running, all) = threads();
+    format!("0.00 0.00 0.00 {running}/{all} {}\n", process::all().last().map_or(0, |process| process.id))
+}
+
+fn stat() -> String {
+    let (busy, idle) = busy_and_idle();
+    let times = format!("{busy} 0 0 {idle} 0 0 0 0 0 0");
+    format!(
+        "cpu  {times}\ncpu0 {times}\nintr {}\nctxt {}\nbtime {}\nprocesses {}\nprocs_running {}\nprocs_blocked 0\n\
+         softirq 0 0 0 0 0 0 0 0 0 0 0\n",
+        ring0::interrupts(),
+        thread::switches(),
+        clock::boot_s(),
+        thread::started(),
+        threads().0,
+    )
+}
+
+fn uptime() -> String {
+    let (all, idle) = (clock::now_ns() / TICK_NS, busy_and_idle().1);
+    format!("{}.{:02} {}.{:02}\n", all / 100, all % 100, idle / 100, idle % 100)
+}

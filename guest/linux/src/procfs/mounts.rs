@@ -1,0 +1,31 @@
+//! The list of file systems.
+
+use alloc::format;
+use alloc::string::String;
+
+use crate::fs::{system, volume};
+use crate::memory::user;
+
+/// All file systems, one per line, in the format of `/proc/mounts`, or of `/proc/self/mountinfo` if `info`.
+pub fn list(info: bool) -> String {
+    let line = |number: u64, place: &str, kind: &str, read_only: bool| {
+        let access = if read_only { "ro" } else { "rw" };
+        if info {
+            format!("{number} {} 0:{number} / {place} {access},noatime - {kind} {kind} {access}\n", system::ROOT)
+        } else {
+            format!("{kind} {place} {kind} {access},noatime 0 0\n")
+        }
+    };
+    let fixed = [
+        (system::ROOT, "/", "tmpfs"),
+        (system::DEVICES, "/dev", "tmpfs"),
+        (system::PROC, "/proc", "proc"),
+        (system::SYS, "/sys", "sysfs"),
+    ];
+    let fixed = fixed.map(|(number, place, kind)| line(number, place, kind, false));
+    let volumes = volume::mounts().into_iter().map(|(number, place, read_only)| {
+        // Spaces separate the fields, so they are escaped in paths.
+        line(number, &user::text(&place).replace(' ', "\\040"), "ext4", read_only)
+    });
+    fixed.into_iter().chain(volumes).collect()
+}

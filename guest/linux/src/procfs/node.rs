@@ -1,0 +1,285 @@
+//! Turns the tables of files into a file system.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::rc::Rc;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::any::Any;
+use core::cell::RefCell;
+use core::sync::atomic::Ordering::Relaxed;
+
+use linux_raw_sys::general::{O_ACCMODE, O_CLOEXEC, O_RDONLY, PROC_SUPER_MAGIC, SYSFS_MAGIC};
+
+use super::{Content, OF_PROCESS, Subject, Table};
+use crate::clock;
+use crate::errno::{Answer, EACCES, EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH};
+use crate::fs::files::{File, OpenLink};
+use crate::fs::{Attributes, Change, Dentry, Entry, New, Node, Space, TYPE, mode, system};
+use crate::memory::frames::PAGE;
+use crate::process::{self, Process};
+
+/// A file in `/proc` or `/sys`.
+#[derive(Clone)]
+pub struct ProcNode {
+    system: u64,
+    tables: &'static [Table],
+    /// Its path in the tables. It is empty for their top directory.
+    path: &'static str,
+    /// Tells it from the other files of the tables.
+    index: u64,
+    /// `None` for a directory that is only a part of paths.
+    content: Option<&'static Content>,
+    subject: Option<Subject>,
+    /// The descriptor that a file in `fdinfo` describes.
+    descriptor: Option<u64>,
+}
+
+impl ProcNode {
+    /// The directory with the files of these tables.
+    pub(super) fn top(system: u64, tables: &'static [Table], subject: Option<Subject>) -> Rc<dyn Node> {
+        Rc::new(ProcNode { system, tables, path: "", index: 1, content: None, subject, descriptor: None })
+    }
+
+    /// The process, if this is a process's directory.
+    pub fn process(&self) -> Option<Rc<Process>> {
+        self.subject
+            .as_ref()
+            .filter(|subject| self.path.is_empty() && subject.task.is_none())
+            .map(|s| s.process.clone())
+    }
+
+    /// The subject, unless its parent has waited for it.
+    fn subject(&self) -> Answer<&Subject> {
+        let exists =
+            |subject: &&Subject| process::find(subject.process.id).is_ok_and(|p| Rc::ptr_eq(&p, &subject.process));
+        self.subject.as_ref().filter(exists).ok_or(ESRCH)
+    }
+
+    fn lists_processes(&self) -> bool {
+        self.system == system::PROC && self.subject.is_none() && self.path.is_empty()
+    }
+
+    /// The files of the tables in this directory. A directory comes once for each file below it.
+    fn children(&self) -> impl Iterator<Item = (&'static str, ProcNode)> {
+        self.tables.iter().copied().flatten().zip(1..).filter_map(|((path, content), line)| {
+            let rest = if self.path.is_empty() { path } else { path.strip_prefix(self.path)?.strip_prefix('/')? };
+            let (name, content) = rest.split_once('/').map_or((rest, Some(content)), |(name, _)| (name, None));
+            let path = &path[..path.len() - rest.len() + name.len()];
+            // Threads have no threads.
+            let is_thread = self.subject.as_ref().is_some_and(|subject| subject.task.is_some());
+            let hidden = is_thread && matches!(content, Some(Content::Threads));
+            let index = line << 4 | path.matches('/').count() as u64;
+            (!hidden).then(|| (name, ProcNode { path, index, content, ..self.clone() }))
+        })
+    }
+
+    /// The names in this directory that are numbers.
+    fn numbers(&self) -> Answer<Vec<u64>> {
+        Ok(match self.content {
+            None if self.lists_processes() => process::all().iter().map(|process| process.id.into()).collect(),
+            None | Some(Content::EmptyDirectory) => Vec::new(),
+            Some(Content::Threads) => self.subject()?.process.threads.borrow().iter().map(|t| t.id.into()).collect(),
+            Some(Content::Descriptors | Content::DescriptorStates) if self.descriptor.is_none() => {
+                self.subject()?.process.files.borrow().all().iter().map(|(descriptor, _)| *descriptor).collect()
+            }
+            Some(_) => return Err(ENOTDIR),
+        })
+    }
+
+    /// The file whose name is this number.
+    fn numbered(&self, number: u32) -> Answer<Rc<dyn Node>> {
+        let directory = |process, task| Self::top(self.system, OF_PROCESS, Some(Subject { process, task }));
+        if self.lists_processes() {
+            // The directories of threads are not listed, but exist.
+            let of_thread =
+                |_| process::find_thread(number).map(|thread| directory(thread.process.clone(), Some(number)));
+            return process::find(number).map(|process| directory(process, None)).or_else(of_thread);
+        }
+        let process = &self.subject()?.process;
+        match self.content {
+            Some(Content::Threads) if process.threads.borrow().iter().any(|thread| thread.id == number) => {
+                Ok(directory(process.clone(), Some(number)))
+            }
+            Some(Content::Descriptors) => Ok(Rc::new(OpenLink(process.files.borrow().open(number.into())?))),
+            Some(Content::DescriptorStates) => {
+                process.files.borrow().open(number.into())?;
+                Ok(Rc::new(ProcNode { descriptor: Some(number.into()), ..self.clone() }))
+            }
+            _ => Err(ENOENT),
+        }
+    }
+
+    fn mode(&self) -> u32 {
+        use Content::*;
+        match self.content {
+            Some(DescriptorStates) if self.descriptor.is_some() => mode::REGULAR | 0o444,
+            None | Some(EmptyDirectory | Threads) => mode::DIRECTORY | 0o555,
+            Some(Descriptors | DescriptorStates) => mode::DIRECTORY | 0o500,
+            Some(Fixed(_) | Text(_) | TextOf(_) | BytesOf(_)) => mode::REGULAR | 0o444,
+            Some(SecretOf(_)) => mode::REGULAR | 0o400,
+            Some(Setting(..) | Number(..) | SettingOf(..)) => mode::REGULAR | 0o644,
+            Some(Link(_) | LinkOf(_) | PlaceOf(_)) => mode::LINK | 0o777,
+        }
+    }
+
+    fn generate(&self) -> Answer<Vec<u8>> {
+        Ok(match (self.content.ok_or(EINVAL)?, self.descriptor) {
+            (Content::Fixed(text), _) => text.as_bytes().to_vec(),
+            (Content::Text(text) | Content::Setting(text, _), _) => text().into_bytes(),
+            (Content::Number(number, ..), _) => format!("{}\n", number.load(Relaxed)).into_bytes(),
+            (Content::TextOf(text) | Content::SettingOf(text, _), _) => text(self.subject()?).into_bytes(),
+            (Content::BytesOf(bytes) | Content::SecretOf(bytes), _) => bytes(self.subject()?),
+            (_, Some(descriptor)) => descriptor_state(&self.subject()?.process, descriptor)?.into_bytes(),
+            _ => return Err(EINVAL),
+        })
+    }
+
+    fn set(&self, text: &str) -> Answer<()> {
+        match self.content {
+            Some(Content::Setting(_, set)) => set(text),
+            Some(Content::SettingOf(_, set)) => set(self.subject()?, text),
+            Some(Content::Number(number, least, most)) => {
+                let new = text.parse().ok().filter(|new| (least..=most).contains(&new)).ok_or(EINVAL)?;
+                number.store(new, Relaxed);
+                Ok(())
+            }
+            _ => Err(EINVAL),
+        }
+    }
+}
+
+fn descriptor_state(process: &Process, descriptor: u64) -> Answer<String> {
+    let files = process.files.borrow();
+    let open = files.open(descriptor).map_err(|_| ENOENT)?;
+    let flags = open.flags.get() | if files.close_on_exec(descriptor, None)? { O_CLOEXEC } else { 0 };
+    let Attributes { system, number, .. } = open.attributes();
+    Ok(format!("pos:\t{}\nflags:\t0{flags:o}\nmnt_id:\t{system}\nino:\t{number}\n", open.position.get()))
+}
+
+impl Node for ProcNode {
+    fn as_any(&self) -> &dyn Any {
+        self
+    }
+
+    fn attributes(&self) -> Attributes {
+        let owner = |subject: &Subject| {
+            let who = subject.process.credentials.borrow();
+            (who.user, who.group, u64::from(subject.id()) << 1 | u64::from(subject.task.is_some()))
+        };
+        let (user, group, id) = self.subject.as_ref().map_or((0, 0, 0), owner);
+        let born_ns = clock::boot_s() * 1_000_000_000 + self.subject.as_ref().map_or(0, |s| s.process.started_ns);
+        let threads = match (self.content, &self.subject) {
+            (Some(Content::Threads), Some(subject)) => subject.process.threads.borrow().len() as u32,
+            _ => 0,
+        };
+        Attributes {
+            system: self.system,
+            number: self.descriptor.map_or(0, |descriptor| (descriptor + 1) << 40) | id << 16 | self.index,
+            mode: self.mode(),
+            // Programs count their threads by the links of `task`.
+            links: if self.mode() & TYPE == mode::DIRECTORY { 2 + threads } else { 1 },
+            user,
+            group,
+            times_ns: [born_ns; 3],
+            ..Attributes::default()
+        }
+    }
+
+    fn change(&self, _change: Change) -> Answer<()> {
+        Err(EPERM)
+    }
+
+    fn lookup(&self, name: &[u8]) -> Answer<Rc<dyn Node>> {
+        let name = core::str::from_utf8(name).map_err(|_| ENOENT)?;
+        if let Some((_, child)) = self.children().find(|(known, _)| *known == name) {
+            return Ok(Rc::new(child));
+        }
+        let number = name.parse::<u32>().ok().filter(|number| number.to_string() == name).ok_or(ENOENT)?;
+        self.numbered(number).map_err(|_| ENOENT)
+    }
+
+    fn create(&self, _name: &[u8], _new: New) -> Answer<Rc<dyn Node>> {
+        Err(if self.system == system::PROC { ENOENT } else { EACCES })
+    }
+
+    fn unlink(&self, _name: &[u8], _directory: bool) -> Answer<()> {
+        Err(EPERM)
+    }
+
+    fn entries(&self) -> Answer<Vec<Entry>> {
+        let entry = |name: &str, node: &dyn Node| {
+            let attributes = node.attributes();
+            Entry { name: name.as_bytes().to_vec(), number: attributes.number, kind: attributes.mode & TYPE }
+        };
+        let mut named = BTreeMap::new();
+        for (name, child) in self.children() {
+            named.entry(name).or_insert_with(|| entry(name, &child));
+        }
+        let numbered = |number: u64| Some(entry(&number.to_string(), &*self.numbered(number as u32).ok()?));
+        Ok(named.into_values().chain(self.numbers().map_err(|_| ENOENT)?.into_iter().filter_map(numbered)).collect())
+    }
+
+    fn target(&self) -> Answer<Vec<u8>> {
+        let living = || self.subject().ok().filter(|subject| subject.process.status.get().is_none()).ok_or(ENOENT);
+        match self.content {
+            Some(Content::Link(target)) => Ok(target().into_bytes()),
+            Some(Content::LinkOf(target)) => Ok(target(living()?)),
+            Some(Content::PlaceOf(place)) => Ok(place(living()?).path()),
+            _ => Err(EINVAL),
+        }
+    }
+
+    fn leads_to(&self) -> Option<Rc<Dentry>> {
+        let Some(Content::PlaceOf(place)) = self.content else { return None };
+        self.subject().ok().filter(|subject| subject.process.status.get().is_none()).map(place)
+    }
+
+    fn space(&self) -> Answer<Option<Space>> {
+        let magic = if self.system == system::PROC { PROC_SUPER_MAGIC } else { SYSFS_MAGIC };
+        Ok(Some(Space { magic: magic.into(), block_bytes: PAGE, blocks: [0; 3], files: [0; 2] }))
+    }
+
+    fn open(&self, flags: u32) -> Option<Answer<Rc<dyn File>>> {
+        if self.mode() & TYPE != mode::REGULAR {
+            return None;
+        }
+        // Not even root may write what is no setting.
+        if flags & O_ACCMODE != O_RDONLY && self.mode() & 0o200 == 0 {
+            return Some(Err(EACCES));
+        }
+        Some(Ok(Rc::new(Generated { node: self.clone(), bytes: RefCell::new(None) })))
+    }
+}
+
+/// An open file. Monitors keep it open and read it from the start again, which generates new contents.
+struct Generated {
+    node: ProcNode,
+    bytes: RefCell<Option<Vec<u8>>>,
+}
+
+impl File for Generated {
+    fn as_any(&self) -> &dyn Any {
+        self
+    }
+
+    fn read(&self, at: u64, to: &mut [u8]) -> Answer<usize> {
+        let mut bytes = self.bytes.borrow_mut();
+        if at == 0 || bytes.is_none() {
+            *bytes = Some(self.node.generate()?);
+        }
+        let rest = bytes.as_ref().and_then(|bytes| bytes.get(at as usize..)).unwrap_or_default();
+        let length = rest.len().min(to.len());
+        to[..length].copy_from_slice(&rest[..length]);
+        Ok(length)
+    }
+
+    fn write(&self, _at: u64, from: &[u8]) -> Answer<usize> {
+        let text = core::str::from_utf8(from).map_err(|_| EINVAL)?;
+        self.node.set(text.trim_end_matches('\0').trim()).map(|()| from.len())
+    }
+
+    fn size(&self) -> Option<u64> {
+        Some(0)
+    }
+}

@@ -1,0 +1,162 @@
+//! The files in the directory of a process or thread.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use linux_raw_sys::general::RLIMIT_RSS;
+
+use super::Content::{BytesOf, DescriptorStates, Descriptors, Fixed, Link, LinkOf, PlaceOf, SecretOf, TextOf, Threads};
+use super::kernel::TICK_NS;
+use super::{Subject, Table, memory, mounts};
+use crate::memory::frames::PAGE;
+use crate::memory::user;
+use crate::process::limits::{INFINITE, Limit};
+use crate::sched::{self, Task};
+
+pub const FILES: Table = &[
+    ("auxv", SecretOf(|of| of.process.program.borrow().auxiliary.clone())),
+    ("cgroup", Fixed("")),
+    ("cmdline", BytesOf(|of| joined(&of.process.program.borrow().arguments))),
+    ("comm", TextOf(|of| name(of) + "\n")),
+    ("cwd", PlaceOf(|of| of.process.context.borrow().directory.borrow().clone())),
+    ("environ", SecretOf(|of| joined(&of.process.program.borrow().environment))),
+    ("exe", LinkOf(|of| of.process.program.borrow().path.clone())),
+    ("fd", Descriptors),
+    ("fdinfo", DescriptorStates),
+    ("limits", TextOf(limits)),
+    ("mountinfo", TextOf(|_| mounts::list(true))),
+    ("mounts", TextOf(|_| mounts::list(false))),
+    ("net", Link(|| "/proc/net".into())),
+    ("root", PlaceOf(|of| of.process.context.borrow().root.borrow().clone())),
+    ("stat", TextOf(stat)),
+    ("status", TextOf(status)),
+    ("task", Threads),
+];
+
+fn joined(words: &[Vec<u8>]) -> Vec<u8> {
+    words.iter().flat_map(|word| word.iter().chain(&[0])).copied().collect()
+}
+
+fn name(of: &Subject) -> String {
+    user::text(&of.process.program.borrow().name)
+}
+
+fn parent(of: &Subject) -> u32 {
+    of.process.parent.borrow().upgrade().map_or(0, |parent| parent.id)
+}
+
+fn state(of: &Subject) -> &'static str {
+    match of.thread() {
+        None => "Z (zombie)",
+        Some(_) if of.process.stopped.get() => "T (stopped)",
+        Some(thread) if thread.waits().is_waiting() => "S (sleeping)",
+        Some(_) => "R (running)",
+    }
+}
+
+/// The signals that are pending for the thread and for the process, blocked, ignored, and caught.
+fn signals(of: &Subject) -> [u64; 5] {
+    let [ignored, caught] = of.process.actions.borrow().borrow().sets();
+    let (own, blocked) = of.thread().map_or((0, 0), |thread| (thread.pending.borrow().set(), thread.blocked.get()));
+    [own, of.process.pending.borrow().set(), blocked, ignored, caught]
+}
+
+fn stat(of: &Subject) -> String {
+    sched::account();
+    let process = &of.process;
+    let (own, children) = process.usage.get();
+    let used = of.task.and(of.thread()).map_or(own, |thread| thread.used_ns.get());
+    let scheduling = of.thread().map(|thread| thread.scheduling.get()).unwrap_or_default();
+    let priority = if scheduling.priority == 0 { 20 + scheduling.nice } else { -1 - scheduling.priority as i32 };
+    let size = memory::size(process);
+    let [pending, _, blocked, ignored, caught] = signals(of).map(|set| set & 0x7fff_ffff);
+    // The 52 fields of proc_pid_stat(5). Faults are not counted, and addresses are hidden.
+    format!(
+        "{} ({}) {} {} {} {} 0 -1 0 0 0 0 0 {} 0 {} 0 {priority} {} {} 0 {} {} {} {} 0 0 0 0 0 \
+         {pending} {blocked} {ignored} {caught} 0 0 0 {} 0 {} {} 0 0 0 0 0 0 0 0 0 0 {}\n",
+        of.id(),
+        name(of),
+        &state(of)[..1],
+        parent(of),
+        process.group.get(),
+        process.session.get(),
+        used / TICK_NS,
+        children / TICK_NS,
+        scheduling.nice,
+        process.threads.borrow().len().max(1),
+        process.started_ns / TICK_NS,
+        size.mapped * PAGE,
+        size.resident,
+        process.limits.soft(RLIMIT_RSS),
+        process.exit_signal,
+        scheduling.priority,
+        scheduling.policy,
+        process.status.get().unwrap_or(0),
+    )
+}
+
+fn status(of: &Subject) -> String {
+    let process = &of.process;
+    let who = of.thread().map_or_else(|| process.credentials.borrow().clone(), |t| t.credentials.borrow().clone());
+    let ids = |[real, effective, saved, files]: [u32; 4]| format!("{real}\t{effective}\t{saved}\t{files}");
+    let [own, shared, blocked, ignored, caught] = signals(of);
+    let switches = of.thread().map_or(0, |thread| thread.waits().count());
+    format!(
+        "Name:\t{}\nUmask:\t{:04o}\nState:\t{}\nTgid:\t{}\nNgid:\t0\nPid:\t{}\nPPid:\t{}\nTracerPid:\t0\nUid:\t{}\n\
+         Gid:\t{}\nFDSize:\t{}\nGroups:\t{}\n{}Threads:\t{}\nSigPnd:\t{own:016x}\nShdPnd:\t{shared:016x}\n\
+         SigBlk:\t{blocked:016x}\nSigIgn:\t{ignored:016x}\nSigCgt:\t{caught:016x}\nCapInh:\t{:016x}\n\
+         CapPrm:\t{:016x}\nCapEff:\t{:016x}\nCapBnd:\t{:016x}\nCapAmb:\t{:016x}\nNoNewPrivs:\t{}\nSeccomp:\t0\n\
+         Cpus_allowed:\t1\nCpus_allowed_list:\t0\n\
+         Mems_allowed:\t1\nMems_allowed_list:\t0\nvoluntary_ctxt_switches:\t{switches}\n\
+         nonvoluntary_ctxt_switches:\t0\n",
+        name(of),
+        process.context.borrow().umask.get(),
+        state(of),
+        process.id,
+        of.id(),
+        parent(of),
+        ids([who.real_user, who.user, who.saved_user, who.fs_user]),
+        ids([who.real_group, who.group, who.saved_group, who.fs_group]),
+        process.files.borrow().size(),
+        who.groups.iter().map(|group| format!("{group} ")).collect::<String>(),
+        memory::status(process),
+        process.threads.borrow().len().max(1),
+        who.capabilities.inheritable,
+        who.capabilities.permitted,
+        who.capabilities.effective,
+        who.capabilities.bounding,
+        who.capabilities.ambient,
+        u8::from(who.no_new_privileges),
+    )
+}
+
+fn limits(of: &Subject) -> String {
+    const NAMES: [(&str, &str); 16] = [
+        ("cpu time", "seconds"),
+        ("file size", "bytes"),
+        ("data size", "bytes"),
+        ("stack size", "bytes"),
+        ("core file size", "bytes"),
+        ("resident set", "bytes"),
+        ("processes", "processes"),
+        ("open files", "files"),
+        ("locked memory", "bytes"),
+        ("address space", "bytes"),
+        ("file locks", "locks"),
+        ("pending signals", "signals"),
+        ("msgqueue size", "bytes"),
+        ("nice priority", ""),
+        ("realtime priority", ""),
+        ("realtime timeout", "us"),
+    ];
+    let line = |name: &str, soft: &str, hard: &str, unit: &str| format!("{name:25} {soft:20} {hard:20} {unit:10}\n");
+    let text = |limit: u64| if limit == INFINITE { "unlimited".into() } else { format!("{limit}") };
+    let mut all = line("Limit", "Soft Limit", "Hard Limit", "Units");
+    for ((name, unit), Limit { soft, hard }) in
+        NAMES.into_iter().zip((0..).map_while(|at| of.process.limits.get(at).ok()))
+    {
+        all += &line(&format!("Max {name}"), &text(soft), &text(hard), unit);
+    }
+    all
+}
