@@ -27,7 +27,7 @@ numbers! {
     ENOTDIR EISDIR EINVAL EMFILE ENOTTY EFBIG ENOSPC ESPIPE EROFS EPIPE ERANGE ENAMETOOLONG ENOSYS ENODATA ENOTEMPTY
     EBUSY ELOOP EOVERFLOW ENOTSOCK EDESTADDRREQ EPROTONOSUPPORT EOPNOTSUPP EAFNOSUPPORT EADDRINUSE EADDRNOTAVAIL
     ENETUNREACH ECONNRESET ENOBUFS EMSGSIZE ENOPROTOOPT ESOCKTNOSUPPORT EISCONN ENOTCONN ETIMEDOUT ECONNREFUSED
-    EINPROGRESS
+    EINPROGRESS EDEADLK EIDRM ENOMSG
 }
 
 /// A signal has interrupted the call. It is restarted if the signal has no handler, or if the handler allows it
@@ -37,6 +37,9 @@ pub const RESTART: Errno = Errno(512);
 /// A part of a file is only on the disk. The caller [loads](crate::memory::pages::Pages::prepare) it and tries again.
 /// Programs never see this error.
 pub const ABSENT: Errno = Errno(513);
+
+/// Like [`RESTART`], but the call is restarted after any handler.
+pub const RESTART_ALWAYS: Errno = Errno(516);
 
 /// Converts the error of calls that are never restarted after a signal.
 pub fn not_restarted<T>(answer: Answer<T>) -> Answer<T> {

@@ -247,7 +247,7 @@ fn start(
     let context =
         Context { root: RefCell::new(root.clone()), directory: RefCell::new(root.clone()), umask: Cell::new(0o022) };
     let process = Process::first(Memory::new()?, Files::default(), context);
-    let thread = thread::Thread::new(&process, entry::Registers::start(0, 0), None);
+    let thread = thread::Thread::new(&process, process::FIRST, entry::Registers::start(0, 0), None);
     sched::begin(thread.clone());
     mount_volumes(&root, &volumes)?;
     let console = open_dentry(paths::find(&root, b"/dev/console", true)?, O_RDWR)?;

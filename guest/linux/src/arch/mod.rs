@@ -4,3 +4,4 @@ pub mod context;
 pub mod cpu;
 pub mod entry;
 pub mod float;
+pub mod segments;

@@ -4,13 +4,13 @@ use alloc::rc::Rc;
 use core::any::Any;
 use core::cell::Cell;
 
-use linux_raw_sys::general::{POLLIN, SIGCHLD};
+use linux_raw_sys::general::{POLLIN, SIGBUS, SIGCHLD, SIGFPE, SIGILL, SIGSEGV, SIGTRAP};
 
 use crate::errno::{Answer, EAGAIN, EINVAL};
 use crate::fs::files::File;
 use crate::process::{self, Process, thread};
 use crate::sched::WaitQueue;
-use crate::signal::Sent;
+use crate::signal::{self, FROM_KERNEL, FROM_TIMER, Sent};
 
 /// A `signalfd`. Reads return blocked signals of the process that reads. `poll` reports those of the process that has
 /// created the file.
@@ -24,20 +24,18 @@ pub struct SignalFile {
 const INFO: usize = 128;
 
 fn info(sent: &Sent) -> [u8; INFO] {
+    let [first, second, third, fourth] = sent.words;
+    // Offset, bytes and value of the fields that this kind of signal has.
+    let fields: &[(usize, usize, u64)] = match (sent.signal, sent.code) {
+        (_, FROM_TIMER) => &[(24, 4, first), (32, 4, first >> 32), (44, 4, second), (48, 8, second)],
+        (SIGCHLD, 1..FROM_KERNEL) => &[(12, 8, first), (40, 4, second), (56, 8, third), (64, 8, fourth)],
+        (SIGSEGV | SIGBUS | SIGILL | SIGFPE | SIGTRAP, 1..FROM_KERNEL) => &[(72, 8, first)],
+        (_, 1..FROM_KERNEL) => &[(28, 4, first), (20, 4, second)],
+        _ => &[(12, 8, first), (44, 4, second), (48, 8, second)],
+    };
     let mut info = [0; INFO];
-    let mut put = |at: usize, word: u32| info[at..at + 4].copy_from_slice(&word.to_le_bytes());
-    let [who, value, _] = sent.words;
-    put(0, sent.signal);
-    put(8, sent.code as u32);
-    put(12, who as u32);
-    put(16, (who >> 32) as u32);
-    if sent.signal == SIGCHLD {
-        put(40, value as u32);
-    } else {
-        put(44, value as u32);
-        put(48, value as u32);
-        put(52, (value >> 32) as u32);
-    }
+    info[..12].copy_from_slice([sent.signal, sent.error, sent.code as u32].map(u32::to_le_bytes).as_flattened());
+    fields.iter().for_each(|&(at, bytes, value)| info[at..][..bytes].copy_from_slice(&value.to_le_bytes()[..bytes]));
     info
 }
 
@@ -60,8 +58,7 @@ impl File for SignalFile {
         let thread = thread::current();
         let mut length = 0;
         for place in to.chunks_exact_mut(INFO) {
-            let own = thread.pending.borrow_mut().take(self.wanted.get());
-            let Some(sent) = own.or_else(|| thread.process.pending.borrow_mut().take(self.wanted.get())) else { break };
+            let Some(sent) = signal::take(&thread, self.wanted.get()) else { break };
             place.copy_from_slice(&info(&sent));
             length += INFO;
         }

@@ -19,7 +19,7 @@ use crate::memory::page_map::HIGHEST;
 use crate::memory::pages::Pages;
 use crate::memory::{Area, Backing, Memory, Protection, user};
 use crate::paths::{self, permission};
-use crate::process::{Process, Program, thread};
+use crate::process::{Process, Program};
 use crate::random;
 
 /// Bytes of a program's stack.
@@ -255,7 +255,7 @@ pub fn execute(
     memory.map(Some((HIGHEST - STACK, false)), STACK, stack)?;
 
     // From here on, the old program no longer exists.
-    process.replace_memory(memory);
+    process.replace_memory(memory)?;
     crate::process::credentials::execute(&file.node.attributes());
     for (at, bytes) in zero {
         user::output(at, bytes as usize)?.fill(0);
@@ -331,21 +331,4 @@ fn build_stack(
     let bytes: Vec<u8> = all.iter().flat_map(|word| word.to_le_bytes()).collect();
     user::put_bytes(stack, bytes.len(), &bytes)?;
     Ok((stack, bytes[8 * vector_at..].to_vec()))
-}
-
-/// The other effects of `execve`: ends other threads, closes descriptors, and resets signal handlers and the thread's
-/// state.
-pub fn begin(process: &Rc<Process>) {
-    let thread = thread::current();
-    process.end_other_threads(&thread);
-    process.files.borrow().exec();
-    let actions = process.actions.borrow().borrow().clone();
-    process.actions.replace(Rc::new(core::cell::RefCell::new(actions)));
-    process.actions.borrow().borrow_mut().reset();
-    thread.fs.set(0);
-    thread.signal_stack.set((0, 0));
-    thread.clear_at_exit.set(0);
-    thread.robust_list.set(0);
-    thread.float.reset();
-    thread.float.load();
 }

@@ -70,6 +70,18 @@ pub fn get_option<T: Plain>(at: u64) -> Answer<Option<T>> {
     if at == 0 { Ok(None) } else { get(at).map(Some) }
 }
 
+/// Reads a structure that has grown over time, of which the program knows `bytes` and must know `least`. Missing fields
+/// are zero, and unknown ones must be.
+pub fn get_extensible<const WORDS: usize>(at: u64, bytes: u64, least: u64) -> Answer<[u64; WORDS]> {
+    if !(least..=PAGE).contains(&bytes) {
+        return Err(if bytes < least { EINVAL } else { crate::errno::E2BIG });
+    }
+    let (known, unknown) = input(at, bytes as usize)?.split_at((8 * WORDS).min(bytes as usize));
+    let mut words = [[0; 8]; WORDS];
+    words.as_flattened_mut()[..known.len()].copy_from_slice(known);
+    if unknown.iter().all(|&byte| byte == 0) { Ok(words.map(u64::from_le_bytes)) } else { Err(crate::errno::E2BIG) }
+}
+
 /// Stores a value.
 pub fn put<T: Plain>(at: u64, value: T) -> Answer<()> {
     let bytes = output(at, size_of::<T>())?;

@@ -2,148 +2,215 @@
 
 use alloc::collections::BTreeMap;
 use alloc::rc::Rc;
+use alloc::vec::Vec;
+use core::cell::Cell;
 
-use linux_raw_sys::general::{
-    FUTEX_CLOCK_REALTIME, FUTEX_CMP_REQUEUE, FUTEX_OWNER_DIED, FUTEX_PRIVATE_FLAG, FUTEX_REQUEUE, FUTEX_TID_MASK,
-    FUTEX_WAIT, FUTEX_WAIT_BITSET, FUTEX_WAITERS, FUTEX_WAKE, FUTEX_WAKE_BITSET, FUTEX_WAKE_OP,
-};
+use linux_raw_sys::general::{FUTEX_OWNER_DIED, FUTEX_TID_MASK, FUTEX_WAITERS};
 use lockstep_runtime::single::Single;
 
-use crate::clock;
-use crate::errno::{Answer, EAGAIN, EINVAL, ENOSYS, ETIMEDOUT, RESTART};
+use crate::errno::{Answer, EAGAIN, EDEADLK, EINVAL, EPERM, ESRCH, ETIMEDOUT};
 use crate::memory::{self, FutexKey, user};
-use crate::process::thread::Thread;
-use crate::sched::{self, Reason, WaitQueue};
+use crate::process::thread::{self, Thread};
+use crate::sched::{self, WaitQueue};
+use crate::{process, signal};
 
-static QUEUES: Single<BTreeMap<FutexKey, Rc<WaitQueue>>> = Single::new(BTreeMap::new());
+/// The bits of a wait that every wake matches.
+pub const ANY: u32 = u32::MAX;
 
-fn queue(address: u64) -> Answer<(FutexKey, Rc<WaitQueue>)> {
+/// A thread that waits for a word.
+struct Waiter {
+    thread: u32,
+    /// Only wakes with one of these bits concern it.
+    bits: u32,
+    /// Its key in [`Waiters::all`], or `None` when it was woken.
+    place: Cell<Option<(FutexKey, u64)>>,
+    queue: WaitQueue,
+}
+
+struct Waiters {
+    /// By word, and then in the order of their arrival.
+    all: BTreeMap<(FutexKey, u64), Rc<Waiter>>,
+    arrivals: u64,
+}
+
+static WAITERS: Single<Waiters> = Single::new(Waiters { all: BTreeMap::new(), arrivals: 0 });
+
+impl Waiter {
+    fn new(key: FutexKey, bits: u32) -> Rc<Self> {
+        let waiter = Waiter { thread: thread::current().id, bits, place: Cell::new(None), queue: WaitQueue::new() };
+        let waiter = Rc::new(waiter);
+        waiter.enter(key);
+        waiter
+    }
+
+    fn enter(self: &Rc<Self>, key: FutexKey) {
+        let waiters = &mut *WAITERS.borrow_mut();
+        waiters.arrivals += 1;
+        self.place.set(Some((key, waiters.arrivals)));
+        waiters.all.insert((key, waiters.arrivals), self.clone());
+    }
+
+    fn leave(&self) {
+        if let Some(place) = self.place.take() {
+            WAITERS.borrow_mut().all.remove(&place);
+        }
+    }
+
+    fn wake(&self) {
+        self.leave();
+        self.queue.wake();
+    }
+
+    fn is_woken(&self) -> bool {
+        self.place.get().is_none()
+    }
+}
+
+/// The first `most` waiters for a word that have one of these bits.
+fn waiters(key: FutexKey, bits: u32, most: usize) -> Vec<Rc<Waiter>> {
+    let waiters = WAITERS.borrow_mut();
+    let all = waiters.all.range((key, 0)..=(key, u64::MAX)).map(|(_, waiter)| waiter);
+    all.filter(|waiter| waiter.bits & bits != 0).take(most).cloned().collect()
+}
+
+/// The identity and the value of a word.
+fn look(address: u64) -> Answer<(FutexKey, u32)> {
     if !address.is_multiple_of(4) {
         return Err(EINVAL);
     }
-    user::check(address, 4, false)?;
-    let key = memory::current().borrow().futex_key(address)?;
-    Ok((key, QUEUES.borrow_mut().entry(key).or_default().clone()))
+    let value = user::get(address)?;
+    Ok((memory::current().borrow().futex_key(address)?, value))
 }
 
-/// Removes a queue if nothing uses it. By now, another queue may have this key.
-fn drop_queue(key: FutexKey, queue: Rc<WaitQueue>) {
-    drop(queue);
-    let queues = &mut *QUEUES.borrow_mut();
-    // Threads that `FUTEX_REQUEUE` has moved here hold a reference only to their old queue.
-    if queues.get(&key).is_some_and(|queue| Rc::strong_count(queue) == 1 && !queue.has_threads()) {
-        queues.remove(&key);
+/// The identity of a word that must have this value.
+fn expect(address: u64, value: u32) -> Answer<FutexKey> {
+    look(address).and_then(|(key, found)| if found == value { Ok(key) } else { Err(EAGAIN) })
+}
+
+/// Waits for a wake with one of these bits, if the word has this value.
+pub fn wait(address: u64, value: u32, bits: u32, deadline_ns: Option<u64>) -> Answer<()> {
+    let waiter = Waiter::new(expect(address, value)?, bits);
+    let wait = || sched::wait(&[&waiter.queue], deadline_ns, || waiter.is_woken().then_some(()));
+    // A restart would begin a relative time-out again.
+    let woken = if deadline_ns.is_some() { signal::until_handler(wait) } else { wait() };
+    waiter.leave();
+    woken?.ok_or(ETIMEDOUT)
+}
+
+/// Waits for a wake of any word, if all have their values. Returns its index.
+pub fn wait_for_any(words: &[(u64, u32)], deadline_ns: Option<u64>) -> Answer {
+    // A page that is missing may have to be read from the disk, and other threads run meanwhile.
+    words.iter().try_for_each(|&(address, _)| look(address).map(drop))?;
+    let keys = words.iter().map(|&(address, value)| expect(address, value)).collect::<Answer<Vec<_>>>()?;
+    let waiters: Vec<_> = keys.into_iter().map(|key| Waiter::new(key, ANY)).collect();
+    let queues: Vec<_> = waiters.iter().map(|waiter| &waiter.queue).collect();
+    let woken = sched::wait(&queues, deadline_ns, || waiters.iter().rposition(|waiter| waiter.is_woken()));
+    waiters.iter().for_each(|waiter| waiter.leave());
+    Ok(woken?.ok_or(ETIMEDOUT)? as u64)
+}
+
+/// Wakes up to `most` threads that wait with one of these bits. Returns how many.
+pub fn wake(address: u64, bits: u32, most: usize) -> Answer {
+    let woken = waiters(look(address)?.0, bits, most);
+    woken.iter().for_each(|waiter| waiter.wake());
+    Ok(woken.len() as u64)
+}
+
+/// Wakes `wakes` threads, and lets `moves` more wait for the word at `to` instead. Returns how many it found.
+pub fn requeue(from: u64, value: Option<u32>, to: u64, wakes: usize, moves: usize) -> Answer {
+    let (to, _) = look(to)?;
+    let from = value.map_or_else(|| look(from).map(|(key, _)| key), |value| expect(from, value))?;
+    let found = waiters(from, ANY, wakes + moves);
+    found.iter().take(wakes).for_each(|waiter| waiter.wake());
+    for waiter in found.iter().skip(wakes) {
+        waiter.leave();
+        waiter.enter(to);
+    }
+    Ok(found.len() as u64)
+}
+
+/// Takes a lock whose word has the number of its owner (`FUTEX_LOCK_PI`). Fails with EAGAIN instead of waiting unless
+/// it `waits`.
+pub fn lock(address: u64, waits: bool, deadline_ns: Option<u64>) -> Answer<()> {
+    let this = thread::current().id;
+    let mut awaited = None;
+    loop {
+        user::check(address, 4, true)?;
+        let (key, word) = look(address)?;
+        let take = |marks: u32| {
+            let others = if waiters(key, ANY, 1).is_empty() { 0 } else { FUTEX_WAITERS };
+            user::put(address, this | marks | others)
+        };
+        let owner = match word & FUTEX_TID_MASK {
+            0 => return take(word & FUTEX_OWNER_DIED),
+            id if id == this => return Err(EDEADLK),
+            id => match process::find_thread(id) {
+                Ok(owner) => owner,
+                Err(_) if awaited == Some(id) => return take(FUTEX_OWNER_DIED),
+                Err(_) => return Err(ESRCH),
+            },
+        };
+        user::put(address, word | FUTEX_WAITERS)?;
+        if !waits {
+            return Err(EAGAIN);
+        }
+        awaited = Some(owner.id);
+        let waiter = Waiter::new(key, ANY);
+        let changed = || (waiter.is_woken() || process::find_thread(owner.id).is_err()).then_some(());
+        let woken = sched::wait(&[&waiter.queue, &owner.ended], deadline_ns, changed);
+        waiter.leave();
+        if look(address)?.1 & FUTEX_TID_MASK == this {
+            return Ok(());
+        }
+        woken?.ok_or(ETIMEDOUT)?;
     }
 }
 
-/// Wakes up to `most` threads that wait for the word at `address`.
-pub fn wake(address: u64, most: usize) -> usize {
-    let Ok((key, queue)) = queue(address) else { return 0 };
-    let woken = queue.wake_some(most);
-    drop_queue(key, queue);
-    woken
-}
-
-/// `futex`
-pub fn call([address, operation, value, timeout, address2, value3]: [u64; 6]) -> Answer {
-    let realtime = operation as u32 & FUTEX_CLOCK_REALTIME != 0;
-    match operation as u32 & !(FUTEX_PRIVATE_FLAG | FUTEX_CLOCK_REALTIME) {
-        operation @ (FUTEX_WAIT | FUTEX_WAIT_BITSET) => {
-            let deadline = match (timeout, operation) {
-                (0, _) => None,
-                (at, FUTEX_WAIT) => Some(clock::now_ns().saturating_add(user::get_timespec(at)?)),
-                (at, _) => Some(clock::deadline(if realtime { 0 } else { 1 }, user::get_timespec(at)?)?),
-            };
-            if operation == FUTEX_WAIT_BITSET && value3 as u32 == 0 {
-                return Err(EINVAL);
-            }
-            let (key, queue) = queue(address)?;
-            if user::get::<u32>(address)? != value as u32 {
-                return Err(EAGAIN);
-            }
-            let reason = sched::sleep(&queue, deadline);
-            drop_queue(key, queue);
-            match reason {
-                Reason::Woken => Ok(0),
-                Reason::TimedOut => Err(ETIMEDOUT),
-                Reason::Interrupted => Err(RESTART),
-            }
-        }
-        FUTEX_WAKE | FUTEX_WAKE_BITSET => Ok(wake(address, value as u32 as usize) as u64),
-        operation @ (FUTEX_REQUEUE | FUTEX_CMP_REQUEUE) => {
-            if operation == FUTEX_CMP_REQUEUE && user::get::<u32>(address)? != value3 as u32 {
-                return Err(EAGAIN);
-            }
-            let ((from_key, from), (to_key, to)) = (queue(address)?, queue(address2)?);
-            let woken = from.wake_some(value as u32 as usize);
-            let moved = from.move_to(&to, timeout as u32 as usize);
-            drop_queue(from_key, from);
-            drop_queue(to_key, to);
-            Ok((woken + moved) as u64)
-        }
-        FUTEX_WAKE_OP => {
-            let old: u32 = user::get(address2)?;
-            let (operation, comparison) = (value3 >> 28 & 15, value3 >> 24 & 15);
-            // Two signed fields of twelve bits.
-            let field = |shift: u32| ((value3 as u32) << (20 - shift)) as i32 >> 20;
-            let (argument, against) = (field(12), field(0));
-            let argument = if operation & 8 != 0 { 1 << (argument & 31) } else { argument as u32 };
-            let new = match operation & 7 {
-                0 => argument,
-                1 => old.wrapping_add(argument),
-                2 => old | argument,
-                3 => old & !argument,
-                4 => old ^ argument,
-                _ => return Err(ENOSYS),
-            };
-            user::put(address2, new)?;
-            let old = old as i32;
-            let holds = match comparison {
-                0 => old == against,
-                1 => old != against,
-                2 => old < against,
-                3 => old <= against,
-                4 => old > against,
-                5 => old >= against,
-                _ => return Err(ENOSYS),
-            };
-            let woken = wake(address, value as u32 as usize);
-            Ok((woken + if holds { wake(address2, timeout as u32 as usize) } else { 0 }) as u64)
-        }
-        _ => Err(ENOSYS),
+/// Hands such a lock to its first waiter.
+pub fn unlock(address: u64) -> Answer<()> {
+    let (key, word) = look(address)?;
+    if word & FUTEX_TID_MASK != thread::current().id {
+        return Err(EPERM);
     }
+    let all = waiters(key, ANY, usize::MAX);
+    user::put(address, all.first().map_or(0, |first| first.thread | FUTEX_WAITERS))?;
+    // The others must watch the new owner.
+    all.iter().for_each(|waiter| waiter.wake());
+    Ok(())
 }
 
-/// When a thread ends, marks the robust futexes that it holds, and wakes a waiter of each.
-pub fn thread_ends(thread: &Thread) {
+/// When a thread leaves its program, marks the robust futexes that it holds, and wakes a waiter of each.
+pub fn release_robust(thread: &Thread) {
+    const MOST_ENTRIES: usize = 2048;
     let head = thread.robust_list.take();
     if head == 0 {
         return;
     }
     let walk = || -> Answer<()> {
-        let offset: u64 = user::get(head + 8)?;
-        let pending: u64 = user::get(head + 16)?;
+        // The lowest bit of an entry marks a lock with priority inheritance.
+        let [mut entry, offset, pending]: [u64; 3] = user::get(head)?;
         let release = |entry: u64| -> Answer<()> {
-            let at = entry.wrapping_add(offset);
-            let word: u32 = user::get(at)?;
+            let at = (entry & !1).wrapping_add(offset);
+            let (_, word) = look(at)?;
             if word & FUTEX_TID_MASK == thread.id {
                 user::put(at, word & FUTEX_WAITERS | FUTEX_OWNER_DIED)?;
-                wake(at, 1);
+            } else if entry != pending || word & FUTEX_TID_MASK != 0 {
+                return Ok(());
             }
-            Ok(())
+            // A thread that ends while it unlocks may not have woken the next one yet.
+            wake(at, ANY, 1).map(drop)
         };
-        let mut entry: u64 = user::get(head)?;
-        for _ in 0..2048 {
+        for _ in 0..MOST_ENTRIES {
             if entry == head {
                 break;
             }
-            let next = user::get(entry)?;
+            let next = user::get(entry & !1);
             if entry != pending {
-                release(entry & !1)?;
+                release(entry)?;
             }
-            entry = next;
+            entry = next?;
         }
-        if pending != 0 { release(pending & !1) } else { Ok(()) }
+        if pending != 0 { release(pending) } else { Ok(()) }
     };
     // A damaged list is processed up to the damage.
     let _ = walk();

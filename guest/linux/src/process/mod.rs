@@ -2,22 +2,25 @@
 
 pub mod credentials;
 pub mod descriptors;
+pub mod family;
 pub mod futex;
+pub mod ids;
 pub mod limits;
 pub mod resume;
+pub mod scheduling;
 pub mod thread;
 pub mod usage;
 
-use alloc::collections::BTreeMap;
 use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 
-use linux_raw_sys::general::{SIGCHLD, SIGCONT, SIGTERM};
+use linux_raw_sys::general::{CAP_SYS_PTRACE, SIGCHLD, SIGTERM};
 use lockstep_runtime::single::Single;
 
+pub use self::ids::{FIRST, all, find, find_by_thread, find_thread};
 use crate::clock;
-use crate::errno::{Answer, ESRCH};
+use crate::errno::{Answer, EINTR};
 use crate::fs::{Context, locks};
 use crate::memory::{self, Memory};
 use crate::process::credentials::Credentials;
@@ -26,6 +29,7 @@ use crate::process::limits::Limits;
 use crate::process::thread::Thread;
 use crate::process::usage::Usage;
 use crate::sched::{self, WaitQueue};
+use crate::signal::timer::Timers;
 use crate::signal::{self, Actions, Pending, Sent};
 
 /// A process: threads with the same memory and files.
@@ -34,6 +38,10 @@ pub struct Process {
     pub id: u32,
     /// The process that may wait for it.
     pub parent: RefCell<Weak<Process>>,
+    /// The thread that has created it.
+    pub parent_thread: Cell<u32>,
+    /// Whether it adopts the orphans among its descendants.
+    pub subreaper: Cell<bool>,
     /// Child processes that it has not waited for yet.
     pub children: RefCell<Vec<Rc<Process>>>,
     /// Woken when a child ends, stops or continues.
@@ -55,7 +63,7 @@ pub struct Process {
     /// Pending signals that any of its threads may take.
     pub pending: RefCell<Pending>,
     /// The signal that its parent gets when it ends.
-    pub exit_signal: u32,
+    pub exit_signal: Cell<u32>,
     /// The signal that it gets when its parent ends; 0 for none.
     pub orphaned_signal: Cell<u32>,
     /// Its process group and session.
@@ -74,14 +82,18 @@ pub struct Process {
     pub news: Cell<Option<u32>>,
     /// Woken when a signal arrives, even a blocked one, and when the process ends.
     pub signalled: WaitQueue,
-    /// Woken when the program stops using its parent's memory after `vfork`.
-    pub released: WaitQueue,
-    /// Whether it uses its parent's memory until it runs another program (`vfork`).
-    pub borrowed: Cell<bool>,
+    /// Whether it has run another program since its creation.
+    pub has_executed: Cell<bool>,
+    /// `personality`
+    pub personality: Cell<u32>,
+    /// Whether it has asked not to get huge pages. It gets none anyway.
+    pub no_huge_pages: Cell<bool>,
+    /// The commands of `membarrier` for which it has registered.
+    pub barriers: Cell<u32>,
     /// The program's path and arguments, for `/proc`.
     pub program: RefCell<Program>,
-    /// `setitimer(ITIMER_REAL)`: the timer's key and its interval.
-    pub alarm: Cell<Option<((u64, u64), u64)>>,
+    /// Timers that send it signals.
+    pub timers: Timers,
     /// Processor time used.
     pub usage: Usage,
     /// Resource limits.
@@ -105,11 +117,13 @@ pub struct Program {
     pub auxiliary: Vec<u8>,
 }
 
-static PROCESSES: Single<BTreeMap<u32, Rc<Process>>> = Single::new(BTreeMap::new());
-static NEXT_ID: Single<u32> = Single::new(1);
-
-/// The first process. The machine ends when it ends.
-pub const FIRST: u32 = 1;
+/// What a new process may share with its parent.
+pub struct Resources {
+    pub memory: Option<Rc<RefCell<Memory>>>,
+    pub files: Rc<Files>,
+    pub context: Rc<Context>,
+    pub actions: Rc<RefCell<Actions>>,
+}
 
 /// See [`init`].
 static ON_EXIT: Single<fn(&Process, u32)> = Single::new(|_, _| ());
@@ -125,18 +139,6 @@ pub fn current() -> Rc<Process> {
     thread::current().process.clone()
 }
 
-/// Returns a new number for a process or thread.
-pub fn new_id() -> u32 {
-    let next = &mut *NEXT_ID.borrow_mut();
-    *next += 1;
-    *next - 1
-}
-
-/// All processes, by number.
-pub fn all() -> Vec<Rc<Process>> {
-    PROCESSES.borrow_mut().values().cloned().collect()
-}
-
 /// Asks the first process to end, as `docker stop` does. Called when the power button is pressed.
 pub fn ask_to_end() {
     if let Ok(first) = find(FIRST) {
@@ -144,42 +146,42 @@ pub fn ask_to_end() {
     }
 }
 
-/// The process of this number.
-pub fn find(id: u32) -> Answer<Rc<Process>> {
-    PROCESSES.borrow_mut().get(&id).cloned().ok_or(ESRCH)
-}
-
-/// The thread of this number, whatever its process.
-pub fn find_thread(id: u32) -> Answer<Rc<Thread>> {
-    all().iter().find_map(|process| process.threads.borrow().iter().find(|t| t.id == id).cloned()).ok_or(ESRCH)
-}
-
 impl Process {
     /// The first process.
     pub fn first(memory: Memory, files: Files, context: Context) -> Rc<Self> {
-        Self::add(Self::without_parent(new_id(), Some(memory), files, context))
+        let first = Self::without_parent(FIRST, Some(memory), files, context);
+        first.register();
+        first
     }
 
     /// The process of the kernel's threads. It has no memory, and is not in the list of processes.
     pub fn kernel(context: Context) -> Rc<Self> {
-        Rc::new(Self::without_parent(0, None, Files::default(), context))
+        Self::without_parent(0, None, Files::default(), context)
     }
 
-    fn without_parent(id: u32, memory: Option<Memory>, files: Files, context: Context) -> Self {
+    fn without_parent(id: u32, memory: Option<Memory>, files: Files, context: Context) -> Rc<Self> {
+        let memory = memory.map(|memory| Rc::new(RefCell::new(memory)));
+        let resources = Resources { memory, files: Rc::new(files), context: Rc::new(context), actions: Rc::default() };
+        Rc::new(Self::new(id, resources))
+    }
+
+    fn new(id: u32, resources: Resources) -> Self {
         Process {
             id,
-            parent: RefCell::new(Weak::new()),
+            parent: RefCell::default(),
+            parent_thread: Cell::new(0),
+            subreaper: Cell::new(false),
             children: RefCell::default(),
             child_changed: WaitQueue::new(),
             threads: RefCell::default(),
-            memory: RefCell::new(memory.map(|memory| Rc::new(RefCell::new(memory)))),
-            files: RefCell::new(Rc::new(files)),
-            context: RefCell::new(Rc::new(context)),
+            memory: RefCell::new(resources.memory),
+            files: RefCell::new(resources.files),
+            context: RefCell::new(resources.context),
             credentials: RefCell::default(),
             dumpable: Cell::new(true),
-            actions: RefCell::default(),
+            actions: RefCell::new(resources.actions),
             pending: RefCell::default(),
-            exit_signal: 0,
+            exit_signal: Cell::new(SIGCHLD),
             orphaned_signal: Cell::new(0),
             group: Cell::new(FIRST),
             session: Cell::new(FIRST),
@@ -189,65 +191,50 @@ impl Process {
             continued: WaitQueue::new(),
             news: Cell::new(None),
             signalled: WaitQueue::new(),
-            released: WaitQueue::new(),
-            borrowed: Cell::new(false),
+            has_executed: Cell::new(false),
+            personality: Cell::new(0),
+            no_huge_pages: Cell::new(false),
+            barriers: Cell::new(0),
             program: RefCell::default(),
-            alarm: Cell::new(None),
+            timers: Timers::default(),
             usage: Usage::default(),
             limits: Limits::default(),
             started_ns: 0,
         }
     }
 
-    fn add(process: Process) -> Rc<Self> {
-        let process = Rc::new(process);
-        PROCESSES.borrow_mut().insert(process.id, process.clone());
-        process
+    /// Creates a process that inherits from a thread. The caller must [register](Self::register) it, and give it a
+    /// parent and a thread.
+    pub fn child(creator: &Thread, id: u32, resources: Resources) -> Rc<Self> {
+        let parent = &creator.process;
+        Rc::new(Process {
+            credentials: creator.credentials.clone(),
+            dumpable: parent.dumpable.clone(),
+            group: parent.group.clone(),
+            session: parent.session.clone(),
+            personality: parent.personality.clone(),
+            no_huge_pages: parent.no_huge_pages.clone(),
+            barriers: parent.barriers.clone(),
+            program: RefCell::new(Program { name: creator.name(), ..parent.program.borrow().clone() }),
+            limits: parent.limits.clone(),
+            started_ns: clock::now_ns(),
+            ..Self::new(id, resources)
+        })
     }
 
-    /// Creates a child of this process. The caller has shared or copied the files and signal actions.
-    pub fn child(
-        self: &Rc<Self>,
-        memory: Rc<RefCell<Memory>>,
-        files: Rc<Files>,
-        context: Rc<Context>,
-        actions: Rc<RefCell<Actions>>,
-        exit_signal: u32,
-    ) -> Rc<Self> {
-        let borrowed = Rc::ptr_eq(&memory, &self.memory());
-        let child = Self::add(Process {
-            id: new_id(),
-            parent: RefCell::new(Rc::downgrade(self)),
-            children: RefCell::default(),
-            child_changed: WaitQueue::new(),
-            threads: RefCell::default(),
-            memory: RefCell::new(Some(memory)),
-            files: RefCell::new(files),
-            context: RefCell::new(context),
-            credentials: RefCell::new(credentials::current()),
-            dumpable: self.dumpable.clone(),
-            actions: RefCell::new(actions),
-            pending: RefCell::default(),
-            exit_signal,
-            orphaned_signal: Cell::new(0),
-            group: self.group.clone(),
-            session: self.session.clone(),
-            status: Cell::new(None),
-            ending: Cell::new(None),
-            stopped: Cell::new(false),
-            continued: WaitQueue::new(),
-            news: Cell::new(None),
-            signalled: WaitQueue::new(),
-            released: WaitQueue::new(),
-            borrowed: Cell::new(borrowed),
-            program: self.program.clone(),
-            alarm: Cell::new(None),
-            usage: Usage::default(),
-            limits: self.limits.clone(),
-            started_ns: clock::now_ns(),
-        });
-        self.children.borrow_mut().push(child.clone());
-        child
+    /// Adds it to the list of processes.
+    pub fn register(self: &Rc<Self>) {
+        ids::PROCESSES.borrow_mut().insert(self.id, self.clone());
+    }
+
+    /// Checks that the running thread may read and change its memory and files.
+    pub fn permit_inspection(&self) -> Answer<()> {
+        let (who, own) = (credentials::current(), self.credentials.borrow());
+        let is_peer = who.is_same_as(&own) && own.capabilities.permitted & !who.capabilities.permitted == 0;
+        if self.id == current().id || is_peer && self.dumpable.get() {
+            return Ok(());
+        }
+        credentials::require(CAP_SYS_PTRACE)
     }
 
     /// Its address space.
@@ -260,18 +247,42 @@ impl Process {
         self.memory.borrow().clone()
     }
 
-    /// Replaces the memory when another program starts.
-    pub fn replace_memory(&self, memory: Memory) {
+    /// Leaves the running thread's program for another one with this memory. First ends all other threads. Fails only
+    /// if the running thread must end itself.
+    pub fn replace_memory(&self, memory: Memory) -> Answer<()> {
+        let this = thread::current();
+        let others = || self.threads.borrow().iter().filter(|thread| thread.id != this.id).cloned().collect::<Vec<_>>();
+        if !this.is_ending() {
+            others().iter().for_each(Thread::ask_to_end);
+        }
+        sched::wait_uninterrupted(&self.signalled, || {
+            (self.threads.borrow().len() == 1 || this.is_ending()).then_some(())
+        });
+        if this.is_ending() {
+            return Err(EINTR);
+        }
+        this.leave_program();
         let new = Rc::new(RefCell::new(memory));
         memory::enter(&new);
         self.memory.replace(Some(new));
-        self.release_borrowed();
+        Ok(())
     }
 
-    fn release_borrowed(&self) {
-        if self.borrowed.replace(false) {
-            self.released.wake();
+    /// The other effects of `execve` on the process.
+    pub fn begin_program(&self) {
+        // Another process may share the descriptors and the actions.
+        let files = self.files.borrow().clone();
+        if Rc::strong_count(&files) > 2 {
+            self.files.replace(Rc::new(files.copy()));
         }
+        self.files.borrow().exec();
+        let mut actions = self.actions.borrow().borrow().clone();
+        actions.reset();
+        self.actions.replace(Rc::new(RefCell::new(actions)));
+        self.timers.delete_posix();
+        self.exit_signal.set(SIGCHLD);
+        self.has_executed.set(true);
+        self.barriers.set(0);
     }
 
     /// Ends all threads. `status` is the `wait` status.
@@ -279,86 +290,30 @@ impl Process {
         if self.ending.get().is_none() {
             self.ending.set(Some(status));
         }
-        for thread in self.threads.borrow().iter() {
-            thread.ask_to_end();
-        }
+        self.stopped.set(false);
+        self.news.set(None);
+        self.threads.borrow().iter().for_each(Thread::ask_to_end);
     }
 
-    /// Stops all threads.
-    pub fn stop(self: &Rc<Self>, signal: u32) {
-        /// `CLD_STOPPED`
-        const STOPPED: i32 = 5;
-        self.stopped.set(true);
-        self.tell_parent(signal << 8 | 0x7f, STOPPED, signal);
-    }
-
-    /// Continues the threads if they are stopped.
-    pub fn go_on(self: &Rc<Self>) {
-        /// `CLD_CONTINUED`
-        const CONTINUED: i32 = 6;
-        if self.stopped.replace(false) {
-            self.continued.wake();
-            self.tell_parent(0xffff, CONTINUED, SIGCONT);
-        }
-    }
-
-    /// Reports a stop or continuation to the parent: with SIGCHLD, and with a `wait` status.
-    fn tell_parent(self: &Rc<Self>, news: u32, code: i32, signal: u32) {
-        self.news.set(Some(news));
-        let parent = self.parent.borrow().upgrade();
-        let Some(parent) = parent else { return };
-        if signal::hears_of_stops(&parent) {
-            signal::send_to_process(&parent, Sent { code, ..Sent::child(self, signal << 8, SIGCHLD) });
-        }
-        parent.child_changed.wake();
-    }
-
-    /// Ends all other threads, and waits until they have ended.
-    pub fn end_other_threads(&self, this: &Rc<Thread>) {
-        for thread in self.threads.borrow().iter().filter(|thread| !Rc::ptr_eq(thread, this)) {
-            thread.ask_to_end();
-        }
-        while self.threads.borrow().len() > 1 {
-            sched::yield_now();
-        }
+    /// Whether it ends, or has ended.
+    pub fn is_ending(&self) -> bool {
+        self.ending.get().is_some()
     }
 
     /// Called when the last thread has ended.
     pub fn finish(self: &Rc<Self>) {
         let status = self.ending.get().unwrap_or(0);
+        self.ending.set(Some(status));
         let on_exit = *ON_EXIT.borrow_mut();
         on_exit(self, status);
         locks::forget_process(self.id);
-        self.alarm.take().into_iter().for_each(|(key, _)| sched::cancel(key));
+        self.timers.clear();
+        self.pending.take();
         self.files.replace(Rc::default());
         self.memory.replace(None);
-        self.release_borrowed();
         self.status.set(Some(status));
-        self.signalled.wake();
-        // Orphans have no parent that waits for them. They are removed when they end, as `init` would do.
-        for orphan in self.children.take() {
-            orphan.parent.replace(Weak::new());
-            if orphan.orphaned_signal.get() != 0 {
-                signal::send_to_process(&orphan, Sent::by_kernel(orphan.orphaned_signal.get()));
-            }
-            if orphan.status.get().is_some() {
-                orphan.forget();
-            }
-        }
-        let parent = self.parent.borrow().upgrade();
-        let Some(parent) = parent else { return self.forget() };
-        if signal::ignores_children(&parent) {
-            parent.children.borrow_mut().retain(|child| !Rc::ptr_eq(child, self));
-            self.forget();
-        }
-        if self.exit_signal != 0 {
-            signal::send_to_process(&parent, Sent::child(self, status, self.exit_signal));
-        }
-        parent.child_changed.wake();
-    }
-
-    /// Removes it from the list of processes.
-    pub fn forget(&self) {
-        PROCESSES.borrow_mut().remove(&self.id);
+        // The queues hold threads whose wait has ended otherwise, and these hold the process.
+        [&self.signalled, &self.child_changed, &self.continued].into_iter().for_each(WaitQueue::wake);
+        self.leave_family(status);
     }
 }

@@ -32,6 +32,7 @@ pub fn leave(registers: &mut Registers) -> bool {
 
 /// Called for a program after a tick, by a safepoint or by the interrupt.
 pub extern "C" fn preempt(registers: &mut Registers) {
+    thread::current().is_preempted.set(true);
     sched::yield_now();
     leave(registers);
     returns();

@@ -1,8 +1,11 @@
 //! Threads: their state, how they start, and how they end.
 
+use alloc::boxed::Box;
 use alloc::rc::Rc;
+use alloc::vec::Vec;
+use core::any::Any;
 use core::arch::asm;
-use core::cell::{Cell, RefCell};
+use core::cell::{Cell, OnceCell, RefCell};
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use lockstep_abi::thread::{ENDS, RETURNS, RUNS};
@@ -11,11 +14,16 @@ use lockstep_runtime::single::Single;
 use crate::arch::context::KernelStack;
 use crate::arch::entry::{self, Registers};
 use crate::arch::float::FloatState;
+use crate::arch::segments::Bases;
 use crate::fs::Context;
-use crate::memory::{self, frames, user};
+use crate::memory::{self, user};
 use crate::process::credentials::Credentials;
-use crate::process::{Process, futex, new_id, resume, usage};
-use crate::sched::{self, Reason, Task, Waits};
+use crate::process::descriptors::Files;
+use crate::process::scheduling::Scheduling;
+use crate::process::usage::{self, Used};
+use crate::process::{Process, futex, ids, resume};
+use crate::sched::{self, Reason, Task, WaitQueue, Waits};
+use crate::signal::stack::SignalStack;
 use crate::signal::{self, Pending};
 
 static CURRENT: Single<Option<Rc<Thread>>> = Single::new(None);
@@ -38,19 +46,6 @@ pub fn current() -> Rc<Thread> {
     CURRENT.borrow_mut().clone().expect("a thread runs")
 }
 
-/// How many threads may exist. Their kernel stacks then take about half of the memory.
-pub fn most() -> u64 {
-    frames::usage().1 / 32
-}
-
-/// The policy and priority that a program has set for a thread.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Scheduling {
-    pub policy: u32,
-    pub priority: u32,
-    pub nice: i32,
-}
-
 /// A thread.
 pub struct Thread {
     /// Its number. The first thread has the number of its process.
@@ -65,8 +60,18 @@ pub struct Thread {
     pub stack_pointer: Cell<u64>,
     /// Floating-point state.
     pub float: FloatState,
-    /// Base of its FS segment.
-    pub fs: Cell<u64>,
+    /// The bases of its segments when it was last switched out.
+    pub bases: Cell<Bases>,
+    /// Its name, unless that is the program's.
+    name: RefCell<Option<Vec<u8>>>,
+    /// Its descriptors, if they are not those of the other threads. While it runs, they change places with those.
+    own_files: RefCell<Option<Rc<Files>>>,
+    /// The same for its working directory.
+    own_context: RefCell<Option<Rc<Context>>>,
+    /// Undoes operations on semaphores when the last thread that shares it drops it.
+    pub semaphore_undo: RefCell<Rc<OnceCell<Box<dyn Any>>>>,
+    /// Address that gets its number when it starts.
+    pub set_at_start: Cell<u64>,
     /// Address that is set to zero when the thread ends (`set_tid_address`). Its futex is then woken.
     pub clear_at_exit: Cell<u64>,
     /// Its list of robust futexes.
@@ -77,10 +82,18 @@ pub struct Thread {
     pub blocked_before: Cell<Option<u64>>,
     /// Pending signals for this thread.
     pub pending: RefCell<Pending>,
-    /// The stack for signal handlers: start and bytes.
-    pub signal_stack: Cell<(u64, u64)>,
-    /// Processor time used.
-    pub used_ns: Cell<u64>,
+    /// The stack for signal handlers.
+    pub signal_stack: Cell<SignalStack>,
+    /// What it has used.
+    pub used: Cell<Used>,
+    /// Whether a tick has found it in its program, until the end of the time slice.
+    pub is_preempted: Cell<bool>,
+    /// Whether its last time slice ended in the kernel. Its time until the next such sample counts as the kernel's.
+    was_in_kernel: Cell<bool>,
+    /// Whether it has ended, or left the program that it started in.
+    pub has_left: Cell<bool>,
+    /// Woken when it ends or leaves a program.
+    pub ended: WaitQueue,
     /// Its scheduling policy and priority.
     pub scheduling: Cell<Scheduling>,
     waits: Waits,
@@ -88,9 +101,9 @@ pub struct Thread {
 }
 
 impl Thread {
-    /// Creates a thread of `process` that starts with these registers. The caller must make it ready.
-    pub fn new(process: &Rc<Process>, registers: Registers, like: Option<&Thread>) -> Rc<Self> {
-        let id = if process.threads.borrow().is_empty() { process.id } else { new_id() };
+    /// Creates a thread of `process` that starts with these registers, and inherits from the running thread `like`. The
+    /// caller must make it ready.
+    pub fn new(process: &Rc<Process>, id: u32, registers: Registers, like: Option<&Thread>) -> Rc<Self> {
         let stack = KernelStack::new(id, process.id);
         let at = stack.top() - size_of::<Registers>() as u64;
         // SAFETY: within the new stack. `switch_stack` pops six registers and the return address; the thread's
@@ -110,27 +123,116 @@ impl Thread {
             stack,
             stack_pointer: Cell::new(at - 8 - 48),
             float,
-            fs: Cell::new(0),
+            bases: Cell::new(like.map_or_else(Bases::default, |_| Bases::read())),
+            name: RefCell::new(like.filter(|_| id != process.id).map(Thread::name)),
+            own_files: RefCell::default(),
+            own_context: RefCell::default(),
+            semaphore_undo: RefCell::default(),
+            set_at_start: Cell::new(0),
             clear_at_exit: Cell::new(0),
             robust_list: Cell::new(0),
             blocked: Cell::new(like.map_or(0, |like| like.blocked.get())),
             blocked_before: Cell::new(None),
             pending: RefCell::default(),
-            signal_stack: Cell::new((0, 0)),
-            used_ns: Cell::new(0),
-            scheduling: Cell::new(like.map_or(Scheduling::default(), |like| like.scheduling.get())),
+            signal_stack: like.map_or_else(Cell::default, |like| like.signal_stack.clone()),
+            used: Cell::default(),
+            is_preempted: Cell::new(false),
+            was_in_kernel: Cell::new(false),
+            has_left: Cell::new(false),
+            ended: WaitQueue::new(),
+            scheduling: Cell::new(like.map_or(Scheduling::default(), |like| like.scheduling.get().inherited())),
             waits: Waits::default(),
             ending: Cell::new(false),
         });
         STARTED.fetch_add(1, Relaxed);
         process.threads.borrow_mut().push(thread.clone());
+        if id != 0 {
+            ids::THREADS.borrow_mut().insert(id, thread.clone());
+        }
         thread
+    }
+
+    /// Its name (`PR_SET_NAME`).
+    pub fn name(&self) -> Vec<u8> {
+        self.name.borrow().clone().unwrap_or_else(|| self.process.program.borrow().name.clone())
+    }
+
+    /// Sets its name. That of the first thread is the process's.
+    pub fn set_name(&self, name: &[u8]) {
+        let name = name[..name.len().min(15)].to_vec();
+        if self.id == self.process.id {
+            self.process.program.borrow_mut().name = name;
+        } else {
+            self.name.replace(Some(name));
+        }
+    }
+
+    /// Gives a new thread the descriptors and the working directory of the running thread `creator`, or copies.
+    pub fn separate(&self, creator: &Thread, copies_files: bool, copies_context: bool) {
+        let (files, context) = (self.process.files.borrow(), self.process.context.borrow());
+        let shared_files = creator.own_files.borrow().as_ref().map(|_| files.clone());
+        let shared_context = creator.own_context.borrow().as_ref().map(|_| context.clone());
+        self.own_files.replace(copies_files.then(|| Rc::new(files.copy())).or(shared_files));
+        self.own_context.replace(copies_context.then(|| Rc::new(Context::clone(&context))).or(shared_context));
+    }
+
+    /// Gives the running thread its own copy of its descriptors, or of its working directory.
+    pub fn unshare(&self, files: bool, context: bool) {
+        let (process, has_peers) = (&self.process, self.process.threads.borrow().len() > 1);
+        if files && (has_peers || Rc::strong_count(&process.files.borrow()) > 1) {
+            let shared = process.files.replace_with(|files| Rc::new(files.copy()));
+            self.own_files.replace_with(|kept| kept.take().or(has_peers.then_some(shared)));
+        }
+        if context {
+            let shared = process.context.replace_with(|context| Rc::new(Context::clone(context)));
+            self.own_context.replace_with(|kept| kept.take().or(has_peers.then_some(shared)));
+        }
+    }
+
+    /// Called when it gets and when it leaves the processor.
+    fn swap_own(&self) {
+        if let Some(files) = &mut *self.own_files.borrow_mut() {
+            core::mem::swap(files, &mut self.process.files.borrow_mut());
+        }
+        if let Some(context) = &mut *self.own_context.borrow_mut() {
+            core::mem::swap(context, &mut self.process.context.borrow_mut());
+        }
+    }
+
+    /// Called by the running thread before it ends or runs another program. Tells those that share its memory.
+    pub(super) fn leave_program(&self) {
+        futex::release_robust(self);
+        let clear = self.clear_at_exit.take();
+        if clear != 0 && user::put(clear, 0u32).is_ok() {
+            let _ = futex::wake(clear, futex::ANY, 1);
+        }
+        self.has_left.set(true);
+        self.ended.wake();
+    }
+
+    /// The effects of `execve` on the running thread, which is the only one of its process.
+    pub fn begin_program(self: &Rc<Self>, registers: &Registers) {
+        drop((self.own_files.take(), self.own_context.take(), self.name.take()));
+        self.process.credentials.replace(self.credentials.borrow().clone());
+        self.signal_stack.take();
+        Bases::default().load();
+        self.float.reset();
+        self.float.load();
+        if self.id != self.process.id && !self.is_ending() {
+            // A program's first thread has the number of its process, so a new thread takes over.
+            let first = Thread::new(&self.process, self.process.id, *registers, Some(self));
+            first.pending.swap(&self.pending);
+            first.semaphore_undo.swap(&self.semaphore_undo);
+            first.scheduling.swap(&self.scheduling);
+            sched::make_ready(first);
+            self.ask_to_end();
+        }
     }
 
     /// Starts a kernel thread, which never ends.
     pub fn kernel(context: Context, run: extern "C" fn() -> !) {
         let registers = Registers::start(run as *const () as u64, 0);
-        let thread = Self::new(&Process::kernel(context), registers, None);
+        let thread = Self::new(&Process::kernel(context), 0, registers, None);
         // SAFETY: the place where `new` has put the return address.
         unsafe { ((thread.stack_pointer.get() + 48) as *mut u64).write(kernel_thread_start as *const () as u64) };
         sched::make_ready(thread);
@@ -168,16 +270,18 @@ impl Thread {
         let thread = current();
         thread.stack.show(ENDS);
         let process = thread.process.clone();
-        futex::thread_ends(&thread);
-        let clear = thread.clear_at_exit.get();
-        if clear != 0 && user::put(clear, 0u32).is_ok() {
-            futex::wake(clear, 1);
-        }
+        sched::account();
+        thread.leave_program();
+        thread.swap_own();
+        drop((thread.own_files.take(), thread.own_context.take(), thread.semaphore_undo.take(), thread.pending.take()));
         process.threads.borrow_mut().retain(|other| !Rc::ptr_eq(other, &thread));
+        ids::THREADS.borrow_mut().remove(&thread.id);
+        thread.ended.wake();
         if process.threads.borrow().is_empty() {
             process.finish();
         } else {
             signal::hand_on(&process);
+            process.signalled.wake();
         }
         drop((thread, process));
         sched::end_thread()
@@ -194,20 +298,22 @@ impl Task for Thread {
     }
 
     fn charge(&self, ns: u64) {
-        self.used_ns.set(self.used_ns.get() + ns);
-        self.process.usage.add(ns);
+        let (user_ns, system_ns) = if self.was_in_kernel.get() { (0, ns) } else { (ns, 0) };
+        usage::add(self, Used { user_ns, system_ns, ..Used::default() });
     }
 
     fn end_slice(&self) {
-        usage::expire(&self.process);
+        self.was_in_kernel.set(!self.is_preempted.take());
+        self.process.timers.check_cpu();
+        usage::enforce_limit(&self.process);
     }
 
     fn save(&self) -> *mut u64 {
+        let waits = self.waits.is_waiting();
+        usage::add(self, Used { waits: waits.into(), preemptions: (!waits).into(), ..Used::default() });
         self.float.save();
-        let fs: u64;
-        // SAFETY: `entry::init` has enabled the instruction.
-        unsafe { asm!("rdfsbase {}", out(reg) fs, options(nomem, nostack)) };
-        self.fs.set(fs);
+        self.bases.set(Bases::read());
+        self.swap_own();
         self.stack_pointer.as_ptr()
     }
 
@@ -219,8 +325,8 @@ impl Task for Thread {
             memory::enter(&memory);
         }
         self.float.load();
-        // SAFETY: as in `save`; every address is allowed.
-        unsafe { asm!("wrfsbase {}", in(reg) self.fs.get(), options(nomem, nostack)) };
+        self.bases.get().load();
+        self.swap_own();
         // SAFETY: only the entry code reads it, on this processor.
         unsafe { entry::kernel_stack = self.stack.top() };
         self.stack.show(RUNS);
@@ -255,6 +361,9 @@ unsafe extern "C" fn kernel_thread_start() {
 
 extern "C" fn thread_arrived(registers: &mut Registers) {
     sched::arrived();
+    let (at, id) = (current().set_at_start.get(), current().id);
+    // Linux ignores a bad address too.
+    let _ = user::put_option(at, id);
     resume::leave(registers);
     resume::returns();
 }

@@ -1,10 +1,10 @@
-//! Processor time that threads and processes have used, and the timers that measure it.
+//! Resources that threads and processes have used, and the clocks that measure their processor time.
 
-use alloc::rc::Rc;
+use alloc::rc::{Rc, Weak};
 use core::cell::Cell;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use linux_raw_sys::general::{SIGPROF, SIGVTALRM};
+use linux_raw_sys::general::{CLOCK_PROCESS_CPUTIME_ID, CLOCK_THREAD_CPUTIME_ID, RLIMIT_CPU, SIGKILL, SIGXCPU};
 
 use crate::errno::{Answer, EINVAL};
 use crate::process::thread::{self, Thread};
@@ -19,69 +19,126 @@ pub fn of_all() -> u64 {
     ALL_NS.load(Relaxed)
 }
 
-/// Processor time that a process has used, in nanoseconds.
-#[derive(Debug, Default)]
-pub struct Usage {
-    own: Cell<u64>,
-    /// Usage of the children that it has waited for, and of their children.
-    children: Cell<u64>,
-    /// Timers in the order of `setitimer`, from `ITIMER_VIRTUAL` on: the usage at which each expires (0: never), and
-    /// its interval.
-    timers: Cell<[(u64, u64); 2]>,
+/// Adds to what a thread and its process have used.
+pub fn add(thread: &Thread, more: Used) {
+    thread.used.update(|used| used + more);
+    thread.process.usage.own.update(|used| used + more);
+    ALL_NS.fetch_add(more.ns(), Relaxed);
 }
 
-impl Usage {
-    /// The usage of the process itself, and of its children.
-    pub fn get(&self) -> (u64, u64) {
-        (self.own.get(), self.children.get())
-    }
+/// What `getrusage` reports.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Used {
+    /// Processor time in programs.
+    pub user_ns: u64,
+    /// Processor time in the kernel.
+    pub system_ns: u64,
+    /// How often it has left the processor to wait.
+    pub waits: u64,
+    /// How often it has left the processor although it could run.
+    pub preemptions: u64,
+}
 
-    /// Adds time that one of its threads has used.
-    pub fn add(&self, ns: u64) {
-        self.own.set(self.own.get() + ns);
-        ALL_NS.fetch_add(ns, Relaxed);
-    }
-
-    /// Adds the usage of a child that the process has waited for.
-    pub fn add_child(&self, child: &Usage) {
-        self.children.set(self.children.get() + child.own.get() + child.children.get());
-    }
-
-    /// The interval of a timer, and the time left.
-    pub fn timer(&self, which: usize) -> (u64, u64) {
-        let (at, interval) = self.timers.get()[which];
-        (interval, if at == 0 { 0 } else { at.saturating_sub(self.own.get()).max(1000) })
-    }
-
-    /// Sets a timer that expires after `first` (0: never), and then at each interval.
-    pub fn set_timer(&self, which: usize, first: u64, interval: u64) {
-        let mut timers = self.timers.get();
-        timers[which] = (if first == 0 { 0 } else { self.own.get().saturating_add(first) }, interval);
-        self.timers.set(timers);
+impl Used {
+    /// All processor time.
+    pub fn ns(self) -> u64 {
+        self.user_ns + self.system_ns
     }
 }
 
-/// Sends a process the signals of its expired timers.
-pub fn expire(process: &Rc<Process>) {
-    let usage = &process.usage;
-    for (which, signal) in [SIGVTALRM, SIGPROF].into_iter().enumerate() {
-        let (at, interval) = usage.timers.get()[which];
-        if at != 0 && at <= usage.own.get() {
-            usage.set_timer(which, interval, interval);
-            signal::send_to_process(process, Sent::by_kernel(signal));
+impl core::ops::Add for Used {
+    type Output = Used;
+
+    fn add(self, other: Used) -> Used {
+        Used {
+            user_ns: self.user_ns + other.user_ns,
+            system_ns: self.system_ns + other.system_ns,
+            waits: self.waits + other.waits,
+            preemptions: self.preemptions + other.preemptions,
         }
     }
 }
 
-/// The value of a processor-time clock: of the running process (2), of the running thread (3), or of another one, whose
-/// number is part of the clock's number.
-pub fn read_clock(id: u32) -> Answer {
-    let this = thread::current();
-    sched::account();
-    if matches!(id, 2 | 3) {
-        return Ok(if id == 2 { this.process.usage.own.get() } else { this.used_ns.get() });
+/// What a process has used.
+#[derive(Debug, Default)]
+pub struct Usage {
+    /// By its threads.
+    pub own: Cell<Used>,
+    /// By the children that it has waited for, and by their children.
+    pub children: Cell<Used>,
+}
+
+impl Usage {
+    /// What the process and its children have used together.
+    pub fn total(&self) -> Used {
+        self.own.get() + self.children.get()
     }
-    let (number, of_thread) = (!(id as i32 >> 3) as u32, id & 4 != 0);
-    let of = |thread: &Thread| if of_thread { thread.used_ns.get() } else { thread.process.usage.own.get() };
-    if number == 0 { Ok(of(&this)) } else { process::find_thread(number).map(|thread| of(&thread)).map_err(|_| EINVAL) }
+}
+
+/// Enforces the limit of processor time. Above the soft limit, the process is warned once a second.
+pub fn enforce_limit(process: &Rc<Process>) {
+    let (used_s, limits) = (process.usage.own.get().ns() / 1_000_000_000, &process.limits);
+    if used_s >= limits.hard(RLIMIT_CPU) {
+        process.end(SIGKILL);
+    } else if used_s >= limits.soft(RLIMIT_CPU) {
+        limits.raise_soft(RLIMIT_CPU);
+        signal::send_to_process(process, Sent::by_kernel(SIGXCPU));
+    }
+}
+
+/// A clock of processor time.
+#[derive(Clone)]
+pub struct CpuClock {
+    /// The process whose time it measures.
+    pub process: Weak<Process>,
+    /// It measures only this thread of the process.
+    thread: Option<Weak<Thread>>,
+    /// It does not count time in the kernel.
+    user_only: bool,
+}
+
+impl CpuClock {
+    /// The clock of a process.
+    pub fn of(process: &Rc<Process>, user_only: bool) -> Self {
+        CpuClock { process: Rc::downgrade(process), thread: None, user_only }
+    }
+
+    /// The clock with this number. A negative number has the complement of a process or thread, a bit for "thread",
+    /// and two bits for what is counted.
+    pub fn find(id: u32) -> Answer<Self> {
+        const USER_ONLY: u32 = 1;
+        const NO_CLOCK: u32 = 3;
+        let (number, of_thread, counted) = match id {
+            CLOCK_PROCESS_CPUTIME_ID => (0, false, 0),
+            CLOCK_THREAD_CPUTIME_ID => (0, true, 0),
+            _ if (id as i32) < 0 && id & 3 != NO_CLOCK => (!(id as i32 >> 3) as u32, id & 4 != 0, id & 3),
+            _ => return Err(EINVAL),
+        };
+        let (this, user_only) = (thread::current(), counted == USER_ONLY);
+        let own = CpuClock::of(&this.process, user_only);
+        if of_thread {
+            let thread = process::find_thread(if number == 0 { this.id } else { number }).ok();
+            let thread = thread.filter(|thread| thread.process.id == this.process.id).ok_or(EINVAL)?;
+            Ok(CpuClock { thread: Some(Rc::downgrade(&thread)), ..own })
+        } else if number == 0 || number == this.id {
+            Ok(own)
+        } else {
+            process::find(number).map(|process| CpuClock::of(&process, user_only)).map_err(|_| EINVAL)
+        }
+    }
+
+    /// Its time at the last [`sched::account`], or `None` if its thread or process is gone.
+    pub fn read(&self) -> Option<u64> {
+        let used = match &self.thread {
+            Some(thread) => thread.upgrade()?.used.get(),
+            None => self.process.upgrade()?.usage.own.get(),
+        };
+        Some(if self.user_only { used.user_ns } else { used.ns() })
+    }
+}
+
+/// The value of the processor-time clock with this number.
+pub fn read_clock(id: u32) -> Answer {
+    sched::account();
+    CpuClock::find(id)?.read().ok_or(EINVAL)
 }

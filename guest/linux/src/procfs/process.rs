@@ -6,19 +6,23 @@ use alloc::vec::Vec;
 
 use linux_raw_sys::general::RLIMIT_RSS;
 
-use super::Content::{BytesOf, DescriptorStates, Descriptors, Fixed, Link, LinkOf, PlaceOf, SecretOf, TextOf, Threads};
+use super::Content::{
+    BytesOf, DescriptorStates, Descriptors, Fixed, Link, LinkOf, PlaceOf, SecretOf, SettingOf, TextOf, Threads,
+};
 use super::kernel::TICK_NS;
 use super::{Subject, Table, memory, mounts};
+use crate::errno::{Answer, EINVAL};
 use crate::memory::frames::PAGE;
 use crate::memory::user;
 use crate::process::limits::{INFINITE, Limit};
+use crate::process::usage::Used;
 use crate::sched::{self, Task};
 
 pub const FILES: Table = &[
     ("auxv", SecretOf(|of| of.process.program.borrow().auxiliary.clone())),
     ("cgroup", Fixed("")),
     ("cmdline", BytesOf(|of| joined(&of.process.program.borrow().arguments))),
-    ("comm", TextOf(|of| name(of) + "\n")),
+    ("comm", SettingOf(|of| name(of) + "\n", set_name)),
     ("cwd", PlaceOf(|of| of.process.context.borrow().directory.borrow().clone())),
     ("environ", SecretOf(|of| joined(&of.process.program.borrow().environment))),
     ("exe", LinkOf(|of| of.process.program.borrow().path.clone())),
@@ -39,11 +43,15 @@ fn joined(words: &[Vec<u8>]) -> Vec<u8> {
 }
 
 fn name(of: &Subject) -> String {
-    user::text(&of.process.program.borrow().name)
+    user::text(
+        &of.task.and(of.thread()).map_or_else(|| of.process.program.borrow().name.clone(), |thread| thread.name()),
+    )
 }
 
-fn parent(of: &Subject) -> u32 {
-    of.process.parent.borrow().upgrade().map_or(0, |parent| parent.id)
+fn set_name(of: &Subject, name: &str) -> Answer<()> {
+    let thread = of.thread().filter(|_| of.process.id == crate::process::current().id).ok_or(EINVAL)?;
+    thread.set_name(name.as_bytes());
+    Ok(())
 }
 
 fn state(of: &Subject) -> &'static str {
@@ -65,31 +73,33 @@ fn signals(of: &Subject) -> [u64; 5] {
 fn stat(of: &Subject) -> String {
     sched::account();
     let process = &of.process;
-    let (own, children) = process.usage.get();
-    let used = of.task.and(of.thread()).map_or(own, |thread| thread.used_ns.get());
+    let (own, children) = (process.usage.own.get(), process.usage.children.get());
+    let used = of.task.and(of.thread()).map_or(own, |thread| thread.used.get());
     let scheduling = of.thread().map(|thread| thread.scheduling.get()).unwrap_or_default();
     let priority = if scheduling.priority == 0 { 20 + scheduling.nice } else { -1 - scheduling.priority as i32 };
     let size = memory::size(process);
     let [pending, _, blocked, ignored, caught] = signals(of).map(|set| set & 0x7fff_ffff);
     // The 52 fields of proc_pid_stat(5). Faults are not counted, and addresses are hidden.
     format!(
-        "{} ({}) {} {} {} {} 0 -1 0 0 0 0 0 {} 0 {} 0 {priority} {} {} 0 {} {} {} {} 0 0 0 0 0 \
+        "{} ({}) {} {} {} {} 0 -1 0 0 0 0 0 {} {} {} {} {priority} {} {} 0 {} {} {} {} 0 0 0 0 0 \
          {pending} {blocked} {ignored} {caught} 0 0 0 {} 0 {} {} 0 0 0 0 0 0 0 0 0 0 {}\n",
         of.id(),
         name(of),
         &state(of)[..1],
-        parent(of),
+        process.parent_id(),
         process.group.get(),
         process.session.get(),
-        used / TICK_NS,
-        children / TICK_NS,
+        used.user_ns / TICK_NS,
+        used.system_ns / TICK_NS,
+        children.user_ns / TICK_NS,
+        children.system_ns / TICK_NS,
         scheduling.nice,
         process.threads.borrow().len().max(1),
         process.started_ns / TICK_NS,
         size.mapped * PAGE,
         size.resident,
         process.limits.soft(RLIMIT_RSS),
-        process.exit_signal,
+        process.exit_signal.get(),
         scheduling.priority,
         scheduling.policy,
         process.status.get().unwrap_or(0),
@@ -101,21 +111,21 @@ fn status(of: &Subject) -> String {
     let who = of.thread().map_or_else(|| process.credentials.borrow().clone(), |t| t.credentials.borrow().clone());
     let ids = |[real, effective, saved, files]: [u32; 4]| format!("{real}\t{effective}\t{saved}\t{files}");
     let [own, shared, blocked, ignored, caught] = signals(of);
-    let switches = of.thread().map_or(0, |thread| thread.waits().count());
+    let Used { waits, preemptions, .. } = of.thread().map_or(process.usage.own.get(), |thread| thread.used.get());
     format!(
         "Name:\t{}\nUmask:\t{:04o}\nState:\t{}\nTgid:\t{}\nNgid:\t0\nPid:\t{}\nPPid:\t{}\nTracerPid:\t0\nUid:\t{}\n\
          Gid:\t{}\nFDSize:\t{}\nGroups:\t{}\n{}Threads:\t{}\nSigPnd:\t{own:016x}\nShdPnd:\t{shared:016x}\n\
          SigBlk:\t{blocked:016x}\nSigIgn:\t{ignored:016x}\nSigCgt:\t{caught:016x}\nCapInh:\t{:016x}\n\
          CapPrm:\t{:016x}\nCapEff:\t{:016x}\nCapBnd:\t{:016x}\nCapAmb:\t{:016x}\nNoNewPrivs:\t{}\nSeccomp:\t0\n\
          Cpus_allowed:\t1\nCpus_allowed_list:\t0\n\
-         Mems_allowed:\t1\nMems_allowed_list:\t0\nvoluntary_ctxt_switches:\t{switches}\n\
-         nonvoluntary_ctxt_switches:\t0\n",
+         Mems_allowed:\t1\nMems_allowed_list:\t0\nvoluntary_ctxt_switches:\t{waits}\n\
+         nonvoluntary_ctxt_switches:\t{preemptions}\n",
         name(of),
         process.context.borrow().umask.get(),
         state(of),
         process.id,
         of.id(),
-        parent(of),
+        process.parent_id(),
         ids([who.real_user, who.user, who.saved_user, who.fs_user]),
         ids([who.real_group, who.group, who.saved_group, who.fs_group]),
         process.files.borrow().size(),

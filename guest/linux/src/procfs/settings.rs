@@ -11,7 +11,7 @@ use crate::errno::Answer;
 use crate::ipc::pipe;
 use crate::memory::user;
 use crate::net::names::{DOMAIN, HOST, Name};
-use crate::process::{limits, thread};
+use crate::process::{ids, limits};
 use crate::random;
 
 pub const FILES: Table = &[
@@ -24,15 +24,16 @@ pub const FILES: Table = &[
     ("sys/kernel/domainname", Setting(|| name(&DOMAIN), |text| set_name(&DOMAIN, text))),
     ("sys/kernel/hostname", Setting(|| name(&HOST), |text| set_name(&HOST, text))),
     ("sys/kernel/ngroups_max", Fixed("65536\n")),
+    ("sys/kernel/ns_last_pid", Number(&ids::LAST, 0, ids::HIGHEST_LIMIT)),
     ("sys/kernel/osrelease", Text(|| format!("{RELEASE}\n"))),
     ("sys/kernel/ostype", Fixed("Linux\n")),
-    ("sys/kernel/pid_max", Fixed("4194304\n")),
+    ("sys/kernel/pid_max", Number(&ids::LIMIT, ids::LOWEST_REUSED + 1, ids::HIGHEST_LIMIT)),
     ("sys/kernel/random/boot_id", Text(boot_id)),
     ("sys/kernel/random/entropy_avail", Fixed("256\n")),
     ("sys/kernel/random/poolsize", Fixed("256\n")),
     ("sys/kernel/random/uuid", Text(uuid)),
     ("sys/kernel/tainted", Fixed("0\n")),
-    ("sys/kernel/threads-max", Text(|| format!("{}\n", thread::most()))),
+    ("sys/kernel/threads-max", Text(|| format!("{}\n", ids::most()))),
     ("sys/kernel/version", Fixed("#1\n")),
     ("sys/net/core/somaxconn", Fixed("4096\n")),
 ];

@@ -52,13 +52,6 @@ impl WaitQueue {
         }
     }
 
-    /// Whether a thread waits here. Removes threads whose wait has ended for another reason.
-    pub fn has_threads(&self) -> bool {
-        let mut waiters = self.waiters.borrow_mut();
-        waiters.retain(|waiter| !matches!(waiter, Waiter::Thread(thread, wait) if !thread.waits().is_in(*wait)));
-        waiters.iter().any(|waiter| matches!(waiter, Waiter::Thread(..)))
-    }
-
     /// Notifies a watcher at each event from now on.
     pub fn add_watch(&self, watch: &Rc<impl Watcher + 'static>) {
         let mut waiters = self.waiters.borrow_mut();
@@ -88,14 +81,6 @@ impl WaitQueue {
         });
         told.into_iter().for_each(Watcher::notify);
         woken
-    }
-
-    /// Moves up to `most` waiting threads to another queue.
-    pub fn move_to(&self, other: &WaitQueue, most: usize) -> usize {
-        let mut from = self.waiters.borrow_mut();
-        let count = from.len().min(most);
-        other.waiters.borrow_mut().extend(from.drain(..count));
-        count
     }
 }
 
@@ -200,16 +185,6 @@ impl Waits {
     /// Whether the thread waits.
     pub fn is_waiting(&self) -> bool {
         self.waiting.get()
-    }
-
-    /// How often the thread has waited.
-    pub fn count(&self) -> u64 {
-        self.number.get()
-    }
-
-    /// Whether the thread is still in the wait with this number.
-    fn is_in(&self, wait: u64) -> bool {
-        self.waiting.get() && self.number.get() == wait
     }
 
     /// Why the last wait has ended.

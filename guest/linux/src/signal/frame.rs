@@ -1,14 +1,15 @@
 //! The stack frame of signal handlers, in the layout of Linux: enters a handler, and returns from it.
 
-use linux_raw_sys::general::{SA_ONSTACK, SA_RESTORER};
+use linux_raw_sys::general::{SA_ONSTACK, SA_RESTORER, SIGSEGV};
 
 use crate::arch::cpu;
-use crate::arch::entry::Registers;
+use crate::arch::entry::{self, Registers};
 use crate::arch::float::{self, LEGACY_BYTES, XMM};
-use crate::errno::Answer;
+use crate::errno::{Answer, EFAULT};
+use crate::memory::page_map::HIGHEST;
 use crate::memory::user;
 use crate::process::thread::{self, Thread};
-use crate::signal::{Action, Sent, UNBLOCKABLE};
+use crate::signal::{self, Action, Sent};
 
 /// `struct sigcontext`, in its order.
 #[repr(C)]
@@ -54,18 +55,25 @@ const _: () = assert!(size_of::<MachineContext>() == 256 && INFO == 8 + 304);
 /// Flags that a program may set.
 const PROGRAM_FLAGS: u64 = 0x4_0cd5;
 
+/// Where a program continues that has asked for this address. A jump into the kernel or to an address that is not
+/// canonical would be the kernel's fault, so the program faults at 0 instead.
+fn program_address(rip: u64) -> u64 {
+    if rip < HIGHEST && !entry::is_kernel(rip) { rip } else { 0 }
+}
+
 /// Builds a frame on the program's stack, and makes the program continue in the handler of `sent`.
 pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Registers) -> Answer<()> {
     let r = *registers;
-    let (stack, bytes) = thread.signal_stack.get();
-    let on_stack = r.rsp.wrapping_sub(stack) < bytes;
-    let top = match action.flags & u64::from(SA_ONSTACK) != 0 && bytes != 0 && !on_stack {
-        true => stack + bytes,
-        // Below the red zone.
-        false => r.rsp.wrapping_sub(128),
-    };
+    let stack = thread.signal_stack.get();
+    let switched = stack.top(r.rsp).filter(|_| action.flags & u64::from(SA_ONSTACK) != 0);
+    // Below the red zone.
+    let top = switched.unwrap_or(r.rsp.wrapping_sub(128));
     let float = (top.wrapping_sub(float::size() as u64 + 4)) & !63;
     let at = ((float.wrapping_sub(size_of::<SignalFrame>() as u64)) & !15).wrapping_sub(8);
+    if (switched.is_some() || stack.is_in_use(r.rsp)) && !stack.holds(at) {
+        return Err(EFAULT);
+    }
+    let mask = thread.blocked_before.get().unwrap_or(thread.blocked.get());
 
     push_float(thread, &r, float)?;
     user::put(
@@ -75,7 +83,7 @@ pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Regist
             // The stack segment's selector is valid, and there may be an XSAVE state.
             flags: 6 | u64::from(cpu::get().has_xsave()),
             link: 0,
-            stack: [stack, if bytes == 0 { 2 } else { u64::from(on_stack) }, bytes],
+            stack: stack.describe(r.rsp),
             machine: MachineContext {
                 r8_to_r15: [r.r8, r.r9, r.r10, r.r11, r.r12, r.r13, r.r14, r.r15],
                 rdi: r.rdi,
@@ -91,15 +99,19 @@ pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Regist
                 segments: r.cs | r.ss << 48,
                 error: 0,
                 trap: 0,
-                old_mask: 0,
+                old_mask: mask,
                 address: sent.words[0],
                 float,
                 reserved: [0; 8],
             },
-            mask: thread.blocked_before.take().unwrap_or(thread.blocked.get()),
+            mask,
             info: sent.info(),
         },
     )?;
+    thread.blocked_before.set(None);
+    if stack.disarms {
+        thread.signal_stack.take();
+    }
     // The program may have been anywhere, with a full x87 stack and any rounding mode.
     thread.float.reset();
     thread.float.load();
@@ -109,7 +121,7 @@ pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Regist
         rdx: at + CONTEXT,
         rax: 0,
         rsp: at,
-        rip: action.handler,
+        rip: program_address(action.handler),
         flags: 0x202,
         number: u64::MAX,
         ..r
@@ -153,14 +165,18 @@ fn pop_float(thread: &Thread, registers: &mut Registers, at: u64) -> Answer<()> 
 
 /// `sigreturn`: restores the registers after a handler.
 pub fn pop(registers: &mut Registers) -> Answer {
-    let thread = thread::current();
+    restore(&thread::current(), registers).inspect_err(|_| signal::force(Sent::by_kernel(SIGSEGV), registers))
+}
+
+fn restore(thread: &Thread, registers: &mut Registers) -> Answer {
     // The handler's `ret` has popped the first word of the frame.
     let frame: SignalFrame = user::get(registers.rsp.wrapping_sub(8))?;
     let m = frame.machine;
-    thread.blocked.set(frame.mask & !UNBLOCKABLE);
+    signal::block(thread, frame.mask);
     if m.float != 0 {
-        pop_float(&thread, registers, m.float)?;
+        pop_float(thread, registers, m.float)?;
     }
+    thread.signal_stack.update(|stack| stack.replaced(frame.stack, registers.rsp).unwrap_or(stack));
     let [r8, r9, r10, r11, r12, r13, r14, r15] = m.r8_to_r15;
     *registers = Registers {
         r8,
@@ -179,7 +195,7 @@ pub fn pop(registers: &mut Registers) -> Answer {
         rax: m.rax,
         rcx: m.rcx,
         rsp: m.rsp,
-        rip: m.rip,
+        rip: program_address(m.rip),
         flags: m.flags & PROGRAM_FLAGS | 0x202,
         number: u64::MAX,
         ..*registers

@@ -1,29 +1,36 @@
 //! Signals. They are delivered when a thread returns to its program, which a replay reproduces at the same place.
 
 pub mod frame;
+mod pending;
+pub mod stack;
+pub mod timer;
 
-use alloc::collections::VecDeque;
 use alloc::rc::Rc;
 use alloc::string::String;
 
 use linux_raw_sys::general::{
-    SA_NOCLDSTOP, SA_NOCLDWAIT, SA_NODEFER, SA_RESETHAND, SA_RESTART, SIGCHLD, SIGCONT, SIGKILL, SIGPIPE, SIGSTOP,
-    SIGTSTP, SIGTTIN, SIGTTOU, SIGURG, SIGWINCH,
+    RLIMIT_SIGPENDING, SA_EXPOSE_TAGBITS, SA_NOCLDSTOP, SA_NOCLDWAIT, SA_NODEFER, SA_ONSTACK, SA_RESETHAND, SA_RESTART,
+    SA_RESTORER, SA_SIGINFO, SIGCHLD, SIGCONT, SIGKILL, SIGPIPE, SIGSEGV, SIGSTOP, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG,
+    SIGWINCH,
 };
-
 use lockstep_runtime::report;
 
+use self::pending::Bound;
+pub use self::pending::Pending;
+use self::timer::Timer;
 use crate::arch::entry::Registers;
-use crate::errno::{Answer, EAGAIN, EINTR, EINVAL, EPIPE, Errno, RESTART};
+use crate::errno::{Answer, EAGAIN, EINTR, EINVAL, EPIPE, Errno, RESTART, RESTART_ALWAYS};
 use crate::memory::{self, user};
+use crate::process::limits::Charge;
 use crate::process::thread::{self, Thread};
-use crate::process::{self, Process};
+use crate::process::{self, Process, family, ids};
 use crate::sched;
 
 /// `SIG_DFL` and `SIG_IGN`.
 const DEFAULT: u64 = 0;
 const IGNORE: u64 = 1;
-const LAST: u32 = 64;
+/// The highest number of a signal.
+pub const LAST: u32 = 64;
 
 /// A process's action for a signal: `struct kernel_sigaction`.
 #[repr(C)]
@@ -61,7 +68,9 @@ impl Actions {
 
     /// Removes the handlers when another program starts.
     pub fn reset(&mut self) {
-        self.0.iter_mut().filter(|action| action.handler != IGNORE).for_each(|action| *action = Action::default());
+        for action in &mut self.0 {
+            *action = Action { handler: if action.handler == IGNORE { IGNORE } else { DEFAULT }, ..Action::default() };
+        }
     }
 }
 
@@ -70,104 +79,90 @@ impl Actions {
 pub struct Sent {
     /// Its number.
     pub signal: u32,
+    /// `si_errno`
+    pub error: u32,
     /// `si_code`
     pub code: i32,
     /// The contents of `siginfo_t` from offset 16 on, which depend on the signal.
-    pub words: [u64; 3],
+    pub words: [u64; 4],
 }
 
-/// `SI_USER`, `SI_KERNEL`, `SI_TKILL`.
+/// `SI_USER`
 pub const FROM_USER: i32 = 0;
-/// See [`FROM_USER`].
+/// `SI_KERNEL`
 pub const FROM_KERNEL: i32 = 0x80;
-/// See [`FROM_USER`].
+/// `SI_TIMER`
+pub const FROM_TIMER: i32 = -2;
+/// `SI_MESGQ`
+pub const FROM_QUEUE: i32 = -3;
+/// `SI_TKILL`
 pub const FROM_THREAD: i32 = -6;
 
 impl Sent {
-    /// Sent by the running process, with `kill` or a similar call.
+    /// A signal with this information.
+    pub fn new(signal: u32, code: i32, words: [u64; 4]) -> Self {
+        Sent { signal, error: 0, code, words }
+    }
+
+    /// Sent by a process, with `kill` or a similar call.
+    pub fn by(process: &Process, signal: u32, code: i32) -> Self {
+        let sender = u64::from(process.id) | u64::from(process.credentials.borrow().real_user) << 32;
+        Sent::new(signal, code, [sender, 0, 0, 0])
+    }
+
+    /// Sent by the running process.
     pub fn by_process(signal: u32, code: i32) -> Self {
-        let process = process::current();
-        Sent {
-            signal,
-            code,
-            words: [u64::from(process.id) | u64::from(process.credentials.borrow().real_user) << 32, 0, 0],
-        }
+        Sent::by(&process::current(), signal, code)
     }
 
     /// Sent by the kernel.
     pub fn by_kernel(signal: u32) -> Self {
-        Sent { signal, code: FROM_KERNEL, words: [0; 3] }
+        Sent::new(signal, FROM_KERNEL, [0; 4])
     }
 
     /// Sent because of an exception at this address, or an access to it.
     pub fn fault(signal: u32, code: i32, address: u64) -> Self {
-        Sent { signal, code, words: [address, 0, 0] }
+        Sent::new(signal, code, [address, 0, 0, 0])
     }
 
-    /// Sent to the parent of a child that has ended with this status.
+    /// Sent to the parent of a child that has ended, stopped or continued with this `wait` status.
     pub fn child(child: &Process, status: u32, signal: u32) -> Self {
-        // CLD_EXITED, CLD_KILLED
-        let code = if status & 0x7f == 0 { 1 } else { 2 };
-        let told = if code == 1 { status >> 8 } else { status & 0x7f };
-        Sent { signal, code, words: [u64::from(child.id), u64::from(told), 0] }
+        const TICK_NS: u64 = 10_000_000;
+        let ((code, status), used) = (family::code_and_status(status), child.usage.own.get());
+        let mut sent = Sent::by(child, signal, code as i32);
+        sent.words[1..].copy_from_slice(&[status.into(), used.user_ns / TICK_NS, used.system_ns / TICK_NS]);
+        sent
     }
 
     /// Converts it to `siginfo_t`.
     pub fn info(&self) -> [u64; 16] {
         let mut info = [0; 16];
-        info[0] = u64::from(self.signal);
+        info[0] = u64::from(self.signal) | u64::from(self.error) << 32;
         info[1] = u64::from(self.code as u32);
-        info[2..5].copy_from_slice(&self.words);
+        info[2..6].copy_from_slice(&self.words);
         info
     }
 }
 
-fn bit(signal: u32) -> u64 {
+const fn bit(signal: u32) -> u64 {
     1 << (signal - 1)
-}
-
-/// Signals that were sent and not handled yet.
-#[derive(Debug, Default)]
-pub struct Pending {
-    set: u64,
-    sent: VecDeque<Sent>,
 }
 
 /// The first real-time signal. From here on, a signal can be queued more than once.
 const FIRST_QUEUED: u32 = 32;
 
-impl Pending {
-    /// The set of pending signals, one bit each.
-    pub fn set(&self) -> u64 {
-        self.set
-    }
+pub const UNBLOCKABLE: u64 = bit(SIGKILL) | bit(SIGSTOP);
+/// The signals that stop a process by default, and those that do nothing. The others end it.
+const STOPS: u64 = bit(SIGSTOP) | bit(SIGTSTP) | bit(SIGTTIN) | bit(SIGTTOU);
+const HARMLESS: u64 = bit(SIGCHLD) | bit(SIGCONT) | bit(SIGURG) | bit(SIGWINCH);
 
-    fn add(&mut self, sent: Sent) {
-        if sent.signal >= FIRST_QUEUED || self.set & bit(sent.signal) == 0 {
-            self.set |= bit(sent.signal);
-            self.sent.push_back(sent);
-        }
-    }
-
-    /// Takes the first of these signals.
-    pub fn take(&mut self, wanted: u64) -> Option<Sent> {
-        // The lowest number first.
-        let due = self.set & wanted;
-        let signal = if due == 0 { return None } else { due.trailing_zeros() + 1 };
-        let at = self.sent.iter().position(|sent| sent.signal == signal)?;
-        let sent = self.sent.remove(at);
-        if !self.sent.iter().any(|sent| sent.signal == signal) {
-            self.set &= !bit(signal);
-        }
-        sent
-    }
+fn action(process: &Process, signal: u32) -> Action {
+    process.actions.borrow().borrow().0[signal as usize]
 }
 
-pub const UNBLOCKABLE: u64 = 1 << (SIGKILL - 1) | 1 << (SIGSTOP - 1);
-
 fn is_ignored(process: &Process, signal: u32) -> bool {
-    let handler = process.actions.borrow().borrow().0[signal as usize].handler;
-    handler == IGNORE || handler == DEFAULT && matches!(signal, SIGCHLD | SIGCONT | SIGURG | SIGWINCH)
+    let handler = action(process, signal).handler;
+    handler == IGNORE || handler == DEFAULT && HARMLESS & bit(signal) != 0
 }
 
 /// Whether the thread blocks a signal, or its process ignores it.
@@ -177,63 +172,94 @@ pub fn refuses(thread: &Thread, signal: u32) -> bool {
 
 /// Whether the process does not want to wait for its children.
 pub fn ignores_children(process: &Process) -> bool {
-    let action = process.actions.borrow().borrow().0[SIGCHLD as usize];
+    let action = action(process, SIGCHLD);
     action.handler == IGNORE || action.flags & u64::from(SA_NOCLDWAIT) != 0
 }
 
 /// Whether the process gets SIGCHLD when a child stops or continues.
 pub fn hears_of_stops(process: &Process) -> bool {
-    process.actions.borrow().borrow().0[SIGCHLD as usize].flags & u64::from(SA_NOCLDSTOP) == 0
+    action(process, SIGCHLD).flags & u64::from(SA_NOCLDSTOP) == 0
 }
 
-fn prepare(process: &Rc<Process>, signal: u32) {
-    if signal == SIGCONT || signal == SIGKILL {
-        process.go_on();
+/// Removes these signals from the process and all its threads.
+fn discard(process: &Process, signals: u64) {
+    process.pending.borrow_mut().discard(signals);
+    process.threads.borrow().iter().for_each(|thread| thread.pending.borrow_mut().discard(signals));
+}
+
+/// Counts a pending signal for the user of a process, unless it has too many.
+fn charge(process: &Process) -> Option<Charge> {
+    let limit = process.limits.soft(RLIMIT_SIGPENDING).min(ids::most());
+    Charge::new(process.credentials.borrow().real_user, RLIMIT_SIGPENDING, 1, limit)
+}
+
+/// Sends a signal to a thread, or to any thread of the process. Returns whether it is pending now because of this.
+fn send(process: &Rc<Process>, thread: Option<&Rc<Thread>>, sent: Sent, timer: Option<&Rc<Timer>>) -> Answer<bool> {
+    let (signal, set) = (sent.signal, bit(sent.signal));
+    if process.is_ending() {
+        return Ok(false);
     }
+    if signal == SIGCONT {
+        discard(process, STOPS);
+        process.go_on();
+    } else if STOPS & set != 0 {
+        discard(process, bit(SIGCONT));
+    }
+    let takes = |thread: &&Rc<Thread>| thread.blocked.get() & set == 0;
+    let taker = match thread {
+        Some(_) => thread.filter(takes).cloned(),
+        None => process.threads.borrow().iter().find(takes).cloned(),
+    };
+    if taker.is_some() && is_ignored(process, signal) {
+        return Ok(false);
+    }
+    // At once, so that it also ends waits that other signals do not interrupt.
+    let is_fatal = action(process, signal).handler == DEFAULT && (STOPS | HARMLESS) & set == 0;
+    if signal == SIGKILL || is_fatal && taker.is_some() && !process.stopped.get() {
+        process.end(signal);
+        return Ok(false);
+    }
+    let pending = thread.map_or(&process.pending, |thread| &thread.pending);
+    let is_first = pending.borrow().set() & set == 0;
+    let bound = match timer {
+        _ if !is_first && signal < FIRST_QUEUED && (timer.is_none() || sent.code != FROM_TIMER) => return Ok(false),
+        Some(timer) => Bound::Timer(Rc::downgrade(timer)),
+        None => match charge(process) {
+            Some(charge) => Bound::Charged(charge),
+            None if signal >= FIRST_QUEUED && sent.code < 0 => return Err(EAGAIN),
+            None if is_first => Bound::First,
+            None => return Ok(false),
+        },
+    };
+    pending.borrow_mut().add(sent, bound);
+    process.signalled.wake();
+    taker.iter().for_each(Thread::interrupt);
+    Ok(true)
+}
+
+/// Sends a signal to a thread, or to any thread of the process. Fails if a real-time signal cannot be queued.
+pub fn queue(process: &Rc<Process>, thread: Option<&Rc<Thread>>, sent: Sent) -> Answer<()> {
+    send(process, thread, sent, None).map(drop)
+}
+
+/// Sends the signal of a timer. Returns true if the timer will be told when it is taken.
+fn send_for_timer(process: &Rc<Process>, thread: Option<&Rc<Thread>>, sent: Sent, timer: &Rc<Timer>) -> bool {
+    send(process, thread, sent, Some(timer)) == Ok(true)
 }
 
 /// Sends a signal to a process. Any of its threads may take it.
 pub fn send_to_process(process: &Rc<Process>, sent: Sent) {
-    if process.status.get().is_some() {
-        return;
-    }
-    prepare(process, sent.signal);
-    if sent.signal == SIGKILL {
-        return process.end(SIGKILL);
-    }
-    let threads = process.threads.borrow().clone();
-    let ready = threads.iter().find(|thread| thread.blocked.get() & bit(sent.signal) == 0);
-    if ready.is_some() && is_ignored(process, sent.signal) {
-        return;
-    }
-    process.pending.borrow_mut().add(sent);
-    process.signalled.wake();
-    if let Some(thread) = ready {
-        thread.interrupt();
-    }
+    let _ = queue(process, None, sent);
 }
 
 /// Sends a signal from the kernel to all processes of a group.
 pub fn send_to_group(group: u32, signal: u32) {
-    let members = process::all().into_iter().filter(|process| process.group.get() == group);
-    members.for_each(|process| send_to_process(&process, Sent::by_kernel(signal)));
+    ids::group(group).iter().for_each(|process| send_to_process(process, Sent::by_kernel(signal)));
 }
 
 /// Sends a signal to this thread.
 pub fn send_to_thread(thread: &Rc<Thread>, sent: Sent) {
-    prepare(&thread.process, sent.signal);
-    if sent.signal == SIGKILL {
-        return thread.process.end(SIGKILL);
-    }
-    let blocked = thread.blocked.get() & bit(sent.signal) != 0;
-    if !blocked && is_ignored(&thread.process, sent.signal) {
-        return;
-    }
-    thread.pending.borrow_mut().add(sent);
-    thread.process.signalled.wake();
-    if !blocked {
-        thread.interrupt();
-    }
+    let _ = queue(&thread.process, Some(thread), sent);
 }
 
 /// Sends the running thread a signal for its own fault at this instruction. The signal cannot be blocked or ignored.
@@ -243,7 +269,7 @@ pub fn force(sent: Sent, registers: &Registers) {
     let actions = thread.process.actions.borrow().clone();
     let action = &mut actions.borrow_mut().0[sent.signal as usize];
     if blocked || action.handler == IGNORE {
-        *action = Action::default();
+        action.handler = DEFAULT;
         thread.blocked.set(thread.blocked.get() & !bit(sent.signal));
     }
     if action.handler == DEFAULT {
@@ -264,13 +290,16 @@ pub fn force(sent: Sent, registers: &Registers) {
             registers.rsp
         );
     }
-    thread.pending.borrow_mut().add(sent);
+    let pending = &mut *thread.pending.borrow_mut();
+    if pending.set() & bit(sent.signal) == 0 {
+        pending.add(sent, Bound::First);
+    }
 }
 
 /// Handles the error of a write: without a reader, the process also gets SIGPIPE.
 pub fn writing_failed(error: Errno) -> Errno {
     if error == EPIPE {
-        send_to_thread(&thread::current(), Sent::by_kernel(SIGPIPE));
+        send_to_thread(&thread::current(), Sent::by_process(SIGPIPE, FROM_USER));
     }
     error
 }
@@ -278,7 +307,7 @@ pub fn writing_failed(error: Errno) -> Errno {
 /// The process's signals that this thread must take: those that all threads before it block. So the first thread gets a
 /// signal if it can. Programs such as Python rely on that.
 fn for_process(thread: &Thread) -> u64 {
-    let mut due = thread.process.pending.borrow().set & !thread.blocked.get();
+    let mut due = thread.process.pending.borrow().set() & !thread.blocked.get();
     if due != 0 {
         let threads = thread.process.threads.borrow();
         let before = threads.iter().take_while(|other| other.id != thread.id);
@@ -289,7 +318,9 @@ fn for_process(thread: &Thread) -> u64 {
 
 /// Whether the thread has a signal to handle.
 pub fn is_due(thread: &Thread) -> bool {
-    thread.pending.borrow().set & !thread.blocked.get() != 0 || for_process(thread) != 0 || thread.process.stopped.get()
+    thread.pending.borrow().set() & !thread.blocked.get() != 0
+        || for_process(thread) != 0
+        || thread.process.stopped.get()
 }
 
 /// Sets the thread's signal mask.
@@ -301,33 +332,38 @@ fn block(thread: &Thread, set: u64) {
 /// Interrupts other threads if they must take pending signals of the process, after a thread has blocked signals or
 /// ended.
 pub fn hand_on(process: &Process) {
-    if process.pending.borrow().set != 0 {
+    if process.pending.borrow().set() != 0 {
         let threads = process.threads.borrow();
         threads.iter().filter(|thread| for_process(thread) != 0).for_each(Thread::interrupt);
     }
 }
 
 /// `sigaction`
-pub fn set_action(signal: u64, new: u64, old: u64) -> Answer {
-    if !(1..=u64::from(LAST)).contains(&signal) || new != 0 && UNBLOCKABLE & bit(signal as u32) != 0 {
+pub fn set_action(signal: u32, new: u64, old: u64) -> Answer {
+    /// Programs find out which flags are supported by reading them back.
+    const FLAGS: u32 = SA_NOCLDSTOP
+        | SA_NOCLDWAIT
+        | SA_SIGINFO
+        | SA_ONSTACK
+        | SA_RESTART
+        | SA_NODEFER
+        | SA_RESETHAND
+        | SA_RESTORER
+        | SA_EXPOSE_TAGBITS;
+    let new: Option<Action> = user::get_option(new)?;
+    if !(1..=LAST).contains(&signal) || new.is_some() && UNBLOCKABLE & bit(signal) != 0 {
         return Err(EINVAL);
     }
-    let new: Option<Action> = user::get_option(new)?;
     let process = process::current();
-    let actions = process.actions.borrow().clone();
-    let before = actions.borrow().0[signal as usize];
+    let before = action(&process, signal);
     if let Some(new) = new {
-        actions.borrow_mut().0[signal as usize] = Action { mask: new.mask & !UNBLOCKABLE, ..new };
-        if is_ignored(&process, signal as u32) {
-            // Drop pending signals that are ignored now.
-            while process.pending.borrow_mut().take(bit(signal as u32)).is_some() {}
-            for thread in process.threads.borrow().iter() {
-                while thread.pending.borrow_mut().take(bit(signal as u32)).is_some() {}
-            }
+        let new = Action { mask: new.mask & !UNBLOCKABLE, flags: new.flags & u64::from(FLAGS), ..new };
+        process.actions.borrow().borrow_mut().0[signal as usize] = new;
+        if is_ignored(&process, signal) {
+            discard(&process, bit(signal));
         }
     }
-    user::put_option(old, before)?;
-    Ok(0)
+    user::put_option(old, before).map(|()| 0)
 }
 
 /// `sigprocmask`
@@ -335,7 +371,7 @@ pub fn set_mask(how: u64, new: u64, old: u64) -> Answer {
     let thread = thread::current();
     let before = thread.blocked.get();
     if let Some(bits) = user::get_option::<u64>(new)? {
-        let set = match how {
+        let set = match how as u32 {
             0 => before | bits,
             1 => before & !bits,
             2 => bits,
@@ -357,24 +393,83 @@ pub fn with_mask<T>(mask: Option<u64>, call: impl FnOnce() -> Answer<T>) -> Answ
     if matches!(answer, Err(RESTART | EINTR)) {
         thread.blocked_before.set(Some(before));
     } else {
-        thread.blocked.set(before);
+        block(&thread, before);
     }
     answer
 }
 
+/// Executes a wait that fails with EINTR after a handler, but goes on after a stop or an ignored signal.
+pub fn until_handler<T>(mut wait: impl FnMut() -> Answer<T>) -> Answer<T> {
+    loop {
+        match wait() {
+            Err(RESTART | EINTR) if act_by_default(&thread::current()) != Next::Nothing => return Err(EINTR),
+            Err(RESTART | EINTR) => {}
+            answer => return answer,
+        }
+    }
+}
+
+/// Converts the error of calls that are restarted after every signal.
+pub fn always_restarted<T>(answer: Answer<T>) -> Answer<T> {
+    answer.map_err(|error| if error == RESTART { RESTART_ALWAYS } else { error })
+}
+
 /// `sigsuspend`
 pub fn suspend(mask: u64) -> Answer {
-    with_mask(Some(mask), || sched::wait::<()>(&[], None, || None)).map(|_| 0).map_err(|_| EINTR)
+    with_mask(Some(mask), || until_handler(|| sched::wait::<()>(&[], None, || None))).map(|_| 0)
+}
+
+/// Takes one of these signals from the thread or its process. SIGKILL and SIGSTOP stay.
+pub fn take(thread: &Thread, wanted: u64) -> Option<Sent> {
+    let own = thread.pending.borrow_mut().take(wanted & !UNBLOCKABLE);
+    own.or_else(|| thread.process.pending.borrow_mut().take(wanted & !UNBLOCKABLE))
 }
 
 /// `sigtimedwait`: waits for one of these signals, which the caller has blocked.
 pub fn wait_for(wanted: u64, deadline_ns: Option<u64>) -> Answer<Sent> {
     let thread = thread::current();
-    let take = || {
-        let own = thread.pending.borrow_mut().take(wanted);
-        own.or_else(|| thread.process.pending.borrow_mut().take(wanted))
-    };
-    sched::wait(&[&thread.process.signalled], deadline_ns, take).map_err(|_| EINTR)?.ok_or(EAGAIN)
+    sched::wait(&[&thread.process.signalled], deadline_ns, || take(&thread, wanted)).map_err(|_| EINTR)?.ok_or(EAGAIN)
+}
+
+/// What a thread must do about its signals.
+#[derive(PartialEq, Eq)]
+enum Next {
+    Nothing,
+    /// Run the handler of this signal.
+    Handle(u32),
+    End,
+}
+
+/// Takes a signal that is due for the thread, even SIGSTOP.
+fn take_due(thread: &Thread, signal: u32) -> Option<Sent> {
+    let own = thread.pending.borrow_mut().take(bit(signal));
+    own.or_else(|| thread.process.pending.borrow_mut().take(bit(signal)))
+}
+
+/// Acts on the running thread's signals that have no handler, up to the first that has one. Waits while it is stopped.
+fn act_by_default(thread: &Thread) -> Next {
+    let process = &thread.process;
+    loop {
+        sched::wait_uninterrupted(&process.continued, || (!process.stopped.get() || thread.is_ending()).then_some(()));
+        if thread.is_ending() {
+            return Next::End;
+        }
+        let own = thread.pending.borrow().next(!thread.blocked.get());
+        let Some(signal) = own.or_else(|| process.pending.borrow().next(for_process(thread))) else {
+            return Next::Nothing;
+        };
+        if action(process, signal).handler > IGNORE {
+            return Next::Handle(signal);
+        }
+        take_due(thread, signal);
+        match signal {
+            _ if is_ignored(process, signal) => {}
+            // Nobody would continue it.
+            SIGTSTP | SIGTTIN | SIGTTOU if family::is_orphaned(process.group.get()) => {}
+            SIGSTOP | SIGTSTP | SIGTTIN | SIGTTOU => process.stop(signal),
+            _ => process.end(signal),
+        }
+    }
 }
 
 /// Handles all due signals before the thread returns to its program with `registers`. Returns true if the program must
@@ -383,23 +478,21 @@ pub fn deliver(registers: &mut Registers) -> bool {
     let thread = thread::current();
     let mut changed = false;
     loop {
-        if thread.is_ending() {
-            drop(thread);
-            Thread::exit();
+        match act_by_default(&thread) {
+            Next::Nothing => match thread.blocked_before.take() {
+                // The old mask may let further signals through.
+                Some(mask) => block(&thread, mask),
+                None => break,
+            },
+            Next::Handle(signal) => {
+                take_due(&thread, signal).into_iter().for_each(|sent| handle(&thread, sent, registers));
+                changed = true;
+            }
+            Next::End => {
+                drop(thread);
+                Thread::exit();
+            }
         }
-        if thread.process.stopped.get() {
-            let stopped = &thread.process.stopped;
-            // A signal that arrives meanwhile is handled when the process continues.
-            sched::wait_uninterrupted(&thread.process.continued, || (!stopped.get()).then_some(()));
-            continue;
-        }
-        let own = thread.pending.borrow_mut().take(!thread.blocked.get());
-        let shared = for_process(&thread);
-        let Some(sent) = own.or_else(|| thread.process.pending.borrow_mut().take(shared)) else { break };
-        changed |= handle(&thread, sent, registers);
-    }
-    if let Some(mask) = thread.blocked_before.take() {
-        thread.blocked.set(mask);
     }
     if is_interrupted(registers) {
         restart(registers);
@@ -408,9 +501,13 @@ pub fn deliver(registers: &mut Registers) -> bool {
     changed
 }
 
+fn has_failed(registers: &Registers, error: Errno) -> bool {
+    registers.number != u64::MAX && registers.rax == u64::from(error.0).wrapping_neg()
+}
+
 /// Whether a signal has interrupted a system call that must still be restarted or failed.
 pub fn is_interrupted(registers: &Registers) -> bool {
-    registers.number != u64::MAX && registers.rax == u64::from(RESTART.0).wrapping_neg()
+    has_failed(registers, RESTART) || has_failed(registers, RESTART_ALWAYS)
 }
 
 /// Makes the program repeat its system call. This also works in rewritten code, where a jump skips the instruction but
@@ -422,39 +519,24 @@ fn restart(registers: &mut Registers) {
     registers.number = u64::MAX;
 }
 
-/// Executes the action for a signal. Returns true if a handler must run.
-fn handle(thread: &Rc<Thread>, sent: Sent, registers: &mut Registers) -> bool {
-    let process = &thread.process;
-    let actions = process.actions.borrow().clone();
-    let action = actions.borrow().0[sent.signal as usize];
-    match action.handler {
-        IGNORE => return false,
-        DEFAULT => {
-            match sent.signal {
-                SIGCHLD | SIGCONT | SIGURG | SIGWINCH => {}
-                SIGSTOP | SIGTSTP | SIGTTIN | SIGTTOU => process.stop(sent.signal),
-                _ => process.end(sent.signal),
-            }
-            return false;
+/// Makes the program continue in the handler of a signal.
+fn handle(thread: &Thread, sent: Sent, registers: &mut Registers) {
+    let action = action(&thread.process, sent.signal);
+    let has = |flag: u32| action.flags & u64::from(flag) != 0;
+    if has_failed(registers, RESTART) && !has(SA_RESTART) {
+        registers.rax = u64::from(EINTR.0).wrapping_neg();
+    } else if is_interrupted(registers) {
+        restart(registers);
+    }
+    if has(SA_RESETHAND) {
+        thread.process.actions.borrow().borrow_mut().0[sent.signal as usize].handler = DEFAULT;
+    }
+    match frame::push(thread, &action, sent, registers) {
+        Ok(()) => {
+            block(thread, thread.blocked.get() | action.mask | if has(SA_NODEFER) { 0 } else { bit(sent.signal) })
         }
-        _ => {}
+        Err(_) if sent.signal == SIGSEGV => thread.process.end(SIGSEGV),
+        // The handler of SIGSEGV may have a stack of its own.
+        Err(_) => force(Sent::by_kernel(SIGSEGV), registers),
     }
-    if is_interrupted(registers) {
-        if action.flags & u64::from(SA_RESTART) != 0 {
-            restart(registers);
-        } else {
-            registers.rax = (EINTR.0 as u64).wrapping_neg();
-        }
-    }
-    if action.flags & u64::from(SA_RESETHAND) != 0 {
-        actions.borrow_mut().0[sent.signal as usize] = Action::default();
-    }
-    if frame::push(thread, &action, sent, registers).is_err() {
-        // Without a valid stack, the handler cannot run.
-        process.end(linux_raw_sys::general::SIGSEGV);
-        return false;
-    }
-    let also = if action.flags & u64::from(SA_NODEFER) == 0 { bit(sent.signal) } else { 0 };
-    block(thread, thread.blocked.get() | action.mask | also);
-    true
 }

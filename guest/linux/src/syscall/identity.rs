@@ -3,15 +3,14 @@
 use alloc::vec::Vec;
 
 use linux_raw_sys::general::{
-    _LINUX_CAPABILITY_VERSION_1, _LINUX_CAPABILITY_VERSION_2, _LINUX_CAPABILITY_VERSION_3, CAP_KILL, CAP_SETGID,
-    CAP_SETUID, NGROUPS_MAX,
+    _LINUX_CAPABILITY_VERSION_1, _LINUX_CAPABILITY_VERSION_2, _LINUX_CAPABILITY_VERSION_3, CAP_SETGID, CAP_SETUID,
+    NGROUPS_MAX,
 };
 
 use crate::arch::entry::Registers;
-use crate::errno::{Answer, EINVAL, EPERM, ESRCH};
+use crate::errno::{Answer, EACCES, EINVAL, EPERM, ESRCH};
 use crate::memory::user;
-use crate::process::credentials::{self, Credentials};
-use crate::process::{self, Process, thread};
+use crate::process::{self, Process, credentials, ids, thread};
 
 pub fn getpid(_: &mut Registers) -> Answer {
     Ok(process::current().id.into())
@@ -22,11 +21,11 @@ pub fn gettid(_: &mut Registers) -> Answer {
 }
 
 pub fn getppid(_: &mut Registers) -> Answer {
-    Ok(process::current().parent.borrow().upgrade().map_or(0, |parent| parent.id.into()))
+    Ok(process::current().parent_id().into())
 }
 
 fn process(id: u64) -> Answer<alloc::rc::Rc<Process>> {
-    if id == 0 { Ok(process::current()) } else { process::find(id as u32) }
+    if id as u32 == 0 { Ok(process::current()) } else { process::find_by_thread(id as u32) }
 }
 
 pub fn getpgid(r: &mut Registers) -> Answer {
@@ -38,19 +37,23 @@ pub fn getpgrp(_: &mut Registers) -> Answer {
 }
 
 pub fn setpgid(r: &mut Registers) -> Answer {
-    let [id, group, ..] = r.arguments();
+    let this = process::current();
+    let id = if r.rdi as u32 == 0 { this.id } else { r.rdi as u32 };
+    let group = if r.rsi as u32 == 0 { id } else { r.rsi as u32 };
     if (group as i32) < 0 {
         return Err(EINVAL);
     }
-    let (process, this) = (process(id)?, process::current());
-    let is_child = this.children.borrow().iter().any(|child| child.id == process.id);
-    if process.id != this.id && !is_child {
-        return Err(ESRCH);
+    let process = process::find_by_thread(id)?;
+    let is_child = process.parent().is_some_and(|parent| parent.id == this.id);
+    let exists = || ids::group(group).iter().any(|member| member.session == this.session);
+    match () {
+        () if process.id != id => return Err(EINVAL),
+        () if id != this.id && !is_child => return Err(ESRCH),
+        () if process.session != this.session => return Err(EPERM),
+        () if is_child && process.has_executed.get() => return Err(EACCES),
+        () if process.session.get() == id || group != id && !exists() => return Err(EPERM),
+        () => process.group.set(group),
     }
-    if process.session.get() == process.id {
-        return Err(EPERM); // It leads a session.
-    }
-    process.group.set(if group == 0 { process.id } else { group as u32 });
     Ok(0)
 }
 
@@ -60,7 +63,7 @@ pub fn getsid(r: &mut Registers) -> Answer {
 
 pub fn setsid(_: &mut Registers) -> Answer {
     let process = process::current();
-    let leads = process::all().iter().any(|other| other.group.get() == process.id);
+    let leads = !ids::group(process.id).is_empty();
     if leads && process.id != process::FIRST {
         return Err(EPERM);
     }
@@ -260,39 +263,4 @@ pub fn capset(r: &mut Registers) -> Answer {
     let high: [u32; 3] = if parts == 2 { user::get(data + 12)? } else { [0; 3] };
     let sets = [0, 1, 2].map(|set| u64::from(low[set]) | u64::from(high[set]) << 32);
     credentials::change(|who| who.set_capabilities(sets)).map(|()| 0)
-}
-
-/// Whether the running process may send signals to another one.
-pub fn permit_signal(target: &Process) -> Answer<()> {
-    let target = target.credentials.borrow();
-    let may = |who: &Credentials| {
-        who.may(CAP_KILL)
-            || [who.real_user, who.user].iter().any(|id| [target.real_user, target.saved_user].contains(id))
-    };
-    if may(&credentials::current()) { Ok(()) } else { Err(EPERM) }
-}
-
-/// The processes that a number of `kill` stands for, and to which the caller may send signals.
-pub fn targets(id: i32) -> Answer<Vec<alloc::rc::Rc<Process>>> {
-    let this = process::current();
-    let group = match id {
-        1.. => {
-            let process = process::find(id as u32)?;
-            permit_signal(&process)?;
-            return Ok(alloc::vec![process]);
-        }
-        0 => Some(this.group.get()),
-        -1 => None,
-        _ => Some(id.unsigned_abs()),
-    };
-    let all = process::all().into_iter().filter(|process| {
-        process.status.get().is_none()
-            && group.map_or(process.id != process::FIRST && process.id != this.id, |group| process.group.get() == group)
-    });
-    let mut all: Vec<_> = all.collect();
-    if all.is_empty() {
-        return Err(ESRCH);
-    }
-    all.retain(|process| permit_signal(process).is_ok());
-    if all.is_empty() { Err(EPERM) } else { Ok(all) }
 }

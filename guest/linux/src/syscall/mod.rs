@@ -2,12 +2,15 @@
 //! each takes its arguments from the registers. To add a call, write its function and give it a line in the table.
 
 pub mod attributes;
+pub mod clone;
 pub mod copy;
 pub mod descriptor;
 pub mod directory;
 pub mod dispatch;
 pub mod file;
+pub mod futex;
 pub mod identity;
+pub mod inspect;
 pub mod memory;
 pub mod message;
 pub mod prctl;
@@ -17,5 +20,6 @@ pub mod signals;
 pub mod socket;
 pub mod system;
 pub mod time;
+pub mod timers;
 pub mod wait;
 pub mod xattr;

@@ -1,17 +1,22 @@
 //! `prctl`: settings of the running thread and its process.
 
+use alloc::vec::Vec;
+
 use linux_raw_sys::general::{CAP_LAST_CAP, CAP_SETPCAP};
 use linux_raw_sys::prctl::{
     PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL, PR_CAP_AMBIENT_IS_SET, PR_CAP_AMBIENT_LOWER, PR_CAP_AMBIENT_RAISE,
-    PR_CAPBSET_DROP, PR_CAPBSET_READ, PR_GET_DUMPABLE, PR_GET_KEEPCAPS, PR_GET_NAME, PR_GET_NO_NEW_PRIVS,
-    PR_GET_PDEATHSIG, PR_GET_SECUREBITS, PR_SET_DUMPABLE, PR_SET_KEEPCAPS, PR_SET_NAME, PR_SET_NO_NEW_PRIVS,
-    PR_SET_PDEATHSIG, PR_SET_SECUREBITS, PR_SET_THP_DISABLE, PR_SET_TIMERSLACK,
+    PR_CAPBSET_DROP, PR_CAPBSET_READ, PR_GET_CHILD_SUBREAPER, PR_GET_DUMPABLE, PR_GET_KEEPCAPS, PR_GET_NAME,
+    PR_GET_NO_NEW_PRIVS, PR_GET_PDEATHSIG, PR_GET_SECUREBITS, PR_GET_THP_DISABLE, PR_GET_TID_ADDRESS,
+    PR_GET_TIMERSLACK, PR_GET_TIMING, PR_GET_TSC, PR_SET_CHILD_SUBREAPER, PR_SET_DUMPABLE, PR_SET_KEEPCAPS,
+    PR_SET_NAME, PR_SET_NO_NEW_PRIVS, PR_SET_PDEATHSIG, PR_SET_SECUREBITS, PR_SET_THP_DISABLE, PR_SET_TIMERSLACK,
+    PR_SET_TIMING, PR_SET_TSC, PR_TSC_ENABLE,
 };
 
 use crate::arch::entry::Registers;
 use crate::errno::{Answer, EINVAL, EPERM};
 use crate::memory::user;
 use crate::process::credentials::{self, Credentials, secure};
+use crate::process::scheduling::Scheduling;
 use crate::process::thread;
 
 pub fn prctl(r: &mut Registers) -> Answer {
@@ -20,11 +25,11 @@ pub fn prctl(r: &mut Registers) -> Answer {
     let process = &thread.process;
     match (option as u32, [a, b, c, d]) {
         (PR_SET_NAME, _) => {
-            let name = user::path(a)?;
-            process.program.borrow_mut().name = name[..name.len().min(15)].to_vec();
+            let bytes = (0..15).map(|index| user::get::<u8>(a.wrapping_add(index)));
+            thread.set_name(&bytes.take_while(|byte| *byte != Ok(0)).collect::<Answer<Vec<u8>>>()?);
         }
         (PR_GET_NAME, _) => {
-            let mut name = process.program.borrow().name.clone();
+            let mut name = thread.name();
             name.resize(16, 0);
             user::put_bytes(a, 16, &name)?;
         }
@@ -32,7 +37,19 @@ pub fn prctl(r: &mut Registers) -> Answer {
         (PR_SET_DUMPABLE, [0 | 1, ..]) => process.dumpable.set(a == 1),
         (PR_GET_PDEATHSIG, _) => user::put(a, process.orphaned_signal.get())?,
         (PR_SET_PDEATHSIG, [0..=64, ..]) => process.orphaned_signal.set(a as u32),
-        (PR_SET_TIMERSLACK | PR_SET_THP_DISABLE, _) => {}
+        (PR_GET_CHILD_SUBREAPER, _) => user::put(a, u32::from(process.subreaper.get()))?,
+        (PR_SET_CHILD_SUBREAPER, _) => process.subreaper.set(a != 0),
+        (PR_GET_TIMERSLACK, _) => return Ok(thread.scheduling.get().slack_ns[0]),
+        (PR_SET_TIMERSLACK, _) => thread.scheduling.update(|old| {
+            let [_, first] = old.slack_ns;
+            Scheduling { slack_ns: [if a == 0 { first } else { a.min(i64::MAX as u64) }, first], ..old }
+        }),
+        (PR_GET_THP_DISABLE, [0, 0, 0, 0]) => return Ok(process.no_huge_pages.get().into()),
+        (PR_SET_THP_DISABLE, [_, 0, 0, 0]) => process.no_huge_pages.set(a != 0),
+        (PR_GET_TID_ADDRESS, _) => user::put(a, thread.clear_at_exit.get())?,
+        // Time is sampled, and `rdtsc` always works.
+        (PR_GET_TIMING, _) | (PR_SET_TIMING, [0, ..]) | (PR_SET_TSC, [1, ..]) => {}
+        (PR_GET_TSC, _) => user::put(a, PR_TSC_ENABLE)?,
         (option, arguments) => return credentials::change(|who| of_credentials(who, option, arguments)),
     }
     Ok(0)

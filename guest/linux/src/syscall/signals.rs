@@ -2,17 +2,18 @@
 
 use alloc::rc::Rc;
 
-use linux_raw_sys::general::{O_CLOEXEC, O_NONBLOCK, O_RDWR};
+use linux_raw_sys::general::{CAP_KILL, O_CLOEXEC, O_NONBLOCK, O_RDWR, SIGCONT};
 
 use crate::arch::entry::Registers;
-use crate::errno::{Answer, EINVAL, ENOMEM, EPERM, ESRCH};
+use crate::errno::{Answer, EINVAL, EPERM, ESRCH};
+use crate::event::pidfd::ProcessFile;
 use crate::event::signalfd::SignalFile;
 use crate::fs::files::Open;
 use crate::memory::user;
 use crate::process::descriptors::Files;
-use crate::process::{self, Process, thread};
+use crate::process::thread::{self, Thread};
+use crate::process::{self, Process, credentials, ids};
 use crate::signal::{self, FROM_THREAD, FROM_USER, Sent, frame};
-use crate::syscall::identity;
 
 /// Checks the size of a signal set, which programs pass with it.
 fn check_set(bytes: u64) -> Answer<()> {
@@ -21,7 +22,7 @@ fn check_set(bytes: u64) -> Answer<()> {
 
 pub fn rt_sigaction(r: &mut Registers) -> Answer {
     check_set(r.r10)?;
-    signal::set_action(r.rdi, r.rsi, r.rdx)
+    signal::set_action(r.rdi as u32, r.rsi, r.rdx)
 }
 
 pub fn rt_sigprocmask(r: &mut Registers) -> Answer {
@@ -36,7 +37,10 @@ pub fn rt_sigreturn(r: &mut Registers) -> Answer {
 pub fn rt_sigpending(r: &mut Registers) -> Answer {
     let thread = thread::current();
     let pending = thread.pending.borrow().set() | thread.process.pending.borrow().set();
-    user::put(r.rdi, pending & thread.blocked.get()).map(|()| 0)
+    if r.rsi > 8 {
+        return Err(EINVAL);
+    }
+    user::put_bytes(r.rdi, r.rsi as usize, &(pending & thread.blocked.get()).to_le_bytes()).map(|_| 0)
 }
 
 pub fn rt_sigsuspend(r: &mut Registers) -> Answer {
@@ -57,76 +61,106 @@ pub fn rt_sigtimedwait(r: &mut Registers) -> Answer {
 }
 
 fn checked(signal: u64) -> Answer<u32> {
-    if signal <= 64 { Ok(signal as u32) } else { Err(EINVAL) }
+    if signal as u32 <= signal::LAST { Ok(signal as u32) } else { Err(EINVAL) }
+}
+
+/// Whether the running thread may send this signal to a process.
+fn permit(target: &Process, signal: u32) -> Answer<()> {
+    let (this, who, own) = (process::current(), credentials::current(), target.credentials.borrow());
+    let is_owner = [who.real_user, who.user].iter().any(|id| [own.real_user, own.saved_user].contains(id));
+    if is_owner || target.id == this.id || signal == SIGCONT && target.session == this.session {
+        return Ok(());
+    }
+    credentials::require(CAP_KILL)
+}
+
+/// Sends a signal to a thread, or to any thread of the process. Signal 0 only checks whether that is possible.
+fn send(process: &Rc<Process>, thread: Option<&Rc<Thread>>, sent: Sent) -> Answer {
+    permit(process, checked(sent.signal.into())?)?;
+    if sent.signal != 0 {
+        signal::queue(process, thread, sent)?;
+    }
+    Ok(0)
 }
 
 pub fn kill(r: &mut Registers) -> Answer {
-    let signal = checked(r.rsi)?;
-    for process in identity::targets(r.rdi as i32)? {
-        if signal != 0 {
-            signal::send_to_process(&process, Sent::by_process(signal, FROM_USER));
-        }
-    }
-    Ok(0)
+    let (id, this) = (r.rdi as i32, process::current());
+    let targets = match id {
+        1.. => alloc::vec![process::find_by_thread(id as u32)?],
+        0 => ids::group(this.group.get()),
+        -1 => process::all().into_iter().filter(|process| ![process::FIRST, this.id].contains(&process.id)).collect(),
+        _ => ids::group(id.unsigned_abs()),
+    };
+    let sent = Sent::by_process(r.rsi as u32, FROM_USER);
+    let answer = targets.iter().map(|target| send(target, None, sent)).reduce(Answer::or).unwrap_or(Err(ESRCH));
+    if id == -1 && answer == Err(EPERM) { Ok(0) } else { answer }
 }
 
-fn send_to_thread(id: u64, signal: u64) -> Answer {
-    let signal = checked(signal)?;
-    if id as i32 <= 0 {
+/// Sends a signal to a thread, which must belong to `process` if that is given.
+fn send_to_thread(process: Option<u64>, id: u64, sent: Sent) -> Answer {
+    if id as i32 <= 0 || process.is_some_and(|process| process as i32 <= 0) {
         return Err(EINVAL);
     }
     let thread = process::find_thread(id as u32)?;
-    identity::permit_signal(&thread.process)?;
-    if signal != 0 {
-        signal::send_to_thread(&thread, Sent::by_process(signal, FROM_THREAD));
+    if process.is_some_and(|process| process as u32 != thread.process.id) {
+        return Err(ESRCH);
     }
-    Ok(0)
+    send(&thread.process, Some(&thread), sent)
 }
 
 pub fn tkill(r: &mut Registers) -> Answer {
-    send_to_thread(r.rdi, r.rsi)
+    send_to_thread(None, r.rdi, Sent::by_process(r.rsi as u32, FROM_THREAD))
 }
 
 pub fn tgkill(r: &mut Registers) -> Answer {
-    let [process, id, signal, ..] = r.arguments();
-    if process as i32 <= 0 {
-        return Err(EINVAL);
-    }
-    if process::find_thread(id as u32)?.process.id != process as u32 {
-        return Err(ESRCH);
-    }
-    send_to_thread(id, signal)
+    send_to_thread(Some(r.rdi), r.rsi, Sent::by_process(r.rdx as u32, FROM_THREAD))
 }
 
-/// Sends a signal with the information from the program, or with that of `kill` if there is none.
-pub fn queue(target: &Rc<Process>, signal: u64, info: u64) -> Answer {
-    let signal = checked(signal)?;
-    let sent = match user::get_option::<[u64; 5]>(info)? {
-        Some([_, code, words @ ..]) => Sent { signal, code: code as i32, words },
-        None => Sent::by_process(signal, FROM_USER),
-    };
-    // Information of the kernel and of `kill` has codes from 0 up. A program may use these only for signals to itself.
-    if info != 0 && sent.code >= 0 && target.id != process::current().id {
-        return Err(EPERM);
-    }
-    identity::permit_signal(target)?;
-    if signal != 0 {
-        signal::send_to_process(target, sent);
-    }
-    Ok(0)
+/// Reads a program's `siginfo_t` for a signal to the thread or process `target`.
+fn read_info(at: u64, signal: u64, target: u32) -> Answer<Sent> {
+    let [first, code, words @ ..]: [u64; 6] = user::get(at)?;
+    let sent = Sent { error: (first >> 32) as u32, ..Sent::new(signal as u32, code as i32, words) };
+    // A program may pose as the kernel or as `kill` only towards itself.
+    let poses = sent.code >= 0 || sent.code == FROM_THREAD;
+    if poses && target != thread::current().id { Err(EPERM) } else { Ok(sent) }
 }
 
 pub fn rt_sigqueueinfo(r: &mut Registers) -> Answer {
     let [id, signal, info, ..] = r.arguments();
-    user::check(info, 40, false)?;
-    queue(&process::find(id as u32)?, signal, info)
+    let sent = read_info(info, signal, id as u32)?;
+    send(&process::find_by_thread(id as u32)?, None, sent)
+}
+
+pub fn rt_tgsigqueueinfo(r: &mut Registers) -> Answer {
+    let [process, id, signal, info, ..] = r.arguments();
+    send_to_thread(Some(process), id, read_info(info, signal, id as u32)?)
+}
+
+pub fn pidfd_send_signal(r: &mut Registers) -> Answer {
+    let [descriptor, signal, info, flags, ..] = r.arguments();
+    if flags as u32 != 0 {
+        return Err(EINVAL);
+    }
+    let process = ProcessFile::get(descriptor)?;
+    // Its parent may have waited for it, and another process may have its number.
+    if !process::find(process.id).is_ok_and(|found| Rc::ptr_eq(&found, &process)) {
+        return Err(ESRCH);
+    }
+    let sent = match user::get_option::<u32>(info)? {
+        None => Sent::by_process(signal as u32, FROM_USER),
+        Some(named) if named == signal as u32 => read_info(info, signal, process.id)?,
+        Some(_) => return Err(EINVAL),
+    };
+    send(&process, None, sent)
 }
 
 pub fn signalfd(r: &mut Registers) -> Answer {
+    check_set(r.rdx)?;
     make_signal_file(r.rdi, r.rsi, 0)
 }
 
 pub fn signalfd4(r: &mut Registers) -> Answer {
+    check_set(r.rdx)?;
     make_signal_file(r.rdi, r.rsi, r.r10 as u32)
 }
 
@@ -144,31 +178,10 @@ fn make_signal_file(descriptor: u64, set: u64, flags: u32) -> Answer {
 }
 
 pub fn sigaltstack(r: &mut Registers) -> Answer {
-    let [new, old, ..] = r.arguments();
-    /// `SS_ONSTACK`, `SS_DISABLE`, and the minimum size of such a stack.
-    const ON_STACK: u32 = 1;
-    const DISABLE: u32 = 2;
-    const LEAST: u64 = 2048;
     let thread = thread::current();
-    let (start, bytes) = thread.signal_stack.get();
-    let inside = r.rsp.wrapping_sub(start) < bytes;
-    let requested: Option<[u64; 3]> = user::get_option(new)?;
-    let flags = if bytes == 0 {
-        DISABLE
-    } else if inside {
-        ON_STACK
-    } else {
-        0
-    };
-    user::put_option(old, [start, flags.into(), bytes])?;
-    if let Some([start, flags, bytes]) = requested {
-        if inside {
-            return Err(EPERM);
-        }
-        if flags as u32 & DISABLE == 0 && bytes < LEAST {
-            return Err(ENOMEM);
-        }
-        thread.signal_stack.set(if flags as u32 & DISABLE != 0 { (0, 0) } else { (start, bytes) });
+    let before = thread.signal_stack.get();
+    if let Some(new) = user::get_option(r.rdi)? {
+        thread.signal_stack.set(before.replaced(new, r.rsp)?);
     }
-    Ok(0)
+    user::put_option(r.rsi, before.describe(r.rsp)).map(|()| 0)
 }

@@ -1,14 +1,17 @@
 //! System calls for information about the system, and for limits.
 
-use linux_raw_sys::general::{CAP_SYS_ADMIN, CAP_SYS_RESOURCE, rusage};
+use linux_raw_sys::general::{CAP_SYS_ADMIN, CAP_SYS_BOOT, CAP_SYS_RESOURCE, SIGHUP, SIGINT, rusage};
 use linux_raw_sys::system::{new_utsname, sysinfo};
 
 use crate::arch::entry::Registers;
-use crate::errno::{Answer, EINVAL, EPERM};
+use crate::arch::segments::Bases;
+use crate::errno::{Answer, EINVAL, ENODEV, EPERM};
 use crate::memory::frames::{self, PAGE};
+use crate::memory::page_map::HIGHEST;
 use crate::memory::user;
 use crate::net::names;
 use crate::process::credentials::{self, may};
+use crate::process::usage::Used;
 use crate::process::{self, thread};
 use crate::{clock, random, sched};
 
@@ -16,10 +19,10 @@ fn set_name(name: &names::Name, r: &Registers) -> Answer {
     if !may(CAP_SYS_ADMIN) {
         return Err(EPERM);
     }
-    if r.rsi > names::LONGEST as u64 {
+    if r.rsi as u32 as usize > names::LONGEST {
         return Err(EINVAL);
     }
-    name.set(user::input(r.rdi, r.rsi as usize)?);
+    name.set(user::input(r.rdi, r.rsi as u32 as usize)?);
     Ok(0)
 }
 
@@ -39,9 +42,14 @@ pub fn uname(r: &mut Registers) -> Answer {
     };
     set(&mut name.sysname, b"Linux");
     set(&mut name.nodename, &names::HOST.get());
-    set(&mut name.release, crate::procfs::RELEASE.as_bytes());
+    /// Personalities for old programs that choke on a version from 3 on, and for builds for 32 bits.
+    const UNAME26: u32 = 0x2_0000;
+    const LINUX32: u32 = 8;
+    let personality = process::current().personality.get();
+    let release = if personality & UNAME26 == 0 { crate::procfs::RELEASE } else { "2.6.75-lockstep" };
+    set(&mut name.release, release.as_bytes());
     set(&mut name.version, b"#1");
-    set(&mut name.machine, b"x86_64");
+    set(&mut name.machine, if personality & 0xff == LINUX32 { b"i686" } else { b"x86_64" });
     set(&mut name.domainname, &names::DOMAIN.get());
     user::put(r.rdi, name).map(|()| 0)
 }
@@ -52,7 +60,7 @@ pub fn sysinfo(r: &mut Registers) -> Answer {
     let mut info: sysinfo = unsafe { core::mem::zeroed() };
     info.uptime = (clock::now_ns() / 1_000_000_000) as _;
     (info.totalram, info.freeram, info.mem_unit) = ((total * PAGE) as _, (free * PAGE) as _, 1);
-    info.procs = process::all().len() as u16;
+    info.procs = process::ids::all_threads().len().min(u16::MAX.into()) as u16;
     // SAFETY: the whole structure, which has only integers. (It is not `Copy`.)
     let bytes = unsafe { core::slice::from_raw_parts((&raw const info).cast::<u8>(), size_of::<sysinfo>()) };
     user::put_bytes(r.rdi, bytes.len(), bytes).map(|_| 0)
@@ -81,7 +89,7 @@ pub fn setrlimit(r: &mut Registers) -> Answer {
 pub fn prlimit64(r: &mut Registers) -> Answer {
     let [id, resource, new, old, ..] = r.arguments();
     let (new, this) = (user::get_option(new)?, process::current());
-    let process = if id as u32 == 0 { this.clone() } else { process::find_thread(id as u32)?.process.clone() };
+    let process = if id as u32 == 0 { this.clone() } else { process::find_by_thread(id as u32)? };
     if process.id != this.id && !credentials::current().is_same_as(&process.credentials.borrow()) {
         credentials::require(CAP_SYS_RESOURCE)?;
     }
@@ -92,51 +100,102 @@ pub fn prlimit64(r: &mut Registers) -> Answer {
     user::put_option(old, before).map(|()| 0)
 }
 
-/// `struct rusage` for so much processor time.
-pub fn usage_of(ns: u64) -> rusage {
+/// Converts it to `struct rusage`.
+pub fn usage_of(used: Used) -> rusage {
     // SAFETY: integers only.
     let mut usage: rusage = unsafe { core::mem::zeroed() };
-    let [s, ns] = clock::timespec(ns);
-    (usage.ru_utime.tv_sec, usage.ru_utime.tv_usec) = (s as _, (ns / 1000) as _);
+    for (time, ns) in [(&mut usage.ru_utime, used.user_ns), (&mut usage.ru_stime, used.system_ns)] {
+        let [s, ns] = clock::timespec(ns);
+        (time.tv_sec, time.tv_usec) = (s as _, (ns / 1000) as _);
+    }
+    (usage.ru_nvcsw, usage.ru_nivcsw) = (used.waits as _, used.preemptions as _);
     usage
 }
 
 pub fn getrusage(r: &mut Registers) -> Answer {
     let thread = thread::current();
     sched::account();
-    let (own, children) = thread.process.usage.get();
     let used = match r.rdi as i32 {
-        0 => own,
-        -1 => children,
-        1 => thread.used_ns.get(),
+        0 => &thread.process.usage.own,
+        -1 => &thread.process.usage.children,
+        1 => &thread.used,
         _ => return Err(EINVAL),
     };
-    user::put(r.rsi, usage_of(used)).map(|()| 0)
+    user::put(r.rsi, usage_of(used.get())).map(|()| 0)
+}
+
+pub fn times(r: &mut Registers) -> Answer {
+    const TICK_NS: u64 = 10_000_000;
+    let usage = &process::current().usage;
+    sched::account();
+    let ticks = |used: Used| [used.user_ns / TICK_NS, used.system_ns / TICK_NS];
+    user::put_option(r.rdi, [usage.own.get(), usage.children.get()].map(ticks))?;
+    Ok(clock::now_ns() / TICK_NS)
+}
+
+pub fn personality(r: &mut Registers) -> Answer {
+    let personality = &process::current().personality;
+    Ok(if r.rdi as u32 == u32::MAX { personality.get() } else { personality.replace(r.rdi as u32) }.into())
+}
+
+/// With one processor, every switch between threads is a barrier. So this only checks the command.
+pub fn membarrier(r: &mut Registers) -> Answer {
+    const QUERY: u32 = 0;
+    /// The barriers among all processes, and the registration for them.
+    const GLOBAL: u32 = 0b111;
+    /// The barriers within a process. The next higher bit registers for each.
+    const PRIVATE: u32 = 0b10_1000;
+    let (command, registered) = (r.rdi as u32, &process::current().barriers);
+    match command {
+        _ if r.rsi as u32 != 0 || command.count_ones() > 1 => return Err(EINVAL),
+        QUERY => return Ok((GLOBAL | PRIVATE | PRIVATE << 1).into()),
+        _ if command & GLOBAL != 0 => {}
+        _ if command & PRIVATE << 1 != 0 => registered.update(|bits| bits | command >> 1),
+        _ if command & PRIVATE == 0 => return Err(EINVAL),
+        _ if command & registered.get() == 0 => return Err(EPERM),
+        _ => {}
+    }
+    Ok(0)
+}
+
+/// As in a container, ending the system kills the first process.
+pub fn reboot(r: &mut Registers) -> Answer {
+    const MAGIC: (u32, [u32; 4]) = (0xfee1_dead, [0x2812_1969, 0x0512_1996, 0x1604_1998, 0x2011_2000]);
+    const RESTART: [u32; 2] = [0x0123_4567, 0xa1b2_c3d4];
+    const HALT_OR_POWER_OFF: [u32; 2] = [0xcdef_0123, 0x4321_fedc];
+    /// These choose what Ctrl-Alt-Del does. The machine has no keyboard.
+    const KEYS: [u32; 2] = [0x89ab_cdef, 0];
+    credentials::require(CAP_SYS_BOOT)?;
+    let signal = match r.rdx as u32 {
+        _ if r.rdi as u32 != MAGIC.0 || !MAGIC.1.contains(&(r.rsi as u32)) => return Err(EINVAL),
+        command if KEYS.contains(&command) => return Ok(0),
+        command if RESTART.contains(&command) => SIGHUP,
+        command if HALT_OR_POWER_OFF.contains(&command) => SIGINT,
+        _ => return Err(EINVAL),
+    };
+    process::find(process::FIRST)?.end(signal);
+    process::current().end(0);
+    Ok(0)
 }
 
 pub fn arch_prctl(r: &mut Registers) -> Answer {
-    /// `ARCH_SET_GS`, `ARCH_SET_FS`, `ARCH_GET_FS`, `ARCH_GET_GS`
-    const SET_GS: u64 = 0x1001;
-    const SET_FS: u64 = 0x1002;
-    const GET_FS: u64 = 0x1003;
-    const GET_GS: u64 = 0x1004;
-    let [code, address, ..] = r.arguments();
-    let base: u64;
-    // SAFETY: `entry::init` has enabled these instructions; the kernel uses neither segment.
-    unsafe {
-        match code {
-            SET_FS => core::arch::asm!("wrfsbase {}", in(reg) address, options(nomem, nostack)),
-            SET_GS => core::arch::asm!("wrgsbase {}", in(reg) address, options(nomem, nostack)),
-            GET_FS => {
-                core::arch::asm!("rdfsbase {}", out(reg) base, options(nomem, nostack));
-                return user::put(address, base).map(|()| 0);
-            }
-            GET_GS => {
-                core::arch::asm!("rdgsbase {}", out(reg) base, options(nomem, nostack));
-                return user::put(address, base).map(|()| 0);
-            }
-            _ => return Err(EINVAL),
-        }
+    const SET_GS: u32 = 0x1001;
+    const SET_FS: u32 = 0x1002;
+    const GET_FS: u32 = 0x1003;
+    const GET_GS: u32 = 0x1004;
+    const GET_CPUID: u32 = 0x1011;
+    const SET_CPUID: u32 = 0x1012;
+    let (address, bases) = (r.rsi, Bases::read());
+    match r.rdi as u32 {
+        SET_FS | SET_GS if address >= HIGHEST => return Err(EPERM),
+        SET_FS => Bases { fs: address, ..bases }.load(),
+        SET_GS => Bases { gs: address, ..bases }.load(),
+        GET_FS => user::put(address, bases.fs)?,
+        GET_GS => user::put(address, bases.gs)?,
+        // `cpuid` cannot be made to fault.
+        GET_CPUID => return Ok(1),
+        SET_CPUID => return Err(ENODEV),
+        _ => return Err(EINVAL),
     }
     Ok(0)
 }

@@ -1,4 +1,4 @@
-//! System calls that wait for files, futexes and event counters.
+//! System calls that wait for files and event counters.
 
 use alloc::rc::Rc;
 
@@ -11,7 +11,6 @@ use crate::event::eventfd::Counter;
 use crate::fs::files::Open;
 use crate::memory::user;
 use crate::process::descriptors::Files;
-use crate::process::futex;
 use crate::{clock, signal};
 
 pub fn poll(r: &mut Registers) -> Answer {
@@ -90,8 +89,4 @@ pub fn eventfd2(r: &mut Registers) -> Answer {
         return Err(EINVAL);
     }
     Files::add(Open::new(Rc::new(Counter::new(count as u32 as u64, flags as u32)), flags as u32 & !1 | O_RDWR))
-}
-
-pub fn futex(r: &mut Registers) -> Answer {
-    futex::call(r.arguments())
 }

@@ -239,11 +239,7 @@ impl Terminal {
         if signal::refuses(&thread, signal) {
             return if signal == SIGTTIN { Err(EIO) } else { Ok(()) };
         }
-        let has_shell = process::all().iter().filter(|process| process.group.get() == group).any(|process| {
-            let parent = process.parent.borrow().upgrade();
-            parent.is_some_and(|parent| parent.group.get() != group && parent.session.get() == session)
-        });
-        if !has_shell {
+        if process::family::is_orphaned(group) {
             return Err(EIO);
         }
         signal::send_to_group(group, signal);
