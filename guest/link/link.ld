@@ -5,9 +5,6 @@ ENTRY(pvh_start)
 PROVIDE(rust_eh_personality = 0);
 PROVIDE(_Unwind_Resume = 0);
 
-/* Maximum end of the heap. The RAM after it is for the application. */
-PROVIDE(heap_limit = 0xd0000000);
-
 PHDRS {
     note   PT_NOTE FLAGS(4);
     text   PT_LOAD FLAGS(5);
@@ -41,6 +38,9 @@ SECTIONS {
         *(.comment) *(.note.GNU-stack) *(.note.gnu.*)
     }
 }
+
+/* Maximum end of the heap. The RAM after it is for the application. */
+PROVIDE(heap_limit = DEFINED(heap_bytes) ? image_end + heap_bytes : 0xd0000000);
 
 ASSERT(SIZEOF(.tls) == 0, "a guest has no thread-local storage")
 ASSERT(DEFINED(image_base) || stack_guard == 0x100000, "the ring 0 code's page map leaves out the page at 1 MiB")

@@ -1,10 +1,10 @@
-//! Links the kernel above the addresses of programs with fixed addresses, and leaves most of the RAM to programs.
+//! Links the kernel above the addresses of programs with fixed addresses.
 
 /// Programs that are not position independent start at 4 MiB.
 const BASE: u64 = 256 << 20;
-/// Bytes for the kernel's image and heap. The RAM below and above is for programs and files.
-const HEAP: u64 = 128 << 20;
+/// Bytes of the runtime's heap, which serves only until the kernel has its own.
+const BOOT_HEAP: u64 = 256 << 10;
 
 fn main() {
-    lockstep_link::guest_with(&[("image_base", BASE), ("heap_limit", BASE + HEAP)]);
+    lockstep_link::guest_with(&[("image_base", BASE), ("heap_bytes", BOOT_HEAP)]);
 }

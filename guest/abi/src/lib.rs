@@ -58,7 +58,8 @@ pub mod virtio {
 /// The root image of a machine that runs Linux programs: an EROFS file system in read-only physical memory. It is not
 /// RAM. Digests and state transfers skip it, because all hosts have the same image.
 pub mod root_image {
-    /// Guest-physical address of its first byte. All RAM and all devices are below.
+    /// Guest-physical address of its first byte. All devices and the first 3 GiB of RAM are below. Any further RAM
+    /// follows the image, as the PVH memory map says. Devices cannot reach that.
     pub const BASE: u64 = 4 << 30;
     /// Offset of the superblock of an EROFS file system, and the first four bytes of the superblock.
     pub const SUPERBLOCK: usize = 1024;
@@ -125,6 +126,13 @@ pub mod pv {
     /// read u64: the components of the XSAVE state (low half), which XCR0 has from the start, and the bytes of an XSAVE
     /// area for them (high half).
     pub const CPU_STATE: u64 = 0x0a8;
+
+    /// write u64: the guest-physical address of a page, plus the number of pages that follow it. If all of them are in
+    /// RAM and none is the safepoint page, they become zero, and the host frees their memory. Before the guest uses one
+    /// as a page table, it must write all of it. read u64: [`DISCARD_MOST_PAGES`]; older machines answer with all ones.
+    pub const DISCARD: u64 = 0x100;
+    /// The most pages of one write to [`DISCARD`].
+    pub const DISCARD_MOST_PAGES: u64 = 4096;
 
     /// The value of [`IDENTITY`]: `"lockstep"` in ASCII, little endian.
     pub const MAGIC: u64 = u64::from_le_bytes(*b"lockstep");

@@ -25,6 +25,7 @@
 //! | `procfs` | `/proc` and `/sys` |
 //! | `event` | `epoll`, `poll`, `select`, and the files that report events |
 //! | `exec` | loads and rewrites programs; the vDSO |
+//! | `pressure` | kills a process when memory is used up, and gives free memory back to the host |
 //! | `trap` | exceptions of programs |
 //! | `syscall` | the system calls: `table.rs` lists them, the other files implement them |
 //! | `accounts` | the user of the first program, by name |
@@ -48,6 +49,7 @@ mod ipc;
 mod memory;
 mod net;
 mod paths;
+mod pressure;
 mod process;
 mod procfs;
 mod random;
@@ -91,6 +93,7 @@ const DEVICES: sched::Devices = sched::Devices {
         net::poll();
         disk::poll();
         tty::poll();
+        pressure::watch();
         if time::power_button_pressed() {
             process::ask_to_end();
         }
@@ -113,7 +116,7 @@ const NOT_STARTED: u8 = 126;
 
 fn main(args: Args) -> u8 {
     entry::init();
-    frames::init(fs::volume::reclaim);
+    pressure::init();
     sched::init(DEVICES);
     process::init(process_ends);
     net::init(&args);
@@ -243,10 +246,11 @@ fn start(
     volumes: Vec<Vec<u8>>,
     user: Option<Vec<u8>>,
 ) -> Answer<core::convert::Infallible> {
+    frames::keep_reserve();
     let root = mount()?;
     let context =
         Context { root: RefCell::new(root.clone()), directory: RefCell::new(root.clone()), umask: Cell::new(0o022) };
-    let process = Process::first(Memory::new()?, Files::default(), context);
+    let process = Process::first(Memory::new(0)?, Files::default(), context);
     let thread = thread::Thread::new(&process, process::FIRST, entry::Registers::start(0, 0), None);
     sched::begin(thread.clone());
     mount_volumes(&root, &volumes)?;

@@ -3,19 +3,20 @@
 use linux_raw_sys::general::{SIGBUS, SIGFPE, SIGILL, SIGSEGV, SIGTRAP};
 use lockstep_runtime::{report, safepoint};
 
-use crate::arch::cpu;
 use crate::arch::entry::{self, Registers};
-use crate::errno::{ENOMEM, ENXIO};
+use crate::errno::{EACCES, ENOMEM, ENXIO};
 use crate::exec::emulate::emulate;
-use crate::exec::vdso;
+use crate::exec::{text, vdso};
+use crate::memory::fault::{self, Intent};
 use crate::memory::page_map::is_program;
 use crate::memory::{self, Code};
-use crate::process::{self, resume};
+use crate::pressure;
+use crate::process::resume;
 use crate::signal::{self, Sent};
 
-/// Bits of a page fault's error code: the page was present; the access was a write.
-const PROTECTION: u64 = 1;
+/// Bits of a page fault's error code: the access was a write; it fetched an instruction.
 const WRITE: u64 = 2;
+const FETCH: u64 = 16;
 
 const INVALID_OPCODE: u64 = 6;
 const GENERAL_PROTECTION: u64 = 13;
@@ -46,44 +47,44 @@ fn tick(registers: &mut Registers) {
         // ticks next, or the guest was preempted, and then its next safepoint takes the slow path.
         Code::Stubs => return,
         Code::Vdso => registers.rip = vdso::restart_address(registers.rip),
-        Code::Program => {}
+        Code::Program | Code::Rewritten(_) => {}
     }
     resume::preempt(registers);
+}
+
+fn page_fault(registers: &mut Registers, address: u64, error: u64) {
+    let intent = match error {
+        _ if error & WRITE != 0 => Intent::Write,
+        _ if error & FETCH != 0 => Intent::Execute,
+        _ => Intent::Read,
+    };
+    let (signal, code) = match fault::resolve(&memory::current(), address, intent) {
+        Ok(stale) => {
+            stale.flush(true);
+            return pressure::relieve();
+        }
+        // The program tries again, unless it is the one that is killed.
+        Err(ENOMEM) => return pressure::relieve(),
+        Err(ENXIO) => (SIGBUS, 2),   // BUS_ADRERR
+        Err(EACCES) => (SIGSEGV, 2), // SEGV_ACCERR
+        Err(_) => (SIGSEGV, 1),      // SEGV_MAPERR
+    };
+    registers.rip = text::original_address(registers.rip);
+    signal::force(Sent::fault(signal, code, address), registers);
 }
 
 fn handle(registers: &mut Registers, error: u64) {
     // SAFETY: ring 0 writes it before it calls this function, and not again before the next fault.
     let address = unsafe { entry::fault_address };
     let vector = core::mem::replace(&mut registers.number, u64::MAX);
-    let is_write = error & WRITE != 0;
     if vector == PAGE_FAULT && is_program(address, 1) {
-        let memory = memory::current();
-        // The TLB may hold an old entry with fewer rights than the page tables have now.
-        let stale = entry::is_kernel(registers.rip) && memory.borrow().is_present(address, is_write);
-        if stale {
+        if !entry::is_kernel(registers.rip) {
+            page_fault(registers, address, error);
+            resume::leave(registers);
             return;
         }
-        if !entry::is_kernel(registers.rip) {
-            let answer = memory.borrow_mut().fault(address, is_write);
-            match answer {
-                // The fault has removed the entry of its own page, but not those of its neighbours.
-                Ok(true) if cpu::get().is_hardware() => memory.borrow().enter(),
-                Ok(_) => {}
-                Err(ENOMEM) => {
-                    let process = process::current();
-                    report!("out of memory: process {} ends", process.id);
-                    process.end(linux_raw_sys::general::SIGKILL);
-                }
-                // BUS_ADRERR
-                Err(ENXIO) => signal::force(Sent::fault(SIGBUS, 2, address), registers),
-                // SEGV_ACCERR, SEGV_MAPERR
-                Err(_) => {
-                    signal::force(Sent::fault(SIGSEGV, if error & PROTECTION != 0 { 2 } else { 1 }, address), registers)
-                }
-            }
-            // `leave` may end the thread, and then values on this stack are never dropped.
-            drop(memory);
-            resume::leave(registers);
+        // The TLB may hold an old entry with fewer rights than the page tables have now.
+        if memory::current().borrow().is_present(address, error & WRITE != 0) {
             return;
         }
     }
@@ -94,6 +95,7 @@ fn handle(registers: &mut Registers, error: u64) {
         resume::leave(registers);
         return;
     }
+    registers.rip = text::original_address(registers.rip);
     let (signal, code, address) = match vector {
         0 => (SIGFPE, 1, registers.rip),
         1 => (SIGTRAP, 2, registers.rip),

@@ -56,6 +56,7 @@ mod tests;
 mod trapped;
 
 use alloc::vec::Vec;
+use core::cell::OnceCell;
 pub use elf::Error;
 pub use trapped::Trapped;
 
@@ -85,8 +86,9 @@ pub struct Targets {
 pub struct Machine<'a> {
     /// The components of the XSAVE state that programs can reach.
     pub components: u8,
-    /// Called often, because a large file takes a second.
-    pub progress: &'a dyn Fn(),
+    /// Called often, because a large file takes a second and much memory. If it returns false, the file is
+    /// [too large](Error::Size).
+    pub progress: &'a dyn Fn() -> bool,
 }
 
 /// The words at [`Targets::scratch`].
@@ -126,6 +128,47 @@ impl Rewritten {
         let offset = u32::try_from(address.checked_sub(self.stubs_at)?).ok()?;
         let found = self.moved.binary_search_by_key(&offset, |&(at, _)| at).ok()?;
         Some(self.stubs_at.wrapping_add_signed(self.moved[found].1.into()))
+    }
+}
+
+/// Where the instructions in the stubs come from. All addresses are relative to the start of the stubs.
+#[derive(Debug)]
+pub struct Origins {
+    moved: Vec<(u32, i32)>,
+    /// Indices of `moved`, sorted by the original. Few programs need them.
+    by_origin: OnceCell<Vec<u32>>,
+}
+
+impl Origins {
+    /// Keeps only this part of a result.
+    pub fn of(mut rewritten: Rewritten) -> Self {
+        rewritten.moved.shrink_to_fit();
+        Origins { moved: rewritten.moved, by_origin: OnceCell::new() }
+    }
+
+    /// Bytes that the first call of [`origin`](Self::origin) allocates.
+    pub fn index_bytes(&self) -> usize {
+        if self.by_origin.get().is_some() { 0 } else { size_of::<u32>() * self.moved.len() }
+    }
+
+    /// The original of an instruction in the stubs.
+    pub fn origin(&self, offset: u32) -> Option<i32> {
+        let found = self.moved.binary_search_by_key(&offset, |&(at, _)| at).ok()?;
+        self.by_origin.get_or_init(|| {
+            let mut indices: Vec<u32> = (0..self.moved.len() as u32).collect();
+            indices.sort_unstable_by_key(|&index| (self.moved[index as usize].1, index));
+            indices
+        });
+        Some(self.moved[found].1)
+    }
+
+    /// The first copy of an instruction, whose own bytes a patch may have overwritten. A program can know such an
+    /// address only after [`origin`](Self::origin) has returned one, so there is none before.
+    pub fn copy(&self, origin: i32) -> Option<u32> {
+        let indices = self.by_origin.get()?;
+        let first = indices.partition_point(|&index| self.moved[index as usize].1 < origin);
+        let (at, found) = self.moved[*indices.get(first)? as usize];
+        (found == origin).then_some(at)
     }
 }
 
@@ -176,7 +219,7 @@ pub struct Statistics {
 /// # Errors
 /// The file is no such ELF file, or is damaged.
 pub fn rewrite(file: &[u8], targets: &Targets) -> Result<Option<Rewritten>, Error> {
-    rewrite_with(file, targets, &Machine { components: 3, progress: &|| () })
+    rewrite_with(file, targets, &Machine { components: 3, progress: &|| true })
 }
 
 /// Like [`rewrite`], for a machine that may have more than x87 and SSE.

@@ -54,7 +54,7 @@ pub struct Found {
     pub statistics: Statistics,
 }
 
-pub fn scan(image: &Image, functions: &[Function], progress: &dyn Fn()) -> Result<Found, Error> {
+pub fn scan(image: &Image, functions: &[Function], progress: &dyn Fn() -> bool) -> Result<Found, Error> {
     let mut found = Found {
         targets: JumpTargets::new(image),
         sites: Vec::new(),
@@ -69,7 +69,7 @@ pub fn scan(image: &Image, functions: &[Function], progress: &dyn Fn()) -> Resul
         let first = functions.partition_point(|function| function.start < segment.address);
         let last = functions.partition_point(|function| function.start < segment.end());
         for (index, function) in functions.iter().enumerate().take(last).skip(first) {
-            progress();
+            progress().then_some(()).ok_or(Error::Size)?;
             let before = (found.sites.len(), found.calls.len(), branches.len(), found.patches.len());
             let start = (function.start - segment.address) as usize;
             if decoder.set_position(start).is_err() {

@@ -48,7 +48,7 @@ pub fn rewrite(
         on_the_way: BTreeMap::new(),
     };
     for site in found.sites.iter().chain(recursive) {
-        (machine.progress)();
+        (machine.progress)().then_some(()).ok_or(Error::Size)?;
         rewriter.site(site, machine);
     }
     rewriter.stubs.finish();
@@ -96,7 +96,7 @@ impl Rewriter<'_> {
         if !self.may_change(start, site.address) {
             return false;
         }
-        let stub = self.stubs.next();
+        let stub = self.stubs.begin();
         self.relocate(start, site.address) && {
             self.stubs.system_call(site.address + 2);
             self.detour(start, stub);
@@ -111,7 +111,7 @@ impl Rewriter<'_> {
         let instruction = Decoder::with_ip(64, code, site.address, DecoderOptions::NONE).decode();
         let end = instruction.next_ip();
         let start = self.places(site).find(|start| end - start >= JUMP).filter(|start| self.may_change(*start, end));
-        let stub = self.stubs.next();
+        let stub = self.stubs.begin();
         if let Some(start) = start
             && self.relocate(start, end)
             && self.stubs.mark_in_use(&instruction, components)
@@ -169,7 +169,7 @@ impl Rewriter<'_> {
         if !self.may_change(start, end) {
             return false;
         }
-        let stub = self.stubs.next();
+        let stub = self.stubs.begin();
         let free = self.liveness.at(start, compiled);
         self.stubs.safepoint(start, free);
         if !self.relocate(start, end) {
@@ -219,7 +219,7 @@ impl Rewriter<'_> {
             return false;
         }
         let Some(((last, ..), body)) = body.split_last() else { return false };
-        let stub = self.stubs.next();
+        let stub = self.stubs.begin();
         for _ in 0..rounds {
             // Addresses of this copy's instructions, and the jumps between them.
             let (mut places, mut jumps) = (Vec::new(), Vec::new());
@@ -277,6 +277,7 @@ impl Rewriter<'_> {
 
     /// Overwrites code with a jump to a stub.
     fn detour(&mut self, start: u64, stub: u64) {
+        self.stubs.keep();
         let [a, b, c, d] = (stub.wrapping_sub(start + JUMP) as u32).to_le_bytes();
         self.patches.push(Patch::new(start, &[0xe9, a, b, c, d]));
         (start..start + JUMP).for_each(|address| _ = self.taken.insert(address));
@@ -291,7 +292,7 @@ impl Rewriter<'_> {
         let stub = match self.on_the_way.get(&target) {
             Some(&stub) => stub,
             None => {
-                let stub = self.stubs.next();
+                let stub = self.stubs.begin();
                 let free = self.liveness.at(target, false);
                 self.stubs.safepoint(target, free);
                 self.stubs.jump(target);

@@ -63,6 +63,8 @@ pub struct Stubs {
     pub code: Vec<u8>,
     /// Instructions from the program: offset in the stubs, and distance from the start of the stubs to the original.
     pub moved: Vec<(u32, i32)>,
+    /// How many of them are in complete stubs.
+    kept: usize,
     /// Address of the stubs.
     at: u64,
     targets: Targets,
@@ -71,12 +73,24 @@ pub struct Stubs {
 
 impl Stubs {
     pub fn new(at: u64, targets: Targets) -> Self {
-        Stubs { code: Vec::new(), moved: Vec::new(), at, targets, pending: Vec::new() }
+        Stubs { code: Vec::new(), moved: Vec::new(), kept: 0, at, targets, pending: Vec::new() }
     }
 
     /// Address of the next byte.
     pub fn next(&self) -> u64 {
         self.at + self.code.len() as u64
+    }
+
+    /// Begins a stub, and returns its address. Forgets the instructions of one that was given up, so that no program
+    /// continues there.
+    pub fn begin(&mut self) -> u64 {
+        self.moved.truncate(self.kept);
+        self.next()
+    }
+
+    /// The current stub is complete.
+    pub fn keep(&mut self) {
+        self.kept = self.moved.len();
     }
 
     /// Adds an instruction with a memory operand at an absolute address.
@@ -232,7 +246,7 @@ impl Stubs {
 
     /// Adds the slow paths.
     pub fn finish(&mut self) {
-        let preempt = self.next();
+        let preempt = self.begin();
         self.code.extend(u64::from(self.targets.preempt).to_le_bytes());
         let mut slow_paths = Vec::new();
         for means in Means::all() {

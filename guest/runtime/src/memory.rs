@@ -28,6 +28,8 @@ struct Heap {
     used: usize,
     /// See [`reserve`].
     reserve: Option<Reserve>,
+    /// See [`hand_over`].
+    successor: Option<&'static dyn GlobalAlloc>,
 }
 
 /// Returns at least this many contiguous bytes of RAM, which the heap keeps for good. Must not allocate.
@@ -52,11 +54,25 @@ pub fn set_reserve(reserve: Reserve) {
     HEAP.0.borrow_mut().reserve = Some(reserve);
 }
 
+/// Makes another allocator serve all allocations from now on. Its memory must lie outside of [`bounds`], and the heap
+/// must have no [reserve](set_reserve).
+pub fn hand_over(successor: &'static dyn GlobalAlloc) {
+    HEAP.0.borrow_mut().successor = Some(successor);
+}
+
 struct Allocator(Single<Heap>);
+
+impl Allocator {
+    /// The successor, if this allocation is from it.
+    fn owner(&self, at: *mut u8) -> Option<&'static dyn GlobalAlloc> {
+        let heap = self.0.borrow_mut();
+        heap.successor.filter(|_| !(&raw const image_end as u64..heap.end).contains(&(at as u64)))
+    }
+}
 
 #[global_allocator]
 static HEAP: Allocator =
-    Allocator(Single::new(Heap { blocks: Blocks::new(), bytes: 0, end: 0, used: 0, reserve: None }));
+    Allocator(Single::new(Heap { blocks: Blocks::new(), bytes: 0, end: 0, used: 0, reserve: None, successor: None }));
 
 /// The end of usable RAM: the ring 0 code maps memory up to here, below the device pages.
 const TOP: u64 = lockstep_abi::pv::BASE;
@@ -109,6 +125,10 @@ pub fn usage() -> (usize, usize) {
 // SAFETY: calls an allocator that fulfils the contract of `GlobalAlloc`, and that does not allocate itself.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        if let Some(successor) = self.owner(null_mut()) {
+            // SAFETY: the same contract.
+            return unsafe { successor.alloc(layout) };
+        }
         let heap = &mut *self.0.borrow_mut();
         let at = heap.place(layout.size().saturating_add(layout.align()), |blocks| blocks.allocate(layout));
         let Some(at) = at else { return null_mut() };
@@ -117,6 +137,10 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
+        if let Some(owner) = self.owner(at) {
+            // SAFETY: the same contract.
+            return unsafe { owner.dealloc(at, layout) };
+        }
         let heap = &mut *self.0.borrow_mut();
         heap.used -= layout.size();
         // SAFETY: the caller guarantees that `at` is from `alloc` or `realloc` with this layout, so it is not null.
@@ -124,6 +148,21 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        if let Some(owner) = self.owner(at) {
+            // SAFETY: the same contract.
+            return unsafe { owner.realloc(at, layout, size) };
+        }
+        if let Some(successor) = self.owner(null_mut()) {
+            // SAFETY: as below. The two allocations do not overlap.
+            return unsafe {
+                let moved = successor.alloc(Layout::from_size_align_unchecked(size, layout.align()));
+                if !moved.is_null() {
+                    moved.copy_from_nonoverlapping(at, size.min(layout.size()));
+                    self.dealloc(at, layout);
+                }
+                moved
+            };
+        }
         let heap = &mut *self.0.borrow_mut();
         // SAFETY: the caller guarantees that the size is valid when rounded up to the alignment, and the rest as in
         // `dealloc`.

@@ -174,9 +174,10 @@ pub fn init() {
     }
     // SAFETY: `syscall` enters ring 0 at a handler that returns to ring 3 at once. The mask clears only the trap and
     // direction flags. It leaves the interrupt flag set, because a software hypervisor does not restore it; on a
-    // lockstep machine, the kernel gets interrupts only at safepoints and exits. EFER has long mode enabled and active.
+    // lockstep machine, the kernel gets interrupts only at safepoints and exits. EFER has long mode enabled and active,
+    // and the no-execute bit of pages.
     unsafe {
-        gate::write_msr(EFER, 0x501);
+        gate::write_msr(EFER, 0xd01);
         gate::write_msr(STAR, 8 << 32 | 0x23 << 48);
         gate::write_msr(LSTAR, ring0_syscall as *const () as u64);
         gate::write_msr(FMASK, 0x500);

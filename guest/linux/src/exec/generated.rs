@@ -7,7 +7,6 @@ use lockstep_runtime::pv;
 use lockstep_runtime::single::Single;
 
 use crate::clock;
-use crate::memory::Protection;
 use crate::sched::{self, Timer};
 
 /// For this long after a program has got memory for code, its code counts as new.
@@ -16,10 +15,10 @@ const NEW_NS: u64 = 2_000_000_000;
 /// When the last code stops being new.
 static UNTIL_NS: Single<Option<u64>> = Single::new(None);
 
-/// Called when a program gets memory with this protection. Reports new code to the machine: see
+/// Called when memory becomes executable that the rewriter has not seen. Reports new code to the machine: see
 /// [`NEW_CODE`](lockstep_abi::pv::NEW_CODE).
-pub fn look_at(protection: Protection) {
-    if !(protection.write && protection.execute && pv::present()) {
+pub fn announce() {
+    if !pv::present() {
         return;
     }
     if UNTIL_NS.borrow_mut().replace(clock::now_ns() + NEW_NS).is_none() {

@@ -1,7 +1,9 @@
 //! Programs' code: loading it, rewriting it, and the vDSO.
 
+pub mod elf;
 pub mod emulate;
 pub mod generated;
+mod layout;
 pub mod load;
 pub mod text;
 pub mod vdso;

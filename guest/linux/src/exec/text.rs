@@ -3,19 +3,20 @@
 
 use alloc::borrow::Cow;
 use alloc::rc::Rc;
-use alloc::vec;
 use alloc::vec::Vec;
+use core::cell::Cell;
 
 use lockstep_abi::{pv, safepoint as safepoint_page};
-use lockstep_rewriter::{Machine, Rewritten, Targets, rewrite_with, scratch};
+use lockstep_rewriter::{Error, Machine, Origins, Rewritten, Targets, rewrite_with, scratch};
 use lockstep_runtime::safepoint;
 
 use crate::arch::{cpu, entry};
-use crate::errno::Answer;
-use crate::exec::load::Segment;
-use crate::memory::frames::PAGE;
+use crate::errno::{Answer, ENOEXEC, ENOMEM};
+use crate::exec::elf::Segment;
+use crate::memory::fault::Intent;
+use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::{Pages, Source};
-use crate::memory::{Area, Backing, Code, Memory, Protection};
+use crate::memory::{self, Area, Backing, Code, Memory, Protection, Traits, heap};
 use crate::sched;
 
 /// The rewritten code of a file.
@@ -23,37 +24,61 @@ use crate::sched;
 pub struct Text {
     /// The file's pages with the patches applied.
     pub pages: Rc<Pages>,
+    /// Their [`Origins`] are derived from them.
     stubs: Rc<Pages>,
     /// Address of the stubs, relative to the file's segments.
     stubs_at: u64,
     stubs_bytes: u64,
 }
 
+/// Rewrites a file as long as there is memory for it: the rewriter cannot survive a failed allocation.
+fn rewrite(bytes: &[u8]) -> Answer<Result<Option<Rewritten>, Error>> {
+    let (before, is_starved) = (heap::pages(), Cell::new(false));
+    let progress = || {
+        safepoint();
+        // Up to the next call, it may double all that it has, and add some bits for each byte of the file.
+        let needed = 2 * heap::pages().saturating_sub(before) + bytes.len() as u64 / 2 / PAGE;
+        let fits = || frames::usage().0 > needed && !frames::is_exhausted();
+        if !fits() {
+            frames::reclaim();
+            is_starved.set(!fits());
+        }
+        !is_starved.get()
+    };
+    let machine = Machine { components: cpu::get().components as u8, progress: &progress };
+    let rewritten = progress().then(|| rewrite_with(bytes, &targets(), &machine));
+    rewritten.filter(|_| !is_starved.get()).ok_or(ENOMEM)
+}
+
 impl Text {
-    /// Rewrites the code of an ELF file of `size` bytes. Returns `None` if the code in the file cannot be found, or
-    /// memory is short. Such a file runs unchanged, and its system calls trap.
-    pub fn new(file: &Rc<Pages>, size: u64, segments: &[Segment]) -> Option<Self> {
-        // A large file needs much memory for a moment, and a failed allocation would end the kernel.
-        Vec::<u8>::new().try_reserve_exact(size as usize * 3 / 2).ok()?;
+    /// Rewrites the code of an ELF file of `size` bytes. `Ok(None)`: the file does not say what is code.
+    pub fn new(file: &Rc<Pages>, size: u64, segments: &[Segment]) -> Answer<Result<Option<Self>, Error>> {
         let bytes = match file.as_slice(size) {
             Some(bytes) => Cow::Borrowed(bytes),
             None => {
-                let mut bytes = vec![0; size as usize];
-                file.read(0, &mut bytes).ok()?;
+                let mut bytes = Vec::new();
+                bytes.try_reserve_exact(size as usize).map_err(|_| ENOMEM)?;
+                bytes.resize(size as usize, 0);
+                file.fetch(0, &mut bytes)?;
                 Cow::Owned(bytes)
             }
         };
-        let machine = Machine { components: cpu::get().components as u8, progress: &lockstep_runtime::safepoint };
-        let rewritten = rewrite_with(&bytes, &targets(), &machine).ok()??;
-        let pages = Pages::new(Source::Pages(file.clone()));
+        let rewritten = match rewrite(&bytes)? {
+            Ok(Some(rewritten)) => rewritten,
+            other => return Ok(other.map(|_| None)),
+        };
+        let pages = Pages::new(Source::Pages(Rc::downgrade(file)));
         for patch in &rewritten.patches {
-            let segment = segments.iter().find(|s| s.holds(patch.address))?;
-            pages.write(patch.address - segment.address + segment.offset, patch.bytes()).ok()?;
+            let offset = segments.iter().find_map(|s| s.offset_of(patch.address)).ok_or(ENOEXEC)?;
+            let (start, end) = (offset - offset % PAGE, (offset + patch.bytes().len() as u64).next_multiple_of(PAGE));
+            pages.fill(start / PAGE, &bytes[start as usize..end.min(size) as usize])?;
+            pages.write(offset, patch.bytes())?;
         }
-        let Rewritten { stubs, stubs_at, .. } = rewritten;
-        let stub_pages = Pages::new(Source::Zero);
-        stub_pages.write(0, &stubs).ok()?;
-        Some(Text { pages: Rc::new(pages), stubs: Rc::new(stub_pages), stubs_at, stubs_bytes: stubs.len() as u64 })
+        let (stubs, stubs_at) = (Pages::new(Source::Zero), rewritten.stubs_at);
+        let stubs_bytes = rewritten.stubs.len() as u64;
+        stubs.fill(0, &rewritten.stubs)?;
+        stubs.derived(|| Ok(Origins::of(rewritten)))?;
+        Ok(Ok(Some(Text { pages: Rc::new(pages), stubs: Rc::new(stubs), stubs_at, stubs_bytes })))
     }
 
     /// The first address after the stubs, relative to the file's segments.
@@ -61,36 +86,76 @@ impl Text {
         (self.stubs_at + self.stubs_bytes).next_multiple_of(PAGE)
     }
 
-    /// Whether the stubs are in their place or can be put there, if the image is loaded `moved` bytes above its
-    /// segments' addresses, and a part of it is about to be mapped up to `end`.
-    pub fn fits(&self, memory: &Memory, moved: u64, end: u64) -> bool {
-        let at = self.stubs_at.wrapping_add(moved);
-        let is_ours = |area: &Area| matches!(&area.backing, Backing::Pages(pages, 0) if Rc::ptr_eq(pages, &self.stubs));
-        let is_there = memory.area_at(at).is_some_and(|(start, area)| start == at && is_ours(area));
-        self.stubs_bytes == 0 || end <= at && (is_there || memory.is_free(at, self.stubs_bytes))
+    /// What the areas of the file are, if it is loaded `moved` bytes above its segments' addresses.
+    pub fn code(&self, moved: u64) -> Code {
+        Code::Rewritten(self.stubs_at.wrapping_add(moved))
     }
 
-    /// Maps the stubs of an image that [fits](Self::fits), or for whose stubs the range was `reserved`. Maps all pages
-    /// now, or none: not every host takes the slow path of a safepoint, so it must never fault.
-    pub fn map_stubs(&self, memory: &mut Memory, moved: u64, reserved: bool) -> Answer<()> {
-        let at = self.stubs_at.wrapping_add(moved);
-        if self.stubs_bytes == 0 || !reserved && !memory.is_free(at, self.stubs_bytes) {
-            return Ok(());
-        }
-        let protection = Protection { read: true, write: false, execute: true };
-        let area = Area {
-            backing: Backing::Pages(self.stubs.clone(), 0),
-            code: Code::Stubs,
-            name: Rc::from(*b"[safepoints]"),
-            ..memory.anonymous(protection)
-        };
-        memory.map(Some((at, reserved)), self.stubs_bytes, area)?;
-        let whole = memory.populate(at, self.stubs_bytes);
-        if whole.is_err() {
-            memory.unmap(at, self.stubs_bytes)?;
-        }
-        whole
+    fn is_mapped(&self, memory: &Memory, at: u64) -> bool {
+        let is_ours = |area: &Area| matches!(&area.backing, Backing::Pages(pages, 0) if Rc::ptr_eq(pages, &self.stubs));
+        memory.area_at(at).is_some_and(|(start, area)| start == at && is_ours(area))
     }
+
+    /// Whether the stubs are in their place or can be put there, if a part of the file is about to be mapped up to
+    /// `end`. `is_loader`: the caller is `ld.so`, which unmaps the rest of a range that it has reserved for the file.
+    pub fn fits(&self, memory: &Memory, moved: u64, end: u64, is_loader: bool) -> bool {
+        let at = self.stubs_at.wrapping_add(moved);
+        let is_rest = |(start, area): (u64, &Area)| {
+            is_loader && start < end && area.is_anonymous() && area.protection == Protection::NONE
+        };
+        let has_room = || {
+            memory::page_map::is_program(at, self.stubs_bytes)
+                && memory.areas_in(&(at..at + self.stubs_bytes)).all(is_rest)
+        };
+        end <= at && (self.is_mapped(memory, at) || has_room())
+    }
+
+    /// Maps the stubs, if they [fit](Self::fits). Maps all pages now: not every host takes the slow path of a safepoint,
+    /// so it must never fault. After an error, the caller must unmap the file.
+    pub fn map_stubs(&self, memory: &mut Memory, moved: u64) -> Answer<()> {
+        let at = self.stubs_at.wrapping_add(moved);
+        if !self.is_mapped(memory, at) {
+            let area = Area {
+                backing: Backing::Pages(self.stubs.clone(), 0),
+                code: Code::Stubs,
+                traits: Traits::default(),
+                name: Rc::from(*b"[safepoints]"),
+                ..memory.anonymous(Protection { read: true, write: false, execute: true })
+            };
+            memory.map(Some((at, true)), self.stubs_bytes, area)?;
+        }
+        for page in (at..at + self.stubs_bytes).step_by(PAGE as usize) {
+            if !memory.is_present(page, false) {
+                memory.fault(page, Intent::Execute)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The start of the stubs that contain this address in the current address space, and their origins.
+fn origins(address: u64) -> Option<(u64, Rc<Origins>)> {
+    let memory = memory::current();
+    let memory = memory.borrow();
+    let (start, area) = memory.area_at(address).filter(|(_, area)| area.code == Code::Stubs)?;
+    let Backing::Pages(stubs, _) = &area.backing else { return None };
+    Some((start, stubs.derived(|| Err(ENOEXEC)).ok()?))
+}
+
+/// The address that the program knows for the instruction at this one, which may be a copy in a stub.
+pub fn original_address(address: u64) -> u64 {
+    let found = origins(address).filter(|(_, origins)| frames::has_room(origins.index_bytes() as u64));
+    let origin = found.and_then(|(start, origins)| Some((start, origins.origin((address - start) as u32)?)));
+    origin.map_or(address, |(start, origin)| start.wrapping_add_signed(origin.into()))
+}
+
+/// The opposite: where a program continues whose signal handler returns to this address.
+pub fn continuation(address: u64) -> u64 {
+    let Code::Rewritten(stubs) = memory::current().borrow().code_at(address) else { return address };
+    let copy = |(start, origins): (u64, Rc<Origins>)| {
+        Some(start + u64::from(origins.copy((address.wrapping_sub(start) as i64).try_into().ok()?)?))
+    };
+    origins(stubs).and_then(copy).unwrap_or(address)
 }
 
 fn targets() -> Targets {

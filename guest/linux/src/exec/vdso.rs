@@ -47,7 +47,7 @@ pub fn map(memory: &mut Memory) -> Answer {
             // SAFETY: the bytes between two labels of `vdso.s`.
             let bytes = unsafe { core::slice::from_raw_parts(start, end as usize - start as usize) };
             let pages = Rc::new(Pages::new(Source::Zero));
-            pages.write(0, bytes)?;
+            pages.fill(0, bytes)?;
             IMAGE.borrow_mut().insert(pages).clone()
         }
     };

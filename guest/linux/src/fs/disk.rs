@@ -11,8 +11,8 @@ use core::cell::{Cell, RefCell};
 
 use lockstep_disk::{DiskError, Operation, SECTOR};
 use lockstep_ext4::{Device, DeviceError};
-use lockstep_runtime::report;
 use lockstep_runtime::single::Single;
+use lockstep_runtime::{gate, pv, report};
 
 use crate::sched::{self, WaitQueue};
 
@@ -87,6 +87,13 @@ pub fn before_sleep() -> bool {
         requests.unseen.set(false);
         requests.disk.borrow_mut().before_sleep()
     })
+}
+
+/// Sleeps until an event, unless a request is complete or there was an interrupt since their number was `seen`.
+pub fn sleep(seen: u64) {
+    if !before_sleep() {
+        if pv::present() { gate::wait(seen) } else { gate::idle(seen) }
+    }
 }
 
 /// Called before a thread continues. Notifies the disk of new requests, so that it works meanwhile.

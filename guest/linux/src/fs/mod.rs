@@ -190,6 +190,11 @@ impl MappedFile for Rc<dyn Node> {
     fn size(&self) -> u64 {
         self.attributes().size
     }
+
+    fn identity(&self) -> (u64, u64) {
+        let Attributes { system, number, .. } = self.attributes();
+        (system, number)
+    }
 }
 
 /// A file at its place in the tree. While a dentry is in use, there is only one for its path.

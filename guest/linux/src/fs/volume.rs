@@ -18,9 +18,9 @@ use lockstep_runtime::single::Single;
 use super::{Attributes, Change, Dentry, Entry, New, Node, Space, TYPE, mode};
 use crate::clock;
 use crate::errno::{Answer, EINVAL, EIO, ENOTDIR, EXDEV, Errno};
-use crate::fs::disk::{Disk, FailedInodes};
+use crate::fs::disk::{self, Disk, FailedInodes};
 use crate::memory::frames::{self, PAGE};
-use crate::memory::pages::{self, Pages, Source, Store, Stored};
+use crate::memory::pages::{self, Pages, Source, Store, Stored, Waiting};
 use crate::sched::{self, Lock, Locked, WaitQueue};
 
 /// How long written data stay only in memory, unless a program syncs them.
@@ -96,11 +96,6 @@ pub fn mount(disk: Disk, place: &Rc<Dentry>) -> Answer<()> {
     Ok(())
 }
 
-/// Marks all volumes as changed.
-pub fn changed() {
-    volumes().iter().for_each(|volume| volume.change());
-}
-
 /// Makes all earlier changes durable.
 pub fn sync() -> Answer<()> {
     let sync = |volume: &Rc<Volume>| {
@@ -114,9 +109,14 @@ pub fn sync() -> Answer<()> {
 /// Writes dirty pages back if they use too much memory.
 pub fn limit_dirty() {
     if pages::dirty() > frames::usage().1 / 8 {
-        for volume in volumes() {
-            volume.write_back();
-        }
+        write_back();
+    }
+}
+
+/// Writes all dirty pages back, so that they can be freed.
+pub fn write_back() {
+    for volume in volumes() {
+        volume.write_back();
     }
 }
 
@@ -362,7 +362,10 @@ impl VolumeNode {
 }
 
 impl Store for VolumeNode {
-    fn load(&self, wanted: Range<u64>) -> Answer<()> {
+    fn load(&self, wanted: Range<u64>, waiting: Waiting) -> Answer<()> {
+        if waiting == Waiting::Alone {
+            return sched::alone(disk::poll, disk::sleep, || self.load(wanted, Waiting::WithOthers));
+        }
         let Some(pages) = &self.pages else { return Ok(()) };
         if pages.absent(wanted.start, wanted.end, 1).is_none() {
             return Ok(());
@@ -377,6 +380,10 @@ impl Store for VolumeNode {
             pages.fill(absent.start, &bytes)?;
         }
         Ok(())
+    }
+
+    fn modified(&self) {
+        let _ = self.written(0);
     }
 
     fn reserve(&self, pages: Range<u64>) -> Answer<()> {

@@ -160,6 +160,7 @@ pub fn attach(id: u32, address: u64, flags: u32) -> Answer {
         may_write: write,
         backing: Backing::Pages(pages, 0),
         code: Code::Program,
+        traits: memory::Traits::default(),
         name: Rc::from(*b"/SYSV (shared memory)"),
         file: None,
     };

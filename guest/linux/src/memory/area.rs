@@ -9,7 +9,7 @@ use crate::memory::user;
 /// What a program may do with an area.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Protection {
-    /// Read. Implies execute, because this kernel does not use the processor's no-execute bit.
+    /// Read. The processor also allows it with each of the other two.
     pub read: bool,
     /// Write.
     pub write: bool,
@@ -20,9 +20,11 @@ pub struct Protection {
 impl Protection {
     /// Converts the bits of `mmap`.
     pub fn of(bits: u64) -> Self {
-        Protection { read: bits & 5 != 0, write: bits & 2 != 0, execute: bits & 4 != 0 }
+        Protection { read: bits & 1 != 0, write: bits & 2 != 0, execute: bits & 4 != 0 }
     }
 
+    /// No access.
+    pub const NONE: Self = Protection { read: false, write: false, execute: false };
     /// Protection of data.
     pub const READ_WRITE: Self = Protection { read: true, write: true, execute: false };
 }
@@ -41,6 +43,8 @@ pub enum Backing {
 pub enum Code {
     /// The program's, or none.
     Program,
+    /// A part of a rewritten file, whose stubs are at this address.
+    Rewritten(u64),
     /// The rewriter's stubs.
     Stubs,
     /// The vDSO.
@@ -51,6 +55,21 @@ pub enum Code {
 pub trait MappedFile {
     /// Its current size in bytes.
     fn size(&self) -> u64;
+    /// The numbers of its file system and its inode.
+    fn identity(&self) -> (u64, u64);
+}
+
+/// The rarer properties of an area.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Traits {
+    /// It is a stack, which an access below it extends.
+    pub grows_down: bool,
+    /// Its pages stay in memory (`mlock`).
+    pub locked: bool,
+    /// A child process does not get it (`MADV_DONTFORK`).
+    pub not_inherited: bool,
+    /// A child process gets zeros (`MADV_WIPEONFORK`).
+    pub wiped_in_child: bool,
 }
 
 /// A range of addresses with the same properties. The map of areas has its start as key.
@@ -68,6 +87,8 @@ pub struct Area {
     pub backing: Backing,
     /// Whose code it has.
     pub code: Code,
+    /// Its other properties.
+    pub traits: Traits,
     /// Its name in `/proc/self/maps`.
     pub name: Rc<[u8]>,
     /// The mapped file. Pages after its end are not accessible.
@@ -91,8 +112,27 @@ impl Area {
             }
             _ => false,
         };
-        let kind = |area: &Area| (area.protection, area.shared, area.may_write);
+        let kind = |area: &Area| (area.protection, area.shared, area.may_write, area.code, area.traits);
         same_backing && kind(self) == kind(next) && self.name == next.name
+    }
+
+    /// Its part from `offset` bytes on.
+    pub(super) fn tail(&self, offset: u64) -> Area {
+        let mut tail = self.clone();
+        if let Backing::Pages(_, first) = &mut tail.backing {
+            *first += offset / PAGE;
+        }
+        tail
+    }
+
+    /// Whether it is private memory without a file.
+    pub fn is_anonymous(&self) -> bool {
+        matches!(self.backing, Backing::Zero)
+    }
+
+    /// Whether `RLIMIT_DATA` counts it.
+    pub fn is_data(&self) -> bool {
+        self.protection.write && !self.shared && !self.traits.grows_down
     }
 
     /// The offset of its first byte in its file.

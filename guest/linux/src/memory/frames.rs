@@ -1,15 +1,17 @@
-//! Physical memory: page frames for programs, files and page tables. The kernel reaches all of it through the direct
-//! map, in every address space.
+//! Physical memory: page frames for programs, files, page tables and the kernel's heap. The kernel reaches all of it
+//! through the direct map, in every address space.
+//!
+//! Devices use the heap's addresses as physical ones, so the heap lives in the *kernel's zone*, where both are the same.
+//! Programs get that zone last, and must leave a *reserve* of empty blocks in it: the kernel cannot go on when one of
+//! its small allocations fails.
 
-use alloc::vec;
-use alloc::vec::Vec;
-use core::ptr::NonNull;
-
+use lockstep_abi::pv::{DISCARD, DISCARD_MOST_PAGES};
 use lockstep_abi::root_image;
-use lockstep_runtime::memory;
 use lockstep_runtime::single::Single;
+use lockstep_runtime::{memory, pv};
 
 use crate::arch::entry;
+use crate::memory::zone::{BLOCK, BLOCK_BYTES, Zone};
 
 /// Bytes of a page.
 pub const PAGE: u64 = 4096;
@@ -18,80 +20,49 @@ pub const DIRECT_MAP: u64 = 0x7f00_0000_0000;
 /// Size of the direct map: one entry of the level 4 table.
 pub const DIRECT_MAP_BYTES: u64 = 1 << 39;
 
-/// A page frame, by its physical address. Frames of the root image are read-only and never freed.
+/// A page frame, by its physical address. Frames of the root image and [`Frame::zeros`] are read-only and never freed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame(pub u64);
 
 struct Pool {
-    /// Reference count of each frame of RAM.
-    users: Vec<u32>,
-    /// The first frame in the list of freed frames. Each holds the address of the next one.
-    free: u64,
-    /// RAM that was never used, and is therefore zero.
-    fresh: [(u64, u64); 2],
-    /// Number of free frames.
-    available: u64,
-    total: u64,
+    /// The RAM below the kernel's image.
+    low: Zone,
+    /// The RAM above the root image.
+    high: Zone,
+    /// The RAM between the kernel's image and the devices.
+    kernel: Zone,
+    /// Empty blocks that are kept for the heap.
+    reserve: u64,
+    /// See [`init`].
+    reclaim: fn(),
+    /// Memory has been short since `reclaim` was last called, so that another call would hardly help.
+    is_reclaimed: bool,
+    /// The fewest idle blocks since the last call of [`unneeded`].
+    least_idle: u64,
 }
 
-static POOL: Single<Pool> =
-    Single::new(Pool { users: Vec::new(), free: 0, fresh: [(0, 0); 2], available: 0, total: 0 });
-
-/// See [`init`].
-static RECLAIM: Single<fn()> = Single::new(|| ());
-
-const PRESENT: u64 = 1;
-const WRITABLE: u64 = 2;
-/// User access; accessed and dirty bits set from the start, so that the processor never writes them and a replay has
-/// equal page tables.
-const USER: u64 = 0x64;
-const LARGE: u64 = 0x80;
-const LARGE_PAGE: u64 = 2 << 20;
+static POOL: Single<Pool> = Single::new(Pool {
+    low: Zone::none(),
+    high: Zone::none(),
+    kernel: Zone::none(),
+    reserve: 0,
+    reclaim: || (),
+    is_reclaimed: false,
+    least_idle: 0,
+});
 
 /// The loader's structures are below this address.
 const LOW: u64 = 1 << 20;
 const RAM: u32 = 1;
+/// Freeing cached pages counts as a success if it leaves room for this many frames. That is more than a system call
+/// loads at once, so it cannot evict its own pages for ever.
+const WORTH_RECLAIMING: u64 = 512;
+/// Idle blocks that are not worth giving back.
+const KEPT_IDLE: u64 = 16;
 
-/// Makes the direct map, and takes all RAM except the kernel's image and heap. `reclaim` is called when no frame is
-/// free, to release cached pages.
-pub fn init(reclaim: fn()) {
-    *RECLAIM.borrow_mut() = reclaim;
-    let ram = memory::ranges().filter(|range| range.kind == RAM).map(|range| range.start + range.bytes).max();
-    let ram = ram.expect("a machine has RAM");
-    let (heap_start, heap_end) = memory::bounds();
-    {
-        let pool = &mut *POOL.borrow_mut();
-        pool.users = vec![0; (ram / PAGE) as usize];
-        pool.fresh = [(LOW, entry::image_start()), (heap_end, ram.max(heap_end))];
-        pool.total = pool.fresh.iter().map(|(start, end)| (end - start) / PAGE).sum();
-        pool.available = pool.total;
-        assert!(heap_start < heap_end);
-    }
-    let level3 = table();
-    map_large(level3, 0, ram, WRITABLE);
-    if let Some(image) = root_image() {
-        map_large(level3, image.0, image.0 + image.1, 0);
-    }
-    let level4 = entry::kernel_page_map();
-    // SAFETY: the current page table, whose entry was empty.
-    unsafe { level4.add((DIRECT_MAP >> 39) as usize).write(level3 as u64 | PRESENT | WRITABLE | USER) };
-    entry::enter_page_map(level4 as u64);
-    memory::set_reserve(reserve);
-}
-
-/// Gives RAM to the kernel's heap for good. Takes it from the unused RAM above the heap, where virtual and physical
-/// addresses are the same.
-fn reserve(bytes: usize) -> Option<NonNull<[u8]>> {
-    let pool = &mut *POOL.borrow_mut();
-    let bytes = (bytes as u64).next_multiple_of(PAGE);
-    let [_, (start, end)] = &mut pool.fresh;
-    if *end - *start < bytes {
-        return None;
-    }
-    *end -= bytes;
-    pool.available -= bytes / PAGE;
-    pool.total -= bytes / PAGE;
-    Some(NonNull::slice_from_raw_parts(NonNull::new(*end as *mut u8)?, bytes as usize))
+/// The ranges of RAM, as physical addresses.
+pub(super) fn ram() -> impl Iterator<Item = (u64, u64)> {
+    memory::ranges().filter(|range| range.kind == RAM).map(|range| (range.start, range.start + range.bytes))
 }
 
 /// The physical address of the root image, and its size in bytes.
@@ -99,81 +70,229 @@ pub fn root_image() -> Option<(u64, u64)> {
     memory::ranges().find(|range| range.kind == root_image::MEMORY_TYPE).map(|range| (range.start, range.bytes))
 }
 
-/// Allocates a page table on the heap, where virtual and physical addresses are the same.
-fn table() -> *mut u64 {
-    #[repr(align(4096))]
-    #[derive(Clone)]
-    struct Table([u64; 512]);
-    vec![Table([0; 512])].leak()[0].0.as_mut_ptr()
+/// Takes all RAM except the kernel's image. `reclaim` releases cached pages. It is called when memory gets short, at any
+/// allocation.
+pub(super) fn init(reclaim: fn()) {
+    let block_down = |address: u64| address - address % BLOCK_BYTES;
+    let low_end = block_down(entry::image_start());
+    let mut tables = memory::bounds().1.next_multiple_of(PAGE);
+    let (_, kernel_end) = ram().find(|&(start, end)| (start..end).contains(&tables)).expect("RAM follows the image");
+    let high = ram().find(|&(start, _)| start >= root_image::BASE);
+    let sizes = [low_end, kernel_end - low_end, high.map_or(0, |(start, end)| end - start)];
+    let kernel_start = (tables + sizes.map(Zone::table_bytes).iter().sum::<u64>()).next_multiple_of(BLOCK_BYTES);
+    // SAFETY: the RAM between the boot heap and the kernel's zone was never used.
+    let mut zone = |start, end| unsafe { Zone::new(start, block_down(end), &mut tables) };
+    let pool = &mut *POOL.borrow_mut();
+    (pool.low, pool.kernel) = (zone(LOW, low_end), zone(kernel_start, kernel_end));
+    pool.high = high.map_or(Zone::none(), |(start, end)| zone(start, end));
+    pool.reclaim = reclaim;
 }
 
-/// Adds physical memory to the direct map, in pages of 2 MiB.
-fn map_large(level3: *mut u64, start: u64, end: u64, writable: u64) {
-    for at in (start..end).step_by(LARGE_PAGE as usize) {
-        // SAFETY: this module made the tables; indices are below 512.
-        unsafe {
-            let entry = level3.add((at >> 30 & 511) as usize);
-            if *entry == 0 {
-                *entry = table() as u64 | PRESENT | WRITABLE | USER;
+/// Sets the reserve aside, after the devices have got their buffers.
+pub fn keep_reserve() {
+    let pool = &mut *POOL.borrow_mut();
+    pool.reserve = (pool.total() / BLOCK / 64).clamp(32, 256).min(pool.kernel.empty / 3);
+}
+
+impl Pool {
+    fn total(&self) -> u64 {
+        self.low.frames() + self.high.frames() + self.kernel.frames()
+    }
+
+    fn idle(&self) -> u64 {
+        self.low.idle + self.high.idle + self.kernel.idle
+    }
+
+    /// The number of free frames if `kept` blocks are reserved.
+    fn available(&self, kept: u64) -> u64 {
+        self.low.free + self.high.free + self.kernel.free - self.kernel.empty.min(kept) * BLOCK
+    }
+
+    /// Whether memory will not be short after this many more frames.
+    fn has_room(&self, frames: u64) -> bool {
+        let margin = self.reserve * BLOCK / 2;
+        self.available(self.reserve) >= frames.saturating_add(margin) && self.kernel.empty >= self.reserve
+    }
+
+    /// The zone of a frame, and its number there. `None`: it is never freed.
+    fn zone_of(&mut self, address: u64) -> Option<(&mut Zone, u64)> {
+        let zones = [&mut self.low, &mut self.kernel, &mut self.high];
+        zones.into_iter().find_map(|zone| zone.number(address).map(|number| (zone, number)))
+    }
+
+    /// Takes a free frame, and leaves `kept` empty blocks. Returns whether it is zero.
+    fn take(&mut self, kept: u64) -> Option<(Frame, bool)> {
+        let (zone, number) = match [&mut self.low, &mut self.high].into_iter().find(|zone| zone.free > 0) {
+            Some(zone) => zone.find_lowest(1, 1, true).map(|number| (zone, number))?,
+            // The heap grows from the other end.
+            None => {
+                let is_ample = self.kernel.empty > self.reserve;
+                let number = self
+                    .kernel
+                    .find_highest(is_ample)
+                    .or_else(|| (self.kernel.empty > kept).then(|| self.kernel.find_highest(true))?)?;
+                (&mut self.kernel, number)
             }
-            let level2 = (*entry & !0xfff) as *mut u64;
-            *level2.add((at >> 21 & 511) as usize) = at | PRESENT | writable | USER | LARGE;
-        }
+        };
+        zone.users[number as usize] = 1;
+        Some((Frame(zone.start + number * PAGE), zone.take(number, 1)))
     }
 }
 
-/// The number of free frames, and of all frames for programs and files.
-pub fn usage() -> (u64, u64) {
-    let pool = POOL.borrow_mut();
-    (pool.available, pool.total)
+/// Runs an allocation, and frees cached pages if that has made memory short.
+fn allocate<T>(take: impl FnOnce(&mut Pool) -> Option<T>) -> Option<T> {
+    let mut pool = POOL.borrow_mut();
+    let taken = take(&mut pool);
+    pool.least_idle = pool.least_idle.min(pool.idle());
+    pool.is_reclaimed &= !pool.has_room(WORTH_RECLAIMING);
+    if !pool.is_reclaimed && !pool.has_room(0) {
+        drop(pool);
+        reclaim();
+    }
+    taken
 }
 
+/// Frees cached pages that can be read from a disk again.
+pub fn reclaim() {
+    let mut pool = POOL.borrow_mut();
+    pool.is_reclaimed = true;
+    let reclaim = pool.reclaim;
+    drop(pool);
+    reclaim();
+}
+
+/// The number of free frames, and of all frames.
+pub fn usage() -> (u64, u64) {
+    let pool = POOL.borrow_mut();
+    (pool.available(pool.reserve), pool.total())
+}
+
+/// The number of frames in use.
+pub fn used() -> u64 {
+    let pool = POOL.borrow_mut();
+    pool.total() - pool.available(0)
+}
+
+/// Whether memory is short. Then whatever keeps memory for long should be refused: a new connection, more buffer space,
+/// a queued message. Small allocations still succeed. This costs a few nanoseconds.
+pub fn is_short() -> bool {
+    !POOL.borrow_mut().has_room(0)
+}
+
+/// Whether so little memory is left that processes must give up some.
+pub fn is_exhausted() -> bool {
+    let pool = POOL.borrow_mut();
+    pool.available(pool.reserve) == 0 || pool.kernel.empty < pool.reserve / 2
+}
+
+/// Whether memory will not be short after this many more bytes. Frees cached pages if that is necessary.
+pub fn has_room(bytes: u64) -> bool {
+    let fits = || POOL.borrow_mut().has_room(bytes.div_ceil(PAGE));
+    fits() || {
+        reclaim();
+        fits()
+    }
+}
+
+/// Whether files in RAM may grow. They stop early enough that a program which removes them can still start.
+pub fn has_room_for_files() -> bool {
+    has_room(16 << 20) && {
+        let pool = POOL.borrow_mut();
+        pool.kernel.empty > pool.reserve + 4
+    }
+}
+
+/// Takes `count` consecutive frames for the heap, from a multiple of `alignment` frames on. Returns their address.
+/// Up to a block, they may come from the reserve.
+pub(super) fn take_for_heap(count: u64, alignment: u64) -> Option<u64> {
+    allocate(|Pool { kernel, reserve, .. }| {
+        let blocks = count.div_ceil(BLOCK);
+        let first = match blocks {
+            1 if kernel.empty > *reserve => kernel.find_lowest(count, alignment, true),
+            1 => kernel.find_lowest(count, alignment, false).or_else(|| kernel.find_lowest(count, alignment, true)),
+            _ => (kernel.empty >= 2 * *reserve + blocks).then(|| kernel.find_blocks(blocks))?,
+        }?;
+        kernel.take(first, count);
+        Some(kernel.start + first * PAGE)
+    })
+}
+
+/// Frees frames of [`take_for_heap`].
+pub(super) fn release_from_heap(address: u64, count: u64) {
+    let kernel = &mut POOL.borrow_mut().kernel;
+    kernel.release((address - kernel.start) / PAGE, count);
+}
+
+/// Whether the host has memory for many free frames.
+pub fn has_idle() -> bool {
+    POOL.borrow_mut().idle() > 2 * KEPT_IDLE
+}
+
+/// How many bytes of free memory were not needed since the last call, and can be [given back](give_back).
+pub fn unneeded() -> u64 {
+    let pool = &mut *POOL.borrow_mut();
+    let idle = pool.idle();
+    core::mem::replace(&mut pool.least_idle, idle).saturating_sub(KEPT_IDLE) * BLOCK_BYTES
+}
+
+/// Gives up to this many bytes of free memory back to the host. The machine must have [`DISCARD`].
+pub fn give_back(bytes: u64) {
+    let pool = &mut *POOL.borrow_mut();
+    let mut left = bytes / BLOCK_BYTES;
+    for zone in [&mut pool.high, &mut pool.kernel, &mut pool.low] {
+        let discard = |address, blocks| pv::write(DISCARD, address + blocks * BLOCK - 1);
+        left -= zone.clear_idle(left, DISCARD_MOST_PAGES / BLOCK, discard);
+    }
+    pool.least_idle = pool.least_idle.min(pool.idle());
+}
+
+#[repr(align(4096))]
+struct Zeros(#[expect(dead_code, reason = "programs read it")] [u8; PAGE as usize]);
+static ZEROS: Zeros = Zeros([0; PAGE as usize]);
+
 impl Frame {
+    /// The frame that stands for all memory that was read and never written.
+    pub fn zeros() -> Self {
+        Frame(&raw const ZEROS as u64)
+    }
+
     /// A frame of zeros with one user, or `None` when memory is used up.
     pub fn zeroed() -> Option<Self> {
-        let (frame, fresh) = Self::take_or_reclaim()?;
-        if !fresh {
-            // SAFETY: nothing else uses the frame.
-            unsafe { frame.data().write_bytes(0, PAGE as usize) };
-        }
-        Some(frame)
+        let (frame, is_zero) = Self::take()?;
+        Some(if is_zero { frame } else { frame.cleared() })
+    }
+
+    /// A frame for a page table. It is always written: it may have been a table before the host discarded it, and KVM's
+    /// shadow of that table follows only the guest's own writes.
+    pub fn table() -> Option<Self> {
+        Some(Self::take()?.0.cleared())
     }
 
     /// A frame with the contents of another one.
     pub fn copy_of(other: Frame) -> Option<Self> {
-        let (frame, _) = Self::take_or_reclaim()?;
+        let (frame, _) = Self::take()?;
         // SAFETY: two different frames of one page each, and nothing else uses the new one.
         unsafe { frame.data().copy_from_nonoverlapping(other.data(), PAGE as usize) };
         Some(frame)
     }
 
-    /// Like `take`, but when memory is used up, frees cached pages that can be read from a disk again.
-    fn take_or_reclaim() -> Option<(Self, bool)> {
-        // The kernel is not preempted, and most of its long stretches take frames.
-        lockstep_runtime::safepoint();
-        Self::take().or_else(|| {
-            let reclaim = *RECLAIM.borrow_mut();
-            reclaim();
-            Self::take()
-        })
+    /// A frame with any contents for a large allocation of the heap. It may take half of the reserve.
+    pub(super) fn for_heap() -> Option<Self> {
+        allocate(|pool| pool.take(pool.reserve / 2)).map(|(frame, _)| frame)
     }
 
-    /// Takes a free frame. Returns whether it is zero.
+    /// Takes a frame for a program, and returns whether it is zero. It may take a quarter of the reserve, so that the
+    /// current system call or fault ends before a process is killed.
     fn take() -> Option<(Self, bool)> {
-        let pool = &mut *POOL.borrow_mut();
-        let (frame, fresh) = if pool.free != 0 {
-            let frame = Frame(pool.free);
-            // SAFETY: a free frame begins with the address of the next one.
-            pool.free = unsafe { frame.data().cast::<u64>().read() };
-            (frame, false)
-        } else {
-            let (start, _) = pool.fresh.iter_mut().find(|(start, end)| start < end)?;
-            *start += PAGE;
-            (Frame(*start - PAGE), true)
-        };
-        pool.available -= 1;
-        pool.users[(frame.0 / PAGE) as usize] = 1;
-        Some((frame, fresh))
+        // The kernel is not preempted, and most of its long stretches take frames.
+        lockstep_runtime::safepoint();
+        allocate(|pool| pool.take(pool.reserve - pool.reserve / 4))
+    }
+
+    fn cleared(self) -> Self {
+        // SAFETY: nothing else uses the frame.
+        unsafe { self.data().write_bytes(0, PAGE as usize) };
+        self
     }
 
     /// The address of its bytes in the direct map.
@@ -181,37 +300,26 @@ impl Frame {
         (DIRECT_MAP + self.0) as *mut u8
     }
 
-    /// Whether it is a part of the root image.
-    pub fn is_image(self) -> bool {
-        self.0 >= root_image::BASE
-    }
-
-    /// Its number of users. Frames of the image count as shared, because they must not be written.
+    /// Its number of users. Frames that are never freed count as shared, because they must not be written.
     pub fn users(self) -> u32 {
-        if self.is_image() { u32::MAX } else { POOL.borrow_mut().users[(self.0 / PAGE) as usize] }
+        POOL.borrow_mut().zone_of(self.0).map_or(u32::MAX, |(zone, number)| zone.users[number as usize])
     }
 
     /// Adds a user.
     pub fn share(self) -> Self {
-        if !self.is_image() {
-            POOL.borrow_mut().users[(self.0 / PAGE) as usize] += 1;
+        if let Some((zone, number)) = POOL.borrow_mut().zone_of(self.0) {
+            zone.users[number as usize] += 1;
         }
         self
     }
 
     /// Removes a user. A frame without users is free.
     pub fn release(self) {
-        if self.is_image() {
-            return;
-        }
-        let pool = &mut *POOL.borrow_mut();
-        let users = &mut pool.users[(self.0 / PAGE) as usize];
-        *users -= 1;
-        if *users == 0 {
-            // SAFETY: nothing uses the frame any more.
-            unsafe { self.data().cast::<u64>().write(pool.free) };
-            pool.free = self.0;
-            pool.available += 1;
+        if let Some((zone, number)) = POOL.borrow_mut().zone_of(self.0) {
+            zone.users[number as usize] -= 1;
+            if zone.users[number as usize] == 0 {
+                zone.release(number, 1);
+            }
         }
     }
 }

@@ -1,41 +1,60 @@
-//! Memory. This file has the address spaces: their areas, and the pages of them that were accessed so far.
+//! Memory. This file has the address spaces, and the changes of their areas.
 
 mod area;
+pub mod fault;
 pub mod frames;
+pub mod heap;
 pub mod page_map;
 pub mod pages;
+pub mod usage;
 pub mod user;
+mod zone;
 
 use alloc::collections::BTreeMap;
-use alloc::rc::Rc;
+use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
 use core::cell::RefCell;
 use core::ops::Range;
 
+use lockstep_runtime::safepoint;
 use lockstep_runtime::single::Single;
 
-use crate::arch::cpu;
-use crate::errno::{Answer, EACCES, EEXIST, EFAULT, EINVAL, ENOMEM, ENXIO};
-use crate::memory::frames::{Frame, PAGE};
+use crate::errno::{Answer, EACCES, EAGAIN, EEXIST, EFAULT, EINVAL, ENOMEM};
+use crate::memory::frames::PAGE;
 use crate::memory::page_map::{Access, Mapping, PageMap};
+use crate::memory::pages::Pages;
 
-pub use area::{Area, Backing, Code, MappedFile, Protection};
+pub use area::{Area, Backing, Code, MappedFile, Protection, Traits};
+pub use frames::is_short;
 
 /// The identity of a futex.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FutexKey {
-    /// The physical address, which is the same for all processes that share the memory.
-    Shared(u64),
-    /// The page map, and the virtual address. The physical address can change: after a `fork`, at the first write.
+    /// The address of the [`Pages`], and the offset in them: the same for all processes that share the memory.
+    Shared(u64, u64),
+    /// The page map, and the virtual address.
     Private(u64, u64),
 }
 
-/// `mmap` allocates from here downwards.
-const MAP_TOP: u64 = 0x7fff_f000_0000;
-/// `mmap` allocates nothing below this.
-const MAP_BOTTOM: u64 = 0x7f80_0000_0000;
-/// Pages that are mapped together at a page fault.
-const AROUND: u64 = 64;
+/// The running process's resource limits, in bytes.
+#[derive(Clone, Copy)]
+pub struct Limits {
+    /// `RLIMIT_STACK`
+    pub stack: u64,
+    /// `RLIMIT_AS`
+    pub addresses: u64,
+    /// `RLIMIT_DATA`
+    pub data: u64,
+    /// `RLIMIT_MEMLOCK`, or no limit for a privileged process.
+    pub locked: u64,
+}
+
+/// The most areas of an address space.
+pub const MOST_AREAS: usize = 262_144;
+/// Bytes that stay unmapped below a stack, so that it does not overflow into other memory.
+pub const STACK_GUARD: u64 = 1 << 20;
+/// The farthest that code can be from its stubs.
+const STUBS_REACH: u64 = 2 << 30;
 
 /// An address space.
 #[derive(Debug)]
@@ -44,12 +63,36 @@ pub struct Memory {
     areas: BTreeMap<u64, Area>,
     /// The heap of `brk`.
     brk: Range<u64>,
+    /// `mmap` allocates from here downwards.
+    top: u64,
+    /// Where the last search for room has ended, and the size of the largest gap above that.
+    searched: (u64, u64),
     /// The empty name, which all anonymous areas share.
     anonymous: Rc<[u8]>,
+    /// `mlockall(MCL_FUTURE)`: new areas are locked. The value says whether their pages are mapped at once.
+    pub locks_new: Option<bool>,
 }
 
 /// The current address space.
 static CURRENT: Single<Option<Rc<RefCell<Memory>>>> = Single::new(None);
+/// The address spaces that have run, by their page maps.
+static SPACES: Single<BTreeMap<u64, Weak<RefCell<Memory>>>> = Single::new(BTreeMap::new());
+static LIMITS: Single<Option<fn() -> Limits>> = Single::new(None);
+
+/// Takes over the RAM. `reclaim` releases cached pages when memory gets short, and `limits` returns those of the
+/// running process.
+pub fn init(reclaim: fn(), limits: fn() -> Limits) {
+    frames::init(reclaim);
+    page_map::init();
+    lockstep_runtime::memory::hand_over(&heap::Heap);
+    *LIMITS.borrow_mut() = Some(limits);
+}
+
+/// The running process's limits.
+pub fn limits() -> Limits {
+    let limits = LIMITS.borrow_mut().expect("`init` was called");
+    limits()
+}
 
 /// The running thread's address space.
 pub fn current() -> Rc<RefCell<Memory>> {
@@ -60,30 +103,72 @@ pub fn current() -> Rc<RefCell<Memory>> {
 pub fn enter(memory: &Rc<RefCell<Memory>>) {
     let old = CURRENT.borrow_mut().replace(memory.clone());
     if old.as_ref().is_none_or(|old| !Rc::ptr_eq(old, memory)) {
-        memory.borrow().enter();
+        let map = &memory.borrow().map;
+        map.enter();
+        SPACES.borrow_mut().entry(map.root()).or_insert_with(|| Rc::downgrade(memory));
     }
 }
 
+/// Unmaps pages of files from all address spaces. `which` gets an area and its pages, and returns the range of pages to
+/// unmap. `copies`: also the private copies of these pages.
+fn unmap_everywhere(copies: bool, which: impl Fn(&Area, &Pages) -> Option<Range<u64>>) {
+    let spaces: Vec<_> = SPACES.borrow_mut().values().filter_map(Weak::upgrade).collect();
+    for memory in spaces.iter().filter_map(|memory| memory.try_borrow().ok()) {
+        let mut changed = false;
+        for (start, area) in memory.areas() {
+            safepoint();
+            let Backing::Pages(pages, first) = &area.backing else { continue };
+            let Some(range) = which(area, pages) else { continue };
+            let address = |index: u64| start + index.saturating_sub(*first).min((area.end - start) / PAGE) * PAGE;
+            changed |= memory.map.change(address(range.start)..address(range.end), |at, old| {
+                let is_gone = copies || area.shared || pages.has_frame(first + (at - start) / PAGE, old.frame);
+                if is_gone {
+                    old.frame.release();
+                }
+                (!is_gone).then_some(old)
+            });
+        }
+        if changed {
+            memory.map.flush();
+        }
+    }
+}
+
+/// Unmaps all pages that can be read from a disk again, so that the page cache can free them. No system call may be
+/// using a program's memory.
+pub fn unmap_stored_pages() {
+    unmap_everywhere(false, |area, pages| (pages.is_stored() && !area.traits.locked).then_some(0..u64::MAX));
+}
+
 /// The end of a range whose length is rounded up to pages.
-fn end_of(start: u64, bytes: u64) -> Answer<u64> {
+pub fn end_of(start: u64, bytes: u64) -> Answer<u64> {
     let bytes = bytes.checked_next_multiple_of(PAGE).ok_or(ENOMEM)?;
     start.checked_add(bytes).ok_or(ENOMEM)
 }
 
 impl Memory {
-    /// An empty address space.
-    pub fn new() -> Answer<Self> {
-        Ok(Memory { map: PageMap::new()?, areas: BTreeMap::new(), brk: 0..0, anonymous: Rc::from(*b"") })
-    }
-
-    /// Makes it the current one, or flushes the TLB if it already is.
-    pub fn enter(&self) {
-        self.map.enter();
+    /// An empty address space in which `mmap` allocates below `top`.
+    pub fn new(top: u64) -> Answer<Self> {
+        Ok(Memory {
+            map: PageMap::new()?,
+            areas: BTreeMap::new(),
+            brk: 0..0,
+            top,
+            searched: (top, 0),
+            anonymous: Rc::from(*b""),
+            locks_new: None,
+        })
     }
 
     /// All areas, by address.
     pub fn areas(&self) -> impl Iterator<Item = (u64, &Area)> {
         self.areas.iter().map(|(&start, area)| (start, area))
+    }
+
+    /// The areas that overlap a range, by address.
+    pub fn areas_in(&self, range: &Range<u64>) -> impl Iterator<Item = (u64, &Area)> + use<'_> {
+        let first = self.area_at(range.start).filter(|_| !range.is_empty()).map_or(range.start, |(first, _)| first);
+        self.areas.range(first..range.end.max(first)).map(|(&start, area)| (start, area))
     }
 
     /// The area that contains this address, and its start.
@@ -97,169 +182,122 @@ impl Memory {
         self.area_at(address).map_or(Code::Program, |(_, area)| area.code)
     }
 
-    /// Makes the page at `address` present, and writable if `write`. Fails with EFAULT if the address is in no area or
-    /// the area does not allow the access, and with ENXIO after the end of the mapped file. Returns true if the TLB
-    /// may have an old frame or old rights.
-    pub fn fault(&mut self, address: u64, write: bool) -> Answer<bool> {
-        let page = address & !(PAGE - 1);
-        let (start, area) = self.area_at(address).ok_or(EFAULT)?;
-        if !(if write { area.protection.write } else { area.protection.read }) {
-            return Err(EFAULT);
-        }
-        // A private page can be written only if no other process uses its frame.
-        let access = |frame: Frame| {
-            if area.protection.write && (area.shared || frame.users() == 1) { Access::Write } else { Access::Read }
-        };
-        if let Some(old) = self.map.get(page) {
-            if write && access(old.frame) != Access::Write {
-                let frame = Frame::copy_of(old.frame).ok_or(ENOMEM)?;
-                self.map.set(page, Mapping { frame, access: Access::Write })?;
-                old.frame.release();
-                return Ok(true);
-            }
-            // When the other process of a `fork` has ended, the neighbours have only one user again, too.
-            let first = (page & !(AROUND * PAGE - 1)).max(start);
-            let last = (page | (AROUND * PAGE - 1)).min(area.end - 1);
-            self.map.change(first, last, |_, old| Some(Mapping { access: access(old.frame), ..old }));
-            // A processor may fault once more for the old rights, on one host and not on the other. KVM's shadow page
-            // tables hide such faults.
-            return Ok(cpu::get().is_hardware());
-        }
-        match &area.backing {
-            Backing::Zero => {
-                // Programs access the neighbours soon, and a page fault costs more than a page.
-                let first = (page & !(AROUND * PAGE - 1)).max(start);
-                let last = (first + AROUND * PAGE).min(area.end);
-                for at in (first..last).step_by(PAGE as usize) {
-                    if at != page && self.map.get(at).is_some() {
-                        continue;
-                    }
-                    match Frame::zeroed() {
-                        Some(frame) => drop(self.map.set(at, Mapping { frame, access: access(frame) })?),
-                        None if at > page => break,
-                        None => return Err(ENOMEM),
-                    }
-                }
-            }
-            Backing::Pages(pages, first) => {
-                let index = first + (page - start) / PAGE;
-                if area.file.as_ref().is_some_and(|file| index * PAGE >= file.size()) {
-                    return Err(ENXIO);
-                }
-                let frame = match (area.shared, pages.find(index)?) {
-                    (true, old) => {
-                        old.into_iter().for_each(Frame::release);
-                        pages.find_to_map(index)?
-                    }
-                    (false, Some(old)) if write => {
-                        let new = Frame::copy_of(old);
-                        old.release();
-                        new.ok_or(ENOMEM)?
-                    }
-                    (false, Some(frame)) => frame,
-                    (false, None) => Frame::zeroed().ok_or(ENOMEM)?,
-                };
-                self.map.set(page, Mapping { frame, access: access(frame) })?;
-                // Map the neighbours that need no disk access, too: a program needs them soon.
-                let is_memory = area.shared && area.file.is_none();
-                let size = area.file.as_ref().map_or(u64::MAX, |file| file.size());
-                let from = (page & !(AROUND * PAGE - 1)).max(start);
-                let to = (page | (AROUND * PAGE - 1)).min(area.end - 1);
-                for at in (from..to).step_by(PAGE as usize) {
-                    let index = first + (at - start) / PAGE;
-                    if index * PAGE < size
-                        && self.map.get(at).is_none()
-                        && let Some(frame) = if is_memory {
-                            pages.find_to_map(index).ok()
-                        } else {
-                            pages.find_in_memory(index, area.shared)
-                        }
-                    {
-                        self.map.set(at, Mapping { frame, access: access(frame) })?;
-                    }
-                }
-            }
-        }
-        Ok(false)
-    }
-
-    /// Makes all pages of a range present.
-    pub fn populate(&mut self, start: u64, bytes: u64) -> Answer<()> {
-        for page in (start..end_of(start, bytes)?).step_by(PAGE as usize) {
-            self.fault(page, false)?;
-        }
-        Ok(())
-    }
-
-    /// Whether the page is mapped with the rights for this access.
-    pub fn is_present(&self, address: u64, write: bool) -> bool {
-        let needed = if write { Access::Write } else { Access::Read };
-        self.map.get(address).is_some_and(|mapping| mapping.access >= needed)
-    }
-
-    /// The identity of a futex at this address. Its page must be present.
+    /// The identity of a futex at this address.
     pub fn futex_key(&self, address: u64) -> Answer<FutexKey> {
-        let (_, area) = self.area_at(address).ok_or(EFAULT)?;
-        if area.shared {
-            Ok(FutexKey::Shared(self.map.get(address).ok_or(EFAULT)?.frame.0 + address % PAGE))
-        } else {
-            Ok(FutexKey::Private(self.map.root(), address))
-        }
+        let (start, area) = self.area_at(address).ok_or(EFAULT)?;
+        Ok(match &area.backing {
+            Backing::Pages(pages, _) if area.shared => {
+                FutexKey::Shared(Rc::as_ptr(pages) as u64, area.file_offset() + (address - start))
+            }
+            _ => FutexKey::Private(self.map.root(), address),
+        })
     }
 
-    /// The highest free range of `bytes`, with `spare` more free bytes after it.
-    pub fn find_room(&self, bytes: u64, spare: u64) -> Answer<u64> {
-        let bytes = end_of(end_of(0, bytes)?, spare)?;
-        let mut end = MAP_TOP;
-        for (&start, area) in self.areas.range(MAP_BOTTOM..MAP_TOP).rev() {
-            if end.saturating_sub(area.end) >= bytes {
-                break;
+    /// Whether nothing is mapped in this range, and a program may use it.
+    pub fn is_free(&self, start: u64, bytes: u64) -> bool {
+        page_map::is_program(start, bytes) && self.areas_in(&(start..start + bytes)).next().is_none()
+    }
+
+    /// Whether areas cover the whole range.
+    pub fn is_covered(&self, range: &Range<u64>) -> bool {
+        let follows = |end, (start, area): (u64, &Area)| (start <= end).then_some(area.end);
+        self.areas_in(range).try_fold(range.start, follows).is_some_and(|end| end >= range.end)
+    }
+
+    /// The highest free range of `bytes` that ends at `top` or below, and the size of the largest gap above it.
+    fn search(&self, bytes: u64, top: u64) -> Answer<(u64, u64)> {
+        let mut largest = 0;
+        for part in page_map::PROGRAM.iter().filter(|part| part.start < top) {
+            let mut end = part.end.min(top);
+            let areas = self.areas.range(part.start..end).rev().map(|(&start, area)| {
+                (start.saturating_sub(if area.traits.grows_down { STACK_GUARD } else { 0 }), area.end)
+            });
+            for (start, gap_start) in areas.chain([(0, part.start)]) {
+                safepoint();
+                if end.saturating_sub(gap_start) >= bytes {
+                    return Ok((end - bytes, largest));
+                }
+                largest = largest.max(end.saturating_sub(gap_start));
+                end = end.min(start);
             }
-            end = end.min(start);
         }
-        end.checked_sub(bytes).filter(|&start| start >= MAP_BOTTOM).ok_or(ENOMEM)
+        Err(ENOMEM)
+    }
+
+    /// The start of the highest free range of `bytes` that ends at `top` or below.
+    pub fn find_room_below(&self, bytes: u64, top: u64) -> Answer {
+        self.search(end_of(0, bytes)?, top).map(|(start, _)| start)
+    }
+
+    /// The start of the highest free range of `bytes` for `mmap`.
+    pub fn find_room(&mut self, bytes: u64) -> Answer {
+        let bytes = end_of(0, bytes)?;
+        let (from, above) = if bytes > self.searched.1 { self.searched } else { (self.top, 0) };
+        let (start, largest) = self.search(bytes, from)?;
+        self.searched = (start + bytes, above.max(largest));
+        Ok(start)
+    }
+
+    /// Checks that the limits allow `bytes` more in an area like this one.
+    fn admit(&self, area: &Area, bytes: u64) -> Answer<()> {
+        let limits = limits();
+        if area.traits.locked && self.exceeds(limits.locked, bytes, |area| area.traits.locked) {
+            return Err(EAGAIN);
+        }
+        let is_too_large = self.exceeds(limits.addresses, bytes, |_| true)
+            || area.is_data() && self.exceeds(limits.data, bytes, Area::is_data);
+        if is_too_large { Err(ENOMEM) } else { Ok(()) }
+    }
+
+    /// Whether the areas that `count` and `more` bytes exceed a limit.
+    pub fn exceeds(&self, limit: u64, more: u64, count: impl Fn(&Area) -> bool) -> bool {
+        limit != u64::MAX && self.bytes_in(&(0..u64::MAX), count).saturating_add(more) > limit
+    }
+
+    /// The bytes of a range that are in areas that `count`.
+    pub fn bytes_in(&self, range: &Range<u64>, count: impl Fn(&Area) -> bool) -> u64 {
+        let areas = self.areas_in(range).inspect(|_| safepoint()).filter(|(_, area)| count(area));
+        areas.map(|(start, area)| area.end.min(range.end) - start.max(range.start)).sum()
     }
 
     /// Maps an area and returns its address. `place`: the exact address, and whether existing areas there are replaced.
     /// With `None`, takes free space.
     pub fn map(&mut self, place: Option<(u64, bool)>, bytes: u64, area: Area) -> Answer {
-        if bytes == 0 {
+        let length = end_of(0, bytes)?;
+        let (start, replace) = match place {
+            Some(place) => place,
+            None => (self.find_room(length)?, false),
+        };
+        if length == 0 || !start.is_multiple_of(PAGE) {
             return Err(EINVAL);
         }
-        let length = end_of(0, bytes)?;
-        let start = match place {
-            None => self.find_room(length, 0)?,
-            Some((start, replace)) => {
-                if !start.is_multiple_of(PAGE) {
-                    return Err(EINVAL);
-                }
-                if !page_map::is_program(start, length) {
-                    return Err(ENOMEM);
-                }
-                if replace {
-                    self.unmap(start, length)?;
-                } else if !self.is_free(start, length) {
-                    return Err(EEXIST);
-                }
-                start
+        if !page_map::is_program(start, length) || self.areas.len() >= MOST_AREAS {
+            return Err(ENOMEM);
+        }
+        let replaced = self.bytes_in(&(start..start + length), |_| true);
+        if replaced > 0 && !replace {
+            return Err(EEXIST);
+        }
+        self.admit(&area, length - replaced)?;
+        if replaced > 0 {
+            self.unmap(start, length)?;
+            if !self.is_free(start, length) {
+                return Err(ENOMEM); // Stubs that are still in use.
             }
-        };
-        self.areas.insert(start, Area { end: start + length, ..area });
-        self.merge(start);
-        self.merge(start + length);
+        }
+        self.insert(start, Area { end: start + length, ..area });
         Ok(start)
     }
 
-    /// Whether nothing is mapped in this range, and a program may use it.
-    pub fn is_free(&self, start: u64, bytes: u64) -> bool {
-        let end = start.saturating_add(bytes);
-        page_map::is_program(start, bytes)
-            && self.areas.range(..end).next_back().is_none_or(|(_, area)| area.end <= start)
+    fn insert(&mut self, start: u64, area: Area) {
+        let end = area.end;
+        self.areas.insert(start, area);
+        self.merge(start);
+        self.merge(end);
     }
 
     /// An anonymous area with this protection.
     pub fn anonymous(&self, protection: Protection) -> Area {
-        let name = self.anonymous.clone();
         Area {
             end: 0,
             protection,
@@ -267,7 +305,8 @@ impl Memory {
             may_write: true,
             backing: Backing::Zero,
             code: Code::Program,
-            name,
+            traits: Traits { locked: self.locks_new.is_some(), ..Traits::default() },
+            name: self.anonymous.clone(),
             file: None,
         }
     }
@@ -284,107 +323,96 @@ impl Memory {
         }
     }
 
-    /// Splits the area that contains `address`, so that an area begins there.
-    fn split(&mut self, address: u64) {
-        let Some((start, area)) = self.area_at(address) else { return };
-        if start == address {
-            return;
+    /// Splits the areas at both ends of a range, and returns the starts of those within it. The program knows nothing
+    /// of stubs, and their pages must never fault, so they are left out.
+    fn isolate(&mut self, range: &Range<u64>) -> Answer<Vec<u64>> {
+        for address in [range.start, range.end] {
+            let Some((start, area)) = self.area_at(address) else { continue };
+            if start != address && area.code != Code::Stubs {
+                if self.areas.len() >= MOST_AREAS {
+                    return Err(ENOMEM);
+                }
+                self.areas.insert(address, area.tail(address - start));
+                self.areas.entry(start).and_modify(|lower| lower.end = address);
+            }
         }
-        let mut upper = area.clone();
-        if let Backing::Pages(_, first) = &mut upper.backing {
-            *first += (address - start) / PAGE;
-        }
-        self.areas.insert(address, upper);
-        if let Some(lower) = self.areas.get_mut(&start) {
-            lower.end = address;
-        }
+        Ok(self.areas_in(range).filter(|(_, area)| area.code != Code::Stubs).map(|(start, _)| start).collect())
     }
 
-    /// Removes all mappings in this range.
+    /// Changes the areas in a range, and the rights of their pages with them.
+    pub fn update(&mut self, range: &Range<u64>, change: impl Fn(&mut Area)) -> Answer<()> {
+        let starts = self.isolate(range)?;
+        let mut changed = false;
+        for &start in &starts {
+            let Some(area) = self.areas.get_mut(&start) else { continue };
+            let before = area.protection;
+            change(area);
+            if area.protection != before {
+                changed |= self.map.change(start..area.end, |at, old| Some(area.mapping(at - start, old.frame)));
+            }
+        }
+        starts.into_iter().chain([range.end]).for_each(|at| self.merge(at));
+        if changed {
+            self.map.flush();
+        }
+        Ok(())
+    }
+
+    /// Removes all mappings in this range. Stubs go with the last area of their file.
     pub fn unmap(&mut self, start: u64, bytes: u64) -> Answer<()> {
-        let end = end_of(start, bytes)?;
+        let end = end_of(start, bytes).ok().filter(|&end| end <= page_map::HIGHEST).ok_or(EINVAL)?;
         if !start.is_multiple_of(PAGE) || bytes == 0 {
             return Err(EINVAL);
         }
-        self.split(start);
-        self.split(end);
-        let gone: Vec<u64> = self.areas.range(start..end).map(|(&start, _)| start).collect();
-        let mut any = false;
-        for at in gone {
-            if let Some(area) = self.areas.remove(&at) {
-                any |= self.drop_pages(at, area.end);
+        let mut gone = self.isolate(&(start..end))?;
+        let mut changed = false;
+        while let Some(at) = gone.pop() {
+            let Some(area) = self.areas.remove(&at) else { continue };
+            changed |= self.map.clear(at..area.end);
+            let gap_end = self.areas.range(at..).next().map_or(self.top, |(&next, _)| next.min(self.top));
+            self.searched.0 = self.searched.0.max(gap_end);
+            if let Code::Rewritten(stubs) = area.code
+                && self.code_at(stubs) == Code::Stubs
+                && !self
+                    .areas
+                    .range(stubs.saturating_sub(STUBS_REACH)..stubs)
+                    .rev()
+                    .any(|(_, near)| near.code == area.code)
+            {
+                gone.push(stubs);
             }
         }
-        if any {
-            self.map.enter();
+        if changed {
+            self.map.flush();
         }
         Ok(())
-    }
-
-    /// Releases the pages in this range. Returns whether there were any.
-    fn drop_pages(&self, start: u64, end: u64) -> bool {
-        let mut any = false;
-        self.map.change(start, end, |_, old| {
-            old.frame.release();
-            any = true;
-            None
-        });
-        any
-    }
-
-    /// Whether areas cover the whole range.
-    pub fn is_covered(&self, start: u64, bytes: u64) -> bool {
-        let end = start.saturating_add(bytes);
-        let mut at = start;
-        while at < end {
-            let Some((_, area)) = self.area_at(at) else { return false };
-            at = area.end;
-        }
-        true
     }
 
     /// `madvise(MADV_DONTNEED)`: drops the written contents.
-    pub fn forget(&mut self, start: u64, bytes: u64) -> Answer<()> {
-        if self.drop_pages(start, end_of(start, bytes)?) {
-            self.map.enter();
+    pub fn forget(&mut self, range: &Range<u64>) {
+        let areas = self.areas_in(range).filter(|(_, area)| area.code != Code::Stubs);
+        let clear = |(start, area): (u64, &Area)| self.map.clear(start.max(range.start)..area.end.min(range.end));
+        if areas.map(clear).fold(false, |any, changed| any | changed) {
+            self.map.flush();
         }
-        Ok(())
     }
 
     /// Changes the protection of the whole range. Fails with ENOMEM, and changes nothing, if parts of it are not
     /// mapped.
-    pub fn protect(&mut self, start: u64, bytes: u64, protection: Protection) -> Answer<()> {
-        let end = end_of(start, bytes)?;
-        if !start.is_multiple_of(PAGE) {
-            return Err(EINVAL);
-        }
-        if !self.is_covered(start, end - start) {
+    pub fn protect(&mut self, range: &Range<u64>, protection: Protection) -> Answer<()> {
+        if !self.is_covered(range) {
             return Err(ENOMEM);
         }
-        let first = self.area_at(start).map_or(start, |(first, _)| first);
-        if protection.write && self.areas.range(first..end).any(|(_, area)| !area.may_write) {
-            return Err(EACCES);
+        if protection.write {
+            if self.areas_in(range).any(|(_, area)| !area.may_write) {
+                return Err(EACCES);
+            }
+            let new = self.bytes_in(range, |area| !area.protection.write && !area.shared && !area.traits.grows_down);
+            if new > 0 && self.exceeds(limits().data, new, Area::is_data) {
+                return Err(ENOMEM);
+            }
         }
-        self.split(start);
-        self.split(end);
-        let mut fewer = false;
-        for area in self.areas.range_mut(start..end).map(|(_, area)| area) {
-            fewer |= area.protection.write && !protection.write || area.protection.read && !protection.read;
-            area.protection = protection;
-        }
-        let inside: Vec<u64> = self.areas.range(start..end).map(|(&at, _)| at).collect();
-        inside.into_iter().chain([end]).for_each(|at| self.merge(at));
-        if fewer {
-            // Pages only lose rights here. They get new rights at the next page fault.
-            let most = match protection {
-                Protection { write: true, .. } => Access::Write,
-                Protection { read: true, .. } => Access::Read,
-                _ => Access::None,
-            };
-            self.map.change(start, end, |_, old| Some(Mapping { access: old.access.min(most), ..old }));
-            self.map.enter();
-        }
-        Ok(())
+        self.update(range, |area| area.protection = protection)
     }
 
     /// Sets the start of the heap.
@@ -394,116 +422,102 @@ impl Memory {
 
     /// Moves the end of the heap if there is room. Returns the end.
     pub fn set_brk(&mut self, end: u64) -> u64 {
-        let page_up = |address: u64| address.next_multiple_of(PAGE);
-        let (old, start) = (self.brk.end, self.brk.start);
-        if end < start || end > page_map::HIGHEST {
-            return old;
-        }
-        if page_up(end) < page_up(old) {
-            if self.unmap(page_up(end), page_up(old) - page_up(end)).is_err() {
-                return old;
-            }
-        } else if page_up(end) > page_up(old) {
-            let (from, bytes) = (page_up(old), page_up(end) - page_up(old));
-            if !self.is_free(from, bytes) {
-                return old;
-            }
-            let below = self.areas.range(..from).next_back().map(|(&at, area)| (at, area.end));
-            match below {
-                // Extend the existing area, so that the heap is one area.
-                Some((at, end)) if end == from && at >= start => {
-                    if let Some(area) = self.areas.get_mut(&at) {
-                        area.end += bytes;
-                    }
-                }
-                _ => {
-                    let heap = Area { name: Rc::from(*b"[heap]"), ..self.anonymous(Protection::READ_WRITE) };
-                    if self.map(Some((from, false)), bytes, heap).is_err() {
-                        return old;
-                    }
-                }
+        if (self.brk.start..=page_map::HIGHEST).contains(&end) {
+            let (old, new) = (self.brk.end.next_multiple_of(PAGE), end.next_multiple_of(PAGE));
+            let is_moved = if new > old {
+                let heap = Area { name: Rc::from(*b"[heap]"), ..self.anonymous(Protection::READ_WRITE) };
+                (new - old) / PAGE <= frames::usage().1 && self.map(Some((old, false)), new - old, heap).is_ok()
+            } else {
+                new == old || self.unmap(new, old - new).is_ok()
+            };
+            if is_moved {
+                self.brk.end = end;
             }
         }
-        self.brk.end = end;
-        end
+        self.brk.end
     }
 
-    /// `mremap`: changes the length from `old_bytes` to `bytes`. May move the mapping if `may_move`, or moves it to
-    /// `to`.
-    pub fn remap(&mut self, start: u64, old_bytes: u64, bytes: u64, may_move: bool, to: Option<u64>) -> Answer {
-        let (old_end, length) = (end_of(start, old_bytes)?, end_of(0, bytes)?);
-        if length == 0 || !start.is_multiple_of(PAGE) {
+    /// What `mremap` is to move: the area's part from the start of `old` on. An empty range asks for a second mapping.
+    fn part_to_remap(&self, old: &Range<u64>) -> Answer<Area> {
+        let fits = |(_, area): &(u64, &Area)| old.end <= area.end && area.code != Code::Stubs;
+        let (start, area) = self.area_at(old.start).filter(fits).ok_or(EFAULT)?;
+        if old.is_empty() && !area.shared { Err(EINVAL) } else { Ok(area.tail(old.start - start)) }
+    }
+
+    /// `mremap` in place. Returns false if the addresses after the mapping are in use.
+    pub fn resize(&mut self, old: &Range<u64>, length: u64) -> Answer<bool> {
+        let old_length = old.end - old.start;
+        self.area_at(old.start).ok_or(EFAULT)?;
+        if length < old_length {
+            self.unmap(old.start + length, old_length - length)?;
+        } else if length > old_length {
+            let area = self.part_to_remap(old)?;
+            if !self.is_free(old.end, length - old_length) {
+                return Ok(false);
+            }
+            self.map(Some((old.end, false)), length - old_length, area.tail(old_length))?;
+        }
+        Ok(true)
+    }
+
+    /// `mremap` to the address `to`, or to free space. `keeps_old`: the old range stays mapped, without its pages.
+    pub fn relocate(&mut self, old: &Range<u64>, length: u64, to: Option<u64>, keeps_old: bool) -> Answer {
+        let old_length = old.end - old.start;
+        let moved = old.start..old.start + old_length.min(length);
+        let area = self.part_to_remap(&moved)?;
+        self.admit(&area, if keeps_old { length } else { length.saturating_sub(old_length) })?;
+        let new = to.map_or_else(|| self.find_room(length), Ok)?;
+        if !page_map::is_program(new, length) || new < old.end && old.start < new + length {
             return Err(EINVAL);
         }
-        let (_, area) = self.area_at(start).ok_or(EFAULT)?;
-        if area.end < old_end {
-            return Err(EFAULT);
+        self.unmap(new, length)?;
+        if !self.is_free(new, length) || self.areas.len() + 4 > MOST_AREAS {
+            return Err(ENOMEM);
         }
-        let old_length = old_end - start;
-        if to.is_none() {
-            if length <= old_length {
-                if length < old_length {
-                    self.unmap(start + length, old_length - length)?;
-                }
-                return Ok(start);
-            }
-            if area.end == old_end && self.is_free(old_end, length - old_length) {
-                let (at, _) = self.area_at(start).ok_or(EFAULT)?;
-                if let Some(area) = self.areas.get_mut(&at) {
-                    area.end = start + length;
-                }
-                return Ok(start);
-            }
-            if !may_move {
-                return Err(ENOMEM);
-            }
+        let mut prepared = Ok(());
+        self.map.each(moved.clone(), |at, _| prepared = prepared.and_then(|()| self.map.prepare(at - old.start + new)));
+        prepared?;
+        let place = |at: u64, mapping| self.map.set(at - old.start + new, mapping).expect("its tables exist");
+        if self.map.change(moved, |at, mapping| (place(at, mapping), None).1) {
+            self.map.flush();
         }
-        self.split(start);
-        self.split(old_end);
-        let area = self.areas.get(&start).ok_or(EFAULT)?.clone();
-        let new = self.map(to.map(|to| (to, true)), length, area)?;
-        let mut moved = Vec::new();
-        self.map.change(start, start + old_length.min(length), |at, old| {
-            moved.push((at - start, old));
-            None
-        });
-        for (offset, mapping) in moved {
-            self.map.set(new + offset, mapping)?;
+        self.insert(new, Area { end: new + length, ..area });
+        if !keeps_old && old_length > 0 {
+            self.unmap(old.start, old_length)?;
         }
-        self.unmap(start, old_length)?;
-        self.map.enter();
         Ok(new)
     }
 
     /// Copies the address space for a new process. The pages are shared until either process writes them.
     pub fn fork(&self) -> Answer<Self> {
-        let new = Memory {
-            map: PageMap::new()?,
-            areas: self.areas.clone(),
-            brk: self.brk.clone(),
-            anonymous: self.anonymous.clone(),
-        };
-        let mut result = Ok(());
-        // Shared areas need no copy: page faults of the child find their pages.
-        for (&start, area) in self.areas.iter().filter(|(_, area)| !area.shared) {
-            self.map.change(start, area.end, |at, old| {
+        let mut new = Memory::new(self.top)?;
+        (new.brk, new.anonymous) = (self.brk.clone(), self.anonymous.clone());
+        let (mut result, mut changed) = (Ok(()), false);
+        for (start, area) in self.areas().filter(|(_, area)| !area.traits.not_inherited) {
+            if is_short() {
+                result = Err(ENOMEM);
+                break;
+            }
+            new.areas.insert(start, Area { traits: Traits { locked: false, ..area.traits }, ..area.clone() });
+            // Shared areas need no copy: page faults of the child find their pages.
+            if area.shared || area.traits.wiped_in_child {
+                continue;
+            }
+            changed |= self.map.change(start..area.end, |at, old| {
                 let both = Mapping { access: old.access.min(Access::Read), ..old };
-                if result.is_ok() {
-                    old.frame.share();
-                    result = new.map.set(at, both).map(|_| ()).inspect_err(|_| old.frame.release());
-                }
+                result = result.and_then(|()| new.map.set(at, Mapping { frame: old.frame.share(), ..both }));
                 Some(both)
             });
         }
-        self.map.enter();
+        if changed {
+            self.map.flush();
+        }
         result.map(|()| new)
     }
 }
 
 impl Drop for Memory {
     fn drop(&mut self) {
-        for (&start, area) in &self.areas {
-            self.drop_pages(start, area.end);
-        }
+        SPACES.borrow_mut().remove(&self.map.root());
     }
 }

@@ -1,31 +1,43 @@
 //! Page tables of one address space. The kernel's part is the same in all address spaces: its image and heap, the
 //! devices, and the direct map. The rest belongs to the program.
 
+use core::cell::Cell;
+use core::mem::ManuallyDrop;
+use core::ops::Range;
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
 use lockstep_abi::thread::KERNEL;
+use lockstep_runtime::safepoint;
 
 use crate::arch::entry;
 use crate::errno::{Answer, ENOMEM};
-use crate::memory::frames::{DIRECT_MAP, DIRECT_MAP_BYTES, Frame, PAGE};
+use crate::memory::frames::{self, DIRECT_MAP, DIRECT_MAP_BYTES, Frame, PAGE};
 
 const PRESENT: u64 = 1;
 const WRITABLE: u64 = 2;
 /// User access; accessed and dirty bits set from the start, so that the processor never writes them and a replay has
 /// equal page tables.
 const USER: u64 = 0x64;
+const LARGE: u64 = 0x80;
+const NO_EXECUTE: u64 = 1 << 63;
 const ADDRESS: u64 = 0x000f_ffff_ffff_f000;
+/// The bits of an entry that points to a table.
+const TABLE: u64 = PRESENT | WRITABLE | USER;
+/// An entry of the top table covers 2 to the power of this many bytes. Each level below covers 9 bits less.
+const TOP_SHIFT: u32 = 39;
+const PAGE_SHIFT: u32 = 12;
 
 /// The lowest address for programs. Accesses through null pointers fault.
 pub const LOWEST: u64 = 64 << 10;
 /// The first address that programs cannot use.
 pub const HIGHEST: u64 = 0x7fff_ffff_f000;
+/// The ranges of addresses for programs, from the top down.
+pub const PROGRAM: [Range<u64>; 3] =
+    [DIRECT_MAP + DIRECT_MAP_BYTES..HIGHEST, KERNEL.end..DIRECT_MAP, LOWEST..KERNEL.start];
 
 /// Whether this whole range is in the program's part of the address space.
 pub fn is_program(start: u64, bytes: u64) -> bool {
-    let Some(end) = start.checked_add(bytes) else { return false };
-    start >= LOWEST
-        && end <= HIGHEST
-        && (end <= KERNEL.start || start >= KERNEL.end)
-        && (end <= DIRECT_MAP || start >= DIRECT_MAP + DIRECT_MAP_BYTES)
+    start.checked_add(bytes).is_some_and(|end| PROGRAM.iter().any(|part| part.start <= start && end <= part.end))
 }
 
 /// What a program may do with a page.
@@ -33,9 +45,9 @@ pub fn is_program(start: u64, bytes: u64) -> bool {
 pub enum Access {
     /// Nothing. The page keeps its contents for a later change of the protection.
     None,
-    /// Read and execute.
+    /// Read.
     Read,
-    /// Read, write and execute.
+    /// Read and write.
     Write,
 }
 
@@ -46,17 +58,19 @@ pub struct Mapping {
     pub frame: Frame,
     /// The program's rights.
     pub access: Access,
+    /// Whether it may also execute the page.
+    pub execute: bool,
 }
 
 impl Mapping {
     /// The page table entry. If it is not present, the processor ignores its other bits, and they keep the frame.
     fn entry(self) -> u64 {
-        self.frame.0
-            | match self.access {
-                Access::None => USER,
-                Access::Read => USER | PRESENT,
-                Access::Write => USER | PRESENT | WRITABLE,
-            }
+        let rights = match self.access {
+            Access::None => 0,
+            Access::Read => PRESENT,
+            Access::Write => PRESENT | WRITABLE,
+        };
+        self.frame.0 | USER | rights | if self.execute { 0 } else { NO_EXECUTE }
     }
 
     fn of(entry: u64) -> Option<Self> {
@@ -65,7 +79,12 @@ impl Mapping {
             PRESENT => Access::Read,
             _ => Access::Write,
         };
-        (entry != 0).then_some(Mapping { frame: Frame(entry & ADDRESS), access })
+        (entry != 0).then_some(Mapping { frame: Frame(entry & ADDRESS), access, execute: entry & NO_EXECUTE == 0 })
+    }
+
+    /// Whether it has a frame for its own contents, and not the one of zeros.
+    pub fn is_resident(self) -> bool {
+        self.frame != Frame::zeros()
     }
 }
 
@@ -73,7 +92,14 @@ impl Mapping {
 #[derive(Debug)]
 pub struct PageMap {
     root: Frame,
+    /// The number of resident pages, and the most that there were.
+    resident: Cell<u64>,
+    peak: Cell<u64>,
+    tables: Cell<u64>,
 }
+
+/// The top table of the current address space.
+static CURRENT: AtomicU64 = AtomicU64::new(0);
 
 /// The address of entry `index` of a table.
 fn slot(table: u64, index: u64) -> *mut u64 {
@@ -91,26 +117,64 @@ fn write(slot: *mut u64, entry: u64) {
     unsafe { slot.write(entry) }
 }
 
+/// Flushes the TLB.
+pub fn flush() {
+    entry::enter_page_map(CURRENT.load(Relaxed));
+}
+
+/// Makes the direct map, with pages of 2 MiB. Its tables come from the kernel's zone, which needs no direct map.
+pub(super) fn init() {
+    let table = || {
+        let table = frames::take_for_heap(1, 1).expect("there is RAM for the direct map") as *mut u64;
+        // SAFETY: a frame that nothing else uses.
+        unsafe { table.write_bytes(0, 512) };
+        table
+    };
+    let level3 = table();
+    let image = frames::root_image().map(|(start, bytes)| (start, start + bytes, 0));
+    for (start, end, writable) in frames::ram().map(|(start, end)| (start, end, WRITABLE)).chain(image) {
+        for at in (start >> 21..end.div_ceil(1 << 21)).map(|number| number << 21) {
+            // SAFETY: this function made the tables; indices are below 512.
+            unsafe {
+                let entry = level3.add((at >> 30 & 511) as usize);
+                if *entry == 0 {
+                    *entry = table() as u64 | TABLE;
+                }
+                let level2 = (*entry & ADDRESS) as *mut u64;
+                *level2.add((at >> 21 & 511) as usize) = at | PRESENT | writable | USER | LARGE | NO_EXECUTE;
+            }
+        }
+    }
+    // SAFETY: the current page table, whose entry was empty.
+    unsafe { entry::kernel_page_map().add((DIRECT_MAP >> TOP_SHIFT) as usize).write(level3 as u64 | TABLE) };
+    PageMap::kernel().enter();
+}
+
 impl PageMap {
+    fn at(root: Frame) -> Self {
+        PageMap { root, resident: Cell::new(0), peak: Cell::new(0), tables: Cell::new(0) }
+    }
+
+    /// The address space of the boot. What is mapped within its direct map appears in all address spaces.
+    pub(super) fn kernel() -> ManuallyDrop<Self> {
+        ManuallyDrop::new(Self::at(Frame(entry::kernel_page_map() as u64)))
+    }
+
     /// An address space without any pages of a program.
     pub fn new() -> Answer<Self> {
-        let take = || Frame::zeroed().ok_or(ENOMEM);
-        let map = PageMap { root: take()? };
-        let (level3, level2) = (take()?, take()?);
+        let map = Self::at(Frame::table().ok_or(ENOMEM)?);
         let kernel = entry::kernel_page_map() as u64;
-        // The kernel's tables lie where virtual and physical addresses are the same, so they can be read through the
-        // direct map.
+        write(slot(map.root.0, DIRECT_MAP >> TOP_SHIFT), read(slot(kernel, DIRECT_MAP >> TOP_SHIFT)));
+        let level3 = map.table_in(slot(map.root.0, 0))?;
+        let level2 = map.table_in(slot(level3, 0))?;
         let kernel_level3 = read(slot(kernel, 0));
         let kernel_level2 = read(slot(kernel_level3, 0));
         for index in KERNEL.start >> 21..512 {
-            write(slot(level2.0, index), read(slot(kernel_level2, index)));
+            write(slot(level2, index), read(slot(kernel_level2, index)));
         }
-        write(slot(level3.0, 0), level2.0 | PRESENT | WRITABLE | USER);
         for index in 1..KERNEL.end >> 30 {
-            write(slot(level3.0, index), read(slot(kernel_level3, index)));
+            write(slot(level3, index), read(slot(kernel_level3, index)));
         }
-        write(slot(map.root.0, 0), level3.0 | PRESENT | WRITABLE | USER);
-        write(slot(map.root.0, DIRECT_MAP >> 39), read(slot(kernel, DIRECT_MAP >> 39)));
         Ok(map)
     }
 
@@ -119,93 +183,151 @@ impl PageMap {
         self.root.0
     }
 
-    /// Makes it the current address space, and flushes the TLB.
-    pub fn enter(&self) {
-        entry::enter_page_map(self.root.0);
+    /// The number of resident pages, and the most that there were.
+    pub fn resident(&self) -> (u64, u64) {
+        (self.resident.get(), self.peak.get())
     }
 
-    /// The entry of the page at `address`, if there is a table for it.
-    fn find(&self, address: u64) -> Option<*mut u64> {
-        let mut table = self.root.0;
-        for shift in [39, 30, 21] {
-            table = read(slot(table, address >> shift));
-            if table & PRESENT == 0 {
-                return None;
-            }
+    /// The number of its tables.
+    pub fn tables(&self) -> u64 {
+        self.tables.get() + 1
+    }
+
+    /// Makes it the current address space, and flushes the TLB.
+    pub fn enter(&self) {
+        CURRENT.store(self.root.0, Relaxed);
+        flush();
+    }
+
+    /// Flushes the TLB if this is the current address space. The TLB has nothing of the others.
+    pub fn flush(&self) {
+        if CURRENT.load(Relaxed) == self.root.0 {
+            flush();
         }
-        Some(slot(table, address >> 12))
+    }
+
+    /// The table that this entry points to. Makes it if there is none.
+    fn table_in(&self, slot: *mut u64) -> Answer {
+        if read(slot) == 0 {
+            write(slot, Frame::table().ok_or(ENOMEM)?.0 | TABLE);
+            self.tables.set(self.tables.get() + 1);
+        }
+        Ok(read(slot))
+    }
+
+    /// The entry of the page at `address`. Makes the tables for it.
+    fn entry(&self, address: u64) -> Answer<*mut u64> {
+        let table =
+            [39, 30, 21].iter().try_fold(self.root.0, |table, shift| self.table_in(slot(table, address >> shift)));
+        Ok(slot(table?, address >> PAGE_SHIFT))
     }
 
     /// The mapping of the page at `address`, which must be in the program's part.
     pub fn get(&self, address: u64) -> Option<Mapping> {
-        Mapping::of(read(self.find(address)?))
+        let below = |table, shift: &u32| Some(read(slot(table, address >> shift))).filter(|&entry| entry != 0);
+        Mapping::of([39, 30, 21, 12].iter().try_fold(self.root.0, below)?)
     }
 
-    /// Maps the page at `address`, and returns the previous frame. The map takes over one user of the new frame.
-    pub fn set(&self, address: u64, mapping: Mapping) -> Answer<Option<Frame>> {
-        let mut table = self.root.0;
-        for shift in [39, 30, 21] {
-            let slot = slot(table, address >> shift);
-            if read(slot) & PRESENT == 0 {
-                write(slot, Frame::zeroed().ok_or(ENOMEM)?.0 | PRESENT | WRITABLE | USER);
-            }
-            table = read(slot);
-        }
-        let slot = slot(table, address >> 12);
+    /// Makes the tables for the page at `address`, so that [`set`](Self::set) cannot fail there.
+    pub fn prepare(&self, address: u64) -> Answer<()> {
+        self.entry(address).map(drop)
+    }
+
+    /// Maps the page at `address`, and releases the previous frame. Takes over one user of the new frame, also if it
+    /// fails.
+    pub fn set(&self, address: u64, mapping: Mapping) -> Answer<()> {
+        let slot = self.entry(address).inspect_err(|_| mapping.frame.release())?;
         let old = Mapping::of(read(slot));
-        write(slot, mapping.entry());
-        Ok(old.map(|old| old.frame))
+        self.replace(slot, old, Some(mapping));
+        old.into_iter().for_each(|old| old.frame.release());
+        Ok(())
     }
 
-    /// Calls `with` for every mapped page from `start` to `end`, and replaces the mapping with the result.
-    pub fn change(&self, start: u64, end: u64, mut with: impl FnMut(u64, Mapping) -> Option<Mapping>) {
-        let mut at = start;
-        while at < end {
-            let Some(slot) = self.find(at) else {
-                // No table: nothing is mapped in these 2 MiB.
-                at = (at | ((2 << 20) - 1)) + 1;
-                continue;
-            };
-            if let Some(old) = Mapping::of(read(slot)) {
-                let new = with(at, old);
-                if new != Some(old) {
-                    write(slot, new.map_or(0, Mapping::entry));
+    fn replace(&self, slot: *mut u64, old: Option<Mapping>, new: Option<Mapping>) {
+        let count = |mapping: Option<Mapping>| u64::from(mapping.is_some_and(Mapping::is_resident));
+        self.resident.set((self.resident.get() + count(new)).saturating_sub(count(old)));
+        self.peak.set(self.peak.get().max(self.resident.get()));
+        write(slot, new.map_or(0, Mapping::entry));
+    }
+
+    /// Calls `with` for every mapped page in a range of the program, and replaces the mapping with the result. Returns
+    /// whether that has changed any.
+    pub fn change(&self, range: Range<u64>, mut with: impl FnMut(u64, Mapping) -> Option<Mapping>) -> bool {
+        self.walk(self.root.0, TOP_SHIFT, range, false, &mut with)
+    }
+
+    /// Calls `with` for every mapped page in a range of the program.
+    pub fn each(&self, range: Range<u64>, mut with: impl FnMut(u64, Mapping)) {
+        self.change(range, |at, mapping| {
+            with(at, mapping);
+            Some(mapping)
+        });
+    }
+
+    /// Releases the pages in a range of the program, and the tables that lie within it. Returns whether there were any.
+    /// Then the TLB must be flushed before a frame is taken.
+    pub fn clear(&self, range: Range<u64>) -> bool {
+        self.walk(self.root.0, TOP_SHIFT, range, true, &mut |_, old| {
+            old.frame.release();
+            None
+        })
+    }
+
+    /// Visits only the tables that exist, so its cost does not depend on the size of the range.
+    fn walk(
+        &self,
+        table: u64,
+        shift: u32,
+        range: Range<u64>,
+        frees_tables: bool,
+        with: &mut impl FnMut(u64, Mapping) -> Option<Mapping>,
+    ) -> bool {
+        safepoint();
+        let (mut at, mut changed) = (range.start, false);
+        while at < range.end {
+            let (slot, end) = (slot(table, at >> shift), range.end.min(((at >> shift) + 1) << shift));
+            match Mapping::of(read(slot)) {
+                None => {}
+                Some(old) if shift == PAGE_SHIFT => {
+                    let new = with(at, old);
+                    if new != Some(old) {
+                        self.replace(slot, Some(old), new);
+                        changed = true;
+                    }
+                }
+                Some(Mapping { frame, .. }) => {
+                    changed |= self.walk(frame.0, shift - 9, at..end, frees_tables, with);
+                    if frees_tables && end - at == 1 << shift {
+                        write(slot, 0);
+                        frame.release();
+                        self.tables.set(self.tables.get().saturating_sub(1));
+                        changed = true;
+                    }
                 }
             }
-            at += PAGE;
+            at = end;
         }
+        changed
     }
 }
 
-impl Drop for PageMap {
-    /// Frees the tables. The caller must have released the pages before.
-    fn drop(&mut self) {
-        let is_kernel = |level: u32, base: u64| match level {
-            4 => base == DIRECT_MAP,
-            3 => (1 << 30..KERNEL.end).contains(&base),
-            _ => KERNEL.contains(&base),
-        };
-        for top in 0..512 {
-            let level3 = read(slot(self.root.0, top));
-            if level3 & PRESENT == 0 || is_kernel(4, top << 39) {
-                continue;
-            }
-            for middle in 0..512 {
-                let base = top << 39 | middle << 30;
-                let level2 = read(slot(level3, middle));
-                if level2 & PRESENT == 0 || is_kernel(3, base) {
-                    continue;
-                }
-                for low in 0..512 {
-                    let level1 = read(slot(level2, low));
-                    if level1 & PRESENT != 0 && !is_kernel(2, base | low << 21) {
-                        Frame(level1 & ADDRESS).release();
-                    }
-                }
-                Frame(level2 & ADDRESS).release();
-            }
-            Frame(level3 & ADDRESS).release();
+/// Releases a table that begins at the address `base`, and all tables and pages of the program below it. Writes none
+/// of them, because writes to page tables are expensive where KVM shadows them.
+fn release(table: Frame, shift: u32, base: u64) {
+    safepoint();
+    for index in 0..512 {
+        let (entry, start) = (read(slot(table.0, index)), base + (index << shift));
+        if entry == 0 || KERNEL.contains(&start) || start == DIRECT_MAP {
+            continue;
         }
-        self.root.release();
+        let frame = Frame(entry & ADDRESS);
+        if shift == PAGE_SHIFT { frame.release() } else { release(frame, shift - 9, start) }
+    }
+    table.release();
+}
+
+impl Drop for PageMap {
+    fn drop(&mut self) {
+        release(self.root, TOP_SHIFT, 0);
     }
 }

@@ -1,7 +1,7 @@
 //! The page cache: the contents of a file or of shared memory in page frames. `read`, `write` and `mmap` use the same
 //! frames.
 //!
-//! Only [`Pages::prepare`], [`Pages::hold`] and [`Pages::sync`] wait for a disk. The others fail with [`ABSENT`] if
+//! Only [`Pages::prepare`], [`Pages::load`] and [`Pages::sync`] wait for a disk. The others fail with [`ABSENT`] if
 //! they need a page that is only on the disk. The caller then drops its borrows, calls `prepare`, and tries again.
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use core::ops::Range;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::errno::{ABSENT, Answer, ENOMEM, ENOSPC};
-use crate::memory::frames::{Frame, PAGE};
+use crate::memory::frames::{self, Frame, PAGE};
 
 /// The contents of pages that were never written.
 pub enum Source {
@@ -21,16 +21,27 @@ pub enum Source {
     Zero,
     /// A file of the root image: its first frame, and its size in bytes. The rest of the last page is zero.
     Image(Frame, u64),
-    /// Another file's pages, with the contents they have at the first access.
-    Pages(Rc<Pages>),
+    /// Another file's pages, with the contents they have at the first access. That file owns these pages.
+    Pages(Weak<Pages>),
     /// A file on a disk, and its size in bytes.
     Stored(Stored, u64),
 }
 
-/// A file on a disk, as the page cache uses it. All methods wait for the disk.
+/// How a thread waits for the disk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Waiting {
+    /// Other threads run meanwhile.
+    WithOthers,
+    /// Nothing changes meanwhile but the state of the volumes, so the caller may keep its borrows.
+    Alone,
+}
+
+/// A file on a disk, as the page cache uses it.
 pub trait Store {
     /// Loads these pages into the cache.
-    fn load(&self, pages: Range<u64>) -> Answer<()>;
+    fn load(&self, pages: Range<u64>, waiting: Waiting) -> Answer<()>;
+    /// Notes that a program writes through a mapping. Only this method does not wait for the disk.
+    fn modified(&self);
     /// Allocates disk space for these pages.
     fn reserve(&self, pages: Range<u64>) -> Answer<()>;
     /// Makes all written data durable.
@@ -44,8 +55,6 @@ pub struct Stored {
     dirty: RefCell<BTreeSet<u64>>,
     /// Range of pages that surely have disk space.
     reserved: Cell<(u64, u64)>,
-    /// Whether programs have mapped the file. All of it then stays in memory.
-    held: Cell<bool>,
     /// Pages that programs can write through mappings. Each copy has the contents on the disk, so that a comparison
     /// finds writes.
     mapped: RefCell<BTreeMap<u64, Frame>>,
@@ -54,13 +63,7 @@ pub struct Stored {
 impl Stored {
     /// The state of an unchanged file.
     pub fn new(store: Weak<dyn Store>) -> Self {
-        Stored {
-            store,
-            dirty: RefCell::default(),
-            reserved: Cell::new((0, 0)),
-            held: Cell::new(false),
-            mapped: RefCell::default(),
-        }
+        Stored { store, dirty: RefCell::default(), reserved: Cell::new((0, 0)), mapped: RefCell::default() }
     }
 
     fn store(&self) -> Answer<Rc<dyn Store>> {
@@ -90,6 +93,14 @@ pub fn dirty() -> u64 {
     DIRTY.load(Relaxed)
 }
 
+/// Numbers of cached pages: of files on a disk, and of those that exist only in RAM.
+static CACHED: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
+
+/// The numbers of cached pages: of files on a disk, and of those that exist only in RAM.
+pub fn cached() -> (u64, u64) {
+    (CACHED[0].load(Relaxed), CACHED[1].load(Relaxed))
+}
+
 /// Maximum number of pages in one write to the disk.
 const RUN: usize = 64;
 
@@ -100,7 +111,9 @@ pub struct Pages {
     from_source: Cell<u64>,
     cached: RefCell<BTreeMap<u64, Frame>>,
     /// See [`derived`](Self::derived).
-    derived: RefCell<Option<Option<Rc<dyn Any>>>>,
+    derived: RefCell<Option<Rc<dyn Any>>>,
+    /// How often the contents have changed.
+    changes: Cell<u64>,
 }
 
 impl core::fmt::Debug for Pages {
@@ -128,6 +141,7 @@ impl Pages {
             from_source: Cell::new(bytes),
             cached: RefCell::new(BTreeMap::new()),
             derived: RefCell::new(None),
+            changes: Cell::new(0),
         }
     }
 
@@ -143,14 +157,49 @@ impl Pages {
     }
 
     /// A value that is computed from the contents: the rewritten code of an ELF file. Made at the first call, and again
-    /// after a write to the file. All callers must ask for the same type.
-    pub fn derived<T: Any>(&self, make: impl FnOnce() -> Option<T>) -> Option<Rc<T>> {
+    /// after a write to the file. `make` may wait. All callers must ask for the same type.
+    pub fn derived<T: Any>(&self, make: impl FnOnce() -> Answer<T>) -> Answer<Rc<T>> {
         let known = self.derived.borrow().clone();
-        let value = known.unwrap_or_else(|| {
-            let made = make().map(|value| Rc::new(value) as Rc<dyn Any>);
-            self.derived.borrow_mut().insert(made).clone()
-        });
-        Some(value?.downcast().expect("callers ask for one type"))
+        if let Some(known) = known {
+            return Ok(known.downcast().expect("callers ask for one type"));
+        }
+        let changes = self.changes.get();
+        let made = Rc::new(make()?);
+        if changes == self.changes.get() {
+            self.derived.replace(Some(made.clone()));
+        }
+        Ok(made)
+    }
+
+    fn change(&self) {
+        self.changes.set(self.changes.get() + 1);
+        self.derived.take();
+    }
+
+    /// Whether it is a file on a disk.
+    pub fn is_stored(&self) -> bool {
+        matches!(self.source, Source::Stored(..))
+    }
+
+    fn cache(&self, index: u64, frame: Frame) {
+        CACHED[usize::from(!self.is_stored())].fetch_add(1, Relaxed);
+        self.cached.borrow_mut().insert(index, frame);
+    }
+
+    /// Releases a frame that was removed from the cache.
+    fn uncache(&self, frame: Frame) {
+        CACHED[usize::from(!self.is_stored())].fetch_sub(1, Relaxed);
+        frame.release();
+    }
+
+    /// Whether page `index` has a frame.
+    pub fn is_in_memory(&self, index: u64) -> bool {
+        self.find_in_memory(index, false).map(Frame::release).is_some()
+    }
+
+    /// Whether this is the frame of page `index`.
+    pub fn has_frame(&self, index: u64, frame: Frame) -> bool {
+        self.find_in_memory(index, false).inspect(|own| own.release()) == Some(frame)
     }
 
     /// The frame of page `index`, with a new user who only reads it. `None`: the page is zero and has no frame.
@@ -161,26 +210,28 @@ impl Pages {
         let in_source = index * PAGE < self.from_source.get();
         match &self.source {
             Source::Image(start, _) if in_source => Ok(Some(Frame(start.0 + index * PAGE))),
-            Source::Pages(pages) => pages.find(index),
+            Source::Pages(pages) => pages.upgrade().map_or(Ok(None), |pages| pages.find(index)),
             Source::Stored(..) if in_source => Err(ABSENT),
             _ => Ok(None),
         }
     }
 
-    /// The frame of page `index` with a new user, if it is in memory. `shared`: the user may write it, and all others
-    /// see that.
+    /// The frame of page `index` with a new user, if it is in memory. `shared`: the user must see later writes.
     pub fn find_in_memory(&self, index: u64, shared: bool) -> Option<Frame> {
-        match (&self.source, shared) {
-            (_, false) => self.find(index).ok().flatten(),
-            // Writes to this page must be detected, which needs `find_to_map`.
-            (Source::Stored(..), true) => None,
-            (_, true) => self.cached.borrow().get(&index).map(|frame| frame.share()),
+        if shared {
+            self.cached.borrow().get(&index).map(|frame| frame.share())
+        } else {
+            self.find(index).ok().flatten()
         }
     }
 
-    /// The frame of page `index` in this cache, with a new user. Copies it from the source, unless `whole`: then the
-    /// caller overwrites the whole page.
-    fn own(&self, index: u64, whole: bool) -> Answer<Frame> {
+    /// The frame of page `index` in this cache, with a new user, who sees all later writes.
+    pub fn own(&self, index: u64) -> Answer<Frame> {
+        self.own_page(index, false)
+    }
+
+    /// The same. Copies it from the source, unless `whole`: then the caller overwrites the whole page.
+    fn own_page(&self, index: u64, whole: bool) -> Answer<Frame> {
         if let Some(frame) = self.cached.borrow().get(&index) {
             return Ok(frame.share());
         }
@@ -193,26 +244,30 @@ impl Pages {
             }
             None => Frame::zeroed(),
         };
-        let new = new.ok_or(ENOMEM)?;
-        self.cached.borrow_mut().insert(index, new);
-        Ok(new.share())
+        let new = new.ok_or(ENOMEM)?.share();
+        self.cache(index, new);
+        Ok(new)
     }
 
-    /// The frame of page `index`, with a new user who maps it and may write it at any time.
-    pub fn find_to_map(&self, index: u64) -> Answer<Frame> {
-        let frame = self.own(index, false)?;
-        if let Source::Stored(stored, _) = &self.source
-            && !stored.mapped.borrow().contains_key(&index)
-        {
-            match Frame::copy_of(frame) {
-                Some(copy) => drop(stored.mapped.borrow_mut().insert(index, copy)),
-                None => {
-                    frame.release();
-                    return Err(ENOMEM);
-                }
-            }
+    /// Whether programs may write page `index` through a shared mapping without a fault.
+    pub fn may_be_written(&self, index: u64) -> bool {
+        match &self.source {
+            Source::Stored(stored, _) => stored.mapped.borrow().contains_key(&index),
+            _ => true,
         }
-        Ok(frame)
+    }
+
+    /// Lets programs write page `index`, which has this frame, through shared mappings.
+    pub fn allow_writes(&self, index: u64, frame: Frame) -> Answer<()> {
+        self.change();
+        if let Source::Stored(stored, _) = &self.source
+            && !self.may_be_written(index)
+        {
+            let copy = Frame::copy_of(frame).ok_or(ENOMEM)?;
+            stored.mapped.borrow_mut().insert(index, copy);
+            stored.store()?.modified();
+        }
+        Ok(())
     }
 
     /// Reads bytes from `offset` on. Bytes after the last page are zero.
@@ -236,7 +291,7 @@ impl Pages {
 
     /// Writes bytes from `offset` on. Returns their number, which is smaller if memory is used up.
     pub fn write(&self, mut offset: u64, from: &[u8]) -> Answer<usize> {
-        self.derived.take();
+        self.change();
         if let Source::Stored(stored, _) = &self.source
             && !from.is_empty()
         {
@@ -250,7 +305,8 @@ impl Pages {
         while !left.is_empty() {
             let within = offset % PAGE;
             let (part, rest) = left.split_at(left.len().min((PAGE - within) as usize));
-            let frame = match self.own(offset / PAGE, part.len() as u64 == PAGE) {
+            let fits = self.is_stored() || self.is_cached(offset / PAGE) || frames::has_room_for_files();
+            let frame = match if fits { self.own_page(offset / PAGE, part.len() as u64 == PAGE) } else { Err(ENOSPC) } {
                 Ok(frame) => frame,
                 Err(_) if left.len() < from.len() => break,
                 Err(ABSENT) => return Err(ABSENT),
@@ -270,13 +326,14 @@ impl Pages {
 
     /// Drops everything after `size` bytes, so that it is zero when the file grows again.
     pub fn truncate(&self, size: u64) -> Answer<()> {
+        self.change();
         let within = size % PAGE;
         // If the last page is only on the disk, the file system truncates it there.
         if within != 0
             && let Ok(Some(frame)) = self.find(size / PAGE)
         {
             frame.release();
-            let last = self.own(size / PAGE, false)?;
+            let last = self.own(size / PAGE)?;
             // SAFETY: the rest of a page in the cache.
             unsafe { last.data().add(within as usize).write_bytes(0, (PAGE - within) as usize) };
             last.release();
@@ -286,8 +343,28 @@ impl Pages {
             stored.forget_from(size.div_ceil(PAGE));
         }
         let gone = self.cached.borrow_mut().split_off(&size.div_ceil(PAGE));
-        gone.into_values().for_each(Frame::release);
+        self.release(size.div_ceil(PAGE)..u64::MAX, gone, true);
         Ok(())
+    }
+
+    /// Frees a range of pages, which then are zero. Returns false if the file is not only in RAM.
+    pub fn remove(&self, range: Range<u64>) -> bool {
+        let is_in_ram = matches!(self.source, Source::Zero);
+        if is_in_ram {
+            self.change();
+            let gone = self.cached.borrow_mut().extract_if(range.clone(), |_, _| true).collect();
+            self.release(range, gone, false);
+        }
+        is_in_ram
+    }
+
+    /// Releases the frames that a range of pages had, and takes them from the programs that have mapped them. `copies`:
+    /// they also lose their private copies.
+    fn release(&self, range: Range<u64>, gone: BTreeMap<u64, Frame>, copies: bool) {
+        if gone.values().any(|frame| frame.users() > 1) {
+            super::unmap_everywhere(copies, |_, pages| core::ptr::eq(pages, self).then(|| range.clone()));
+        }
+        gone.into_values().for_each(|frame| self.uncache(frame));
     }
 
     /// Bytes of RAM in use.
@@ -305,7 +382,7 @@ impl Pages {
         let end = offset.saturating_add(bytes as u64);
         let pages = offset / PAGE..end.div_ceil(PAGE);
         if !write {
-            return store.load(pages);
+            return store.load(pages, Waiting::WithOthers);
         }
         let (from, to) = stored.reserved.get();
         if pages.start < from || pages.end > to {
@@ -321,19 +398,31 @@ impl Pages {
         }
         for (edge, page) in [(offset, pages.start), (end, pages.end.saturating_sub(1))] {
             if !edge.is_multiple_of(PAGE) {
-                store.load(page..page + 1)?;
+                store.load(page..page + 1, Waiting::WithOthers)?;
             }
         }
         Ok(())
     }
 
-    /// Loads the whole file, and keeps it in memory from now on, because a program maps it.
-    pub fn hold(&self) -> Answer<()> {
-        let Source::Stored(stored, _) = &self.source else { return Ok(()) };
-        let held = stored.held.replace(true);
-        let loaded = stored.store()?.load(0..u64::MAX);
-        stored.held.set(held || loaded.is_ok());
-        loaded
+    /// Loads these pages from the disk, as far as they are only there.
+    pub fn load(&self, pages: Range<u64>, waiting: Waiting) -> Answer<()> {
+        match &self.source {
+            Source::Stored(stored, _) => stored.store()?.load(pages, waiting),
+            Source::Pages(file) => file.upgrade().ok_or(ABSENT)?.load(pages, waiting),
+            Source::Zero | Source::Image(..) => Ok(()),
+        }
+    }
+
+    /// Like [`read`](Self::read), but waits for the disk.
+    pub fn fetch(&self, offset: u64, to: &mut [u8]) -> Answer<()> {
+        const PART: usize = RUN * PAGE as usize;
+        for (at, part) in (offset..).step_by(PART).zip(to.chunks_mut(PART)) {
+            lockstep_runtime::safepoint();
+            while self.read(at, part) == Err(ABSENT) {
+                self.prepare(at, part.len(), false)?;
+            }
+        }
+        Ok(())
     }
 
     /// Makes written data durable.
@@ -358,7 +447,7 @@ impl Pages {
         self.cached.borrow().contains_key(&index)
     }
 
-    /// Adds pages from the disk to the cache, from page `first` on. Skips pages that are already there, because they
+    /// Adds pages to the cache, from page `first` on. Skips pages that are already there, because they
     /// may be newer.
     pub fn fill(&self, first: u64, bytes: &[u8]) -> Answer<()> {
         for (index, part) in (first..).zip(bytes.chunks(PAGE as usize)) {
@@ -368,7 +457,7 @@ impl Pages {
             let frame = Frame::zeroed().ok_or(ENOMEM)?;
             // SAFETY: at most one page, into a frame that nothing else uses.
             unsafe { frame.data().copy_from(part.as_ptr(), part.len()) };
-            self.cached.borrow_mut().insert(index, frame);
+            self.cache(index, frame);
         }
         Ok(())
     }
@@ -379,6 +468,7 @@ impl Pages {
         let cached = self.cached.borrow();
         let mut mapped = stored.mapped.borrow_mut();
         mapped.retain(|index, copy| {
+            lockstep_runtime::safepoint();
             let Some(frame) = cached.get(index) else { return true };
             if bytes_of(frame) != bytes_of(copy) {
                 stored.mark(*index);
@@ -431,10 +521,11 @@ impl Pages {
     pub fn evict(&self) {
         let Source::Stored(stored, _) = &self.source else { return };
         let (Ok(mut cached), Ok(dirty)) = (self.cached.try_borrow_mut(), stored.dirty.try_borrow()) else { return };
+        let Ok(mapped) = stored.mapped.try_borrow() else { return };
         cached.retain(|index, frame| {
-            let stays = stored.held.get() || dirty.contains(index) || frame.users() > 1;
+            let stays = frame.users() > 1 || dirty.contains(index) || mapped.contains_key(index);
             if !stays {
-                frame.release();
+                self.uncache(*frame);
             }
             stays
         });
@@ -446,6 +537,6 @@ impl Drop for Pages {
         if let Source::Stored(stored, _) = &self.source {
             stored.forget_from(0);
         }
-        core::mem::take(self.cached.get_mut()).into_values().for_each(Frame::release);
+        self.cached.take().into_values().for_each(|frame| self.uncache(frame));
     }
 }

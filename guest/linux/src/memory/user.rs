@@ -1,13 +1,18 @@
 //! Access to a program's memory. All addresses from programs are checked here before use: missing pages are loaded,
 //! shared pages are copied before a write, and addresses outside the program's memory give EFAULT. So the kernel never
-//! faults on a program's memory. A check is valid until the kernel runs another thread.
+//! faults on a program's memory. A check is valid until the kernel runs another thread. If it must read a page from
+//! the disk, no other thread gets to change anything that the caller uses.
 
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use crate::errno::{Answer, EFAULT, EINVAL, ENAMETOOLONG, ENXIO};
+use lockstep_runtime::safepoint;
+
+use crate::errno::{ABSENT, Answer, E2BIG, EFAULT, EINVAL, ENAMETOOLONG, ENOMEM};
+use crate::memory::fault::{self, Intent, Stale};
 use crate::memory::frames::PAGE;
 use crate::memory::page_map::is_program;
+use crate::memory::pages::Waiting;
 use crate::{clock, memory};
 
 /// Types that programs and the kernel exchange: C structures of numbers, for which any bytes are valid.
@@ -23,19 +28,27 @@ pub fn check(start: u64, bytes: usize, write: bool) -> Answer<()> {
         return Err(EFAULT);
     }
     let memory = memory::current();
-    let mut replaced = false;
-    let mut page = start & !(PAGE - 1);
-    while page < start + bytes as u64 {
+    let (first, intent) = (start & !(PAGE - 1), if write { Intent::Write } else { Intent::Read });
+    let (mut page, mut stale) = (first, Stale::Nothing);
+    let mut answer = Ok(());
+    while answer.is_ok() && page < start + bytes as u64 {
         if !memory.borrow().is_present(page, write) {
-            replaced |=
-                memory.borrow_mut().fault(page, write).map_err(|error| if error == ENXIO { EFAULT } else { error })?;
+            safepoint();
+            let fault = memory.borrow_mut().fault(page, intent);
+            if fault == Err(ABSENT) {
+                answer = fault::load(&memory, page, Waiting::Alone);
+                // A caller may have entered the address space of another process.
+                memory::enter(&memory);
+                // The file may have been truncated meanwhile.
+                page = first;
+                continue;
+            }
+            answer = fault.map(|now| stale = stale.max(now));
         }
         page += PAGE;
     }
-    if replaced {
-        memory.borrow().enter();
-    }
-    Ok(())
+    stale.flush(false);
+    answer.map_err(|error| if error == ENOMEM { error } else { EFAULT })
 }
 
 /// A program's bytes, for reading.
@@ -124,6 +137,11 @@ pub fn path(at: u64) -> Answer<Vec<u8>> {
     string(at, 4096)?.ok_or(ENAMETOOLONG)
 }
 
+/// The most bytes of a new program's arguments and environment, with their pointers.
+pub fn most_argument_bytes() -> usize {
+    (memory::limits().stack / 4).clamp(128 << 10, 6 << 20) as usize
+}
+
 /// Reads a list of strings that ends with a null pointer, as for `execve`.
 pub fn strings(at: u64) -> Answer<Vec<Vec<u8>>> {
     let mut all = Vec::new();
@@ -136,10 +154,13 @@ pub fn strings(at: u64) -> Answer<Vec<Vec<u8>>> {
         if next == 0 {
             return Ok(all);
         }
-        let text = string(next, 128 << 10)?.ok_or(crate::errno::E2BIG)?;
+        let text = string(next, 128 << 10)?.ok_or(E2BIG)?;
         bytes += text.len() + 9;
-        if bytes > 1 << 20 {
-            return Err(crate::errno::E2BIG);
+        if bytes > most_argument_bytes() {
+            return Err(E2BIG);
+        }
+        if memory::frames::is_exhausted() || all.try_reserve(1).is_err() {
+            return Err(ENOMEM);
         }
         all.push(text);
     }

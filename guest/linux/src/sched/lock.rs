@@ -1,9 +1,57 @@
 //! A lock that a thread may hold while it waits.
 
+use alloc::rc::Rc;
 use core::cell::{Cell, RefCell, RefMut};
 use core::ops::{Deref, DerefMut};
 
-use super::{WaitQueue, wait_uninterrupted};
+use lockstep_runtime::single::Single;
+use lockstep_runtime::{ring0, safepoint};
+
+use super::{SCHEDULER, Task, WaitQueue, current, make_ready, switch, wait_uninterrupted};
+
+/// The one device that is served while a thread waits [`alone`].
+#[derive(Clone, Copy)]
+struct Device {
+    poll: fn(),
+    sleep: fn(u64),
+}
+
+static ALONE: Single<Option<Device>> = Single::new(None);
+
+/// Runs `work`, which may wait for locks and for one device, in the middle of a system call that has borrowed any other
+/// state. Meanwhile no timer expires, and another thread runs only until it has released its locks. `poll` and `sleep`
+/// are as in [`Devices`](super::Devices).
+pub fn alone<T>(poll: fn(), sleep: fn(u64), work: impl FnOnce() -> T) -> T {
+    *ALONE.borrow_mut() = Some(Device { poll, sleep });
+    count_locks(1);
+    let result = work();
+    count_locks(-1);
+    *ALONE.borrow_mut() = None;
+    result
+}
+
+/// Changes the running thread's number of locks, and returns it.
+fn count_locks(change: i32) -> u32 {
+    let thread = current();
+    let locks = &thread.waits().locks;
+    locks.set(locks.get().wrapping_add_signed(change));
+    locks.get()
+}
+
+/// The next thread to run, if one waits [`alone`].
+pub(super) fn next_while_alone() -> Option<Rc<dyn Task>> {
+    let Device { poll, sleep } = (*ALONE.borrow_mut())?;
+    loop {
+        safepoint();
+        let seen = ring0::interrupts();
+        poll();
+        let found = SCHEDULER.borrow_mut().ready.iter().position(|thread| thread.waits().locks.get() > 0);
+        match found {
+            Some(index) => return SCHEDULER.borrow_mut().ready.remove(index),
+            None => sleep(seen),
+        }
+    }
+}
 
 /// A lock that a thread may hold while it waits. Threads get it in the order of their requests.
 pub struct Lock<T> {
@@ -22,6 +70,7 @@ impl<T> Lock<T> {
 
     /// Waits for this thread's turn, and locks the value.
     pub fn lock(&self) -> Locked<'_, T> {
+        count_locks(1);
         let ticket = self.next_ticket.replace(self.next_ticket.get() + 1);
         wait_uninterrupted(&self.queue, || (self.turn.get() == ticket).then_some(()));
         Locked { lock: self, value: Some(self.value.borrow_mut()) }
@@ -54,5 +103,9 @@ impl<T> Drop for Locked<'_, T> {
         self.value = None;
         self.lock.turn.set(self.lock.turn.get() + 1);
         self.lock.queue.wake();
+        if count_locks(-1) == 0 && ALONE.borrow_mut().is_some() {
+            make_ready(current());
+            switch();
+        }
     }
 }

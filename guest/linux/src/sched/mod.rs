@@ -15,7 +15,7 @@ use crate::clock;
 mod lock;
 mod wait;
 
-pub use lock::{Lock, Locked};
+pub use lock::{Lock, Locked, alone};
 pub use wait::{Reason, WaitQueue, Waits, Watcher, end_wait, sleep, wait, wait_uninterrupted};
 
 /// A thread, as far as the scheduler knows it.
@@ -187,6 +187,9 @@ pub fn arrived() {
 
 /// Takes the next ready thread. The processor sleeps while there is none.
 fn next() -> Rc<dyn Task> {
+    if let Some(next) = lock::next_while_alone() {
+        return next;
+    }
     loop {
         safepoint();
         let seen = ring0::interrupts();

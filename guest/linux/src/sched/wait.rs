@@ -163,6 +163,8 @@ pub struct Waits {
     number: Cell<u64>,
     waiting: Cell<bool>,
     reason: Cell<Reason>,
+    /// The number of [locks](super::Lock) that the thread holds or waits for.
+    pub(super) locks: Cell<u32>,
 }
 
 impl Waits {

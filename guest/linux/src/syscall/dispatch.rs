@@ -7,8 +7,8 @@ use lockstep_runtime::safepoint::show_thread;
 use lockstep_runtime::single::Single;
 
 use super::{
-    attributes, clone, copy, descriptor, directory, file, futex, identity, inspect, memory, message, prctl, process,
-    schedule, signals, socket, system, time, timers, wait, xattr,
+    attributes, clone, copy, descriptor, directory, file, futex, identity, inspect, mapping, memory, message, prctl,
+    process, schedule, signals, socket, system, time, timers, wait, xattr,
 };
 use crate::arch::entry::Registers;
 use crate::errno::{Answer, ENOSYS, Errno};
@@ -53,6 +53,7 @@ pub extern "C" fn system_call(registers: &mut Registers) -> bool {
         registers.rax = answer.unwrap_or_else(|Errno(error)| u64::from(error).wrapping_neg());
     }
     show_thread(SHOW_CALLS, shown + thread::ENDS_CALL);
+    crate::pressure::relieve();
     let delivered = resume::leave(registers);
     registers.number = u64::MAX;
     show_thread(SHOW_THREADS, shown + thread::RETURNS);

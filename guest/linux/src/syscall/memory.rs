@@ -1,108 +1,49 @@
-//! System calls for memory: a program's own, and mapped files.
+//! System calls that change or describe a program's mappings.
 
 use alloc::rc::Rc;
 use alloc::vec::Vec;
+use core::ops::Range;
 
 use linux_raw_sys::general::{
-    MADV_DONTNEED, MADV_FREE, MAP_ANONYMOUS, MAP_FIXED, MAP_FIXED_NOREPLACE, MAP_HUGETLB, MAP_NORESERVE, MAP_SHARED,
-    MAP_SHARED_VALIDATE, MAP_STACK, MAP_TYPE, MREMAP_DONTUNMAP, MREMAP_FIXED, MREMAP_MAYMOVE, MS_ASYNC, MS_INVALIDATE,
-    MS_SYNC,
+    MADV_COLD, MADV_DODUMP, MADV_DOFORK, MADV_DONTDUMP, MADV_DONTFORK, MADV_DONTNEED, MADV_DONTNEED_LOCKED, MADV_FREE,
+    MADV_HUGEPAGE, MADV_KEEPONFORK, MADV_NOHUGEPAGE, MADV_NORMAL, MADV_PAGEOUT, MADV_POPULATE_READ,
+    MADV_POPULATE_WRITE, MADV_RANDOM, MADV_REMOVE, MADV_SEQUENTIAL, MADV_WILLNEED, MADV_WIPEONFORK, MCL_CURRENT,
+    MCL_FUTURE, MCL_ONFAULT, MLOCK_ONFAULT, MREMAP_DONTUNMAP, MREMAP_FIXED, MREMAP_MAYMOVE, MS_ASYNC, MS_INVALIDATE,
+    MS_SYNC, PROT_EXEC, PROT_GROWSDOWN, PROT_READ, PROT_SEM, PROT_WRITE,
 };
-use lockstep_runtime::report;
 
 use crate::arch::entry::Registers;
-use crate::errno::{Answer, EACCES, EINVAL, ENODEV, ENOMEM, EOVERFLOW};
+use crate::errno::{Answer, EACCES, EAGAIN, EBUSY, EFAULT, EINVAL, ENOMEM, ENXIO, EOPNOTSUPP, EPERM};
 use crate::exec::generated;
-use crate::exec::load::Elf;
-use crate::fs;
 use crate::ipc::shm;
-use crate::memory::frames::{self, PAGE};
-use crate::memory::pages::{Pages, Source};
-use crate::memory::{self, Area, Backing, MappedFile, Protection, user};
-use crate::process::descriptors::Files;
+use crate::memory::frames::PAGE;
+use crate::memory::page_map::HIGHEST;
+use crate::memory::pages::Pages;
+use crate::memory::{self, Area, Backing, Code, fault, user};
 
-/// More than the stubs of any library need.
-const MOST_STUBS: u64 = 64 << 20;
+/// The pages from `address` on, which must be the start of one.
+fn pages_at(address: u64, bytes: u64) -> Answer<Range<u64>> {
+    if address.is_multiple_of(PAGE) { Ok(address..memory::end_of(address, bytes)?) } else { Err(EINVAL) }
+}
 
-pub fn mmap(r: &mut Registers) -> Answer {
-    let [address, bytes, protection, flags, descriptor, offset] = r.arguments();
-    let flags = flags as u32;
-    let shared = matches!(flags & MAP_TYPE, MAP_SHARED | MAP_SHARED_VALIDATE);
-    if flags & MAP_TYPE == 0 || !offset.is_multiple_of(PAGE) {
-        return Err(EINVAL);
-    }
-    if flags & MAP_HUGETLB != 0 {
-        return Err(ENOMEM); // As on a host without reserved huge pages.
-    }
-    let protection = Protection::of(protection);
-    generated::look_at(protection);
-    let memory = memory::current();
-    let mut area = Area { shared, ..memory.borrow().anonymous(protection) };
-    let mut library = None;
-    if flags & MAP_ANONYMOUS == 0 {
-        let open = Files::get(descriptor)?;
-        offset.checked_add(bytes).ok_or(EOVERFLOW)?;
-        let access = open.flags.get() & 3;
-        if access == 1 || shared && protection.write && access == 0 {
-            return Err(EACCES);
-        }
-        area.may_write = !shared || access != 0;
-        let pages = open.file.pages().ok_or(ENODEV)?;
-        pages.hold()?;
-        if shared && protection.write {
-            fs::volume::changed();
-        }
-        // An ELF file is probably a library, which the program maps piece by piece. All other files are data.
-        if !shared
-            && let Some(size) = open.file.size()
-            && let Ok(elf) = Elf::read(&pages, size)
-        {
-            library = Some((elf, offset));
-        }
-        area.backing = Backing::Pages(pages, offset / PAGE);
-        let sized = open.dentry.as_ref().filter(|_| open.file.size().is_some());
-        area.file = sized.map(|dentry| Rc::new(dentry.node.clone()) as Rc<dyn MappedFile>);
-        area.name = open.dentry.as_ref().map_or_else(|| area.name.clone(), |dentry| dentry.path().into());
-    } else if shared {
-        area.backing = Backing::Pages(Rc::new(Pages::new(Source::Zero)), 0);
-    }
-    // Like Linux, refuse at once what exceeds all memory. Programs that use it up in smaller steps are killed.
-    let reserves = matches!(area.backing, Backing::Zero) && protection.write && flags & MAP_NORESERVE == 0;
-    if reserves && bytes.div_ceil(PAGE) > frames::usage().1 {
-        return Err(ENOMEM);
-    }
-    let mut memory = memory.borrow_mut();
-    let spare = match &library {
-        Some((elf, _)) => elf.spare(),
-        // For a library that is aligned to more than a page, `ld.so` first reserves a range without naming the file.
-        None if !protection.read && flags & (MAP_STACK | MAP_NORESERVE) == 0 => bytes.min(MOST_STUBS),
-        None => 0,
+/// The result of calls that fail if a part of the range is not mapped.
+fn mapped(range: &Range<u64>) -> Answer {
+    if memory::current().borrow().is_covered(range) { Ok(0) } else { Err(ENOMEM) }
+}
+
+/// Whether an area in the range has a property.
+fn any(range: &Range<u64>, property: impl Fn(&Area) -> bool) -> bool {
+    memory::current().borrow().areas_in(range).any(|(_, area)| area.code != Code::Stubs && property(area))
+}
+
+/// The files and shared memory that a range shares, each with the numbers of its pages.
+fn shared_pages(range: &Range<u64>) -> Vec<(Rc<Pages>, Range<u64>)> {
+    let part = |(start, area): (u64, &Area)| {
+        let Backing::Pages(pages, first) = &area.backing else { return None };
+        let index = |address: u64| first + (address.clamp(start, area.end) - start) / PAGE;
+        area.shared.then(|| (pages.clone(), index(range.start)..index(range.end)))
     };
-    // Without MAP_FIXED, the address is only a hint.
-    let wish = address & !(PAGE - 1);
-    let (start, replace) = if flags & (MAP_FIXED | MAP_FIXED_NOREPLACE) != 0 {
-        (address, flags & MAP_FIXED_NOREPLACE == 0)
-    } else if wish != 0 && memory.is_free(wish, bytes.saturating_add(spare)) {
-        (wish, false)
-    } else {
-        (memory.find_room(bytes, spare)?, false)
-    };
-    let mut code = library.as_ref().filter(|_| protection.execute).and_then(|(elf, offset)| elf.code_at(*offset));
-    let end = start.saturating_add(bytes);
-    if code.take_if(|(text, belongs)| !text.fits(&memory, start.wrapping_sub(*belongs), end)).is_some() {
-        report!("linux: {} is not rewritten: the addresses after it are in use", user::text(&area.name));
-    }
-    if let Some((text, _)) = code {
-        area.backing = Backing::Pages(text.pages.clone(), offset / PAGE);
-    }
-    memory.map(Some((start, replace)), bytes, area)?;
-    if let Some((text, belongs)) = code {
-        text.map_stubs(&mut memory, start.wrapping_sub(belongs), false).or_else(|error| {
-            memory.unmap(start, bytes)?;
-            Err(error)
-        })?;
-    }
-    Ok(start)
+    memory::current().borrow().areas_in(range).filter_map(part).collect()
 }
 
 pub fn munmap(r: &mut Registers) -> Answer {
@@ -111,13 +52,25 @@ pub fn munmap(r: &mut Registers) -> Answer {
 }
 
 pub fn mprotect(r: &mut Registers) -> Answer {
-    let [address, bytes, protection, ..] = r.arguments();
-    if bytes == 0 {
+    let [address, bytes, bits, ..] = r.arguments();
+    let mut range = pages_at(address, bytes)?;
+    if range.is_empty() {
         return Ok(0);
     }
-    let protection = Protection::of(protection);
-    generated::look_at(protection);
-    memory::current().borrow_mut().protect(address, bytes, protection).map(|()| 0)
+    if bits & !u64::from(PROT_READ | PROT_WRITE | PROT_EXEC | PROT_SEM | PROT_GROWSDOWN) != 0 {
+        return Err(EINVAL);
+    }
+    let (memory, protection) = (memory::current(), super::mapping::protection_of(bits));
+    if bits as u32 & PROT_GROWSDOWN != 0 {
+        let memory = memory.borrow();
+        let (start, area) = memory.areas_in(&range).next().ok_or(ENOMEM)?;
+        range.start = area.traits.grows_down.then_some(start).ok_or(EINVAL)?;
+    }
+    memory.borrow_mut().protect(&range, protection)?;
+    if protection.execute {
+        generated::announce();
+    }
+    Ok(0)
 }
 
 pub fn brk(r: &mut Registers) -> Answer {
@@ -126,53 +79,160 @@ pub fn brk(r: &mut Registers) -> Answer {
 
 pub fn mremap(r: &mut Registers) -> Answer {
     let [address, old_bytes, bytes, flags, to, _] = r.arguments();
-    let flags = flags as u32;
-    if flags & MREMAP_DONTUNMAP != 0 || flags & (MREMAP_FIXED | MREMAP_MAYMOVE) == MREMAP_FIXED {
+    let has = |flag: u32| flags & u64::from(flag) != 0;
+    let (old, length) = (pages_at(address, old_bytes).or(Err(EINVAL))?, memory::end_of(0, bytes).or(Err(EINVAL))?);
+    let is_invalid = flags & !u64::from(MREMAP_MAYMOVE | MREMAP_FIXED | MREMAP_DONTUNMAP) != 0
+        || has(MREMAP_FIXED | MREMAP_DONTUNMAP) && !(has(MREMAP_MAYMOVE) && to.is_multiple_of(PAGE))
+        || has(MREMAP_DONTUNMAP) && length != old.end - old.start;
+    if is_invalid || length == 0 {
         return Err(EINVAL);
     }
-    let to = (flags & MREMAP_FIXED != 0).then_some(to);
-    memory::current().borrow_mut().remap(address, old_bytes, bytes, flags & MREMAP_MAYMOVE != 0, to)
+    let memory = memory::current();
+    let memory = &mut *memory.borrow_mut();
+    if !has(MREMAP_FIXED | MREMAP_DONTUNMAP) && memory.resize(&old, length)? {
+        return Ok(address);
+    }
+    if !has(MREMAP_MAYMOVE) {
+        return Err(ENOMEM);
+    }
+    memory.relocate(&old, length, has(MREMAP_FIXED).then_some(to), has(MREMAP_DONTUNMAP))
 }
 
 pub fn madvise(r: &mut Registers) -> Answer {
     let [address, bytes, advice, ..] = r.arguments();
-    if !address.is_multiple_of(PAGE) {
-        return Err(EINVAL);
-    }
-    match advice as u32 {
-        MADV_DONTNEED | MADV_FREE if bytes > 0 => memory::current().borrow_mut().forget(address, bytes)?,
-        // The other advice values of Linux are ignored.
-        0..=4 | 8..=25 => {}
+    let (range, advice) = (pages_at(address, bytes).or(Err(EINVAL))?, advice as u32);
+    let is_refused = any(&range, |area| match advice {
+        MADV_DONTNEED | MADV_COLD | MADV_PAGEOUT => area.traits.locked,
+        MADV_FREE => area.traits.locked || !area.is_anonymous(),
+        MADV_REMOVE => area.traits.locked || area.is_anonymous(),
+        MADV_WIPEONFORK => !area.is_anonymous(),
+        MADV_POPULATE_READ => !area.protection.read,
+        MADV_POPULATE_WRITE => !area.protection.write,
+        _ => false,
+    });
+    let memory = memory::current();
+    match advice {
+        _ if is_refused => return Err(EINVAL),
+        MADV_DONTNEED | MADV_DONTNEED_LOCKED | MADV_FREE => memory.borrow_mut().forget(&range),
+        MADV_REMOVE if any(&range, |area| !area.shared || !area.may_write) => return Err(EACCES),
+        MADV_REMOVE if shared_pages(&range).into_iter().all(|(pages, numbers)| pages.remove(numbers)) => {}
+        MADV_REMOVE => return Err(EOPNOTSUPP),
+        MADV_DONTFORK | MADV_DOFORK => {
+            memory.borrow_mut().update(&range, |area| area.traits.not_inherited = advice == MADV_DONTFORK)?;
+        }
+        MADV_WIPEONFORK | MADV_KEEPONFORK => {
+            memory.borrow_mut().update(&range, |area| area.traits.wiped_in_child = advice == MADV_WIPEONFORK)?;
+        }
+        MADV_POPULATE_READ | MADV_POPULATE_WRITE => {
+            mapped(&range)?;
+            let populated = fault::populate(&memory, range.clone(), advice == MADV_POPULATE_WRITE);
+            populated.map_err(|error| if error == ENXIO { EFAULT } else { error })?;
+        }
+        // Hints, which change nothing that a program can see. There are no core dumps.
+        MADV_NORMAL | MADV_RANDOM | MADV_SEQUENTIAL | MADV_WILLNEED | MADV_COLD | MADV_PAGEOUT => {}
+        MADV_HUGEPAGE | MADV_NOHUGEPAGE | MADV_DONTDUMP | MADV_DODUMP => {}
         _ => return Err(EINVAL),
     }
-    mapped(address, bytes)
-}
-
-/// The result of calls that fail if a part of the range is not mapped.
-fn mapped(address: u64, bytes: u64) -> Answer {
-    if memory::current().borrow().is_covered(address, bytes) { Ok(0) } else { Err(ENOMEM) }
+    mapped(&range)
 }
 
 pub fn msync(r: &mut Registers) -> Answer {
     let [address, bytes, flags, ..] = r.arguments();
-    let both = MS_SYNC | MS_ASYNC;
-    if !address.is_multiple_of(PAGE) || flags as u32 & !(both | MS_INVALIDATE) != 0 || flags as u32 & both == both {
+    let (flags, both) = (flags as u32, MS_SYNC | MS_ASYNC);
+    if flags & !(both | MS_INVALIDATE) != 0 || flags & both == both {
         return Err(EINVAL);
     }
-    if flags as u32 & MS_SYNC != 0 {
-        let end = address.saturating_add(bytes);
-        let memory = memory::current();
-        let files: Vec<Rc<Pages>> = memory
-            .borrow()
-            .areas()
-            .filter(|(start, area)| area.shared && *start < end && address < area.end)
-            .filter_map(
-                |(_, area)| if let Backing::Pages(pages, _) = &area.backing { Some(pages.clone()) } else { None },
-            )
-            .collect();
-        files.iter().try_for_each(|pages| pages.sync())?;
+    let range = pages_at(address, bytes)?;
+    if flags & MS_INVALIDATE != 0 && any(&range, |area| area.traits.locked) {
+        return Err(EBUSY);
     }
-    mapped(address, bytes)
+    if flags & MS_SYNC != 0 {
+        shared_pages(&range).iter().try_for_each(|(pages, _)| pages.sync())?;
+    }
+    mapped(&range)
+}
+
+pub fn mincore(r: &mut Registers) -> Answer {
+    let [address, bytes, result, ..] = r.arguments();
+    let range = pages_at(address, bytes)?;
+    mapped(&range)?;
+    let memory = memory::current();
+    for (done, start) in range.clone().step_by((PAGE * PAGE) as usize).enumerate() {
+        lockstep_runtime::safepoint();
+        let pages = (start..range.end).step_by(PAGE as usize).take(PAGE as usize);
+        let part: Vec<u8> = pages.map(|page| memory.borrow().is_in_core(page).into()).collect();
+        user::put_bytes(result.wrapping_add(done as u64 * PAGE), part.len(), &part)?;
+    }
+    Ok(0)
+}
+
+/// The pages that contain these bytes.
+fn pages_around(address: u64, bytes: u64) -> Answer<Range<u64>> {
+    pages_at(address & !(PAGE - 1), bytes.checked_add(address % PAGE).ok_or(EINVAL)?).or(Err(EINVAL))
+}
+
+/// Locks the areas in a range, within the process's limit. `now`: also maps their pages.
+fn lock(range: Range<u64>, now: bool) -> Answer {
+    let (memory, limit) = (memory::current(), memory::limits().locked);
+    if limit == 0 {
+        return Err(EPERM);
+    }
+    let new = memory.borrow().bytes_in(&range, |area| !area.traits.locked && area.code != Code::Stubs);
+    if memory.borrow().exceeds(limit, new, |area| area.traits.locked) {
+        return Err(ENOMEM);
+    }
+    memory.borrow_mut().update(&range, |area| area.traits.locked = true)?;
+    let (mut next, mut answer) = (range.start, Ok(0));
+    // Other threads may change the areas while this one waits for the disk.
+    let first =
+        |from| memory.borrow().areas_in(&(from..range.end)).next().map(|(at, area)| (at, area.end, area.is_data()));
+    while now && let Some((start, end, write)) = first(next) {
+        let populated = fault::populate(&memory, start.max(next)..end.min(range.end), write);
+        answer = answer.and(populated.map(|()| 0).map_err(|error| if error == ENOMEM { EAGAIN } else { ENOMEM }));
+        next = end;
+    }
+    answer
+}
+
+pub fn mlock(r: &mut Registers) -> Answer {
+    mlock2(&mut Registers { rdx: 0, ..*r })
+}
+
+pub fn mlock2(r: &mut Registers) -> Answer {
+    let [address, bytes, flags, ..] = r.arguments();
+    if flags as u32 & !MLOCK_ONFAULT != 0 {
+        return Err(EINVAL);
+    }
+    let range = pages_around(address, bytes)?;
+    if memory::limits().locked > 0 {
+        mapped(&range)?;
+    }
+    lock(range, flags as u32 == 0)
+}
+
+pub fn munlock(r: &mut Registers) -> Answer {
+    let range = pages_around(r.rdi, r.rsi)?;
+    memory::current().borrow_mut().update(&range, |area| area.traits.locked = false)?;
+    mapped(&range)
+}
+
+pub fn mlockall(r: &mut Registers) -> Answer {
+    let has = |flag: u32| r.rdi as u32 & flag != 0;
+    if has(!(MCL_CURRENT | MCL_FUTURE | MCL_ONFAULT)) || !has(MCL_CURRENT | MCL_FUTURE) {
+        return Err(EINVAL);
+    }
+    let (range, now) = (0..if has(MCL_CURRENT) { HIGHEST } else { 0 }, !has(MCL_ONFAULT));
+    lock(range.clone(), false)?;
+    memory::current().borrow_mut().locks_new = has(MCL_FUTURE).then_some(now);
+    // As on Linux, it is no error that some pages cannot be mapped.
+    lock(range, now).or(Ok(0))
+}
+
+pub fn munlockall(_: &mut Registers) -> Answer {
+    let memory = memory::current();
+    let memory = &mut *memory.borrow_mut();
+    memory.locks_new = None;
+    memory.update(&(0..HIGHEST), |area| area.traits.locked = false).map(|()| 0)
 }
 
 pub fn shmget(r: &mut Registers) -> Answer {

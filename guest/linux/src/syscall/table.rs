@@ -10,7 +10,7 @@ system_calls! {
     6 lstat(path result) attributes::lstat;
     7 poll(files count timeout) wait::poll;
     8 lseek(descriptor offset whence) file::lseek;
-    9 mmap(address bytes protection flags descriptor offset) memory::mmap;
+    9 mmap(address bytes protection flags descriptor offset) mapping::mmap;
     10 mprotect(address bytes protection) memory::mprotect;
     11 munmap(address bytes) memory::munmap;
     12 brk(address) memory::brk;
@@ -28,7 +28,8 @@ system_calls! {
     24 sched_yield() schedule::sched_yield;
     25 mremap(address old_bytes bytes flags to_address) memory::mremap;
     26 msync(address bytes flags) memory::msync;
-    28 madvise(address bytes advice) memory::madvise;
+    27 mincore(address bytes result) memory::mincore;
+    28 madvise(address bytes advice) memory::madvise, "no huge pages, no merging of equal pages";
     29 shmget(key bytes flags) memory::shmget;
     30 shmat(id address flags) memory::shmat;
     31 shmctl(id command buffer) memory::shmctl, "no IPC_INFO, SHM_STAT, SHM_INFO";
@@ -135,10 +136,10 @@ system_calls! {
     146 sched_get_priority_max(policy) schedule::sched_get_priority_max;
     147 sched_get_priority_min(policy) schedule::sched_get_priority_min;
     148 sched_rr_get_interval(id result) schedule::sched_rr_get_interval;
-    149 mlock(address bytes) process::nothing, "nothing is ever swapped out";
-    150 munlock(address bytes) process::nothing;
-    151 mlockall(flags) process::nothing;
-    152 munlockall() process::nothing;
+    149 mlock(address bytes) memory::mlock;
+    150 munlock(address bytes) memory::munlock;
+    151 mlockall(flags) memory::mlockall;
+    152 munlockall() memory::munlockall;
     157 prctl(option a b c d) prctl::prctl;
     158 arch_prctl(code address) system::arch_prctl;
     160 setrlimit(resource new) system::setrlimit;
@@ -237,6 +238,7 @@ system_calls! {
     319 memfd_create(name flags) file::memfd_create, "no seals";
     322 execveat(directory path arguments environment flags) process::execveat;
     324 membarrier(command flags) system::membarrier;
+    325 mlock2(address bytes flags) memory::mlock2;
     326 copy_file_range(from from_offset to to_offset bytes flags) copy::copy_file_range;
     327 preadv2(descriptor vector count offset high flags) file::preadv2;
     328 pwritev2(descriptor vector count offset high flags) file::pwritev2;

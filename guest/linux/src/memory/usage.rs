@@ -1,0 +1,215 @@
+//! How much memory is in use, and the files of `/proc` that say so.
+
+use alloc::string::String;
+use core::fmt::Write;
+use core::ops::Range;
+
+use super::{Area, Backing, Memory, heap, pages, user};
+use crate::memory::frames::{self, PAGE};
+
+const KIB_PER_PAGE: u64 = PAGE / 1024;
+const EVERYWHERE: Range<u64> = 0..u64::MAX;
+
+/// Lines as in `/proc/meminfo`, from names and numbers of pages.
+fn lines(values: &[(&str, u64)]) -> String {
+    let line = |(name, pages): &(&str, u64)| alloc::format!("{name}:{:1$} kB\n", pages * KIB_PER_PAGE, 23 - name.len());
+    values.iter().map(line).collect()
+}
+
+/// `/proc/meminfo`
+pub fn meminfo() -> String {
+    let ((free, total), (stored, in_ram), dirty) = (frames::usage(), pages::cached(), pages::dirty());
+    let anonymous = frames::used().saturating_sub(stored + in_ram + heap::pages());
+    lines(&[
+        ("MemTotal", total),
+        ("MemFree", free),
+        ("MemAvailable", free + stored),
+        ("Buffers", 0),
+        ("Cached", stored + in_ram),
+        ("SwapCached", 0),
+        ("Active", anonymous + in_ram),
+        ("Inactive", stored),
+        ("Active(anon)", anonymous + in_ram),
+        ("Inactive(anon)", 0),
+        ("Active(file)", 0),
+        ("Inactive(file)", stored),
+        ("SwapTotal", 0),
+        ("SwapFree", 0),
+        ("Dirty", dirty),
+        ("Writeback", 0),
+        ("AnonPages", anonymous),
+        ("Shmem", in_ram),
+        ("Slab", heap::pages()),
+        ("SReclaimable", 0),
+        ("SUnreclaim", heap::pages()),
+        ("CommitLimit", total),
+        ("Committed_AS", anonymous + in_ram),
+    ])
+}
+
+/// The resident pages of an area.
+#[derive(Clone, Copy, Default)]
+struct Resident {
+    all: u64,
+    /// Those that are not a file's or shared memory.
+    anonymous: u64,
+    /// Those that somebody else uses too.
+    shared: u64,
+    /// The sum of each page's bytes divided by its number of users.
+    proportional_bytes: u64,
+}
+
+impl Memory {
+    /// The bytes of all areas.
+    pub fn virtual_bytes(&self) -> u64 {
+        self.bytes_in(&EVERYWHERE, |_| true)
+    }
+
+    /// The number of resident pages, and the most that there were.
+    pub fn resident(&self) -> (u64, u64) {
+        self.map.resident()
+    }
+
+    /// About how many frames would be free without it.
+    pub fn weight(&self) -> u64 {
+        self.resident().0 + self.map.tables() + (self.areas.len() * 2 * size_of::<Area>()) as u64 / PAGE
+    }
+
+    /// Whether the contents of the page at this address are in memory.
+    pub fn is_in_core(&self, address: u64) -> bool {
+        self.area_at(address).is_some_and(|(start, area)| match &area.backing {
+            _ if self.map.get(address).is_some() => true,
+            Backing::Pages(pages, first) => pages.is_in_memory(first + (address - start) / PAGE),
+            Backing::Zero => false,
+        })
+    }
+
+    fn count(&self, start: u64, area: &Area, sum: &mut Resident) {
+        self.map.each(start..area.end, |at, mapping| {
+            if mapping.is_resident() {
+                let is_cached = matches!(&area.backing, Backing::Pages(pages, first)
+                    if pages.has_frame(first + (at - start) / PAGE, mapping.frame));
+                let users = match mapping.frame.users() {
+                    u32::MAX => 1,
+                    users => (users - u32::from(is_cached)).max(1),
+                };
+                sum.all += 1;
+                sum.anonymous += u64::from(!is_cached);
+                sum.shared += u64::from(users > 1);
+                sum.proportional_bytes += PAGE / u64::from(users);
+            }
+        });
+    }
+
+    fn count_all(&self) -> Resident {
+        let mut sum = Resident::default();
+        self.areas().for_each(|(start, area)| self.count(start, area, &mut sum));
+        sum
+    }
+
+    fn pages_where(&self, count: impl Fn(&Area) -> bool) -> u64 {
+        self.bytes_in(&EVERYWHERE, count) / PAGE
+    }
+
+    /// `/proc/PID/statm`
+    pub fn statm(&self) -> String {
+        let Resident { all, anonymous, .. } = self.count_all();
+        let code = self.pages_where(|area| area.protection.execute);
+        let data = self.pages_where(|area| area.is_data() || area.traits.grows_down);
+        alloc::format!("{} {all} {} {code} 0 {data} 0\n", self.virtual_bytes() / PAGE, all - anonymous)
+    }
+
+    /// The lines of `/proc/PID/status` about memory.
+    pub fn status(&self) -> String {
+        let Resident { all, anonymous, .. } = self.count_all();
+        let values = [
+            ("VmSize", self.virtual_bytes() / PAGE),
+            ("VmLck", self.pages_where(|area| area.traits.locked)),
+            ("VmHWM", self.resident().1),
+            ("VmRSS", all),
+            ("RssAnon", anonymous),
+            ("RssFile", all - anonymous),
+            ("RssShmem", 0),
+            ("VmData", self.pages_where(Area::is_data)),
+            ("VmStk", self.pages_where(|area| area.traits.grows_down)),
+            ("VmExe", self.pages_where(|area| area.protection.execute)),
+            ("VmPTE", self.map.tables()),
+            ("VmSwap", 0),
+        ];
+        values.iter().map(|(name, pages)| alloc::format!("{name}:\t{:8} kB\n", pages * KIB_PER_PAGE)).collect()
+    }
+
+    /// `/proc/PID/maps`, or `smaps` if `sizes`. It ends early if there is no memory for it.
+    pub fn maps(&self, sizes: bool) -> String {
+        let mut all = String::new();
+        for (start, area) in self.areas() {
+            lockstep_runtime::safepoint();
+            let mut text = area.line(start);
+            if sizes {
+                let mut sum = Resident::default();
+                self.count(start, area, &mut sum);
+                text += &lines(&[("Size", (area.end - start) / PAGE), ("KernelPageSize", 1), ("MMUPageSize", 1)]);
+                text += &sum.lines(if area.traits.locked { sum.all } else { 0 });
+                text += &area.flags();
+            }
+            if all.try_reserve(text.len()).is_err() {
+                break;
+            }
+            all += &text;
+        }
+        all
+    }
+}
+
+impl Resident {
+    /// Pages of files count as clean, and anonymous ones as dirty.
+    fn lines(&self, locked: u64) -> String {
+        let shared_dirty = self.shared.saturating_sub(self.all - self.anonymous);
+        let shared_clean = self.shared - shared_dirty;
+        lines(&[
+            ("Rss", self.all),
+            ("Pss", self.proportional_bytes.div_ceil(PAGE)),
+            ("Shared_Clean", shared_clean),
+            ("Shared_Dirty", shared_dirty),
+            ("Private_Clean", self.all - self.anonymous - shared_clean),
+            ("Private_Dirty", self.anonymous - shared_dirty),
+            ("Referenced", self.all),
+            ("Anonymous", self.anonymous),
+            ("AnonHugePages", 0),
+            ("Swap", 0),
+            ("SwapPss", 0),
+            ("Locked", locked),
+        ])
+    }
+}
+
+impl Area {
+    /// Its line in `/proc/PID/maps`.
+    fn line(&self, start: u64) -> String {
+        let letter = |is_on, letter| if is_on { letter } else { '-' };
+        let p = self.protection;
+        let (read, write, execute) = (letter(p.read, 'r'), letter(p.write, 'w'), letter(p.execute, 'x'));
+        let (sharing, offset) = (if self.shared { 's' } else { 'p' }, self.file_offset());
+        let (device, inode) = self.file.as_ref().map_or((0, 0), |file| file.identity());
+        let (major, minor) = (device >> 8 & 0xfff, device & 0xff);
+        let mut line = alloc::format!("{start:08x}-{:08x} {read}{write}{execute}{sharing} ", self.end);
+        let _ = write!(line, "{offset:08x} {major:02x}:{minor:02x} {inode} ");
+        if self.name.is_empty() { line + "\n" } else { alloc::format!("{line:72} {}\n", user::text(&self.name)) }
+    }
+
+    /// Its last line in `/proc/PID/smaps`.
+    fn flags(&self) -> String {
+        let (p, t) = (self.protection, self.traits);
+        let flags = [
+            (p.read, "rd "),
+            (p.write, "wr "),
+            (p.execute, "ex "),
+            (self.shared, "sh "),
+            (t.grows_down, "gd "),
+            (t.locked, "lo "),
+            (t.not_inherited, "dc "),
+            (t.wiped_in_child, "wf "),
+        ];
+        ["VmFlags: "].into_iter().chain(flags.iter().filter(|flag| flag.0).map(|flag| flag.1)).chain(["\n"]).collect()
+    }
+}
