@@ -1,7 +1,7 @@
 //! Exceptions of programs: page faults, errors that become signals, and ticks between safepoints.
 
 use linux_raw_sys::general::{SIGBUS, SIGFPE, SIGILL, SIGSEGV, SIGTRAP};
-use lockstep_runtime::{report, safepoint};
+use lockstep_runtime::safepoint;
 
 use crate::arch::entry::{self, Registers};
 use crate::errno::{EACCES, ENOMEM, ENXIO};

@@ -54,6 +54,7 @@ void directories(void);
 void descriptors(void);
 void waiting(void);
 void memory(void);
+void mappings(void);
 void processes(void);
 void signals(void);
 void sockets(void);

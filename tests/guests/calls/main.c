@@ -17,6 +17,7 @@ int main(int count, char **arguments) {
     part("descriptors", descriptors);
     part("waiting", waiting);
     part("memory", memory);
+    part("mappings", mappings);
     part("processes", processes);
     part("signals", signals);
     part("sockets", sockets);

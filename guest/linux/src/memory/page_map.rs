@@ -11,7 +11,7 @@ use lockstep_runtime::safepoint;
 
 use crate::arch::entry;
 use crate::errno::{Answer, ENOMEM};
-use crate::memory::frames::{self, DIRECT_MAP, DIRECT_MAP_BYTES, Frame, PAGE};
+use crate::memory::frames::{self, DIRECT_MAP, DIRECT_MAP_BYTES, Frame};
 
 const PRESENT: u64 = 1;
 const WRITABLE: u64 = 2;
