@@ -11,8 +11,8 @@ use core::cell::{Cell, RefCell};
 use super::image::Image;
 use super::{Attributes, Change, Entry, New, Node, TYPE, mode};
 use crate::clock;
-use crate::errno::{Answer, EEXIST, ENOENT, ENOTDIR, ENOTEMPTY, EPERM, EXDEV};
-use crate::memory::frames::PAGE;
+use crate::errno::{Answer, EEXIST, ENOENT, ENOSPC, ENOTDIR, ENOTEMPTY, EPERM, EXDEV};
+use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::{Pages, Source};
 
 /// A file system in memory.
@@ -192,6 +192,7 @@ impl Node for MemoryNode {
     }
 
     fn create(&self, name: &[u8], new: New) -> Answer<Rc<dyn Node>> {
+        frames::has_room_for_files().then_some(()).ok_or(ENOSPC)?;
         let node = self.system.make(new);
         let taken = self.with_entries(|entries| match entries.contains_key(name) {
             true => true,
@@ -208,6 +209,7 @@ impl Node for MemoryNode {
     }
 
     fn link(&self, name: &[u8], target: &Rc<dyn Node>) -> Answer<()> {
+        frames::has_room_for_files().then_some(()).ok_or(ENOSPC)?;
         let target = own(target)?;
         if target.is_directory() {
             return Err(EPERM);

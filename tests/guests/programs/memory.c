@@ -1,0 +1,98 @@
+// Uses a guest's memory in the way that its argument names. See linux_memory.rs.
+#define _GNU_SOURCE
+#include <assert.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/personality.h>
+#include <sys/stat.h>
+#include <sys/sysinfo.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+static const long PAGE = 4096, MIB = 1 << 20;
+
+// New memory in which each page begins with its own address.
+static char *use(long bytes) {
+    char *at = mmap(0, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    assert(at != MAP_FAILED);
+    for (char *page = at; page < at + bytes; page += PAGE) {
+        assert(!((long *)page)[1]);
+        ((long *)page)[0] = ((long *)page)[1] = (long)page;
+    }
+    return at;
+}
+
+static void check(char *at, long bytes) {
+    for (char *page = at; page < at + bytes; page += PAGE) assert(*(char **)page == page);
+}
+
+static long free_mib(void) {
+    struct sysinfo info;
+    sysinfo(&info);
+    return info.freeram * info.mem_unit / MIB;
+}
+
+// The largest process is killed, not the one that asks last. Then files use up the kernel's heap.
+static void shortage(void) {
+    int ready[2], status;
+    long before = free_mib();
+    assert(pipe(ready) == 0);
+    if (fork() == 0) {
+        use((before - 40) * MIB);
+        assert(write(ready[1], "", 1) == 1);
+        pause();
+    }
+    assert(read(ready[0], &status, 1) == 1);
+    char *own = use(60 * MIB);
+    wait(&status);
+    printf("the largest process ended with signal %d\n", WTERMSIG(status));
+    check(own, 60 * MIB);
+    munmap(own, 60 * MIB);
+    char name[200];
+    long count = 0;
+    while (sprintf(name, "/tmp/%0150ld", count), mknod(name, S_IFREG | 0644, 0) == 0) count++;
+    printf("creating files ended with %s\n", strerrorname_np(errno));
+    while (count--) sprintf(name, "/tmp/%0150ld", count), assert(unlink(name) == 0);
+    assert(free_mib() > before - 4);
+}
+
+// Maps a file that is far larger than memory. It has a word at each GiB.
+static void volume(void) {
+    const long GIB = 1024 * MIB;
+    char *at = mmap(0, 8 * GIB, PROT_READ | PROT_WRITE, MAP_SHARED, open("/data/large", O_RDWR), 0);
+    assert(at != MAP_FAILED);
+    // Another process holds the file system's lock while the kernel reads a page for a system call.
+    pid_t other = fork();
+    for (int file = creat("/data/other", 0644); other == 0; fsync(file)) assert(write(file, "x", 1) == 1);
+    for (long gib = 0; gib < 8; gib++) usleep(1000), assert(write(1, at + gib * GIB, 2) == 2);
+    kill(other, SIGKILL);
+    at[GIB] = 'w';
+    for (long offset = PAGE; offset < 300 * MIB; offset += 16 * PAGE) assert(!((volatile char *)at)[offset]);
+    printf("%.2s%.2s\n", at + GIB, at + 2 * GIB);
+}
+
+static void addresses(char **words) {
+    printf("%p %p %p\n", (void *)words, sbrk(0), (void *)use(PAGE));
+    if (!words[2] && personality(ADDR_NO_RANDOMIZE) != -1) execl(words[0], words[0], words[1], "again", NULL);
+}
+
+// Uses more than the RAM below the kernel, frees most of it, and uses it again after a line of input.
+static void large(void) {
+    printf("%ld GiB\n", (free_mib() + 512) / 1024);
+    char *freed = use(300 * MIB), *kept = use(4 * MIB);
+    munmap(freed, 300 * MIB);
+    for (puts("freed"); getchar() == '\n'; puts("checked")) check(kept, 4 * MIB), munmap(use(8 * MIB), 8 * MIB);
+}
+
+int main(int count, char **words) {
+    assert(count > 1);
+    setbuf(stdout, 0);
+    if (!strcmp(words[1], "shortage")) shortage();
+    if (!strcmp(words[1], "volume")) volume();
+    if (!strcmp(words[1], "addresses")) addresses(words);
+    if (!strcmp(words[1], "large")) large();
+}
