@@ -246,7 +246,6 @@ fn start(
     volumes: Vec<Vec<u8>>,
     user: Option<Vec<u8>>,
 ) -> Answer<core::convert::Infallible> {
-    frames::keep_reserve();
     let root = mount()?;
     let context =
         Context { root: RefCell::new(root.clone()), directory: RefCell::new(root.clone()), umask: Cell::new(0o022) };

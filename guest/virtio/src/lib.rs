@@ -64,6 +64,18 @@ struct Used<const N: usize> {
     available_event: AtomicU16,
 }
 
+/// See [`set_address_mask`].
+static ADDRESS_MASK: AtomicU64 = AtomicU64::new(u64::MAX);
+
+/// Sets the bits of a buffer's virtual address that are its guest-physical address. Otherwise both are the same.
+pub fn set_address_mask(mask: u64) {
+    ADDRESS_MASK.store(mask, Relaxed);
+}
+
+fn physical(address: u64) -> u64 {
+    address & ADDRESS_MASK.load(Relaxed)
+}
+
 /// The three parts that driver and device share. All fields are atomic, because both may write at any time.
 #[repr(C, align(4096))]
 struct Shared<const N: usize> {
@@ -138,12 +150,12 @@ impl<const N: usize> Queue<N> {
         Queue { shared, event_index, offered: 0, announced: 0, taken: 0 }
     }
 
-    /// The addresses of its parts. Valid only where virtual addresses equal physical ones.
+    /// The guest-physical addresses of its parts.
     pub fn addresses(&self) -> Addresses {
         Addresses {
-            descriptors: &raw const self.shared.descriptors as u64,
-            available: &raw const self.shared.available as u64,
-            used: &raw const self.shared.used as u64,
+            descriptors: physical(&raw const self.shared.descriptors as u64),
+            available: physical(&raw const self.shared.available as u64),
+            used: physical(&raw const self.shared.used as u64),
         }
     }
 
@@ -174,7 +186,7 @@ impl<const N: usize> Queue<N> {
         for (number, (descriptor, part)) in descriptors.iter().zip(parts).enumerate() {
             let is_last = number + 1 == parts.len();
             let write = if part.device_writes { WRITE } else { 0 };
-            descriptor.address.store(part.address, Relaxed);
+            descriptor.address.store(physical(part.address), Relaxed);
             descriptor.length.store(part.length, Relaxed);
             descriptor.flags.store(if is_last { write } else { write | NEXT }, Relaxed);
             descriptor.next.store(if is_last { 0 } else { first + number as u16 + 1 }, Relaxed);

@@ -1,9 +1,9 @@
 //! Physical memory: page frames for programs, files, page tables and the kernel's heap. The kernel reaches all of it
 //! through the direct map, in every address space.
 //!
-//! Devices use the heap's addresses as physical ones, so the heap lives in the *kernel's zone*, where both are the same.
-//! Programs get that zone last, and must leave a *reserve* of empty blocks in it: the kernel cannot go on when one of
-//! its small allocations fails.
+//! The heap prefers the *kernel's zone*, and never takes the RAM above the root image, which devices cannot reach.
+//! Programs get the kernel's zone last, and must leave a *reserve* of empty blocks in it: the kernel cannot go on when
+//! one of its small allocations fails.
 
 use lockstep_abi::pv::{DISCARD, DISCARD_MOST_PAGES};
 use lockstep_abi::root_image;
@@ -86,12 +86,7 @@ pub(super) fn init(reclaim: fn()) {
     (pool.low, pool.kernel) = (zone(LOW, low_end), zone(kernel_start, kernel_end));
     pool.high = high.map_or(Zone::none(), |(start, end)| zone(start, end));
     pool.reclaim = reclaim;
-}
-
-/// Sets the reserve aside, after the devices have got their buffers.
-pub fn keep_reserve() {
-    let pool = &mut *POOL.borrow_mut();
-    pool.reserve = (pool.total() / BLOCK / 64).clamp(32, 256).min(pool.kernel.empty / 3);
+    pool.reserve = (pool.total() / BLOCK / 64).clamp(32, 256).min(pool.kernel.empty / 2);
 }
 
 impl Pool {
@@ -196,31 +191,40 @@ pub fn has_room(bytes: u64) -> bool {
 
 /// Whether files in RAM may grow. They stop early enough that a program which removes them can still start.
 pub fn has_room_for_files() -> bool {
-    has_room(16 << 20) && {
+    const MARGIN: u64 = 16 << 20;
+    has_room(MARGIN) && {
         let pool = POOL.borrow_mut();
-        pool.kernel.empty > pool.reserve + 4
+        (pool.low.free + pool.kernel.free) * PAGE > pool.reserve * BLOCK_BYTES + MARGIN
     }
 }
 
-/// Takes `count` consecutive frames for the heap, from a multiple of `alignment` frames on. Returns their address.
-/// Up to a block, they may come from the reserve.
+/// Takes `count` consecutive frames for the heap, from a multiple of `alignment` frames on. Returns their virtual
+/// address. Up to a block, they may come from the reserve.
 pub(super) fn take_for_heap(count: u64, alignment: u64) -> Option<u64> {
-    allocate(|Pool { kernel, reserve, .. }| {
+    allocate(|Pool { low, kernel, reserve, .. }| {
         let blocks = count.div_ceil(BLOCK);
-        let first = match blocks {
-            1 if kernel.empty > *reserve => kernel.find_lowest(count, alignment, true),
-            1 => kernel.find_lowest(count, alignment, false).or_else(|| kernel.find_lowest(count, alignment, true)),
-            _ => (kernel.empty >= 2 * *reserve + blocks).then(|| kernel.find_blocks(blocks))?,
-        }?;
-        kernel.take(first, count);
-        Some(kernel.start + first * PAGE)
+        let find = |zone: &Zone, in_empty: bool| match blocks {
+            1 => zone.find_lowest(count, alignment, in_empty),
+            _ => in_empty.then(|| zone.find_blocks(blocks))?,
+        };
+        let is_ample = kernel.empty >= *reserve + blocks;
+        let (zone, first, base) = match find(kernel, is_ample) {
+            Some(first) => (kernel, first, 0),
+            None => match find(low, true) {
+                Some(first) => (low, first, DIRECT_MAP),
+                None => find(kernel, blocks == 1).map(|first| (kernel, first, 0))?,
+            },
+        };
+        zone.take(first, count);
+        Some(base + zone.start + first * PAGE)
     })
 }
 
 /// Frees frames of [`take_for_heap`].
 pub(super) fn release_from_heap(address: u64, count: u64) {
-    let kernel = &mut POOL.borrow_mut().kernel;
-    kernel.release((address - kernel.start) / PAGE, count);
+    let pool = &mut *POOL.borrow_mut();
+    let (zone, first) = pool.zone_of(address % DIRECT_MAP_BYTES).expect("the heap has taken it");
+    zone.release(first, count);
 }
 
 /// Whether the host has memory for many free frames.

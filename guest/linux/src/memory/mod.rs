@@ -84,6 +84,7 @@ static LIMITS: Single<Option<fn() -> Limits>> = Single::new(None);
 pub fn init(reclaim: fn(), limits: fn() -> Limits) {
     frames::init(reclaim);
     page_map::init();
+    lockstep_virtio::set_address_mask(frames::DIRECT_MAP_BYTES - 1);
     lockstep_runtime::memory::hand_over(&heap::Heap);
     *LIMITS.borrow_mut() = Some(limits);
 }
