@@ -18,7 +18,7 @@
 //! | `process` | processes and threads, with their descriptors, credentials and futexes |
 //! | `signal` | sending and delivering signals |
 //! | `paths` | resolves paths and checks permissions for the running process |
-//! | `ipc` | pipes and System V shared memory |
+//! | `ipc` | pipes, message queues, semaphores and shared memory |
 //! | `tty` | the console and pseudo terminals |
 //! | `net` | sockets and the network |
 //! | `device` | character devices |

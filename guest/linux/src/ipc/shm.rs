@@ -1,156 +1,150 @@
 //! System V shared memory: segments that processes find by a key.
 
-use alloc::collections::BTreeMap;
 use alloc::rc::{Rc, Weak};
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::cell::{Cell, RefCell};
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use linux_raw_sys::general::{CAP_IPC_OWNER, CAP_SYS_ADMIN};
-use lockstep_runtime::single::Single;
+use linux_raw_sys::general::{CAP_IPC_LOCK, RLIMIT_MEMLOCK};
 
-use crate::errno::{Answer, EACCES, EEXIST, EINVAL, ENOENT, ENOMEM, EPERM};
+use super::sysv::{self, Kind, Object, Table, now_s, pair};
+use crate::errno::{Answer, EEXIST, EINVAL, ENOMEM, ENOSPC, EPERM};
+use crate::fs::{self, READ, WRITE};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::{Pages, Source};
 use crate::memory::{self, Area, Backing, Code, Protection, user};
-use crate::process::credentials::{Credentials, may};
-use crate::{clock, process};
+use crate::process::credentials::may;
+use crate::process::{self, limits};
 
-/// `IPC_PRIVATE`: a new segment that has no key.
-const PRIVATE: u32 = 0;
+/// The bytes of a segment, the pages of all segments, and their number.
+pub static MOST_BYTES: AtomicU64 = AtomicU64::new(u64::MAX - (1 << 24));
+pub static MOST_PAGES: AtomicU64 = AtomicU64::new(u64::MAX - (1 << 24));
+pub static MOST_SEGMENTS: AtomicU64 = AtomicU64::new(4096);
+
 /// Flags of `shmget`.
-const CREATE: u32 = 0o1000;
-const EXCLUSIVE: u32 = 0o2000;
+const HUGE_PAGES: u32 = 0o4000;
+const NO_RESERVE: u32 = 0o10000;
+/// Flags in a segment's mode: it is removed when the last process detaches it; it is locked into memory.
+const DOOMED: u32 = 0o1000;
+const LOCKED: u32 = 0o2000;
 /// Flags of `shmat`.
 const READ_ONLY: u32 = 0o10000;
 const ROUND_DOWN: u32 = 0o20000;
 const REPLACE: u32 = 0o40000;
 const EXECUTE: u32 = 0o100000;
 
-/// The memory of a segment. After removal, it exists as long as a process has it attached.
-enum Holder {
-    Kept(Rc<Pages>),
-    Removed(Weak<Pages>),
-}
+static SEGMENTS: Table<Segment> = Table::new();
 
 struct Segment {
-    key: u32,
     bytes: u64,
-    permissions: u32,
-    user: u32,
-    group: u32,
-    creator: Rc<Credentials>,
-    creator_process: u32,
-    last_process: u32,
-    /// When it was last attached, detached and changed, in seconds since 1970 UTC.
-    times_s: [u64; 3],
-    holder: Holder,
-}
-
-/// The segments by identifier.
-static SEGMENTS: Single<BTreeMap<u32, Segment>> = Single::new(BTreeMap::new());
-static NEXT_ID: Single<u32> = Single::new(0);
-
-fn now_s() -> u64 {
-    clock::wall_ns() / 1_000_000_000
+    pages: Weak<Pages>,
+    /// Keeps the pages until the segment is removed. Then they exist as long as a process has them attached.
+    kept: RefCell<Option<Rc<Pages>>>,
+    creator: u32,
+    /// The process that has attached or detached it last.
+    last_process: Cell<u32>,
+    attached_s: Cell<u64>,
+    detached_s: Cell<u64>,
 }
 
 impl Segment {
-    fn pages(&self) -> Option<Rc<Pages>> {
-        match &self.holder {
-            Holder::Kept(pages) => Some(pages.clone()),
-            Holder::Removed(pages) => pages.upgrade(),
+    /// The offset in this segment at which an area begins, if it maps this segment.
+    fn offset_of(&self, area: &Area) -> Option<u64> {
+        match &area.backing {
+            Backing::Pages(pages, first) if Rc::as_ptr(pages) == self.pages.as_ptr() => Some(first * PAGE),
+            _ => None,
         }
-    }
-
-    /// Checks that the running process has this access: bits of `fs::{READ, WRITE}`.
-    fn permit(&self, wanted: u32) -> Answer<()> {
-        let process = process::current();
-        let who = process.credentials.borrow();
-        let in_group = |group: u32| who.group == group || who.groups.contains(&group);
-        let bits = if who.user == self.user || who.user == self.creator.user {
-            self.permissions >> 6
-        } else if in_group(self.group) || in_group(self.creator.group) {
-            self.permissions >> 3
-        } else {
-            self.permissions
-        };
-        if who.may(CAP_IPC_OWNER) || bits & wanted == wanted { Ok(()) } else { Err(EACCES) }
     }
 
     /// How many times it is attached.
     fn attached(&self) -> u64 {
-        let Some(pages) = self.pages() else { return 0 };
-        let mut seen: alloc::vec::Vec<_> = alloc::vec::Vec::new();
-        for memory in process::all().iter().filter_map(|process| process.try_memory()) {
-            // A child of `vfork` shares its parent's memory, which must count only once.
-            if !seen.iter().any(|other| Rc::ptr_eq(other, &memory)) {
-                seen.push(memory);
-            }
-        }
-        let is_start = |area: &Area| matches!(&area.backing, Backing::Pages(held, 0) if Rc::ptr_eq(held, &pages));
-        seen.iter().map(|memory| memory.borrow().areas().filter(|(_, area)| is_start(area)).count() as u64).sum()
+        let mut all: Vec<_> = process::all().iter().filter_map(|process| process.try_memory()).collect();
+        // A child of `vfork` shares its parent's memory, which must count only once.
+        all.sort_by_key(Rc::as_ptr);
+        all.dedup_by_key(|memory| Rc::as_ptr(memory));
+        let is_start = |(_, area): &(u64, &Area)| self.offset_of(area) == Some(0);
+        all.iter().map(|memory| memory.borrow().areas().filter(is_start).count() as u64).sum()
+    }
+
+    fn resident_bytes(&self) -> u64 {
+        self.pages.upgrade().map_or(0, |pages| pages.bytes())
     }
 }
 
-/// Calls `with` for a segment, if it exists.
-fn with<T>(id: u32, with: impl FnOnce(&mut Segment) -> Answer<T>) -> Answer<T> {
-    let segments = &mut *SEGMENTS.borrow_mut();
-    segments.retain(|_, segment| segment.pages().is_some());
-    with(segments.get_mut(&id).ok_or(EINVAL)?)
+impl Kind for Segment {
+    const STAT_BY_INDEX: u32 = 13;
+
+    fn status(segment: &Object<Self>) -> Vec<u64> {
+        let times = [segment.bytes, segment.attached_s.get(), segment.detached_s.get(), segment.changed_s.get()];
+        [times, [pair(segment.creator, segment.last_process.get()), segment.attached(), 0, 0]].concat()
+    }
+
+    fn info(segments: Option<&[Rc<Object<Self>>]>) -> Vec<u64> {
+        let [bytes, pages, most] = [&MOST_BYTES, &MOST_PAGES, &MOST_SEGMENTS].map(|limit| limit.load(Relaxed));
+        let Some(all) = segments else { return alloc::vec![bytes, 1, most, most, pages, 0, 0, 0, 0] };
+        let resident: u64 = all.iter().map(|segment| segment.resident_bytes() / PAGE).sum();
+        alloc::vec![all.len() as u64, total_pages(all), resident, 0, 0, 0]
+    }
+}
+
+fn total_pages(all: &[Rc<Object<Segment>>]) -> u64 {
+    all.iter().map(|segment| segment.bytes.div_ceil(PAGE)).fold(0, u64::saturating_add)
+}
+
+/// The table, without the removed segments that nobody has attached any more.
+fn segments() -> &'static Table<Segment> {
+    let unused = SEGMENTS.all().into_iter().filter(|segment| segment.pages.strong_count() == 0);
+    unused.for_each(|segment| SEGMENTS.remove(&segment));
+    &SEGMENTS
+}
+
+/// `/proc/sysvipc/shm`
+pub fn list() -> String {
+    let line = |it: Rc<Object<Segment>>| {
+        let before = [it.bytes, it.creator.into(), it.last_process.get().into(), it.attached()];
+        it.line(&before, &[it.attached_s.get(), it.detached_s.get(), it.changed_s.get(), it.resident_bytes(), 0])
+    };
+    let title = "key shmid perms size cpid lpid nattch uid gid cuid cgid atime dtime ctime rss swap\n";
+    core::iter::once(title.into()).chain(segments().all().into_iter().map(line)).collect()
 }
 
 /// `shmget`
 pub fn get(key: u32, bytes: u64, flags: u32) -> Answer {
-    let known = |(_, segment): &(&u32, &Segment)| segment.key == key && matches!(segment.holder, Holder::Kept(_));
-    let segments = &mut *SEGMENTS.borrow_mut();
-    if let Some((id, segment)) = segments.iter().find(known).filter(|_| key != PRIVATE) {
-        if flags & (CREATE | EXCLUSIVE) == CREATE | EXCLUSIVE {
-            return Err(EEXIST);
+    let create = || {
+        let count = bytes.div_ceil(PAGE);
+        if bytes == 0 || bytes > MOST_BYTES.load(Relaxed).min(i64::MAX as u64) {
+            return Err(EINVAL);
         }
-        segment.permit(flags >> 6 & 6)?;
-        return if bytes > segment.bytes { Err(EINVAL) } else { Ok((*id).into()) };
-    }
-    if key != PRIVATE && flags & CREATE == 0 {
-        return Err(ENOENT);
-    }
-    if bytes == 0 {
-        return Err(EINVAL);
-    }
-    if bytes.div_ceil(PAGE) > frames::usage().1 {
-        return Err(ENOMEM);
-    }
-    let process = process::current();
-    let who = process.credentials.borrow().clone();
-    let next = &mut *NEXT_ID.borrow_mut();
-    let id = *next;
-    *next += 1;
-    segments.insert(
-        id,
-        Segment {
-            key,
+        if total_pages(&SEGMENTS.all()).saturating_add(count) > MOST_PAGES.load(Relaxed) {
+            return Err(ENOSPC);
+        }
+        if flags & HUGE_PAGES != 0 || count > frames::usage().1 && flags & NO_RESERVE == 0 {
+            return Err(if flags & HUGE_PAGES != 0 && !may(CAP_IPC_LOCK) { EPERM } else { ENOMEM });
+        }
+        let pages = Rc::new(Pages::new(Source::Zero));
+        Ok(Segment {
             bytes,
-            permissions: flags & 0o777,
-            user: who.user,
-            group: who.group,
-            creator: who,
-            creator_process: process.id,
-            last_process: 0,
-            times_s: [0, 0, now_s()],
-            holder: Holder::Kept(Rc::new(Pages::new(Source::Zero))),
-        },
-    );
-    Ok(id.into())
+            pages: Rc::downgrade(&pages),
+            kept: RefCell::new(Some(pages)),
+            creator: process::current().id,
+            last_process: Cell::new(0),
+            attached_s: Cell::new(0),
+            detached_s: Cell::new(0),
+        })
+    };
+    segments().get((key, flags), MOST_SEGMENTS.load(Relaxed), |segment| bytes <= segment.bytes, create)
 }
 
 /// `shmat`
 pub fn attach(id: u32, address: u64, flags: u32) -> Answer {
-    let write = flags & READ_ONLY == 0;
-    let (pages, bytes) = with(id, |segment| {
-        segment.permit(if write { 6 } else { 4 })?;
-        Ok((segment.pages().ok_or(EINVAL)?, segment.bytes))
-    })?;
+    let (segment, write) = (segments().find(id)?, flags & READ_ONLY == 0);
+    segment.permit(READ | if write { WRITE } else { 0 } | if flags & EXECUTE != 0 { fs::EXECUTE } else { 0 })?;
+    let (pages, bytes) = (segment.pages.upgrade().ok_or(EINVAL)?, segment.bytes);
+    let address = if flags & ROUND_DOWN != 0 { address & !(PAGE - 1) } else { address };
     let place = match address {
         0 if flags & REPLACE != 0 => return Err(EINVAL),
         0 => None,
-        _ if flags & ROUND_DOWN != 0 => Some((address & !(PAGE - 1), flags & REPLACE != 0)),
         _ => Some((address, flags & REPLACE != 0)),
     };
     let area = Area {
@@ -168,86 +162,47 @@ pub fn attach(id: u32, address: u64, flags: u32) -> Answer {
         EEXIST => EINVAL,
         other => other,
     })?;
-    with(id, |segment| {
-        (segment.last_process, segment.times_s[0]) = (process::current().id, now_s());
-        Ok(at)
-    })
+    segment.last_process.set(process::current().id);
+    segment.attached_s.set(now_s());
+    Ok(at)
 }
 
-/// `shmdt`
+/// `shmdt`. Leaves alone what the program has mapped over parts of the segment.
 pub fn detach(address: u64) -> Answer {
     let memory = memory::current();
-    let found = memory.borrow().areas().find(|(start, _)| *start == address).map(|(_, area)| area.backing.clone());
-    let Some(Backing::Pages(pages, 0)) = found else { return Err(EINVAL) };
-    let bytes = {
-        let segments = &mut *SEGMENTS.borrow_mut();
-        let held = |segment: &&mut Segment| segment.pages().is_some_and(|held| Rc::ptr_eq(&held, &pages));
-        let segment = segments.values_mut().find(held).ok_or(EINVAL)?;
-        (segment.last_process, segment.times_s[1]) = (process::current().id, now_s());
-        segment.bytes
+    let parts = |segment: &Segment| -> Vec<(u64, u64)> {
+        let belongs =
+            |(start, area): &(u64, &Area)| segment.offset_of(area).is_some_and(|at| start.wrapping_sub(at) == address);
+        memory.borrow().areas().filter(belongs).map(|(start, area)| (start, area.end - start)).collect()
     };
-    memory.borrow_mut().unmap(address, bytes).map(|()| 0)
+    let mapped = segments().all().into_iter().filter(|segment| segment.last_process.get() != 0);
+    let (parts, segment) = mapped.map(|it| (parts(&it), it)).find(|(parts, _)| !parts.is_empty()).ok_or(EINVAL)?;
+    segment.last_process.set(process::current().id);
+    segment.detached_s.set(now_s());
+    parts.into_iter().try_for_each(|(start, bytes)| memory.borrow_mut().unmap(start, bytes)).map(|()| 0)
 }
 
 /// `shmctl`
 pub fn control(id: u32, command: u32, at: u64) -> Answer {
-    const REMOVE: u32 = 0;
-    const SET: u32 = 1;
-    const STAT: u32 = 2;
     const LOCK: u32 = 11;
     const UNLOCK: u32 = 12;
-    let owned = |segment: &Segment| {
-        let user = process::current().credentials.borrow().user;
-        if may(CAP_SYS_ADMIN) || user == segment.user || user == segment.creator.user { Ok(()) } else { Err(EPERM) }
-    };
     match command {
-        REMOVE => with(id, |segment| {
-            owned(segment)?;
-            if let Holder::Kept(pages) = &segment.holder {
-                segment.holder = Holder::Removed(Rc::downgrade(pages));
+        sysv::REMOVE => {
+            let segment = segments().hide(id)?;
+            segment.mode.update(|mode| mode | DOOMED);
+            segment.kept.take();
+        }
+        sysv::SET => return user::get(at).and_then(|new| segments().find(id)?.set(new)),
+        // There is no swap space, so all memory is locked anyway.
+        LOCK | UNLOCK => {
+            let (segment, limit) = (segments().find(id)?, limits::soft(RLIMIT_MEMLOCK));
+            segment.permit_owner(CAP_IPC_LOCK)?;
+            if command == LOCK && segment.bytes > limit && !may(CAP_IPC_LOCK) {
+                return Err(if limit == 0 { EPERM } else { ENOMEM });
             }
-            Ok(0)
-        }),
-        SET => {
-            let [key_user, group, mode]: [u64; 3] = user::get(at)?;
-            with(id, |segment| {
-                owned(segment)?;
-                (segment.user, segment.group) = ((key_user >> 32) as u32, group as u32);
-                segment.permissions = (mode >> 32) as u32 & 0o777;
-                segment.times_s[2] = now_s();
-                Ok(0)
-            })
+            segment.mode.update(|mode| mode & !LOCKED | if command == LOCK { LOCKED } else { 0 });
         }
-        STAT => {
-            // `struct shmid64_ds`
-            let told = with(id, |segment| {
-                segment.permit(4)?;
-                /// `SHM_DEST`: the segment is removed when the last process detaches it.
-                const REMOVED: u32 = 0o1000;
-                let removed = if matches!(segment.holder, Holder::Removed(_)) { REMOVED } else { 0 };
-                let two = |low: u32, high: u32| u64::from(low) | u64::from(high) << 32;
-                let [attached, detached, changed] = segment.times_s;
-                Ok([
-                    two(segment.key, segment.user),
-                    two(segment.group, segment.creator.user),
-                    two(segment.creator.group, segment.permissions | removed),
-                    0,
-                    0,
-                    0,
-                    segment.bytes,
-                    attached,
-                    detached,
-                    changed,
-                    two(segment.creator_process, segment.last_process),
-                    segment.attached(),
-                    0,
-                    0,
-                ])
-            })?;
-            user::put(at, told).map(|()| 0)
-        }
-        // There is no swap space, so all memory is locked.
-        LOCK | UNLOCK => with(id, |segment| owned(segment).map(|()| 0)),
-        _ => Err(EINVAL),
+        _ => return segments().report(id, command, at),
     }
+    Ok(0)
 }

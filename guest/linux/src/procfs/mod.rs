@@ -1,6 +1,7 @@
 //! `/proc` and `/sys`: files about processes and the kernel, generated when they are read. To add one, add a line to
 //! the table of its subject.
 
+mod ipc;
 mod kernel;
 mod memory;
 mod mounts;
@@ -25,7 +26,7 @@ use crate::process::thread::Thread;
 type Table = &'static [(&'static str, Content)];
 
 /// The files in `/proc`.
-const PROC: &[Table] = &[kernel::FILES, memory::FILES, settings::FILES];
+const PROC: &[Table] = &[ipc::FILES, kernel::FILES, memory::FILES, settings::FILES];
 /// The files in the directory of each process and thread.
 const OF_PROCESS: &[Table] = &[process::FILES, memory::OF_PROCESS];
 

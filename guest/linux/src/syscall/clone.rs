@@ -210,6 +210,9 @@ pub fn unshare(r: &mut Registers) -> Answer {
     const FIXED: u32 = CLONE_THREAD | CLONE_SIGHAND | CLONE_VM;
     let (this, has) = (thread::current(), |flags: u32| r.rdi & u64::from(flags) != 0);
     let process = &this.process;
+    if has(NAMESPACES & !CLONE_NEWUSER) {
+        credentials::require(CAP_SYS_ADMIN)?;
+    }
     let invalid = r.rdi & !u64::from(CLONE_FILES | CLONE_FS | CLONE_SYSVSEM | FIXED) != 0
         || has(FIXED) && process.threads.borrow().len() > 1
         || has(CLONE_SIGHAND | CLONE_VM) && Rc::strong_count(&process.actions.borrow()) > 1;

@@ -7,8 +7,8 @@ use lockstep_runtime::safepoint::show_thread;
 use lockstep_runtime::single::Single;
 
 use super::{
-    attributes, clone, copy, descriptor, directory, file, futex, identity, inspect, mapping, memory, message, prctl,
-    process, schedule, signals, socket, system, time, timers, wait, xattr,
+    attributes, clone, copy, descriptor, directory, file, futex, identity, inspect, ipc, mapping, memory, message,
+    prctl, process, schedule, signals, socket, system, time, timers, wait, xattr,
 };
 use crate::arch::entry::Registers;
 use crate::errno::{Answer, ENOSYS, Errno};

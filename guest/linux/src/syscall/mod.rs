@@ -11,6 +11,7 @@ pub mod file;
 pub mod futex;
 pub mod identity;
 pub mod inspect;
+pub mod ipc;
 pub mod mapping;
 pub mod memory;
 pub mod message;

@@ -242,10 +242,7 @@ const IO_IDLE: u16 = 3;
 
 /// Returns the highest priority of all selected threads.
 pub fn ioprio_get(r: &mut Registers) -> Answer {
-    let of = |thread: &Rc<Thread>| match thread.scheduling.get() {
-        Scheduling { io_priority: 0, nice, .. } => IO_BEST_EFFORT << IO_CLASS_SHIFT | (nice + 20) as u16 / 5,
-        settings => settings.io_priority,
-    };
+    let of = |thread: &Rc<Thread>| thread.scheduling.get().io_priority;
     threads((r.rdi as u32).wrapping_sub(1), r.rsi)?.iter().map(of).min().map(u64::from).ok_or(ESRCH)
 }
 

@@ -32,7 +32,7 @@ system_calls! {
     28 madvise(address bytes advice) memory::madvise, "no huge pages, no merging of equal pages";
     29 shmget(key bytes flags) memory::shmget;
     30 shmat(id address flags) memory::shmat;
-    31 shmctl(id command buffer) memory::shmctl, "no IPC_INFO, SHM_STAT, SHM_INFO";
+    31 shmctl(id command buffer) memory::shmctl;
     32 dup(descriptor) descriptor::dup;
     33 dup2(descriptor new) descriptor::dup2;
     34 pause() signals::pause;
@@ -65,7 +65,14 @@ system_calls! {
     61 wait4(id status options usage) process::wait4;
     62 kill(id signal) signals::kill;
     63 uname(result) system::uname;
+    64 semget(key count flags) ipc::semget;
+    65 semop(id operations count) ipc::semop;
+    66 semctl(id index command argument) ipc::semctl;
     67 shmdt(address) memory::shmdt;
+    68 msgget(key flags) ipc::msgget;
+    69 msgsnd(id message bytes flags) ipc::msgsnd;
+    70 msgrcv(id message bytes kind flags) ipc::msgrcv, "no MSG_COPY";
+    71 msgctl(id command buffer) ipc::msgctl;
     72 fcntl(descriptor command argument) descriptor::fcntl;
     73 flock(descriptor operation) descriptor::flock;
     74 fsync(descriptor) file::fsync;
@@ -170,6 +177,7 @@ system_calls! {
     213 epoll_create(size) wait::epoll_create;
     217 getdents64(descriptor buffer bytes) directory::getdents64;
     218 set_tid_address(address) process::set_tid_address;
+    220 semtimedop(id operations count timeout) ipc::semtimedop;
     221 fadvise64(descriptor offset bytes advice) file::fadvise64;
     222 timer_create(clock event result) timers::timer_create;
     223 timer_settime(id flags new old) timers::timer_settime;
@@ -185,6 +193,12 @@ system_calls! {
     233 epoll_ctl(descriptor operation file event) wait::epoll_ctl;
     234 tgkill(process id signal) signals::tgkill;
     235 utimes(path times) attributes::utimes;
+    240 mq_open(name flags mode attributes) ipc::mq_open;
+    241 mq_unlink(name) ipc::mq_unlink;
+    242 mq_timedsend(descriptor buffer bytes priority timeout) ipc::mq_timedsend;
+    243 mq_timedreceive(descriptor buffer bytes priority timeout) ipc::mq_timedreceive;
+    244 mq_notify(descriptor event) ipc::mq_notify;
+    245 mq_getsetattr(descriptor new old) ipc::mq_getsetattr;
     247 waitid(kind id info options usage) process::waitid;
     251 ioprio_set(which who priority) schedule::ioprio_set, "the disk serves requests in their order";
     252 ioprio_get(which who) schedule::ioprio_get;
