@@ -1,6 +1,7 @@
 //! Tests of guests: the built-in one, unmodified Linux programs, and the same images on other machines.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
+mod basics;
 mod doctor;
 mod guest_cpuid;
 mod guest_faults;
@@ -16,3 +17,4 @@ mod qemu_boot;
 mod qemu_disk;
 mod qemu_net;
 mod smoke;
+mod streams;

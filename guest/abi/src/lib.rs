@@ -88,7 +88,7 @@ pub mod pv {
     /// read u64: nanoseconds since boot; never goes backwards.
     pub const CLOCK_NS: u64 = 0x010;
     /// read u64: the difference between the wall clock (nanoseconds since 1970 UTC) and the clock. It changes when the
-    /// wall clock is set, and after the machine was stopped.
+    /// wall clock is set, after the machine was stopped, and always before a copy of the machine runs.
     pub const WALL_OFFSET_NS: u64 = 0x018;
     /// read u64: eight random bytes.
     pub const ENTROPY: u64 = 0x020;
@@ -126,6 +126,11 @@ pub mod pv {
     /// read u64: the components of the XSAVE state (low half), which XCR0 has from the start, and the bytes of an XSAVE
     /// area for them (high half).
     pub const CPU_STATE: u64 = 0x0a8;
+    /// write u64: registers the guest-physical address of the console's [streams](super::streams), which must be page
+    /// aligned and in RAM; 0 unregisters them. A read returns it. Older machines answer with all ones.
+    pub const STREAMS: u64 = 0x0b0;
+    /// write u64: an exit without another effect, at which the machine takes the streams' output.
+    pub const STREAMS_FLUSH: u64 = 0x0b8;
 
     /// write u64: the guest-physical address of a page, plus the number of pages that follow it. If all of them are in
     /// RAM and none is the safepoint page, they become zero, and the host frees their memory. Before the guest uses one
@@ -197,6 +202,36 @@ pub mod time {
     pub const PRESSED: u64 = 2;
     /// Size of the record in bytes.
     pub const SIZE: u64 = 24;
+    /// The age in nanoseconds at which the host marks the record as [old](super::safepoint::TIME_IS_OLD).
+    pub const RECENT_NS: u64 = 700_000;
+}
+
+/// The console's streams, in guest RAM: a faster way than the UART, with two outputs and an end of the input. While they
+/// are [registered](pv::STREAMS), all input goes here, and raises the UART's interrupt line. The machine takes the output
+/// at every tick, and at every exit except the doorbell.
+pub mod streams {
+    /// Offset of the number of bytes that the machine has put into the input ring so far (u64).
+    pub const INPUT_WRITTEN: u64 = 0;
+    /// Offset of the number of bytes that the guest has taken from it (u64).
+    pub const INPUT_READ: u64 = 8;
+    /// Offset of a word (u64) that the machine sets to 1 at the end of the input.
+    pub const INPUT_ENDED: u64 = 16;
+    /// Offset of the number of bytes in the output buffer (u64). The machine sets it to 0 when it takes them.
+    pub const OUTPUT_LENGTH: u64 = 24;
+    /// Offset of the input ring.
+    pub const INPUT: u64 = 4096;
+    /// Size of the input ring in bytes.
+    pub const INPUT_BYTES: usize = 256 << 10;
+    /// Offset of the output buffer. It has records without padding: a header (u32) with the number of bytes, then these.
+    pub const OUTPUT: u64 = INPUT + INPUT_BYTES as u64;
+    /// Size of the output buffer in bytes.
+    pub const OUTPUT_BYTES: usize = 256 << 10;
+    /// Size of a record's header in bytes.
+    pub const HEADER_BYTES: usize = 4;
+    /// Set in the header of a record for standard error.
+    pub const ERROR: u32 = 1 << 31;
+    /// Size of everything in bytes.
+    pub const SIZE: usize = OUTPUT as usize + OUTPUT_BYTES;
 }
 
 /// A report: a message of the guest's kernel to the operator of the machine, separate from the console output of
@@ -222,6 +257,15 @@ pub mod safepoint {
     /// Offset of a word (u64) with which the host chooses what it sees of the [threads](super::thread) of Linux
     /// programs. Like the limit, it leaves no trace in the guest, so a replay can show what the recorded run did not.
     pub const SHOWN: u64 = 128;
+    /// Offset of a word (u64) that the host sets while the [time record](super::time) may be old. A safepoint before a
+    /// read of the record then rings the doorbell, as it does at the limit, and the host updates the record.
+    pub const TIME_IS_OLD: u64 = 72;
+    /// Offset of the count (u64) of the last such safepoint. The guest only writes it.
+    pub const TIME_READ: u64 = 8;
+    /// Offset of a time of the clock (u64) at which the guest wants an extra tick; all ones: none. The guest only writes
+    /// it, again after each tick, and the host reads it at exits and ticks. Unless it is 0, the guest gets its periodic
+    /// ticks only ten times a second while it waits.
+    pub const ALARM_NS: u64 = 16;
     /// See [`SHOWN`]: the begin and the end of system calls.
     pub const CALLS: u64 = 1;
     /// See [`SHOWN`]: all events of threads.

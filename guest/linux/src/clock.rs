@@ -1,8 +1,11 @@
 //! Time. Reading the machine's clock costs an exit, and servers read the time several times a request. So programs get
-//! the time of the newest host event, and each read advances it a little.
+//! the time of the newest host event, and the host makes a new event only for a read that would find it too old.
 
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use linux_raw_sys::general::{
+    CLOCK_BOOTTIME, CLOCK_BOOTTIME_ALARM, CLOCK_MONOTONIC, CLOCK_REALTIME, CLOCK_REALTIME_ALARM, CLOCK_TAI,
+};
 use lockstep_runtime::time;
 
 use crate::errno::{Answer, EINVAL};
@@ -10,12 +13,19 @@ use crate::errno::{Answer, EINVAL};
 /// The last time that was returned.
 pub static TOLD_NS: AtomicU64 = AtomicU64::new(0);
 
-/// How far each read advances the clock: about the duration of a system call.
-pub const LOOK_NS: u64 = 100;
+/// How far each read advances the clock. No read is faster, so the clock cannot run ahead.
+pub const READ_NS: u64 = 2;
 
-/// Nanoseconds since boot. Each call returns a larger value than the one before.
+/// Nanoseconds since boot, less than a millisecond behind the host. Each call returns more than the one before.
 pub fn now_ns() -> u64 {
-    let now = time::coarse_clock_ns().max(TOLD_NS.load(Relaxed) + LOOK_NS);
+    let now = time::recent_clock_ns().max(TOLD_NS.load(Relaxed) + READ_NS);
+    TOLD_NS.store(now, Relaxed);
+    now
+}
+
+/// The same without an exit, and up to a tick behind. For what the kernel does at every event.
+pub fn coarse_ns() -> u64 {
+    let now = time::coarse_clock_ns().max(TOLD_NS.load(Relaxed));
     TOLD_NS.store(now, Relaxed);
     now
 }
@@ -43,8 +53,8 @@ pub fn timespec(ns: u64) -> [u64; 2] {
 /// The time of [`now_ns`] at which the clock `id` reaches `ns`.
 pub fn deadline(id: u64, ns: u64) -> Answer {
     Ok(match id as u32 {
-        0 | 8 | 11 => ns.saturating_sub(wall_offset_ns()),
-        1 | 7 | 9 => ns,
+        CLOCK_REALTIME | CLOCK_REALTIME_ALARM | CLOCK_TAI => ns.saturating_sub(wall_offset_ns()),
+        CLOCK_MONOTONIC | CLOCK_BOOTTIME | CLOCK_BOOTTIME_ALARM => ns,
         _ => return Err(EINVAL),
     })
 }

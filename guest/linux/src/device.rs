@@ -8,9 +8,9 @@ use linux_raw_sys::general::O_NOCTTY;
 use crate::errno::{Answer, ENOSPC, ENXIO};
 use crate::fs::files::{File, MOST_BYTES};
 use crate::memory::pages::{Pages, Source};
+use crate::tty::console;
 use crate::tty::pty::{self, Master};
 use crate::tty::terminal::{self, TerminalFile};
-use crate::tty::{self};
 use crate::{process, random};
 
 /// A device without state.
@@ -30,7 +30,7 @@ pub fn open(device: u64, flags: u32) -> Answer<Rc<dyn File>> {
         (1, 7) => Rc::new(Memory::Full),
         (1, 8 | 9) => Rc::new(Memory::Random),
         (5, 0) => Rc::new(TerminalFile::new(terminal::of_session(process::current().session.get()).ok_or(ENXIO)?)),
-        (5, 1) | (4, 64) => Rc::new(TerminalFile::new(tty::console())),
+        (5, 1) | (4, 64) => console::open(),
         (5, 2) => Master::new()?,
         (pty::MAJOR, number) => {
             let terminal = pty::find(number)?;

@@ -69,6 +69,7 @@ use lockstep_runtime::{Args, app, console, gate, report, time};
 use crate::arch::entry;
 use crate::errno::{Answer, EINVAL, ENODEV, ENOENT};
 use crate::exec::load;
+use crate::fs::files::Open;
 use crate::fs::image::Image;
 use crate::fs::{Context, Dentry, New, disk, mode};
 use crate::memory::{Memory, frames, user};
@@ -92,7 +93,7 @@ const DEVICES: sched::Devices = sched::Devices {
     poll: || {
         net::poll();
         disk::poll();
-        tty::poll();
+        tty::console::poll();
         pressure::watch();
         if time::power_button_pressed() {
             process::ask_to_end();
@@ -120,7 +121,7 @@ fn main(args: Args) -> u8 {
     sched::init(DEVICES);
     process::init(process_ends);
     net::init(&args);
-    tty::init(args.number("tty") != Some(0));
+    let streams = tty::console::init(&args);
     time::watch_power_button();
     let mut words = args.line().split_ascii_whitespace().skip_while(|word| *word != "--").skip(1).map(decode);
     let settings = |name: &'static str| {
@@ -137,7 +138,7 @@ fn main(args: Args) -> u8 {
     let mut arguments = alloc::vec![program.clone()];
     arguments.extend(words);
     let user = settings("user").next();
-    match start(program.clone(), arguments, environment, &directory, volumes, user) {
+    match start(program.clone(), arguments, environment, &directory, volumes, user, streams) {
         Ok(never) => match never {},
         Err(error) => {
             fs::volume::unmount();
@@ -245,6 +246,7 @@ fn start(
     directory: &[u8],
     volumes: Vec<Vec<u8>>,
     user: Option<Vec<u8>>,
+    streams: [Option<Rc<Open>>; 3],
 ) -> Answer<core::convert::Infallible> {
     let root = mount()?;
     let context =
@@ -254,8 +256,8 @@ fn start(
     sched::begin(thread.clone());
     mount_volumes(&root, &volumes)?;
     let console = open_dentry(paths::find(&root, b"/dev/console", true)?, O_RDWR)?;
-    for _ in 0..3 {
-        process.files.borrow().add_from(0, console.clone(), 0)?;
+    for stream in streams {
+        process.files.borrow().add_from(0, stream.unwrap_or_else(|| console.clone()), 0)?;
     }
     // The machine gets the host name of the distribution, because `/etc/hosts` has it.
     if let Some([name, ..]) = accounts::table(&root, b"/etc/hostname")?.first().map(Vec::as_slice) {

@@ -58,6 +58,44 @@ pub fn safepoint() {
     }
 }
 
+/// A safepoint before a read of the time record. It also rings the doorbell if the host has marked the record as
+/// [old](abi::safepoint::TIME_IS_OLD).
+#[inline(always)]
+pub(crate) fn before_time() {
+    // SAFETY: as in `safepoint`.
+    unsafe {
+        asm!(
+            "mov {count}, [rip + {page}]",
+            "inc {count}",
+            "mov [rip + {page}], {count}",
+            "mov [rip + {page} + {time_read}], {count}",
+            "cmp qword ptr [rip + {page} + {is_old}], 0",
+            "jne 3f",
+            "cmp {count}, [rip + {page} + 64]",
+            "jb 2f",
+            "3: mov {count:e}, {doorbell}",
+            "cmp {count}, {count}",
+            "mov dword ptr [{count}], 1",
+            "mov {count}, [rip + {page}]",
+            "2: cmp {count}, {count}",
+            count = out(reg) _,
+            page = sym LOCKSTEP_SAFEPOINT,
+            time_read = const abi::safepoint::TIME_READ,
+            is_old = const abi::safepoint::TIME_IS_OLD,
+            doorbell = const abi::pv::BASE + abi::pv::DOORBELL,
+            options(nostack),
+        );
+    }
+}
+
+/// Stores the time of the [alarm](abi::safepoint::ALARM_NS).
+pub(crate) fn store_alarm(clock_ns: u64) {
+    // SAFETY: a word of the page that only the guest writes.
+    unsafe {
+        LOCKSTEP_SAFEPOINT.0.get().cast::<u64>().byte_add(abi::safepoint::ALARM_NS as usize).write_volatile(clock_ns)
+    }
+}
+
 /// Shows the host a [thread](abi::thread) and what happens to it, if the host wants to see events of this `level`: see
 /// [`SHOWN`](abi::safepoint::SHOWN). Like a safepoint, it leaves nothing behind that depends on that.
 #[inline(always)]

@@ -1,6 +1,6 @@
 //! Time: the machine's clock, if it has one, and the ticks of the i8254.
 
-use crate::{gate, pv, ring0};
+use crate::{gate, pv, ring0, safepoint};
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use lockstep_abi::{PIT_HZ, port, pv as registers, time as record};
 
@@ -69,6 +69,20 @@ pub fn clock_ns() -> u64 {
 /// less than an earlier result of [`clock_ns`]. Costs only a load. Changes only at a safepoint, exit or sleep.
 pub fn coarse_clock_ns() -> u64 {
     if pv::present() { record().clock_ns.load(Relaxed) } else { ticks() * tick_ns() }
+}
+
+/// A value of [`clock_ns`] that is at most [`RECENT_NS`](record::RECENT_NS) old. Passes a safepoint, and costs an exit
+/// only if there was no event for that long.
+#[inline]
+pub fn recent_clock_ns() -> u64 {
+    safepoint::before_time();
+    coarse_clock_ns()
+}
+
+/// Asks for a tick when the clock reaches this time, or for none with `u64::MAX`. See
+/// [`ALARM_NS`](lockstep_abi::safepoint::ALARM_NS).
+pub fn set_alarm(clock_ns: u64) {
+    safepoint::store_alarm(clock_ns);
 }
 
 /// The wall clock: nanoseconds since 1970 UTC, or `None` on a machine without one. Follows the host's wall clock, and

@@ -11,15 +11,17 @@
 
 use super::history::Scrollback;
 use super::input::{InputError, InputTable};
+use super::pacing::Pacing;
 use super::state::{ConsoleState, MAX_OUTPUT};
 use crate::console_port::wire::Ended;
 use crate::status::{ConsoleStatus, Role};
-use lockstep_machine::machine::interface::{ConsoleInput, EndReason};
+use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Stream};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_replication::output_gate::{Gated, OutputGate, Protection};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
@@ -39,6 +41,8 @@ pub struct ConsoleBuffer {
     waiting_bytes: AtomicUsize,
     changed: Notify,
     room: Notify,
+    /// Output was released or read: wakes a guest that waits for that.
+    drained: Condvar,
 }
 
 struct Inner {
@@ -59,6 +63,9 @@ struct Inner {
     /// The newest connection of each attached session, and the number of the client's search that opened it.
     attachments: BTreeMap<u64, (u64, u64)>,
     next_attachment: u64,
+    pacing: Pacing,
+    /// Whether the guest can be told of the end of its input.
+    takes_eof: bool,
 }
 
 impl ConsoleBuffer {
@@ -80,10 +87,13 @@ impl ConsoleBuffer {
                 waker: None,
                 attachments: BTreeMap::new(),
                 next_attachment: 0,
+                pacing: Pacing::default(),
+                takes_eof: false,
             }),
             waiting_bytes: AtomicUsize::new(0),
             changed: Notify::new(),
             room: Notify::new(),
+            drained: Condvar::new(),
         }
     }
 
@@ -92,8 +102,13 @@ impl ConsoleBuffer {
     /// The guest wrote `bytes`, recorded as log entry `entry`. Returns how many bytes are held now: the caller stalls
     /// the guest when there are too many.
     pub fn output(&self, entry: u64, bytes: &[u8]) -> u64 {
+        self.write(entry, Stream::Output, bytes)
+    }
+
+    /// The same for either stream.
+    pub(crate) fn write(&self, entry: u64, stream: Stream, bytes: &[u8]) -> u64 {
         let mut inner = self.lock();
-        inner.entries = entry + 1;
+        inner.note_output(entry, stream, bytes);
         let moved = inner.history.append(entry, bytes, boot_clock_ns());
         let held = inner.history.held_bytes();
         drop(inner);
@@ -103,7 +118,17 @@ impl ConsoleBuffer {
         held
     }
 
-    /// Bytes of input that wait for the guest. Takes no lock.
+    /// Waits at most this long until the guest may write more. False: it may not yet.
+    pub(crate) fn wait_for_readers(&self, patience: Duration) -> bool {
+        let must_wait = |inner: &mut Inner| {
+            let (produced, released) = (inner.history.produced(), inner.history.released());
+            inner.live.is_some() && inner.pacing.must_wait(produced, released, boot_clock_ns())
+        };
+        let waited = self.drained.wait_timeout_while(self.lock(), patience, must_wait);
+        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+    }
+
+    /// Bytes of input that wait for the guest; its end counts as one. Takes no lock.
     pub fn input_waiting(&self) -> usize {
         self.waiting_bytes.load(Ordering::Acquire)
     }
@@ -147,8 +172,13 @@ impl ConsoleBuffer {
     /// The replay wrote `bytes`, recorded as log entry `entry`. The entry is in the log already, so clients may get the
     /// bytes as soon as this host is live.
     pub fn replayed_output(&self, entry: u64, bytes: &[u8]) {
+        self.write_replayed(entry, Stream::Output, bytes);
+    }
+
+    /// The same for either stream.
+    pub(crate) fn write_replayed(&self, entry: u64, stream: Stream, bytes: &[u8]) {
         let mut inner = self.lock();
-        inner.entries = entry + 1;
+        inner.note_output(entry, stream, bytes);
         inner.history.append_replayed(bytes);
     }
 
@@ -167,13 +197,16 @@ impl ConsoleBuffer {
         let inner = self.lock();
         let (start, output) = inner.history.newest(from, MAX_OUTPUT);
         let (sessions, evicted_entry) = inner.input.log_view();
-        ConsoleState { start, output, sessions, evicted_entry }
+        ConsoleState { start, output, sessions, evicted_entry, errors: inner.history.errors_from(start).collect() }
     }
 
     /// Replaces everything with `state`, which was taken before log entry `entries`. Only while this host is not live.
     pub fn restore(&self, state: &ConsoleState, entries: u64) {
         let mut inner = self.lock();
         inner.history.restore(state.start, &state.output);
+        for error in state.errors.iter().filter(|error| error.end <= state.end()) {
+            inner.history.mark_error(error.clone());
+        }
         inner.input = InputTable::from_log_view(&state.sessions, state.evicted_entry);
         (inner.ended, inner.entries) = (None, entries);
         self.publish_waiting(&inner);
@@ -189,6 +222,8 @@ impl ConsoleBuffer {
         self.publish_waiting(&inner);
         inner.live = Some(generation);
         inner.live_from_byte = inner.history.produced();
+        let position = inner.live_from_byte;
+        inner.pacing.go_live(position, boot_clock_ns());
         inner.history.held.gate.go_live(protection);
         inner.history.let_go(boot_clock_ns());
         inner.input_is_safe();
@@ -224,6 +259,15 @@ impl ConsoleBuffer {
     pub fn set_peer(&self, peer: Option<String>) {
         self.lock().peer = peer;
         self.changed.notify_waiters();
+    }
+
+    /// Tells clients whether the guest can be told of the end of its input: whether its command line has `eof=1`.
+    pub(crate) fn configure(&self, command_line: &str) {
+        self.lock().takes_eof = command_line.split(' ').take_while(|word| *word != "--").any(|word| word == "eof=1");
+    }
+
+    pub(super) fn takes_eof(&self) -> bool {
+        self.lock().takes_eof
     }
 
     /// `waker` is called whenever input has been queued, on a thread of the server.
@@ -262,7 +306,7 @@ impl ConsoleBuffer {
     }
 
     fn publish_waiting(&self, inner: &Inner) {
-        self.waiting_bytes.store(inner.input.waiting_bytes(), Ordering::Release);
+        self.waiting_bytes.store(inner.input.waiting_bytes() + usize::from(inner.input.end_waits()), Ordering::Release);
     }
 }
 
@@ -279,11 +323,21 @@ impl Gated for ConsoleBuffer {
         drop(inner);
         if moved {
             self.changed.notify_waiters();
+            self.drained.notify_all();
         }
     }
 }
 
 impl Inner {
+    /// Notes an output that is about to be appended.
+    fn note_output(&mut self, entry: u64, stream: Stream, bytes: &[u8]) {
+        self.entries = entry + 1;
+        if stream == Stream::Error {
+            let start = self.history.produced();
+            self.history.mark_error(start..start + bytes.len() as u64);
+        }
+    }
+
     /// Marks the input of released entries as safe. True if clients must be told.
     fn input_is_safe(&mut self) -> bool {
         let below = self.history.held.gate.below();

@@ -1,12 +1,15 @@
 //! The console's client. It receives each output byte and delivers each input byte exactly once, whichever host runs
 //! the machine. Its background task is in `follow`.
 
+use super::buffer::ConsoleBuffer;
 use super::follow::Core;
+use super::local::Local;
 use super::server::KEEP_ALIVE;
 use super::session::{Session, SessionError};
 pub use crate::console_port::DialError;
 use crate::console_port::wire::{Ended, Refusal, Start, WireError};
 use crate::status::Role;
+use lockstep_machine::machine::interface::Stream;
 use lockstep_machine::os::task;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -75,6 +78,12 @@ pub struct Event {
     pub at: std::time::Instant,
     /// What happened.
     pub what: What,
+}
+
+impl Event {
+    pub(super) fn now(what: What) -> Self {
+        Event { at: tokio::time::Instant::now().into_std(), what }
+    }
 }
 
 /// What happened.
@@ -202,21 +211,26 @@ fn list(problems: &[(String, HostProblem)]) -> String {
 /// A console attached to a machine.
 #[derive(Debug)]
 pub struct Client {
-    events: mpsc::Receiver<Event>,
+    events: mpsc::Receiver<(Event, Stream)>,
+    /// The stream of the last event.
+    stream: Stream,
     keyboard: Keyboard,
 }
 
 /// Sends input to the guest. It can be cloned; all clones share one input stream.
 #[derive(Clone, Debug)]
 pub struct Keyboard {
+    /// No bytes end the input.
     typed: mpsc::Sender<Vec<u8>>,
     typed_bytes: Arc<AtomicU64>,
     safe: watch::Receiver<u64>,
+    /// Whether the guest takes the end of its input, once a host has said so.
+    takes_eof: watch::Receiver<Option<bool>>,
 }
 
 impl Keyboard {
     /// The most bytes that are sent to the task at once.
-    pub(super) const PIECE_MAX: usize = 4 << 10;
+    pub(super) const PIECE_MAX: usize = 16 << 10;
 
     /// Types `bytes`. Waits while too much of the earlier input is not safe yet.
     pub async fn send(&self, bytes: &[u8]) -> Result<(), ClientError> {
@@ -228,6 +242,17 @@ impl Keyboard {
         Ok(())
     }
 
+    /// Ends the guest's standard input. False: only a Linux program without a terminal can be told so, and this guest
+    /// is none.
+    pub async fn end(&self) -> Result<bool, ClientError> {
+        let mut known = self.takes_eof.clone();
+        let takes_eof = *known.wait_for(Option::is_some).await.map_err(|_| ClientError::Closed)? == Some(true);
+        if takes_eof {
+            self.typed.send(Vec::new()).await.map_err(|_| ClientError::Closed)?;
+        }
+        Ok(takes_eof)
+    }
+
     /// Completes when everything typed so far would survive the loss of a host.
     pub async fn safe(&self) -> Result<(), ClientError> {
         let typed = self.typed_bytes.load(Ordering::Relaxed);
@@ -235,6 +260,14 @@ impl Keyboard {
         safe.wait_for(|&safe| safe >= typed).await.map_err(|_| ClientError::Closed)?;
         Ok(())
     }
+}
+
+/// The background task's ends of a client's channels.
+struct Ends {
+    events: mpsc::Sender<(Event, Stream)>,
+    typed: mpsc::Receiver<Vec<u8>>,
+    safe: watch::Sender<u64>,
+    takes_eof: watch::Sender<Option<bool>>,
 }
 
 impl Client {
@@ -245,13 +278,30 @@ impl Client {
         if addresses.is_empty() {
             return Err(ClientError::NoAddress);
         }
+        let session = Session::new(random_session()?, options.start);
+        let (client, Ends { events, typed, safe, takes_eof }) = Client::new();
+        task::spawn(Core { options, addresses, session, events, typed, safe, takes_eof }.run());
+        Ok(client)
+    }
+
+    /// Starts a client of the machine in this process. From now on, the guest waits for it like a writer for a pipe.
+    /// Its last event is [`What::Ended`], or [`What::Lost`] when the host retires.
+    pub fn local(console: Arc<ConsoleBuffer>) -> Result<Client, ClientError> {
+        let attach = Session::new(random_session()?, Start::At(0)).attach();
+        let (client, Ends { events, typed, safe, takes_eof }) = Client::new();
+        console.set_local_reader(true);
+        task::spawn(Local { console, events, safe, takes_eof }.run(attach, typed));
+        Ok(client)
+    }
+
+    fn new() -> (Client, Ends) {
         let (events_in, events) = mpsc::channel(64);
         let (typed, typed_out) = mpsc::channel(4);
         let (safe_in, safe) = watch::channel(0);
-        let session = Session::new(random_session()?, options.start);
-        let core = Core { options, addresses, session, events: events_in, typed: typed_out, safe: safe_in };
-        task::spawn(core.run());
-        Ok(Client { events, keyboard: Keyboard { typed, typed_bytes: Arc::default(), safe } })
+        let (takes_eof_in, takes_eof) = watch::channel(None);
+        let keyboard = Keyboard { typed, typed_bytes: Arc::default(), safe, takes_eof };
+        let ends = Ends { events: events_in, typed: typed_out, safe: safe_in, takes_eof: takes_eof_in };
+        (Client { events, stream: Stream::Output, keyboard }, ends)
     }
 
     /// Starts a client and waits until it is attached.
@@ -269,7 +319,19 @@ impl Client {
 
     /// The next event; `None` after the last. Cancellation safe.
     pub async fn next(&mut self) -> Option<Event> {
-        self.events.recv().await
+        let event;
+        (event, self.stream) = self.events.recv().await?;
+        Some(event)
+    }
+
+    /// The stream that the last event belongs to, if that was [`What::Output`].
+    pub fn stream(&self) -> Stream {
+        self.stream
+    }
+
+    /// Whether [`next`](Self::next) has an event at once.
+    pub fn has_event(&self) -> bool {
+        !self.events.is_empty()
     }
 
     /// The keyboard, for use by other tasks.

@@ -17,7 +17,8 @@ use super::client::{ClientError, Event, HostProblem, Keyboard, Lost, Options, Wh
 use super::dial::{Dials, Link, News, Note};
 use super::server::KEEP_ALIVE;
 use super::session::Session;
-use crate::console_port::wire::{ClientMessage, DATA_MAX, ServerMessage};
+use crate::console_port::wire::{self, ClientMessage, DATA_MAX, ServerMessage};
+use lockstep_machine::machine::interface::Stream;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,9 +32,10 @@ pub(super) struct Core {
     /// The hosts known so far.
     pub(super) addresses: Vec<String>,
     pub(super) session: Session,
-    pub(super) events: mpsc::Sender<Event>,
+    pub(super) events: mpsc::Sender<(Event, Stream)>,
     pub(super) typed: mpsc::Receiver<Vec<u8>>,
     pub(super) safe: watch::Sender<u64>,
+    pub(super) takes_eof: watch::Sender<Option<bool>>,
 }
 
 /// How an attachment ended.
@@ -49,6 +51,8 @@ enum Outcome {
 impl Core {
     /// Hosts named by other hosts are added until there are this many.
     const ADDRESSES_MAX: usize = 8;
+    /// The host, whose guest may be waiting for this client, is told each time that so many bytes were received.
+    const REPORT_BYTES: u64 = 256 << 10;
 
     /// Follows the machine until its guest ends, the client is dropped, or no host can be used.
     pub(super) async fn run(mut self) {
@@ -145,7 +149,7 @@ impl Core {
                     }
                 }
                 Some(bytes) = self.typed.recv(), if self.session.room() >= Keyboard::PIECE_MAX => {
-                    self.session.typed(&bytes);
+                    self.on_typed(&bytes);
                 }
                 () = give_up => return Err(ClientError::NoHost(problems.into_iter().collect())),
             }
@@ -177,6 +181,8 @@ impl Core {
     async fn exchange(&mut self, link: Link, lost_at: Option<Instant>) -> Outcome {
         let Link { address, mut reader, mut writer, attached } = link;
         self.learn(attached.peer);
+        self.takes_eof.send_replace(Some(reader.was_marked()));
+        let mut reported: Option<u64> = None;
         let (timing, events) = (self.options.timing, self.events.clone());
         let (mut last_received, mut last_sent) = (Instant::now(), Instant::now());
         // While an event waits for room in the channel, the socket is not read. This bounds the buffered output.
@@ -194,10 +200,17 @@ impl Core {
         let mut dials: Option<Dials> = None;
         loop {
             if out.is_empty() && dials.is_none() && !cannot_send {
-                if let Some((offset, bytes)) = self.session.next_input(DATA_MAX) {
+                while let Some((offset, bytes)) = self.session.next_input(DATA_MAX) {
                     ClientMessage::Input { offset, bytes: &bytes }.encode(&mut out);
-                } else if last_sent.elapsed() >= KEEP_ALIVE {
-                    ClientMessage::KeepAlive.encode(&mut out);
+                }
+                if let Some(offset) = self.session.next_end() {
+                    wire::encode_end(offset, &mut out);
+                }
+                let position = self.session.position();
+                if reported.is_none_or(|reported| position - reported >= Self::REPORT_BYTES)
+                    || last_sent.elapsed() >= KEEP_ALIVE
+                {
+                    wire::encode_received(*reported.insert(position), &mut out);
                 }
             }
             self.renew();
@@ -228,7 +241,7 @@ impl Core {
                     }
                 },
                 Some(bytes) = self.typed.recv(), if self.session.room() >= Keyboard::PIECE_MAX => {
-                    self.session.typed(&bytes);
+                    self.on_typed(&bytes);
                 }
                 permit = events.reserve(), if waiting.is_some() => {
                     if let (Ok(permit), Some(event)) = (permit, waiting.take()) {
@@ -239,10 +252,10 @@ impl Core {
                     }
                     last_received = Instant::now();
                 }
-                message = reader.server_message(), if waiting.is_none() => {
+                message = reader.server_message_with_stream(), if waiting.is_none() => {
                     last_received = Instant::now();
                     dials = None;
-                    let message = match message {
+                    let (message, stream) = match message {
                         Ok(Some(message)) => message,
                         Ok(None) => return Outcome::Lost(Lost::Closed, last_received),
                         Err(error) => return Outcome::Lost(error.into(), last_received),
@@ -250,7 +263,7 @@ impl Core {
                     match self.on_message(message) {
                         Ok(what) => {
                             over = matches!(what, Some(What::Ended(_)));
-                            waiting = what.map(event);
+                            waiting = what.map(|what| (Event::now(what), stream));
                         }
                         Err(lost) => return Outcome::Lost(lost, last_received),
                     }
@@ -272,6 +285,10 @@ impl Core {
                 }
             }
         }
+    }
+
+    fn on_typed(&mut self, bytes: &[u8]) {
+        if bytes.is_empty() { self.session.end_input() } else { self.session.typed(bytes) }
     }
 
     fn on_message(&mut self, message: ServerMessage<'_>) -> Result<Option<What>, Lost> {
@@ -317,6 +334,6 @@ async fn attached_elsewhere(dials: &mut Option<Dials>) -> Box<Link> {
     }
 }
 
-fn event(what: What) -> Event {
-    Event { at: Instant::now().into_std(), what }
+fn event(what: What) -> (Event, Stream) {
+    (Event::now(what), Stream::Output)
 }

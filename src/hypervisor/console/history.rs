@@ -10,8 +10,10 @@
 //! positions. So after a failover a client continues from the position that it has reached.
 
 use crate::status::histogram::Histogram;
+use lockstep_machine::machine::interface::Stream;
 use lockstep_replication::output_gate::HeldOutputs;
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// The console output stream of one machine.
 #[derive(Debug)]
@@ -20,6 +22,8 @@ pub struct Scrollback {
     ring: VecDeque<u8>,
     start: u64,
     capacity: usize,
+    /// The positions that belong to standard error, in order.
+    errors: VecDeque<Range<u64>>,
     /// Invariant: `start <= released <= produced`.
     released: u64,
     /// Outputs not yet released.
@@ -56,7 +60,7 @@ impl Scrollback {
     /// An empty stream that keeps the newest `capacity` bytes (and all that is held, if that is more).
     pub fn new(capacity: usize) -> Self {
         let (held, delays) = Default::default();
-        Scrollback { ring: VecDeque::new(), start: 0, capacity, released: 0, held, delays }
+        Scrollback { ring: VecDeque::new(), start: 0, capacity, errors: VecDeque::new(), released: 0, held, delays }
     }
 
     /// Position after the last byte that the guest has written.
@@ -89,6 +93,29 @@ impl Scrollback {
     pub fn append_replayed(&mut self, bytes: &[u8]) {
         self.ring.extend(bytes);
         self.release_all();
+    }
+
+    /// Marks positions as standard error. They must follow all that were marked before.
+    pub(super) fn mark_error(&mut self, positions: Range<u64>) {
+        match self.errors.back_mut() {
+            Some(last) if last.end == positions.start => last.end = positions.end,
+            _ => self.errors.push_back(positions),
+        }
+    }
+
+    /// The stream of the byte at `position`, and how many bytes at most belong to it from there on.
+    pub(super) fn stream_at(&self, position: u64) -> (Stream, u64) {
+        match self.errors_from(position).next() {
+            Some(error) if error.start == position => (Stream::Error, error.end - position),
+            Some(error) => (Stream::Output, error.start - position),
+            None => (Stream::Output, u64::MAX),
+        }
+    }
+
+    /// The positions of standard error from `position` on.
+    pub(super) fn errors_from(&self, position: u64) -> impl Iterator<Item = Range<u64>> {
+        let first = self.errors.partition_point(|error| error.end <= position);
+        self.errors.range(first..).map(move |error| error.start.max(position)..error.end)
     }
 
     /// Releases all output so far, whatever the gate's state: another host has it in its log.
@@ -159,6 +186,7 @@ impl Scrollback {
         let drop = excess.min(self.released - self.start);
         self.ring.drain(..drop as usize);
         self.start += drop;
+        self.errors.drain(..self.errors.partition_point(|error| error.end <= self.start));
     }
 }
 

@@ -49,6 +49,8 @@ struct Stream {
     queued: u64,
     /// The bytes that end at `queued`. Everything before them was taken.
     bytes: VecDeque<u8>,
+    /// The guest's input ends after them.
+    ends: bool,
 }
 
 #[derive(Debug)]
@@ -123,7 +125,8 @@ impl InputTable {
         // If the vCPU has taken bytes that are not logged yet, they stay unlogged when a client attaches.
         let logged = self.streams.get(&session).map_or(known, |stream| stream.logged);
         self.detach(session);
-        self.streams.insert(session, Stream { attached: true, logged, queued: known, bytes: VecDeque::new() });
+        self.streams
+            .insert(session, Stream { attached: true, logged, queued: known, bytes: VecDeque::new(), ends: false });
         Ok(known)
     }
 
@@ -133,7 +136,7 @@ impl InputTable {
             stream.queued = stream.taken();
             self.waiting_bytes -= stream.bytes.len();
             stream.bytes.clear();
-            stream.attached = false;
+            (stream.attached, stream.ends) = (false, false);
         }
         self.drop_idle_stream(session);
     }
@@ -157,15 +160,35 @@ impl InputTable {
         Ok(skip + taken.len())
     }
 
+    /// The guest's input ends after the session's bytes up to `offset`. That takes no offset of its own: a second end
+    /// does no harm, so a client repeats it on every connection.
+    pub(super) fn end(&mut self, session: u64, offset: u64) -> Result<(), InputError> {
+        let stream = self.streams.get_mut(&session).ok_or(InputError::NotAttached(session))?;
+        if offset != stream.queued {
+            return Err(InputError::Gap { queued: stream.queued, offset });
+        }
+        stream.ends = true;
+        Ok(())
+    }
+
+    /// Whether the end of the input waits for the guest.
+    pub(super) fn end_waits(&self) -> bool {
+        self.streams.values().any(|stream| stream.ends)
+    }
+
     /// Bytes queued and not taken, over all sessions.
     pub fn waiting_bytes(&self) -> usize {
         self.waiting_bytes
     }
 
-    /// The next input for the guest, at most `max` bytes. Sessions take turns.
+    /// The next input for the guest, at most `max` bytes. Sessions take turns. Only a guest with more room than a UART
+    /// gets the end of the input.
     pub fn take(&mut self, max: usize) -> Option<ConsoleInput> {
         if max == 0 || self.waiting_bytes == 0 {
-            return None;
+            let (&session, stream) =
+                self.streams.iter_mut().find(|(_, stream)| stream.ends && max > ConsoleInput::MAX)?;
+            stream.ends = false;
+            return Some(ConsoleInput { session, offset: stream.queued, bytes: Vec::new() });
         }
         let session = {
             let later = self.streams.range((std::ops::Bound::Excluded(self.turn), std::ops::Bound::Unbounded));
@@ -174,8 +197,9 @@ impl InputTable {
         };
         let stream = self.streams.get_mut(&session)?;
         let offset = stream.taken();
-        let length = stream.bytes.len().min(max).min(ConsoleInput::MAX);
-        let bytes: Vec<u8> = stream.bytes.drain(..length).collect();
+        let length = stream.bytes.len().min(max).min(ConsoleInput::STREAM_MAX);
+        let bytes = stream.bytes.make_contiguous()[..length].to_vec();
+        stream.bytes.drain(..length);
         self.turn = session;
         self.waiting_bytes -= length;
         Some(ConsoleInput { session, offset, bytes })

@@ -18,6 +18,8 @@ mod dial;
 mod follow;
 pub mod history;
 pub mod input;
+mod local;
+mod pacing;
 pub mod server;
 pub mod session;
 pub mod state;

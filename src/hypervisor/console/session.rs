@@ -24,6 +24,9 @@ pub struct Session {
     next: u64,
     /// No byte from this offset on was ever sent on any connection.
     sent: u64,
+    /// Whether the input has ended, and whether this connection has said so.
+    has_ended: bool,
+    has_sent_end: bool,
 }
 
 /// A message from the server that contradicts the session's state.
@@ -74,6 +77,8 @@ impl Session {
             unacknowledged: 0,
             next: 0,
             sent: 0,
+            has_ended: false,
+            has_sent_end: false,
         }
     }
 
@@ -104,7 +109,7 @@ impl Session {
         self.position = Some(expected);
         self.generation = attached.generation;
         self.born = self.born.min(attached.entries);
-        self.next = attached.input_offset;
+        (self.next, self.has_sent_end) = (attached.input_offset, false);
         Ok(())
     }
 
@@ -132,6 +137,16 @@ impl Session {
         self.typed.extend(bytes);
     }
 
+    /// Ends the guest's input after the bytes typed so far.
+    pub(super) fn end_input(&mut self) {
+        self.has_ended = true;
+    }
+
+    /// The offset of the input's end, if this connection is to send it after all [input](Self::next_input).
+    pub(super) fn next_end(&mut self) -> Option<u64> {
+        (self.has_ended && !std::mem::replace(&mut self.has_sent_end, true)).then_some(self.next)
+    }
+
     /// How many more bytes may be typed before some are safe.
     pub fn room(&self) -> usize {
         Self::TYPED_MAX.saturating_sub(self.typed.len())
@@ -140,7 +155,7 @@ impl Session {
     /// The next input to send on this connection, at most `max` bytes, and its offset.
     pub fn next_input(&mut self, max: usize) -> Option<(u64, Vec<u8>)> {
         let first = (self.next - self.unacknowledged) as usize;
-        let bytes: Vec<u8> = self.typed.range(first..self.typed.len().min(first + max)).copied().collect();
+        let bytes: Vec<u8> = self.typed.make_contiguous()[first..].chunks(max.max(1)).next().unwrap_or_default().into();
         let offset = self.next;
         self.next += bytes.len() as u64;
         self.sent = self.sent.max(self.next);

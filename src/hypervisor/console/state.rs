@@ -1,13 +1,18 @@
 //! The console's part of a machine's state. A host that did not replay the guest from its boot needs it, so that
 //! clients can continue there.
 
+use std::ops::Range;
+
+use bincode::de::Decoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 
 /// The most bytes of output that are transferred.
 pub const MAX_OUTPUT: usize = 256 << 10;
 
 /// The console's state at an execution point. It depends on the log alone, except for how much of the output is kept.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConsoleState {
     /// Position of the first byte of `output` in the guest's stream.
     pub(super) start: u64,
@@ -17,7 +22,24 @@ pub struct ConsoleState {
     pub(super) sessions: Vec<(u64, u64, u64)>,
     /// The highest last entry of the sessions that were evicted.
     pub(super) evicted_entry: Option<u64>,
+    /// The positions of `output` that belong to standard error, in order. Released formats have no place for them, so
+    /// they are not part of this encoding, but follow the whole [state](crate::migration::state::GuestState).
+    pub(crate) errors: Vec<Range<u64>>,
 }
+
+impl Encode for ConsoleState {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        (self.start, &self.output, &self.sessions, self.evicted_entry).encode(encoder)
+    }
+}
+
+impl<Context> Decode<Context> for ConsoleState {
+    fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let (start, output, sessions, evicted_entry) = Decode::decode(decoder)?;
+        Ok(ConsoleState { start, output, sessions, evicted_entry, errors: Vec::new() })
+    }
+}
+bincode::impl_borrow_decode!(ConsoleState);
 
 impl ConsoleState {
     /// The position after the newest output.
@@ -35,7 +57,9 @@ impl ConsoleState {
             earlier.start += (earlier.output.len() - MAX_OUTPUT) as u64;
             earlier.output.drain(..earlier.output.len() - MAX_OUTPUT);
         }
-        (self.start, self.output) = (earlier.start, earlier.output);
+        earlier.errors.append(&mut self.errors);
+        earlier.errors.retain(|error| error.end > earlier.start);
+        (self.start, self.output, self.errors) = (earlier.start, earlier.output, earlier.errors);
     }
 }
 

@@ -3,10 +3,14 @@
 //! A client sends [`ClientMessage`]s and a server [`ServerMessage`]s, each in one [`frame`]. Console bytes are sent
 //! raw, and the frame's number is their position or offset. All other messages are bincode, with a size limit and
 //! without trailing bytes.
+//!
+//! What older peers may ignore is in header fields that they do not read: a frame's *count* marks it, and a
+//! client's keep-alive has its position as the number.
 
 use crate::status::Role;
 use bincode::{Decode, Encode};
 use lockstep_machine::log::frame::{self, Frame, FrameError, FrameKind, HEADER_BYTES, Header};
+use lockstep_machine::machine::interface::Stream;
 use std::io;
 use std::ops::Range;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -16,6 +20,10 @@ pub const PAYLOAD_MAX: usize = FrameKind::Output.max_payload();
 /// The most console bytes that are sent in one frame. It is small, so that a whole frame arrives over a slow link
 /// before the receiver's timeout.
 pub const DATA_MAX: usize = 8 << 10;
+
+/// Marks an Output as standard error, an empty Input as the end of the input, and an Attached as being from a guest
+/// that takes such an end.
+const MARKED: u32 = 1;
 
 const CONFIG: bincode::config::Configuration<
     bincode::config::LittleEndian,
@@ -292,7 +300,33 @@ fn encode(kind: FrameKind, message: impl Encode, out: &mut Vec<u8>) {
 }
 
 fn put(kind: FrameKind, number: u64, payload: &[u8], out: &mut Vec<u8>) {
-    frame::encode(kind, number, 0, payload, out).expect("payloads are split before they are framed");
+    put_marked(kind, number, false, payload, out);
+}
+
+/// Appends an Output with its stream.
+pub(crate) fn encode_output(position: u64, stream: Stream, bytes: &[u8], out: &mut Vec<u8>) {
+    put_marked(FrameKind::Output, position, stream == Stream::Error, bytes, out);
+}
+
+/// Appends an Attached that says whether the guest takes the end of its input.
+pub(crate) fn encode_attached(attached: &Attached, takes_eof: bool, out: &mut Vec<u8>) {
+    let payload = bincode::encode_to_vec(attached, CONFIG).expect("a message of ours is encodable");
+    put_marked(FrameKind::Attached, 0, takes_eof, &payload, out);
+}
+
+/// Appends the end of the input.
+pub(crate) fn encode_end(offset: u64, out: &mut Vec<u8>) {
+    put_marked(FrameKind::Input, offset, true, &[], out);
+}
+
+/// Appends the keep-alive of a client that has the output up to `position`.
+pub(crate) fn encode_received(position: u64, out: &mut Vec<u8>) {
+    put(FrameKind::Heartbeat, position.wrapping_add(1), &[], out);
+}
+
+fn put_marked(kind: FrameKind, number: u64, is_marked: bool, payload: &[u8], out: &mut Vec<u8>) {
+    let count = if is_marked { MARKED } else { 0 };
+    frame::encode(kind, number, count, payload, out).expect("payloads are split before they are framed");
 }
 
 fn decode<T: Decode<()>>(kind: FrameKind, payload: &[u8]) -> Result<T, WireError> {
@@ -311,6 +345,8 @@ pub struct Reader<R> {
     buffer: Vec<u8>,
     /// Bytes at the start of `buffer` that belong to the message returned last.
     consumed: usize,
+    /// The number of that message, and whether it is marked.
+    last: (u64, bool),
 }
 
 struct Raw {
@@ -324,7 +360,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     /// A reader of `stream`.
     pub fn new(stream: R) -> Self {
-        Reader { stream, buffer: Vec::new(), consumed: 0 }
+        Reader { stream, buffer: Vec::new(), consumed: 0, last: (0, false) }
     }
 
     /// The next message of a client; `None` if the stream ends between two messages. Cancellation safe.
@@ -337,6 +373,25 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     pub async fn server_message(&mut self) -> Result<Option<ServerMessage<'_>>, WireError> {
         let Some(raw) = self.raw().await? else { return Ok(None) };
         ServerMessage::decode(raw.kind, raw.number, &self.buffer[raw.payload]).map(Some)
+    }
+
+    /// The next message of a server, with the stream that an Output belongs to.
+    pub(crate) async fn server_message_with_stream(
+        &mut self,
+    ) -> Result<Option<(ServerMessage<'_>, Stream)>, WireError> {
+        let Some(raw) = self.raw().await? else { return Ok(None) };
+        let stream = if self.was_marked() { Stream::Error } else { Stream::Output };
+        Ok(Some((ServerMessage::decode(raw.kind, raw.number, &self.buffer[raw.payload])?, stream)))
+    }
+
+    /// Whether the last message was [marked](MARKED).
+    pub(crate) fn was_marked(&self) -> bool {
+        self.last.1
+    }
+
+    /// The position in the last message, a client's keep-alive, if it has one.
+    pub(crate) fn position_received(&self) -> Option<u64> {
+        self.last.0.checked_sub(1)
     }
 
     /// The next frame of any kind, with all its bytes; `None` if the stream ends between two frames. Cancellation safe.
@@ -378,7 +433,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             if let Some((frame, consumed)) = frame::parse(&self.buffer)? {
                 let payload = consumed - frame.payload.len()..consumed;
                 let raw = Raw { kind: frame.kind, number: frame.number, payload };
-                self.consumed = consumed;
+                (self.consumed, self.last) = (consumed, (frame.number, frame.count == MARKED));
                 return Ok(Some(raw));
             }
             self.buffer.reserve(Self::READ_BYTES.max(payload_max.min(256 << 10)));

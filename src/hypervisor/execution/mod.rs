@@ -7,8 +7,10 @@ pub mod recorder;
 pub mod replayer;
 pub mod role_switch;
 
+use std::time::Duration;
+
 use lockstep_machine::machine::blocks::{Completion, Completions, Outcome, Requests};
-use lockstep_machine::machine::interface::{ConsoleInput, EndReason};
+use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Stream};
 use lockstep_machine::machine::packets::{Offloads, Packets};
 use lockstep_machine::machine::system_calls::CallNames;
 
@@ -26,6 +28,18 @@ pub trait Console: Send + Sync {
     fn replayed_output(&self, entry: u64, bytes: &[u8]);
     /// The replayed guest received `input`, which is `entry` in the log.
     fn replayed_input(&self, input: &ConsoleInput, entry: u64);
+    /// [`output`](Self::output) for a guest with streams.
+    fn stream(&self, entry: u64, _stream: Stream, bytes: &[u8]) {
+        self.output(entry, bytes);
+    }
+    /// [`replayed_output`](Self::replayed_output) for a guest with streams.
+    fn replayed_stream(&self, entry: u64, _stream: Stream, bytes: &[u8]) {
+        self.replayed_output(entry, bytes);
+    }
+    /// Waits at most this long until the guest may write more to its streams. False: it may not yet.
+    fn wait_for_readers(&self, _patience: Duration) -> bool {
+        true
+    }
 }
 
 /// The network's back end. Called on the vCPU thread.
@@ -143,7 +157,7 @@ impl Console for crate::console::buffer::ConsoleBuffer {
     }
 
     fn take(&self, room: usize) -> Option<ConsoleInput> {
-        self.take_input(room.min(ConsoleInput::MAX))
+        self.take_input(room)
     }
 
     fn logged(&self, input: &ConsoleInput, entry: u64) {
@@ -156,6 +170,18 @@ impl Console for crate::console::buffer::ConsoleBuffer {
 
     fn replayed_output(&self, entry: u64, bytes: &[u8]) {
         self.replayed_output(entry, bytes);
+    }
+
+    fn stream(&self, entry: u64, stream: Stream, bytes: &[u8]) {
+        self.write(entry, stream, bytes);
+    }
+
+    fn replayed_stream(&self, entry: u64, stream: Stream, bytes: &[u8]) {
+        self.write_replayed(entry, stream, bytes);
+    }
+
+    fn wait_for_readers(&self, patience: Duration) -> bool {
+        self.wait_for_readers(patience)
     }
 
     fn replayed_input(&self, input: &ConsoleInput, entry: u64) {

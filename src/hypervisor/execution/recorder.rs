@@ -4,6 +4,7 @@
 //! output is logged before it is passed on.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::log::entry::{Body, Entry, output_check};
@@ -11,7 +12,7 @@ use lockstep_machine::machine::blocks::{Completion, Completions, Outcome, Reques
 use lockstep_machine::machine::digest::Digest;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{
-    Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until,
+    ConsoleInput, Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Stream, Until,
 };
 use lockstep_machine::machine::packets::{Offloads, Packets};
 use lockstep_machine::machine::preemption::Part;
@@ -64,7 +65,16 @@ pub struct Recorder<L> {
     time_due: bool,
     /// The guest's clock at the last check of its wall clock; `None`: a check is due.
     wall_seen_ns: Option<u64>,
+    /// The guest has not run here yet, so it may be a copy.
+    is_new: bool,
+    /// The console's readers may be too far behind the guest's output.
+    has_written: bool,
+    /// The guest is known to use the console's streams.
+    has_streams: bool,
 }
+
+/// How often a guest that waits for the console's readers looks for an operator's request.
+const READERS_PATIENCE: Duration = Duration::from_millis(5);
 
 /// How often the guest's wall clock is checked, in nanoseconds.
 const WALL_EVERY_NS: u64 = 10_000_000;
@@ -83,6 +93,9 @@ impl<L: Log> Recorder<L> {
             offloads: None,
             time_due: true,
             wall_seen_ns: None,
+            is_new: true,
+            has_written: false,
+            has_streams: false,
         }
     }
 
@@ -145,7 +158,12 @@ impl<L: Log> Recorder<L> {
         if std::mem::take(&mut self.digest_due) {
             return Ok(Some(Event::Digest));
         }
+        if ready.console_room > ConsoleInput::MAX && !std::mem::replace(&mut self.has_streams, true) {
+            // The end of the input has waited for the streams.
+            self.events.input_may_remain();
+        }
         loop {
+            self.has_written = self.has_written && !self.backends.console.wait_for_readers(READERS_PATIENCE);
             let due = self.events.take_due(ready.timer_period_ns);
             if due.stop {
                 return Ok(Some(Event::Stop));
@@ -179,6 +197,9 @@ impl<L: Log> Recorder<L> {
             }
             if due.paused {
                 self.events.wait(false, false);
+                continue;
+            }
+            if self.has_written {
                 continue;
             }
             if due.tick {
@@ -221,7 +242,8 @@ impl<L: Log> Recorder<L> {
     /// The time for the guest after an event: the wall clock if it is wrong, then the clock if the guest has a time
     /// record.
     fn time(&mut self, at: ExecutionPoint, ready: Readiness) -> Result<Option<Event>, Halt> {
-        if !self.time_due {
+        let is_asked = ready.time_record && self.events.wants_time(at);
+        if !self.time_due && !is_asked {
             return Ok(None);
         }
         if let Some(offset_ns) = self.wall_clock(ready.wall_offset_ns) {
@@ -232,6 +254,7 @@ impl<L: Log> Recorder<L> {
         if !ready.time_record {
             return Ok(None);
         }
+        self.events.time_given(is_asked);
         let clock_ns = self.events.guest_ns();
         self.log(at, Body::Clock(clock_ns))?;
         Ok(Some(Event::Clock(clock_ns)))
@@ -245,7 +268,9 @@ impl<L: Log> Recorder<L> {
         }
         let (clock_ns, wall_ns) = self.events.clocks_ns();
         self.wall_seen_ns = Some(clock_ns);
-        wall_offset_ns(offset_ns, clock_ns, wall_ns, seen_ns.map_or(0, |seen_ns| clock_ns - seen_ns))
+        let new = wall_offset_ns(offset_ns, clock_ns, wall_ns, seen_ns.map_or(0, |seen_ns| clock_ns - seen_ns));
+        // By a change, a guest knows that it must seed its random numbers anew.
+        if std::mem::take(&mut self.is_new) { new.or(Some(offset_ns.wrapping_add(1))) } else { new }
     }
 
     /// Digests are taken at ticks: the timer thread has stopped the guest there anyway, so this costs the least.
@@ -268,6 +293,9 @@ fn without_data(completion: &Completion) -> Completion {
 
 impl<L: Log> Inputs for Recorder<L> {
     fn answer(&mut self, at: ExecutionPoint, question: Question) -> Result<u64, Halt> {
+        if question == Question::Clock {
+            self.events.time_given(true);
+        }
         let value = self.events.answer(question)?;
         self.log(at, Body::answer(question, value))?;
         Ok(value)
@@ -303,6 +331,13 @@ impl<L: Log> Outputs for Recorder<L> {
     fn console(&mut self, at: ExecutionPoint, bytes: &[u8]) -> Result<(), Halt> {
         let entry = self.log(at, Body::Output { length: bytes.len() as u32, check: output_check(bytes) })?;
         self.backends.console.output(entry, bytes);
+        Ok(())
+    }
+
+    fn stream(&mut self, at: ExecutionPoint, stream: Stream, bytes: &[u8]) -> Result<(), Halt> {
+        let entry = self.log(at, Body::Output { length: bytes.len() as u32, check: output_check(bytes) })?;
+        self.backends.console.stream(entry, stream, bytes);
+        self.has_written = true;
         Ok(())
     }
 
@@ -357,7 +392,6 @@ impl<L: Log> Outputs for Recorder<L> {
 mod tests {
     use super::*;
     use crate::execution::Console;
-    use lockstep_machine::machine::interface::ConsoleInput;
     use lockstep_machine::machine::memory;
     use lockstep_machine::machine::safepoint::Safepoints;
     use std::sync::atomic::{AtomicU64, Ordering::SeqCst};

@@ -8,7 +8,7 @@ use lockstep_machine::machine::digest::Digest;
 use lockstep_machine::machine::divergence::{Difference, Divergence};
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{
-    Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until,
+    Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Stream, Until,
 };
 use lockstep_machine::machine::memory;
 use lockstep_machine::machine::packets::Packets;
@@ -303,10 +303,14 @@ impl<S: Source> Inputs for Replayer<S> {
 
 impl<S: Source> Outputs for Replayer<S> {
     fn console(&mut self, at: ExecutionPoint, bytes: &[u8]) -> Result<(), Halt> {
+        self.stream(at, Stream::Output, bytes)
+    }
+
+    fn stream(&mut self, at: ExecutionPoint, stream: Stream, bytes: &[u8]) -> Result<(), Halt> {
         let own = Body::Output { length: bytes.len() as u32, check: output_check(bytes) };
         let (number, ()) = self.meet(at, || describe(&own), |body| (*body == own).then_some(()))?;
         self.tally.outputs += 1;
-        self.backends.console.replayed_output(number, bytes);
+        self.backends.console.replayed_stream(number, stream, bytes);
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use lockstep_machine::machine::blocks::Requests;
 use lockstep_machine::machine::digest::Digest;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{
-    Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until,
+    Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Stream, Until,
 };
 use lockstep_machine::machine::packets::Packets;
 use lockstep_machine::machine::preemption::Part;
@@ -53,7 +53,7 @@ impl Circumstances {
     const KEPT: usize = 16 << 10;
 
     fn add(&mut self, bytes: &[u8]) {
-        self.output.extend_from_slice(bytes);
+        self.output.extend_from_slice(&bytes[bytes.len().saturating_sub(Self::KEPT)..]);
         if self.output.len() > 2 * Self::KEPT {
             self.output.drain(..self.output.len() - Self::KEPT);
         }
@@ -169,6 +169,11 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> Outputs for RoleSwitch<S, L, T> {
     fn console(&mut self, at: ExecutionPoint, bytes: &[u8]) -> Result<(), Halt> {
         self.circumstances.add(bytes);
         self.call(at, |replay| replay.console(at, bytes), |live| live.console(at, bytes))
+    }
+
+    fn stream(&mut self, at: ExecutionPoint, stream: Stream, bytes: &[u8]) -> Result<(), Halt> {
+        self.circumstances.add(bytes);
+        self.call(at, |replay| replay.stream(at, stream, bytes), |live| live.stream(at, stream, bytes))
     }
 
     fn network(&mut self, at: ExecutionPoint, packets: &mut Packets) -> Result<(), Halt> {

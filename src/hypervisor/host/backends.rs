@@ -91,6 +91,8 @@ impl HostBackends {
     /// Checks that the network fits the machine of `boot`, and sets the address of its card. A host that boots the
     /// machine itself needs no check of the disk, because its image does not have to match another copy.
     pub fn configure_network(&self, boot: &Boot) -> Result<(), HostError> {
+        // Every host of a pair comes here with each machine that it is to run.
+        self.console.configure(&boot.command_line);
         if boot.net.is_some() && self.network.is_none() {
             return Err(HostError::NoNetwork);
         }

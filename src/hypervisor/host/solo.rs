@@ -68,6 +68,7 @@ pub async fn run<L: Log + Send + 'static>(
     }
     let paused = machine.paused();
     let (boot, pages) = (machine.boot().clone(), machine.pages());
+    backends.console.configure(&boot.command_line);
     let vm = VmHandle { boot, events: events.clone(), pages, console: backends.console.clone() };
     control.operate(vm.clone());
     events.set_host_name(

@@ -1,5 +1,7 @@
 //! The state of a guest other than its memory and disk, as the payload of a State frame (bincode with a size limit).
 
+use std::ops::Range;
+
 use bincode::config::{Configuration, standard};
 use bincode::{Decode, Encode};
 use lockstep_machine::log::codec::Encoder;
@@ -38,13 +40,32 @@ const CONFIG: Configuration = standard();
 impl GuestState {
     /// Encodes the state.
     pub fn to_bytes(&self) -> Vec<u8> {
-        bincode::encode_to_vec(self, CONFIG).expect("encoding to memory")
+        let mut bytes = bincode::encode_to_vec(self, CONFIG).expect("encoding to memory");
+        // Only guests with streams have these, and no earlier release runs such a guest.
+        if !self.console.errors.is_empty() {
+            bincode::encode_into_std_write(&self.console.errors, &mut bytes, CONFIG).expect("encoding to memory");
+        }
+        bytes
     }
 
     /// Decodes the state. Extra bytes are an error.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, StateBytesError> {
-        let (state, used) =
-            bincode::decode_from_slice(bytes, CONFIG.with_limit::<LIMIT>()).map_err(StateBytesError::Decode)?;
-        if used < bytes.len() { Err(StateBytesError::Trailing(bytes.len() - used)) } else { Ok(state) }
+        let config = CONFIG.with_limit::<LIMIT>();
+        let (mut state, used): (Self, _) =
+            bincode::decode_from_slice(bytes, config).map_err(StateBytesError::Decode)?;
+        let rest = &bytes[used..];
+        match bincode::decode_from_slice::<Vec<Range<u64>>, _>(rest, config) {
+            _ if rest.is_empty() => {}
+            Ok((errors, used)) if used == rest.len() && are_in_order(&errors) => state.console.errors = errors,
+            _ => return Err(StateBytesError::Trailing(rest.len())),
+        }
+        Ok(state)
     }
+}
+
+/// Whether there are ranges, none of which is empty or begins before the end of the one before.
+fn are_in_order(ranges: &[Range<u64>]) -> bool {
+    !ranges.is_empty()
+        && !ranges.iter().any(Range::is_empty)
+        && ranges.windows(2).all(|pair| pair[0].end <= pair[1].start)
 }

@@ -11,6 +11,7 @@ use lockstep_hypervisor::console_port::wire::Start;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::output;
 use lockstep_hypervisor::output::wait::Wait;
+use lockstep_machine::machine::interface::Stream;
 use lockstep_machine::os::task;
 use nix::time::{ClockId, clock_gettime};
 use serde_json::json;
@@ -19,7 +20,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -29,7 +30,7 @@ const HELP: &str = "keys: Ctrl-] then q or . leaves, s shows the status, ? shows
 ///
 /// Shows the guest's output and sends your input, every byte exactly once. When the guest's host fails, it attaches to
 /// the new one by itself. Without a terminal it works as a pipe: standard input goes to the guest, and the guest's
-/// output to standard output. It ends when the guest ends, with the guest's exit code.
+/// output to standard output and standard error. It ends when the guest ends, with the guest's exit code.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ConsoleArgs {
     #[command(flatten)]
@@ -41,6 +42,10 @@ pub struct ConsoleArgs {
     /// output from before the first connection is shown
     #[arg(long)]
     pub eof_quit: bool,
+    /// End the guest's input at the end of standard input, as `lockstep run` does. A guest that is no Linux program, or
+    /// has a terminal, gets Ctrl-D
+    #[arg(long, conflicts_with = "eof_quit")]
+    send_eof: bool,
     /// Do not print messages about lost and found hosts
     #[arg(long, short)]
     pub quiet: bool,
@@ -95,7 +100,7 @@ pub fn run(args: ConsoleArgs) -> anyhow::Result<ExitCode> {
         tokio::select! {
             biased;
             signal = signals.next() => Ok(process::status(signal)),
-            result = attached(&args, false) => result,
+            result = attach(&args, false) => result,
         }
     });
     // A write to a blocked pipe may still be waiting in the background.
@@ -103,12 +108,22 @@ pub fn run(args: ConsoleArgs) -> anyhow::Result<ExitCode> {
     result
 }
 
-/// Attaches to the console of a machine in this process. Returns when the machine ends or the user leaves.
+/// Attaches to the console port of a machine in this process. Returns when the machine ends or the user leaves.
 pub async fn attach_local(address: String) -> anyhow::Result<()> {
-    let args = ConsoleArgs {
+    attach(&local_args(address), true).await.map(drop)
+}
+
+/// The same with a [local client](Client::local). The port at `address` serves only the status.
+pub(super) async fn show_local(client: Client, address: String) -> anyhow::Result<()> {
+    attached(&local_args(address.clone()), client, Some(address)).await.map(drop)
+}
+
+fn local_args(address: String) -> ConsoleArgs {
+    ConsoleArgs {
         hosts: Hosts::at(address),
         from: Start::At(0),
         eof_quit: false,
+        send_eof: true,
         quiet: false,
         transcript: None,
         events: None,
@@ -116,19 +131,23 @@ pub async fn attach_local(address: String) -> anyhow::Result<()> {
         wait: 60,
         give_up: None,
         overwrite: Overwrite::default(),
-    };
-    attached(&args, true).await.map(drop)
+    }
 }
 
-/// Shows output and sends input until the guest ends or the user leaves. With `local`, it also ends when the host is
-/// lost.
-async fn attached(args: &ConsoleArgs, local: bool) -> anyhow::Result<ExitCode> {
+async fn attach(args: &ConsoleArgs, local: bool) -> anyhow::Result<ExitCode> {
+    let options = args.options(args.hosts.follow().await?);
+    let address = options.hosts.borrow().first().filter(|_| local).cloned();
+    attached(args, Client::start(options)?, address).await
+}
+
+/// Shows output and sends input until the guest ends or the user leaves. With the address of a `local` machine, it also
+/// ends when the host is lost.
+async fn attached(args: &ConsoleArgs, mut client: Client, local: Option<String>) -> anyhow::Result<ExitCode> {
     let mut record = Record::create(args.transcript.as_deref(), args.events.as_deref())?;
-    let mut client = Client::start(args.options(args.hosts.follow().await?))?;
     let terminal = RawMode::enter().context("cannot set up the terminal")?;
     let (order, mut orders) = mpsc::channel(16);
-    let at_end = match (local, args.eof_quit) {
-        (true, _) => InputEnd::SendCtrlD,
+    let at_end = match (args.send_eof, args.eof_quit) {
+        (true, _) => InputEnd::SendEof,
         (false, true) => InputEnd::Leave,
         (false, false) => InputEnd::Stay,
     };
@@ -136,21 +155,24 @@ async fn attached(args: &ConsoleArgs, local: bool) -> anyhow::Result<ExitCode> {
     let mut screen = Screen::new(args.quiet, terminal.is_some());
     let mut typing = true;
     loop {
+        if !client.has_event() {
+            screen.flush().await?;
+        }
         if !typing && at_end == InputEnd::Leave && screen.has_caught_up() {
-            return Ok(ExitCode::SUCCESS);
+            return screen.flush().await.map(|()| ExitCode::SUCCESS);
         }
         tokio::select! {
             // The user's commands come first, so that the user can leave however much the guest writes.
             biased;
             order = orders.recv(), if typing => match order {
-                Some(Key::Status) => screen.status().await?,
+                Some(Key::Status) => screen.status(local.as_deref()).await?,
                 Some(Key::Help) => screen.print(HELP).await?,
                 Some(Key::Quit) => return Ok(ExitCode::SUCCESS),
                 Some(Key::Type(_)) => {}
                 // Standard input has ended; the guest has not.
                 None => {
                     typing = false;
-                    if local {
+                    if local.is_some() {
                         let end = "the guest to end: standard input has ended, but the guest still runs (Ctrl-C stops \
                              it)";
                         screen.wait_when_attached = Some(end.into());
@@ -166,9 +188,9 @@ async fn attached(args: &ConsoleArgs, local: bool) -> anyhow::Result<ExitCode> {
                         screen.print(&ended.reason).await?;
                         return Ok(ExitCode::from(ended.code));
                     }
-                    What::Failed(error) => return Err(error.into()),
-                    What::Lost { .. } if local => return Ok(ExitCode::SUCCESS),
-                    what => screen.show(what).await?,
+                    What::Failed(error) => return screen.flush().await.and(Err(error.into())),
+                    What::Lost { .. } if local.is_some() => return screen.flush().await.map(|()| ExitCode::SUCCESS),
+                    what => screen.show(what, client.stream()).await?,
                 }
             }
             notice = screen.wait.notice() => screen.print(&notice).await?,
@@ -183,15 +205,15 @@ enum InputEnd {
     Stay,
     /// Leave as soon as the guest's log contains all input.
     Leave,
-    /// Send Ctrl-D to the guest, as at a terminal. A guest that ignores it continues to run.
-    SendCtrlD,
+    /// End the guest's input, or else send Ctrl-D, as at a terminal. A guest that ignores it continues to run.
+    SendEof,
 }
 
 /// Reads standard input and sends it to the guest. It reads on a thread, because the reads block.
 async fn type_keys(keyboard: Keyboard, escapes: bool, at_end: InputEnd, order: mpsc::Sender<Key>) {
     let (read, mut typed) = mpsc::channel::<Vec<u8>>(4);
     std::thread::spawn(move || {
-        let mut buffer = [0; 4096];
+        let mut buffer = vec![0; 64 << 10];
         while let Ok(length @ 1..) = std::io::stdin().read(&mut buffer) {
             if read.blocking_send(buffer[..length].to_vec()).is_err() {
                 return;
@@ -216,7 +238,9 @@ async fn type_keys(keyboard: Keyboard, escapes: bool, at_end: InputEnd, order: m
         InputEnd::Stay => {}
         // If the client is gone, its last event ends the command.
         InputEnd::Leave => drop(keyboard.safe().await),
-        InputEnd::SendCtrlD => {
+        // That a Linux program runs on without input needs no notice, so `order` stays open.
+        InputEnd::SendEof if keyboard.end().await.unwrap_or(true) => order.closed().await,
+        InputEnd::SendEof => {
             // Ctrl-D means the end of input only at the start of a line.
             let keys: &[u8] = if in_line { b"\n\x04" } else { b"\x04" };
             let _ = keyboard.send(keys).await;
@@ -231,6 +255,8 @@ struct Screen {
     keys: bool,
     stdout: tokio::io::Stdout,
     stderr: tokio::io::Stderr,
+    /// Output that is not written yet, because more is waiting: each write is a round trip to another thread.
+    gathered: (Stream, Vec<u8>),
     /// Position after the newest output shown.
     shown: u64,
     /// Position after the newest output that existed at the first attachment.
@@ -251,6 +277,7 @@ impl Screen {
             keys,
             stdout: tokio::io::stdout(),
             stderr: tokio::io::stderr(),
+            gathered: Default::default(),
             shown: 0,
             end: None,
             place: None,
@@ -260,11 +287,27 @@ impl Screen {
         }
     }
 
-    async fn show(&mut self, what: What) -> anyhow::Result<()> {
+    /// Writes the gathered output.
+    async fn flush(&mut self) -> anyhow::Result<()> {
+        match &self.gathered {
+            (_, bytes) if bytes.is_empty() => {}
+            (Stream::Output, bytes) => write(&mut self.stdout, bytes).await.map_err(output::failed)?,
+            // Like a program's own, a standard error that fails ends nothing.
+            (Stream::Error, bytes) => drop(write(&mut self.stderr, bytes).await),
+        }
+        self.gathered.1.clear();
+        Ok(())
+    }
+
+    async fn show(&mut self, what: What, stream: Stream) -> anyhow::Result<()> {
+        const GATHERED_MAX: usize = 256 << 10;
         match what {
             What::Output { position, bytes } => {
-                self.stdout.write_all(&bytes).await.map_err(output::failed)?;
-                self.stdout.flush().await.map_err(output::failed)?;
+                if stream != self.gathered.0 || self.gathered.1.len() >= GATHERED_MAX {
+                    self.flush().await?;
+                }
+                self.gathered.0 = stream;
+                self.gathered.1.extend_from_slice(&bytes);
                 self.shown = position + bytes.len() as u64;
                 self.at_line_start = bytes.last() == Some(&b'\n');
                 Ok(())
@@ -311,10 +354,10 @@ impl Screen {
         Ok(())
     }
 
-    async fn status(&mut self) -> anyhow::Result<()> {
-        let text = match &self.place {
+    async fn status(&mut self, local: Option<&str>) -> anyhow::Result<()> {
+        let text = match local.or(self.place.as_ref().map(|(address, ..)| address.as_str())) {
             None => "not attached yet".to_owned(),
-            Some((address, ..)) => match request::status(address, Duration::from_secs(1)).await {
+            Some(address) => match request::status(address, Duration::from_secs(1)).await {
                 Ok(status) => status.line(),
                 Err(error) => error.to_string(),
             },
@@ -323,16 +366,22 @@ impl Screen {
     }
 
     async fn print(&mut self, text: &str) -> anyhow::Result<()> {
+        self.flush().await?;
         if !self.quiet {
             let start = if self.at_line_start { "" } else { "\r\n" };
             let line = format!("{start}[lockstep: {text}]\r\n");
-            // An error on standard error does not matter. Without the flush, the last message could be lost.
-            let _ = self.stderr.write_all(line.as_bytes()).await;
-            let _ = self.stderr.flush().await;
+            // An error on standard error does not matter.
+            let _ = write(&mut self.stderr, line.as_bytes()).await;
             self.at_line_start = true;
         }
         Ok(())
     }
+}
+
+/// Without the flush, the last bytes could be lost.
+async fn write(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> std::io::Result<()> {
+    to.write_all(bytes).await?;
+    to.flush().await
 }
 
 /// The files that are written during a run.

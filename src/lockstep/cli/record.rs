@@ -43,7 +43,7 @@ pub struct RecordArgs {
 pub fn record(args: RecordArgs) -> anyhow::Result<ExitCode> {
     args.solo.limits.begin(Writes { disk: args.machine.disk.as_ref(), ..Writes::default() })?;
     let disk = open_disk(&args.machine.disk, Owner::Alone(&args.machine.name), None)?;
-    let (machine, from) = begin(&args.machine, &args.from, &disk, Tracking::On)?;
+    let (machine, from) = begin(&args.machine, &args.from, &disk, Tracking::On, &args.solo)?;
     let boot = machine.boot().clone();
     let log = |from: &mut From| {
         args.solo.overwrite.check(&args.log)?;

@@ -16,8 +16,8 @@ use crate::guest;
 /// Boot a guest on this host, unprotected, with its console on this terminal. Example: `lockstep run -- python3 x.py`
 /// runs a Linux program.
 ///
-/// Press Ctrl-] and then `q` to leave. The exit status is that of the guest. Without a terminal it works as a pipe: at
-/// the end of standard input the guest gets a Ctrl-D, which ends the shell.
+/// Press Ctrl-] and then `q` to leave. The exit status is that of the guest. Without a terminal it works as a pipe: a
+/// Linux program gets the three standard streams unchanged, and any other guest a Ctrl-D at the end of standard input.
 #[derive(Clone, Debug, clap::Args)]
 pub struct RunArgs {
     #[command(flatten)]
@@ -39,7 +39,7 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     }
     args.solo.limits.begin(Writes { disk: args.machine.disk.as_ref(), ..Writes::default() })?;
     let disk = open_disk(&args.machine.disk, Owner::Alone(&args.machine.name), None)?;
-    let (machine, from) = begin(&args.machine, &args.from, &disk, Tracking::Off)?;
+    let (machine, from) = begin(&args.machine, &args.from, &disk, Tracking::Off, &args.solo)?;
     let log = |_: &mut From| Ok(NoLog);
     let name = machine.boot().name.clone();
     let ran = with_console(machine, &name, from, log, u64::MAX, disk, &args.machine, &args.solo)?;

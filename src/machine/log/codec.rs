@@ -41,6 +41,8 @@ const DISK: u64 = 4;
 const CONTROL: u64 = 5;
 const WALL_CLOCK: u64 = 6;
 const PREEMPTION: u64 = 7;
+/// Console input that the short form cannot hold: more than the UART takes, or its end.
+const STREAM_INPUT: u64 = 8;
 
 /// The operator's commands, each at the index that is its number in the log.
 const CONTROLS: [Control; 5] = [Control::Pause, Control::Resume, Control::Reset, Control::Switch, Control::PowerButton];
@@ -142,11 +144,12 @@ impl Encoder {
             Body::Clock(_) => CLOCK,
             Body::Answer(Answer::Entropy(_)) => ENTROPY,
             Body::Tick => TICK,
-            Body::Console(_) => CONSOLE,
+            Body::Console(input) if is_short(input.bytes.len()) => CONSOLE,
             Body::Output { .. } => OUTPUT,
             Body::Digest(_) => DIGEST,
             Body::End(_) => END,
-            Body::Packets(_)
+            Body::Console(_)
+            | Body::Packets(_)
             | Body::Sent { .. }
             | Body::Answer(Answer::HostName(_))
             | Body::DiskRequests { .. }
@@ -249,10 +252,17 @@ impl Encoder {
 
     fn encode_console(&mut self, input: &ConsoleInput, mut short: Short, out: &mut Vec<u8>) -> Result<(), CodecError> {
         let length = input.bytes.len();
-        if length == 0 || length > ConsoleInput::MAX {
+        if length > ConsoleInput::STREAM_MAX {
             return Err(CodecError::ConsoleLength(length));
         }
-        if input.session == self.state.session && input.offset == self.state.offset {
+        if !is_short(length) {
+            short.put(STREAM_INPUT, 1);
+            out.extend_from_slice(short.bytes());
+            short = Short::new();
+            short.put(input.session, 8);
+            short.varint(input.offset);
+            short.varint(length as u64);
+        } else if input.session == self.state.session && input.offset == self.state.offset {
             short.put((length - 1) as u64 | u64::from(CONSOLE_CONTINUES), 1);
         } else {
             short.put((length - 1) as u64, 1);
@@ -382,6 +392,7 @@ impl Decoder {
                 }
                 WALL_CLOCK => Body::WallClock(bytes.take(8)?),
                 PREEMPTION => Body::Preemption(Box::new(preemption::decode(&mut bytes)?)),
+                STREAM_INPUT => Body::Console(decode_stream_input(&mut bytes)?),
                 other => return Err(CodecError::UnknownKind(other as u8)),
             },
             _ => Body::End(match bytes.take(1)? as u8 {
@@ -497,6 +508,21 @@ impl Decoder {
         let mut registers = [0; 18];
         registers.copy_from_slice(&words[..18]);
         Ok(Digest { memory, registers, system: words[18], fpu: words[19], devices: words[20], pages })
+    }
+}
+
+/// Whether console input of this length has the short form.
+fn is_short(length: usize) -> bool {
+    (1..=ConsoleInput::MAX).contains(&length)
+}
+
+fn decode_stream_input(bytes: &mut Bytes<'_>) -> Result<ConsoleInput, CodecError> {
+    let session = bytes.take(8)?;
+    let offset = bytes.varint()?.ok_or(CodecError::NotCanonical(Field::ConsoleOffset))?;
+    match decode_u32(bytes, Field::Console)? as usize {
+        length if is_short(length) => Err(CodecError::NotCanonical(Field::Console)),
+        length if length > ConsoleInput::STREAM_MAX => Err(CodecError::ConsoleLength(length)),
+        length => Ok(ConsoleInput { session, offset, bytes: bytes.slice(length)?.to_vec() }),
     }
 }
 

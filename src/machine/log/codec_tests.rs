@@ -266,7 +266,7 @@ fn bytes_that_are_no_entry_are_refused_by_name() {
     let polls = |class: u8| class << 5;
     let digest_with = |rest: &[u8]| [&[digest], &[0; 16][..], rest].concat();
 
-    assert_eq!(refused(&[], &[7, 8]), UnknownKind(8));
+    assert_eq!(refused(&[], &[7, 9]), UnknownKind(9));
     assert_eq!(refused(&[], &[7, 255]), UnknownKind(255));
     assert_eq!(refused(&[], &[end, 6]), UnknownEnd(6));
     assert_eq!(refused(&[entry(0, 0, Body::End(EndReason::Stopped))], &[tick]), AfterEnd);
@@ -445,7 +445,7 @@ fn entries_that_may_not_follow_are_refused_by_name() {
     }
     let back = entry(1, 5, Body::Clock(49));
     assert_eq!(unencodable(&[five.clone(), back]), CodecError::ClockBackwards { last_ns: 50, ns: 49 });
-    for length in [0, 65] {
+    for length in [ConsoleInput::STREAM_MAX + 1, 1 << 20] {
         let body = console(1, 1, &vec![b'x'; length]);
         assert_eq!(unencodable(&[five.clone(), entry(2, 0, body)]), CodecError::ConsoleLength(length));
     }

@@ -3,6 +3,7 @@
 use super::entry::{Answer, Body};
 use crate::machine::blocks::Outcome;
 use crate::machine::digest::REGISTER_NAMES;
+use crate::machine::interface::ConsoleInput;
 use std::fmt;
 
 /// The kind of an entry.
@@ -116,7 +117,13 @@ pub fn details(body: &Body) -> String {
         Body::Answer(Answer::Entropy(value)) => format!("{value:#018x}"),
         Body::Tick => String::new(),
         Body::Console(input) => {
-            format!("session {:016x} offset {} \"{}\"", input.session, input.offset, input.bytes.escape_ascii())
+            let (shown, rest) = input.bytes.split_at(input.bytes.len().min(ConsoleInput::MAX));
+            let text = match (shown, rest.len()) {
+                ([], _) => "end of input".into(),
+                (_, 0) => format!("\"{}\"", shown.escape_ascii()),
+                (_, more) => format!("\"{}\" and {more} more bytes", shown.escape_ascii()),
+            };
+            format!("session {:016x} offset {} {text}", input.session, input.offset)
         }
         Body::Output { length, check } => format!("{length} byte{} check {check:08x}", plural(*length)),
         Body::Packets(packets) => {
@@ -186,7 +193,7 @@ fn plural(count: u32) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::interface::{ConsoleInput, EndReason};
+    use crate::machine::interface::EndReason;
 
     #[test]
     fn every_kind_reads_as_one_line_without_control_characters() {

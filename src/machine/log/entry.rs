@@ -29,7 +29,7 @@ pub enum Body {
     Answer(Answer),
     /// Event: the timer ticked.
     Tick,
-    /// Event: console input reached the UART.
+    /// Event: input reached the console.
     Console(ConsoleInput),
     /// Output: the guest wrote to its console.
     Output {

@@ -101,7 +101,7 @@ impl Blank {
         {
             return Err(StateError::SafepointPage(page).into());
         }
-        if !devices.pv.is_valid(&self.memory) {
+        if !devices.pv.is_valid(&self.memory) || !devices.streams.is_valid(&self.memory) {
             return Err(StateError::TimeRecord.into());
         }
         if state.safepoints.is_some() {

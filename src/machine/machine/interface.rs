@@ -47,7 +47,7 @@ pub enum Halt {
 pub enum Event {
     /// The timer's output went up once.
     Tick,
-    /// Bytes typed at the console, at most what the UART's receive FIFO has room for.
+    /// Input at the console, at most what it has room for.
     Console(ConsoleInput),
     /// Packets reached the network card, at most as many as it has buffers for.
     Packets(Packets),
@@ -95,13 +95,26 @@ pub struct ConsoleInput {
     pub session: u64,
     /// Position of the first byte in the session's stream.
     pub offset: u64,
-    /// The bytes; never empty, never more than [`ConsoleInput::MAX`].
+    /// The bytes: 1 to [`ConsoleInput::MAX`]. For a guest with streams up to [`ConsoleInput::STREAM_MAX`], and none
+    /// at the end of the input.
     pub bytes: Vec<u8>,
 }
 
 impl ConsoleInput {
-    /// The most bytes one event carries: the UART's receive FIFO.
+    /// The most bytes one event carries to the UART: its receive FIFO.
     pub const MAX: usize = 64;
+    /// The most bytes one event carries to the console's streams.
+    pub const STREAM_MAX: usize = 64 << 10;
+}
+
+/// The two outputs of the console.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Stream {
+    /// Standard output, and everything that goes through the UART.
+    #[default]
+    Output,
+    /// Standard error.
+    Error,
 }
 
 /// What the machine reports when it asks for events.
@@ -110,7 +123,7 @@ pub struct Readiness {
     /// The guest waits (in `hlt`, or at the waiting port) and no interrupt is pending. Only an event can wake it, so
     /// [`Inputs::event`] may block until there is one.
     pub idle: bool,
-    /// Bytes that the UART's receive FIFO has room for.
+    /// Bytes that the console has room for. More than [`ConsoleInput::MAX`] only if the guest uses streams.
     pub console_room: usize,
     /// Packets that the network card has buffers for.
     pub packet_room: usize,
@@ -172,6 +185,10 @@ pub trait Inputs {
 pub trait Outputs {
     /// The guest wrote `bytes` to its console at `at`; never empty.
     fn console(&mut self, at: ExecutionPoint, bytes: &[u8]) -> Result<(), Halt>;
+    /// The same for a guest with streams.
+    fn stream(&mut self, at: ExecutionPoint, _stream: Stream, bytes: &[u8]) -> Result<(), Halt> {
+        self.console(at, bytes)
+    }
     /// The guest sent `packets` at `at`; never none. The implementation may take them out.
     fn network(&mut self, at: ExecutionPoint, packets: &mut Packets) -> Result<(), Halt>;
     /// The guest sent `requests` to its disk at `at`; never none. The implementation may take them out.

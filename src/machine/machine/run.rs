@@ -35,8 +35,8 @@ use super::system_calls::{CallNames, Tracer};
 use super::threads::Shown;
 use super::vcpu::{Exit, KvmError, Vcpu, traps};
 use super::vcpu_state::VcpuState;
-use crate::machine::devices::Devices;
 use crate::machine::devices::pv::describe_cpu;
+use crate::machine::devices::{Devices, streams};
 use lockstep_abi::{port, pv, safepoint, virtio};
 
 pub mod debug;
@@ -242,7 +242,7 @@ impl Machine {
             }
             let ready = Readiness {
                 idle: (self.halted || self.waiting) && !pending,
-                console_room: self.devices.uart.room(),
+                console_room: self.devices.console_room(&self.memory),
                 packet_room: self.devices.packet_room(&self.memory),
                 offloads: self.devices.offloads(),
                 timer_period_ns: self.devices.pit.period_ns(),
@@ -259,15 +259,15 @@ impl Machine {
             match event {
                 Some(Event::Tick) => {
                     self.devices.tick();
-                    transmit(&mut self.devices, self.at, interface)?;
+                    transmit(&mut self.devices, &self.memory, self.at, interface)?;
                 }
-                Some(Event::Console(input)) => self.devices.receive(&input.bytes),
+                Some(Event::Console(input)) => self.devices.receive_input(&input.bytes, &self.memory),
                 Some(Event::Packets(packets)) => self.devices.receive_packets(&self.memory, &packets),
                 Some(Event::Disk(completions)) => self.devices.complete_requests(&self.memory, completions),
                 Some(Event::Clock(ns)) => self.devices.pv.write_clock(ns, &self.memory),
                 Some(Event::WallClock(offset_ns)) => self.devices.pv.set_wall_offset(offset_ns, &self.memory),
                 Some(Event::Control(Control::Reset)) => {
-                    transmit(&mut self.devices, self.at, interface)?;
+                    transmit(&mut self.devices, &self.memory, self.at, interface)?;
                     self.reset()?;
                 }
                 Some(Event::Control(Control::Pause)) => self.paused = true,
@@ -393,7 +393,7 @@ impl Machine {
             self.access = Access::None;
             if !matches!(exit, Exit::PortWrite { port: port::COM1, .. }) {
                 // The guest does something else now, so the console output so far is complete.
-                transmit(&mut self.devices, at, interface)?;
+                transmit(&mut self.devices, &self.memory, at, interface)?;
             }
             match exit {
                 Exit::PortRead { port, size, data } => {
@@ -412,7 +412,7 @@ impl Machine {
                         }
                     }
                     if self.devices.uart.transmitted_enough() {
-                        transmit(&mut self.devices, at, interface)?;
+                        transmit(&mut self.devices, &self.memory, at, interface)?;
                     }
                     if matches!(port, port::VIRTIO_SYNC | port::WAIT) {
                         self.waiting = port == port::WAIT;
@@ -428,6 +428,9 @@ impl Machine {
                         (Some(offset), _) => {
                             self.devices.pv.read(at, offset, data, &self.memory, interface)?;
                             describe_cpu(&description, offset, data);
+                            if (offset, data.len()) == (pv::STREAMS, 8) && self.revision >= Revision::V5 {
+                                data.copy_from_slice(&self.devices.streams.address().to_le_bytes());
+                            }
                         }
                         (_, Some(offset)) => self.devices.read_virtio(offset, data),
                         (None, None) => data.fill(0xff),
@@ -447,10 +450,11 @@ impl Machine {
                                 interface.report(&text);
                             }
                             self.devices.pv.write(at, offset, data, &self.memory, interface)?;
-                            if let (pv::NO_PREEMPTION, Ok(range), true) =
-                                (offset, data.try_into(), self.revision >= Revision::V5)
-                            {
-                                self.devices.preemption.excluded = u64::from_le_bytes(range);
+                            match (offset, data.try_into().map(u64::from_le_bytes)) {
+                                _ if self.revision < Revision::V5 => {}
+                                (pv::NO_PREEMPTION, Ok(range)) => self.devices.preemption.excluded = range,
+                                (pv::STREAMS, Ok(address)) => self.devices.streams.register(address, &self.memory),
+                                _ => {}
                             }
                             if offset == pv::NEW_CODE {
                                 processors::stay_on_first(self.devices.pv.new_code);
@@ -533,7 +537,15 @@ impl Machine {
 ///
 /// A doorbell is not part of it, so nothing goes out there. Nothing goes out at a digest or a stop either: no other
 /// entry may come between their entry and the one before at the same execution point.
-fn transmit(devices: &mut Devices, at: ExecutionPoint, interface: &mut impl Outputs) -> Result<(), Halt> {
+fn transmit(
+    devices: &mut Devices,
+    memory: &Memory,
+    at: ExecutionPoint,
+    interface: &mut impl Outputs,
+) -> Result<(), Halt> {
+    for (stream, bytes) in streams::records(&devices.streams.take_output(memory)) {
+        interface.stream(at, stream, bytes)?;
+    }
     let sent = devices.uart.transmitted();
     if !sent.is_empty() {
         interface.console(at, sent)?;

@@ -3,12 +3,12 @@
 //! The page has a count, which the guest increments, and a limit, at which the guest rings the doorbell. Any thread of
 //! the host can read the count and change the limit without a signal and without slowing the guest down.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::execution_point::ExecutionPoint;
 use super::memory::Memory;
-use lockstep_abi::safepoint::{COUNT, LIMIT, SHOWN};
+use lockstep_abi::safepoint::{ALARM_NS, COUNT, LIMIT, SHOWN, TIME_IS_OLD, TIME_READ};
 use vm_memory::{Address, GuestAddress, GuestMemoryBackend};
 
 /// A limit that no count reaches.
@@ -33,6 +33,8 @@ struct Inner {
     stop_at_next: Mutex<bool>,
     /// What the guest's kernel shows of threads.
     shown: AtomicU64,
+    /// The host has marked the time record as old.
+    time_is_old: AtomicBool,
 }
 
 impl Safepoints {
@@ -45,6 +47,7 @@ impl Safepoints {
                 exits: AtomicU64::new(0),
                 stop_at_next: Mutex::new(false),
                 shown: AtomicU64::new(0),
+                time_is_old: AtomicBool::new(false),
             }),
         }
     }
@@ -63,6 +66,11 @@ impl Safepoints {
                 limit.store(NO_LIMIT, Ordering::SeqCst);
             }
             self.store_shown(0);
+            if let Some(is_old) =
+                self.word(TIME_IS_OLD).filter(|_| self.inner.time_is_old.swap(false, Ordering::SeqCst))
+            {
+                is_old.store(0, Ordering::SeqCst);
+            }
             self.inner.page.store(address, Ordering::SeqCst);
             self.store_shown(self.inner.shown.load(Ordering::SeqCst));
             if let Some(count) = self.word(COUNT) {
@@ -151,6 +159,26 @@ impl Safepoints {
         if let Some(word) = self.word(LIMIT) {
             word.store(0, Ordering::SeqCst);
         }
+    }
+
+    /// Marks the time record as old, or as recent.
+    pub(crate) fn mark_time(&self, is_old: bool) {
+        let _fixed = self.fixed();
+        if let Some(word) = self.word(TIME_IS_OLD) {
+            self.inner.time_is_old.store(is_old, Ordering::SeqCst);
+            word.store(is_old.into(), Ordering::SeqCst);
+        }
+    }
+
+    /// Whether the guest is about to read a time record that is marked as old, at the safepoint with this count.
+    pub(crate) fn reads_old_time(&self, count: u64) -> bool {
+        self.inner.time_is_old.load(Ordering::SeqCst)
+            && self.word(TIME_READ).is_some_and(|word| word.load(Ordering::SeqCst) == count)
+    }
+
+    /// The time of the guest's clock at which it wants an extra tick; `None` if it does not use the alarm.
+    pub(crate) fn alarm_ns(&self) -> Option<u64> {
+        self.word(ALARM_NS).map(|word| word.load(Ordering::SeqCst)).filter(|&alarm_ns| alarm_ns != 0)
     }
 
     /// Exits counted so far.

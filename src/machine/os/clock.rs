@@ -23,7 +23,7 @@ pub fn boot_clock_ns() -> u64 {
 }
 
 /// The guest's wall clock is corrected only if the error is at least this, in nanoseconds.
-const WALL_TOLERANCE_NS: u64 = 1_000_000;
+const WALL_TOLERANCE_NS: u64 = 100_000;
 
 /// If the guest's wall clock is ahead by at least this, in nanoseconds, it is set back at once: the host's clock was
 /// set back, too. If it is ahead by less, it runs at half speed until it is right. Clocks of two hosts differ by some

@@ -8,31 +8,23 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, Weak};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use lockstep_abi::pv::HOST_NAME_WORDS;
 
 use super::clock::{GuestClock, wall_clock_ns};
-use super::confinement::{ThreadKind, confine_thread};
 use super::kick::{self, GuestThread};
-use super::priority::set_realtime_priority;
 use crate::log::codec::Encoder;
 use crate::machine::interface::{Control, Halt, Question};
 use crate::machine::safepoint::Safepoints;
 use crate::machine::snapshot::MachineState;
 
+mod timer;
+
 /// Bytes of the host's name that a guest can read, padded with zeros.
 const HOST_NAME_BYTES: usize = 8 * HOST_NAME_WORDS as usize;
-
-/// An event is overdue when the guest has used this much processor time since it was asked to stop, in nanoseconds.
-/// Time on the clock would not do: on a busy host, every guest would be preempted. The timer thread looks at each tick.
-const OVERDUE_NS: u64 = 5_000_000;
-/// How often it looks at a guest without a timer that was asked to stop.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// How often it interrupts a guest until that is preempted.
-const KICK_EVERY: Duration = Duration::from_millis(1);
 
 /// How long the guest has not stopped for its events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -99,6 +91,8 @@ struct State {
     period_ns: u64,
     /// The vCPU thread sleeps until an event is due.
     idle: bool,
+    /// The timer thread leaves out ticks, and must be woken when the guest runs again.
+    dozes: bool,
     ended: bool,
     /// The machine is paused.
     paused: bool,
@@ -126,6 +120,7 @@ pub struct HostEvents {
     anything: AtomicBool,
     /// The period last passed to the timer thread.
     period_ns: AtomicU64,
+    timing: timer::Shared,
     abandoned: AtomicBool,
     /// The share of its time that the guest must pause, in per mille.
     slow_down_per_mille: AtomicU64,
@@ -172,6 +167,7 @@ impl HostEvents {
             reprogrammed: Condvar::new(),
             anything: AtomicBool::new(false),
             period_ns: AtomicU64::new(0),
+            timing: timer::Shared::default(),
             abandoned: AtomicBool::new(false),
             slow_down_per_mille: AtomicU64::new(0),
             pace: Mutex::new(Pace::default()),
@@ -184,7 +180,7 @@ impl HostEvents {
     pub fn start_timer(self: &Arc<Self>) {
         kick::install_handler().expect("the signal is valid");
         let timer = Arc::downgrade(self);
-        thread::Builder::new().name("timer".into()).spawn(move || run_timer(&timer)).expect("a thread for the timer");
+        thread::Builder::new().name("timer".into()).spawn(move || timer::run(&timer)).expect("a thread for the timer");
     }
 
     /// Host time: nanoseconds since this value was created.
@@ -258,19 +254,6 @@ impl HostEvents {
         }
         if needs_watch {
             self.reprogrammed.notify_all();
-        }
-    }
-
-    /// Timer thread: interrupts a guest that has not stopped for its events in time.
-    fn watch(&self, state: &mut State) {
-        let Some(thread) = self.guest_thread.get().filter(|_| !state.idle) else { return };
-        state.delay = match state.delay {
-            Delay::Asked => thread.used_ns().map_or(Delay::None, Delay::Since),
-            Delay::Since(ns) if thread.used_ns().is_some_and(|used| used - ns >= OVERDUE_NS) => Delay::Overdue,
-            unchanged => unchanged,
-        };
-        if state.delay == Delay::Overdue {
-            thread.kick();
         }
     }
 
@@ -368,6 +351,8 @@ impl HostEvents {
     pub fn control(&self, control: Control) {
         self.raise(|state| {
             state.due.control = true;
+            // A waiting guest looks at the button only when it is woken.
+            state.due.tick |= control == Control::PowerButton && self.safepoints.alarm_ns().is_some();
             state.controls.push_back(control);
         });
     }
@@ -398,6 +383,7 @@ impl HostEvents {
             self.state().period_ns = period_ns;
             self.reprogrammed.notify_all();
         }
+        self.look_at_alarm();
         if !self.anything.load(SeqCst) {
             return Due::default();
         }
@@ -467,6 +453,9 @@ impl HostEvents {
         self.idle_since_ns.store(since.max(1), SeqCst);
         state = self.woken.wait_while(state, nothing).expect("no thread panics while it holds this lock");
         state.idle = false;
+        if std::mem::take(&mut state.dozes) {
+            self.reprogrammed.notify_all();
+        }
         self.idle_ns.fetch_add(self.now_ns() - since, SeqCst);
         self.idle_since_ns.store(0, SeqCst);
     }
@@ -512,53 +501,12 @@ impl HostEvents {
     pub fn end(&self) {
         let mut state = self.state();
         state.ended = true;
+        // The guest may go on as a replay, in which nobody would answer.
+        self.safepoints.mark_time(false);
         let captures = std::mem::take(&mut state.captures);
         drop(state);
         // Outside the lock: dropping a callback may call into this value.
         drop(captures);
         self.reprogrammed.notify_all();
-    }
-}
-
-/// Ticks at the period that the guest programmed. Ticks that the guest could not take in time count as one, as with the
-/// real chip.
-fn run_timer(events: &Weak<HostEvents>) {
-    set_realtime_priority();
-    confine_thread(ThreadKind::Timer);
-    let mut deadline: Option<Instant> = None;
-    let mut period = 0;
-    loop {
-        let Some(events) = events.upgrade() else { return };
-        let mut state = events.state();
-        if state.ended {
-            return;
-        }
-        // The timer of a paused machine is off, and starts a new period when the machine resumes.
-        let wanted = if state.paused { 0 } else { state.period_ns };
-        if wanted != period {
-            period = wanted;
-            deadline = (period > 0).then(|| Instant::now() + Duration::from_nanos(period));
-        }
-        let now = Instant::now();
-        let rest = match deadline {
-            Some(at) if at <= now => {
-                drop(state);
-                events.raise(|state| state.due.tick = true);
-                let next = at + Duration::from_nanos(period);
-                deadline = Some(if next > now { next } else { now + Duration::from_nanos(period) });
-                continue;
-            }
-            Some(at) => at - now,
-            // Wake up sometimes to check whether the machine still exists.
-            None => Duration::from_millis(500),
-        };
-        events.watch(&mut state);
-        let rest = match state.delay {
-            Delay::Overdue => rest.min(KICK_EVERY),
-            Delay::Since(_) if deadline.is_none() => LOOK_EVERY,
-            Delay::None | Delay::Asked | Delay::Since(_) => rest,
-        };
-        state = events.reprogrammed.wait_timeout(state, rest).expect("no thread panics while it holds this lock").0;
-        drop(state);
     }
 }

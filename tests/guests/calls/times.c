@@ -1,5 +1,8 @@
 #include "case.h"
+#include <sys/ioctl.h>
 #include <sys/time.h>
+#include <sys/timerfd.h>
+#include <sys/timex.h>
 #include <sys/sysinfo.h>
 #include <sys/utsname.h>
 #include <time.h>
@@ -28,6 +31,26 @@ void times(void) {
     CASE(clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &now, 0));
     CASE(clock_nanosleep(CLOCK_REALTIME, 0, &wrong, 0));
     CASE(clock_nanosleep(99, 0, &short_one, 0));
+    CASE(syscall(SYS_clock_nanosleep, CLOCK_MONOTONIC_RAW, 0, &short_one, 0));
+    CASE(syscall(SYS_clock_nanosleep, CLOCK_THREAD_CPUTIME_ID, 0, &short_one, 0));
+    CASE(clock_nanosleep(CLOCK_PROCESS_CPUTIME_ID, TIMER_ABSTIME, &(struct timespec){0, 1}, 0));
+    CASE(clock_getres(-1, &later));
+    CASE(clock_settime(CLOCK_MONOTONIC, &now));
+    struct timex state = {0};
+    WORKS(adjtimex(&state));
+    CASE(state.time.tv_sec - day.tv_sec < 100 && state.tick > 0);
+    CASE(clock_adjtime(CLOCK_MONOTONIC, &state));
+    CASE(timerfd_create(CLOCK_MONOTONIC, 1));
+    int timer = timerfd_create(CLOCK_MONOTONIC, 0);
+    CASE(timerfd_settime(timer, 4, &(struct itimerspec){0}, 0));
+    CASE(timerfd_settime(timer, 0, &(struct itimerspec){{1L << 62, 0}, {1L << 62, 0}}, 0));
+    close(timer);
+    int terminal = open("/dev/ptmx", O_RDWR | O_NOCTTY);
+    unsigned settings[11] = {0};
+    CASE(ioctl(terminal, 0x802c542a /* TCGETS2 */, settings));
+    CASE(settings[10]);
+    CASE(ioctl(terminal, TCGETA, BAD));
+    close(terminal);
     struct utsname names;
     CASE(uname(&names));
     TEXT(names.sysname);

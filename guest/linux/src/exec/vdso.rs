@@ -2,6 +2,9 @@
 
 use alloc::rc::Rc;
 
+use lockstep_abi::pv::{BASE, DOORBELL};
+use lockstep_abi::safepoint;
+use lockstep_runtime::safepoint::LOCKSTEP_SAFEPOINT;
 use lockstep_runtime::single::Single;
 use lockstep_runtime::{pv, time};
 
@@ -14,7 +17,12 @@ use crate::memory::{Area, Backing, Code, Memory, Protection};
 core::arch::global_asm!(
     include_str!("vdso.s"),
     told = sym clock::TOLD_NS,
-    look = const clock::LOOK_NS,
+    step = const clock::READ_NS,
+    page = sym LOCKSTEP_SAFEPOINT,
+    limit = const safepoint::LIMIT,
+    is_old = const safepoint::TIME_IS_OLD,
+    time_read = const safepoint::TIME_READ,
+    doorbell = const BASE + DOORBELL,
     record = sym time::RECORD,
 );
 

@@ -70,10 +70,22 @@ vdso_code:
 // begins again. The page has no fixed address, so it accesses the kernel's words by their absolute addresses.
 .globl vdso_now, vdso_now_end
 vdso_now:
-    mov r8d, offset {told}
+    mov r9d, offset {page}              // the safepoint of `safepoint::before_time`
+    mov r8d, {doorbell}
+    mov rax, [r9]
+    inc rax
+    mov [r9], rax
+    mov [r9 + {time_read}], rax
+    cmp qword ptr [r9 + {is_old}], 0
+    jne 1f
+    cmp rax, [r9 + {limit}]
+    jb 2f
+1:  cmp rax, rax
+    mov dword ptr [r8], 1
+2:  mov r8d, offset {told}
     mov r9d, offset {record}
     mov rax, [r8]
-    add rax, {look}
+    add rax, {step}
     mov rdx, [r9]
     cmp rax, rdx
     cmovb rax, rdx

@@ -23,6 +23,7 @@ pub fn leave(registers: &mut Registers) -> bool {
     loop {
         // Another thread may have taken the signal that interrupted this call; the call must be restarted even then.
         changed |= (has_signals() || signal::is_interrupted(registers)) && signal::deliver(registers);
+        sched::check_alarm();
         if !sched::is_slice_over() {
             return changed;
         }

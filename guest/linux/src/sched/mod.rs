@@ -2,8 +2,8 @@
 //! runs until the first system call or safepoint after a tick. So threads switch only at points that a replay
 //! reproduces.
 
-use alloc::collections::{BTreeMap, VecDeque};
-use alloc::rc::{Rc, Weak};
+use alloc::collections::VecDeque;
+use alloc::rc::Rc;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use lockstep_runtime::single::Single;
@@ -13,9 +13,11 @@ use crate::arch::entry;
 use crate::clock;
 
 mod lock;
+mod timers;
 mod wait;
 
 pub use lock::{Lock, Locked, alone};
+pub use timers::{Timer, at, cancel, check_alarm};
 pub use wait::{Reason, WaitQueue, Waits, Watcher, end_wait, sleep, wait, wait_uninterrupted};
 
 /// A thread, as far as the scheduler knows it.
@@ -53,18 +55,32 @@ pub struct Devices {
 struct Scheduler {
     current: Option<Rc<dyn Task>>,
     ready: VecDeque<Rc<dyn Task>>,
-    timers: BTreeMap<(u64, u64), Timer>,
-    next_timer: u64,
+    /// Threads that a timer has woken.
+    due: VecDeque<Rc<dyn Task>>,
+    /// Whether the running thread came from `due`.
+    was_due: bool,
     devices: Option<Devices>,
     /// The thread that has just ended. It can be freed only after the switch to another stack.
     ended: Option<Rc<dyn Task>>,
 }
 
+impl Scheduler {
+    /// The two queues take turns, so that a sleep ends on time and no thread starves.
+    fn take_next(&mut self) -> Option<Rc<dyn Task>> {
+        self.was_due = !self.due.is_empty() && (!self.was_due || self.ready.is_empty());
+        if self.was_due { self.due.pop_front() } else { self.ready.pop_front() }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.ready.is_empty() && self.due.is_empty()
+    }
+}
+
 static SCHEDULER: Single<Scheduler> = Single::new(Scheduler {
     current: None,
     ready: VecDeque::new(),
-    timers: BTreeMap::new(),
-    next_timer: 0,
+    due: VecDeque::new(),
+    was_due: false,
     devices: None,
     ended: None,
 });
@@ -78,7 +94,7 @@ static ACCOUNTED_NS: AtomicU64 = AtomicU64::new(0);
 
 /// Charges the time since the last call or switch to the running thread.
 pub fn account() {
-    let now = clock::now_ns();
+    let now = clock::coarse_ns();
     current().charge(now - ACCOUNTED_NS.swap(now, Relaxed));
 }
 
@@ -91,14 +107,6 @@ pub fn is_slice_over() -> bool {
 /// Address of the number of ticks that the scheduler has handled.
 pub fn seen_ticks_address() -> u64 {
     SEEN_TICKS.as_ptr() as u64
-}
-
-/// What happens when a timer expires.
-pub enum Timer {
-    /// Ends this wait of a thread, if the thread is still in it.
-    Wake(Weak<dyn Task>, u64),
-    /// Calls a function.
-    Call(Rc<dyn Fn()>),
 }
 
 /// The running thread.
@@ -120,18 +128,9 @@ pub fn make_ready(thread: Rc<dyn Task>) {
     SCHEDULER.borrow_mut().ready.push_back(thread);
 }
 
-/// Sets a timer for `time_ns` of the clock. Returns its key for [`cancel`].
-pub fn at(time_ns: u64, timer: Timer) -> (u64, u64) {
-    let scheduler = &mut *SCHEDULER.borrow_mut();
-    scheduler.next_timer += 1;
-    let key = (time_ns, scheduler.next_timer);
-    scheduler.timers.insert(key, timer);
-    key
-}
-
-/// Removes a timer.
-pub fn cancel(key: (u64, u64)) {
-    SCHEDULER.borrow_mut().timers.remove(&key);
+/// Lets a thread whose timer has expired run before those that compute.
+fn make_due(thread: Rc<dyn Task>) {
+    SCHEDULER.borrow_mut().due.push_back(thread);
 }
 
 /// Lets other threads run, if any are ready.
@@ -142,8 +141,8 @@ pub fn yield_now() {
     // A program that never sleeps needs its output flushed, too.
     console::flush();
     poll_devices();
-    if SCHEDULER.borrow_mut().ready.is_empty() {
-        (devices().before_run)();
+    if SCHEDULER.borrow_mut().is_empty() {
+        before_run();
     } else {
         make_ready(thread);
         switch();
@@ -164,7 +163,7 @@ fn switch() {
     account();
     let next = next();
     // The time between two threads is charged to neither.
-    ACCOUNTED_NS.store(clock::now_ns(), Relaxed);
+    ACCOUNTED_NS.store(clock::coarse_ns(), Relaxed);
     let this = SCHEDULER.borrow_mut().current.replace(next.clone()).expect("a thread runs");
     SEEN_TICKS.store(time::ticks(), Relaxed);
     if Rc::ptr_eq(&this, &next) {
@@ -194,40 +193,26 @@ fn next() -> Rc<dyn Task> {
         safepoint();
         let seen = ring0::interrupts();
         poll_devices();
-        let ready = SCHEDULER.borrow_mut().ready.pop_front();
+        let ready = SCHEDULER.borrow_mut().take_next();
         if let Some(next) = ready {
-            (devices().before_run)();
+            before_run();
             return next;
         }
         console::flush();
-        let first = SCHEDULER.borrow_mut().timers.first_key_value().map(|(key, _)| key.0);
-        if first.is_none_or(|first| first > clock::now_ns()) {
-            (devices().sleep)(seen);
-        }
+        timers::set_alarm_for_sleep();
+        (devices().sleep)(seen);
     }
 }
 
 /// Handles events of devices, and timers that have expired.
 fn poll_devices() {
     (devices().poll)();
-    loop {
-        let now = clock::now_ns();
-        let due = {
-            let timers = &mut SCHEDULER.borrow_mut().timers;
-            match timers.first_entry() {
-                Some(first) if first.key().0 <= now => first.remove(),
-                _ => return,
-            }
-        };
-        match due {
-            Timer::Wake(thread, wait) => {
-                if let Some(thread) = thread.upgrade() {
-                    end_wait(&thread, Some(wait), Reason::TimedOut);
-                }
-            }
-            Timer::Call(call) => call(),
-        }
-    }
+    timers::run_expired();
+}
+
+fn before_run() {
+    (devices().before_run)();
+    timers::set_alarm_for_thread();
 }
 
 /// Called at the start of each system call. First runs threads that a device has woken, and others if a tick has

@@ -99,7 +99,7 @@ pub fn wait<T>(
         if thread.interrupted() {
             return Err(RESTART);
         }
-        if deadline_ns.is_some_and(|end| clock::now_ns() >= end) {
+        if deadline_ns.is_some_and(|end| clock::coarse_ns() >= end) {
             return Ok(None);
         }
         let wait = thread.waits().begin();
@@ -176,7 +176,7 @@ impl Waits {
     }
 
     /// Ends the wait with this number, or any with `None`. Returns false if the thread was not in it.
-    fn end(&self, wait: Option<u64>, reason: Reason) -> bool {
+    pub(super) fn end(&self, wait: Option<u64>, reason: Reason) -> bool {
         let ends = wait.is_none_or(|wait| wait == self.number.get()) && self.waiting.replace(false);
         if ends {
             self.reason.set(reason);

@@ -6,10 +6,7 @@ use lockstep_runtime::report;
 use lockstep_runtime::safepoint::show_thread;
 use lockstep_runtime::single::Single;
 
-use super::{
-    attributes, clone, copy, descriptor, directory, file, futex, identity, inspect, ipc, mapping, memory, message,
-    prctl, process, schedule, signals, socket, system, time, timers, wait, xattr,
-};
+use super::*;
 use crate::arch::entry::Registers;
 use crate::errno::{Answer, ENOSYS, Errno};
 use crate::memory::user;

@@ -18,6 +18,7 @@ pub mod message;
 pub mod prctl;
 pub mod process;
 pub mod schedule;
+mod set_time;
 pub mod signals;
 pub mod socket;
 pub mod system;

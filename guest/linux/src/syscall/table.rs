@@ -149,10 +149,11 @@ system_calls! {
     152 munlockall() memory::munlockall;
     157 prctl(option a b c d) prctl::prctl;
     158 arch_prctl(code address) system::arch_prctl;
+    159 adjtimex(state) set_time::adjtimex, "only reads: the clock is the host's";
     160 setrlimit(resource new) system::setrlimit;
     161 chroot(path) directory::chroot;
     162 sync() file::sync;
-    164 settimeofday(time zone) time::set_clock, "refused: the clock is the host's";
+    164 settimeofday(time zone) set_time::settimeofday, "refused: the clock is the host's";
     169 reboot(magic magic2 command) system::reboot, "ends the first process, as in a container";
     170 sethostname(name bytes) system::sethostname;
     171 setdomainname(name bytes) system::setdomainname;
@@ -184,7 +185,7 @@ system_calls! {
     224 timer_gettime(id result) timers::timer_gettime;
     225 timer_getoverrun(id) timers::timer_getoverrun;
     226 timer_delete(id) timers::timer_delete;
-    227 clock_settime(clock time) time::set_clock, "refused: the clock is the host's";
+    227 clock_settime(clock time) set_time::clock_settime, "refused: the clock is the host's";
     228 clock_gettime(clock result) time::clock_gettime;
     229 clock_getres(clock result) time::clock_getres;
     230 clock_nanosleep(clock flags time left) time::clock_nanosleep;
@@ -239,6 +240,7 @@ system_calls! {
     297 rt_tgsigqueueinfo(process id signal info) signals::rt_tgsigqueueinfo;
     299 recvmmsg(descriptor messages count flags timeout) message::recvmmsg, "no time-out";
     302 prlimit64(id resource new old) system::prlimit64;
+    305 clock_adjtime(clock state) set_time::clock_adjtime, "only reads: the clock is the host's";
     306 syncfs(descriptor) file::syncfs;
     307 sendmmsg(descriptor messages count flags) message::sendmmsg;
     309 getcpu(cpu node) schedule::getcpu;

@@ -2,11 +2,14 @@
 
 use alloc::rc::Rc;
 
-use linux_raw_sys::general::{TFD_TIMER_ABSTIME, TIMER_ABSTIME};
+use linux_raw_sys::general::{
+    CLOCK_MONOTONIC_COARSE, CLOCK_PROCESS_CPUTIME_ID, CLOCK_TAI, CLOCK_THREAD_CPUTIME_ID, O_RDWR, TFD_CLOEXEC,
+    TFD_NONBLOCK, TFD_TIMER_ABSTIME, TFD_TIMER_CANCEL_ON_SET, TIMER_ABSTIME,
+};
 
 use crate::arch::entry::Registers;
 use crate::clock::{self, timespec};
-use crate::errno::{Answer, EINVAL, EPERM};
+use crate::errno::{Answer, EINVAL, EOPNOTSUPP};
 use crate::event::timerfd::TimerFile;
 use crate::fs::files::Open;
 use crate::memory::user::{self, get_timespec};
@@ -19,7 +22,11 @@ fn read_clock(id: u64) -> Answer {
     match id as u32 {
         0 | 5 | 8 | 11 => Ok(clock::wall_ns()),
         1 | 4 | 6 | 7 | 9 => Ok(clock::now_ns()),
-        id if matches!(id, 2 | 3) || (id as i32) < 0 => usage::read_clock(id),
+        id if matches!(id, 2 | 3) || (id as i32) < 0 => {
+            // Processor time is accounted with the coarse clock, which this brings up to date.
+            clock::now_ns();
+            usage::read_clock(id)
+        }
         _ => Err(EINVAL),
     }
 }
@@ -31,11 +38,6 @@ pub fn clock_gettime(r: &mut Registers) -> Answer {
 pub fn clock_getres(r: &mut Registers) -> Answer {
     read_clock(r.rdi)?;
     user::put_option(r.rsi, timespec(1)).map(|()| 0)
-}
-
-/// The clock cannot be set, because it is the host's.
-pub fn set_clock(_: &mut Registers) -> Answer {
-    Err(EPERM)
 }
 
 pub fn gettimeofday(r: &mut Registers) -> Answer {
@@ -64,12 +66,34 @@ pub fn nanosleep(r: &mut Registers) -> Answer {
 
 pub fn clock_nanosleep(r: &mut Registers) -> Answer {
     let [id, flags, time, left, ..] = r.arguments();
+    let is_absolute = flags as u32 & TIMER_ABSTIME != 0;
+    match id as u32 {
+        CLOCK_THREAD_CPUTIME_ID..=CLOCK_MONOTONIC_COARSE => return Err(EOPNOTSUPP),
+        cpu if cpu == CLOCK_PROCESS_CPUTIME_ID || (cpu as i32) < 0 => {
+            return sleep_on_cpu_clock(id, is_absolute, time, left);
+        }
+        _ => {}
+    }
     let ns = get_timespec(time)?;
-    if flags as u32 & TIMER_ABSTIME != 0 {
+    if is_absolute {
         return sleep_until(clock::deadline(id, ns)?, 0);
     }
     clock::deadline(id, 0)?;
     sleep_until(clock::now_ns().saturating_add(ns), left)
+}
+
+/// Sleeps until a process has used processor time. It cannot use more than the time that passes.
+fn sleep_on_cpu_clock(id: u64, is_absolute: bool, time: u64, left: u64) -> Answer {
+    let end = get_timespec(time)?.saturating_add(if is_absolute { 0 } else { read_clock(id)? });
+    loop {
+        let missing @ 1.. = end.saturating_sub(read_clock(id)?) else { return Ok(0) };
+        /// Otherwise the last microseconds of a process that waits would keep the kernel busy.
+        const LEAST_NS: u64 = 1_000_000;
+        if let Err(error) = sleep_until(clock::now_ns().saturating_add(missing.max(LEAST_NS)), 0) {
+            user::put_option(if is_absolute { 0 } else { left }, timespec(end.saturating_sub(read_clock(id)?)))?;
+            return Err(error);
+        }
+    }
 }
 
 fn timer_file(descriptor: u64) -> Answer<Rc<Open>> {
@@ -79,7 +103,10 @@ fn timer_file(descriptor: u64) -> Answer<Rc<Open>> {
 
 pub fn timerfd_create(r: &mut Registers) -> Answer {
     clock::deadline(r.rdi, 0)?;
-    Files::add(Open::new(TimerFile::new(r.rdi), r.rsi as u32 | 2))
+    if r.rdi as u32 == CLOCK_TAI || r.rsi as u32 & !(TFD_CLOEXEC | TFD_NONBLOCK) != 0 {
+        return Err(EINVAL);
+    }
+    Files::add(Open::new(TimerFile::new(r.rdi), r.rsi as u32 | O_RDWR))
 }
 
 pub fn timerfd_gettime(r: &mut Registers) -> Answer {
@@ -91,9 +118,13 @@ pub fn timerfd_gettime(r: &mut Registers) -> Answer {
 
 pub fn timerfd_settime(r: &mut Registers) -> Answer {
     let [descriptor, flags, new, old, ..] = r.arguments();
+    let (interval, first) = (get_timespec(new)?, get_timespec(new + 16)?);
+    // No program can set the clock, so nothing cancels a timer.
+    if flags as u32 & !(TFD_TIMER_ABSTIME | TFD_TIMER_CANCEL_ON_SET) != 0 {
+        return Err(EINVAL);
+    }
     let open = timer_file(descriptor)?;
     let timer: &TimerFile = open.file.as_any().downcast_ref().ok_or(EINVAL)?;
-    let (interval, first) = (get_timespec(new)?, get_timespec(new + 16)?);
     let (old_interval, left) = timer.get();
     user::put_option(old, [timespec(old_interval), timespec(left)])?;
     timer.set(first, flags as u32 & TFD_TIMER_ABSTIME != 0, interval).map(|()| 0)

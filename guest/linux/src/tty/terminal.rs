@@ -10,19 +10,20 @@ use linux_raw_sys::general::{
     SIGTTIN, SIGTTOU, SIGWINCH, VEOF, VERASE, VINTR, VKILL, VMIN, VQUIT, VSTART, VSTOP, VSUSP,
 };
 use linux_raw_sys::ioctl::{
-    FIONREAD, TCFLSH, TCGETS, TCSBRK, TCSBRKP, TCSETS, TCSETSF, TCSETSW, TCXONC, TIOCGPGRP, TIOCGSID, TIOCGWINSZ,
-    TIOCNOTTY, TIOCSCTTY, TIOCSPGRP, TIOCSWINSZ,
+    FIONREAD, TCFLSH, TCGETA, TCGETS, TCGETS2, TCSBRK, TCSBRKP, TCSETA, TCSETAF, TCSETAW, TCSETS, TCSETS2, TCSETSF,
+    TCSETSF2, TCSETSW, TCSETSW2, TCXONC, TIOCGPGRP, TIOCGSID, TIOCGWINSZ, TIOCNOTTY, TIOCOUTQ, TIOCSCTTY, TIOCSPGRP,
+    TIOCSWINSZ,
 };
-use lockstep_runtime::console;
 
-use crate::errno::{Answer, EAGAIN, EIO, ENOTTY, EPERM, RESTART};
+use crate::errno::{Answer, EAGAIN, EINVAL, EIO, ENOTTY, EPERM, RESTART};
 use crate::fs::files::File;
 use crate::fs::{Attributes, mode};
 use crate::memory::user;
 use crate::process::{self, thread};
 use crate::sched::WaitQueue;
 use crate::signal;
-use crate::tty::{self, pty};
+use crate::tty::line::{self, Stream};
+use crate::tty::{console, pty};
 
 /// `struct termios` in the kernel's layout.
 #[repr(C)]
@@ -34,6 +35,48 @@ struct Settings {
     local: u32,
     line: u8,
     characters: [u8; 19],
+}
+
+/// The first bytes of [`Settings`] in the oldest layout, `struct termio`.
+#[repr(C)]
+#[derive(Clone, Copy)]
+struct OldSettings {
+    flags: [u16; 4],
+    line: u8,
+    characters: [u8; 9],
+}
+
+impl Settings {
+    /// Stores them as a request for them expects.
+    fn put(self, request: u32, at: u64) -> Answer<()> {
+        /// The speeds of input and output that `struct termios2` adds.
+        const SPEEDS: [u32; 2] = [38_400; 2];
+        match request {
+            TCGETA => {
+                let flags = [self.input, self.output, self.control, self.local].map(|flags| flags as u16);
+                let mut characters = [0; 9];
+                characters[..8].copy_from_slice(&self.characters[..8]);
+                user::put(at, OldSettings { flags, line: self.line, characters })
+            }
+            TCGETS2 => user::put(at, self).and_then(|()| user::put(at + size_of::<Self>() as u64, SPEEDS)),
+            _ => user::put(at, self),
+        }
+    }
+
+    /// These settings, changed by a request.
+    fn changed(mut self, request: u32, at: u64) -> Answer<Self> {
+        if !matches!(request, TCSETA | TCSETAW | TCSETAF) {
+            return user::get(at);
+        }
+        let old: OldSettings = user::get(at)?;
+        for (flags, low) in
+            [&mut self.input, &mut self.output, &mut self.control, &mut self.local].into_iter().zip(old.flags)
+        {
+            *flags = *flags & !0xffff | u32::from(low);
+        }
+        self.characters[..8].copy_from_slice(&old.characters[..8]);
+        Ok(Settings { line: old.line, ..self })
+    }
 }
 
 /// The initial settings. The characters are Ctrl-C, Ctrl-\, delete, Ctrl-U, Ctrl-D, and so on, in Linux's order.
@@ -54,10 +97,8 @@ const MOST_OUTPUT: usize = 8192;
 /// The kinds of terminals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// The machine's serial line, with a user at the other end.
-    Console,
-    /// The serial line, with a program at the other end. Bytes pass unchanged, and for programs it is no terminal.
-    Pipe,
+    /// The console, with a user at the other end. It writes to this stream.
+    Console(Stream),
     /// A pseudo terminal. A program in this machine reads and writes the other end.
     Pseudo,
 }
@@ -114,11 +155,6 @@ impl Terminal {
 
     /// Handles a byte of input.
     pub fn receive(&self, byte: u8) {
-        if self.kind == Kind::Pipe {
-            // The host sends Ctrl-D at the end of its input.
-            const END: u8 = 4;
-            return if byte == END { self.ended.set(true) } else { self.ready.borrow_mut().push_back(byte) };
-        }
         let settings = self.settings.get();
         let has = |flag: u32| settings.local & flag != 0;
         let byte = if byte == b'\r' && settings.input & ICRNL != 0 { b'\n' } else { byte };
@@ -177,16 +213,15 @@ impl Terminal {
 
     /// Outputs bytes unchanged.
     fn show(&self, bytes: &[u8]) {
-        if self.kind == Kind::Pseudo {
-            self.written.borrow_mut().extend(bytes);
-        } else {
-            console::write(bytes);
+        match self.kind {
+            Kind::Pseudo => self.written.borrow_mut().extend(bytes),
+            Kind::Console(stream) => line::write(stream, bytes),
         }
     }
 
     /// Outputs what a program writes. Converts line ends if the settings require it.
     fn show_text(&self, text: &[u8]) {
-        if self.kind == Kind::Pipe || self.settings.get().output & (OPOST | ONLCR) != OPOST | ONLCR {
+        if self.settings.get().output & (OPOST | ONLCR) != OPOST | ONLCR {
             return self.show(text);
         }
         for part in text.split_inclusive(|&byte| byte == b'\n') {
@@ -233,7 +268,7 @@ impl Terminal {
     fn permit(&self, signal: u32) -> Answer<()> {
         let thread = thread::current();
         let (session, group) = (thread.process.session.get(), thread.process.group.get());
-        if self.kind == Kind::Pipe || session != self.session.get() || group == self.foreground.get() {
+        if session != self.session.get() || group == self.foreground.get() {
             return Ok(());
         }
         if signal::refuses(&thread, signal) {
@@ -248,22 +283,25 @@ impl Terminal {
 
     /// `ioctl`, for both ends.
     pub fn control(&self, request: u32, argument: u64) -> Answer {
-        if self.kind == Kind::Pipe && request != FIONREAD {
-            return Err(ENOTTY);
-        }
         let process = process::current();
         let is_own = process.session.get() == self.session.get();
-        if matches!(request, TCSETS | TCSETSW | TCSETSF | TCFLSH | TCSBRK | TCSBRKP | TCXONC | TIOCSPGRP) {
+        let flushes = matches!(request, TCSETSF | TCSETSF2 | TCSETAF);
+        let sets = flushes || matches!(request, TCSETS | TCSETSW | TCSETS2 | TCSETSW2 | TCSETA | TCSETAW);
+        if sets || matches!(request, TCFLSH | TCSBRK | TCSBRKP | TCXONC | TIOCSPGRP) {
             self.permit(SIGTTOU)?;
         }
         match request {
-            TCGETS => user::put(argument, self.settings.get())?,
-            TCSETS | TCSETSW | TCSETSF => {
-                self.settings.set(user::get(argument)?);
-                if request == TCSETSF {
+            TCGETS | TCGETS2 | TCGETA => self.settings.get().put(request, argument)?,
+            _ if sets => {
+                self.settings.set(self.settings.get().changed(request, argument)?);
+                if flushes {
                     self.forget_input();
                 }
             }
+            TCFLSH if argument > 2 => return Err(EINVAL),
+            // Output cannot be stopped: only TCOON (1) and TCION (3).
+            TCXONC if !matches!(argument, 1 | 3) => return Err(EINVAL),
+            TIOCOUTQ => user::put(argument, 0u32)?,
             // TCOFLUSH (1) has no effect, because output is never held back.
             TCFLSH if argument != 1 => self.forget_input(),
             TCFLSH | TCSBRK | TCSBRKP | TCXONC => {}
@@ -289,9 +327,7 @@ impl Terminal {
 
 /// The terminal that controls this session.
 pub fn of_session(session: u32) -> Option<Rc<Terminal>> {
-    let console = tty::console();
-    let all = pty::all().into_iter().chain((console.kind == Kind::Console).then_some(console));
-    all.into_iter().find(|terminal| terminal.session.get() == session)
+    pty::all().into_iter().chain(console::terminal()).find(|terminal| terminal.session.get() == session)
 }
 
 /// When a session's leader ends, detaches the terminal, and sends SIGHUP to the group in the foreground.
@@ -335,7 +371,7 @@ impl File for TerminalFile {
             let ended = self.0.ended.replace(false) || self.0.hung_up.get();
             return if ended || at_once || to.is_empty() { Ok(0) } else { Err(EAGAIN) };
         }
-        let canonical = self.0.kind != Kind::Pipe && settings.local & ICANON != 0;
+        let canonical = settings.local & ICANON != 0;
         let mut length = 0;
         while length < to.len() {
             let Some(byte) = ready.pop_front() else { break };

@@ -5,7 +5,9 @@ use super::{ConsoleBuffer, Inner};
 use crate::console::history::Read;
 use crate::console::input::InputError;
 use crate::console_port::wire::{Attach, Attached, Ended, NotLive, Refusal, Start};
+use lockstep_machine::machine::interface::Stream;
 use lockstep_machine::os::clock::boot_clock_ns;
+use std::pin::pin;
 
 /// An attached connection. To be returned to [`ConsoleBuffer::detach`].
 #[derive(Debug, PartialEq, Eq)]
@@ -89,6 +91,7 @@ impl ConsoleBuffer {
         if inner.is_current(attachment) {
             inner.attachments.remove(&attachment.session);
             inner.input.detach(attachment.session);
+            inner.pacing.forget(attachment.session);
             self.publish_waiting(&inner);
         }
     }
@@ -110,30 +113,85 @@ impl ConsoleBuffer {
         Ok(done)
     }
 
+    /// Offers input until all of it is accepted.
+    pub(crate) async fn offer_all(&self, attachment: &Attachment, offset: u64, bytes: &[u8]) -> Result<(), InputError> {
+        let mut done = 0;
+        loop {
+            let mut room = pin!(self.room());
+            room.as_mut().enable();
+            done += self.offer(attachment, offset + done as u64, &bytes[done..])?;
+            if done == bytes.len() {
+                return Ok(());
+            }
+            room.await;
+        }
+    }
+
+    /// The client's input ends at `offset`, and with it the guest's.
+    pub(crate) fn end_input(&self, attachment: &Attachment, offset: u64) -> Result<(), InputError> {
+        let mut inner = self.lock();
+        if !inner.is_current(attachment) {
+            return Err(InputError::NotAttached(attachment.session));
+        }
+        inner.input.end(attachment.session, offset)?;
+        self.publish_waiting(&inner);
+        let waker = inner.waker.clone();
+        drop(inner);
+        waker.inspect(|waker| waker());
+        Ok(())
+    }
+
     /// What to send next to a client that has all output up to `position`. Output is written to `buffer`, at most `max`
     /// bytes.
     pub fn step(&self, attachment: &Attachment, position: u64, max: usize, buffer: &mut Vec<u8>) -> Step {
+        self.step_with_stream(attachment, position, max, buffer).0
+    }
+
+    /// The same, with the stream of the output.
+    pub(crate) fn step_with_stream(
+        &self,
+        attachment: &Attachment,
+        position: u64,
+        max: usize,
+        buffer: &mut Vec<u8>,
+    ) -> (Step, Stream) {
         let inner = self.lock();
-        if inner.live.is_none() {
-            return Step::NotLive(inner.not_live_answer());
+        let step = if inner.live.is_none() {
+            Step::NotLive(inner.not_live_answer())
+        } else if !inner.is_current(attachment) {
+            Step::Refused(Refusal::Superseded)
+        } else if !inner.history.held.gate.is_open(boot_clock_ns()) {
+            // After a pause of this process (`SIGSTOP`, a suspended host), another host may be live. The lease shows it.
+            Step::Wait
+        } else {
+            return inner.read(position, max, buffer);
+        };
+        (step, Stream::Output)
+    }
+
+    /// The same for the reader in this process, which also gets the last output of a host that has retired.
+    pub(crate) fn step_local(&self, position: u64, max: usize, buffer: &mut Vec<u8>) -> (Step, Stream) {
+        let mut inner = self.lock();
+        inner.pacing.local = Some(position);
+        self.drained.notify_all();
+        match inner.read(position, max, buffer) {
+            (Step::Wait, stream) if inner.live.is_none() => (Step::NotLive(inner.not_live_answer()), stream),
+            step => step,
         }
-        if !inner.is_current(attachment) {
-            return Step::Refused(Refusal::Superseded);
-        }
-        // After a pause of this process (`SIGSTOP`, a suspended host), another host may be live. The lease shows it.
-        if !inner.history.held.gate.is_open(boot_clock_ns()) {
-            return Step::Wait;
-        }
-        match inner.history.read(position, max, buffer) {
-            Read::Bytes(_) => Step::Output,
-            Read::Gap(to) => Step::Gap(to),
-            Read::Ahead => Step::Refused(Refusal::OtherMachine),
-            Read::Nothing => match &inner.ended {
-                Some((entry, ended)) if *entry < inner.history.held.gate.below() && inner.history.held_bytes() == 0 => {
-                    Step::Ended(ended.clone())
-                }
-                _ => Step::Wait,
-            },
+    }
+
+    /// Sets whether the guest waits for a reader in this process.
+    pub(crate) fn set_local_reader(&self, exists: bool) {
+        self.lock().pacing.local = exists.then_some(0);
+    }
+
+    /// The client has received the output up to `position`.
+    pub(crate) fn received(&self, attachment: &Attachment, position: u64) {
+        let mut inner = self.lock();
+        if inner.is_current(attachment) {
+            let released = inner.history.released();
+            inner.pacing.report(attachment.session, position, released, boot_clock_ns());
+            self.drained.notify_all();
         }
     }
 
@@ -144,6 +202,23 @@ impl ConsoleBuffer {
 }
 
 impl Inner {
+    /// Reads released output of one stream.
+    fn read(&self, position: u64, max: usize, buffer: &mut Vec<u8>) -> (Step, Stream) {
+        let (stream, length) = self.history.stream_at(position);
+        let step = match self.history.read(position, length.min(max as u64) as usize, buffer) {
+            Read::Bytes(_) => Step::Output,
+            Read::Gap(to) => Step::Gap(to),
+            Read::Ahead => Step::Refused(Refusal::OtherMachine),
+            Read::Nothing => match &self.ended {
+                Some((entry, ended)) if *entry < self.history.held.gate.below() && self.history.held_bytes() == 0 => {
+                    Step::Ended(ended.clone())
+                }
+                _ => Step::Wait,
+            },
+        };
+        (step, stream)
+    }
+
     fn is_current(&self, attachment: &Attachment) -> bool {
         self.attachments.get(&attachment.session).is_some_and(|&(number, _)| number == attachment.number)
     }

@@ -2,11 +2,14 @@
 
 use super::{CLIENT_SILENCE_MAX, ConnectionError, KEEP_ALIVE, Requester, Shared, answer_control, answer_status};
 use crate::console::buffer::{Attachment, Step};
-use crate::console_port::wire::{Attached, ClientMessage, DATA_MAX, Reader, ServerMessage};
+use crate::console_port::wire::{self, Attached, ClientMessage, DATA_MAX, Reader, ServerMessage};
 use std::pin::pin;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
+
+/// Output that is ready is gathered into writes of this many bytes.
+const WRITE_BYTES: usize = 64 << 10;
 
 /// Serves an attached client. Reading and writing run concurrently, and neither waits for the other.
 pub(super) async fn serve(
@@ -38,20 +41,20 @@ async fn read(
         let message = timeout(CLIENT_SILENCE_MAX, reader.client_message()).await;
         let mut reply = Vec::new();
         match message.map_err(|_| ConnectionError::Silent)?? {
-            Some(ClientMessage::Input { mut offset, mut bytes }) => loop {
-                let mut room = pin!(shared.console.room());
-                room.as_mut().enable();
-                let done = shared.console.offer(attachment, offset, bytes)?;
-                (offset, bytes) = (offset + done as u64, &bytes[done..]);
-                if bytes.is_empty() {
-                    break;
+            Some(ClientMessage::Input { offset, bytes: [] }) => {
+                if reader.was_marked() {
+                    shared.console.end_input(attachment, offset)?;
                 }
-                room.await;
-            },
+            }
+            Some(ClientMessage::Input { offset, bytes }) => shared.console.offer_all(attachment, offset, bytes).await?,
             Some(ClientMessage::Attach(_)) => return Err(ConnectionError::OutOfPlace("a second attach")),
             Some(ClientMessage::StatusRequest) => answer_status(&shared, &mut reply),
             Some(ClientMessage::Control(command)) => answer_control(&shared, requester, command, &mut reply).await,
-            Some(ClientMessage::KeepAlive) => {}
+            Some(ClientMessage::KeepAlive) => {
+                if let Some(position) = reader.position_received() {
+                    shared.console.received(attachment, position);
+                }
+            }
             None => return Ok(()),
         }
         if !reply.is_empty() && replies.send(reply).await.is_err() {
@@ -72,7 +75,7 @@ async fn write(
     let (mut position, mut acknowledged) = (attached.output_position, None);
     let (mut out, mut data) = (Vec::new(), Vec::new());
     let mut last_sent = Instant::now();
-    ServerMessage::Attached(attached).encode(&mut out);
+    wire::encode_attached(&attached, console.takes_eof(), &mut out);
     loop {
         let mut changed = pin!(console.changed());
         changed.as_mut().enable();
@@ -86,10 +89,14 @@ async fn write(
             acknowledged = Some(safe);
         }
         data.clear();
-        let last = match console.step(attachment, position, DATA_MAX, &mut data) {
+        let (step, stream) = console.step_with_stream(attachment, position, DATA_MAX, &mut data);
+        let last = match step {
             Step::Output => {
-                ServerMessage::Output { position, bytes: &data }.encode(&mut out);
+                wire::encode_output(position, stream, &data, &mut out);
                 position += data.len() as u64;
+                if out.len() < WRITE_BYTES {
+                    continue;
+                }
                 false
             }
             Step::Gap(to) => {

@@ -1,5 +1,6 @@
 //! Options of all subcommands that boot a guest.
 
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -153,7 +154,10 @@ impl MachineArgs {
         let (image, command_line) = match (&linux, guest::find(self.guest())) {
             (Some(linux), app) => {
                 let kernel = if app.is_some() { guest::LINUX.to_vec() } else { self.read_image()? };
-                (kernel, format!("hz=100{addresses} {}", linux.command_line))
+                // Other kernels, and the previous machine, may have no streams, and take Ctrl-D as the end of the input.
+                let has_streams = app.is_some() && !self.previous_machine;
+                let eof = if has_streams && !std::io::stdin().is_terminal() { " eof=1" } else { "" };
+                (kernel, format!("hz=100{addresses}{eof} {}", linux.command_line))
             }
             (None, Some(app)) => (guest::IMAGE.to_vec(), format!("{} {arguments}", app.name).trim_end().to_string()),
             (None, None) => (self.read_image()?, arguments),

@@ -1,11 +1,13 @@
 //! Runs a guest on this host without a backup, with its console on this terminal.
 
+use std::io::{IsTerminal, stderr, stdin, stdout};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context;
 use lockstep_hypervisor::console::buffer::ConsoleBuffer;
+use lockstep_hypervisor::console::client::Client;
 use lockstep_hypervisor::console::server;
 use lockstep_hypervisor::disk::port::DiskPort;
 use lockstep_hypervisor::execution::recorder::{Log, NoLog};
@@ -14,6 +16,7 @@ use lockstep_hypervisor::host::control::HostControl;
 use lockstep_hypervisor::host::solo::{self, From, SoloEnd};
 use lockstep_hypervisor::migration::snapshot;
 use lockstep_hypervisor::net::spec::NetSpec;
+use lockstep_hypervisor::status::Role;
 use lockstep_machine::log::file::LogReader;
 use lockstep_machine::machine::interface::EndReason;
 use lockstep_machine::machine::{Machine, Tracking};
@@ -71,14 +74,28 @@ pub fn run_copy(
     Ok(status(&ran.end.reason))
 }
 
+/// The setting that tells a Linux program's kernel which of this process's standard streams are terminals.
+fn terminals() -> String {
+    let streams = [('0', stdin().is_terminal()), ('1', stdout().is_terminal()), ('2', stderr().is_terminal())];
+    let digits: String = streams.iter().filter_map(|&(digit, is_terminal)| is_terminal.then_some(digit)).collect();
+    format!("terminals={digits} ")
+}
+
 /// Boots a machine, or restores it from a snapshot.
 pub(in crate::cli) fn begin(
     args: &MachineArgs,
     from: &Option<PathBuf>,
     disk: &Option<Arc<DiskPort>>,
     tracking: Tracking,
+    solo: &SoloArgs,
 ) -> anyhow::Result<(Machine, From)> {
-    let Some(file) = from else { return Ok((Machine::new(&args.boot(disk)?, tracking)?, From::default())) };
+    let Some(file) = from else {
+        let mut boot = args.boot(disk)?;
+        if boot.root.is_some() && !solo.detached {
+            boot.command_line.insert_str(0, &terminals());
+        }
+        return Ok((Machine::new(&boot, tracking)?, From::default()));
+    };
     let in_file = || file.display().to_string();
     args.linux.open()?;
     let mut reader = LogReader::open(file)?;
@@ -153,24 +170,36 @@ pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
             let _ = stop.await;
         }));
         let interrupts = task::spawn(power_off_on_signal(signals, control.clone()));
-        let client = (!choice.detached).then(|| {
+        let client = (!choice.detached).then(|| Client::local(console.clone())).transpose()?.map(|client| {
             let control = control.clone();
             task::spawn(async move {
-                let result = crate::cli::console::attach_local(address).await;
+                let result = crate::cli::console::show_local(client, address).await;
                 // An unprotected machine stops when the user leaves its console.
                 control.request_stop();
                 result
             })
         });
-        let end =
-            solo::run(machine, log, digest_every_ns, HostBackends { console, network, disk }, control, from).await;
+        let backends = HostBackends { console: console.clone(), network, disk };
+        let end = solo::run(machine, log, digest_every_ns, backends, control, from).await;
+        if end.is_err() {
+            console.not_live(Role::Retired);
+        }
         interrupts.abort();
         drop(over);
         let _ = serve.await;
         let console = match client {
-            // The console has shown everything when the server has closed. Only the terminal's settings must still be
-            // restored.
-            Some(console) => console.await.context("the console's task")?,
+            // The reader of the last output may be slow, or never come.
+            Some(mut client) => {
+                let mut signals = Signals::catch()?;
+                tokio::select! {
+                    shown = &mut client => shown.context("the console's task")?,
+                    _ = signals.next() => {
+                        client.abort();
+                        // This restores the terminal's settings.
+                        client.await.unwrap_or(Ok(()))
+                    }
+                }
+            }
             None => Ok(()),
         };
         Ok(Ran { end: end?, console })

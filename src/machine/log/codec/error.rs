@@ -41,8 +41,8 @@ pub enum CodecError {
     /// A delta makes this field overflow.
     #[error("{0} overflows")]
     Overflow(Field),
-    /// Console input of this many bytes; there are 1 to [`ConsoleInput::MAX`].
-    #[error("console input of {0} bytes (must be 1 to {max})", max = ConsoleInput::MAX)]
+    /// Console input of this many bytes; there are at most [`ConsoleInput::STREAM_MAX`].
+    #[error("console input of {0} bytes (at most {max})", max = ConsoleInput::STREAM_MAX)]
     ConsoleLength(usize),
     /// A batch of this many packets; there are 1 to [`Packets::MAX_COUNT`].
     #[error("{0} packets in one batch (must be 1 to {max})", max = Packets::MAX_COUNT)]

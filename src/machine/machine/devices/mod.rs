@@ -6,6 +6,7 @@
 pub mod pic;
 pub mod pit;
 pub mod pv;
+pub mod streams;
 pub mod uart;
 pub mod virtio;
 
@@ -43,11 +44,12 @@ pub struct Devices {
     /// What the guest wrote to the debug-exit port.
     pub exit_code: Option<u8>,
     pub(super) preemption: PreemptionState,
+    pub(super) streams: streams::Streams,
 }
 
 /// Version of [`DevicesState`]; included in digests.
 const STATE_VERSION: u32 = 7;
-/// The version of a state in which nothing is remembered for preemptions, so that the previous release can read it.
+/// The version of a state without anything for preemptions and without streams, so that the previous release can read it.
 const V4_STATE_VERSION: u32 = 6;
 /// The version that [`Revision::V3`] wrote. Of the paravirtual page, it has only the safepoint page and the wall clock.
 const V3_STATE_VERSION: u32 = 4;
@@ -64,14 +66,15 @@ pub struct DevicesState {
     blk: Option<virtio::blk::BlkState>,
     exit_code: Option<u8>,
     preemption: PreemptionState,
+    streams: streams::Streams,
 }
 
 impl Encode for DevicesState {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
-        let DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code, preemption } = self;
-        let is_v4 = *version == STATE_VERSION && *preemption == PreemptionState::default();
+        let DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code, preemption, streams } = self;
+        let is_v4 = *version == STATE_VERSION && (*preemption, *streams) == Default::default();
         (if is_v4 { V4_STATE_VERSION } else { *version }, pic, pit, uart, pv, nic, blk, exit_code).encode(encoder)?;
-        if *version == STATE_VERSION && !is_v4 { preemption.encode(encoder) } else { Ok(()) }
+        if *version == STATE_VERSION && !is_v4 { (preemption, streams).encode(encoder) } else { Ok(()) }
     }
 }
 
@@ -88,9 +91,10 @@ impl<Context> Decode<Context> for DevicesState {
             Decode::decode(decoder)?
         };
         let (nic, blk, exit_code) = Decode::decode(decoder)?;
-        let preemption = if version == STATE_VERSION { Decode::decode(decoder)? } else { PreemptionState::default() };
+        let (preemption, streams) =
+            if version == STATE_VERSION { Decode::decode(decoder)? } else { Default::default() };
         let version = if matches!(version, V3_STATE_VERSION | V4_STATE_VERSION) { STATE_VERSION } else { version };
-        Ok(DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code, preemption })
+        Ok(DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code, preemption, streams })
     }
 }
 bincode::impl_borrow_decode!(DevicesState);
@@ -160,6 +164,7 @@ impl Devices {
             blk: disk.map(virtio::blk::Blk::new),
             exit_code: None,
             preemption: PreemptionState::default(),
+            streams: streams::Streams::default(),
         }
     }
 
@@ -207,6 +212,7 @@ impl Devices {
             blk,
             exit_code: None,
             preemption: state.preemption,
+            streams: state.streams,
         })
     }
 
@@ -270,6 +276,20 @@ impl Devices {
     pub fn receive(&mut self, bytes: &[u8]) {
         self.uart.receive(bytes);
         self.carry_edges();
+    }
+
+    /// Bytes of input that the console has room for.
+    pub(super) fn console_room(&self, memory: &Memory) -> usize {
+        if self.streams.are_registered() { self.streams.room(memory) } else { self.uart.room() }
+    }
+
+    /// Input arrived at the console: for the streams if the guest uses them, otherwise for the UART.
+    pub(super) fn receive_input(&mut self, bytes: &[u8], memory: &Memory) {
+        if !self.streams.are_registered() {
+            return self.receive(bytes);
+        }
+        self.streams.receive(bytes, memory);
+        self.pic.raise(irq::COM1);
     }
 
     fn carry_edges(&mut self) {
@@ -368,6 +388,7 @@ impl Devices {
             blk: self.blk.as_ref().map(virtio::blk::Blk::state),
             exit_code: self.exit_code,
             preemption: self.preemption,
+            streams: self.streams,
         }
     }
 

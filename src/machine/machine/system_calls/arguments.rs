@@ -7,11 +7,12 @@ use nix::sys::mman::{MapFlags, ProtFlags};
 use nix::sys::signal::Signal;
 
 use super::Call;
+use super::names::{self, Names};
 
 /// The most bytes that are shown of a buffer.
 const SHOWN: usize = 32;
 /// The most elements that are shown of a list.
-const MOST: u64 = 16;
+pub(super) const MOST: u64 = 16;
 
 /// What an argument is.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,6 +48,26 @@ enum Form {
     Attributes,
     /// One of these, by its number.
     Word(&'static [&'static str]),
+    /// A number with one of these names.
+    Named(Names),
+    /// Bits with these names.
+    Flags(Names),
+    SocketKind,
+    /// The name of a socket's option. The argument before has its level.
+    Option,
+    /// The value of an option that the program gives. The next argument has its length.
+    GivenValue,
+    /// The value of an option that the call fills in.
+    FilledValue,
+    /// The argument of an `ioctl`. The argument before has the request.
+    Request,
+    /// A list of buffers that the call fills in.
+    FilledList,
+    GivenMessage,
+    FilledMessage,
+    /// A list of messages. The next argument has their number.
+    GivenMessages,
+    FilledMessages,
 }
 
 /// What argument `name` of the system call `call` is.
@@ -76,7 +97,23 @@ fn form(call: &str, name: &str) -> Form {
         ("epoll_ctl", "operation") => Form::Word(&["0", "EPOLL_CTL_ADD", "EPOLL_CTL_DEL", "EPOLL_CTL_MOD"]),
         ("rt_sigprocmask", "how") => Form::Word(&["SIG_BLOCK", "SIG_UNBLOCK", "SIG_SETMASK"]),
         ("shutdown", "how") => Form::Word(&["SHUT_RD", "SHUT_WR", "SHUT_RDWR"]),
-        ("socket" | "socketpair", "family") => Form::Word(&["AF_UNSPEC", "AF_UNIX", "AF_INET"]),
+        ("socket" | "socketpair", "family") => Form::Named(names::FAMILIES),
+        ("socket" | "socketpair", "kind") => Form::SocketKind,
+        ("accept4", "flags") => Form::Flags(names::SOCKET_FLAGS),
+        ("setsockopt" | "getsockopt", "level") => Form::Named(names::LEVELS),
+        ("setsockopt" | "getsockopt", "name") => Form::Option,
+        ("setsockopt", "value") => Form::GivenValue,
+        ("getsockopt", "value") => Form::FilledValue,
+        ("ioctl", "request") => Form::Named(names::REQUESTS),
+        ("ioctl", "argument") => Form::Request,
+        ("readv" | "preadv" | "preadv2", "vector") => Form::FilledList,
+        ("sendmsg", "message") => Form::GivenMessage,
+        ("recvmsg", "message") => Form::FilledMessage,
+        ("sendmmsg", "messages") => Form::GivenMessages,
+        ("recvmmsg", "messages") => Form::FilledMessages,
+        ("sendto" | "recvfrom" | "sendmsg" | "recvmsg" | "sendmmsg" | "recvmmsg", "flags") => {
+            Form::Flags(names::MESSAGE_FLAGS)
+        }
         _ => Form::Number,
     }
 }
@@ -98,6 +135,21 @@ impl Program<'_> {
         let (value, next) = (arguments[index], arguments.get(index + 1).copied().unwrap_or(0));
         Some(match form(call.name, call.arguments[index]) {
             Form::Filled | Form::FilledAddress | Form::Pair | Form::Attributes => return None,
+            Form::FilledValue | Form::Request | Form::FilledList => return None,
+            Form::FilledMessage | Form::FilledMessages => return None,
+            Form::Named(known) => names::name(known, value as u32),
+            Form::Flags(known) => names::flags(known, value as u32),
+            Form::SocketKind => {
+                let kind = names::name(names::SOCKET_KINDS, value as u32 & 0xf);
+                match value as u32 & !0xf {
+                    0 => kind,
+                    flags => format!("{kind}|{}", names::flags(names::SOCKET_FLAGS, flags)),
+                }
+            }
+            Form::Option => names::name(names::options(arguments[index - 1] as u32), value as u32),
+            Form::GivenValue => self.value(value, next & 0xffff_ffff)?,
+            Form::GivenMessage => self.message(value, u64::MAX, false)?,
+            Form::GivenMessages => self.messages(value, next & 0xffff_ffff, false),
             Form::Number => number(value),
             Form::Signed if value as i32 == nix::libc::AT_FDCWD => "AT_FDCWD".into(),
             Form::Signed => (value as i32).to_string(),
@@ -109,13 +161,7 @@ impl Program<'_> {
                 format!("[{}]", addresses.map_while(|address| self.text(address)).collect::<Vec<_>>().join(", "))
             }
             Form::Given => self.bytes(value, next)?,
-            Form::GivenList => {
-                let buffers = (0..next.min(MOST)).map_while(|at| {
-                    let buffer = value.checked_add(16 * at)?;
-                    self.bytes(self.word(buffer)?, self.word(buffer.wrapping_add(8))?)
-                });
-                format!("[{}]", buffers.collect::<Vec<_>>().join(", "))
-            }
+            Form::GivenList => self.buffers(value, next, u64::MAX),
             Form::OpenFlags => {
                 let flags = OFlag::from_bits_truncate(value as i32);
                 let access = ["O_RDONLY", "O_WRONLY", "O_RDWR", "O_ACCMODE"][value as usize & 3];
@@ -143,9 +189,14 @@ impl Program<'_> {
         let (value, next) = (arguments[index], arguments.get(index + 1).copied().unwrap_or(0));
         let text = match form(call.name, call.arguments[index]) {
             _ if value == 0 => return "NULL".into(),
-            Form::Text | Form::Given => self.given(call, arguments, index),
+            Form::Text | Form::Given | Form::GivenValue | Form::GivenMessage => self.given(call, arguments, index),
             _ if (-4095..0).contains(&(result as i64)) => None,
             Form::Filled => self.bytes(value, result),
+            Form::FilledList => Some(self.buffers(value, next, result)),
+            Form::FilledValue => self.int(next).and_then(|length| self.value(value, length as u64)),
+            Form::FilledMessage => self.message(value, result, true),
+            Form::FilledMessages => Some(self.messages(value, result, true)),
+            Form::Request => self.request(arguments[index - 1] as u32, value),
             Form::FilledAddress => self.word(next).map(|length| self.address(value, length & 0xffff_ffff)),
             Form::Pair => self.word(value).map(|pair| format!("[{}, {}]", pair as i32, (pair >> 32) as i32)),
             Form::Attributes => {
@@ -160,7 +211,42 @@ impl Program<'_> {
         text.unwrap_or_else(|| format!("{value:#x}"))
     }
 
-    fn word(&self, address: u64) -> Option<u64> {
+    /// The first `length` bytes of a list of buffers.
+    pub(super) fn buffers(&self, list: u64, count: u64, mut length: u64) -> String {
+        let buffers = (0..count.min(MOST)).map_while(|at| {
+            let buffer = list.checked_add(16 * at)?;
+            let bytes = self.word(buffer.wrapping_add(8))?.min(length);
+            length -= bytes;
+            self.bytes(self.word(buffer)?, bytes)
+        });
+        format!("[{}]", buffers.collect::<Vec<_>>().join(", "))
+    }
+
+    /// The value of an option: most are one number.
+    pub(super) fn value(&self, address: u64, length: u64) -> Option<String> {
+        if length == 4 { self.int(address).map(|number| format!("[{number}]")) } else { self.bytes(address, length) }
+    }
+
+    /// What the argument of an `ioctl` points to.
+    fn request(&self, request: u32, address: u64) -> Option<String> {
+        /// The requests for a network interface, which begin with its name.
+        const INTERFACE: std::ops::Range<u64> = nix::libc::SIOCGIFFLAGS..0x8950;
+        match u64::from(request) {
+            nix::libc::TIOCGWINSZ | nix::libc::TIOCSWINSZ => {
+                self.int(address).map(|size| format!("{{rows={}, columns={}}}", size as u16, (size >> 16) as u16))
+            }
+            request if INTERFACE.contains(&request) => self.text(address).map(|name| format!("{{{name}}}")),
+            _ if names::NUMBER_REQUESTS.iter().any(|(known, _)| *known == request) => self.value(address, 4),
+            _ => None,
+        }
+    }
+
+    pub(super) fn int(&self, address: u64) -> Option<i32> {
+        let mut bytes = [0; 4];
+        (self.0(address, &mut bytes) == 4).then(|| i32::from_le_bytes(bytes))
+    }
+
+    pub(super) fn word(&self, address: u64) -> Option<u64> {
         let mut bytes = [0; 8];
         (self.0(address, &mut bytes) == 8).then(|| u64::from_le_bytes(bytes))
     }
@@ -183,7 +269,7 @@ impl Program<'_> {
     }
 
     /// The address of a socket.
-    fn address(&self, address: u64, length: u64) -> String {
+    pub(super) fn address(&self, address: u64, length: u64) -> String {
         let mut bytes = [0; 110];
         let length = length.min(bytes.len() as u64) as usize;
         let read = self.0(address, &mut bytes[..length]);
@@ -223,6 +309,7 @@ mod tests {
                 for index in 0..call.arguments.len() {
                     Program(&read).given(call, &[value; 6], index);
                     Program(&read).filled(call, &[value; 6], index, 0);
+                    Program(&read).filled(call, &[value; 6], index, 1 << 40);
                 }
             }
         }

@@ -13,8 +13,11 @@ use super::threads::Shown;
 use arguments::Program;
 
 mod arguments;
+mod messages;
+mod names;
 
-/// A system call that the guest's kernel serves.
+/// A system call.
+#[derive(Clone, Copy)]
 struct Call {
     number: u64,
     name: &'static str,
@@ -72,7 +75,7 @@ impl CallNames {
 
 /// A call that has begun.
 struct Begun {
-    call: &'static Call,
+    call: Call,
     arguments: [u64; 6],
     /// The arguments as text; `None` for those that the call fills in.
     texts: Vec<Option<String>>,
@@ -104,12 +107,16 @@ impl Tracer {
             }
             _ => return None,
         }
-        let call = CALLS.iter().find(|call| call.number == shown.word(CALL))?;
+        let number = shown.word(CALL);
+        let call = CALLS.iter().find(|call| call.number == number).copied().unwrap_or_else(|| {
+            let name = syscalls::Sysno::new(number as usize).map_or("unknown", |unsupported| unsupported.name());
+            Call { number, name, arguments: &[] }
+        });
         if !self.names.0.is_empty() && !self.names.0.contains(&call.name) {
             return None;
         }
         let arguments = ARGUMENTS.map(|at| shown.word(at));
-        let texts = (0..call.arguments.len()).map(|index| program.given(call, &arguments, index)).collect();
+        let texts = (0..call.arguments.len()).map(|index| program.given(&call, &arguments, index)).collect();
         let begun = Begun { call, arguments, texts, clock_ns };
         if matches!(call.name, "exit" | "exit_group") {
             // These do not return.
@@ -131,7 +138,7 @@ impl Begun {
     /// memory and the result.
     fn line(&self, thread: u32, ended: Option<(&Program, u64)>, clock_ns: u64) -> String {
         let filled = |index| match ended {
-            Some((program, result)) => program.filled(self.call, &self.arguments, index, result),
+            Some((program, result)) => program.filled(&self.call, &self.arguments, index, result),
             None => format!("{:#x}", self.arguments[index]),
         };
         let texts = self.texts.iter().enumerate();

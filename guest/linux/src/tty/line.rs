@@ -1,0 +1,128 @@
+//! The line between the console and the host: the machine's [streams](lockstep_abi::streams), or the serial port of an
+//! older machine, which has one output for both streams and costs an exit for each byte.
+
+use core::cell::UnsafeCell;
+use core::mem::offset_of;
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use lockstep_abi::pv::{STREAMS, STREAMS_FLUSH};
+use lockstep_abi::streams::{self, ERROR, HEADER_BYTES, INPUT_BYTES, OUTPUT_BYTES};
+use lockstep_runtime::single::Single;
+use lockstep_runtime::{console, pv};
+
+/// The program's two outputs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stream {
+    /// Standard output.
+    Output,
+    /// Standard error.
+    Error,
+}
+
+/// The memory that the machine reads and writes, at safepoints and exits.
+#[repr(C, align(4096))]
+struct Shared {
+    input_written: AtomicU64,
+    input_read: AtomicU64,
+    input_ended: AtomicU64,
+    output_length: AtomicU64,
+    padding: [u8; streams::INPUT as usize - 32],
+    input: UnsafeCell<[u8; INPUT_BYTES]>,
+    output: UnsafeCell<[u8; OUTPUT_BYTES]>,
+}
+
+// SAFETY: there is one processor.
+unsafe impl Sync for Shared {}
+
+const _: () = assert!(
+    offset_of!(Shared, input_written) as u64 == streams::INPUT_WRITTEN
+        && offset_of!(Shared, input_read) as u64 == streams::INPUT_READ
+        && offset_of!(Shared, input_ended) as u64 == streams::INPUT_ENDED
+        && offset_of!(Shared, output_length) as u64 == streams::OUTPUT_LENGTH
+        && offset_of!(Shared, output) as u64 == streams::OUTPUT
+);
+
+// SAFETY: integers only.
+static SHARED: Shared = unsafe { core::mem::zeroed() };
+
+struct Line {
+    has_streams: bool,
+    /// Whether the serial port may still have input: with streams, only what came before them.
+    has_serial_input: bool,
+    /// A byte from the serial port for which there was no room.
+    kept: Option<u8>,
+    /// Offset of the last record in the output buffer.
+    last_record: usize,
+}
+
+static LINE: Single<Line> =
+    Single::new(Line { has_streams: false, has_serial_input: true, kept: None, last_record: 0 });
+
+/// Uses the streams if the machine has them.
+pub fn init() {
+    if pv::present() {
+        let address = &raw const SHARED as u64;
+        pv::write(STREAMS, address);
+        LINE.borrow_mut().has_streams = pv::read(STREAMS) == address;
+    }
+}
+
+/// Writes to a stream. The machine takes the bytes at its next exit or tick.
+pub fn write(stream: Stream, mut bytes: &[u8]) {
+    let line = &mut *LINE.borrow_mut();
+    if !line.has_streams {
+        return console::write(bytes);
+    }
+    let mark = if stream == Stream::Error { ERROR } else { 0 };
+    while !bytes.is_empty() {
+        let mut end = SHARED.output_length.load(Relaxed) as usize;
+        if end + HEADER_BYTES >= OUTPUT_BYTES {
+            pv::write(STREAMS_FLUSH, 0);
+            continue;
+        }
+        // SAFETY: only this function refers to the buffer, and the machine reads it only at safepoints and exits.
+        let output = unsafe { &mut *SHARED.output.get() };
+        let last = u32::from_le_bytes(*output[line.last_record..].first_chunk().expect("a header fits"));
+        let header = if end > 0 && last & ERROR == mark {
+            last
+        } else {
+            (line.last_record, end) = (end, end + HEADER_BYTES);
+            mark
+        };
+        let (now, later) = bytes.split_at(bytes.len().min(OUTPUT_BYTES - end));
+        output[end..][..now.len()].copy_from_slice(now);
+        output[line.last_record..][..HEADER_BYTES].copy_from_slice(&(header + now.len() as u32).to_le_bytes());
+        SHARED.output_length.store((end + now.len()) as u64, Relaxed);
+        bytes = later;
+    }
+}
+
+/// Offers the input to `take` until that takes no more; it returns how many bytes it took.
+/// Returns true at the end of the input.
+pub fn read(mut take: impl FnMut(&[u8]) -> usize) -> bool {
+    while LINE.borrow_mut().has_serial_input {
+        let kept = LINE.borrow_mut().kept.take();
+        let Some(byte) = kept.or_else(console::read_byte) else {
+            let line = &mut *LINE.borrow_mut();
+            line.has_serial_input = !line.has_streams;
+            break;
+        };
+        if take(&[byte]) == 0 {
+            LINE.borrow_mut().kept = Some(byte);
+            return false;
+        }
+    }
+    loop {
+        let (read, written) = (SHARED.input_read.load(Relaxed), SHARED.input_written.load(Relaxed));
+        if read == written {
+            return SHARED.input_ended.load(Relaxed) != 0;
+        }
+        let start = read as usize % INPUT_BYTES;
+        let length = (INPUT_BYTES - start).min((written - read) as usize);
+        // SAFETY: these bytes lie in the ring, and the machine does not change them before they count as read.
+        match take(unsafe { core::slice::from_raw_parts(SHARED.input.get().cast::<u8>().add(start), length) }) {
+            0 => return false,
+            taken => SHARED.input_read.store(read + taken as u64, Relaxed),
+        }
+    }
+}

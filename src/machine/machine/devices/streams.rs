@@ -1,0 +1,127 @@
+//! The console's streams in guest memory (see `lockstep-abi`). The guest may write anything there, so every number is
+//! limited before it is used.
+
+use bincode::{Decode, Encode};
+use lockstep_abi::streams::{
+    ERROR, HEADER_BYTES, INPUT, INPUT_BYTES, INPUT_ENDED, INPUT_READ, INPUT_WRITTEN, OUTPUT, OUTPUT_BYTES,
+    OUTPUT_LENGTH, SIZE,
+};
+use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
+
+use crate::machine::interface::Stream;
+use crate::machine::memory::Memory;
+use crate::machine::safepoint::PAGE;
+
+const CHECKED: &str = "the streams were checked to lie in memory";
+
+/// The streams' place in guest memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Streams {
+    /// Guest-physical address; 0: none.
+    address: u64,
+}
+
+impl Streams {
+    /// Their guest-physical address; 0: none.
+    pub fn address(&self) -> u64 {
+        self.address
+    }
+
+    /// Whether the guest uses them.
+    pub fn are_registered(&self) -> bool {
+        self.address != 0
+    }
+
+    /// Whether they lie in this memory.
+    pub fn is_valid(&self, memory: &Memory) -> bool {
+        self.address == 0 || self.address.is_multiple_of(PAGE) && memory.check_range(GuestAddress(self.address), SIZE)
+    }
+
+    /// Moves them to `address`, if that is valid.
+    pub fn register(&mut self, address: u64, memory: &Memory) {
+        if (Streams { address }).is_valid(memory) {
+            self.address = address;
+        }
+    }
+
+    fn word(&self, offset: u64, memory: &Memory) -> u64 {
+        memory.read_obj(GuestAddress(self.address + offset)).expect(CHECKED)
+    }
+
+    fn write(&self, offset: u64, bytes: &[u8], memory: &Memory) {
+        memory.write_slice(bytes, GuestAddress(self.address + offset)).expect(CHECKED);
+    }
+
+    fn free(&self, memory: &Memory) -> usize {
+        let unread = self.word(INPUT_WRITTEN, memory).wrapping_sub(self.word(INPUT_READ, memory));
+        (INPUT_BYTES as u64).saturating_sub(unread) as usize
+    }
+
+    /// Bytes of input that there is room for: none, or at least a page.
+    pub fn room(&self, memory: &Memory) -> usize {
+        self.free(memory) & !(PAGE as usize - 1)
+    }
+
+    /// Receives as many of `bytes` as there is room for. No bytes end the input.
+    pub fn receive(&self, bytes: &[u8], memory: &Memory) {
+        if bytes.is_empty() {
+            return self.write(INPUT_ENDED, &1u64.to_le_bytes(), memory);
+        }
+        let bytes = &bytes[..bytes.len().min(self.free(memory))];
+        let written = self.word(INPUT_WRITTEN, memory);
+        let start = written as usize % INPUT_BYTES;
+        let (first, second) = bytes.split_at(bytes.len().min(INPUT_BYTES - start));
+        self.write(INPUT + start as u64, first, memory);
+        self.write(INPUT, second, memory);
+        self.write(INPUT_WRITTEN, &written.wrapping_add(bytes.len() as u64).to_le_bytes(), memory);
+    }
+
+    /// Takes the output buffer's contents, for [`records`].
+    pub fn take_output(&self, memory: &Memory) -> Vec<u8> {
+        let length = if self.are_registered() { self.word(OUTPUT_LENGTH, memory) } else { 0 };
+        let mut buffer = vec![0; length.min(OUTPUT_BYTES as u64) as usize];
+        if length > 0 {
+            memory.read_slice(&mut buffer, GuestAddress(self.address + OUTPUT)).expect(CHECKED);
+            self.write(OUTPUT_LENGTH, &0u64.to_le_bytes(), memory);
+        }
+        buffer
+    }
+}
+
+/// The outputs in a buffer, except empty ones. A record that is too long ends with the buffer.
+pub fn records(mut buffer: &[u8]) -> impl Iterator<Item = (Stream, &[u8])> {
+    let all = std::iter::from_fn(move || {
+        let (header, rest) = buffer.split_first_chunk::<HEADER_BYTES>()?;
+        let header = u32::from_le_bytes(*header);
+        let bytes;
+        (bytes, buffer) = rest.split_at(rest.len().min((header & !ERROR) as usize));
+        Some((if header & ERROR == 0 { Stream::Output } else { Stream::Error }, bytes))
+    });
+    all.filter(|(_, bytes)| !bytes.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::memory;
+
+    #[test]
+    fn whatever_the_guest_stores_there_the_machine_stays_inside_the_streams() {
+        let memory = memory::map(memory::MIN).unwrap();
+        let mut streams = Streams::default();
+        for wrong in [1, memory::MIN - PAGE, !(PAGE - 1)] {
+            streams.register(wrong, &memory);
+            assert!(!streams.are_registered(), "{wrong:#x}");
+        }
+        streams.register(memory::MIN - SIZE as u64, &memory);
+        for value in [0, 1, INPUT_BYTES as u64 - 1, INPUT_BYTES as u64 + 1, u64::MAX] {
+            for offset in [INPUT_WRITTEN, INPUT_READ, OUTPUT_LENGTH, OUTPUT] {
+                streams.write(offset, &value.to_le_bytes(), &memory);
+                assert!(streams.room(&memory) <= INPUT_BYTES);
+                streams.receive(&[7; 70_000], &memory);
+                let output = streams.take_output(&memory);
+                assert!(records(&output).map(|(_, bytes)| bytes.len()).sum::<usize>() < OUTPUT_BYTES);
+            }
+        }
+    }
+}

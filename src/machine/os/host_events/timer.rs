@@ -1,0 +1,192 @@
+//! The timer thread: the guest's ticks and its alarm, the age of its time record, and the watch for a guest that does
+//! not stop.
+//!
+//! Alarm and age are words in the safepoint page, of which a replay knows nothing: the alarm is an ordinary tick in the
+//! log, and a read of an old time record an ordinary update of the clock.
+
+use std::sync::Weak;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use lockstep_abi::time::RECENT_NS;
+
+use super::{Delay, HostEvents, State};
+use crate::machine::execution_point::ExecutionPoint;
+use crate::os::confinement::{ThreadKind, confine_thread};
+use crate::os::priority::set_realtime_priority;
+
+// All times are nanoseconds.
+
+/// An event is overdue when the guest has used this much processor time since it was asked to stop. Time on the clock
+/// would not do: on a busy host, every guest would be preempted.
+const OVERDUE_NS: u64 = 5_000_000;
+/// How often the thread looks at a guest without a timer that was asked to stop.
+const LOOK_EVERY_NS: u64 = 10_000_000;
+/// How often it interrupts a guest until that is preempted.
+const KICK_EVERY_NS: u64 = 1_000_000;
+/// How often it checks whether the machine still exists.
+const LONGEST_REST_NS: u64 = 500_000_000;
+/// The time between two ticks of a waiting guest that uses the alarm. Digests are taken at ticks.
+const DOZE_NS: u64 = 100_000_000;
+/// The least time between two alarms, so that no guest keeps a real-time thread busy.
+const ALARM_GAP_NS: u64 = 50_000;
+
+/// What the vCPU thread and the timer thread share without a lock.
+#[derive(Default)]
+pub(super) struct Shared {
+    /// The guest's clock at which the timer thread wakes by itself.
+    wakes_at_ns: AtomicU64,
+    /// The alarm as the vCPU thread last saw it.
+    alarm_seen_ns: AtomicU64,
+    /// The host time of the time record's last update.
+    time_given_ns: AtomicU64,
+    /// The time record counts as recent, and the timer thread watches its age. Changes only under the state's lock.
+    watches_time: AtomicBool,
+}
+
+impl HostEvents {
+    /// vCPU thread: whether the guest is about to read its time record at `at`, which may be old.
+    pub fn wants_time(&self, at: ExecutionPoint) -> bool {
+        self.safepoints.reads_old_time(at.polls)
+    }
+
+    /// vCPU thread: the time record is being updated. Its age is watched only from an update that the guest `asked`
+    /// for, so a guest that does not read the time costs the timer thread nothing.
+    pub fn time_given(&self, asked: bool) {
+        self.timing.time_given_ns.store(self.now_ns(), SeqCst);
+        match (self.timing.watches_time.load(SeqCst), asked) {
+            (true, false) => {}
+            (false, false) => self.safepoints.mark_time(true),
+            (_, true) => {
+                let _state = self.state();
+                self.safepoints.mark_time(false);
+                if !self.timing.watches_time.swap(true, SeqCst) {
+                    self.reprogrammed.notify_all();
+                }
+            }
+        }
+    }
+
+    /// vCPU thread: wakes the timer thread if it would miss the guest's alarm.
+    pub(super) fn look_at_alarm(&self) {
+        let Some(alarm_ns) = self.safepoints.alarm_ns() else { return };
+        if self.timing.alarm_seen_ns.swap(alarm_ns, SeqCst) != alarm_ns
+            && alarm_ns < self.timing.wakes_at_ns.load(SeqCst)
+        {
+            let _state = self.state();
+            self.reprogrammed.notify_all();
+        }
+    }
+
+    /// Marks the time record when it has become old. Returns the host time of the next look.
+    fn watch_time(&self, now: u64) -> u64 {
+        let old_at = self.timing.time_given_ns.load(SeqCst) + RECENT_NS;
+        if !self.timing.watches_time.load(SeqCst) {
+            return u64::MAX;
+        }
+        if now < old_at {
+            return old_at;
+        }
+        self.timing.watches_time.store(false, SeqCst);
+        self.safepoints.mark_time(true);
+        u64::MAX
+    }
+
+    /// Interrupts a guest that has not stopped for its events in time. Returns the host time of the next look.
+    fn watch_delay(&self, state: &mut State, now: u64) -> u64 {
+        let Some(thread) = self.guest_thread.get().filter(|_| !state.idle) else { return u64::MAX };
+        state.delay = match state.delay {
+            Delay::Asked => thread.used_ns().map_or(Delay::None, Delay::Since),
+            Delay::Since(ns) if thread.used_ns().is_some_and(|used| used - ns >= OVERDUE_NS) => Delay::Overdue,
+            unchanged => unchanged,
+        };
+        match state.delay {
+            Delay::Overdue => {
+                thread.kick();
+                now + KICK_EVERY_NS
+            }
+            Delay::Since(_) if state.period_ns == 0 => now + LOOK_EVERY_NS,
+            Delay::None | Delay::Asked | Delay::Since(_) => u64::MAX,
+        }
+    }
+}
+
+/// When ticks are due, in host time.
+#[derive(Default)]
+struct Ticks {
+    /// 0: none.
+    period_ns: u64,
+    next_ns: u64,
+    last_ns: u64,
+    dozed: bool,
+    /// The alarm that has gone off last, on the guest's clock.
+    rung_ns: u64,
+    /// The host time of that.
+    rung_at_ns: u64,
+}
+
+impl Ticks {
+    /// The time of the next periodic tick. Ticks that the guest could not take in time count as one, as with the real
+    /// chip.
+    fn periodic(&mut self, state: &mut State, may_doze: bool, now: u64) -> u64 {
+        // The timer of a paused machine is off, and starts a new period when the machine resumes.
+        let period_ns = if state.paused { 0 } else { state.period_ns };
+        if period_ns != self.period_ns || self.dozed && !state.dozes {
+            (self.period_ns, self.next_ns) = (period_ns, now + period_ns);
+        }
+        state.dozes = may_doze && state.idle && period_ns > 0 && self.next_ns <= now;
+        self.dozed = state.dozes;
+        match period_ns {
+            0 => u64::MAX,
+            _ if state.dozes => self.last_ns + DOZE_NS,
+            _ => self.next_ns,
+        }
+    }
+
+    /// The time of an alarm, when the guest's clock shows `clock_ns`.
+    fn alarm(&self, alarm_ns: u64, clock_ns: u64, now: u64) -> u64 {
+        let at = now.saturating_add(alarm_ns.saturating_sub(clock_ns)).max(self.rung_at_ns + ALARM_GAP_NS);
+        if alarm_ns == self.rung_ns { u64::MAX } else { at }
+    }
+
+    fn ticked(&mut self, now: u64) {
+        self.last_ns = now;
+        if self.next_ns <= now {
+            self.next_ns =
+                Some(self.next_ns + self.period_ns).filter(|&next| next > now).unwrap_or(now + self.period_ns);
+        }
+    }
+}
+
+/// Runs until the machine has ended or is gone.
+pub(super) fn run(events: &Weak<HostEvents>) {
+    set_realtime_priority();
+    confine_thread(ThreadKind::Timer);
+    let mut ticks = Ticks::default();
+    while let Some(events) = events.upgrade() {
+        let mut state = events.state();
+        if state.ended {
+            return;
+        }
+        // From here on, the vCPU thread reports every new alarm.
+        events.timing.wakes_at_ns.store(u64::MAX, SeqCst);
+        let alarm_ns = events.safepoints.alarm_ns().filter(|_| !state.paused);
+        let (clock_ns, now) = (events.guest_ns(), events.now_ns());
+        let alarm_at = alarm_ns.map_or(u64::MAX, |alarm_ns| ticks.alarm(alarm_ns, clock_ns, now));
+        let tick_at = ticks.periodic(&mut state, alarm_ns.is_some(), now).min(alarm_at);
+        if tick_at <= now {
+            if let Some(alarm_ns) = alarm_ns.filter(|_| alarm_at <= now) {
+                (ticks.rung_ns, ticks.rung_at_ns) = (alarm_ns, now);
+            }
+            ticks.ticked(now);
+            state.dozes = false;
+            drop(state);
+            events.raise(|state| state.due.tick = true);
+            continue;
+        }
+        let wakes_at = tick_at.min(events.watch_time(now)).min(events.watch_delay(&mut state, now));
+        let rest_ns = (wakes_at - now).min(LONGEST_REST_NS);
+        events.timing.wakes_at_ns.store(clock_ns.saturating_add(rest_ns), SeqCst);
+        drop(events.reprogrammed.wait_timeout(state, Duration::from_nanos(rest_ns)));
+    }
+}
