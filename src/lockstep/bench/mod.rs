@@ -7,6 +7,7 @@
 
 mod alone;
 mod arbiter;
+mod basics;
 mod checkpoint;
 mod codec;
 mod compute;
@@ -111,6 +112,12 @@ pub const MEASUREMENTS: &[Measurement] = &[
         about: "Python in a guest and natively (only if named; needs python3)",
         by_name_only: true,
         run: python::run,
+    },
+    Measurement {
+        name: basics::NAME,
+        about: "sleeps, the clock, pipes and random bytes in a Linux program (only if named; needs python3)",
+        by_name_only: true,
+        run: basics::run,
     },
     Measurement {
         name: loops::NAME,
