@@ -8,6 +8,9 @@ pub enum Error {
     /// The name or inode does not exist.
     #[error("no such file or directory")]
     NotFound,
+    /// The extended attribute does not exist.
+    #[error("no such attribute")]
+    NoAttribute,
     /// The name already exists.
     #[error("the file exists")]
     Exists,
@@ -81,6 +84,7 @@ impl Error {
             Self::TooManyLinks => 31,
             Self::NameTooLong => 36,
             Self::NotEmpty => 39,
+            Self::NoAttribute => 61,
             Self::Unsupported { .. } => 95,
             Self::Corrupt { .. } => 117,
         }

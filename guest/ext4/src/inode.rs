@@ -218,6 +218,19 @@ impl Inode {
         u64::from(le32(&self.raw, ATTRIBUTES_BLOCK.0)) | u64::from(le16(&self.raw, ATTRIBUTES_BLOCK.1)) << 32
     }
 
+    pub(crate) fn set_attributes_block(&mut self, block: u64) {
+        put32(&mut self.raw, ATTRIBUTES_BLOCK.0, block as u32);
+        put16(&mut self.raw, ATTRIBUTES_BLOCK.1, (block >> 32) as u16);
+    }
+
+    /// Where the space for extended attributes begins, after the fields. Without any, this is the inode's end.
+    pub(crate) fn rest(&self) -> usize {
+        match if self.raw.len() > 128 { usize::from(le16(&self.raw, EXTRA_BYTES)) } else { 0 } {
+            extra if extra > 0 && extra.is_multiple_of(4) => 128 + extra,
+            _ => self.raw.len(),
+        }
+    }
+
     /// Updates the times after a change of the contents.
     pub(crate) fn touch(&mut self, time: i64) {
         self.put_time(MODIFIED, time);

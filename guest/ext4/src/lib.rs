@@ -8,7 +8,7 @@
 //! ```text
 //! names, data, orphans      operations, which are atomic
 //! directory, index, hash    names in a directory, with and without index
-//! inode, extents            attributes of files, and their blocks
+//! inode, extended, extents  attributes of files, and their blocks
 //! allocation, groups        free blocks and inodes
 //! superblock, features      the layout
 //! store                     the block cache, and the running transaction
@@ -27,6 +27,7 @@ mod bytes;
 mod data;
 mod directory;
 mod error;
+mod extended;
 mod extents;
 mod features;
 mod groups;
@@ -42,6 +43,7 @@ mod superblock;
 
 pub use directory::Entry;
 pub use error::{Error, Result};
+pub use extended::Condition;
 pub use inode::{Attributes, Changes, FileType};
 pub use names::{New, Node, Removed, RenameMode};
 pub use superblock::Statistics;

@@ -188,7 +188,7 @@ impl<D: Device> FileSystem<D> {
         }
     }
 
-    /// Adds a name to a file.
+    /// Adds a name to a file. It may have none, as long as it was not released.
     pub fn link(&mut self, inode: u32, directory: u32, name: &[u8]) -> Result<()> {
         check_name(name)?;
         self.operation(|fs| {
@@ -199,7 +199,11 @@ impl<D: Device> FileSystem<D> {
                 return Err(Error::Exists);
             }
             match inode.links() {
-                0 => return Err(Error::NotFound),
+                0 => {
+                    fs.remove_orphan(inode.number)?;
+                    inode = fs.inode(inode.number)?;
+                    inode.set_links(1);
+                }
                 MOST_LINKS.. => return Err(Error::TooManyLinks),
                 links => inode.set_links(links + 1),
             }

@@ -1,12 +1,9 @@
 //! The orphan list: files without a name that are still open, and files that are being truncated. After a crash, it
 //! shows which files must still be freed or truncated.
 
-use crate::bytes::{crc32c, le32, put32};
 use crate::error::{Result, corrupt};
-use crate::inode::{FileType, Inode};
+use crate::inode::FileType;
 use crate::{Device, FileSystem};
-
-const ATTRIBUTES_MAGIC: u32 = 0xea02_0000;
 
 impl<D: Device> FileSystem<D> {
     /// Adds an inode to the front of the list.
@@ -54,39 +51,11 @@ impl<D: Device> FileSystem<D> {
             self.shrink(number, 0, true, |_| ())?;
         }
         self.operation(|fs| {
-            let inode = fs.inode(number)?;
-            fs.release_attributes(&inode)?;
+            let mut inode = fs.inode(number)?;
+            fs.release_attributes(&mut inode)?;
             fs.remove_orphan(number)?;
             fs.erase_inode(&inode)
         })
-    }
-
-    /// Releases the inode's block of extended attributes, which several inodes may share.
-    fn release_attributes(&mut self, inode: &Inode) -> Result<()> {
-        let block = inode.attributes_block();
-        if block == 0 {
-            return Ok(());
-        }
-        let references = match self.for_files(block, 1) {
-            true => self.store.block(block)?,
-            false => return corrupt("attributes of inode", inode.number.into()),
-        };
-        let references = (le32(&references, 0) == ATTRIBUTES_MAGIC).then(|| le32(&references, 4));
-        match references {
-            Some(1) => self.release_metadata(block),
-            Some(references @ 2..) => {
-                let seed = self.layout.checksums().then(|| crc32c(self.layout.seed, &block.to_le_bytes()));
-                let bytes = self.store.block_mut(block)?;
-                put32(bytes, 4, references - 1);
-                if let Some(seed) = seed {
-                    put32(bytes, 16, 0);
-                    let checksum = crc32c(seed, bytes);
-                    put32(bytes, 16, checksum);
-                }
-                Ok(())
-            }
-            _ => corrupt("attributes of inode", inode.number.into()),
-        }
     }
 
     /// Completes all removals and truncations after a crash.

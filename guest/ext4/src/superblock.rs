@@ -172,6 +172,10 @@ impl Layout {
         self.incompatible & incompatible::RECOVER != 0
     }
 
+    pub(crate) fn has_extended_attributes(&self) -> bool {
+        self.compatible & compatible::EXT_ATTR != 0
+    }
+
     pub(crate) fn has_journal(&self) -> bool {
         self.compatible & compatible::HAS_JOURNAL != 0
     }

@@ -76,7 +76,7 @@ use crate::memory::{Memory, frames, user};
 use crate::net::names;
 use crate::process::descriptors::Files;
 use crate::process::{Process, resume, thread};
-use crate::syscall::file::open_dentry;
+use crate::syscall::open::open_dentry;
 use crate::tty::pty;
 use crate::tty::terminal;
 

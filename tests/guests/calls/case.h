@@ -51,6 +51,9 @@
 
 void files(void);
 void directories(void);
+void names(void);
+void sharing(void);
+void transfers(void);
 void descriptors(void);
 void waiting(void);
 void memory(void);

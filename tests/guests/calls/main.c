@@ -14,6 +14,9 @@ int main(int count, char **arguments) {
     setvbuf(stdout, 0, _IOLBF, BUFSIZ);
     part("files", files);
     part("directories", directories);
+    part("names", names);
+    part("sharing", sharing);
+    part("transfers", transfers);
     part("descriptors", descriptors);
     part("waiting", waiting);
     part("memory", memory);

@@ -1,4 +1,4 @@
-//! Waits for many files: `epoll`, `poll` and `select`.
+//! `epoll`: a set of watched files.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::rc::{Rc, Weak};
@@ -7,18 +7,20 @@ use core::any::Any;
 use core::cell::{Cell, RefCell};
 
 use linux_raw_sys::general::{
-    EPOLL_CTL_ADD, EPOLL_CTL_DEL, EPOLL_CTL_MOD, EPOLLET, EPOLLONESHOT, POLLERR, POLLHUP, POLLIN, POLLNVAL,
+    EPOLL_CTL_ADD, EPOLL_CTL_DEL, EPOLL_CTL_MOD, EPOLLET, EPOLLEXCLUSIVE, EPOLLONESHOT, EPOLLWAKEUP, POLLIN, POLLOUT,
 };
 
-use crate::errno::{Answer, EBADF, EEXIST, EINTR, EINVAL, ELOOP, ENOENT, EPERM, RESTART};
+use super::poll::{ALWAYS, events};
+use crate::errno::{Answer, EEXIST, EINVAL, ELOOP, ENOENT, ENOMEM, EPERM, not_restarted};
 use crate::fs::files::{File, Open};
-use crate::memory::user;
+use crate::memory::{frames, user};
 use crate::process::descriptors::Files;
 use crate::sched::{self, WaitQueue, Watcher};
-use crate::{clock, process};
 
-/// Events that are always reported, even if the program did not ask for them.
-const ALWAYS: u32 = POLLERR | POLLHUP;
+/// How many `epoll`s may watch each other in a chain. An event passes through all of them on the kernel's stack.
+const MOST_NESTED: usize = 5;
+/// The most events that one call returns.
+const MOST_EVENTS: usize = 4096;
 
 /// A set of watched files.
 pub struct Epoll {
@@ -27,6 +29,10 @@ pub struct Epoll {
     watches: RefCell<BTreeMap<(u64, usize), Rc<Watch>>>,
     /// Watched files with events, in the order of the events.
     ready: RefCell<VecDeque<Rc<Watch>>>,
+    /// The watches of other `epoll`s on this one.
+    watchers: RefCell<Vec<Weak<Watch>>>,
+    /// From this number of watches on, those of closed files are removed.
+    sweep_at: Cell<usize>,
     queue: WaitQueue,
 }
 
@@ -49,16 +55,54 @@ struct Event {
     data: u64,
 }
 
-impl Watcher for Watch {
-    /// Checks the file after an event.
-    fn notify(self: Rc<Self>) {
-        let (Some(epoll), Some(open)) = (self.epoll.upgrade(), self.open.upgrade()) else { return };
-        if self.wanted.get() != 0 && open.file.ready() & (self.wanted.get() | ALWAYS) != 0 && !self.queued.replace(true)
-        {
-            epoll.ready.borrow_mut().push_back(self);
-            epoll.queue.wake();
-        }
+impl Watch {
+    /// The wanted events that the file has now.
+    fn events(&self) -> u32 {
+        let wanted = self.wanted.get();
+        if wanted == 0 { 0 } else { self.open.upgrade().map_or(0, |open| events(&open) & wanted) }
     }
+
+    /// Checks the file after an event. Returns whether that has woken a thread.
+    fn check(self: Rc<Self>) -> bool {
+        let Some(epoll) = self.epoll.upgrade().filter(|_| !self.queued.get() && self.events() != 0) else {
+            return false;
+        };
+        self.queued.set(true);
+        epoll.ready.borrow_mut().push_back(self);
+        epoll.queue.wake_some(usize::MAX) > 0
+    }
+}
+
+impl Watcher for Watch {
+    fn notify(self: Rc<Self>) {
+        self.check();
+    }
+}
+
+/// The watches of an open file that have `EPOLLEXCLUSIVE`. An event goes to one after the other, until a thread wakes.
+#[derive(Default)]
+struct Exclusive(RefCell<Vec<Weak<Watch>>>);
+
+impl Watcher for Exclusive {
+    fn notify(self: Rc<Self>) {
+        self.0.borrow_mut().retain(|watch| watch.strong_count() > 0);
+        let watches = self.0.borrow().clone();
+        watches.iter().filter_map(Weak::upgrade).any(Watch::check);
+    }
+}
+
+/// The `epoll` of an open file, if it is one.
+fn as_epoll(open: &Open) -> Option<Rc<Epoll>> {
+    open.file.as_any().downcast_ref::<Epoll>()?.this.upgrade()
+}
+
+/// The `epoll`s that are 0, 1, 2, … steps away from `first`.
+fn levels(first: Rc<Epoll>, step: fn(&Epoll) -> Vec<Rc<Epoll>>) -> impl Iterator<Item = Vec<Rc<Epoll>>> {
+    core::iter::successors(Some(alloc::vec![first]), move |level| {
+        let next = level.iter().flat_map(|epoll| step(epoll)).map(|epoll| (Rc::as_ptr(&epoll), epoll));
+        let next: BTreeMap<_, _> = next.collect();
+        (!next.is_empty()).then(|| next.into_values().collect())
+    })
 }
 
 impl Epoll {
@@ -68,81 +112,115 @@ impl Epoll {
             this: this.clone(),
             watches: RefCell::default(),
             ready: RefCell::default(),
+            watchers: RefCell::default(),
+            sweep_at: Cell::new(0),
             queue: WaitQueue::new(),
         })
     }
 
-    /// Whether it watches `other`, directly or through other `epoll`s.
-    fn watches(&self, other: *const Epoll) -> bool {
-        let watches = self.watches.borrow();
-        watches.values().filter_map(|watch| watch.open.upgrade()).any(|open| {
-            open.file
-                .as_any()
-                .downcast_ref::<Epoll>()
-                .is_some_and(|epoll| core::ptr::eq(epoll, other) || epoll.watches(other))
-        })
+    fn watched(&self) -> Vec<Rc<Epoll>> {
+        self.watches.borrow().values().filter_map(|watch| as_epoll(&*watch.open.upgrade()?)).collect()
+    }
+
+    fn watching(&self) -> Vec<Rc<Epoll>> {
+        self.watchers.borrow_mut().retain(|watch| watch.strong_count() > 0);
+        self.watchers.borrow().iter().filter_map(|watch| watch.upgrade()?.epoll.upgrade()).collect()
+    }
+
+    /// Checks that watching `other` makes no circle, and no chain that is too long.
+    fn permit_nesting(&self, other: Rc<Epoll>) -> Answer<()> {
+        let below: Vec<_> = levels(other, Self::watched).collect();
+        let above = self.this.upgrade().map_or(0, |this| levels(this, Self::watching).count());
+        let is_circle = below.iter().flatten().any(|epoll| core::ptr::eq(&**epoll, self));
+        if is_circle || below.len() + above > MOST_NESTED { Err(ELOOP) } else { Ok(()) }
+    }
+
+    fn add(&self, key: (u64, usize), open: &Rc<Open>, queue: &WaitQueue, exclusive: bool) -> Answer<Rc<Watch>> {
+        let mut watches = self.watches.borrow_mut();
+        if watches.len() >= self.sweep_at.get() {
+            watches.retain(|_, watch| watch.open.strong_count() > 0);
+            self.sweep_at.set(2 * watches.len() + 16);
+        }
+        // An event must find room in the list.
+        if !frames::has_room(0) || self.ready.borrow_mut().try_reserve(watches.len() + 1).is_err() {
+            return Err(ENOMEM);
+        }
+        let watch = Rc::new(Watch {
+            epoll: self.this.clone(),
+            open: Rc::downgrade(open),
+            wanted: Cell::new(0),
+            data: Cell::new(0),
+            queued: Cell::new(false),
+        });
+        if exclusive {
+            let group = open.attached::<Exclusive>().unwrap_or_else(|| {
+                let group = open.attach(Rc::new(Exclusive::default()));
+                queue.add_watch(&group);
+                group
+            });
+            group.0.borrow_mut().retain(|watch| watch.strong_count() > 0);
+            group.0.borrow_mut().push(Rc::downgrade(&watch));
+        } else {
+            queue.add_watch(&watch);
+        }
+        if let Some(other) = as_epoll(open) {
+            other.watchers.borrow_mut().push(Rc::downgrade(&watch));
+        }
+        watches.insert(key, watch.clone());
+        Ok(watch)
     }
 
     /// `epoll_ctl`
     pub fn control(&self, operation: u32, descriptor: u64, event: u64) -> Answer {
+        let Event { events, data } =
+            if operation == EPOLL_CTL_DEL { Event { events: 0, data: 0 } } else { user::get(event)? };
         let open = Files::get(descriptor)?;
-        if core::ptr::addr_eq(Rc::as_ptr(&open.file), self) {
+        let queue = open.file.queue().ok_or(EPERM)?;
+        let exclusive = events & EPOLLEXCLUSIVE != 0;
+        let may_be_exclusive = operation == EPOLL_CTL_ADD
+            && as_epoll(&open).is_none()
+            && events & !(POLLIN | POLLOUT | ALWAYS | EPOLLWAKEUP | EPOLLET | EPOLLEXCLUSIVE) == 0;
+        if core::ptr::addr_eq(Rc::as_ptr(&open.file), self) || exclusive && !may_be_exclusive {
             return Err(EINVAL);
         }
-        let key = (descriptor, Rc::as_ptr(&open) as usize);
+        let key = (u64::from(descriptor as u32), Rc::as_ptr(&open) as usize);
         let known = self.watches.borrow().get(&key).cloned();
-        if operation == EPOLL_CTL_DEL {
-            self.watches.borrow_mut().remove(&key).ok_or(ENOENT)?;
-            self.ready.borrow_mut().retain(|watch| known.as_ref().is_none_or(|known| !Rc::ptr_eq(watch, known)));
-            return Ok(0);
-        }
-        let Event { events, data } = user::get(event)?;
         let watch = match (operation, known) {
             (EPOLL_CTL_ADD, Some(_)) => return Err(EEXIST),
             (EPOLL_CTL_ADD, None) => {
-                let Some(queue) = open.file.queue() else { return Err(EPERM) };
-                if open.file.as_any().downcast_ref::<Epoll>().is_some_and(|epoll| epoll.watches(self)) {
-                    return Err(ELOOP);
-                }
-                let watch = Rc::new(Watch {
-                    epoll: self.this.clone(),
-                    open: Rc::downgrade(&open),
-                    wanted: Cell::new(0),
-                    data: Cell::new(0),
-                    queued: Cell::new(false),
-                });
-                queue.add_watch(&watch);
-                let mut watches = self.watches.borrow_mut();
-                watches.retain(|_, watch| watch.open.strong_count() > 0);
-                watches.insert(key, watch.clone());
-                watch
+                as_epoll(&open).map_or(Ok(()), |other| self.permit_nesting(other))?;
+                self.add(key, &open, queue, exclusive)?
             }
-            (EPOLL_CTL_MOD, Some(watch)) => watch,
-            (EPOLL_CTL_MOD, None) => return Err(ENOENT),
+            (EPOLL_CTL_DEL, Some(watch)) => {
+                self.watches.borrow_mut().remove(&key);
+                if watch.queued.get() {
+                    self.ready.borrow_mut().retain(|other| !Rc::ptr_eq(other, &watch));
+                }
+                return Ok(0);
+            }
+            (EPOLL_CTL_MOD, Some(watch)) if watch.wanted.get() & EPOLLEXCLUSIVE == 0 => watch,
+            (EPOLL_CTL_MOD | EPOLL_CTL_DEL, None) => return Err(ENOENT),
             _ => return Err(EINVAL),
         };
-        watch.wanted.set(events);
+        watch.wanted.set(events | ALWAYS);
         watch.data.set(data);
-        watch.notify();
+        watch.check();
         Ok(0)
     }
 
-    fn take(&self, most: usize) -> Vec<Event> {
-        let mut events = Vec::new();
-        let count = self.ready.borrow().len();
+    /// Writes events to the program's memory, and returns their number.
+    fn take(&self, at: u64, most: usize) -> Answer {
+        let most = most.min(self.ready.borrow().len()).min(MOST_EVENTS);
+        let mut places = user::output(at, most * size_of::<Event>())?.chunks_exact_mut(size_of::<Event>()).peekable();
+        let (mut taken, count) = (0, self.ready.borrow().len());
         for _ in 0..count {
-            if events.len() == most {
-                break;
-            }
-            let Some(watch) = self.ready.borrow_mut().pop_front() else { break };
+            let Some(watch) = places.peek().and_then(|_| self.ready.borrow_mut().pop_front()) else { break };
             watch.queued.set(false);
-            let Some(open) = watch.open.upgrade() else { continue };
-            let wanted = watch.wanted.get();
-            let ready = open.file.ready() & (wanted | ALWAYS);
-            if ready == 0 || wanted == 0 {
-                continue;
-            }
-            events.push(Event { events: ready, data: watch.data.get() });
+            let (wanted, events) = (watch.wanted.get(), watch.events());
+            let Some(place) = places.next_if(|_| events != 0) else { continue };
+            place[..4].copy_from_slice(&events.to_le_bytes());
+            place[4..].copy_from_slice(&watch.data.get().to_le_bytes());
+            taken += 1;
             if wanted & EPOLLONESHOT != 0 {
                 watch.wanted.set(0);
             } else if wanted & EPOLLET == 0 {
@@ -151,21 +229,16 @@ impl Epoll {
                 self.ready.borrow_mut().push_back(watch);
             }
         }
-        events
+        Ok(taken)
     }
 
     /// `epoll_wait`
-    pub fn wait(&self, at: u64, most: u64, deadline_ns: Option<u64>) -> Answer {
-        if !(1..=i32::MAX as u64 / 12).contains(&most) {
+    pub fn wait(&self, at: u64, most: i32, deadline_ns: Option<u64>) -> Answer {
+        if !(1..=i32::MAX / 12).contains(&most) {
             return Err(EINVAL);
         }
-        let found =
-            sched::wait(&[&self.queue], deadline_ns, || Some(self.take(most as usize)).filter(|e| !e.is_empty()));
-        let events = found.map_err(|_| EINTR)?.unwrap_or_default();
-        for (index, event) in events.iter().enumerate() {
-            user::put(at + 12 * index as u64, *event)?;
-        }
-        Ok(events.len() as u64)
+        let take = || Some(self.take(at, most as usize)).filter(|taken| *taken != Ok(0));
+        not_restarted(sched::wait(&[&self.queue], deadline_ns, take))?.unwrap_or(Ok(0))
     }
 }
 
@@ -174,103 +247,15 @@ impl File for Epoll {
         self
     }
 
+    fn label(&self) -> &'static str {
+        "[eventpoll]"
+    }
+
     fn ready(&self) -> u32 {
-        let ready = self.ready.borrow().iter().any(|watch| {
-            watch.open.upgrade().is_some_and(|open| open.file.ready() & (watch.wanted.get() | ALWAYS) != 0)
-        });
-        if ready { POLLIN } else { 0 }
+        if self.ready.borrow().iter().any(|watch| watch.events() != 0) { POLLIN } else { 0 }
     }
 
     fn queue(&self) -> Option<&WaitQueue> {
         Some(&self.queue)
     }
-}
-
-/// Waits until one of the files is ready for the events in `wanted`, and returns the events of each. ENOENT stands for
-/// an entry to skip; other errors give `POLLNVAL`.
-fn wait_for_any(wanted: &[(Answer<Rc<Open>>, u32)], deadline_ns: Option<u64>) -> Answer<Vec<u32>> {
-    let look = || {
-        let found: Vec<u32> = wanted
-            .iter()
-            .map(|(open, wanted)| match open {
-                Ok(open) => open.file.ready() & (wanted | ALWAYS),
-                Err(ENOENT) => 0,
-                Err(_) => POLLNVAL,
-            })
-            .collect();
-        found.iter().any(|&ready| ready != 0).then_some(found)
-    };
-    let queues: Vec<&WaitQueue> = wanted.iter().filter_map(|(open, _)| open.as_ref().ok()?.file.queue()).collect();
-    match sched::wait(&queues, deadline_ns, look) {
-        Ok(found) => Ok(found.unwrap_or_else(|| alloc::vec![0; wanted.len()])),
-        Err(RESTART) => Err(EINTR),
-        Err(error) => Err(error),
-    }
-}
-
-/// `poll`
-pub fn poll(at: u64, count: u64, deadline_ns: Option<u64>) -> Answer {
-    #[repr(C)]
-    #[derive(Clone, Copy)]
-    struct PollFile {
-        descriptor: i32,
-        events: u16,
-        ready: u16,
-    }
-    if count > process::limits::soft(linux_raw_sys::general::RLIMIT_NOFILE) {
-        return Err(EINVAL);
-    }
-    let all: Vec<PollFile> = (0..count).map(|index| user::get(at + 8 * index)).collect::<Answer<_>>()?;
-    let open = |file: &PollFile| if file.descriptor < 0 { Err(ENOENT) } else { Files::get(file.descriptor as u64) };
-    let wanted: Vec<_> = all.iter().map(|file| (open(file), u32::from(file.events))).collect();
-    let found = wait_for_any(&wanted, deadline_ns)?;
-    for (index, (file, &ready)) in all.iter().zip(&found).enumerate() {
-        user::put(at + 8 * index as u64, PollFile { ready: ready as u16, ..*file })?;
-    }
-    Ok(found.iter().filter(|&&ready| ready != 0).count() as u64)
-}
-
-/// `select`: three sets of descriptors, as bits.
-pub fn select(count: u64, sets: [u64; 3], deadline_ns: Option<u64>) -> Answer {
-    if count > 1 << 16 {
-        return Err(EINVAL);
-    }
-    /// The events that count as readable, writable and exceptional.
-    const MEANINGS: [u32; 3] = [0x1 | 0x40 | 0x80 | 0x10 | 0x8, 0x4 | 0x100 | 0x200 | 0x8, 0x2];
-    let words = count.div_ceil(64);
-    let mut wanted = Vec::new();
-    let mut asked = Vec::new();
-    for (set, at) in sets.into_iter().enumerate().filter(|(_, at)| *at != 0) {
-        for word in 0..words {
-            let bits: u64 = user::get(at + 8 * word)?;
-            for descriptor in (0..64).filter(|bit| bits >> bit & 1 != 0).map(|bit| 64 * word + bit) {
-                if descriptor < count {
-                    wanted.push((Ok(Files::get(descriptor).map_err(|_| EBADF)?), MEANINGS[set]));
-                    asked.push((set, descriptor));
-                }
-            }
-        }
-    }
-    let found = wait_for_any(&wanted, deadline_ns)?;
-    let mut answers = [const { Vec::new() }; 3];
-    answers.iter_mut().for_each(|set| set.resize(words as usize, 0u64));
-    let mut ready = 0;
-    for ((set, descriptor), found) in asked.into_iter().zip(found) {
-        if found & MEANINGS[set] != 0 {
-            answers[set][descriptor as usize / 64] |= 1 << (descriptor % 64);
-            ready += 1;
-        }
-    }
-    for (at, answer) in sets.into_iter().zip(answers).filter(|(at, _)| *at != 0) {
-        for (word, bits) in answer.into_iter().enumerate() {
-            user::put(at + 8 * word as u64, bits)?;
-        }
-    }
-    Ok(ready)
-}
-
-/// The clock's time after this many milliseconds, or `None` (no time-out) for a negative number.
-pub fn after_ms(ms: u64) -> Option<u64> {
-    let ms = ms as i32;
-    (ms >= 0).then(|| clock::now_ns() + ms as u64 * 1_000_000)
 }

@@ -53,6 +53,10 @@ impl File for Counter {
         Ok(8)
     }
 
+    fn label(&self) -> &'static str {
+        "[eventfd]"
+    }
+
     fn ready(&self) -> u32 {
         let count = self.count.get();
         (if count > 0 { POLLIN } else { 0 }) | if count < u64::MAX - 1 { POLLOUT } else { 0 }

@@ -2,6 +2,10 @@
 
 pub mod epoll;
 pub mod eventfd;
+pub mod inotify;
+pub mod lease;
 pub mod pidfd;
+pub mod poll;
+pub mod sigio;
 pub mod signalfd;
 pub mod timerfd;

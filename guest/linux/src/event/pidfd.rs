@@ -30,6 +30,10 @@ impl File for ProcessFile {
         self
     }
 
+    fn label(&self) -> &'static str {
+        "[pidfd]"
+    }
+
     fn ready(&self) -> u32 {
         if self.0.status.get().is_some() { POLLIN } else { 0 }
     }

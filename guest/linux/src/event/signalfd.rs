@@ -65,6 +65,10 @@ impl File for SignalFile {
         if length == 0 { Err(EAGAIN) } else { Ok(length) }
     }
 
+    fn label(&self) -> &'static str {
+        "[signalfd]"
+    }
+
     fn ready(&self) -> u32 {
         let threads = self.maker.threads.borrow();
         let pending = threads.iter().fold(self.maker.pending.borrow().set(), |set, t| set | t.pending.borrow().set());

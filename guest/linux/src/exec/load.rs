@@ -15,6 +15,7 @@ use crate::errno::{Answer, E2BIG, EACCES, ELOOP, ENOEXEC};
 use crate::exec::elf::Elf;
 use crate::exec::layout::Layout;
 use crate::exec::vdso;
+use crate::fs::users::{Purpose, User};
 use crate::fs::{Dentry, EXECUTE, TYPE, mode};
 use crate::memory::frames::PAGE;
 use crate::memory::{Area, Memory, Protection, Traits, user};
@@ -66,6 +67,7 @@ pub fn execute(
         path = interpreter;
         file = paths::find(&from, &path, true)?;
     }
+    let running = Rc::new(User::new(file.node.attributes().id(), Purpose::Run)?);
     let elf = Elf::open(&file)?.rewrite()?;
     let open = |path: Vec<u8>| Elf::open(&*paths::find(&from, &path, true)?)?.rewrite();
     let interpreter = elf.interpreter().map(open).transpose()?;
@@ -114,7 +116,7 @@ pub fn execute(
         build_stack(process, &layout, &path, &arguments, &environment, &auxiliary).inspect_err(give_up)?;
     let short = file.path().rsplit(|&byte| byte == b'/').next().unwrap_or_default().to_vec();
     process.program.replace(Program {
-        path: file.path(),
+        file: Some((file, running)),
         name: short[..short.len().min(15)].to_vec(),
         arguments,
         environment,

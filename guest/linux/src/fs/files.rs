@@ -5,11 +5,17 @@ use alloc::vec::Vec;
 use core::any::Any;
 use core::cell::{Cell, RefCell};
 
-use linux_raw_sys::general::{O_APPEND, O_NONBLOCK, O_RDONLY, O_RDWR, O_WRONLY, POLLIN, POLLOUT};
+use linux_raw_sys::general::{
+    ANON_INODE_FS_MAGIC, F_SEAL_FUTURE_WRITE, F_SEAL_GROW, F_SEAL_WRITE, IN_CLOSE_NOWRITE, IN_CLOSE_WRITE, O_APPEND,
+    O_NONBLOCK, O_PATH, O_RDONLY, O_RDWR, O_WRONLY, PIPEFS_MAGIC, POLLIN, POLLOUT, SOCKFS_MAGIC,
+};
 
 use crate::clock;
-use crate::errno::{ABSENT, Answer, EAGAIN, EBADF, EFBIG, EINVAL, EISDIR, ENOENT, ENOTTY, not_restarted};
-use crate::fs::{Attributes, Dentry, Entry, Node, TYPE, locks, mode};
+use crate::errno::{
+    ABSENT, Answer, EAGAIN, EBADF, EFBIG, EINVAL, EISDIR, ENOENT, ENOMEM, ENOTTY, EPERM, not_restarted,
+};
+use crate::fs::{Attributes, Change, Dentry, Entry, Node, Space, TYPE, locks, mode, notify};
+use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::Pages;
 use crate::sched::{self, WaitQueue};
 
@@ -51,7 +57,11 @@ pub trait File {
     }
     /// The attributes for `fstat`, if the file is in no file system.
     fn attributes(&self) -> Attributes {
-        Attributes { mode: mode::CHARACTER | 0o600, links: 1, ..Attributes::default() }
+        Attributes { mode: 0o600, links: 1, number: 1, ..Attributes::default() }
+    }
+    /// How `/proc` calls a file that has no type.
+    fn label(&self) -> &'static str {
+        "[file]"
     }
     /// `ioctl`
     fn control(&self, _request: u32, _argument: u64) -> Answer {
@@ -73,12 +83,58 @@ pub struct Open {
     pub flags: Cell<u32>,
     /// The position of the next read or write.
     pub position: Cell<u64>,
+    /// State of other subsystems that lasts until the file is closed; at most one value of each type.
+    attachments: RefCell<Vec<Rc<dyn Any>>>,
 }
+
+/// The permissions, user and group that a program has given to a file in no directory.
+struct Ownership(u32, u32, u32);
 
 impl Open {
     /// An open file that is in no directory.
     pub fn new(file: Rc<dyn File>, flags: u32) -> Rc<Self> {
-        Rc::new(Open { file, dentry: None, flags: Cell::new(flags), position: Cell::new(0) })
+        Self::at(None, file, flags)
+    }
+
+    /// An open file at this place.
+    pub fn at(dentry: Option<Rc<Dentry>>, file: Rc<dyn File>, flags: u32) -> Rc<Self> {
+        Rc::new(Open { file, dentry, flags: Cell::new(flags), position: Cell::new(0), attachments: RefCell::default() })
+    }
+
+    /// Its place in the tree, or a temporary one for a file that is in no directory.
+    pub fn place(self: &Rc<Self>) -> Rc<Dentry> {
+        self.dentry.clone().unwrap_or_else(|| Dentry::root(Rc::new(Detached(self.clone()))))
+    }
+
+    /// Whether it only names a file (`O_PATH`).
+    pub fn is_path(&self) -> bool {
+        self.flags.get() & O_PATH != 0
+    }
+
+    /// Keeps a value until the file is closed, instead of an earlier one of its type.
+    pub fn attach<T: Any>(&self, value: Rc<T>) -> Rc<T> {
+        self.detach::<T>();
+        self.attachments.borrow_mut().push(value.clone());
+        value
+    }
+
+    /// The attached value of this type.
+    pub fn attached<T: Any>(&self) -> Option<Rc<T>> {
+        self.attachments.borrow().iter().find(|value| value.is::<T>())?.clone().downcast().ok()
+    }
+
+    /// Removes the attached value of this type.
+    pub fn detach<T: Any>(&self) -> Option<Rc<T>> {
+        let mut all = self.attachments.borrow_mut();
+        let index = all.iter().position(|value| value.is::<T>())?;
+        all.swap_remove(index).downcast().ok()
+    }
+
+    /// Reports an event (`IN_…`) to those who watch the file.
+    pub fn notify(&self, event: u32) {
+        if let Some(dentry) = &self.dentry {
+            notify::file(dentry, event);
+        }
     }
 
     /// Whether calls wait until an operation is possible.
@@ -159,13 +215,34 @@ impl Open {
 
     /// The attributes for `fstat`.
     pub fn attributes(&self) -> Attributes {
-        self.dentry.as_ref().map_or_else(|| self.file.attributes(), |dentry| dentry.node.attributes())
+        if let Some(dentry) = &self.dentry {
+            return dentry.node.attributes();
+        }
+        let own = self.file.attributes();
+        match self.attached().as_deref() {
+            Some(&Ownership(bits, user, group)) => Attributes { mode: own.mode & TYPE | bits, user, group, ..own },
+            None => own,
+        }
+    }
+
+    /// Changes the permissions and the owner of a file that is in no directory.
+    pub fn change_owner(&self, change: Change) {
+        let old = self.attributes();
+        let permissions = change.permissions.unwrap_or(old.mode & !TYPE);
+        self.attach(Rc::new(Ownership(
+            permissions,
+            change.user.unwrap_or(old.user),
+            change.group.unwrap_or(old.group),
+        )));
     }
 }
 
 impl Drop for Open {
     fn drop(&mut self) {
         locks::forget_open(self);
+        if !self.is_path() {
+            self.notify(if self.permit(O_WRONLY).is_ok() { IN_CLOSE_WRITE } else { IN_CLOSE_NOWRITE });
+        }
     }
 }
 
@@ -200,6 +277,11 @@ impl File for Regular {
     fn write(&self, at: u64, from: &[u8]) -> Answer<usize> {
         if at.checked_add(from.len() as u64).is_none_or(|end| end > MOST_BYTES) {
             return Err(EFBIG);
+        }
+        let seals = self.node.seals().map_or(0, Cell::get);
+        let grows = || at + from.len() as u64 > self.node.attributes().size;
+        if seals & (F_SEAL_WRITE | F_SEAL_FUTURE_WRITE) != 0 || seals & F_SEAL_GROW != 0 && grows() {
+            return Err(EPERM);
         }
         let length = self.pages.write(at, from)?;
         self.node.written(at + length as u64)?;
@@ -237,6 +319,9 @@ impl Directory {
     pub fn entries(&self, at: u64) -> Answer<Rc<[Entry]>> {
         let known = self.entries.borrow().clone();
         if at == 0 || known.is_none() {
+            if !frames::has_room(0) {
+                return Err(ENOMEM);
+            }
             let entry = |name: &[u8], node: &Dentry| Entry {
                 name: name.to_vec(),
                 number: node.node.attributes().number,
@@ -266,11 +351,17 @@ impl File for Directory {
     }
 }
 
-/// A link to an open file, as in `/proc/self/fd`.
-pub struct OpenLink(pub Rc<Open>);
+/// A descriptor that only names a file (`O_PATH`).
+pub struct PathOnly;
+
+impl File for PathOnly {
+    fn as_any(&self) -> &dyn Any {
+        self
+    }
+}
 
 /// The node of an open file that is in no directory. Programs reach it through links such as `/dev/stdout`.
-pub struct Detached(pub Rc<dyn File>);
+pub struct Detached(pub Rc<Open>);
 
 impl Node for Detached {
     fn as_any(&self) -> &dyn Any {
@@ -278,11 +369,26 @@ impl Node for Detached {
     }
 
     fn attributes(&self) -> Attributes {
-        let attributes = self.0.attributes();
-        // Everybody who has the link may open the file.
-        Attributes { mode: attributes.mode | 0o666, ..attributes }
+        self.0.attributes()
+    }
+
+    fn change(&self, change: Change) -> Answer<()> {
+        self.0.change_owner(change);
+        Ok(())
+    }
+
+    fn space(&self) -> Answer<Option<Space>> {
+        let magic = match self.attributes().mode & TYPE {
+            mode::FIFO => PIPEFS_MAGIC,
+            mode::SOCKET => SOCKFS_MAGIC,
+            _ => ANON_INODE_FS_MAGIC,
+        };
+        Ok(Some(Space { magic: magic.into(), block_bytes: PAGE, blocks: [0; 3], files: [0; 2] }))
     }
 }
+
+/// A link to an open file, as in `/proc/self/fd`.
+pub struct OpenLink(pub Rc<Open>);
 
 impl Node for OpenLink {
     fn as_any(&self) -> &dyn Any {
@@ -290,21 +396,24 @@ impl Node for OpenLink {
     }
 
     fn attributes(&self) -> Attributes {
-        Attributes { mode: mode::LINK | 0o700, links: 1, number: 1, size: 64, ..Attributes::default() }
+        let bits = |access, bits| if self.0.permit(access).is_ok() && !self.0.is_path() { bits } else { 0 };
+        let mode = mode::LINK | bits(O_RDONLY, 0o500) | bits(O_WRONLY, 0o300);
+        Attributes { system: super::system::PROC, mode, links: 1, number: 1, size: 64, ..Attributes::default() }
     }
 
     fn leads_to(&self) -> Option<Rc<Dentry>> {
-        Some(self.0.dentry.clone().unwrap_or_else(|| Dentry::root(Rc::new(Detached(self.0.file.clone())))))
+        Some(self.0.place())
     }
 
     fn target(&self) -> Answer<Vec<u8>> {
-        Ok(match &self.0.dentry {
-            Some(dentry) => dentry.path(),
-            None => match self.0.file.attributes().mode & TYPE {
-                mode::FIFO => b"pipe:[1]".to_vec(),
-                mode::SOCKET => b"socket:[1]".to_vec(),
-                _ => b"anon_inode:[file]".to_vec(),
-            },
-        })
+        let place = self.0.place();
+        let Some(Detached(open)) = place.node.as_any().downcast_ref() else { return Ok(place.shown_path()) };
+        let Attributes { mode, number, .. } = open.attributes();
+        let text = match mode & TYPE {
+            mode::FIFO => alloc::format!("pipe:[{number}]"),
+            mode::SOCKET => alloc::format!("socket:[{number}]"),
+            _ => alloc::format!("anon_inode:{}", open.file.label()),
+        };
+        Ok(text.into_bytes())
     }
 }

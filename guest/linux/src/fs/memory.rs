@@ -7,13 +7,19 @@ use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
 use core::any::Any;
 use core::cell::{Cell, RefCell};
+use core::ops::Range;
+
+use linux_raw_sys::general::{F_SEAL_FUTURE_WRITE, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_WRITE};
 
 use super::image::Image;
-use super::{Attributes, Change, Entry, New, Node, TYPE, mode};
+use super::{Attributes, Change, Condition, Entry, Extended, New, Node, RenameMode, TYPE, mode};
 use crate::clock;
-use crate::errno::{Answer, EEXIST, ENOENT, ENOSPC, ENOTDIR, ENOTEMPTY, EPERM, EXDEV};
+use crate::errno::{Answer, EEXIST, ENODATA, ENOENT, ENOMEM, ENOSPC, ENOTDIR, ENOTEMPTY, EPERM, EXDEV};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::{Pages, Source};
+
+/// The most bytes of names and values in the extended attributes of one file.
+const MOST_EXTENDED: usize = 256 << 10;
 
 /// A file system in memory.
 struct System {
@@ -39,7 +45,8 @@ pub struct MemoryNode {
     this: Weak<MemoryNode>,
     system: Rc<System>,
     attributes: Cell<Attributes>,
-    extended: RefCell<BTreeMap<Vec<u8>, Vec<u8>>>,
+    extended: RefCell<Extended>,
+    seals: Cell<u32>,
     content: Content,
 }
 
@@ -117,6 +124,7 @@ impl System {
             system: self.clone(),
             attributes: Cell::new(attributes),
             extended: RefCell::default(),
+            seals: Cell::new(F_SEAL_SEAL),
             content,
         })
     }
@@ -146,9 +154,30 @@ impl MemoryNode {
         self.update(|attributes| attributes.times_ns[1] = clock::wall_ns());
     }
 
+    /// Takes a name out of this directory, for a rename.
+    fn take(&self, name: &[u8]) -> Answer<Rc<MemoryNode>> {
+        let node = self.with_entries(|entries| entries.remove(name))?.ok_or(ENOENT)?;
+        self.update(|attributes| attributes.links -= u32::from(node.is_directory()));
+        self.touch();
+        Ok(node)
+    }
+
+    /// The opposite of [`take`](Self::take).
+    fn put(&self, name: &[u8], node: Rc<MemoryNode>) -> Answer<()> {
+        self.update(|attributes| attributes.links += u32::from(node.is_directory()));
+        self.touch();
+        node.update(|_| ());
+        self.with_entries(|entries| drop(entries.insert(name.into(), node)))
+    }
+
     fn is_directory(&self) -> bool {
         matches!(self.content, Content::Directory(..))
     }
+}
+
+/// Fails if files must take no more memory.
+fn permit_growth() -> Answer<()> {
+    if frames::has_room_for_files() { Ok(()) } else { Err(ENOSPC) }
 }
 
 /// Converts a node to the type of this module, and fails for other file systems.
@@ -170,9 +199,14 @@ impl Node for MemoryNode {
     }
 
     fn change(&self, change: Change) -> Answer<()> {
+        let (old, seals) = (self.attributes.get().size, self.seals.get());
+        let is_sealed = |new: u64| new < old && seals & F_SEAL_SHRINK != 0 || new > old && seals & F_SEAL_GROW != 0;
+        if change.size.is_some_and(is_sealed) {
+            return Err(EPERM);
+        }
         if let Some(size) = change.size
             && let Content::File(pages) = &self.content
-            && size < self.attributes.get().size
+            && size <= old
         {
             pages.truncate(size)?;
         }
@@ -192,7 +226,7 @@ impl Node for MemoryNode {
     }
 
     fn create(&self, name: &[u8], new: New) -> Answer<Rc<dyn Node>> {
-        frames::has_room_for_files().then_some(()).ok_or(ENOSPC)?;
+        permit_growth()?;
         let node = self.system.make(new);
         let taken = self.with_entries(|entries| match entries.contains_key(name) {
             true => true,
@@ -209,7 +243,7 @@ impl Node for MemoryNode {
     }
 
     fn link(&self, name: &[u8], target: &Rc<dyn Node>) -> Answer<()> {
-        frames::has_room_for_files().then_some(()).ok_or(ENOSPC)?;
+        permit_growth()?;
         let target = own(target)?;
         if target.is_directory() {
             return Err(EPERM);
@@ -241,22 +275,18 @@ impl Node for MemoryNode {
         Ok(())
     }
 
-    fn rename(&self, name: &[u8], to: &Rc<dyn Node>, new_name: &[u8]) -> Answer<()> {
+    fn rename(&self, name: &[u8], to: &Rc<dyn Node>, new_name: &[u8], how: RenameMode) -> Answer<()> {
         let to = own(to)?;
-        let node = self.with_entries(|entries| entries.get(name).cloned())?.ok_or(ENOENT)?;
-        if to.with_entries(|entries| entries.contains_key(new_name))? {
-            to.unlink(new_name, node.is_directory())?;
-        }
-        self.with_entries(|entries| entries.remove(name))?;
-        if node.is_directory() {
-            self.update(|attributes| attributes.links -= 1);
-            to.update(|attributes| attributes.links += 1);
-        }
-        node.update(|_| ());
-        to.with_entries(|entries| entries.insert(new_name.into(), node))?;
-        self.touch();
-        to.touch();
-        Ok(())
+        let is_directory =
+            self.with_entries(|entries| entries.get(name).map(|node| node.is_directory()))?.ok_or(ENOENT)?;
+        let other = match (how, to.with_entries(|entries| entries.contains_key(new_name))?) {
+            (RenameMode::Exchange, _) => Some(to.take(new_name)?),
+            (RenameMode::NoReplace, true) => return Err(EEXIST),
+            (RenameMode::Replace, true) => to.unlink(new_name, is_directory).map(|()| None)?,
+            (_, false) => None,
+        };
+        to.put(new_name, self.take(name)?)?;
+        other.map_or(Ok(()), |other| self.put(name, other))
     }
 
     fn entries(&self) -> Answer<Vec<Entry>> {
@@ -265,8 +295,11 @@ impl Node for MemoryNode {
                 let attributes = node.attributes.get();
                 Entry { name: name.to_vec(), number: attributes.number, kind: attributes.mode & TYPE }
             };
-            entries.iter().map(|(name, node)| entry(name, node)).collect()
-        })
+            if !frames::has_room(entries.keys().map(|name| 3 * size_of::<Entry>() + name.len()).sum::<usize>() as u64) {
+                return Err(ENOMEM);
+            }
+            Ok(entries.iter().map(|(name, node)| entry(name, node)).collect())
+        })?
     }
 
     fn target(&self) -> Answer<Vec<u8>> {
@@ -276,8 +309,46 @@ impl Node for MemoryNode {
         }
     }
 
-    fn extended(&self) -> Option<&RefCell<BTreeMap<Vec<u8>, Vec<u8>>>> {
-        Some(&self.extended)
+    fn allocate(&self, bytes: Range<u64>) -> Answer<()> {
+        if self.seals.get() & F_SEAL_GROW != 0 && bytes.end > self.attributes.get().size {
+            return Err(EPERM);
+        }
+        self.pages().ok_or(EPERM)?.allocate(bytes.start / PAGE..bytes.end.div_ceil(PAGE))
+    }
+
+    fn punch_hole(&self, bytes: Range<u64>) -> Answer<()> {
+        if self.seals.get() & (F_SEAL_WRITE | F_SEAL_FUTURE_WRITE) != 0 {
+            return Err(EPERM);
+        }
+        self.pages().ok_or(EPERM)?.punch_hole(bytes)
+    }
+
+    fn seals(&self) -> Option<&Cell<u32>> {
+        matches!(self.content, Content::File(_)).then_some(&self.seals)
+    }
+
+    fn extended(&self) -> Answer<Extended> {
+        Ok(self.extended.borrow().clone())
+    }
+
+    fn set_extended(&self, name: &[u8], value: Option<&[u8]>, condition: Condition) -> Answer<()> {
+        let mut all = self.extended.borrow_mut();
+        match (all.contains_key(name), condition, value) {
+            (true, Condition::Absent, _) => return Err(EEXIST),
+            (false, Condition::Present, _) => return Err(ENODATA),
+            (.., None) => drop(all.remove(name)),
+            (.., Some(value)) => {
+                let others =
+                    all.iter().filter(|(other, _)| *other != name).map(|(name, value)| name.len() + value.len());
+                if others.sum::<usize>() + name.len() + value.len() > MOST_EXTENDED {
+                    return Err(ENOSPC);
+                }
+                permit_growth()?;
+                all.insert(name.to_vec(), value.to_vec());
+            }
+        }
+        self.update(|_| ());
+        Ok(())
     }
 
     fn pages(&self) -> Option<Rc<Pages>> {

@@ -1,20 +1,27 @@
 //! The file tree: the interface of file systems, and the files in use. Nothing here knows the running process.
 
+mod dentry;
 pub mod disk;
 pub mod files;
 pub mod image;
 pub mod locks;
 pub mod memory;
+pub mod notify;
+pub mod users;
 pub mod volume;
 
 use alloc::collections::BTreeMap;
-use alloc::rc::{Rc, Weak};
+use alloc::rc::Rc;
 use alloc::vec::Vec;
 use core::any::Any;
 use core::cell::{Cell, RefCell};
+use core::ops::Range;
 
+pub use lockstep_ext4::{Condition, RenameMode};
+
+pub use self::dentry::Dentry;
 use crate::clock;
-use crate::errno::{Answer, EINVAL, ENOTDIR, EPERM, EROFS};
+use crate::errno::{Answer, EINVAL, ENOTDIR, EOPNOTSUPP, EPERM, EROFS};
 use crate::memory::MappedFile;
 use crate::memory::pages::Pages;
 
@@ -40,6 +47,9 @@ pub mod system {
     pub const SYS: u64 = 250;
     /// The files of `memfd_create`.
     pub const NAMELESS: u64 = 251;
+
+    /// The names of their types.
+    pub const KINDS: [&str; 4] = ["sysfs", "tmpfs", "proc", "ext4"];
 }
 
 /// A file's attributes, as for `stat`.
@@ -67,6 +77,19 @@ pub struct Attributes {
     pub times_ns: [u64; 3],
 }
 
+/// What tells a file from all others: the numbers of its file system and of its inode.
+pub type FileId = (u64, u64);
+
+impl Attributes {
+    /// The identity of the file.
+    pub fn id(&self) -> FileId {
+        (self.system, self.number)
+    }
+}
+
+/// Extended attributes, by their names.
+pub type Extended = BTreeMap<Vec<u8>, Vec<u8>>;
+
 /// New attributes. `None` keeps the old value.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Change {
@@ -74,6 +97,8 @@ pub struct Change {
     pub user: Option<u32>,
     pub group: Option<u32>,
     pub size: Option<u64>,
+    /// Whether a larger file keeps its size. It may have grown while the caller waited for a disk.
+    pub grows_only: bool,
     pub accessed_ns: Option<u64>,
     pub modified_ns: Option<u64>,
 }
@@ -143,9 +168,9 @@ pub trait Node {
     fn unlink(&self, _name: &[u8], _directory: bool) -> Answer<()> {
         Err(EROFS)
     }
-    /// Directory: moves a name to a directory of the same file system, and replaces an existing file there.
-    fn rename(&self, _name: &[u8], _to: &Rc<dyn Node>, _new_name: &[u8]) -> Answer<()> {
-        Err(EROFS)
+    /// Directory: moves a name to a directory of the same file system.
+    fn rename(&self, _name: &[u8], _to: &Rc<dyn Node>, _new_name: &[u8], _how: RenameMode) -> Answer<()> {
+        Err(EPERM)
     }
     /// Directory: all entries except `.` and `..`.
     fn entries(&self) -> Answer<Vec<Entry>> {
@@ -168,10 +193,32 @@ pub trait Node {
         let size = (end > self.attributes().size).then_some(end);
         self.change(Change { size, modified_ns: Some(clock::wall_ns()), ..Change::default() })
     }
-    /// The extended attributes, if the file system supports them.
-    fn extended(&self) -> Option<&RefCell<BTreeMap<Vec<u8>, Vec<u8>>>> {
+    /// Regular file: makes sure that writes to these bytes find space. The size does not change.
+    fn allocate(&self, _bytes: Range<u64>) -> Answer<()> {
+        Err(EOPNOTSUPP)
+    }
+    /// Regular file: makes these bytes zero, and frees their space. The size does not change.
+    fn punch_hole(&self, _bytes: Range<u64>) -> Answer<()> {
+        Err(EOPNOTSUPP)
+    }
+    /// Regular file: its seals (`F_SEAL_…`), if its file system has them.
+    fn seals(&self) -> Option<&Cell<u32>> {
         None
     }
+    /// The extended attributes.
+    fn extended(&self) -> Answer<Extended> {
+        Err(EOPNOTSUPP)
+    }
+    /// Sets an extended attribute, or removes it.
+    fn set_extended(&self, _name: &[u8], _value: Option<&[u8]>, _condition: Condition) -> Answer<()> {
+        Err(EOPNOTSUPP)
+    }
+    /// Whether its file system refuses all changes.
+    fn is_read_only(&self) -> bool {
+        false
+    }
+    /// Hands written data to the disk, without making them durable.
+    fn write_out(&self) {}
     /// Makes the file durable, if it is on a disk. `data`: the times need not be written.
     fn sync(&self, _data: bool) -> Answer<()> {
         Ok(())
@@ -194,104 +241,6 @@ impl MappedFile for Rc<dyn Node> {
     fn identity(&self) -> (u64, u64) {
         let Attributes { system, number, .. } = self.attributes();
         (system, number)
-    }
-}
-
-/// A file at its place in the tree. While a dentry is in use, there is only one for its path.
-pub struct Dentry {
-    /// The file.
-    pub node: Rc<dyn Node>,
-    /// Its directory and its name there. `None` for the root.
-    place: RefCell<Option<(Rc<Dentry>, Vec<u8>)>>,
-    children: RefCell<BTreeMap<Vec<u8>, Weak<Dentry>>>,
-    /// The root of the file system that is mounted here.
-    mounted: RefCell<Option<Rc<Dentry>>>,
-    /// Children with a mounted file system. They are kept even if nothing uses them.
-    mount_points: RefCell<Vec<Rc<Dentry>>>,
-}
-
-impl Dentry {
-    /// The root of a file system.
-    pub fn root(node: Rc<dyn Node>) -> Rc<Self> {
-        Self::at(node, None)
-    }
-
-    fn at(node: Rc<dyn Node>, place: Option<(Rc<Dentry>, Vec<u8>)>) -> Rc<Self> {
-        Rc::new(Dentry {
-            node,
-            place: RefCell::new(place),
-            children: RefCell::default(),
-            mounted: RefCell::new(None),
-            mount_points: RefCell::default(),
-        })
-    }
-
-    /// Mounts a file system here.
-    pub fn mount(self: &Rc<Self>, node: Rc<dyn Node>) {
-        let place = self.place.borrow().clone();
-        if let Some((parent, _)) = &place {
-            parent.mount_points.borrow_mut().push(self.clone());
-        }
-        *self.mounted.borrow_mut() = Some(Self::at(node, place));
-    }
-
-    /// The file with this name. If a file system is mounted there, its root.
-    pub fn child(self: &Rc<Self>, name: &[u8]) -> Answer<Rc<Dentry>> {
-        let known = self.children.borrow().get(name).and_then(Weak::upgrade);
-        if let Some(child) = known {
-            return Ok(child.mounted.borrow().clone().unwrap_or(child.clone()));
-        }
-        let node = self.node.lookup(name)?;
-        // The lookup may have waited for a disk, and another thread may have added the dentry meanwhile.
-        let known = self.children.borrow().get(name).and_then(Weak::upgrade);
-        if let Some(child) = known {
-            return Ok(child.mounted.borrow().clone().unwrap_or(child.clone()));
-        }
-        let child = Self::at(node, Some((self.clone(), name.to_vec())));
-        let mut children = self.children.borrow_mut();
-        children.retain(|_, child| child.strong_count() > 0);
-        children.insert(name.to_vec(), Rc::downgrade(&child));
-        Ok(child)
-    }
-
-    /// Removes a child from the cache when its name is removed or reused.
-    pub fn forget(&self, name: &[u8]) -> Option<Rc<Dentry>> {
-        self.children.borrow_mut().remove(name).and_then(|child| child.upgrade())
-    }
-
-    /// Updates the cache after a child was renamed.
-    pub fn move_child(&self, name: &[u8], new_parent: &Rc<Dentry>, new_name: Vec<u8>) {
-        new_parent.forget(&new_name);
-        if let Some(moved) = self.forget(name) {
-            *moved.place.borrow_mut() = Some((new_parent.clone(), new_name.clone()));
-            new_parent.children.borrow_mut().insert(new_name, Rc::downgrade(&moved));
-        }
-    }
-
-    /// Whether it has no parent.
-    pub fn is_root(&self) -> bool {
-        self.place.borrow().is_none()
-    }
-
-    /// Its directory. The root is its own parent.
-    pub fn parent(self: &Rc<Self>) -> Rc<Dentry> {
-        self.place.borrow().as_ref().map_or_else(|| self.clone(), |(parent, _)| parent.clone())
-    }
-
-    /// Its absolute path.
-    pub fn path(&self) -> Vec<u8> {
-        let Some((parent, name)) = &*self.place.borrow() else { return b"/".to_vec() };
-        let mut path = parent.path();
-        if path.len() > 1 {
-            path.push(b'/');
-        }
-        path.extend_from_slice(name);
-        path
-    }
-
-    /// Whether it is a directory.
-    pub fn is_directory(&self) -> bool {
-        self.node.attributes().mode & TYPE == mode::DIRECTORY
     }
 }
 

@@ -15,7 +15,7 @@ use lockstep_ext4::{Changes, Error, FileSystem, ROOT, RenameMode};
 use lockstep_runtime::report;
 use lockstep_runtime::single::Single;
 
-use super::{Attributes, Change, Dentry, Entry, New, Node, Space, TYPE, mode};
+use super::{Attributes, Change, Condition, Dentry, Entry, Extended, New, Node, Space, TYPE, mode};
 use crate::clock;
 use crate::errno::{Answer, EINVAL, EIO, ENOTDIR, EXDEV, Errno};
 use crate::fs::disk::{self, Disk, FailedInodes};
@@ -409,7 +409,8 @@ impl Node for VolumeNode {
 
     fn change(&self, change: Change) -> Answer<()> {
         let mut system = self.volume.lock_to_change();
-        if let (Some(size), Some(pages)) = (change.size, &self.pages) {
+        let size = change.size.filter(|&size| !change.grows_only || size > self.attributes.get().size);
+        if let (Some(size), Some(pages)) = (size, &self.pages) {
             let shrinks = size < self.attributes.get().size;
             if shrinks {
                 pages.truncate(size)?;
@@ -466,6 +467,7 @@ impl Node for VolumeNode {
         let target = self.own(target)?;
         let mut system = self.volume.lock_to_change();
         system.link(target.number, self.number, name).map_err(errno)?;
+        self.volume.unlinked.borrow_mut().retain(|&number| number != target.number);
         target.refresh(&mut system);
         self.refresh(&mut system);
         Ok(())
@@ -482,12 +484,18 @@ impl Node for VolumeNode {
         Ok(())
     }
 
-    fn rename(&self, name: &[u8], to: &Rc<dyn Node>, new_name: &[u8]) -> Answer<()> {
+    fn rename(&self, name: &[u8], to: &Rc<dyn Node>, new_name: &[u8], how: RenameMode) -> Answer<()> {
         let to = self.own(to)?;
         let mut system = self.volume.lock_to_change();
-        let replaced = system.rename((self.number, name), (to.number, new_name), RenameMode::Replace).map_err(errno)?;
+        let replaced = system.rename((self.number, name), (to.number, new_name), how).map_err(errno)?;
         if let Some(replaced) = replaced {
             self.volume.removed(&mut system, replaced);
+        }
+        // The files have a new time of change.
+        for (directory, name) in [(self.number, name), (to.number, new_name)] {
+            let inode = system.lookup(directory, name).ok();
+            let moved = inode.and_then(|inode| self.volume.nodes.borrow().get(&inode).cloned());
+            moved.inspect(|moved| moved.refresh(&mut system));
         }
         self.refresh(&mut system);
         to.refresh(&mut system);
@@ -530,6 +538,40 @@ impl Node for VolumeNode {
         self.times_changed.set(true);
         self.volume.change();
         Ok(())
+    }
+
+    fn allocate(&self, bytes: Range<u64>) -> Answer<()> {
+        self.reserve(bytes.start / PAGE..bytes.end.div_ceil(PAGE))
+    }
+
+    fn punch_hole(&self, bytes: Range<u64>) -> Answer<()> {
+        let mut system = self.volume.lock_to_change();
+        self.write_back(&mut system, false);
+        // The cache comes first: from now on, writes reserve their space again, and so wait for the lock.
+        self.pages.as_ref().ok_or(EINVAL)?.punch_hole(bytes.clone())?;
+        system.punch_hole(self.number, bytes.start, bytes.end - bytes.start).map_err(errno)?;
+        self.refresh(&mut system);
+        Ok(())
+    }
+
+    fn extended(&self) -> Answer<Extended> {
+        Ok(self.volume.lock().extended_attributes(self.number).map_err(errno)?.into_iter().collect())
+    }
+
+    fn set_extended(&self, name: &[u8], value: Option<&[u8]>, condition: Condition) -> Answer<()> {
+        let mut system = self.volume.lock_to_change();
+        system.set_extended_attribute(self.number, name, value, condition).map_err(errno)?;
+        self.refresh(&mut system);
+        Ok(())
+    }
+
+    fn is_read_only(&self) -> bool {
+        self.volume.read_only
+    }
+
+    fn write_out(&self) {
+        self.write_most_back();
+        self.write_back(&mut self.volume.lock(), false);
     }
 
     fn sync(&self, data: bool) -> Answer<()> {

@@ -6,14 +6,16 @@ use core::any::Any;
 use core::cell::{Cell, RefCell};
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use linux_raw_sys::general::{CAP_SYS_RESOURCE, O_NONBLOCK, O_RDONLY, O_WRONLY, POLLERR, POLLHUP, POLLIN, POLLOUT};
+use linux_raw_sys::general::{
+    CAP_SYS_RESOURCE, O_ACCMODE, O_DIRECT, O_NONBLOCK, O_RDONLY, O_WRONLY, POLLERR, POLLHUP, POLLIN, POLLOUT,
+};
 use linux_raw_sys::ioctl::FIONREAD;
 use lockstep_runtime::single::Single;
 
-use crate::errno::{Answer, EAGAIN, EBUSY, EINVAL, EMSGSIZE, ENOTTY, ENXIO, EPERM, EPIPE};
+use crate::errno::{Answer, EAGAIN, EBUSY, EINVAL, EMSGSIZE, ENOMEM, ENOTTY, ENXIO, EPERM, EPIPE};
 use crate::fs::files::{File, Open};
 use crate::fs::{Attributes, mode};
-use crate::memory::user;
+use crate::memory::{frames, user};
 use crate::process::credentials::may;
 use crate::sched::{self, WaitQueue};
 
@@ -64,6 +66,15 @@ impl Pipe {
         })
     }
 
+    /// A pipe of the running process, or of the kernel at boot.
+    fn limited(messages: bool) -> Rc<Self> {
+        let (pipe, most) = (Self::with_queue(&Rc::default(), messages), MOST_CAPACITY.load(Relaxed) as usize);
+        if most < CAPACITY && !may(CAP_SYS_RESOURCE) {
+            pipe.capacity.set(most);
+        }
+        pipe
+    }
+
     /// Adds an end that reads, writes or does both.
     pub fn end(self: &Rc<Self>, reads: bool, writes: bool) -> End {
         self.readers.set(self.readers.get() + usize::from(reads));
@@ -75,9 +86,9 @@ impl Pipe {
     }
 }
 
-/// A new pipe: the read end and the write end.
+/// A new pipe: the read end and the write end. With `O_DIRECT`, each write is a packet.
 pub fn new(flags: u32) -> (Rc<Open>, Rc<Open>) {
-    let pipe = Pipe::with_queue(&Rc::default(), false);
+    let pipe = Pipe::limited(flags & O_DIRECT != 0);
     let open = |end, access| Open::new(Rc::new(end), flags | access);
     (open(pipe.end(true, false), O_RDONLY), open(pipe.end(false, true), O_WRONLY))
 }
@@ -85,18 +96,26 @@ pub fn new(flags: u32) -> (Rc<Open>, Rc<Open>) {
 /// Open named pipes, by file system and inode number.
 static NAMED: Single<BTreeMap<(u64, u64), Weak<Pipe>>> = Single::new(BTreeMap::new());
 
+/// Whether an end with these flags reads, and whether it writes.
+fn access(flags: u32) -> (bool, bool) {
+    (flags & O_ACCMODE != O_WRONLY, flags & O_ACCMODE != O_RDONLY)
+}
+
 /// Opens a named pipe. Without `O_NONBLOCK`, waits until the other end is open.
 pub fn open(file: &Attributes, flags: u32) -> Answer<Rc<dyn File>> {
     let key = (file.system, file.number);
     let known = NAMED.borrow_mut().get(&key).and_then(Weak::upgrade);
     let pipe = known.unwrap_or_else(|| {
-        let new = Pipe::with_queue(&Rc::default(), false);
+        let new = Pipe::limited(false);
         let named = &mut *NAMED.borrow_mut();
         named.retain(|_, pipe| pipe.strong_count() > 0);
         named.insert(key, Rc::downgrade(&new));
         new
     });
-    let (reads, writes) = (flags & 3 != O_WRONLY, flags & 3 != O_RDONLY);
+    if flags & O_ACCMODE == O_ACCMODE {
+        return Err(EINVAL);
+    }
+    let (reads, writes) = access(flags);
     if writes && !reads && flags & O_NONBLOCK != 0 && pipe.readers.get() == 0 {
         return Err(ENXIO);
     }
@@ -137,8 +156,11 @@ impl End {
     /// The size of the buffer. `new` sets it, rounded up to a power of two.
     pub fn capacity(&self, new: Option<u64>) -> Answer {
         if let Some(new) = new {
-            let new = (new as usize).max(ATOMIC).checked_next_power_of_two().ok_or(EINVAL)?;
-            if new as u64 > MOST_CAPACITY.load(Relaxed) && !may(CAP_SYS_RESOURCE) {
+            if new > 1 << 31 {
+                return Err(EINVAL);
+            }
+            let new = (new as usize).max(ATOMIC).next_power_of_two();
+            if new > self.pipe.capacity.get() && new as u64 > MOST_CAPACITY.load(Relaxed) && !may(CAP_SYS_RESOURCE) {
                 return Err(EPERM);
             }
             if new < self.held() {
@@ -148,6 +170,17 @@ impl End {
             self.pipe.queue.wake();
         }
         Ok(self.pipe.capacity.get() as u64)
+    }
+
+    /// Another end of its pipe, for a program that opens it through `/proc`.
+    pub fn reopen(&self, flags: u32) -> End {
+        let (reads, writes) = access(flags);
+        self.pipe.end(reads, writes)
+    }
+
+    /// Whether the pipe keeps the boundaries of writes.
+    pub fn has_packets(&self) -> bool {
+        self.pipe.messages.is_some()
     }
 
     /// Whether the other one is an end of the same pipe.
@@ -189,12 +222,16 @@ impl End {
         to[..split].copy_from_slice(&first[..split]);
         to[split..length].copy_from_slice(&second[..length - split]);
         if !peek {
+            let room = self.pipe.capacity.get() - bytes.len();
             bytes.drain(..whole);
             drop(bytes);
             if let Some(messages) = &self.pipe.messages {
                 messages.borrow_mut().pop_front();
             }
-            self.pipe.queue.wake();
+            // Only a pipe that becomes writable is an event: an edge-triggered `epoll` must not report its rest again.
+            if self.has_packets() || room < ATOMIC && room + whole >= ATOMIC {
+                self.pipe.queue.wake();
+            }
         }
         Ok(Taken { length, whole })
     }
@@ -206,6 +243,12 @@ impl End {
         }
         let mut bytes = self.pipe.bytes.borrow_mut();
         let room = self.pipe.capacity.get() - bytes.len();
+        let length = from.len().min(room);
+        // A shell must be able to clean up when memory is short, so the first page is not refused.
+        let grows = bytes.len() + length > bytes.capacity().max(ATOMIC);
+        if grows && !frames::has_room(0) || bytes.try_reserve(length).is_err() {
+            return Err(ENOMEM);
+        }
         if let Some(messages) = &self.pipe.messages {
             if from.len() > CAPACITY {
                 return Err(EMSGSIZE);
@@ -217,7 +260,6 @@ impl End {
         } else if room == 0 || from.len() <= ATOMIC && room < from.len() {
             return Err(EAGAIN);
         }
-        let length = from.len().min(room);
         bytes.extend(&from[..length]);
         self.pipe.written.set(self.pipe.written.get() + length as u64);
         drop(bytes);
@@ -237,7 +279,11 @@ impl File for End {
 
     fn write(&self, _at: u64, from: &[u8]) -> Answer<usize> {
         // An empty write succeeds without readers.
-        if from.is_empty() { Ok(0) } else { self.put(from) }
+        match from.len() {
+            0 => Ok(0),
+            length if self.has_packets() => self.put(&from[..length.min(ATOMIC)]),
+            _ => self.put(from),
+        }
     }
 
     fn ready(&self) -> u32 {
@@ -261,7 +307,8 @@ impl File for End {
 
     fn attributes(&self) -> Attributes {
         Attributes {
-            mode: mode::FIFO | 0o600,
+            // Until a program owns it, everybody may open it through `/proc`: it is a standard stream.
+            mode: mode::FIFO | 0o666,
             links: 1,
             number: Rc::as_ptr(&self.pipe) as u64,
             ..Attributes::default()

@@ -358,6 +358,60 @@ impl Pages {
         is_in_ram
     }
 
+    /// Makes these bytes zero, and frees the pages that need no frame for that. Of a file on a disk, this changes only
+    /// the cache.
+    pub fn punch_hole(&self, bytes: Range<u64>) -> Answer<()> {
+        self.change();
+        let (touched, source_end) =
+            (bytes.start / PAGE..bytes.end.div_ceil(PAGE), self.from_source.get().div_ceil(PAGE));
+        match &self.source {
+            Source::Image(..) => self.allocate(touched.start..touched.end.min(source_end))?,
+            Source::Stored(stored, _) => {
+                stored.reserved.set((0, 0));
+                stored.mapped.borrow().range(touched.clone()).for_each(|(index, _)| stored.mark(*index));
+            }
+            _ => {}
+        }
+        let may_go = |index: u64| match &self.source {
+            Source::Stored(stored, _) => !stored.dirty.borrow().contains(&index),
+            _ => index >= source_end,
+        };
+        let first = bytes.start.div_ceil(PAGE);
+        let whole = first..first.max(bytes.end / PAGE);
+        let gone = self.cached.borrow_mut().extract_if(whole.clone(), |index, _| may_go(*index)).collect();
+        self.release(whole, gone, false);
+        for (index, frame) in self.cached.borrow().range(touched) {
+            let (from, to) = (bytes.start.saturating_sub(index * PAGE), (bytes.end - index * PAGE).min(PAGE));
+            // SAFETY: a part of a page in the cache.
+            unsafe { frame.data().add(from as usize).write_bytes(0, (to - from) as usize) };
+        }
+        Ok(())
+    }
+
+    /// Gives each of these pages of a file in RAM a frame.
+    pub fn allocate(&self, mut range: Range<u64>) -> Answer<()> {
+        // What cannot succeed must not use up all memory first.
+        let missing = range.end.saturating_sub(range.start).saturating_sub(self.cached.borrow().len() as u64);
+        if !frames::has_room(missing * PAGE) {
+            return Err(ENOSPC);
+        }
+        range.try_for_each(|index| {
+            let fits = self.is_cached(index) || frames::has_room_for_files();
+            fits.then(|| self.own(index).ok()).flatten().map(Frame::release).ok_or(ENOSPC)
+        })
+    }
+
+    /// The first page from `index` on that has data, or that has none. All that is on a disk counts as data.
+    pub fn next(&self, index: u64, has_data: bool) -> u64 {
+        let (cached, source_end) = (self.cached.borrow(), self.from_source.get().div_ceil(PAGE));
+        let from = index.max(source_end);
+        match has_data {
+            true if index < source_end => index,
+            true => cached.range(from..).next().map_or(u64::MAX, |(index, _)| *index),
+            false => from + cached.range(from..).zip(from..).take_while(|((a, _), b)| *a == b).count() as u64,
+        }
+    }
+
     /// Releases the frames that a range of pages had, and takes them from the programs that have mapped them. `copies`:
     /// they also lose their private copies.
     fn release(&self, range: Range<u64>, gone: BTreeMap<u64, Frame>, copies: bool) {

@@ -1,23 +1,28 @@
-//! Checks whether the running process may use a file.
+//! Checks whether the running thread may use a file.
 
-use linux_raw_sys::general::{CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER};
+use linux_raw_sys::general::{CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER, CAP_FSETID};
 
-use crate::errno::{Answer, EACCES, EPERM};
-use crate::fs::{Attributes, Change, EXECUTE, Node, TYPE, mode};
+use crate::errno::{Answer, EACCES, EPERM, EROFS};
+use crate::fs::{Attributes, EXECUTE, Node, READ, TYPE, WRITE, mode};
 use crate::process::credentials::{self, Credentials};
 
-/// Checks that the running process may access a file.
+/// Checks that the running thread may access a file.
 pub fn permit(node: &dyn Node, wanted: u32) -> Answer<()> {
-    permits(&credentials::current(), &node.attributes(), wanted)
+    permit_for(&credentials::current(), node, wanted)
 }
 
 /// Checks that a user may access a file.
-pub fn permits(who: &Credentials, attributes: &Attributes, wanted: u32) -> Answer<()> {
-    if who.may(CAP_DAC_OVERRIDE) {
-        // Root may do everything, except run a file that nobody may run.
-        let runs = wanted & EXECUTE == 0 || attributes.mode & 0o111 != 0 || attributes.mode & TYPE == mode::DIRECTORY;
-        return if runs { Ok(()) } else { Err(EACCES) };
+pub fn permit_for(who: &Credentials, node: &dyn Node, wanted: u32) -> Answer<()> {
+    let attributes = node.attributes();
+    let is_stored = matches!(attributes.mode & TYPE, mode::REGULAR | mode::DIRECTORY | mode::LINK);
+    if wanted & WRITE != 0 && is_stored && node.is_read_only() {
+        return Err(EROFS);
     }
+    permits(who, &attributes, wanted)
+}
+
+/// Checks that a file's owner and mode allow a user to access it.
+pub fn permits(who: &Credentials, attributes: &Attributes, wanted: u32) -> Answer<()> {
     let bits = if attributes.user == who.fs_user {
         attributes.mode >> 6
     } else if who.is_in(attributes.group) {
@@ -25,20 +30,24 @@ pub fn permits(who: &Credentials, attributes: &Attributes, wanted: u32) -> Answe
     } else {
         attributes.mode
     };
-    if bits & wanted == wanted { Ok(()) } else { Err(EACCES) }
+    let is_directory = attributes.mode & TYPE == mode::DIRECTORY;
+    let only_looks = if is_directory { wanted & WRITE == 0 } else { wanted == READ };
+    // Not even root may run a file that nobody may run.
+    let can_override = is_directory || wanted & EXECUTE == 0 || attributes.mode & 0o111 != 0;
+    let allowed = bits & wanted == wanted
+        || only_looks && who.may(CAP_DAC_READ_SEARCH)
+        || can_override && who.may(CAP_DAC_OVERRIDE);
+    if allowed { Ok(()) } else { Err(EACCES) }
 }
 
-/// Checks that the running process may change the owner. Root may; others may only change the group of their own files
-/// to one of their groups.
-pub fn permit_giving(attributes: &Attributes, change: &Change) -> Answer<()> {
-    let who = credentials::current();
-    let keeps =
-        change.user.is_none_or(|user| user == attributes.user) && change.group.is_none_or(|group| who.is_in(group));
-    if who.may(CAP_CHOWN) || keeps { Ok(()) } else { Err(EPERM) }
-}
-
-/// Checks that the running process owns a file, or is root.
+/// Checks that the running thread owns a file, or is root.
 pub fn permit_owner(node: &dyn Node) -> Answer<()> {
     let who = credentials::current();
     if who.may(CAP_FOWNER) || who.fs_user == node.attributes().user { Ok(()) } else { Err(EPERM) }
+}
+
+/// Whether the running thread may make a file of this group set-group-ID.
+pub fn may_set_group_id(group: u32) -> bool {
+    let who = credentials::current();
+    who.is_in(group) || who.may(CAP_FSETID)
 }

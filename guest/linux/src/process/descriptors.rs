@@ -2,13 +2,14 @@
 
 use alloc::rc::Rc;
 use alloc::vec::Vec;
-use core::cell::RefCell;
+use core::cell::{Cell, RefCell};
 
-use linux_raw_sys::general::O_CLOEXEC;
+use linux_raw_sys::general::{O_CLOEXEC, RLIMIT_NOFILE};
 
-use crate::errno::{Answer, EBADF, EMFILE};
+use crate::errno::{Answer, EBADF, EMFILE, ENOMEM};
 use crate::fs::files::Open;
-use crate::process;
+use crate::fs::locks;
+use crate::process::{self, limits};
 
 #[derive(Clone)]
 struct Slot {
@@ -20,6 +21,8 @@ struct Slot {
 #[derive(Default)]
 pub struct Files {
     slots: RefCell<Vec<Option<Slot>>>,
+    /// No descriptor below this one is free.
+    first_free: Cell<usize>,
 }
 
 impl Files {
@@ -28,14 +31,19 @@ impl Files {
         process::current().files.borrow().clone()
     }
 
-    /// The open file for a descriptor of the running process.
+    /// The open file for a descriptor of the running process. One that only names a file (`O_PATH`) does not count.
     pub fn get(descriptor: u64) -> Answer<Rc<Open>> {
+        Some(Self::get_any(descriptor)?).filter(|open| !open.is_path()).ok_or(EBADF)
+    }
+
+    /// The same for calls that accept `O_PATH`.
+    pub fn get_any(descriptor: u64) -> Answer<Rc<Open>> {
         Self::current().open(descriptor)
     }
 
     /// The number of descriptors that the table has room for.
     pub fn size(&self) -> usize {
-        self.slots.borrow().capacity()
+        self.slots.borrow().len().next_power_of_two().max(64)
     }
 
     /// The open file for a descriptor.
@@ -45,16 +53,22 @@ impl Files {
         slot.map(|slot| slot.open.clone()).ok_or(EBADF)
     }
 
+    /// The lowest free descriptor from `least` on.
+    pub fn free_from(&self, least: usize) -> Answer<usize> {
+        let slots = self.slots.borrow();
+        let free_from =
+            |least: usize| (least..slots.len()).find(|&at| slots[at].is_none()).unwrap_or(slots.len().max(least));
+        self.first_free.set(free_from(self.first_free.get()));
+        let index = free_from(least.max(self.first_free.get()));
+        if (index as u64) < limits::soft(RLIMIT_NOFILE) { Ok(index) } else { Err(EMFILE) }
+    }
+
     /// Adds a file at the lowest free descriptor from `least` on. Of `flags`, only `O_CLOEXEC` is used.
     pub fn add_from(&self, least: u64, open: Rc<Open>, flags: u32) -> Answer {
-        let most = process::limits::soft(linux_raw_sys::general::RLIMIT_NOFILE);
+        let index = self.free_from(least as usize)?;
         let mut slots = self.slots.borrow_mut();
-        let free = (least as usize..slots.len()).find(|&index| slots[index].is_none());
-        let index = free.unwrap_or(slots.len().max(least as usize));
-        if index as u64 >= most {
-            return Err(EMFILE);
-        }
-        if slots.len() <= index {
+        if let Some(more) = (index + 1).checked_sub(slots.len()) {
+            slots.try_reserve(more).map_err(|_| ENOMEM)?;
             slots.resize(index + 1, None);
         }
         slots[index] = Some(Slot { open, close_on_exec: flags & O_CLOEXEC != 0 });
@@ -77,7 +91,11 @@ impl Files {
     }
 
     fn take(&self, descriptor: u64) -> Option<Slot> {
-        self.slots.borrow_mut().get_mut(descriptor as u32 as usize).and_then(Option::take)
+        let index = descriptor as u32 as usize;
+        let slot = self.slots.borrow_mut().get_mut(index)?.take()?;
+        self.first_free.set(self.first_free.get().min(index));
+        locks::forget_descriptor(process::current().id, &slot.open);
+        Some(slot)
     }
 
     /// Closes a descriptor.
@@ -108,7 +126,7 @@ impl Files {
 
     /// A copy for another process, with the same open files.
     pub fn copy(&self) -> Files {
-        Files { slots: self.slots.clone() }
+        Files { slots: self.slots.clone(), first_free: self.first_free.clone() }
     }
 
     /// All descriptors, with their files.

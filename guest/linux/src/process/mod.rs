@@ -21,7 +21,8 @@ use lockstep_runtime::single::Single;
 pub use self::ids::{FIRST, all, find, find_by_thread, find_thread};
 use crate::clock;
 use crate::errno::{Answer, EINTR};
-use crate::fs::{Context, locks};
+use crate::fs::users::User;
+use crate::fs::{Context, Dentry, locks};
 use crate::memory::{self, Memory};
 use crate::process::credentials::Credentials;
 use crate::process::descriptors::Files;
@@ -105,8 +106,8 @@ pub struct Process {
 /// The program that a process runs.
 #[derive(Clone, Default)]
 pub struct Program {
-    /// Absolute path.
-    pub path: Vec<u8>,
+    /// Its file, which nobody may write while it runs.
+    pub file: Option<(Rc<Dentry>, Rc<User>)>,
     /// The short name (`prctl(PR_SET_NAME)`).
     pub name: Vec<u8>,
     /// Its arguments.
@@ -310,6 +311,7 @@ impl Process {
         self.timers.clear();
         self.pending.take();
         self.files.replace(Rc::default());
+        self.program.borrow_mut().file = None;
         self.memory.replace(None);
         self.status.set(Some(status));
         // The queues hold threads whose wait has ended otherwise, and these hold the process.

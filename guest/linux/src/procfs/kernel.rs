@@ -6,8 +6,10 @@ use alloc::string::{String, ToString};
 use lockstep_runtime::ring0;
 
 use super::Content::{Fixed, Link, Text};
-use super::Table;
+use super::{Table, mounts};
 use crate::arch::cpu;
+use crate::fs::FileId;
+use crate::fs::locks::{self, Lock, Owner};
 use crate::process::{self, thread, usage};
 use crate::sched::Task;
 use crate::{clock, sched};
@@ -24,8 +26,9 @@ pub const FILES: Table = &[
     ("devices", Fixed("Character devices:\n  1 mem\n  4 ttyS\n  5 /dev/tty\n136 pts\n\nBlock devices:\n")),
     // Programs see no block devices.
     ("diskstats", Fixed("")),
-    ("filesystems", Fixed("nodev\tsysfs\nnodev\ttmpfs\nnodev\tproc\n\text4\n")),
+    ("filesystems", Text(mounts::kinds)),
     ("loadavg", Text(loadavg)),
+    ("locks", Text(locks)),
     ("modules", Fixed("")),
     ("mounts", Link(|| "self/mounts".into())),
     ("partitions", Fixed("major minor  #blocks  name\n\n")),
@@ -54,6 +57,20 @@ fn busy_and_idle() -> (u64, u64) {
 fn loadavg() -> String {
     let (running, all) = threads();
     format!("0.00 0.00 0.00 {running}/{all} {}\n", process::all().last().map_or(0, |process| process.id))
+}
+
+fn locks() -> String {
+    let line = |(index, ((system, number), lock)): (usize, (FileId, Lock))| {
+        let (kind, process) = match lock.owner {
+            Owner::Process(id) => ("POSIX ", i64::from(id)),
+            Owner::Open(_) => ("OFDLCK", -1),
+            Owner::Whole(_) => ("FLOCK ", lock.process.into()),
+        };
+        let access = if lock.exclusive { "WRITE" } else { "READ" };
+        let last = if lock.end == locks::ENDLESS { "EOF".into() } else { (lock.end - 1).to_string() };
+        format!("{}: {kind} ADVISORY  {access} {process} 00:{system:02x}:{number} {} {last}\n", index + 1, lock.start)
+    };
+    locks::all().into_iter().enumerate().map(line).collect()
 }
 
 fn stat() -> String {

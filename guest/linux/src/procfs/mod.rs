@@ -46,9 +46,8 @@ enum Content {
     SecretOf(fn(&Subject) -> Vec<u8>),
     /// The owner of the process may write it.
     SettingOf(fn(&Subject) -> String, fn(&Subject, &str) -> Answer<()>),
-    LinkOf(fn(&Subject) -> Vec<u8>),
     /// A link that leads to the file itself, even if it was renamed or removed.
-    PlaceOf(fn(&Subject) -> Rc<Dentry>),
+    PlaceOf(fn(&Subject) -> Option<Rc<Dentry>>),
     /// A directory with a link for each descriptor.
     Descriptors,
     /// A directory with a description of each descriptor.

@@ -6,6 +6,11 @@ use alloc::string::String;
 use crate::fs::{system, volume};
 use crate::memory::user;
 
+/// `/proc/filesystems`
+pub fn kinds() -> String {
+    system::KINDS.iter().map(|&kind| format!("{}\t{kind}\n", if kind == "ext4" { "" } else { "nodev" })).collect()
+}
+
 /// All file systems, one per line, in the format of `/proc/mounts`, or of `/proc/self/mountinfo` if `info`.
 pub fn list(info: bool) -> String {
     let line = |number: u64, place: &str, kind: &str, read_only: bool| {

@@ -119,7 +119,7 @@ impl ProcNode {
             Some(Fixed(_) | Text(_) | TextOf(_) | BytesOf(_)) => mode::REGULAR | 0o444,
             Some(SecretOf(_)) => mode::REGULAR | 0o400,
             Some(Setting(..) | Number(..) | SettingOf(..)) => mode::REGULAR | 0o644,
-            Some(Link(_) | LinkOf(_) | PlaceOf(_)) => mode::LINK | 0o777,
+            Some(Link(_) | PlaceOf(_)) => mode::LINK | 0o777,
         }
     }
 
@@ -221,18 +221,16 @@ impl Node for ProcNode {
     }
 
     fn target(&self) -> Answer<Vec<u8>> {
-        let living = || self.subject().ok().filter(|subject| subject.process.status.get().is_none()).ok_or(ENOENT);
         match self.content {
             Some(Content::Link(target)) => Ok(target().into_bytes()),
-            Some(Content::LinkOf(target)) => Ok(target(living()?)),
-            Some(Content::PlaceOf(place)) => Ok(place(living()?).path()),
+            Some(Content::PlaceOf(_)) => Ok(self.leads_to().ok_or(ENOENT)?.shown_path()),
             _ => Err(EINVAL),
         }
     }
 
     fn leads_to(&self) -> Option<Rc<Dentry>> {
         let Some(Content::PlaceOf(place)) = self.content else { return None };
-        self.subject().ok().filter(|subject| subject.process.status.get().is_none()).map(place)
+        self.subject().ok().filter(|subject| subject.process.status.get().is_none()).and_then(place)
     }
 
     fn space(&self) -> Answer<Option<Space>> {

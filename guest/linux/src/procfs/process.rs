@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use linux_raw_sys::general::RLIMIT_RSS;
 
 use super::Content::{
-    BytesOf, DescriptorStates, Descriptors, Fixed, Link, LinkOf, PlaceOf, SecretOf, SettingOf, TextOf, Threads,
+    BytesOf, DescriptorStates, Descriptors, Fixed, Link, PlaceOf, SecretOf, SettingOf, TextOf, Threads,
 };
 use super::kernel::TICK_NS;
 use super::{Subject, Table, memory, mounts};
@@ -23,16 +23,16 @@ pub const FILES: Table = &[
     ("cgroup", Fixed("")),
     ("cmdline", BytesOf(|of| joined(&of.process.program.borrow().arguments))),
     ("comm", SettingOf(|of| name(of) + "\n", set_name)),
-    ("cwd", PlaceOf(|of| of.process.context.borrow().directory.borrow().clone())),
+    ("cwd", PlaceOf(|of| Some(of.process.context.borrow().directory.borrow().clone()))),
     ("environ", SecretOf(|of| joined(&of.process.program.borrow().environment))),
-    ("exe", LinkOf(|of| of.process.program.borrow().path.clone())),
+    ("exe", PlaceOf(|of| Some(of.process.program.borrow().file.as_ref()?.0.clone()))),
     ("fd", Descriptors),
     ("fdinfo", DescriptorStates),
     ("limits", TextOf(limits)),
     ("mountinfo", TextOf(|_| mounts::list(true))),
     ("mounts", TextOf(|_| mounts::list(false))),
     ("net", Link(|| "/proc/net".into())),
-    ("root", PlaceOf(|of| of.process.context.borrow().root.borrow().clone())),
+    ("root", PlaceOf(|of| Some(of.process.context.borrow().root.borrow().clone()))),
     ("stat", TextOf(stat)),
     ("status", TextOf(status)),
     ("task", Threads),

@@ -8,6 +8,7 @@ use lockstep_runtime::single::Single;
 use super::Content::{Fixed, Number, Setting, Text};
 use super::{RELEASE, Table};
 use crate::errno::Answer;
+use crate::fs::{locks, notify};
 use crate::ipc::pipe;
 use crate::memory::user;
 use crate::net::names::{DOMAIN, HOST, Name};
@@ -16,6 +17,11 @@ use crate::random;
 
 pub const FILES: Table = &[
     ("sys/fs/file-max", Fixed("9223372036854775807\n")),
+    ("sys/fs/inotify/max_queued_events", Number(&notify::MOST_EVENTS, 0, i32::MAX as u64)),
+    ("sys/fs/inotify/max_user_instances", Number(&notify::MOST_QUEUES, 0, i32::MAX as u64)),
+    ("sys/fs/inotify/max_user_watches", Number(&notify::MOST_WATCHES, 0, i32::MAX as u64)),
+    ("sys/fs/lease-break-time", Number(&locks::LEASE_BREAK_S, 1, i32::MAX as u64)),
+    ("sys/fs/leases-enable", Fixed("1\n")),
     ("sys/fs/nr_open", Text(|| format!("{}\n", limits::MOST_FILES))),
     ("sys/fs/pipe-max-size", Number(&pipe::MOST_CAPACITY, 4096, 1 << 31)),
     ("sys/fs/protected_hardlinks", Fixed("0\n")),

@@ -1,20 +1,25 @@
 //! System calls that read and change the attributes of files.
 
+use alloc::rc::Rc;
+
 use linux_raw_sys::general::{
-    AT_EACCESS, AT_EMPTY_PATH, AT_FDCWD, AT_NO_AUTOMOUNT, AT_STATX_SYNC_TYPE, AT_SYMLINK_NOFOLLOW, stat, statx,
-    statx_timestamp,
+    AT_EACCESS, AT_EMPTY_PATH, AT_FDCWD, AT_NO_AUTOMOUNT, AT_STATX_SYNC_TYPE, AT_SYMLINK_NOFOLLOW, CAP_CHOWN,
+    IN_ACCESS, IN_ATTRIB, IN_MODIFY, O_WRONLY, S_ISGID, STATX__RESERVED, STATX_ATTR_MOUNT_ROOT, STATX_BASIC_STATS,
+    STATX_MNT_ID, UTIME_NOW, UTIME_OMIT, stat, statx, statx_timestamp,
 };
 
 use crate::arch::entry::Registers;
-use crate::errno::{Answer, EBADF, EINVAL, EISDIR};
-use crate::fs::files::{self, MOST_BYTES};
-use crate::fs::{Attributes, Change, EXECUTE, READ, TYPE, WRITE, mode};
+use crate::clock;
+use crate::errno::{Answer, EINVAL, EISDIR, EOPNOTSUPP, EPERM, EROFS};
+use crate::event::lease;
+use crate::fs::files::{MOST_BYTES, Regular};
+use crate::fs::users::{Purpose, User};
+use crate::fs::{Attributes, Change, Dentry, EXECUTE, READ, TYPE, WRITE, mode, notify};
 use crate::memory::user;
-use crate::paths::{self, permission};
+use crate::paths::walk::Walk;
+use crate::paths::{self, HERE, contents, permission};
+use crate::process::credentials;
 use crate::process::descriptors::Files;
-use crate::{clock, process};
-
-const HERE: u64 = AT_FDCWD as u64;
 
 /// `struct stat`
 fn put_stat(at: u64, a: Attributes) -> Answer {
@@ -34,18 +39,18 @@ fn check_flags(flags: u32, known: u32) -> Answer<()> {
     if flags & !known == 0 { Ok(()) } else { Err(EINVAL) }
 }
 
-/// The attributes of a file that is named by directory, path and flags.
-fn attributes_at(directory: u64, path: u64, flags: u32) -> Answer<Attributes> {
+/// The file that the arguments of `stat` and its relatives name.
+fn described(directory: u64, path: u64, flags: u32) -> Answer<Rc<Dentry>> {
     check_flags(flags, AT_EMPTY_PATH | AT_SYMLINK_NOFOLLOW | AT_NO_AUTOMOUNT | AT_STATX_SYNC_TYPE)?;
-    let path = if path == 0 && flags & AT_EMPTY_PATH != 0 { alloc::vec::Vec::new() } else { user::path(path)? };
-    if path.is_empty() && flags & AT_EMPTY_PATH != 0 {
-        return if directory as i32 == AT_FDCWD {
-            Ok(paths::start(directory, &path)?.node.attributes())
-        } else {
-            Ok(Files::get(directory)?.attributes())
-        };
+    if path == 0 && flags & AT_EMPTY_PATH != 0 {
+        paths::of_descriptor(directory)
+    } else {
+        paths::at(directory, path, flags)
     }
-    Ok(paths::find(&paths::start(directory, &path)?, &path, flags & AT_SYMLINK_NOFOLLOW == 0)?.node.attributes())
+}
+
+fn attributes_at(directory: u64, path: u64, flags: u32) -> Answer<Attributes> {
+    described(directory, path, flags).map(|file| file.node.attributes())
 }
 
 pub fn stat(r: &mut Registers) -> Answer {
@@ -60,7 +65,7 @@ pub fn lstat(r: &mut Registers) -> Answer {
 
 pub fn fstat(r: &mut Registers) -> Answer {
     let [descriptor, result, ..] = r.arguments();
-    put_stat(result, Files::get(descriptor)?.attributes())
+    put_stat(result, Files::get_any(descriptor)?.attributes())
 }
 
 pub fn newfstatat(r: &mut Registers) -> Answer {
@@ -69,16 +74,20 @@ pub fn newfstatat(r: &mut Registers) -> Answer {
 }
 
 pub fn statx(r: &mut Registers) -> Answer {
-    /// A bit of the mask that is reserved for future use.
-    const RESERVED: u64 = 1 << 31;
     let [directory, path, flags, mask, result, _] = r.arguments();
-    if mask & RESERVED != 0 {
+    if mask as u32 & STATX__RESERVED != 0 || flags as u32 & AT_STATX_SYNC_TYPE == AT_STATX_SYNC_TYPE {
         return Err(EINVAL);
     }
-    let a = attributes_at(directory, path, flags as u32)?;
+    let file = described(directory, path, flags as u32)?;
+    let a = file.node.attributes();
     // SAFETY: integers only.
     let mut s: statx = unsafe { core::mem::zeroed() };
-    s.stx_mask = 0x7ff; // STATX_BASIC_STATS
+    (s.stx_mask, s.stx_mnt_id) = (STATX_BASIC_STATS | STATX_MNT_ID, a.system);
+    let parent = file.parent();
+    let is_mount_root =
+        file.is_directory() && (Rc::ptr_eq(&parent, &file) || parent.node.attributes().system != a.system);
+    s.stx_attributes_mask = STATX_ATTR_MOUNT_ROOT.into();
+    s.stx_attributes = if is_mount_root { s.stx_attributes_mask } else { 0 };
     s.stx_blksize = 4096;
     (s.stx_nlink, s.stx_uid, s.stx_gid, s.stx_mode) = (a.links, a.user, a.group, a.mode as u16);
     (s.stx_ino, s.stx_size, s.stx_blocks) = (a.number, a.size, a.blocks);
@@ -88,7 +97,8 @@ pub fn statx(r: &mut Registers) -> Answer {
         statx_timestamp { tv_sec: (ns / 1_000_000_000) as i64, tv_nsec: (ns % 1_000_000_000) as u32, ..zero }
     };
     [s.stx_atime, s.stx_mtime, s.stx_ctime] = a.times_ns.map(time);
-    (s.stx_rdev_major, s.stx_rdev_minor) = ((a.device >> 8) as u32 & 0xfff, a.device as u32 & 0xff);
+    (s.stx_rdev_major, s.stx_rdev_minor) =
+        ((a.device >> 8) as u32 & 0xfff, (a.device & 0xff | a.device >> 12 & 0xf_ff00) as u32);
     s.stx_dev_minor = a.system as u32;
     user::put(result, s).map(|()| 0)
 }
@@ -96,14 +106,11 @@ pub fn statx(r: &mut Registers) -> Answer {
 fn access_at(directory: u64, path: u64, wanted: u64, flags: u64) -> Answer {
     let flags = flags as u32;
     check_flags(flags, AT_EACCESS | AT_SYMLINK_NOFOLLOW | AT_EMPTY_PATH)?;
-    if wanted & !7 != 0 {
-        return Err(EINVAL);
-    }
-    let path = user::path(path)?;
-    let found = paths::find(&paths::start(directory, &path)?, &path, flags & AT_SYMLINK_NOFOLLOW == 0)?;
-    let who = process::credentials::current();
+    check_flags(wanted as u32, READ | WRITE | EXECUTE)?;
+    let who = credentials::current();
     let who = if flags & AT_EACCESS == 0 { who.as_real().into() } else { who };
-    permission::permits(&who, &found.node.attributes(), wanted as u32 & (READ | WRITE | EXECUTE)).map(|()| 0)
+    let found = paths::at_by(Walk::new().by(who.clone()), directory, path, flags)?;
+    permission::permit_for(&who, &*found.node, wanted as u32).map(|()| 0)
 }
 
 pub fn access(r: &mut Registers) -> Answer {
@@ -121,129 +128,168 @@ pub fn faccessat2(r: &mut Registers) -> Answer {
     access_at(directory, path, mode, flags)
 }
 
-/// Changes a file that is named by directory, path and flags.
-fn change_at(directory: u64, path: u64, flags: u32, change: Change) -> Answer {
-    check_flags(flags, AT_EMPTY_PATH | AT_SYMLINK_NOFOLLOW)?;
-    let dentry = if path == 0 {
-        Files::get(directory)?.dentry.clone().ok_or(EBADF)?
-    } else {
-        let path = user::path(path)?;
-        if path.is_empty() && flags & AT_EMPTY_PATH != 0 {
-            paths::start(directory, &path)?
-        } else {
-            paths::find(&paths::start(directory, &path)?, &path, flags & AT_SYMLINK_NOFOLLOW == 0)?
-        }
-    };
-    let attributes = dentry.node.attributes();
-    let mut change = change;
-    if change.size.is_some() {
-        if attributes.mode & TYPE == mode::DIRECTORY {
-            return Err(EISDIR);
-        }
-        permission::permit(&*dentry.node, WRITE)?;
-    } else {
-        permission::permit_owner(&*dentry.node)?;
-    }
-    if change.user.is_some() || change.group.is_some() {
-        permission::permit_giving(&attributes, &change)?;
-        // A change of owner or group clears the set-user-ID and set-group-ID bits. Otherwise everybody could run the
-        // program with the new owner's rights.
-        if attributes.mode & TYPE == mode::REGULAR {
-            change.permissions = Some(attributes.mode & 0o1777);
-        }
-    }
-    dentry.node.change(change).map(|()| 0)
+/// The file that the arguments of a change name.
+fn named(directory: u64, path: u64, flags: u64) -> Answer<Rc<Dentry>> {
+    check_flags(flags as u32, AT_EMPTY_PATH | AT_SYMLINK_NOFOLLOW)?;
+    paths::at(directory, path, flags as u32)
 }
 
-fn permissions(mode: u64) -> Change {
-    Change { permissions: Some(mode as u32 & 0o7777), ..Change::default() }
+/// Changes a file if `permitted` allows it, and reports the event.
+fn change(file: &Dentry, permitted: Answer<()>, change: Change, event: u32) -> Answer {
+    if file.node.is_read_only() {
+        return Err(EROFS);
+    }
+    permitted?;
+    file.node.change(change)?;
+    notify::file(file, event);
+    Ok(0)
 }
 
-fn owner(user: u64, group: u64) -> Change {
-    let id = |id: u64| (id as u32 != u32::MAX).then_some(id as u32);
-    Change { user: id(user), group: id(group), ..Change::default() }
+fn change_mode(file: &Dentry, bits: u64) -> Answer {
+    if file.kind() == mode::LINK {
+        return Err(EOPNOTSUPP);
+    }
+    let allowed = if permission::may_set_group_id(file.node.attributes().group) { 0o7777 } else { 0o7777 & !S_ISGID };
+    let new = Change { permissions: Some(bits as u32 & allowed), ..Change::default() };
+    change(file, permission::permit_owner(&*file.node), new, IN_ATTRIB)
 }
 
 pub fn chmod(r: &mut Registers) -> Answer {
-    let [path, mode, ..] = r.arguments();
-    change_at(HERE, path, 0, permissions(mode))
+    change_mode(&*named(HERE, r.rdi, 0)?, r.rsi)
 }
 
 pub fn fchmod(r: &mut Registers) -> Answer {
-    let [descriptor, mode, ..] = r.arguments();
-    change_at(descriptor, 0, 0, permissions(mode))
+    change_mode(&Files::get(r.rdi)?.place(), r.rsi)
 }
 
 pub fn fchmodat(r: &mut Registers) -> Answer {
-    let [directory, path, mode, ..] = r.arguments();
-    change_at(directory, path, 0, permissions(mode))
+    change_mode(&*named(r.rdi, r.rsi, 0)?, r.rdx)
+}
+
+pub fn fchmodat2(r: &mut Registers) -> Answer {
+    let [directory, path, mode, flags, ..] = r.arguments();
+    change_mode(&*named(directory, path, flags)?, mode)
+}
+
+/// Root may give files away. Others may only change the group of their own files to one of their groups.
+fn change_owner(file: &Dentry, user: u64, group: u64) -> Answer {
+    let [user, group] = [user, group].map(|id| Some(id as u32).filter(|&id| id != u32::MAX));
+    let (old, who) = (file.node.attributes(), credentials::current());
+    let owns = who.fs_user == old.user;
+    let keeps = user.is_none_or(|user| owns && user == old.user)
+        && group.is_none_or(|group| owns && (group == old.group || who.is_in(group)));
+    // Otherwise everybody could run the program with the new owner's rights.
+    let permissions = contents::without_set_id(old.mode).filter(|_| old.mode & TYPE != mode::DIRECTORY);
+    let permitted = match permissions {
+        _ if !keeps && !who.may(CAP_CHOWN) => Err(EPERM),
+        Some(_) => permission::permit_owner(&*file.node),
+        None => Ok(()),
+    };
+    change(file, permitted, Change { user, group, permissions, ..Change::default() }, IN_ATTRIB)
 }
 
 pub fn chown(r: &mut Registers) -> Answer {
-    let [path, user, group, ..] = r.arguments();
-    change_at(HERE, path, 0, owner(user, group))
+    change_owner(&*named(HERE, r.rdi, 0)?, r.rsi, r.rdx)
 }
 
 pub fn lchown(r: &mut Registers) -> Answer {
-    let [path, user, group, ..] = r.arguments();
-    change_at(HERE, path, AT_SYMLINK_NOFOLLOW, owner(user, group))
+    change_owner(&*named(HERE, r.rdi, AT_SYMLINK_NOFOLLOW.into())?, r.rsi, r.rdx)
 }
 
 pub fn fchown(r: &mut Registers) -> Answer {
-    let [descriptor, user, group, ..] = r.arguments();
-    change_at(descriptor, 0, 0, owner(user, group))
+    change_owner(&Files::get(r.rdi)?.place(), r.rsi, r.rdx)
 }
 
 pub fn fchownat(r: &mut Registers) -> Answer {
     let [directory, path, user, group, flags, _] = r.arguments();
-    change_at(directory, path, flags as u32, owner(user, group))
+    change_owner(&*named(directory, path, flags)?, user, group)
+}
+
+/// The times of access and modification as `utimensat` takes them.
+type Times = [[i64; 2]; 2];
+
+/// `None` stands for the present. Times before 1970 become 1970, as on file systems that cannot store them.
+fn change_times(directory: u64, path: u64, times: Option<Times>, flags: u64) -> Answer {
+    const NOW: i64 = UTIME_NOW as i64;
+    const OMIT: i64 = UTIME_OMIT as i64;
+    let times = times.unwrap_or([[0, NOW]; 2]);
+    if matches!(times, [[_, OMIT], [_, OMIT]]) {
+        return Ok(0);
+    }
+    let file = match path {
+        0 if directory as i32 != AT_FDCWD => check_flags(flags as u32, 0).and_then(|()| Files::get(directory))?.place(),
+        _ => named(directory, path, flags)?,
+    };
+    let now = clock::wall_ns();
+    let [accessed, modified] = times.map(|[s, ns]| match ns {
+        NOW => Ok(Some(now)),
+        OMIT => Ok(None),
+        0..1_000_000_000 => Ok(Some(s.saturating_mul(1_000_000_000).saturating_add(ns).max(0) as u64)),
+        _ => Err(EINVAL),
+    });
+    let new = Change { accessed_ns: accessed?, modified_ns: modified?, ..Change::default() };
+    // Whoever may write a file could give it the present time by that.
+    let permitted = permission::permit_owner(&*file.node).or_else(|error| match times {
+        [[_, NOW], [_, NOW]] => permission::permit(&*file.node, WRITE),
+        _ => Err(error),
+    });
+    let event = match times {
+        [_, [_, OMIT]] => IN_ACCESS,
+        [[_, OMIT], _] => IN_MODIFY,
+        _ => IN_ATTRIB,
+    };
+    change(&file, permitted, new, event)
 }
 
 pub fn utimensat(r: &mut Registers) -> Answer {
     let [directory, path, times, flags, ..] = r.arguments();
-    /// `UTIME_NOW`, `UTIME_OMIT`
-    const NOW: u64 = (1 << 30) - 1;
-    const OMIT: u64 = (1 << 30) - 2;
-    let time = |at: u64| -> Answer<Option<u64>> {
-        let [_, ns]: [u64; 2] = user::get(at)?;
-        match ns {
-            NOW => Ok(Some(clock::wall_ns())),
-            OMIT => Ok(None),
-            _ => user::get_timespec(at).map(Some),
-        }
-    };
-    let now = Some(clock::wall_ns());
-    let (accessed_ns, modified_ns) = if times == 0 { (now, now) } else { (time(times)?, time(times + 16)?) };
-    change_at(directory, path, flags as u32, Change { accessed_ns, modified_ns, ..Change::default() })
+    change_times(directory, path, user::get_option(times)?, flags)
+}
+
+/// Reads two `struct timeval`s.
+fn microseconds(at: u64) -> Answer<Option<Times>> {
+    let Some(times) = user::get_option::<Times>(at)? else { return Ok(None) };
+    if times.iter().all(|[_, us]| (0..1_000_000).contains(us)) {
+        Ok(Some(times.map(|[s, us]| [s, us * 1000])))
+    } else {
+        Err(EINVAL)
+    }
+}
+
+pub fn futimesat(r: &mut Registers) -> Answer {
+    change_times(r.rdi, r.rsi, microseconds(r.rdx)?, 0)
 }
 
 pub fn utimes(r: &mut Registers) -> Answer {
-    let now = clock::wall_ns();
-    let times: Option<[[u64; 2]; 2]> = user::get_option(r.rsi)?;
-    let ns = |[s, us]: [u64; 2]| s.saturating_mul(1_000_000_000).saturating_add(us.saturating_mul(1000));
-    let [accessed, modified] = times.map_or([now; 2], |times| times.map(ns));
-    let change = Change { accessed_ns: Some(accessed), modified_ns: Some(modified), ..Change::default() };
-    change_at(HERE, r.rdi, 0, change)
+    change_times(HERE, r.rdi, microseconds(r.rsi)?, 0)
 }
 
-pub fn size(bytes: u64) -> Answer<Change> {
-    if bytes > MOST_BYTES {
-        return Err(EINVAL);
-    }
-    Ok(Change { size: Some(bytes), modified_ns: Some(clock::wall_ns()), ..Change::default() })
+pub fn utime(r: &mut Registers) -> Answer {
+    let seconds: Option<[i64; 2]> = user::get_option(r.rsi)?;
+    change_times(HERE, r.rdi, seconds.map(|times| times.map(|s| [s, 0])), 0)
 }
 
 pub fn truncate(r: &mut Registers) -> Answer {
     let [path, bytes, ..] = r.arguments();
-    change_at(HERE, path, 0, size(bytes)?)
+    if bytes > MOST_BYTES {
+        return Err(EINVAL);
+    }
+    let file = named(HERE, path, 0)?;
+    match file.kind() {
+        mode::REGULAR => permission::permit(&*file.node, WRITE)?,
+        kind => return Err(if kind == mode::DIRECTORY { EISDIR } else { EINVAL }),
+    }
+    let id = file.node.attributes().id();
+    let _writer = User::new(id, Purpose::Write)?;
+    lease::break_all(id, true, true)?;
+    contents::truncate(&file, bytes).map(|()| 0)
 }
 
 pub fn ftruncate(r: &mut Registers) -> Answer {
     let [descriptor, bytes, ..] = r.arguments();
     let open = Files::get(descriptor)?;
-    let is_regular = open.file.as_any().is::<files::Regular>();
-    if !is_regular || open.flags.get() & 3 == 0 {
+    if bytes > MOST_BYTES || !open.file.as_any().is::<Regular>() || open.permit(O_WRONLY).is_err() {
         return Err(EINVAL);
     }
-    open.dentry.as_ref().ok_or(EINVAL)?.node.change(size(bytes)?).map(|()| 0)
+    contents::truncate(&open.place(), bytes).map(|()| 0)
 }

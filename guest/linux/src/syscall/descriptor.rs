@@ -3,24 +3,30 @@
 use alloc::rc::Rc;
 
 use linux_raw_sys::general::{
-    DN_MULTISHOT, F_DUPFD, F_DUPFD_CLOEXEC, F_GETFD, F_GETFL, F_GETLK, F_GETOWN, F_GETPIPE_SZ, F_NOTIFY, F_SETFD,
-    F_SETFL, F_SETLK, F_SETLKW, F_SETOWN, F_SETPIPE_SZ, FD_CLOEXEC, O_APPEND, O_CLOEXEC, O_DIRECT, O_NOATIME,
-    O_NONBLOCK,
+    F_ADD_SEALS, F_DUPFD, F_DUPFD_CLOEXEC, F_GET_SEALS, F_GETFD, F_GETFL, F_GETLEASE, F_GETLK, F_GETOWN, F_GETOWN_EX,
+    F_GETPIPE_SZ, F_GETSIG, F_NOTIFY, F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW, F_OWNER_PGRP, F_OWNER_PID,
+    F_SEAL_FUTURE_WRITE, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_WRITE, F_SETFD, F_SETFL, F_SETLEASE, F_SETLK,
+    F_SETLKW, F_SETOWN, F_SETOWN_EX, F_SETPIPE_SZ, F_SETSIG, FASYNC, FD_CLOEXEC, O_APPEND, O_CLOEXEC, O_DIRECT,
+    O_NOATIME, O_NONBLOCK, O_WRONLY, RLIMIT_NOFILE,
 };
-use linux_raw_sys::ioctl::{FIOASYNC, FIOCLEX, FIONBIO, FIONCLEX};
+use linux_raw_sys::ioctl::{FIOASYNC, FIOCLEX, FIONBIO, FIONCLEX, FIONREAD};
 
 use crate::arch::entry::Registers;
-use crate::errno::{Answer, EBADF, EINVAL};
-use crate::fs::files::Open;
-use crate::fs::locks;
+use crate::errno::{Answer, EBADF, EBUSY, EINVAL, ENOTTY, EPERM};
+use crate::event::lease;
+use crate::event::sigio::{self, Owner};
+use crate::fs::files::{Open, Regular};
+use crate::fs::{Change, locks};
 use crate::ipc::pipe::{self as pipes, End};
-use crate::memory::user;
-use crate::process;
+use crate::memory::{Area, Backing, user};
+use crate::paths::permission;
 use crate::process::descriptors::Files;
+use crate::process::{self, Process, credentials, limits, thread};
 
-/// A flag of `close_range`: close the descriptors at `execve`.
+/// Flags of `close_range`: stop sharing the descriptors first; close them only at `execve`.
+const CLOSE_RANGE_UNSHARE: u32 = 2;
 const CLOSE_RANGE_CLOEXEC: u32 = 4;
-/// Flags that `fcntl` can change.
+/// Flags that `fcntl` can change, besides `O_ASYNC`.
 const CHANGEABLE: u32 = O_APPEND | O_NONBLOCK | O_DIRECT | O_NOATIME;
 
 pub fn close(r: &mut Registers) -> Answer {
@@ -29,8 +35,11 @@ pub fn close(r: &mut Registers) -> Answer {
 
 pub fn close_range(r: &mut Registers) -> Answer {
     let [first, last, flags, ..] = r.arguments();
-    if first as u32 > last as u32 {
+    if first as u32 > last as u32 || flags as u32 & !(CLOSE_RANGE_UNSHARE | CLOSE_RANGE_CLOEXEC) != 0 {
         return Err(EINVAL);
+    }
+    if flags as u32 & CLOSE_RANGE_UNSHARE != 0 {
+        thread::current().unshare(true, false);
     }
     let files = Files::current();
     for (descriptor, _) in files.all() {
@@ -45,76 +54,132 @@ pub fn close_range(r: &mut Registers) -> Answer {
 }
 
 pub fn dup(r: &mut Registers) -> Answer {
-    Files::current().add_from(0, Files::get(r.rdi)?, 0)
+    Files::current().add_from(0, Files::get_any(r.rdi)?, 0)
 }
 
 pub fn dup2(r: &mut Registers) -> Answer {
-    let [old, new, ..] = r.arguments();
-    if old == new { Files::get(old).map(|_| new) } else { replace(old, new, 0) }
+    let (old, new) = (r.rdi as u32, r.rsi as u32);
+    if old == new { Files::get_any(old.into()).map(|_| new.into()) } else { replace(old, new, 0) }
 }
 
 pub fn dup3(r: &mut Registers) -> Answer {
-    let [old, new, flags, ..] = r.arguments();
-    if old == new || flags as u32 & !O_CLOEXEC != 0 { Err(EINVAL) } else { replace(old, new, flags as u32) }
+    let [old, new, flags, ..] = r.arguments().map(|argument| argument as u32);
+    if old == new || flags & !O_CLOEXEC != 0 { Err(EINVAL) } else { replace(old, new, flags) }
 }
 
-fn replace(old: u64, new: u64, flags: u32) -> Answer {
-    let open = Files::get(old)?;
-    if new >= process::limits::soft(linux_raw_sys::general::RLIMIT_NOFILE) {
+fn replace(old: u32, new: u32, flags: u32) -> Answer {
+    let open = Files::get_any(old.into())?;
+    if u64::from(new) >= limits::soft(RLIMIT_NOFILE) {
         return Err(EBADF);
     }
-    Files::current().set(new, open, flags)
+    Files::current().set(new.into(), open, flags)
 }
 
 pub fn fcntl(r: &mut Registers) -> Answer {
     let [descriptor, command, argument, ..] = r.arguments();
-    let open = Files::get(descriptor)?;
-    let files = Files::current();
-    match command as u32 {
-        F_DUPFD | F_DUPFD_CLOEXEC => {
-            if argument >= process::limits::soft(linux_raw_sys::general::RLIMIT_NOFILE) {
-                return Err(EINVAL);
-            }
-            files.add_from(argument, open, if command as u32 == F_DUPFD_CLOEXEC { O_CLOEXEC } else { 0 })
-        }
+    let (open, descriptor) = (Files::get_any(descriptor)?, u64::from(descriptor as u32));
+    let (files, command, number) = (Files::current(), command as u32, argument as u32);
+    match command {
+        F_DUPFD | F_DUPFD_CLOEXEC if u64::from(number) >= limits::soft(RLIMIT_NOFILE) => Err(EINVAL),
+        F_DUPFD => files.add_from(number.into(), open, 0),
+        F_DUPFD_CLOEXEC => files.add_from(number.into(), open, O_CLOEXEC),
         F_GETFD => Ok(u64::from(files.close_on_exec(descriptor, None)?)),
-        F_SETFD => files.close_on_exec(descriptor, Some(argument as u32 & FD_CLOEXEC != 0)).map(|_| 0),
+        F_SETFD => files.close_on_exec(descriptor, Some(number & FD_CLOEXEC != 0)).map(|_| 0),
         F_GETFL => Ok(open.flags.get().into()),
-        F_SETFL => {
-            open.flags.set(open.flags.get() & !CHANGEABLE | argument as u32 & CHANGEABLE);
+        _ if open.is_path() => Err(EBADF),
+        F_SETFL => set_flags(&open, descriptor, number),
+        F_GETLK | F_SETLK | F_SETLKW | F_OFD_GETLK | F_OFD_SETLK | F_OFD_SETLKW => {
+            locks::control(process::current().id, &open, command, argument)
+        }
+        F_GETLEASE => Ok(lease::get(&open).into()),
+        F_SETLEASE => lease::set(&open, descriptor, number),
+        F_NOTIFY => sigio::watch_directory(&open, descriptor, number),
+        F_GETOWN => Ok(match Owner::of(&open).target.get() {
+            [F_OWNER_PGRP, id] => u64::from(id).wrapping_neg(),
+            [_, id] => id.into(),
+        }),
+        F_SETOWN => match number as i32 {
+            i32::MIN => Err(EINVAL),
+            id => Owner::of(&open).set([if id < 0 { F_OWNER_PGRP } else { F_OWNER_PID }, id.unsigned_abs()]),
+        },
+        F_GETOWN_EX => user::put(argument, Owner::of(&open).target.get()).map(|()| 0),
+        F_SETOWN_EX => Owner::of(&open).set(user::get(argument)?),
+        F_GETSIG => Ok(Owner::of(&open).signal.get().into()),
+        F_SETSIG if number <= 64 => {
+            Owner::of(&open).signal.set(number);
             Ok(0)
         }
-        F_GETLK | F_SETLK | F_SETLKW => locks::control(process::current().id, &open, command as u32, argument),
-        // Directory notifications are not supported, so there are none to stop.
-        F_NOTIFY if argument as u32 & !DN_MULTISHOT == 0 => Ok(0),
-        F_GETOWN => Ok(0),
-        F_SETOWN => Ok(0),
         F_GETPIPE_SZ | F_SETPIPE_SZ => {
             let end: &End = open.file.as_any().downcast_ref().ok_or(EBADF)?;
-            end.capacity((command as u32 == F_SETPIPE_SZ).then_some(argument as u32 as u64))
+            end.capacity((command == F_SETPIPE_SZ).then_some(number.into()))
         }
+        F_GET_SEALS => Ok(open.place().node.seals().ok_or(EINVAL)?.get().into()),
+        F_ADD_SEALS => add_seals(&open, number),
         _ => Err(EINVAL),
     }
 }
 
+fn set_flags(open: &Rc<Open>, descriptor: u64, new: u32) -> Answer {
+    let changed = open.flags.get() ^ new;
+    if changed & new & O_NOATIME != 0 {
+        permission::permit_owner(&*open.place().node)?;
+    }
+    // Whether a pipe has packets is decided when it is made.
+    if changed & O_DIRECT != 0 && !open.file.as_any().is::<Regular>() {
+        return Err(EINVAL);
+    }
+    if changed & FASYNC != 0 {
+        sigio::set_asynchronous(open, descriptor, new & FASYNC != 0);
+    }
+    open.flags.set(open.flags.get() & !CHANGEABLE | new & CHANGEABLE);
+    Ok(0)
+}
+
+fn add_seals(open: &Rc<Open>, new: u32) -> Answer {
+    const KNOWN: u32 = F_SEAL_SEAL | F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_WRITE | F_SEAL_FUTURE_WRITE;
+    open.permit(O_WRONLY).map_err(|_| EPERM)?;
+    let file = open.place();
+    let (seals, pages) = file.node.seals().zip(file.node.pages()).filter(|_| new & !KNOWN == 0).ok_or(EINVAL)?;
+    if seals.get() & F_SEAL_SEAL != 0 {
+        return Err(EPERM);
+    }
+    let can_write = |area: &Area| {
+        area.shared
+            && area.may_write
+            && matches!(&area.backing, Backing::Pages(mapped, _) if Rc::ptr_eq(mapped, &pages))
+    };
+    let maps = |process: &Rc<Process>| {
+        process.try_memory().is_some_and(|memory| memory.borrow().areas().any(|(_, area)| can_write(area)))
+    };
+    if new & F_SEAL_WRITE != 0 && process::all().iter().any(maps) {
+        return Err(EBUSY);
+    }
+    seals.set(seals.get() | new);
+    Ok(0)
+}
+
 pub fn flock(r: &mut Registers) -> Answer {
     let [descriptor, operation, ..] = r.arguments();
-    locks::flock(&Files::get(descriptor)?, operation as u32)
+    locks::flock(process::current().id, &Files::get(descriptor)?, operation as u32)
 }
 
 pub fn ioctl(r: &mut Registers) -> Answer {
     let [descriptor, request, argument, ..] = r.arguments();
     let open = Files::get(descriptor)?;
-    let set = |flag: u32| -> Answer {
-        let on = user::get::<u32>(argument)? != 0;
-        open.flags.set(if on { open.flags.get() | flag } else { open.flags.get() & !flag });
-        Ok(0)
-    };
+    let is_on = || user::get::<u32>(argument).map(|value| value != 0);
     match request as u32 {
-        FIONBIO => set(O_NONBLOCK),
-        // Signals for files that become ready. They are not supported, but nginx asks for them and works without.
-        FIOASYNC => Ok(0),
+        FIONBIO => {
+            open.flags.set(if is_on()? { open.flags.get() | O_NONBLOCK } else { open.flags.get() & !O_NONBLOCK });
+            Ok(0)
+        }
+        FIOASYNC => {
+            let on = is_on()?;
+            if sigio::set_asynchronous(&open, (descriptor as u32).into(), on) || !on { Ok(0) } else { Err(ENOTTY) }
+        }
         FIOCLEX | FIONCLEX => Files::current().close_on_exec(descriptor, Some(request as u32 == FIOCLEX)).map(|_| 0),
+        FIONREAD if open.file.as_any().is::<Regular>() => {
+            user::put(argument, open.attributes().size.wrapping_sub(open.position.get()) as u32).map(|()| 0)
+        }
         request => open.file.control(request, argument),
     }
 }
@@ -132,7 +197,11 @@ pub fn pipe2(r: &mut Registers) -> Answer {
 }
 
 fn make_pipe(result: u64, flags: u32) -> Answer {
-    let (reader, writer) = pipes::new(flags);
+    let ((reader, writer), who) = (pipes::new(flags), credentials::current());
+    let owner =
+        Change { permissions: Some(0o600), user: Some(who.fs_user), group: Some(who.fs_group), ..Change::default() };
+    reader.change_owner(owner);
+    writer.change_owner(owner);
     pair(result, reader, writer)
 }
 

@@ -3,64 +3,59 @@
 use alloc::rc::Rc;
 use alloc::vec::Vec;
 
-use linux_raw_sys::general::{AT_EMPTY_PATH, AT_FDCWD, AT_REMOVEDIR, AT_SYMLINK_FOLLOW, RENAME_NOREPLACE, statfs};
+use linux_raw_sys::general::{
+    AT_EMPTY_PATH, AT_REMOVEDIR, AT_SYMLINK_FOLLOW, AT_SYMLINK_NOFOLLOW, CAP_SYS_CHROOT, IN_ACCESS, PATH_MAX,
+    RENAME_EXCHANGE, RENAME_NOREPLACE,
+};
 
 use crate::arch::entry::Registers;
-use crate::errno::{Answer, EEXIST, EINVAL, ENOENT, ENOSYS, ENOTDIR, ERANGE, EXDEV};
+use crate::errno::{Answer, EINVAL, ENAMETOOLONG, ENOENT, ENOTDIR, EPERM, ERANGE};
 use crate::fs::files::Directory;
-use crate::fs::{self, Dentry, EXECUTE, New, Node, TYPE, mode};
-use crate::memory::{frames, user};
-use crate::paths::{self, permission};
-use crate::process;
+use crate::fs::{Dentry, EXECUTE, New, RenameMode, TYPE, mode};
+use crate::memory::user;
+use crate::paths::{self, HERE, names, permission};
 use crate::process::descriptors::Files;
-
-const HERE: u64 = AT_FDCWD as u64;
+use crate::process::{self, credentials};
 
 pub fn getcwd(r: &mut Registers) -> Answer {
     let [buffer, bytes, ..] = r.arguments();
-    let here = paths::here();
-    let mut path = here.path();
-    if here.node.attributes().links == 0 {
+    let (here, root) = (paths::here(), paths::root());
+    if here.is_removed() {
         return Err(ENOENT);
     }
-    path.push(0);
-    if (bytes as usize) < path.len() {
-        return Err(ERANGE);
+    let outside: &[u8] = if here.is_within(&root) { b"" } else { b"(unreachable)" };
+    match [outside, &here.path_from(Some(&root)), b"\0"].concat() {
+        path if path.len() > PATH_MAX as usize => Err(ENAMETOOLONG),
+        path if path.len() as u64 > bytes => Err(ERANGE),
+        path => user::put_bytes(buffer, path.len(), &path).map(|length| length as u64),
     }
-    user::put_bytes(buffer, path.len(), &path).map(|length| length as u64)
 }
 
-/// The file at a path.
-fn at(path: u64) -> Answer<Rc<Dentry>> {
-    let path = user::path(path)?;
-    paths::find(&paths::here(), &path, true)
-}
-
-fn enter(dentry: Rc<Dentry>) -> Answer {
+/// Checks that the running thread may look for names in a file.
+fn searchable(dentry: Rc<Dentry>) -> Answer<Rc<Dentry>> {
     if !dentry.is_directory() {
         return Err(ENOTDIR);
     }
-    permission::permit(&*dentry.node, EXECUTE)?;
-    let context = process::current().context.borrow().clone();
-    *context.directory.borrow_mut() = dentry;
+    permission::permit(&*dentry.node, EXECUTE).map(|()| dentry)
+}
+
+fn enter(dentry: Rc<Dentry>) -> Answer {
+    process::current().context.borrow().directory.replace(searchable(dentry)?);
     Ok(0)
 }
 
 pub fn chdir(r: &mut Registers) -> Answer {
-    enter(at(r.rdi)?)
+    enter(paths::at(HERE, r.rdi, 0)?)
 }
 
 pub fn fchdir(r: &mut Registers) -> Answer {
-    enter(Files::get(r.rdi)?.dentry.clone().ok_or(ENOTDIR)?)
+    enter(Files::get_any(r.rdi)?.place())
 }
 
 pub fn chroot(r: &mut Registers) -> Answer {
-    let root = at(r.rdi)?;
-    if !root.is_directory() {
-        return Err(ENOTDIR);
-    }
-    let context = process::current().context.borrow().clone();
-    *context.root.borrow_mut() = root;
+    let root = searchable(paths::at(HERE, r.rdi, 0)?)?;
+    credentials::require(CAP_SYS_CHROOT)?;
+    process::current().context.borrow().root.replace(root);
     Ok(0)
 }
 
@@ -85,11 +80,13 @@ pub fn mkdirat(r: &mut Registers) -> Answer {
 }
 
 fn make_node(directory: u64, path: u64, kind: u64, device: u64) -> Answer {
-    let kind = if kind as u32 & TYPE == 0 { kind as u32 | mode::REGULAR } else { kind as u32 };
-    if kind & TYPE == mode::DIRECTORY || kind & TYPE == mode::LINK {
-        return Err(EINVAL);
-    }
-    create(directory, path, New { device, ..paths::new(kind) })
+    let (kind, device) = match kind as u32 & 0xffff {
+        kind if kind & TYPE == 0 => (kind | mode::REGULAR, 0),
+        kind if matches!(kind & TYPE, mode::REGULAR | mode::FIFO | mode::SOCKET) => (kind, 0),
+        kind if matches!(kind & TYPE, mode::CHARACTER | mode::BLOCK) => (kind, device as u32),
+        kind => return Err(if kind & TYPE == mode::DIRECTORY { EPERM } else { EINVAL }),
+    };
+    create(directory, path, New { device: device.into(), ..paths::new(kind) })
 }
 
 pub fn mknod(r: &mut Registers) -> Answer {
@@ -124,22 +121,10 @@ fn make_link(from_directory: u64, from: u64, to_directory: u64, to: u64, flags: 
     if flags & !(AT_EMPTY_PATH | AT_SYMLINK_FOLLOW) != 0 {
         return Err(EINVAL);
     }
-    let path = user::path(from)?;
-    let target = if path.is_empty() && flags & AT_EMPTY_PATH != 0 {
-        Files::get(from_directory)?.dentry.clone().ok_or(ENOENT)?
-    } else {
-        paths::find(&paths::start(from_directory, &path)?, &path, flags & AT_SYMLINK_FOLLOW != 0)?
-    };
+    let file =
+        paths::at(from_directory, from, flags | if flags & AT_SYMLINK_FOLLOW != 0 { 0 } else { AT_SYMLINK_NOFOLLOW })?;
     let to = user::path(to)?;
-    let (parent, name) = paths::find_parent(&paths::start(to_directory, &to)?, &to)?;
-    if parent.child(&name).is_ok() {
-        return Err(EEXIST);
-    }
-    if parent.node.attributes().system != target.node.attributes().system {
-        return Err(EXDEV);
-    }
-    permission::permit(&*parent.node, fs::WRITE | EXECUTE)?;
-    parent.node.link(&name, &target.node).map(|()| 0)
+    names::link(&file, &paths::start(to_directory, &to)?, &to).map(|()| 0)
 }
 
 pub fn link(r: &mut Registers) -> Answer {
@@ -154,7 +139,7 @@ pub fn linkat(r: &mut Registers) -> Answer {
 
 fn remove(directory: u64, path: u64, is_directory: bool) -> Answer {
     let path = user::path(path)?;
-    paths::unlink(&paths::start(directory, &path)?, &path, is_directory).map(|()| 0)
+    names::unlink(&paths::start(directory, &path)?, &path, is_directory).map(|()| 0)
 }
 
 pub fn unlink(r: &mut Registers) -> Answer {
@@ -174,12 +159,15 @@ pub fn unlinkat(r: &mut Registers) -> Answer {
 }
 
 fn move_file(from_directory: u64, from: u64, to_directory: u64, to: u64, flags: u32) -> Answer {
-    if flags & !RENAME_NOREPLACE != 0 {
-        return Err(EINVAL);
-    }
+    let how = match flags {
+        0 => RenameMode::Replace,
+        RENAME_NOREPLACE => RenameMode::NoReplace,
+        RENAME_EXCHANGE => RenameMode::Exchange,
+        _ => return Err(EINVAL),
+    };
     let (from, to) = (user::path(from)?, user::path(to)?);
     let (from_start, to_start) = (paths::start(from_directory, &from)?, paths::start(to_directory, &to)?);
-    paths::rename((&from_start, &from), (&to_start, &to), flags & RENAME_NOREPLACE == 0).map(|()| 0)
+    names::rename((&from_start, &from), (&to_start, &to), how).map(|()| 0)
 }
 
 pub fn rename(r: &mut Registers) -> Answer {
@@ -198,14 +186,14 @@ pub fn renameat2(r: &mut Registers) -> Answer {
 }
 
 fn read_link(directory: u64, path: u64, buffer: u64, bytes: u64) -> Answer {
-    let path = user::path(path)?;
     if bytes as i32 <= 0 {
         return Err(EINVAL);
     }
-    let start = paths::start(directory, &path)?;
-    let found = if path.is_empty() { start } else { paths::find(&start, &path, false)? };
-    let target = found.node.target()?;
-    user::put_bytes(buffer, bytes as usize, &target).map(|length| length as u64)
+    let found = paths::at(directory, path, AT_EMPTY_PATH | AT_SYMLINK_NOFOLLOW)?;
+    if found.kind() != mode::LINK {
+        return Err(if user::get::<u8>(path)? == 0 { ENOENT } else { EINVAL });
+    }
+    user::put_bytes(buffer, bytes as u32 as usize, &found.node.target()?).map(|length| length as u64)
 }
 
 pub fn readlink(r: &mut Registers) -> Answer {
@@ -218,59 +206,46 @@ pub fn readlinkat(r: &mut Registers) -> Answer {
     read_link(directory, path, buffer, bytes)
 }
 
-/// Writes the entries as a sequence of `struct linux_dirent64`.
-pub fn getdents64(r: &mut Registers) -> Answer {
+/// Writes a directory's entries as a sequence of `struct linux_dirent64`, or of the `old` `struct linux_dirent`, which
+/// has the type at its end.
+fn read_entries(r: &Registers, old: bool) -> Answer {
     let [descriptor, buffer, room, ..] = r.arguments();
-    let open = Files::get(descriptor)?;
+    let (open, room) = (Files::get(descriptor)?, (room as u32 as usize).min(64 << 10));
     let directory = open.file.as_any().downcast_ref::<Directory>().ok_or(ENOTDIR)?;
+    if directory.dentry.is_removed() {
+        return Err(ENOENT);
+    }
     let entries = directory.entries(open.position.get())?;
     let mut bytes = Vec::new();
     let mut position = open.position.get();
     for entry in entries.iter().skip(position as usize) {
         let length = (19 + entry.name.len() + 1).next_multiple_of(8);
-        if bytes.len() + length > room as usize {
+        if bytes.len() + length > room {
             if bytes.is_empty() {
                 return Err(EINVAL);
             }
             break;
         }
         position += 1;
-        let end = bytes.len() + length;
+        let (end, kind) = (bytes.len() + length, (entry.kind >> 12) as u8);
         bytes.extend(entry.number.to_le_bytes());
         bytes.extend(position.to_le_bytes());
         bytes.extend((length as u16).to_le_bytes());
-        bytes.push((entry.kind >> 12) as u8);
+        bytes.extend((!old).then_some(kind));
         bytes.extend(&entry.name);
-        bytes.resize(end, 0);
+        bytes.resize(end - 1, 0);
+        bytes.push(if old { kind } else { 0 });
     }
     user::put_bytes(buffer, bytes.len(), &bytes)?;
     open.position.set(position);
+    open.notify(IN_ACCESS);
     Ok(bytes.len() as u64)
 }
 
-fn put_statfs(at: u64, node: &dyn Node) -> Answer {
-    // SAFETY: integers only.
-    let mut s: statfs = unsafe { core::mem::zeroed() };
-    let (free, total) = frames::usage();
-    s.f_type = 0x0102_1994; // TMPFS_MAGIC
-    (s.f_bsize, s.f_frsize, s.f_namelen) = (4096, 4096, 255);
-    (s.f_blocks, s.f_bfree, s.f_bavail) = (total as _, free as _, free as _);
-    (s.f_files, s.f_ffree) = (total as _, free as _);
-    if let Some(space) = node.space()? {
-        s.f_type = space.magic as _;
-        (s.f_bsize, s.f_frsize) = (space.block_bytes as _, space.block_bytes as _);
-        [s.f_blocks, s.f_bfree, s.f_bavail] = space.blocks.map(|count| count as _);
-        [s.f_files, s.f_ffree] = space.files.map(|count| count as _);
-    }
-    user::put(at, s).map(|()| 0)
+pub fn getdents(r: &mut Registers) -> Answer {
+    read_entries(r, true)
 }
 
-pub fn statfs(r: &mut Registers) -> Answer {
-    let found = at(r.rdi)?;
-    put_statfs(r.rsi, &*found.node)
-}
-
-pub fn fstatfs(r: &mut Registers) -> Answer {
-    let open = Files::get(r.rdi)?;
-    put_statfs(r.rsi, &*open.dentry.as_ref().ok_or(ENOSYS)?.node)
+pub fn getdents64(r: &mut Registers) -> Answer {
+    read_entries(r, false)
 }

@@ -3,9 +3,9 @@
 use alloc::rc::Rc;
 
 use linux_raw_sys::general::{
-    MAP_32BIT, MAP_ANONYMOUS, MAP_DENYWRITE, MAP_EXECUTABLE, MAP_FIXED, MAP_FIXED_NOREPLACE, MAP_GROWSDOWN,
-    MAP_HUGETLB, MAP_LOCKED, MAP_NONBLOCK, MAP_NORESERVE, MAP_POPULATE, MAP_PRIVATE, MAP_SHARED, MAP_SHARED_VALIDATE,
-    MAP_STACK, MAP_TYPE, O_ACCMODE, O_RDONLY, O_WRONLY,
+    F_SEAL_FUTURE_WRITE, F_SEAL_WRITE, MAP_32BIT, MAP_ANONYMOUS, MAP_DENYWRITE, MAP_EXECUTABLE, MAP_FIXED,
+    MAP_FIXED_NOREPLACE, MAP_GROWSDOWN, MAP_HUGETLB, MAP_LOCKED, MAP_NONBLOCK, MAP_NORESERVE, MAP_POPULATE,
+    MAP_PRIVATE, MAP_SHARED, MAP_SHARED_VALIDATE, MAP_STACK, MAP_TYPE, O_ACCMODE, O_RDONLY, O_WRONLY,
 };
 use lockstep_runtime::report;
 
@@ -123,6 +123,10 @@ fn back_with_file(area: &mut Area, open: &Open, offset: u64, length: u64) -> Ans
     area.may_write = !area.shared || access != O_RDONLY;
     if access == O_WRONLY || area.protection.write && !area.may_write {
         return Err(EACCES);
+    }
+    let seals = open.dentry.as_ref().and_then(|dentry| dentry.node.seals()).map_or(0, |seals| seals.get());
+    if area.shared && seals & (F_SEAL_WRITE | F_SEAL_FUTURE_WRITE) != 0 {
+        area.may_write = if area.protection.write { return Err(EPERM) } else { false };
     }
     let pages = open.file.pages().ok_or(ENODEV)?;
     let Some(dentry) = &open.dentry else { return Err(ENODEV) };

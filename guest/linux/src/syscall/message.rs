@@ -100,7 +100,7 @@ fn rights(message: &Message) -> Answer<Rights> {
         match (level, kind) {
             (SOL_SOCKET, SCM_RIGHTS) => {
                 for place in (start + HEADER..=start + bytes - 4).step_by(4).take(MOST_RIGHTS + 1) {
-                    files.push(Files::get(user::get::<u32>(place)?.into())?);
+                    files.push(Files::get_any(user::get::<u32>(place)?.into())?);
                 }
             }
             (SOL_SOCKET, CREDENTIALS) => {}

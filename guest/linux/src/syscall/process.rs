@@ -61,7 +61,7 @@ pub fn execveat(r: &mut Registers) -> Answer {
         name.push(b'/');
         name.extend(path);
     }
-    Files::get(directory)?;
+    Files::get_any(directory)?;
     run(r, &name, arguments, environment)
 }
 
@@ -200,9 +200,4 @@ pub fn set_tid_address(r: &mut Registers) -> Answer {
     let thread = thread::current();
     thread.clear_at_exit.set(r.rdi);
     Ok(thread.id.into())
-}
-
-/// For calls that have no effect here and return 0.
-pub fn nothing(_: &mut Registers) -> Answer {
-    Ok(0)
 }

@@ -1,14 +1,15 @@
 //! System calls for extended attributes of files.
 
 use alloc::rc::Rc;
+use alloc::vec::Vec;
 
-use linux_raw_sys::general::{AT_FDCWD, CAP_SYS_ADMIN, XATTR_CREATE, XATTR_REPLACE};
+use linux_raw_sys::general::{AT_SYMLINK_NOFOLLOW, CAP_SYS_ADMIN, IN_ATTRIB, S_ISVTX, XATTR_CREATE, XATTR_REPLACE};
 
 use crate::arch::entry::Registers;
-use crate::errno::{Answer, E2BIG, EBADF, EEXIST, EINVAL, ENODATA, EOPNOTSUPP, EPERM, ERANGE};
-use crate::fs::{Dentry, READ, TYPE, WRITE, mode};
+use crate::errno::{Answer, E2BIG, EINVAL, ENAMETOOLONG, ENODATA, EOPNOTSUPP, EPERM, ERANGE};
+use crate::fs::{Condition, Dentry, Extended, READ, WRITE, mode, notify};
 use crate::memory::user;
-use crate::paths::{self, permission};
+use crate::paths::{self, HERE, permission};
 use crate::process::credentials::may;
 use crate::process::descriptors::Files;
 
@@ -18,34 +19,36 @@ const MOST_NAME: usize = 255;
 const MOST_VALUE: u64 = 64 << 10;
 
 fn at(path: u64, follow: bool) -> Answer<Rc<Dentry>> {
-    let path = user::path(path)?;
-    paths::find(&paths::start(AT_FDCWD as u64, &path)?, &path, follow)
+    paths::at(HERE, path, if follow { 0 } else { AT_SYMLINK_NOFOLLOW })
 }
 
 fn open(descriptor: u64) -> Answer<Rc<Dentry>> {
-    Files::get(descriptor)?.dentry.clone().ok_or(EBADF)
+    Ok(Files::get(descriptor)?.place())
 }
 
 /// Reads the name of an attribute, and checks that the running process may access it.
-fn name(at: u64, file: &Dentry, wanted: u32) -> Answer<alloc::vec::Vec<u8>> {
-    let name = user::path(at)?;
+fn name(at: u64, file: &Dentry, wanted: u32) -> Answer<Vec<u8>> {
+    let name = user::path(at).map_err(|error| if error == ENAMETOOLONG { ERANGE } else { error })?;
     if name.is_empty() || name.len() > MOST_NAME {
         return Err(ERANGE);
     }
     let refused = if wanted == READ { ENODATA } else { EPERM };
-    if name.starts_with(b"user.") {
-        if !matches!(file.node.attributes().mode & TYPE, mode::REGULAR | mode::DIRECTORY) {
-            return Err(refused);
+    let dot = name.iter().position(|&byte| byte == b'.').ok_or(EOPNOTSUPP)?;
+    match &name[..dot] {
+        b"user" if !matches!(file.kind(), mode::REGULAR | mode::DIRECTORY) => return Err(refused),
+        b"user" => {
+            if wanted == WRITE && file.is_directory() && file.node.attributes().mode & S_ISVTX != 0 {
+                permission::permit_owner(&*file.node)?;
+            }
+            permission::permit(&*file.node, wanted)?;
         }
-        permission::permit(&*file.node, wanted)?;
-    } else if name.starts_with(b"trusted.") && !may(CAP_SYS_ADMIN) {
-        return Err(refused);
-    } else if name.starts_with(b"security.") && wanted == WRITE && !may(CAP_SYS_ADMIN) {
-        return Err(EPERM);
-    } else if !name.starts_with(b"trusted.") && !name.starts_with(b"security.") {
-        return Err(EOPNOTSUPP);
+        b"security" if wanted == READ => {}
+        b"trusted" | b"security" if may(CAP_SYS_ADMIN) => {}
+        b"trusted" | b"security" => return Err(refused),
+        // Access control lists are not enforced, so none can be set.
+        _ => return Err(EOPNOTSUPP),
     }
-    Ok(name)
+    if dot + 1 == name.len() { Err(EINVAL) } else { Ok(name) }
 }
 
 /// Copies a result to the program. If `room` is 0, returns only its size.
@@ -61,41 +64,41 @@ fn put(buffer: u64, room: u64, bytes: &[u8]) -> Answer {
 
 fn set(file: &Dentry, r: &Registers) -> Answer {
     let [_, at, value, bytes, flags, _] = r.arguments();
-    if flags as u32 & !(XATTR_CREATE | XATTR_REPLACE) != 0 {
-        return Err(EINVAL);
-    }
     if bytes > MOST_VALUE {
         return Err(E2BIG);
     }
     let (name, value) = (name(at, file, WRITE)?, user::input(value, bytes as usize)?.to_vec());
-    let mut all = file.node.extended().ok_or(EOPNOTSUPP)?.borrow_mut();
-    match all.contains_key(&name) {
-        true if flags as u32 & XATTR_CREATE != 0 => return Err(EEXIST),
-        false if flags as u32 & XATTR_REPLACE != 0 => return Err(ENODATA),
-        _ => all.insert(name, value),
+    let condition = match flags as u32 {
+        0 => Condition::Any,
+        XATTR_CREATE => Condition::Absent,
+        XATTR_REPLACE => Condition::Present,
+        _ => return Err(EINVAL),
     };
+    change(file, &name, Some(&value), condition)
+}
+
+fn change(file: &Dentry, name: &[u8], value: Option<&[u8]>, condition: Condition) -> Answer {
+    file.node.set_extended(name, value, condition)?;
+    notify::file(file, IN_ATTRIB);
     Ok(0)
 }
 
 fn get(file: &Dentry, r: &Registers) -> Answer {
     let [_, at, buffer, room, ..] = r.arguments();
     let name = name(at, file, READ)?;
-    let all = file.node.extended().ok_or(EOPNOTSUPP)?.borrow();
-    put(buffer, room, all.get(&name).ok_or(ENODATA)?)
+    put(buffer, room, file.node.extended()?.get(&name).ok_or(ENODATA)?)
 }
 
 fn list(file: &Dentry, r: &Registers) -> Answer {
     let [_, buffer, room, ..] = r.arguments();
-    let Some(all) = file.node.extended() else { return Ok(0) };
-    let (all, root) = (all.borrow(), may(CAP_SYS_ADMIN));
-    let names = all.keys().filter(|name| root || !name.starts_with(b"trusted."));
-    put(buffer, room, &names.flat_map(|name| name.iter().chain(&[0])).copied().collect::<alloc::vec::Vec<u8>>())
+    let all =
+        file.node.extended().or_else(|error| if error == EOPNOTSUPP { Ok(Extended::new()) } else { Err(error) })?;
+    let names = all.keys().filter(|name| !name.starts_with(b"trusted.") || may(CAP_SYS_ADMIN));
+    put(buffer, room, &names.flat_map(|name| name.iter().chain(&[0])).copied().collect::<Vec<u8>>())
 }
 
 fn remove(file: &Dentry, r: &Registers) -> Answer {
-    let name = name(r.rsi, file, WRITE)?;
-    let removed = file.node.extended().ok_or(EOPNOTSUPP)?.borrow_mut().remove(&name);
-    removed.map(|_| 0).ok_or(ENODATA)
+    change(file, &name(r.rsi, file, WRITE)?, None, Condition::Present)
 }
 
 pub fn setxattr(r: &mut Registers) -> Answer {

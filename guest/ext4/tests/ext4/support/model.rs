@@ -319,16 +319,14 @@ impl<D: Device> Driver<D> {
             }
             10 => {
                 let Some(file) = self.any_file() else { return Ok(()) };
-                let expected = match self.model.inodes[&file].links {
-                    _ if self.model.directory(directory).contains_key(&name) => Err(Error::Exists),
-                    0 => Err(Error::NotFound),
-                    _ => Ok(()),
-                };
+                let exists = self.model.directory(directory).contains_key(&name);
+                let expected = if exists { Err(Error::Exists) } else { Ok(()) };
                 let result = self.fs.link(file, directory, &name);
                 agree(&result, &expected)?;
                 if result.is_ok() {
                     self.model.directory_mut(directory).insert(name, file);
                     self.model.count(file, 1);
+                    self.open.remove(&file);
                 }
                 Ok(())
             }
