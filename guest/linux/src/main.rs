@@ -18,6 +18,7 @@
 //! | `process` | processes and threads, with their descriptors, credentials and futexes |
 //! | `signal` | sending and delivering signals |
 //! | `paths` | resolves paths and checks permissions for the running process |
+//! | `dump` | core dumps |
 //! | `ipc` | pipes, message queues, semaphores and shared memory |
 //! | `tty` | the console and pseudo terminals |
 //! | `net` | sockets and the network |
@@ -41,6 +42,7 @@ mod accounts;
 mod arch;
 mod clock;
 mod device;
+mod dump;
 mod errno;
 mod event;
 mod exec;
@@ -120,6 +122,7 @@ fn main(args: Args) -> u8 {
     pressure::init();
     sched::init(DEVICES);
     process::init(process_ends);
+    signal::init(dump::write);
     net::init(&args);
     let streams = tty::console::init(&args);
     time::watch_power_button();

@@ -11,7 +11,8 @@ use crate::memory::fault::{self, Intent};
 use crate::memory::page_map::is_program;
 use crate::memory::{self, Code};
 use crate::pressure;
-use crate::process::resume;
+use crate::process::usage::{self, Used};
+use crate::process::{resume, thread};
 use crate::signal::{self, Sent};
 
 /// Bits of a page fault's error code: the access was a write; it fetched an instruction.
@@ -53,6 +54,7 @@ fn tick(registers: &mut Registers) {
 }
 
 fn page_fault(registers: &mut Registers, address: u64, error: u64) {
+    usage::add(&thread::current(), Used { faults: 1, ..Used::default() });
     let intent = match error {
         _ if error & WRITE != 0 => Intent::Write,
         _ if error & FETCH != 0 => Intent::Execute,

@@ -27,6 +27,12 @@ impl KernelStack {
         &raw const self.0[STACK / 16 - 1] as u64
     }
 
+    /// The registers with which its thread has entered the kernel.
+    pub fn registers(&self) -> Registers {
+        // SAFETY: they lie within the stack, and any bytes are valid for them.
+        unsafe { (self.top() as *const Registers).sub(1).read() }
+    }
+
     /// Shows the host what happens to this thread.
     pub fn show(&self, event: u64) {
         show_thread(SHOW_THREADS, self.top() - size_of::<Registers>() as u64 + event);

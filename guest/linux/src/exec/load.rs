@@ -118,8 +118,8 @@ pub fn execute(
     process.program.replace(Program {
         file: Some((file, running)),
         name: short[..short.len().min(15)].to_vec(),
-        arguments,
-        environment,
+        arguments: arguments.into(),
+        environment: environment.into(),
         auxiliary,
     });
     Ok(Registers::start(start, stack))

@@ -113,14 +113,14 @@ pub fn list() -> String {
 pub fn get(key: u32, bytes: u64, flags: u32) -> Answer {
     let create = || {
         let count = bytes.div_ceil(PAGE);
-        if bytes == 0 || bytes > MOST_BYTES.load(Relaxed).min(i64::MAX as u64) {
+        if flags & HUGE_PAGES != 0 || bytes == 0 || bytes > MOST_BYTES.load(Relaxed).min(i64::MAX as u64) {
             return Err(EINVAL);
         }
         if total_pages(&SEGMENTS.all()).saturating_add(count) > MOST_PAGES.load(Relaxed) {
             return Err(ENOSPC);
         }
-        if flags & HUGE_PAGES != 0 || count > frames::usage().1 && flags & NO_RESERVE == 0 {
-            return Err(if flags & HUGE_PAGES != 0 && !may(CAP_IPC_LOCK) { EPERM } else { ENOMEM });
+        if count > frames::usage().1 && flags & NO_RESERVE == 0 {
+            return Err(ENOMEM);
         }
         let pages = Rc::new(Pages::new(Source::Zero));
         Ok(Segment {

@@ -70,6 +70,13 @@ impl Memory {
         self.map.resident()
     }
 
+    /// The addresses of the pages in this range that were accessed.
+    pub fn mapped_pages(&self, range: Range<u64>) -> alloc::vec::Vec<u64> {
+        let mut pages = alloc::vec::Vec::new();
+        self.map.each(range, |at, _| pages.push(at));
+        pages
+    }
+
     /// About how many frames would be free without it.
     pub fn weight(&self) -> u64 {
         self.resident().0 + self.map.tables() + (self.areas.len() * 2 * size_of::<Area>()) as u64 / PAGE

@@ -2,13 +2,17 @@
 
 use alloc::rc::{Rc, Weak};
 
-use linux_raw_sys::general::{CLD_CONTINUED, CLD_EXITED, CLD_KILLED, CLD_STOPPED, SIGCHLD, SIGCONT, SIGHUP};
+use linux_raw_sys::general::{
+    CLD_CONTINUED, CLD_DUMPED, CLD_EXITED, CLD_KILLED, CLD_STOPPED, SIGCHLD, SIGCONT, SIGHUP,
+};
 
 use crate::process::{FIRST, Process, ids};
 use crate::signal::{self, FROM_USER, Sent};
 
 /// The `wait` status of a process that has continued.
 pub const CONTINUED: u32 = 0xffff;
+/// The bit of a `wait` status that says that the core was dumped.
+pub(super) const DUMPED: u32 = 0x80;
 /// The low byte of the `wait` status of a stopped process.
 const STOPPED: u32 = 0x7f;
 
@@ -18,6 +22,7 @@ pub fn code_and_status(status: u32) -> (u32, u32) {
         _ if status == CONTINUED => (CLD_CONTINUED, SIGCONT),
         0 => (CLD_EXITED, status >> 8),
         STOPPED => (CLD_STOPPED, status >> 8),
+        signal @ DUMPED.. => (CLD_DUMPED, signal - DUMPED),
         signal => (CLD_KILLED, signal),
     }
 }

@@ -28,7 +28,7 @@ use crate::process::credentials::Credentials;
 use crate::process::descriptors::Files;
 use crate::process::limits::Limits;
 use crate::process::thread::Thread;
-use crate::process::usage::Usage;
+use crate::process::usage::{Usage, Used};
 use crate::sched::{self, WaitQueue};
 use crate::signal::timer::Timers;
 use crate::signal::{self, Actions, Pending, Sent};
@@ -111,9 +111,9 @@ pub struct Program {
     /// The short name (`prctl(PR_SET_NAME)`).
     pub name: Vec<u8>,
     /// Its arguments.
-    pub arguments: Vec<Vec<u8>>,
+    pub arguments: Rc<[Vec<u8>]>,
     /// Its environment.
-    pub environment: Vec<Vec<u8>>,
+    pub environment: Rc<[Vec<u8>]>,
     /// Its auxiliary vector.
     pub auxiliary: Vec<u8>,
 }
@@ -248,6 +248,12 @@ impl Process {
         self.memory.borrow().clone()
     }
 
+    /// Brings the most memory that it has had up to date in its usage.
+    pub fn note_memory(&self) {
+        let most_pages = self.try_memory().map_or(0, |memory| memory.borrow().resident().1);
+        self.usage.own.update(|used| used + Used { most_pages, ..Used::default() });
+    }
+
     /// Leaves the running thread's program for another one with this memory. First ends all other threads. Fails only
     /// if the running thread must end itself.
     pub fn replace_memory(&self, memory: Memory) -> Answer<()> {
@@ -263,6 +269,7 @@ impl Process {
             return Err(EINTR);
         }
         this.leave_program();
+        self.note_memory();
         let new = Rc::new(RefCell::new(memory));
         memory::enter(&new);
         self.memory.replace(Some(new));
@@ -296,6 +303,11 @@ impl Process {
         self.threads.borrow().iter().for_each(Thread::ask_to_end);
     }
 
+    /// Notes in its `wait` status that its core was dumped.
+    pub fn has_dumped(&self) {
+        self.ending.update(|status| status.map(|status| status | family::DUMPED));
+    }
+
     /// Whether it ends, or has ended.
     pub fn is_ending(&self) -> bool {
         self.ending.get().is_some()
@@ -312,6 +324,7 @@ impl Process {
         self.pending.take();
         self.files.replace(Rc::default());
         self.program.borrow_mut().file = None;
+        self.note_memory();
         self.memory.replace(None);
         self.status.set(Some(status));
         // The queues hold threads whose wait has ended otherwise, and these hold the process.

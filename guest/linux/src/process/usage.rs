@@ -37,6 +37,10 @@ pub struct Used {
     pub waits: u64,
     /// How often it has left the processor although it could run.
     pub preemptions: u64,
+    /// Page faults in its program.
+    pub faults: u64,
+    /// The most pages that one process has had in memory.
+    pub most_pages: u64,
 }
 
 impl Used {
@@ -55,6 +59,8 @@ impl core::ops::Add for Used {
             system_ns: self.system_ns + other.system_ns,
             waits: self.waits + other.waits,
             preemptions: self.preemptions + other.preemptions,
+            faults: self.faults + other.faults,
+            most_pages: self.most_pages.max(other.most_pages),
         }
     }
 }

@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use linux_raw_sys::general::RLIMIT_RSS;
+use linux_raw_sys::general::{RLIMIT_RSS, RLIMIT_SIGPENDING};
 
 use super::Content::{
     BytesOf, DescriptorStates, Descriptors, Fixed, Link, PlaceOf, SecretOf, SettingOf, TextOf, Threads,
@@ -14,7 +14,7 @@ use super::{Subject, Table, memory, mounts};
 use crate::errno::{Answer, EINVAL};
 use crate::memory::frames::PAGE;
 use crate::memory::user;
-use crate::process::limits::{INFINITE, Limit};
+use crate::process::limits::{INFINITE, Limit, charged};
 use crate::process::usage::Used;
 use crate::sched::{self, Task};
 
@@ -33,6 +33,7 @@ pub const FILES: Table = &[
     ("mounts", TextOf(|_| mounts::list(false))),
     ("net", Link(|| "/proc/net".into())),
     ("root", PlaceOf(|of| Some(of.process.context.borrow().root.borrow().clone()))),
+    ("personality", TextOf(|of| format!("{:08x}\n", of.process.personality.get()))),
     ("stat", TextOf(stat)),
     ("status", TextOf(status)),
     ("task", Threads),
@@ -79,9 +80,9 @@ fn stat(of: &Subject) -> String {
     let priority = if scheduling.priority == 0 { 20 + scheduling.nice } else { -1 - scheduling.priority as i32 };
     let size = memory::size(process);
     let [pending, _, blocked, ignored, caught] = signals(of).map(|set| set & 0x7fff_ffff);
-    // The 52 fields of proc_pid_stat(5). Faults are not counted, and addresses are hidden.
+    // The 52 fields of proc_pid_stat(5). Addresses are hidden.
     format!(
-        "{} ({}) {} {} {} {} 0 -1 0 0 0 0 0 {} {} {} {} {priority} {} {} 0 {} {} {} {} 0 0 0 0 0 \
+        "{} ({}) {} {} {} {} 0 -1 0 {} {} 0 0 {} {} {} {} {priority} {} {} 0 {} {} {} {} 0 0 0 0 0 \
          {pending} {blocked} {ignored} {caught} 0 0 0 {} 0 {} {} 0 0 0 0 0 0 0 0 0 0 {}\n",
         of.id(),
         name(of),
@@ -89,6 +90,8 @@ fn stat(of: &Subject) -> String {
         process.parent_id(),
         process.group.get(),
         process.session.get(),
+        used.faults,
+        children.faults,
         used.user_ns / TICK_NS,
         used.system_ns / TICK_NS,
         children.user_ns / TICK_NS,
@@ -114,7 +117,8 @@ fn status(of: &Subject) -> String {
     let Used { waits, preemptions, .. } = of.thread().map_or(process.usage.own.get(), |thread| thread.used.get());
     format!(
         "Name:\t{}\nUmask:\t{:04o}\nState:\t{}\nTgid:\t{}\nNgid:\t0\nPid:\t{}\nPPid:\t{}\nTracerPid:\t0\nUid:\t{}\n\
-         Gid:\t{}\nFDSize:\t{}\nGroups:\t{}\n{}Threads:\t{}\nSigPnd:\t{own:016x}\nShdPnd:\t{shared:016x}\n\
+         Gid:\t{}\nFDSize:\t{}\nGroups:\t{}\n{}Threads:\t{}\nSigQ:\t{}/{}\n\
+         SigPnd:\t{own:016x}\nShdPnd:\t{shared:016x}\n\
          SigBlk:\t{blocked:016x}\nSigIgn:\t{ignored:016x}\nSigCgt:\t{caught:016x}\nCapInh:\t{:016x}\n\
          CapPrm:\t{:016x}\nCapEff:\t{:016x}\nCapBnd:\t{:016x}\nCapAmb:\t{:016x}\nNoNewPrivs:\t{}\nSeccomp:\t0\n\
          Cpus_allowed:\t1\nCpus_allowed_list:\t0\n\
@@ -132,6 +136,8 @@ fn status(of: &Subject) -> String {
         who.groups.iter().map(|group| format!("{group} ")).collect::<String>(),
         memory::status(process),
         process.threads.borrow().len().max(1),
+        charged(who.real_user, RLIMIT_SIGPENDING),
+        process.limits.soft(RLIMIT_SIGPENDING),
         who.capabilities.inheritable,
         who.capabilities.permitted,
         who.capabilities.effective,

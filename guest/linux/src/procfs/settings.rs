@@ -7,6 +7,7 @@ use lockstep_runtime::single::Single;
 
 use super::Content::{Fixed, Number, Setting, Text};
 use super::{RELEASE, Table};
+use crate::dump;
 use crate::errno::Answer;
 use crate::fs::{locks, notify};
 use crate::ipc::pipe;
@@ -27,6 +28,7 @@ pub const FILES: Table = &[
     ("sys/fs/protected_hardlinks", Fixed("0\n")),
     ("sys/fs/protected_symlinks", Fixed("0\n")),
     ("sys/kernel/cap_last_cap", Fixed("40\n")),
+    ("sys/kernel/core_pattern", Setting(|| dump::pattern() + "\n", dump::set_pattern)),
     ("sys/kernel/domainname", Setting(|| name(&DOMAIN), |text| set_name(&DOMAIN, text))),
     ("sys/kernel/hostname", Setting(|| name(&HOST), |text| set_name(&HOST, text))),
     ("sys/kernel/ngroups_max", Fixed("65536\n")),

@@ -9,11 +9,12 @@ use alloc::rc::Rc;
 use alloc::string::String;
 
 use linux_raw_sys::general::{
-    RLIMIT_SIGPENDING, SA_EXPOSE_TAGBITS, SA_NOCLDSTOP, SA_NOCLDWAIT, SA_NODEFER, SA_ONSTACK, SA_RESETHAND, SA_RESTART,
-    SA_RESTORER, SA_SIGINFO, SIGCHLD, SIGCONT, SIGKILL, SIGPIPE, SIGSEGV, SIGSTOP, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG,
-    SIGWINCH,
+    RLIMIT_CORE, RLIMIT_SIGPENDING, SA_EXPOSE_TAGBITS, SA_NOCLDSTOP, SA_NOCLDWAIT, SA_NODEFER, SA_ONSTACK,
+    SA_RESETHAND, SA_RESTART, SA_RESTORER, SA_SIGINFO, SIGABRT, SIGBUS, SIGCHLD, SIGCONT, SIGFPE, SIGILL, SIGKILL,
+    SIGPIPE, SIGQUIT, SIGSEGV, SIGSTOP, SIGSYS, SIGTRAP, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG, SIGWINCH, SIGXCPU, SIGXFSZ,
 };
 use lockstep_runtime::report;
+use lockstep_runtime::single::Single;
 
 use self::pending::Bound;
 pub use self::pending::Pending;
@@ -156,6 +157,25 @@ pub const UNBLOCKABLE: u64 = bit(SIGKILL) | bit(SIGSTOP);
 const STOPS: u64 = bit(SIGSTOP) | bit(SIGTSTP) | bit(SIGTTIN) | bit(SIGTTOU);
 const HARMLESS: u64 = bit(SIGCHLD) | bit(SIGCONT) | bit(SIGURG) | bit(SIGWINCH);
 
+/// The signals of faults, and all that dump the core by default.
+const FAULTS: u64 = bit(SIGSEGV) | bit(SIGBUS) | bit(SIGILL) | bit(SIGTRAP) | bit(SIGFPE) | bit(SIGSYS);
+const DUMPS: u64 = FAULTS | bit(SIGQUIT) | bit(SIGABRT) | bit(SIGXCPU) | bit(SIGXFSZ);
+
+/// Ends the running thread's process with a signal, and dumps its core.
+type Dump = fn(&Thread, u32) -> Answer<()>;
+static DUMP: Single<Option<Dump>> = Single::new(None);
+
+/// Sets the function that dumps cores.
+pub fn init(dump: Dump) {
+    *DUMP.borrow_mut() = Some(dump);
+}
+
+/// The function that dumps the core, if this signal's default action does that for this process.
+fn dump_for(process: &Process, signal: u32) -> Option<Dump> {
+    let is_wanted = process.dumpable.get() && process.limits.soft(RLIMIT_CORE) >= memory::frames::PAGE;
+    DUMP.borrow_mut().filter(|_| is_wanted && DUMPS & bit(signal) != 0)
+}
+
 fn action(process: &Process, signal: u32) -> Action {
     process.actions.borrow().borrow().0[signal as usize]
 }
@@ -191,6 +211,7 @@ fn discard(process: &Process, signals: u64) {
 fn charge(process: &Process) -> Option<Charge> {
     let limit = process.limits.soft(RLIMIT_SIGPENDING).min(ids::most());
     Charge::new(process.credentials.borrow().real_user, RLIMIT_SIGPENDING, 1, limit)
+        .filter(|_| !memory::frames::is_short())
 }
 
 /// Sends a signal to a thread, or to any thread of the process. Returns whether it is pending now because of this.
@@ -215,7 +236,8 @@ fn send(process: &Rc<Process>, thread: Option<&Rc<Thread>>, sent: Sent, timer: O
     }
     // At once, so that it also ends waits that other signals do not interrupt.
     let is_fatal = action(process, signal).handler == DEFAULT && (STOPS | HARMLESS) & set == 0;
-    if signal == SIGKILL || is_fatal && taker.is_some() && !process.stopped.get() {
+    if signal == SIGKILL || is_fatal && taker.is_some() && !process.stopped.get() && dump_for(process, signal).is_none()
+    {
         process.end(signal);
         return Ok(false);
     }
@@ -467,6 +489,7 @@ fn act_by_default(thread: &Thread) -> Next {
             // Nobody would continue it.
             SIGTSTP | SIGTTIN | SIGTTOU if family::is_orphaned(process.group.get()) => {}
             SIGSTOP | SIGTSTP | SIGTTIN | SIGTTOU => process.stop(signal),
+            _ if dump_for(process, signal).is_some_and(|dump| dump(thread, signal).is_ok()) => process.has_dumped(),
             _ => process.end(signal),
         }
     }

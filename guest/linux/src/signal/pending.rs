@@ -3,14 +3,9 @@
 use alloc::collections::VecDeque;
 use alloc::rc::Weak;
 
-use linux_raw_sys::general::{SIGBUS, SIGFPE, SIGILL, SIGSEGV, SIGSYS, SIGTRAP};
-
 use crate::process::limits::Charge;
 use crate::signal::timer::Timer;
-use crate::signal::{Sent, bit};
-
-/// The signals of faults. They are taken first, so that the frame has the faulting instruction.
-const FAULTS: u64 = bit(SIGSEGV) | bit(SIGBUS) | bit(SIGILL) | bit(SIGTRAP) | bit(SIGFPE) | bit(SIGSYS);
+use crate::signal::{FAULTS, Sent, bit};
 
 /// What bounds the number of pending signals.
 pub(super) enum Bound {
@@ -43,6 +38,7 @@ impl Pending {
     /// The number of the signal that [`take`](Self::take) would return.
     pub(super) fn next(&self, wanted: u64) -> Option<u32> {
         let due = self.set & wanted;
+        // Faults come first, so that the frame has the faulting instruction.
         let due = if due & FAULTS == 0 { due } else { due & FAULTS };
         (due != 0).then(|| due.trailing_zeros() + 1)
     }

@@ -12,11 +12,11 @@ use linux_raw_sys::general::{
 
 use crate::arch::entry::Registers;
 use crate::arch::segments;
-use crate::errno::{Answer, EFAULT, EINVAL, EPERM};
+use crate::errno::{Answer, EFAULT, EINVAL, ENOMEM, EPERM};
 use crate::event::pidfd::ProcessFile;
 use crate::fs::files::Open;
 use crate::memory::page_map::HIGHEST;
-use crate::memory::user;
+use crate::memory::{frames, user};
 use crate::process::credentials::{self, may};
 use crate::process::descriptors::Files;
 use crate::process::thread::{self, Thread};
@@ -33,6 +33,9 @@ const NAMESPACES: u32 = CLONE_NEWNS
     | CLONE_NEWPID
     | CLONE_NEWNET
     | CLONE_NEWTIME;
+
+/// About how much of the kernel's memory a new process takes.
+const THREAD_BYTES: u64 = 64 << 10;
 
 /// The arguments of `clone`, `clone3`, `fork` and `vfork`.
 #[derive(Default)]
@@ -122,6 +125,9 @@ fn check(this: &Thread, request: &Request) -> Answer<()> {
     }
     if has(CLONE_PIDFD) {
         user::check(request.descriptor, 4, true).map_err(|_| EFAULT)?;
+    }
+    if !frames::has_room(THREAD_BYTES) {
+        return Err(ENOMEM);
     }
     // A new thread would not know that its process ends. The caller never sees this error.
     if this.is_ending() { Err(EINVAL) } else { Ok(()) }

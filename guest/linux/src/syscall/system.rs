@@ -109,19 +109,22 @@ pub fn usage_of(used: Used) -> rusage {
         (time.tv_sec, time.tv_usec) = (s as _, (ns / 1000) as _);
     }
     (usage.ru_nvcsw, usage.ru_nivcsw) = (used.waits as _, used.preemptions as _);
+    (usage.ru_minflt, usage.ru_maxrss) = (used.faults as _, (used.most_pages * PAGE / 1024) as _);
     usage
 }
 
 pub fn getrusage(r: &mut Registers) -> Answer {
     let thread = thread::current();
     sched::account();
+    thread.process.note_memory();
+    let own = thread.process.usage.own.get();
     let used = match r.rdi as i32 {
-        0 => &thread.process.usage.own,
-        -1 => &thread.process.usage.children,
-        1 => &thread.used,
+        0 => own,
+        -1 => thread.process.usage.children.get(),
+        1 => Used { most_pages: own.most_pages, ..thread.used.get() },
         _ => return Err(EINVAL),
     };
-    user::put(r.rsi, usage_of(used.get())).map(|()| 0)
+    user::put(r.rsi, usage_of(used)).map(|()| 0)
 }
 
 pub fn times(r: &mut Registers) -> Answer {
