@@ -14,10 +14,10 @@ use crate::arch::segments::Bases;
 use crate::clock;
 use crate::errno::{Answer, EFBIG, EINVAL, ENOMEM};
 use crate::fs::files::{Open, Regular};
-use crate::fs::{Change, mode};
+use crate::fs::{Change, Node, mode};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::{self, Area, Backing, user};
-use crate::paths;
+use crate::paths::{self, names};
 use crate::process::Process;
 use crate::process::thread::Thread;
 
@@ -110,7 +110,7 @@ fn head(segments: &[Segment], notes: Vec<u8>) -> Vec<u8> {
     [bytes_of(&words), notes].concat()
 }
 
-/// Ends the running thread's process with this signal, and dumps it. Fails if the dump is not complete.
+/// Ends the running thread's process with this signal, and dumps it. Fails if no dump was begun.
 pub fn write(thread: &Thread, signal: u32) -> Answer<()> {
     let (process, memory) = (&thread.process, memory::current());
     // The other threads end as soon as this one waits for the disk.
@@ -130,10 +130,16 @@ pub fn write(thread: &Thread, signal: u32) -> Answer<()> {
     let numbers = [("%p", process.id.into()), ("%s", signal.into()), ("%t", clock::wall_ns() / 1_000_000_000)];
     let path = numbers.iter().fold(pattern(), |path, (field, number)| path.replace(field, &format!("{number}")));
     let path = path.replace("%e", &name).into_bytes();
-    let _ = paths::unlink(&paths::here(), &path, false);
-    let node = paths::create(&paths::here(), &path, paths::new(mode::REGULAR | 0o600))?.node.clone();
-    let (open, limit) =
-        (Open::new(Rc::new(Regular::new(&node).ok_or(EINVAL)?), O_WRONLY), process.limits.soft(RLIMIT_CORE));
+    let _ = names::unlink(&paths::here(), &path, false);
+    let node = names::create(&paths::here(), &path, names::new(mode::REGULAR | 0o600))?.node.clone();
+    // As on Linux, a dump that is cut short counts.
+    let _ = fill(&node, head(&segments, notes), segments, process.limits.soft(RLIMIT_CORE));
+    Ok(())
+}
+
+/// Writes at most `limit` bytes of a dump of the running process.
+fn fill(node: &Rc<dyn Node>, head: Vec<u8>, segments: Vec<Segment>, limit: u64) -> Answer<()> {
+    let (open, memory) = (Open::new(Rc::new(Regular::new(node).ok_or(EINVAL)?), O_WRONLY), memory::current());
     let mut written = 0;
     let mut put = |at: u64, bytes: &[u8]| {
         safepoint();
@@ -142,7 +148,6 @@ pub fn write(thread: &Thread, signal: u32) -> Answer<()> {
             && open.with_disk(Some(at), bytes.len(), true, || open.write(Some(at), bytes))? == bytes.len();
         if is_whole { Ok(()) } else { Err(EFBIG) }
     };
-    let head = head(&segments, notes);
     head.chunks(PAGE as usize).zip(0..).try_for_each(|(part, index)| put(index * PAGE, part))?;
     let mut at = (head.len() as u64).next_multiple_of(PAGE);
     for Segment { addresses, is_file, .. } in segments {

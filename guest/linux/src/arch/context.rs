@@ -33,6 +33,11 @@ impl KernelStack {
         unsafe { (self.top() as *const Registers).sub(1).read() }
     }
 
+    /// Whether its thread has never used its lowest bytes. No guard page protects what lies below them.
+    pub fn is_intact(&self) -> bool {
+        self.0[..16].iter().all(|&word| word == 0)
+    }
+
     /// Shows the host what happens to this thread.
     pub fn show(&self, event: u64) {
         show_thread(SHOW_THREADS, self.top() - size_of::<Registers>() as u64 + event);

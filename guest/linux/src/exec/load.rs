@@ -122,7 +122,7 @@ pub fn execute(
         environment: environment.into(),
         auxiliary,
     });
-    Ok(Registers::start(start, stack))
+    Ok(Registers::start(crate::memory::page_map::program_address(start), stack))
 }
 
 /// Builds the initial stack, as the ABI defines it. Returns the stack pointer and the auxiliary vector.

@@ -40,6 +40,12 @@ pub fn is_program(start: u64, bytes: u64) -> bool {
     start.checked_add(bytes).is_some_and(|end| PROGRAM.iter().any(|part| part.start <= start && end <= part.end))
 }
 
+/// Where a program continues that has asked for this address. A jump into the kernel or to an address that is not
+/// canonical would be the kernel's fault, so the program faults at 0 instead.
+pub fn program_address(rip: u64) -> u64 {
+    if is_program(rip, 1) { rip } else { 0 }
+}
+
 /// What a program may do with a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {

@@ -309,6 +309,7 @@ impl Task for Thread {
     }
 
     fn save(&self) -> *mut u64 {
+        assert!(self.stack.is_intact(), "the kernel stack of thread {} has overflowed", self.id);
         let waits = self.waits.is_waiting();
         usage::add(self, Used { waits: waits.into(), preemptions: (!waits).into(), ..Used::default() });
         self.float.save();

@@ -3,10 +3,10 @@
 use linux_raw_sys::general::{SA_ONSTACK, SA_RESTORER, SIGSEGV};
 
 use crate::arch::cpu;
-use crate::arch::entry::{self, Registers};
+use crate::arch::entry::Registers;
 use crate::arch::float::{self, LEGACY_BYTES, XMM};
 use crate::errno::{Answer, EFAULT};
-use crate::memory::page_map::HIGHEST;
+use crate::memory::page_map::program_address;
 use crate::memory::user;
 use crate::process::thread::{self, Thread};
 use crate::signal::{self, Action, Sent};
@@ -54,12 +54,6 @@ const _: () = assert!(size_of::<MachineContext>() == 256 && INFO == 8 + 304);
 
 /// Flags that a program may set.
 const PROGRAM_FLAGS: u64 = 0x4_0cd5;
-
-/// Where a program continues that has asked for this address. A jump into the kernel or to an address that is not
-/// canonical would be the kernel's fault, so the program faults at 0 instead.
-fn program_address(rip: u64) -> u64 {
-    if rip < HIGHEST && !entry::is_kernel(rip) { rip } else { 0 }
-}
 
 /// Builds a frame on the program's stack, and makes the program continue in the handler of `sent`.
 pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Registers) -> Answer<()> {
