@@ -22,6 +22,10 @@ int main(int count, char **arguments) {
     part("memory", memory);
     part("mappings", mappings);
     part("processes", processes);
+    part("credentials", credentials);
+    part("families", families);
+    part("timers", timers);
+    part("ipc", ipc);
     part("signals", signals);
     part("sockets", sockets);
     part("times", times);
