@@ -74,8 +74,11 @@ fn guests_that_are_none() {
 
 #[test]
 fn memory_sizes_that_cannot_be() {
-    for (size, named) in [("0", "0 MiB"), ("7", "7 MiB"), ("4", "4 MiB"), ("4096", "4096 MiB"), ("65", "65 MiB")] {
-        assert_refused(&["run", "--detached", "--memory", size], &["--memory", named, "3072 MiB", "multiple of 2 MiB"]);
+    for (size, named) in [("0", "0 MiB"), ("7", "7 MiB"), ("4", "4 MiB"), ("65538", "65538 MiB"), ("65", "65 MiB")] {
+        assert_refused(
+            &["run", "--detached", "--memory", size],
+            &["--memory", named, "65536 MiB", "multiple of 2 MiB"],
+        );
     }
     assert_refused(&["run", "--detached", "--memory", "18446744073709551615"], &["--memory"]);
     assert_refused(&["run", "--detached", "--memory", "-1"], &["-1", "--help"]);

@@ -10,6 +10,7 @@ mod image;
 mod last_words;
 mod linux;
 mod linux_calls;
+mod linux_memory;
 mod linux_volume;
 mod processor;
 mod programs;

@@ -10,6 +10,7 @@ mod arbiter;
 mod basics;
 mod checkpoint;
 mod codec;
+mod compile;
 mod compute;
 mod cpu;
 mod curves;
@@ -25,6 +26,7 @@ mod machine_log;
 mod net;
 mod output_delay;
 mod postgres;
+mod processes;
 mod protected;
 mod python;
 mod replay;
@@ -118,6 +120,18 @@ pub const MEASUREMENTS: &[Measurement] = &[
         about: "sleeps, the clock, pipes and random bytes in a Linux program (only if named; needs python3)",
         by_name_only: true,
         run: basics::run,
+    },
+    Measurement {
+        name: processes::NAME,
+        about: "fork and exec, a fresh page and Python's start, in a guest and natively (only if named; needs gcc, python3)",
+        by_name_only: true,
+        run: processes::run,
+    },
+    Measurement {
+        name: compile::NAME,
+        about: "a C compiler, protected and unprotected (only if named; needs gcc and zlib1g-dev)",
+        by_name_only: true,
+        run: compile::run,
     },
     Measurement {
         name: loops::NAME,

@@ -14,17 +14,17 @@ use crate::testbed::process::{confine, program};
 pub const NAME: &str = "python";
 
 const LOADS: &str = include_str!("python.py");
-const PYTHON: &str = "/usr/bin/python3";
+pub const PYTHON: &str = "/usr/bin/python3";
 const NAMES: [&str; 3] = ["bodies that attract each other", "permutations of a list", "JSON, written and read"];
 
-/// The duration of each load, in seconds.
-fn seconds(command: &mut Command) -> anyhow::Result<[f64; 3]> {
+/// Runs a command that prints one number on each line.
+pub fn figures<const COUNT: usize>(command: &mut Command) -> anyhow::Result<[f64; COUNT]> {
     confine(command, None)?;
     let output = command.stdin(Stdio::null()).output().context("cannot start it")?;
-    ensure!(output.status.success(), "python3: {}", String::from_utf8_lossy(&output.stderr).trim());
+    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
     let said = String::from_utf8_lossy(&output.stdout);
     let figures: Vec<f64> = said.lines().filter_map(|line| line.trim().parse().ok()).collect();
-    figures.try_into().map_err(|_| anyhow::anyhow!("three figures were expected: {said}"))
+    figures.try_into().map_err(|_| anyhow::anyhow!("{COUNT} figures were expected: {said}"))
 }
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
@@ -36,8 +36,8 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let (mut native, mut guest) = (Vec::new(), Vec::new());
     for sample in 1..=samples {
         bench.say(format!("{NAME}: {sample} of {samples}"));
-        native.push(seconds(Command::new(PYTHON).arg(&script))?);
-        guest.push(seconds(Command::new(program()).args(["run", "--", PYTHON]).arg(&script))?);
+        native.push(figures(Command::new(PYTHON).arg(&script))?);
+        guest.push(figures(Command::new(program()).args(["run", "--", PYTHON]).arg(&script))?);
     }
     let mut rows = Vec::new();
     for (index, name) in NAMES.into_iter().enumerate() {

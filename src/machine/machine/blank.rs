@@ -4,15 +4,14 @@
 
 use std::sync::Arc;
 
-use vm_memory::{Bytes, GuestAddress};
-
 use super::blocks::Requests;
 use super::boot;
 use super::execution_point::ExecutionPoint;
-use super::memory::{self, Memory};
+use super::memory::Memory;
 use super::memory_digest::MemoryDigest;
 use super::packets::Packets;
 use super::pages::Pages;
+use super::ram::Ram;
 use super::revision::Revision;
 use super::root_image;
 use super::run::{Access, Machine, MachineError, Tracking};
@@ -42,13 +41,14 @@ const MOST_EXITS: u64 = u64::MAX >> 1;
 impl Blank {
     /// The machine that `boot` describes. Its image is not loaded yet.
     pub fn new(boot: &Boot, tracking: Tracking) -> Result<Self, MachineError> {
-        let memory = memory::map(boot.memory_bytes)?;
+        let ram = Ram::map(boot)?;
+        let memory = ram.low().clone();
         let digests = tracking == Tracking::On;
         let root = boot.root.map(root_image::find).transpose()?;
-        let vcpu = Vcpu::new(memory.clone(), root, &boot.cpuid, digests)?;
+        let vcpu = Vcpu::with_ram(ram.clone(), root, &boot.cpuid, digests)?;
         let power_on_state = vcpu.state()?;
         let safepoints = Safepoints::new(memory.clone());
-        let pages = Pages::new(memory.clone(), vcpu.vm().clone(), safepoints.clone(), digests);
+        let pages = Pages::new(ram, vcpu.vm().clone(), safepoints.clone(), digests);
         let digest = digests.then(|| MemoryDigest::new(pages.count()));
         let filled = vec![0; pages.count().div_ceil(64)];
         Ok(Blank { boot: Arc::new(boot.clone()), vcpu, power_on_state, memory, safepoints, pages, digest, filled })
@@ -73,8 +73,9 @@ impl Blank {
             return;
         }
         *word = *word & !bit | if bytes.is_some() { bit } else { 0 };
-        let address = GuestAddress(u64::from(page) * PAGE);
-        self.memory.write_slice(bytes.unwrap_or(&ZEROS), address).expect("the page lies in memory");
+        if bytes.is_some() || self.pages.discard(index..index + 1).is_err() {
+            self.pages.write(index, bytes.unwrap_or(&ZEROS));
+        }
         if let Some(digest) = &mut self.digest {
             digest.put(index, bytes.map(<[u8; PAGE as usize]>::as_slice));
         }

@@ -10,7 +10,8 @@ use linux_loader::loader::elf::start_info::{hvm_memmap_table_entry, hvm_start_in
 use linux_loader::loader::{Elf, KernelLoader};
 use vm_memory::{ByteValued, Bytes, GuestAddress};
 
-use super::memory::Memory;
+use super::memory::{MAX_LOW, Memory};
+use super::ram;
 use super::revision::Revision;
 use super::snapshot::Boot;
 use lockstep_abi::root_image;
@@ -80,10 +81,13 @@ pub(super) fn load_as(revision: Revision, boot: &Boot, memory: &Memory) -> Resul
     let PvhBootCapability::PvhEntryPresent(entry) = loaded.pvh_boot_cap else { return Err(BootError::NoPvhEntry) };
 
     let range = |addr, size, type_| MemoryMapEntry(hvm_memmap_table_entry { addr, size, type_, reserved: 0 });
-    let mut map = vec![range(0, LOW_MEMORY_END, 1), range(HIGH_MEMORY, boot.memory_bytes - HIGH_MEMORY, 1)];
+    let low_end = boot.memory_bytes.min(MAX_LOW);
+    let mut map = vec![range(0, LOW_MEMORY_END, 1), range(HIGH_MEMORY, low_end - HIGH_MEMORY, 1)];
     if let Some(root) = boot.root {
         map.push(range(root_image::BASE, root.bytes, root_image::MEMORY_TYPE));
     }
+    let high = Some(ram::high_range(boot)).filter(|high| !high.is_empty());
+    map.extend(high.map(|high| range(high.start, high.end - high.start, 1)));
     for (i, entry) in map.iter().enumerate() {
         memory.write_obj(*entry, GuestAddress(MEMORY_MAP + (i * size_of::<MemoryMapEntry>()) as u64))?;
     }

@@ -40,7 +40,7 @@ impl Digest {
 /// Index and short hash of one changed page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageCheck {
-    /// Guest-physical page number (address / 4096).
+    /// Page number: the guest-physical address / 4096 in the first 3 GiB. The further pages follow without a gap.
     pub page: u32,
     /// Low 16 bits of the hash of the page's contents.
     pub check: u16,

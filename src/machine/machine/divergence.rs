@@ -72,6 +72,9 @@ fn describe(logged: &Digest, found: &Digest) -> Vec<String> {
     }
     if logged.memory != found.memory {
         lines.push(match first_differing_page(logged, found) {
+            Some(page) if u64::from(page) << 12 >= super::memory::MAX_LOW => {
+                format!("memory: first differing page {page:#x} (above the root image)")
+            }
             Some(page) => format!("memory: first differing page {page:#x} (address {:#x})", u64::from(page) << 12),
             None => "memory differs in a page that the digest does not list".to_string(),
         });

@@ -6,11 +6,13 @@
 //! way a joining backup and a snapshot do not take pages from each other.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
+use vm_memory::Bytes;
 
-use super::memory::{self, Memory};
+use super::memory;
+use super::ram::Ram;
 use super::safepoint::{PAGE, Safepoints};
 use super::vcpu::{KvmError, Vm};
 
@@ -21,15 +23,32 @@ pub struct Pages {
 }
 
 struct Inner {
-    memory: Memory,
+    ram: Ram,
     vm: Arc<Vm>,
     safepoints: Safepoints,
     count: usize,
     collector: Mutex<Collector>,
 }
 
-/// One bit per page.
-type Bitmap = Vec<u64>;
+/// One bit per page. It may end after its last bit that is set, so that its cost depends on the memory in use.
+#[derive(Clone, Default)]
+struct Bitmap(Vec<u64>);
+
+impl Bitmap {
+    fn add(&mut self, words: &[u64]) {
+        self.0.resize(self.0.len().max(words.len()), 0);
+        self.0.iter_mut().zip(words).for_each(|(word, new)| *word |= new);
+    }
+
+    fn insert(&mut self, page: usize) {
+        self.0.resize(self.0.len().max(page / 64 + 1), 0);
+        self.0[page / 64] |= 1 << (page % 64);
+    }
+
+    fn remove(&mut self, page: usize) {
+        self.0.get_mut(page / 64).into_iter().for_each(|word| *word &= !(1 << (page % 64)));
+    }
+}
 
 /// The numbers of the pages whose bits are set in `written`.
 pub fn page_numbers(written: &[u64]) -> impl Iterator<Item = u32> + '_ {
@@ -50,6 +69,8 @@ struct Collector {
     digest: Option<Bitmap>,
     /// Pages written since an execution point, for the next preemption. `None`: KVM has not logged all of them.
     stretch: Option<Bitmap>,
+    /// Pages that may not be zero, for a machine that takes digests: KVM has logged from its start.
+    used: Option<Bitmap>,
     /// The guest has been preempted for a log, so KVM goes on logging for the next time.
     was_preempted: bool,
     /// Pages written since the last [`DirtyLog::take`], by the number of the log.
@@ -74,8 +95,10 @@ impl DirtyLog {
         let mut collector = self.pages.collector();
         self.pages.inner.collect(&mut collector)?;
         let written = collector.copiers.get_mut(&self.number).expect("it is there as long as its log");
-        let none = vec![0; written.len()];
-        Ok(std::mem::replace(written, none))
+        let Bitmap(mut written) = std::mem::take(written);
+        drop(collector);
+        written.resize(self.pages.count().div_ceil(64), 0);
+        Ok(written)
     }
 }
 
@@ -92,22 +115,21 @@ impl Drop for DirtyLog {
 }
 
 impl Pages {
-    /// The pages of `memory`, which belongs to `vm`. With `digests`, KVM already logs the guest's writes, and they are
+    /// The pages of `ram`, which belongs to `vm`. With `digests`, KVM already logs the guest's writes, and they are
     /// recorded for digests.
-    pub(super) fn new(memory: Memory, vm: Arc<Vm>, safepoints: Safepoints, digests: bool) -> Self {
-        let bytes: u64 = memory.iter().map(GuestMemoryRegion::len).sum();
-        let count = (bytes / PAGE) as usize;
-        let digest = digests.then(|| vec![0; count.div_ceil(64)]);
-        let (stretch, was_preempted) = (digest.clone(), false);
+    pub(super) fn new(ram: Ram, vm: Arc<Vm>, safepoints: Safepoints, digests: bool) -> Self {
+        let (count, digest) = (ram.count(), digests.then(Bitmap::default));
+        let (stretch, used, was_preempted) = (digest.clone(), digest.clone(), false);
         let collector = Mutex::new(Collector {
             logging: digests,
             digest,
             stretch,
+            used,
             was_preempted,
             copiers: BTreeMap::new(),
             next_copier: 0,
         });
-        Pages { inner: Arc::new(Inner { memory, vm, safepoints, count, collector }) }
+        Pages { inner: Arc::new(Inner { ram, vm, safepoints, count, collector }) }
     }
 
     /// How many pages there are.
@@ -128,20 +150,62 @@ impl Pages {
             self.inner.vm.log_written_pages(true)?;
             collector.logging = true;
         }
-        let (number, words) = (collector.next_copier, self.inner.count.div_ceil(64));
+        let number = collector.next_copier;
         collector.next_copier += 1;
-        collector.copiers.insert(number, vec![0; words]);
+        collector.copiers.insert(number, Bitmap::default());
         // The vCPU thread needs the collector, and this may take some milliseconds.
         drop(collector);
         let log = DirtyLog { pages: self.clone(), number };
         // A read of a page without memory would make the host allocate some. A page that gets memory from now on is in
         // the log, because it is written.
-        let allocated = memory::allocated(&self.inner.memory).unwrap_or_else(|_| vec![u64::MAX; words]);
-        let mut collector = self.collector();
-        let written = collector.copiers.get_mut(&number).expect("it is there as long as its log");
-        written.iter_mut().zip(allocated).for_each(|(word, more)| *word |= more);
-        drop(collector);
+        let used = self.used();
+        self.collector().copiers.get_mut(&number).expect("it is there as long as its log").add(&used.0);
         Ok(log)
+    }
+
+    /// The pages that may not be zero, apart from writes that are not collected yet.
+    fn used(&self) -> Bitmap {
+        let known = self.collector().used.clone();
+        let all = |_| vec![u64::MAX; self.inner.count.div_ceil(64)];
+        known.unwrap_or_else(|| Bitmap(self.inner.ram.allocated().unwrap_or_else(all)))
+    }
+
+    /// The RAM that has the pages.
+    pub(super) fn ram(&self) -> &Ram {
+        &self.inner.ram
+    }
+
+    /// While the guest does not run: replaces the contents of page number `page`. False: there is no such page.
+    pub(super) fn write(&self, page: usize, bytes: &[u8]) -> bool {
+        let is_written = self.inner.ram.volatile(page).is_some_and(|to| to.write_slice(bytes, 0).is_ok());
+        if is_written {
+            self.collector().accumulators().for_each(|bitmap| bitmap.insert(page));
+        }
+        is_written
+    }
+
+    /// While the guest does not run: fills pages with zeros, and returns their memory to the host. A replay does the same
+    /// at this execution point, so the next preemption does not need them.
+    pub(super) fn discard(&self, pages: Range<usize>) -> Result<(), nix::Error> {
+        self.inner.ram.discard(&pages)?;
+        self.discarded(pages);
+        Ok(())
+    }
+
+    /// The same for all pages.
+    pub(super) fn discard_all(&self) -> Result<(), nix::Error> {
+        let used = self.used();
+        self.inner.ram.discard(&(0..self.inner.count))?;
+        self.discarded(page_numbers(&used.0).map(|page| page as usize));
+        Ok(())
+    }
+
+    fn discarded(&self, pages: impl Iterator<Item = usize>) {
+        let Collector { digest, stretch, used, copiers, .. } = &mut *self.collector();
+        for page in pages {
+            digest.iter_mut().chain(copiers.values_mut()).for_each(|bitmap| bitmap.insert(page));
+            stretch.iter_mut().chain(&mut *used).for_each(|bitmap| bitmap.remove(page));
+        }
     }
 
     /// Copies page number `page` into `bytes`. If the guest writes the page at the same time, the copy may mix old and
@@ -150,23 +214,22 @@ impl Pages {
     /// # Panics
     /// If there is no such page.
     pub fn read(&self, page: u32, bytes: &mut [u8; PAGE as usize]) {
-        let address = GuestAddress(u64::from(page) * PAGE);
-        self.inner.memory.read_slice(bytes, address).expect("the page lies in the guest's memory");
+        let from = self.inner.ram.volatile(page as usize).expect("the page lies in the guest's memory");
+        from.read_slice(bytes, 0).expect("it has the size of a page");
     }
 
     /// vCPU thread: the pages written since the last digest.
     pub(super) fn take_for_digest(&self) -> Result<Vec<u64>, KvmError> {
         let mut collector = self.collector();
         self.inner.collect(&mut collector)?;
-        let none = vec![0; self.inner.count.div_ceil(64)];
-        collector.stretch = collector.logging.then(|| none.clone());
-        Ok(collector.digest.as_mut().map_or_else(Vec::new, |digest| std::mem::replace(digest, none)))
+        collector.stretch = collector.logging.then(Bitmap::default);
+        Ok(collector.digest.as_mut().map(std::mem::take).unwrap_or_default().0)
     }
 
     /// vCPU thread, at an execution point: the next preemption needs no page that was collected so far.
     pub(super) fn begin_stretch(&self) {
         let mut collector = self.collector();
-        collector.stretch = collector.logging.then(|| vec![0; self.inner.count.div_ceil(64)]);
+        collector.stretch = collector.logging.then(Bitmap::default);
     }
 
     /// vCPU thread: the numbers of the pages written since the last execution point, and of some written before it.
@@ -177,24 +240,19 @@ impl Pages {
         }
         (collector.logging, collector.was_preempted) = (true, true);
         self.inner.collect(&mut collector)?;
-        let words = self.inner.count.div_ceil(64);
-        let written = collector.stretch.replace(vec![0; words]);
+        let written = collector.stretch.replace(Bitmap::default());
         drop(collector);
-        let all = || memory::allocated(&self.inner.memory).unwrap_or_else(|_| vec![u64::MAX; words]);
         let safepoint_page = self.safepoint_page();
-        Ok(page_numbers(&written.unwrap_or_else(all)).filter(|page| Some(*page) != safepoint_page).collect())
+        Ok(page_numbers(&written.unwrap_or_else(|| self.used()).0)
+            .filter(|page| Some(*page) != safepoint_page)
+            .collect())
     }
 
     /// Marks the pages at these addresses as written: digests now include or exclude them.
     pub(super) fn mark(&self, addresses: [u64; 2]) {
         let mut collector = self.collector();
         for accumulator in collector.accumulators() {
-            for address in addresses {
-                let page = (address / PAGE) as usize;
-                if let Some(word) = accumulator.get_mut(page / 64) {
-                    *word |= 1 << (page % 64);
-                }
-            }
+            addresses.iter().for_each(|address| accumulator.insert((address / PAGE) as usize));
         }
     }
 
@@ -206,19 +264,16 @@ impl Pages {
 
 impl Collector {
     fn accumulators(&mut self) -> impl Iterator<Item = &mut Bitmap> {
-        self.digest.iter_mut().chain(&mut self.stretch).chain(self.copiers.values_mut())
+        self.digest.iter_mut().chain(&mut self.stretch).chain(&mut self.used).chain(self.copiers.values_mut())
     }
 }
 
 impl Inner {
     /// Reads both records of written pages, and adds them to all bitmaps.
     fn collect(&self, collector: &mut Collector) -> Result<(), KvmError> {
-        let mut written =
-            if collector.logging { self.vm.take_written_pages()? } else { vec![0; self.count.div_ceil(64)] };
-        written.iter_mut().zip(memory::take_written(&self.memory)).for_each(|(word, host)| *word |= host);
-        for accumulator in collector.accumulators() {
-            accumulator.iter_mut().zip(&written).for_each(|(word, new)| *word |= new);
-        }
+        let mut written = Bitmap(if collector.logging { self.vm.take_written_pages()? } else { Vec::new() });
+        written.add(&memory::take_written(self.ram.low()));
+        collector.accumulators().for_each(|accumulator| accumulator.add(&written.0));
         Ok(())
     }
 }

@@ -20,6 +20,7 @@ pub enum Revision {
     /// Differs from [`V5`](Self::V5) in this:
     /// - The guest is never preempted, and its processor has only baseline x86-64.
     /// - The paravirtual page does not describe the processor, and the console has no streams.
+    /// - The guest has at most 3 GiB of memory, and cannot give any back.
     /// - Digests have what KVM remembers of past exceptions and interrupts, and all of unusable segments.
     V4,
     /// The current revision.

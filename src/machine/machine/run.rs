@@ -40,6 +40,7 @@ use crate::machine::devices::{Devices, streams};
 use lockstep_abi::{port, pv, safepoint, virtio};
 
 pub mod debug;
+mod discard;
 mod preempt;
 mod state;
 
@@ -431,6 +432,7 @@ impl Machine {
                             if (offset, data.len()) == (pv::STREAMS, 8) && self.revision >= Revision::V5 {
                                 data.copy_from_slice(&self.devices.streams.address().to_le_bytes());
                             }
+                            discard::describe(self.revision, offset, data);
                         }
                         (_, Some(offset)) => self.devices.read_virtio(offset, data),
                         (None, None) => data.fill(0xff),
@@ -445,6 +447,8 @@ impl Machine {
                     } else if let Some(offset) = offset_in(address, pv::BASE, pv::SIZE) {
                         if let Some(page) = self.devices.pv.new_safepoint_page(offset, data) {
                             self.name_safepoint_page(page);
+                        } else if let (pv::DISCARD, Ok(pages)) = (offset, data.try_into()) {
+                            self.discard(u64::from_le_bytes(pages))?;
                         } else if self.revision >= Revision::V4 {
                             if let Some(text) = self.devices.pv.report_text(offset, data, &self.memory) {
                                 interface.report(&text);

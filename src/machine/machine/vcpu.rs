@@ -9,13 +9,13 @@ use kvm_bindings::{
 use kvm_ioctls::{Cap, Kvm, MsrFilterDefaultAction, MsrFilterRange, MsrFilterRangeFlags, VcpuExit, VcpuFd, VmFd};
 use lockstep_abi::{pv, root_image};
 use std::sync::{Arc, OnceLock};
-use vm_memory::{GuestAddress, GuestMemoryBackend};
 use vmm_sys_util::ioctl::ioctl_with_ref;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::cpuid::{self, Description};
 use super::memory::Memory;
 use super::processors;
+use super::ram::Ram;
 use super::revision::Revision;
 use super::root_image::RootImage;
 use super::snapshot::CpuidLeaf;
@@ -181,11 +181,14 @@ fn unexpected_exit(run: &kvm_run) -> Result<Exit<'static>, KvmError> {
     Err(KvmError::Failed { what, code })
 }
 
+/// KVM's memory slots for the low and the high RAM.
+const RAM_SLOTS: [u32; 2] = [0, 4];
+
 /// The part of a virtual machine that all threads may use.
 pub struct Vm {
     fd: VmFd,
-    /// Slot 0. KVM uses it as long as the virtual machine exists.
-    memory: Memory,
+    /// In [`RAM_SLOTS`]. KVM uses it as long as the virtual machine exists.
+    ram: Ram,
     /// Slot 1, likewise.
     root: Option<Arc<RootImage>>,
 }
@@ -193,18 +196,18 @@ pub struct Vm {
 impl Vm {
     /// Turns KVM's log of pages written by the guest on or off. Works while the guest runs, too.
     pub fn log_written_pages(&self, log: bool) -> Result<(), KvmError> {
-        let start =
-            self.memory.get_host_address(GuestAddress(0)).map_err(|_| KvmError::Missing("guest memory at 0"))?;
-        let region = kvm_userspace_memory_region {
-            slot: 0,
-            flags: if log { KVM_MEM_LOG_DIRTY_PAGES } else { 0 },
-            guest_phys_addr: 0,
-            memory_size: self.bytes(),
-            userspace_addr: start as u64,
-        };
-        // SAFETY: the region is the whole of `memory`, one mapping, which `self` keeps alive at least as long as the
-        // VM.
-        unsafe { self.fd.set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))
+        for (slot, bank) in RAM_SLOTS.into_iter().zip(self.ram.banks()) {
+            let region = kvm_userspace_memory_region {
+                slot,
+                flags: if log { KVM_MEM_LOG_DIRTY_PAGES } else { 0 },
+                guest_phys_addr: bank.start,
+                memory_size: bank.bytes,
+                userspace_addr: bank.host as u64,
+            };
+            // SAFETY: the region is one whole mapping, which `self` keeps alive at least as long as the VM.
+            unsafe { self.fd.set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))?;
+        }
+        Ok(())
     }
 
     /// Gives the guest its root image, if it has one, or takes it away.
@@ -231,25 +234,30 @@ impl Vm {
     /// Makes KVM and the processor forget all translations. Call it after the host has written pages that may be page
     /// tables. KVM has no call for this, but does it whenever a memory slot is deleted.
     pub fn forget_translations(&self) -> Result<(), KvmError> {
-        let start =
-            self.memory.get_host_address(GuestAddress(0)).map_err(|_| KvmError::Missing("guest memory at 0"))?;
+        let start = self.ram.host_address(0).ok_or(KvmError::Missing("guest memory at 0"))?;
         for memory_size in [pv::SIZE, 0] {
             let (guest_phys_addr, userspace_addr) = (pv::BASE + pv::SIZE, start as u64);
             let region =
                 kvm_userspace_memory_region { slot: 3, flags: 0, guest_phys_addr, memory_size, userspace_addr };
-            // SAFETY: the region lies in `memory`, and is gone before the guest runs again.
+            // SAFETY: the region lies in `ram`, and is gone before the guest runs again.
             unsafe { self.fd.set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))?;
         }
         Ok(())
     }
 
     /// The pages that the guest has written since the last call, one bit each. May include pages that were not written.
+    /// Of the RAM above 3 GiB, it leaves out the words of zeros at the end.
     pub fn take_written_pages(&self) -> Result<Vec<u64>, KvmError> {
-        self.fd.get_dirty_log(0, self.bytes() as usize).map_err(failed("KVM_GET_DIRTY_LOG"))
-    }
-
-    fn bytes(&self) -> u64 {
-        self.memory.iter().map(vm_memory::GuestMemoryRegion::len).sum()
+        let mut written = Vec::new();
+        for (slot, bank) in RAM_SLOTS.into_iter().zip(self.ram.banks()) {
+            let words = self.fd.get_dirty_log(slot, bank.bytes as usize).map_err(failed("KVM_GET_DIRTY_LOG"))?;
+            if written.is_empty() {
+                written = words;
+            } else {
+                written.extend(&words[..words.iter().rposition(|&word| word != 0).map_or(0, |last| last + 1)]);
+            }
+        }
+        Ok(written)
     }
 }
 
@@ -267,6 +275,15 @@ impl Vcpu {
     /// Creates a virtual machine with `memory`, this root image and the processor `cpu`. `track` turns on dirty page
     /// logging.
     pub fn new(memory: Memory, root: Option<Arc<RootImage>>, cpu: &[CpuidLeaf], track: bool) -> Result<Self, KvmError> {
+        Self::with_ram(memory.into(), root, cpu, track)
+    }
+
+    pub(super) fn with_ram(
+        ram: Ram,
+        root: Option<Arc<RootImage>>,
+        cpu: &[CpuidLeaf],
+        track: bool,
+    ) -> Result<Self, KvmError> {
         let kvm = open()?;
         for (cap, name) in [
             (Cap::ImmediateExit, "KVM_CAP_IMMEDIATE_EXIT"),
@@ -290,7 +307,7 @@ impl Vcpu {
         if root.is_some() && !kvm.check_extension(Cap::ReadonlyMem) {
             return Err(KvmError::Missing("KVM_CAP_READONLY_MEM"));
         }
-        let vm = Arc::new(Vm { fd: vm, memory, root });
+        let vm = Arc::new(Vm { fd: vm, ram, root });
         vm.map_root_image(true)?;
         vm.log_written_pages(track)?;
         let fd = vm.fd.create_vcpu(0).map_err(failed("KVM_CREATE_VCPU"))?;

@@ -80,12 +80,31 @@ static void addresses(char **words) {
     if (!words[2] && personality(ADDR_NO_RANDOMIZE) != -1) execl(words[0], words[0], words[1], "again", NULL);
 }
 
-// Uses more than the RAM below the kernel, frees most of it, and uses it again after a line of input.
+// Each line of input begins a step. The first uses more than the RAM below the kernel, and frees most of it.
 static void large(void) {
+    // 1: incq 16(%rdi); dec %rsi; jnz 1b; ret. It passes no safepoints.
+    static const char counts[] = "\x48\xff\x47\x10\x48\xff\xce\x75\xf7\xc3";
     printf("%ld GiB\n", (free_mib() + 512) / 1024);
-    char *freed = use(300 * MIB), *kept = use(4 * MIB);
+    getchar();
+    char *freed = use(300 * MIB), *kept = use(4 * MIB), *code = use(PAGE);
     munmap(freed, 300 * MIB);
-    for (puts("freed"); getchar() == '\n'; puts("checked")) check(kept, 4 * MIB), munmap(use(8 * MIB), 8 * MIB);
+    memcpy(code, counts, sizeof counts);
+    mprotect(code, PAGE, PROT_READ | PROT_EXEC);
+    puts("freed");
+    for (long step = 1; getchar() == '\n'; step++) {
+        ((void (*)(char *, long))code)(kept, 1 << 28);
+        assert(((long *)kept)[2] == step << 28);
+        check(kept, 4 * MIB);
+        munmap(use(8 * MIB), 8 * MIB);
+        puts("checked");
+    }
+}
+
+// Prints the word that `volume` has changed.
+static void word(void) {
+    char text[3] = {0};
+    assert(pread(open("/data/large", O_RDONLY), text, 2, 1024 * MIB) == 2);
+    puts(text);
 }
 
 int main(int count, char **words) {
@@ -93,6 +112,7 @@ int main(int count, char **words) {
     setbuf(stdout, 0);
     if (!strcmp(words[1], "shortage")) shortage();
     if (!strcmp(words[1], "volume")) volume();
+    if (!strcmp(words[1], "word")) word();
     if (!strcmp(words[1], "addresses")) addresses(words);
     if (!strcmp(words[1], "large")) large();
 }

@@ -1,15 +1,11 @@
 //! Stops a guest that reaches no execution point by itself, and takes that state in a replay: see
 //! [`preemption`](crate::machine::preemption).
 
-use vm_memory::{Bytes, GuestAddress};
-
 use super::{Access, Machine, failed};
 use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{Halt, Outputs};
-use crate::machine::memory;
 use crate::machine::preemption::{InvalidPart, Part, Processor};
 use crate::machine::revision::Revision;
-use crate::machine::safepoint::PAGE;
 
 impl Machine {
     /// Makes the place where a signal has interrupted the guest an execution point. Returns false if that is not
@@ -28,7 +24,7 @@ impl Machine {
         if interface.logs_preemptions() {
             let pages = self.pages.take_for_preemption().map_err(failed("preempt the guest"))?;
             let processor = Processor { vcpu, pic: self.devices.pic };
-            let bytes = |number: u32| memory::page(&self.memory, number as usize).expect("it was written");
+            let bytes = |number: u32| self.pages.ram().page(number as usize).expect("it was written");
             let parts = pages.len().div_ceil(Part::MAX_PAGES).max(1);
             for index in 0..parts {
                 let numbers = pages.iter().skip(index * Part::MAX_PAGES).take(Part::MAX_PAGES);
@@ -53,8 +49,11 @@ impl Machine {
         for part in parts {
             let contents = part.unpack().map_err(invalid)?;
             for (number, bytes) in contents.pages().filter(|(number, _)| Some(*number) != self.pages.safepoint_page()) {
-                let written = self.memory.write_slice(bytes, GuestAddress(u64::from(number) * PAGE));
-                written.map_err(|_| invalid(InvalidPart("a page outside of memory")))?;
+                // A page that both hosts have given back must not get memory again.
+                let is_equal = self.pages.ram().page(number as usize) == Some(bytes);
+                if !is_equal && !self.pages.write(number as usize, bytes) {
+                    return Err(invalid(InvalidPart("a page outside of memory")));
+                }
             }
             if let Some(Processor { vcpu, pic }) = contents.processor {
                 if !pic.is_valid() {

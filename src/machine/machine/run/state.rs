@@ -6,7 +6,7 @@ use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{Halt, Outputs};
 use crate::machine::snapshot::{MachineState, STATE_VERSION, SafepointState};
 use crate::machine::vcpu::KvmError;
-use crate::machine::{boot, memory, processors, root_image};
+use crate::machine::{boot, processors, root_image};
 
 impl Machine {
     /// Hands out the state, here or at the next execution point between two instructions.
@@ -49,11 +49,13 @@ impl Machine {
         self.vcpu.set_state(&self.power_on_state).map_err(failed("reset the processor"))?;
         self.access = Access::None;
         self.safepoints.forget_page();
+        // The host has written it without a record.
+        self.pages.mark([self.devices.pv.safepoint_page; 2]);
         if let Some(debug) = &mut self.debug {
             debug.was_reset = true;
         }
         let reload = || -> Result<u64, Box<dyn std::error::Error + Send + Sync>> {
-            memory::clear(&self.memory)?;
+            self.pages.discard_all()?;
             Ok(boot::load_as(self.revision, &self.boot, &self.memory)?)
         };
         let entry = reload().map_err(|source| Halt::Failed { what: "load the guest's image again", source })?;
@@ -83,7 +85,7 @@ impl Machine {
             Some(digest) => {
                 let dirty = self.pages.take_for_digest()?;
                 let pages = digest.update(&dirty, |page| {
-                    if Some(page) == safepoint_page { None } else { memory::page(&self.memory, page) }
+                    if Some(page) == safepoint_page { None } else { self.pages.ram().page(page) }
                 });
                 (digest.total(), pages)
             }

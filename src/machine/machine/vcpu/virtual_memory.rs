@@ -2,7 +2,7 @@
 
 use lockstep_abi::root_image;
 use std::ptr::NonNull;
-use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
+use vm_memory::GuestAddress;
 
 use super::Vcpu;
 use crate::machine::safepoint::PAGE;
@@ -23,7 +23,7 @@ impl Vcpu {
             });
             match in_image {
                 Some(contents) => part.copy_from_slice(contents),
-                None if self.vm.memory.read_slice(part, GuestAddress(physical)).is_ok() => {}
+                None if self.vm.ram.read(GuestAddress(physical), part) => {}
                 None => break,
             }
             read += length;
@@ -35,9 +35,11 @@ impl Vcpu {
     /// change.
     pub(super) fn writable(&self, address: u64) -> Option<NonNull<u8>> {
         let physical = self.physical(address)?;
-        match physical.checked_sub(root_image::BASE) {
-            Some(offset) => self.vm.root.as_ref()?.writable(offset),
-            None => NonNull::new(self.vm.memory.get_host_address(GuestAddress(physical)).ok()?),
+        match self.vm.ram.pages_at(physical, 1) {
+            Some(pages) => {
+                NonNull::new(self.vm.ram.host_address(pages.start)?.wrapping_add((physical % PAGE) as usize))
+            }
+            None => self.vm.root.as_ref()?.writable(physical.checked_sub(root_image::BASE)?),
         }
     }
 

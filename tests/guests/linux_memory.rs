@@ -1,0 +1,115 @@
+//! Tests the memory of Linux guests: too little of it, very much, files that are larger, and random addresses.
+//! `programs/memory.c` is the program.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::process::{Command, Stdio};
+
+use lockstep::testbed::eventually;
+use lockstep::testbed::pair::{Host, words};
+use lockstep::testbed::process::Process;
+use support::pair::{Pair, Setup};
+use tempfile::TempDir;
+
+const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
+
+/// Runs a command in the directory, and returns its standard output and its standard error.
+fn run(directory: &TempDir, program: &str, arguments: &str) -> [String; 2] {
+    let mut command = Command::new(program);
+    let output = command.args(words(arguments)).current_dir(directory).stdin(Stdio::null()).output().unwrap();
+    let said = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).replace('\r', ""));
+    assert!(output.status.success(), "{program} {arguments}: {said:?}");
+    said
+}
+
+/// A directory with the program in `root/` and in `root.img`.
+fn files() -> TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    fs::create_dir(directory.path().join("root")).unwrap();
+    fs::write(directory.path().join("memory.c"), include_str!("programs/memory.c")).unwrap();
+    run(&directory, "gcc", "-O1 -static -o root/memory memory.c");
+    run(&directory, LOCKSTEP, "image make root.img root");
+    directory
+}
+
+/// Records a guest with the least memory, and replays it. Returns what the recording has printed.
+fn record(directory: &TempDir, guest: &str) -> [String; 2] {
+    let options = "--overwrite --log log --digest-interval 100 --root root.img --memory 272";
+    let said = run(directory, LOCKSTEP, &format!("record {options} {guest}"));
+    let [result, _] = run(directory, LOCKSTEP, "replay log --root root.img");
+    assert!(result.starts_with("equivalent"), "{result}");
+    said
+}
+
+#[test]
+fn a_lack_of_memory_kills_the_largest_process_and_refuses_new_files() {
+    let [said, reported] = record(&files(), "-- /memory shortage");
+    assert_eq!(said, "the largest process ended with signal 9\ncreating files ended with ENOSPC\n");
+    assert!(reported.contains("out of memory: killed memory[2]"), "{reported}");
+}
+
+#[test]
+fn a_program_on_a_volume_maps_a_file_that_is_larger_than_memory() {
+    let directory = files();
+    let large = fs::File::create(directory.path().join("root/large")).unwrap();
+    large.set_len(8 << 30).unwrap();
+    (0..8).for_each(|gib| large.write_all_at(format!("{gib} ").as_bytes(), gib << 30).unwrap());
+    run(&directory, "/usr/sbin/mke2fs", "-q -t ext4 -d root disk 64M");
+    assert_eq!(record(&directory, "--disk disk -- /data/memory volume")[0], "0 1 2 3 4 5 6 7 w 2 \n");
+    assert_eq!(run(&directory, LOCKSTEP, "run --root root.img --disk disk -- /memory word")[0], "w \n");
+}
+
+#[test]
+fn addresses_are_random_unless_a_program_asks_for_fixed_ones() {
+    let directory = files();
+    let [first, second] = [0, 1].map(|_| words(&record(&directory, "-- /memory addresses")[0]));
+    // The stack, the heap and a mapping, before and after `personality`. Only the heap has few enough places to repeat.
+    assert!(first[1] != first[4] || second[1] != second[4], "{first:?} {second:?}");
+    assert!(first[0] != second[0] && first[2] != second[2], "{first:?} {second:?}");
+    assert_eq!(first[3..], second[3..]);
+}
+
+fn resident_mib(process: &Process) -> u64 {
+    let pages = fs::read_to_string(format!("/proc/{}/statm", process.pid())).unwrap();
+    words(&pages)[1].parse::<u64>().unwrap() >> 8
+}
+
+/// What the program keeps, and what it writes while it is preempted, lies above the root image.
+#[test]
+fn a_pair_with_16_gib_gives_memory_back_and_survives_joins_snapshots_and_resets() {
+    let directory = files();
+    let [image, snapshot] = ["root.img", "snapshot"].map(|name| directory.path().join(name).display().to_string());
+    let mut setup = Setup::program(image, words("/memory large"));
+    (setup.memory_mib, setup.relay, setup.options) = (16 << 10, false, words("--digest-interval 100"));
+    let mut pair = Pair::new(["alpha", "beta"].map(Host::loopback), &setup);
+    // Only a kill may cause a failover, however slow the processor is.
+    pair.vm.boots[1] = "60000".into();
+    pair.boots(0, true);
+    pair.joins(1);
+    pair.protected(0);
+    let console = pair.console();
+    let step = |count: usize, text: &str| {
+        console.type_bytes(b"\n");
+        console.sees(text, |seen| (seen.text().matches(text).count() == count).then_some(()));
+    };
+    console.shows("16 GiB");
+    step(1, "freed");
+    pair.says(1, "has replayed it", |status| (status.execution_lag_entries? < 10).then_some(()));
+    for side in pair.sides() {
+        eventually("a host has got its memory back", || (resident_mib(side) < 150).then_some(())).unwrap();
+    }
+    step(1, "checked");
+    pair.agrees(0);
+    assert!(pair.status(0).unwrap().to_string().contains("\npreemptions "));
+    pair.kill(0);
+    pair.waits_for(1, "unprotected");
+    pair.joins(0);
+    pair.protected(1);
+    assert!(pair.lockstep(1, &["snapshot", &pair.consoles[1], &snapshot]).status.success());
+    assert!(fs::metadata(&snapshot).unwrap().len() < 50 << 20);
+    step(2, "checked");
+    pair.operates("reset");
+    console.sees("a second boot", |seen| (seen.text().matches("16 GiB").count() == 2).then_some(()));
+    pair.agrees(1);
+    pair.nothing_is_wrong();
+}
