@@ -55,7 +55,7 @@ pub fn relieve() {
 }
 
 /// Frees all that is also on a disk. Returns whether that has ended the shortage.
-pub fn free_caches() -> bool {
+fn free_caches() -> bool {
     frames::has_room(0) || {
         memory::unmap_stored_pages();
         fs::volume::write_back();

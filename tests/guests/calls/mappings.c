@@ -100,6 +100,8 @@ static void files_and_devices(void) {
     CHILD(print_fault(); CASE(at[PAGE]));
     CASE(pwrite(file, "y", 1, PAGE));
     CASE(at[PAGE]);
+    CASE(remap_file_pages(at, PAGE, 0, 1, 0));
+    CASE(at[0]);
     close(file);
     unlink("truncated");
 }
@@ -133,6 +135,7 @@ static void locks_and_advice(void) {
     WORKS(other = mremap(at, PAGE, PAGE, MREMAP_MAYMOVE | MREMAP_DONTUNMAP, 0));
     CASE(10 * at[0] + other[0]);
     CASE(mremap(at, PAGE, 2 * PAGE, MREMAP_MAYMOVE | MREMAP_FIXED, at - PAGE));
+    CHILD(CASE(syscall(462 /* mseal */, at, PAGE, 0)); CASE(munmap(at, PAGE)); CASE(mprotect(at, PAGE, PROT_NONE)));
     CASE(mprotect(at, PAGE, 0x100));
     CASE(mprotect(at, PAGE, BOTH | PROT_GROWSDOWN));
 }

@@ -66,6 +66,8 @@ pub struct Traits {
     pub grows_down: bool,
     /// Its pages stay in memory (`mlock`).
     pub locked: bool,
+    /// It cannot be unmapped, moved or given another protection (`mseal`).
+    pub sealed: bool,
     /// A child process does not get it (`MADV_DONTFORK`).
     pub not_inherited: bool,
     /// A child process gets zeros (`MADV_WIPEONFORK`).

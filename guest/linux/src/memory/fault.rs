@@ -191,8 +191,11 @@ impl Memory {
         if index(page) >= end {
             return Err(ENXIO);
         }
-        let found =
-            if area.shared { pages.own(index(page))? } else { pages.find(index(page))?.unwrap_or(Frame::zeros()) };
+        let found = match if area.shared { None } else { pages.find(index(page))? } {
+            Some(frame) => frame,
+            None if area.shared || area.traits.locked => pages.own(index(page))?,
+            None => Frame::zeros(),
+        };
         let frame = match (write, area.shared) {
             (false, _) => found,
             (true, true) => pages.allow_writes(index(page), found).map(|()| found).inspect_err(|_| found.release())?,
@@ -205,7 +208,7 @@ impl Memory {
         let stale = if self.map.get(page).is_some() { Stale::Frame } else { Stale::Nothing };
         self.map.set(page, area.mapping(page - start, frame))?;
         // Map the neighbours that need no disk access, too: a program needs them soon.
-        let fills = area.shared && area.file.is_none() && !frames::is_short();
+        let fills = area.shared && area.file.is_none() && area.end - start >= AROUND * PAGE && !frames::is_short();
         for at in around(page, AROUND, &(start..area.end)).step_by(PAGE as usize) {
             if index(at) < end
                 && self.map.get(at).is_none()

@@ -1,9 +1,9 @@
 //! Physical memory: page frames for programs, files, page tables and the kernel's heap. The kernel reaches all of it
 //! through the direct map, in every address space.
 //!
-//! The heap prefers the *kernel's zone*, and never takes the RAM above the root image, which devices cannot reach.
-//! Programs get the kernel's zone last, and must leave a *reserve* of empty blocks in it: the kernel cannot go on when
-//! one of its small allocations fails.
+//! The heap prefers the *kernel's zone*, which programs get last. It never takes the RAM above the root image, which
+//! devices cannot reach. Programs must leave a *reserve* of empty blocks in the rest: the kernel cannot go on when one of
+//! its small allocations fails.
 
 use lockstep_abi::pv::{DISCARD, DISCARD_MOST_PAGES};
 use lockstep_abi::root_image;
@@ -86,7 +86,7 @@ pub(super) fn init(reclaim: fn()) {
     (pool.low, pool.kernel) = (zone(LOW, low_end), zone(kernel_start, kernel_end));
     pool.high = high.map_or(Zone::none(), |(start, end)| zone(start, end));
     pool.reclaim = reclaim;
-    pool.reserve = (pool.total() / BLOCK / 64).clamp(32, 256).min(pool.kernel.empty / 2);
+    pool.reserve = (pool.total() / BLOCK / 64).clamp(32, 256);
 }
 
 impl Pool {
@@ -98,15 +98,20 @@ impl Pool {
         self.low.idle + self.high.idle + self.kernel.idle
     }
 
+    /// The number of empty blocks that the heap can use.
+    fn empty(&self) -> u64 {
+        self.low.empty + self.kernel.empty
+    }
+
     /// The number of free frames if `kept` blocks are reserved.
     fn available(&self, kept: u64) -> u64 {
-        self.low.free + self.high.free + self.kernel.free - self.kernel.empty.min(kept) * BLOCK
+        self.low.free + self.high.free + self.kernel.free - self.empty().min(kept) * BLOCK
     }
 
     /// Whether memory will not be short after this many more frames.
     fn has_room(&self, frames: u64) -> bool {
         let margin = self.reserve * BLOCK / 2;
-        self.available(self.reserve) >= frames.saturating_add(margin) && self.kernel.empty >= self.reserve
+        self.available(self.reserve) >= frames.saturating_add(margin) && self.empty() >= self.reserve
     }
 
     /// The zone of a frame, and its number there. `None`: it is never freed.
@@ -117,17 +122,16 @@ impl Pool {
 
     /// Takes a free frame, and leaves `kept` empty blocks. Returns whether it is zero.
     fn take(&mut self, kept: u64) -> Option<(Frame, bool)> {
-        let (zone, number) = match [&mut self.low, &mut self.high].into_iter().find(|zone| zone.free > 0) {
-            Some(zone) => zone.find_lowest(1, 1, true).map(|number| (zone, number))?,
+        let empty = self.empty();
+        let Pool { low, high, kernel, reserve, .. } = self;
+        let has = |zone: &Zone, in_empty: bool| zone.free > if in_empty { 0 } else { zone.empty * BLOCK };
+        let has_any = |in_empty| has(low, in_empty) || has(high, true) || has(kernel, in_empty);
+        let in_empty = empty > *reserve || empty > kept && !has_any(false);
+        let (number, zone) = match () {
+            () if has(low, in_empty) => (low.find_lowest(1, 1, in_empty)?, low),
+            () if has(high, true) => (high.find_lowest(1, 1, true)?, high),
             // The heap grows from the other end.
-            None => {
-                let is_ample = self.kernel.empty > self.reserve;
-                let number = self
-                    .kernel
-                    .find_highest(is_ample)
-                    .or_else(|| (self.kernel.empty > kept).then(|| self.kernel.find_highest(true))?)?;
-                (&mut self.kernel, number)
-            }
+            () => (kernel.find_highest(in_empty)?, kernel),
         };
         zone.users[number as usize] = 1;
         Some((Frame(zone.start + number * PAGE), zone.take(number, 1)))
@@ -177,7 +181,7 @@ pub fn is_short() -> bool {
 /// Whether so little memory is left that processes must give up some.
 pub fn is_exhausted() -> bool {
     let pool = POOL.borrow_mut();
-    pool.available(pool.reserve) == 0 || pool.kernel.empty < pool.reserve / 2
+    pool.available(pool.reserve) == 0 || pool.empty() < pool.reserve / 2
 }
 
 /// Whether memory will not be short after this many more bytes. Frees cached pages if that is necessary.
@@ -207,14 +211,12 @@ pub(super) fn take_for_heap(count: u64, alignment: u64) -> Option<u64> {
             1 => zone.find_lowest(count, alignment, in_empty),
             _ => in_empty.then(|| zone.find_blocks(blocks))?,
         };
-        let is_ample = kernel.empty >= *reserve + blocks;
-        let (zone, first, base) = match find(kernel, is_ample) {
-            Some(first) => (kernel, first, 0),
-            None => match find(low, true) {
-                Some(first) => (low, first, DIRECT_MAP),
-                None => find(kernel, blocks == 1).map(|first| (kernel, first, 0))?,
-            },
+        let is_ample = low.empty + kernel.empty >= *reserve + blocks;
+        let in_either = |in_empty| {
+            find(kernel, in_empty).map(|first| (first, 0)).or_else(|| Some((find(low, in_empty)?, DIRECT_MAP)))
         };
+        let (first, base) = in_either(is_ample).or_else(|| in_either(blocks == 1))?;
+        let zone = if base == 0 { kernel } else { low };
         zone.take(first, count);
         Some(base + zone.start + first * PAGE)
     })

@@ -15,11 +15,12 @@ use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
 use core::cell::RefCell;
 use core::ops::Range;
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use lockstep_runtime::safepoint;
 use lockstep_runtime::single::Single;
 
-use crate::errno::{Answer, EACCES, EAGAIN, EEXIST, EFAULT, EINVAL, ENOMEM};
+use crate::errno::{Answer, EACCES, EAGAIN, EEXIST, EFAULT, EINVAL, ENOMEM, EPERM};
 use crate::memory::frames::PAGE;
 use crate::memory::page_map::{Access, Mapping, PageMap};
 use crate::memory::pages::Pages;
@@ -50,7 +51,7 @@ pub struct Limits {
 }
 
 /// The most areas of an address space.
-pub const MOST_AREAS: usize = 262_144;
+pub static MOST_AREAS: AtomicU64 = AtomicU64::new(262_144);
 /// Bytes that stay unmapped below a stack, so that it does not overflow into other memory.
 pub const STACK_GUARD: u64 = 1 << 20;
 /// The farthest that code can be from its stubs.
@@ -239,6 +240,15 @@ impl Memory {
         Ok(start)
     }
 
+    fn has_room_for(&self, areas: u64) -> bool {
+        self.areas.len() as u64 + areas <= MOST_AREAS.load(Relaxed)
+    }
+
+    /// Fails if a part of the range is sealed.
+    fn permit_change(&self, range: &Range<u64>) -> Answer<()> {
+        if self.areas_in(range).any(|(_, area)| area.traits.sealed) { Err(EPERM) } else { Ok(()) }
+    }
+
     /// Checks that the limits allow `bytes` more in an area like this one.
     fn admit(&self, area: &Area, bytes: u64) -> Answer<()> {
         let limits = limits();
@@ -272,7 +282,11 @@ impl Memory {
         if length == 0 || !start.is_multiple_of(PAGE) {
             return Err(EINVAL);
         }
-        if !page_map::is_program(start, length) || self.areas.len() >= MOST_AREAS {
+        let is_in_range = start >= page_map::LOWEST && start.saturating_add(length) <= page_map::HIGHEST;
+        if !replace && is_in_range && !page_map::is_program(start, length) {
+            return Err(EEXIST); // The kernel is there.
+        }
+        if !page_map::is_program(start, length) || !self.has_room_for(1) {
             return Err(ENOMEM);
         }
         let replaced = self.bytes_in(&(start..start + length), |_| true);
@@ -330,7 +344,7 @@ impl Memory {
         for address in [range.start, range.end] {
             let Some((start, area)) = self.area_at(address) else { continue };
             if start != address && area.code != Code::Stubs {
-                if self.areas.len() >= MOST_AREAS {
+                if !self.has_room_for(1) {
                     return Err(ENOMEM);
                 }
                 self.areas.insert(address, area.tail(address - start));
@@ -365,6 +379,7 @@ impl Memory {
         if !start.is_multiple_of(PAGE) || bytes == 0 {
             return Err(EINVAL);
         }
+        self.permit_change(&(start..end))?;
         let mut gone = self.isolate(&(start..end))?;
         let mut changed = false;
         while let Some(at) = gone.pop() {
@@ -404,6 +419,7 @@ impl Memory {
         if !self.is_covered(range) {
             return Err(ENOMEM);
         }
+        self.permit_change(range)?;
         if protection.write {
             if self.areas_in(range).any(|(_, area)| !area.may_write) {
                 return Err(EACCES);
@@ -442,6 +458,7 @@ impl Memory {
     fn part_to_remap(&self, old: &Range<u64>) -> Answer<Area> {
         let fits = |(_, area): &(u64, &Area)| old.end <= area.end && area.code != Code::Stubs;
         let (start, area) = self.area_at(old.start).filter(fits).ok_or(EFAULT)?;
+        self.permit_change(&(old.start..old.start + 1))?;
         if old.is_empty() && !area.shared { Err(EINVAL) } else { Ok(area.tail(old.start - start)) }
     }
 
@@ -466,13 +483,14 @@ impl Memory {
         let old_length = old.end - old.start;
         let moved = old.start..old.start + old_length.min(length);
         let area = self.part_to_remap(&moved)?;
+        self.permit_change(old)?;
         self.admit(&area, if keeps_old { length } else { length.saturating_sub(old_length) })?;
         let new = to.map_or_else(|| self.find_room(length), Ok)?;
         if !page_map::is_program(new, length) || new < old.end && old.start < new + length {
             return Err(EINVAL);
         }
         self.unmap(new, length)?;
-        if !self.is_free(new, length) || self.areas.len() + 4 > MOST_AREAS {
+        if !self.is_free(new, length) || !self.has_room_for(4) {
             return Err(ENOMEM);
         }
         let mut prepared = Ok(());
@@ -487,6 +505,21 @@ impl Memory {
             self.unmap(old.start, old_length)?;
         }
         Ok(new)
+    }
+
+    /// `remap_file_pages`: makes a range of a shared area show its file from page `first` on.
+    pub fn rearrange(&mut self, range: &Range<u64>, first: u64) -> Answer {
+        let same = |area: &Area, pages: &Rc<Pages>| {
+            area.shared && matches!(&area.backing, Backing::Pages(own, _) if Rc::ptr_eq(own, pages))
+        };
+        let mut area = self.area_at(range.start).ok_or(EINVAL)?.1.clone();
+        match &mut area.backing {
+            Backing::Pages(pages, old) if self.bytes_in(range, |area| same(area, pages)) == range.end - range.start => {
+                *old = first;
+            }
+            _ => return Err(EINVAL),
+        }
+        self.map(Some((range.start, true)), range.end - range.start, area).map(|_| 0)
     }
 
     /// Copies the address space for a new process. The pages are shared until either process writes them.

@@ -214,6 +214,7 @@ impl Area {
             (self.shared, "sh "),
             (t.grows_down, "gd "),
             (t.locked, "lo "),
+            (t.sealed, "sl "),
             (t.not_inherited, "dc "),
             (t.wiped_in_child, "wf "),
         ];

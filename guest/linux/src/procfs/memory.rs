@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use super::Content::{Fixed, Text, TextOf};
+use super::Content::{Fixed, Number, Text, TextOf};
 use super::Table;
 use crate::memory::frames::{self, PAGE};
 use crate::memory::{MOST_AREAS, Memory, page_map, pages, usage};
@@ -14,7 +14,7 @@ pub const FILES: Table = &[
     ("swaps", Fixed("Filename\t\t\t\tType\t\tSize\t\tUsed\t\tPriority\n")),
     ("vmstat", Text(vmstat)),
     ("sys/kernel/randomize_va_space", Fixed("2\n")),
-    ("sys/vm/max_map_count", Text(|| format!("{MOST_AREAS}\n"))),
+    ("sys/vm/max_map_count", Number(&MOST_AREAS, 0, i32::MAX as u64)),
     ("sys/vm/mmap_min_addr", Text(|| format!("{}\n", page_map::LOWEST))),
     ("sys/vm/overcommit_memory", Fixed("0\n")),
     ("sys/vm/swappiness", Fixed("0\n")),

@@ -15,6 +15,7 @@ use linux_raw_sys::general::{
 use crate::arch::entry::Registers;
 use crate::errno::{Answer, EACCES, EAGAIN, EBUSY, EFAULT, EINVAL, ENOMEM, ENXIO, EOPNOTSUPP, EPERM};
 use crate::exec::generated;
+use crate::fs::files::MOST_BYTES;
 use crate::ipc::shm;
 use crate::memory::frames::PAGE;
 use crate::memory::page_map::HIGHEST;
@@ -98,6 +99,21 @@ pub fn mremap(r: &mut Registers) -> Answer {
     memory.relocate(&old, length, has(MREMAP_FIXED).then_some(to), has(MREMAP_DONTUNMAP))
 }
 
+pub fn remap_file_pages(r: &mut Registers) -> Answer {
+    let [address, bytes, protection, first, ..] = r.arguments();
+    let range = pages_at(address & !(PAGE - 1), bytes & !(PAGE - 1)).or(Err(EINVAL))?;
+    if protection != 0 || first.saturating_add(bytes / PAGE) > MOST_BYTES / PAGE {
+        return Err(EINVAL);
+    }
+    memory::current().borrow_mut().rearrange(&range, first)
+}
+
+pub fn mseal(r: &mut Registers) -> Answer {
+    let range = pages_at(r.rdi, r.rsi).ok().filter(|_| r.rdx == 0).ok_or(EINVAL)?;
+    mapped(&range)?;
+    memory::current().borrow_mut().update(&range, |area| area.traits.sealed = true).map(|()| 0)
+}
+
 pub fn madvise(r: &mut Registers) -> Answer {
     let [address, bytes, advice, ..] = r.arguments();
     let (range, advice) = (pages_at(address, bytes).or(Err(EINVAL))?, advice as u32);
@@ -113,6 +129,11 @@ pub fn madvise(r: &mut Registers) -> Answer {
     let memory = memory::current();
     match advice {
         _ if is_refused => return Err(EINVAL),
+        MADV_DONTNEED | MADV_DONTNEED_LOCKED | MADV_FREE | MADV_REMOVE | MADV_DONTFORK | MADV_WIPEONFORK
+            if any(&range, |area| area.traits.sealed && !area.shared && !area.protection.write) =>
+        {
+            return Err(EPERM);
+        }
         MADV_DONTNEED | MADV_DONTNEED_LOCKED | MADV_FREE => memory.borrow_mut().forget(&range),
         MADV_REMOVE if any(&range, |area| !area.shared || !area.may_write) => return Err(EACCES),
         MADV_REMOVE if shared_pages(&range).into_iter().all(|(pages, numbers)| pages.remove(numbers)) => {}

@@ -181,6 +181,7 @@ system_calls! {
     203 sched_setaffinity(id bytes mask) schedule::sched_setaffinity;
     204 sched_getaffinity(id bytes mask) schedule::sched_getaffinity;
     213 epoll_create(size) wait::epoll_create;
+    216 remap_file_pages(address bytes protection page flags) memory::remap_file_pages;
     217 getdents64(descriptor buffer bytes) directory::getdents64;
     218 set_tid_address(address) process::set_tid_address;
     220 semtimedop(id operations count timeout) ipc::semtimedop;
@@ -287,4 +288,5 @@ system_calls! {
     441 epoll_pwait2(descriptor events count timeout mask) wait::epoll_pwait2;
     449 futex_waitv(list count flags timeout clock) futex::futex_waitv;
     452 fchmodat2(directory path mode flags) attributes::fchmodat2;
+    462 mseal(address bytes flags) memory::mseal;
 }
