@@ -1,5 +1,5 @@
-//! The six functions of a C library that compiled Rust code needs. They use string instructions, which are fast on all
-//! current processors. Events cannot interrupt them, because events come only at safepoints and exits.
+//! The six functions of a C library that compiled Rust code needs. They use string instructions where those are fast:
+//! not backwards, and not to compare. Events cannot interrupt them, because events come only at safepoints and exits.
 
 use core::arch::naked_asm;
 
@@ -23,12 +23,18 @@ unsafe extern "C" fn memmove(to: *mut u8, from: *const u8, bytes: usize) -> *mut
         "jb 2f",
         "rep movsb",
         "ret",
-        "2: lea rdi, [rdi + rcx - 1]",
-        "lea rsi, [rsi + rcx - 1]",
-        "std",
-        "rep movsb",
-        "cld",
-        "ret",
+        "2: cmp rcx, 8",
+        "jb 3f",
+        "sub rcx, 8",
+        "mov rdx, [rsi + rcx]",
+        "mov [rdi + rcx], rdx",
+        "jmp 2b",
+        "3: sub rcx, 1",
+        "jb 4f",
+        "mov dl, [rsi + rcx]",
+        "mov [rdi + rcx], dl",
+        "jmp 3b",
+        "4: ret",
     )
 }
 
@@ -44,16 +50,25 @@ unsafe extern "C" fn memset(to: *mut u8, value: i32, bytes: usize) -> *mut u8 {
 #[unsafe(naked)]
 unsafe extern "C" fn memcmp(left: *const u8, right: *const u8, bytes: usize) -> i32 {
     naked_asm!(
-        "xor eax, eax",
-        "mov rcx, rdx",
-        "test rcx, rcx",
-        "jz 2f",
-        "repe cmpsb",
-        "je 2f",
-        "movzx eax, byte ptr [rdi - 1]",
-        "movzx ecx, byte ptr [rsi - 1]",
+        "2: cmp rdx, 8", // skips equal words
+        "jb 3f",
+        "mov rax, [rdi]",
+        "cmp rax, [rsi]",
+        "jne 3f",
+        "add rdi, 8",
+        "add rsi, 8",
+        "sub rdx, 8",
+        "jmp 2b",
+        "3: xor eax, eax",
+        "4: sub rdx, 1",
+        "jb 5f",
+        "movzx eax, byte ptr [rdi]",
+        "movzx ecx, byte ptr [rsi]",
+        "inc rdi",
+        "inc rsi",
         "sub eax, ecx",
-        "2: ret",
+        "jz 4b",
+        "5: ret",
     )
 }
 

@@ -4,6 +4,7 @@
 #include <sys/resource.h>
 #include <ucontext.h>
 
+enum { MSEAL = 462 };
 enum { PAGE = 4096, BOTH = PROT_READ | PROT_WRITE, ANONYMOUS = MAP_PRIVATE | MAP_ANONYMOUS };
 
 static char *pages(long count, int protection, int flags) { return mmap(0, count * PAGE, protection, flags, -1, 0); }
@@ -135,7 +136,7 @@ static void locks_and_advice(void) {
     WORKS(other = mremap(at, PAGE, PAGE, MREMAP_MAYMOVE | MREMAP_DONTUNMAP, 0));
     CASE(10 * at[0] + other[0]);
     CASE(mremap(at, PAGE, 2 * PAGE, MREMAP_MAYMOVE | MREMAP_FIXED, at - PAGE));
-    CHILD(CASE(syscall(462 /* mseal */, at, PAGE, 0)); CASE(munmap(at, PAGE)); CASE(mprotect(at, PAGE, PROT_NONE)));
+    CHILD(CASE(syscall(MSEAL, at, PAGE, 0)); CASE(munmap(at, PAGE)); CASE(mprotect(at, PAGE, PROT_NONE)));
     CASE(mprotect(at, PAGE, 0x100));
     CASE(mprotect(at, PAGE, BOTH | PROT_GROWSDOWN));
 }

@@ -8,7 +8,6 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/personality.h>
-#include <sys/stat.h>
 #include <sys/sysinfo.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -52,11 +51,12 @@ static void shortage(void) {
     printf("the largest process ended with signal %d\n", WTERMSIG(status));
     check(own, 60 * MIB);
     munmap(own, 60 * MIB);
-    char name[200];
+    char name[32], target[4000] = {0};
+    memset(target, 'x', sizeof target - 1);
     long count = 0;
-    while (sprintf(name, "/tmp/%0150ld", count), mknod(name, S_IFREG | 0644, 0) == 0) count++;
+    while (sprintf(name, "/tmp/%ld", count), symlink(target, name) == 0) count++;
     printf("creating files ended with %s\n", strerrorname_np(errno));
-    while (count--) sprintf(name, "/tmp/%0150ld", count), assert(unlink(name) == 0);
+    while (count--) sprintf(name, "/tmp/%ld", count), assert(unlink(name) == 0);
     assert(free_mib() > before - 4);
 }
 
