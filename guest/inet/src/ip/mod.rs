@@ -1,0 +1,87 @@
+//! The network layer: everything below TCP and UDP.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `packet` | reads and writes IP headers |
+//! | `interface` | the machine's addresses, and routes |
+//! | `output` | sends packets, in fragments if need be |
+//! | `fragments` | puts fragments together |
+//! | `neighbours` | the hardware addresses of neighbours, and ARP |
+//! | `discovery` | IPv6's neighbour discovery, and addresses from routers |
+//! | `multicast` | groups, and reports of them to switches and routers |
+//! | `dhcp` | an IPv4 address from a server |
+
+pub mod dhcp;
+mod discovery;
+mod fragments;
+pub mod interface;
+mod multicast;
+mod neighbours;
+mod output;
+pub mod packet;
+
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use crate::secret::Secret;
+use crate::{Card, Counters, Device, Interface, NEVER};
+
+pub(crate) struct Ip {
+    pub now: u64,
+    /// When [`expire`](Self::expire) may have something to do.
+    pub deadline: u64,
+    pub secret: Secret,
+    pub interface: Option<Interface>,
+    /// By [`Device`].
+    pub counters: [Counters; 2],
+    pub neighbours: neighbours::Neighbours,
+    pub groups: multicast::Groups,
+    pub dhcp: Option<dhcp::Client>,
+    /// Packets to this machine, with the device on which they seem to arrive.
+    pub looped: VecDeque<(Vec<u8>, Device)>,
+    /// The time up to which the allowance of ICMP errors is used.
+    pub errors_until: u64,
+    outbox: output::Outbox,
+    fragments: fragments::Fragments,
+    solicitation: discovery::Solicitation,
+    /// Destinations whose path has a smaller MTU than the card: that MTU, and until when it holds.
+    path_mtus: BTreeMap<IpAddr, (usize, u64)>,
+}
+
+impl Ip {
+    pub fn new(card: Option<Card>, key: &[u8; 16]) -> Self {
+        let mut ip = Ip {
+            now: 0,
+            deadline: NEVER,
+            secret: Secret::new(key),
+            interface: card.map(Interface::new),
+            counters: Default::default(),
+            neighbours: Default::default(),
+            groups: Default::default(),
+            dhcp: None,
+            looped: VecDeque::new(),
+            errors_until: 0,
+            outbox: Default::default(),
+            fragments: Default::default(),
+            solicitation: Default::default(),
+            path_mtus: BTreeMap::new(),
+        };
+        ip.start_discovery();
+        ip
+    }
+
+    /// Makes sure that [`expire`](Self::expire) runs at this time.
+    fn wake_at(&mut self, time: u64) {
+        self.deadline = self.deadline.min(time);
+    }
+
+    /// Runs the timers of this layer. Each sets the deadline for its next time.
+    pub fn expire(&mut self) {
+        self.deadline = NEVER;
+        self.expire_neighbours();
+        self.expire_fragments();
+        self.expire_discovery();
+        self.expire_dhcp();
+    }
+}
