@@ -136,7 +136,8 @@ impl Stack {
     pub(crate) fn connect_datagrams(&mut self, id: Id, to: Endpoint) -> Result {
         let socket = &mut self.sockets[id];
         let before = core::mem::replace(&mut socket.local.ip, socket.chosen.ip);
-        let routed = socket.destination(to.ip).and_then(|ip| Ok((ip, self.route_datagram(id, ip, &Envelope::default())?)));
+        let routed =
+            socket.destination(to.ip).and_then(|ip| Ok((ip, self.route_datagram(id, ip, &Envelope::default())?)));
         self.sockets[id].local.ip = before;
         let (ip, route) = routed?;
         self.ensure_port(id)?;
@@ -182,7 +183,7 @@ impl Stack {
         };
         let mtu = match (options.fragmenting, &self.ip.interface) {
             (Fragmenting::Probe, Some(interface)) if route.hop != Hop::Loopback => interface.card.mtu,
-            _ => route.mtu,
+            _ => options.v6_mtu.filter(|_| !v4).map_or(route.mtu, |mtu| route.mtu.min(mtu.max(1280).into())),
         };
         if matches!(options.fragmenting, Fragmenting::Never | Fragmenting::Probe) && header.length() + length > mtu {
             return Err(Error::TooLong);
@@ -209,7 +210,8 @@ impl Stack {
                 }
             }
         }
-        if route.hop == Hop::Broadcast || route.hop == Hop::Multicast && options.multicast_loop && self.ip.is_member(to.ip)
+        if route.hop == Hop::Broadcast
+            || route.hop == Hop::Multicast && options.multicast_loop && self.ip.is_member(to.ip)
         {
             self.ip.loop_back(&header, &payload, Device::Card);
         }
@@ -343,7 +345,8 @@ impl Stack {
     /// Gives each raw socket of its protocol a copy of a packet. Returns whether there is one.
     pub(crate) fn receive_raw(&mut self, packet: &Packet, arrival: Arrival) -> bool {
         let header = &packet.header;
-        let (from, to) = (Endpoint { ip: header.from, port: 0 }, Endpoint { ip: header.to, port: header.protocol.into() });
+        let (from, to) =
+            (Endpoint { ip: header.from, port: 0 }, Endpoint { ip: header.to, port: header.protocol.into() });
         let ids: Vec<Id> = self.receivers(Protocol::Raw(header.protocol), to, from, arrival.device).collect();
         for &id in &ids {
             let kind = usize::from(packet.payload.first().copied().unwrap_or(0));

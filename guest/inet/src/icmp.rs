@@ -109,7 +109,8 @@ impl Stack {
                 return;
             }
             let port = |at: usize| u16::from_be_bytes([quoted[at], quoted[at + 1]]);
-            let (local, remote) = (Endpoint { ip: about.from, port: port(0) }, Endpoint { ip: about.to, port: port(2) });
+            let (local, remote) =
+                (Endpoint { ip: about.from, port: port(0) }, Endpoint { ip: about.to, port: port(2) });
             let mtu = u32::from_be_bytes(*word) & if v4 { 0xffff } else { u32::MAX };
             let notice = Notice { error, hard, kind, code, mtu, reporter: header.from, local, remote, quoted };
             match about.protocol {

@@ -85,6 +85,8 @@ pub struct Options {
     pub keep_rejections: bool,
     /// For datagrams that are too long.
     pub fragmenting: Fragmenting,
+    /// The longest IPv6 packet, if that is less than its path allows.
+    pub v6_mtu: Option<u16>,
     /// The hop limit of multicast packets.
     pub multicast_hop_limit: u8,
     /// Its multicast packets also reach this machine.
@@ -125,6 +127,7 @@ impl Default for Options {
             broadcast: false,
             keep_rejections: false,
             fragmenting: Fragmenting::Here,
+            v6_mtu: None,
             multicast_hop_limit: 1,
             multicast_loop: true,
             multicast_all: true,

@@ -28,7 +28,8 @@ impl Ports {
 pub(crate) fn candidates(random: u64, odd: bool) -> impl Iterator<Item = u16> {
     let pairs = (EPHEMERAL_PORTS.len() / 2) as u64;
     let of_parity = move |odd: bool| {
-        (0..pairs).map(move |step| EPHEMERAL_PORTS.start() + 2 * ((random % pairs + step) % pairs) as u16 + u16::from(odd))
+        (0..pairs)
+            .map(move |step| EPHEMERAL_PORTS.start() + 2 * ((random % pairs + step) % pairs) as u16 + u16::from(odd))
     };
     of_parity(odd).chain(of_parity(!odd))
 }
@@ -50,7 +51,8 @@ impl Stack {
         if at.ip.is_ipv4() && socket.options.v6_only {
             return Err(Error::Invalid);
         }
-        let own = at.ip.is_unspecified() || self.ip.is_own(at.ip) || at.ip.is_multicast() || self.ip.is_broadcast(at.ip);
+        let own =
+            at.ip.is_unspecified() || self.ip.is_own(at.ip) || at.ip.is_multicast() || self.ip.is_broadcast(at.ip);
         if !own && !socket.options.free_bind {
             return Err(Error::AddressNotAvailable);
         }
@@ -89,7 +91,11 @@ impl Stack {
     pub(crate) fn check_port(&self, id: Id, at: Endpoint) -> Result {
         let socket = &self.sockets[id];
         let mut others = self.ports.at(socket.protocol, at.port).iter().filter(|&&other| other != id);
-        if others.any(|&other| conflicts(socket, at.ip, &self.sockets[other])) { Err(Error::AddressInUse) } else { Ok(()) }
+        if others.any(|&other| conflicts(socket, at.ip, &self.sockets[other])) {
+            Err(Error::AddressInUse)
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) fn enter_port(&mut self, id: Id, port: u16) {

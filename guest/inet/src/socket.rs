@@ -114,7 +114,8 @@ pub(crate) struct Socket {
 
 impl Socket {
     pub fn new(protocol: Protocol, v6: bool, options: Options, owner: Owner, role: Role) -> Self {
-        let local = Endpoint { ip: if v6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }, port: 0 };
+        let local =
+            Endpoint { ip: if v6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }, port: 0 };
         Socket {
             protocol,
             v6,
@@ -201,7 +202,8 @@ impl Stack {
             return Err(Error::NoMemory);
         }
         let role = if protocol == Protocol::Tcp { Role::Idle } else { Role::Datagrams(Box::default()) };
-        let options = Options { v6_only: v6 && !matches!(protocol, Protocol::Tcp | Protocol::Udp), ..Options::default() };
+        let options =
+            Options { v6_only: v6 && !matches!(protocol, Protocol::Tcp | Protocol::Udp), ..Options::default() };
         let id = self.sockets.insert(Socket::new(protocol, v6, options, Owner::Program, role))?;
         self.charge(id);
         if let Protocol::Raw(number) = protocol {
@@ -329,9 +331,12 @@ impl Stack {
         let (state, unread, unacknowledged, metrics) = match &socket.role {
             Role::Idle => (State::Closed, 0, 0, None),
             Role::Listener(listener) => (State::Listen, listener.ready.len(), listener.backlog, None),
-            Role::Connection(connection) => {
-                (connection.state, connection.unread(), connection.unacknowledged(), Some(connection.metrics(self.ip.now)))
-            }
+            Role::Connection(connection) => (
+                connection.state,
+                connection.unread(),
+                connection.unacknowledged(),
+                Some(connection.metrics(&socket.options, self.ip.now)),
+            ),
             Role::Datagrams(datagrams) => {
                 (socket.remote.map_or(State::Closed, |_| State::Established), datagrams.memory(), 0, None)
             }

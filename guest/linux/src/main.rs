@@ -266,6 +266,7 @@ fn start(
     if let Some([name, ..]) = accounts::table(&root, b"/etc/hostname")?.first().map(Vec::as_slice) {
         names::HOST.set(name.trim_ascii());
     }
+    net::set_up(&root)?;
     if let Some(user) = user {
         let account = accounts::find_account(&root, &user)
             .inspect_err(|_| report!("linux: no user or group {} in the image", user::text(&user)))?;

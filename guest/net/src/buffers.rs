@@ -159,12 +159,12 @@ impl Transmitter {
         !self.free_small.is_empty() && (self.large.count == 0 || !self.free_large.is_empty())
     }
 
-    /// Sends a frame of `length` bytes, which `write` fills in. `segment`: the card splits it into TCP segments with
-    /// this many data bytes. Call it only if [`ready`](Self::ready) returns true.
+    /// Sends a frame of `length` bytes, which `write` fills in. `complete`: it has its checksums. `segment`: the card
+    /// splits it into TCP segments with this many data bytes. Call it only if [`ready`](Self::ready) returns true.
     pub(crate) fn send<R>(
         &mut self,
         length: usize,
-        segment: Option<NonZero<u16>>,
+        (complete, segment): (bool, Option<NonZero<u16>>),
         write: impl FnOnce(&mut [u8]) -> R,
     ) -> R {
         let total = net_header::BYTES + length;
@@ -178,7 +178,7 @@ impl Transmitter {
         let bytes = unsafe { buffers.get(buffer) };
         let (header, frame) = bytes[..total].split_first_chunk_mut().expect("longer than a header");
         let result = write(frame);
-        if self.delegates {
+        if self.delegates && !complete {
             net_header::delegate(header, frame, segment);
         } else {
             *header = [0; net_header::BYTES];

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `buffers` | the buffers of the card's queues |
 //! | `nic` | the virtio network card |
+//! | [`frames`] | the card for a guest with its own TCP/IP stack |
 //! | `phy` | the card as a device of `smoltcp` |
 //! | [`stack`] | addresses, sending and receiving packets, sleep |
 //! | [`server`] | TCP connections of a [`lockstep_service::Service`], UDP |
@@ -12,6 +13,7 @@
 extern crate alloc;
 
 mod buffers;
+pub mod frames;
 mod nic;
 mod phy;
 pub mod server;

@@ -88,7 +88,7 @@ pub(crate) struct Outgoing<'a> {
 
 impl TxToken for Outgoing<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, write: F) -> R {
-        self.transmitter.send(length, self.segment, write)
+        self.transmitter.send(length, (false, self.segment), write)
     }
 
     fn set_meta(&mut self, meta: PacketMeta) {

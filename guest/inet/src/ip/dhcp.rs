@@ -150,14 +150,19 @@ impl Ip {
         {
             return false;
         }
-        let value = |kind: u8| message.options().find(|option| option.kind == kind).map_or(&[][..], |option| option.data);
+        let value =
+            |kind: u8| message.options().find(|option| option.kind == kind).map_or(&[][..], |option| option.data);
         let addresses = |kind: u8| value(kind).as_chunks::<4>().0.iter().map(|octets| Ipv4Addr::from(*octets));
         let address = message.your_ip();
-        let usable = !(address.is_unspecified() || address.is_loopback() || address.is_multicast() || address.is_broadcast());
+        let usable =
+            !(address.is_unspecified() || address.is_loopback() || address.is_multicast() || address.is_broadcast());
         let (phase, next, lease) = match (value(option::KIND), phase, addresses(option::SERVER).next()) {
-            ([OFFER], Phase::Discovering, Some(server)) if usable => (Phase::Requesting { address, server }, self.now, None),
+            ([OFFER], Phase::Discovering, Some(server)) if usable => {
+                (Phase::Requesting { address, server }, self.now, None)
+            }
             ([ACK], Phase::Requesting { server, .. } | Phase::Bound { server, .. }, named) if usable => {
-                let is_name = |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
+                let is_name =
+                    |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
                 let domain = core::str::from_utf8(value(option::DOMAIN)).ok().map(|name| name.trim_end_matches('\0'));
                 let lease = Lease {
                     address,

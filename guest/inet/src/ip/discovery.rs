@@ -74,7 +74,9 @@ impl Ip {
         message.extend([option, 1].into_iter().chain(self.hardware()));
         header.fill_checksum(&mut message, 2);
         match to.1.or(header.to.is_multicast().then(|| group_hardware(header.to))) {
-            Some(hardware) => self.send_frame(hardware, ethertype(header.to), &[&header.to_bytes(message.len()), &message]),
+            Some(hardware) => {
+                self.send_frame(hardware, ethertype(header.to), &[&header.to_bytes(message.len()), &message])
+            }
             None => self.send_icmp(header, message),
         }
     }
@@ -97,8 +99,11 @@ impl Ip {
                 const OVERRIDE: u8 = 0x20;
                 let hardware = hardware_option(&message[24..], SOURCE_HARDWARE);
                 hardware.into_iter().for_each(|hardware| self.learn(header.from, hardware, true));
-                let (to, flags) =
-                    if from.is_unspecified() { ((ALL_NODES, None), OVERRIDE) } else { ((from, hardware), SOLICITED | OVERRIDE) };
+                let (to, flags) = if from.is_unspecified() {
+                    ((ALL_NODES, None), OVERRIDE)
+                } else {
+                    ((from, hardware), SOLICITED | OVERRIDE)
+                };
                 let parts = [&[NEIGHBOUR_ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0][..], &own.octets()];
                 self.send_discovery(own, to, &parts, TARGET_HARDWARE);
             }

@@ -37,9 +37,11 @@ impl Ip {
         let expires = self.now + WAIT_NS;
         self.wake_at(expires);
         let all = &mut self.fragments.0;
-        let mut partial = all.remove(&key).unwrap_or(Partial { pieces: BTreeMap::new(), received: 0, length: None, expires });
+        let mut partial =
+            all.remove(&key).unwrap_or(Partial { pieces: BTreeMap::new(), received: 0, length: None, expires });
         if partial.pieces.get(&start).is_none_or(|piece| piece.len() != end - start) {
-            let end_before = |limit| partial.pieces.range(..limit).next_back().map_or(0, |(at, piece)| at + piece.len());
+            let end_before =
+                |limit| partial.pieces.range(..limit).next_back().map_or(0, |(at, piece)| at + piece.len());
             let fits = match partial.length {
                 Some(length) => fragment.more && end <= length,
                 None => fragment.more || end_before(usize::MAX) <= end,

@@ -92,7 +92,8 @@ impl Ip {
             IpAddr::V6(address) => {
                 let to = if member { group } else { ALL_ROUTERS.into() };
                 let header = Header { hop_limit: 1, ..Header::icmp(self.link_local().into(), to) };
-                let mut message = [&[if member { 131 } else { 132 }, 0, 0, 0, 0, 0, 0, 0][..], &address.octets()].concat();
+                let mut message =
+                    [&[if member { 131 } else { 132 }, 0, 0, 0, 0, 0, 0, 0][..], &address.octets()].concat();
                 header.fill_checksum(&mut message, 2);
                 let alert = [protocol::ICMPV6, 0, 5, 2, 0, 0, 1, 0];
                 let head = Header { protocol: protocol::HOP_BY_HOP, ..header }.to_bytes(alert.len() + message.len());

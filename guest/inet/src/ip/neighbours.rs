@@ -152,8 +152,13 @@ impl Ip {
     }
 
     pub(crate) fn receive_arp(&mut self, bytes: &[u8]) {
-        let Ok(ArpRepr::EthernetIpv4 { operation, source_hardware_addr, source_protocol_addr, target_protocol_addr, .. }) =
-            ArpPacket::new_checked(bytes).and_then(|packet| ArpRepr::parse(&packet))
+        let Ok(ArpRepr::EthernetIpv4 {
+            operation,
+            source_hardware_addr,
+            source_protocol_addr,
+            target_protocol_addr,
+            ..
+        }) = ArpPacket::new_checked(bytes).and_then(|packet| ArpRepr::parse(&packet))
         else {
             return;
         };

@@ -59,7 +59,8 @@ impl Header {
     /// Writes it for `payload` more bytes. Only IPv4 has room for `fragment` in the header itself.
     pub fn write(&self, to: &mut [u8], payload: usize, fragment: Fragment) {
         if let (IpAddr::V4(source), IpAddr::V4(destination)) = (self.from, self.to) {
-            let place = u16::from(self.dont_fragment) << 14 | u16::from(fragment.more) << 13 | (fragment.offset / 8) as u16;
+            let place =
+                u16::from(self.dont_fragment) << 14 | u16::from(fragment.more) << 13 | (fragment.offset / 8) as u16;
             to[..2].copy_from_slice(&[0x45, self.class]);
             to[2..4].copy_from_slice(&((20 + payload) as u16).to_be_bytes());
             to[4..6].copy_from_slice(&(fragment.identifier as u16).to_be_bytes());
@@ -129,8 +130,13 @@ pub(crate) fn parse_v4(bytes: &[u8]) -> Option<Packet<'_>> {
         class: bytes[1],
         dont_fragment: packet.dont_frag(),
     };
-    let fragment = Fragment { identifier: packet.ident().into(), offset: packet.frag_offset().into(), more: packet.more_frags() };
-    Some(Packet { header, fragment: (fragment.more || fragment.offset > 0).then_some(fragment), payload: packet.payload() })
+    let fragment =
+        Fragment { identifier: packet.ident().into(), offset: packet.frag_offset().into(), more: packet.more_frags() };
+    Some(Packet {
+        header,
+        fragment: (fragment.more || fragment.offset > 0).then_some(fragment),
+        payload: packet.payload(),
+    })
 }
 
 /// Reads an IPv6 packet, and skips its options.

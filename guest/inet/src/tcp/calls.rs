@@ -122,6 +122,16 @@ impl Stack {
         }
     }
 
+    /// Sends an acknowledgement now if one is being delayed.
+    pub fn acknowledge(&mut self, id: Id) {
+        if let Role::Connection(connection) = &mut self.sockets[id].role
+            && connection.ack_due != crate::NEVER
+        {
+            connection.acknowledge_now();
+            self.settle(id);
+        }
+    }
+
     /// Sends some of the bytes, and returns how many. With `more`, a segment that is not full waits for the next call.
     pub fn send(&mut self, id: Id, bytes: &[u8], more: bool) -> Result<usize> {
         let socket = &mut self.sockets[id];
@@ -148,7 +158,9 @@ impl Stack {
     /// Copies received bytes from `offset` on, without removing them. Returns 0 at the end of the stream.
     pub fn peek(&mut self, id: Id, offset: usize, to: &mut [u8]) -> Result<usize> {
         let socket = &mut self.sockets[id];
-        let Role::Connection(connection) = &socket.role else { return Err(socket.error.take().unwrap_or(Error::NotConnected)) };
+        let Role::Connection(connection) = &socket.role else {
+            return Err(socket.error.take().unwrap_or(Error::NotConnected));
+        };
         if connection.unread() > offset || to.is_empty() {
             return Ok(connection.receiver.unread.copy(offset, to));
         }

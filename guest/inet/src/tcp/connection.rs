@@ -53,6 +53,12 @@ pub struct Metrics {
     pub round_trip_ns: u64,
     /// Its mean deviation.
     pub variation_ns: u64,
+    /// The shortest round trip.
+    pub least_round_trip_ns: u64,
+    /// The most data that may wait to be acknowledged.
+    pub send_room: usize,
+    /// The most data that may wait to be read.
+    pub receive_room: usize,
     /// The retransmission time-out.
     pub timeout_ns: u64,
     /// Time-outs since the last progress.
@@ -347,8 +353,11 @@ impl Connection {
         size_of::<Self>() + self.queue.memory() + self.flight.memory() + self.receiver.memory()
     }
 
-    pub fn metrics(&self, now: u64) -> Metrics {
+    pub fn metrics(&self, options: &Options, now: u64) -> Metrics {
         Metrics {
+            least_round_trip_ns: self.round_trip.least.unwrap_or(0),
+            send_room: self.send_room(options, false),
+            receive_room: self.receiver.room(options.receive_buffer, false),
             segment: self.segment as usize,
             round_trip_ns: self.round_trip.smoothed,
             variation_ns: self.round_trip.variation,

@@ -27,7 +27,8 @@ pub(super) fn make(secret: &Secret, tuple: Tuple, seq: u32, offer: Offer, now: u
 /// The options of the SYN with the number `seq`, if `cookie` was the answer to it.
 pub(super) fn check(secret: &Secret, tuple: Tuple, seq: u32, cookie: u32, now: u64) -> Option<Offer> {
     let (options, period) = (cookie % (1 << OPTION_BITS), now / PERIOD_NS);
-    let valid = [period, period.wrapping_sub(1)].iter().any(|&period| sign(secret, tuple, seq, options, period) == cookie);
+    let valid =
+        [period, period.wrapping_sub(1)].iter().any(|&period| sign(secret, tuple, seq, options, period) == cookie);
     valid.then(|| Offer {
         max_segment: Some(SEGMENTS[options as usize & 3]),
         scale: (options >> 3 != NO_SCALE).then_some((options >> 3) as u8),

@@ -161,7 +161,8 @@ impl Stack {
             return;
         }
         let Some(([from, to], segment, data)) = Segment::parse(packet) else { return };
-        let (local, remote) = (Endpoint { ip: packet.header.to, port: to }, Endpoint { ip: packet.header.from, port: from });
+        let (local, remote) =
+            (Endpoint { ip: packet.header.to, port: to }, Endpoint { ip: packet.header.from, port: from });
         self.receive_segment(&Incoming { local, remote, device: arrival.device, segment, data });
     }
 
@@ -208,7 +209,9 @@ impl Stack {
     /// Takes a socket off the queue of senders. Returns false if it is not the connection that was put there.
     fn dequeue(&mut self, id: Id, device: Device) -> bool {
         match self.sockets.get_mut(id).map(|socket| &mut socket.role) {
-            Some(Role::Connection(connection)) if connection.device == device => core::mem::take(&mut connection.queued),
+            Some(Role::Connection(connection)) if connection.device == device => {
+                core::mem::take(&mut connection.queued)
+            }
             _ => false,
         }
     }

@@ -53,7 +53,8 @@ impl Connection {
         }
         let Some(ack) = segment.ack else { return Verdict::Nothing };
         let stamps = segment.stamps.filter(|_| self.timestamps);
-        let is_old = stamps.is_some_and(|stamps| is_before(stamps.value, self.recent.0) && now - self.recent.1 < STAMP_LIFE_NS);
+        let is_old =
+            stamps.is_some_and(|stamps| is_before(stamps.value, self.recent.0) && now - self.recent.1 < STAMP_LIFE_NS);
         let length = data.len() as i64 + i64::from(segment.fin);
         let is_behind = if length == 0 { start < next } else { start + length <= next };
         if is_old || is_behind || start > self.receiver.window_end.max(self.receiver.next) as i64 {
@@ -272,7 +273,8 @@ impl Connection {
     }
 
     pub(super) fn begin_recovery(&mut self, context: Context) {
-        self.recovery = Some(Recovery { end: self.sent, timed_out: false, before: Some(self.congestion), repeated_stamp: None });
+        self.recovery =
+            Some(Recovery { end: self.sent, timed_out: false, before: Some(self.congestion), repeated_stamp: None });
         self.congestion.reduce(context.options.algorithm, self.segment);
         (self.owed.repeat, self.tail_probe) = (true, None);
     }
@@ -315,8 +317,10 @@ impl Connection {
 
     /// Whether this SYN cannot be an old one of the connection, so that it may begin a new one (RFC 6191).
     pub(super) fn yields_to(&self, segment: &Segment) -> bool {
-        let newer_stamp = segment.stamps.is_some_and(|stamps| self.timestamps && is_before(self.recent.0, stamps.value));
-        let newer = newer_stamp || position(segment.seq, self.peer_first, self.receiver.next) >= self.receiver.next as i64;
+        let newer_stamp =
+            segment.stamps.is_some_and(|stamps| self.timestamps && is_before(self.recent.0, stamps.value));
+        let newer =
+            newer_stamp || position(segment.seq, self.peer_first, self.receiver.next) >= self.receiver.next as i64;
         self.state == State::TimeWait && segment.syn.is_some() && segment.ack.is_none() && newer
     }
 }

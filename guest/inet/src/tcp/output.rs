@@ -65,7 +65,11 @@ impl Connection {
         Segment {
             seq: self.first,
             ack: (self.state == State::SynReceived).then(|| sequence(self.peer_first, 1)),
-            syn: Some(Offer { max_segment: Some(self.own_max_segment), scale: self.peer_scale.map(|_| SCALE), sack: self.sack }),
+            syn: Some(Offer {
+                max_segment: Some(self.own_max_segment),
+                scale: self.peer_scale.map(|_| SCALE),
+                sack: self.sack,
+            }),
             window,
             stamps: self.stamps(context.now),
             ..Segment::default()
@@ -158,7 +162,9 @@ impl Connection {
         }
         // In slow start, a window that is half used may still double.
         let slow_start = self.congestion.window < self.congestion.threshold;
-        if unsent > congestion_room && window > congestion_room || slow_start && 2 * congestion_room < self.congestion.window {
+        if unsent > congestion_room && window > congestion_room
+            || slow_start && 2 * congestion_room < self.congestion.window
+        {
             self.limited_until = self.sent + length;
         }
         let corked = (context.options.cork || self.more) && !self.write_closed && !self.owed.push;

@@ -77,7 +77,12 @@ impl Segment {
     /// The answer to this segment with `length` data bytes if it belongs to no connection.
     pub fn refusal(&self, length: usize) -> Segment {
         let end = self.seq.wrapping_add(length as u32 + u32::from(self.syn.is_some() || self.fin));
-        Segment { seq: self.ack.unwrap_or(0), ack: self.ack.is_none().then_some(end), reset: true, ..Segment::default() }
+        Segment {
+            seq: self.ack.unwrap_or(0),
+            ack: self.ack.is_none().then_some(end),
+            reset: true,
+            ..Segment::default()
+        }
     }
 
     /// Writes it without a checksum, and returns its length. Each option is padded to four bytes.
@@ -90,7 +95,9 @@ impl Segment {
         let flags = [self.fin, self.syn.is_some(), self.reset, self.push, self.ack.is_some()];
         let flags = flags.iter().rev().fold(0, |flags, &set| flags << 1 | u32::from(set));
         let ports = u32::from(ports[0]) << 16 | u32::from(ports[1]);
-        [ports, self.seq, self.ack.unwrap_or(0), flags << 16 | u32::from(self.window), 0].into_iter().for_each(&mut put);
+        [ports, self.seq, self.ack.unwrap_or(0), flags << 16 | u32::from(self.window), 0]
+            .into_iter()
+            .for_each(&mut put);
         if let Some(offer) = self.syn {
             offer.max_segment.into_iter().for_each(|bytes| put(0x0204_0000 | u32::from(bytes)));
             offer.scale.into_iter().for_each(|shift| put(0x0103_0300 | u32::from(shift)));

@@ -38,7 +38,8 @@ impl Connection {
         // The peer may delay the acknowledgement of a single segment.
         let margin = if self.sent - self.acked <= self.segment { MIN_MARGIN_NS } else { ACK_DELAY_NS };
         let tail = 2 * self.round_trip.smoothed + margin;
-        let probes = self.sack && self.recovery.is_none() && self.tail_probe.is_none() && self.round_trip.least.is_some();
+        let probes =
+            self.sack && self.recovery.is_none() && self.tail_probe.is_none() && self.round_trip.least.is_some();
         self.timer = match overtaken {
             _ if self.acked == self.sent => None,
             Some(due) => Some((Timer::Reorder, due)),
@@ -53,7 +54,9 @@ impl Connection {
         match self.state {
             State::FinWait2 if context.orphan => self.heard_ns + u64::from(options.fin_timeout_s) * SECOND,
             // While there are data to send, their timer watches the peer.
-            _ if !options.keep_alive || self.timer.is_some() || self.state.is_opening() || self.state.is_over() => NEVER,
+            _ if !options.keep_alive || self.timer.is_some() || self.state.is_opening() || self.state.is_over() => {
+                NEVER
+            }
             _ if self.unanswered == 0 => self.heard_ns + u64::from(options.keep_idle_s) * SECOND,
             _ => self.probed_ns + u64::from(options.keep_interval_s) * SECOND,
         }

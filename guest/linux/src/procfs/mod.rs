@@ -5,6 +5,7 @@ mod ipc;
 mod kernel;
 mod memory;
 mod mounts;
+mod network;
 mod node;
 mod process;
 mod settings;
@@ -26,7 +27,7 @@ use crate::process::thread::Thread;
 type Table = &'static [(&'static str, Content)];
 
 /// The files in `/proc`.
-const PROC: &[Table] = &[ipc::FILES, kernel::FILES, memory::FILES, settings::FILES];
+const PROC: &[Table] = &[ipc::FILES, kernel::FILES, memory::FILES, network::FILES, settings::FILES];
 /// The files in the directory of each process and thread.
 const OF_PROCESS: &[Table] = &[process::FILES, memory::OF_PROCESS];
 

@@ -43,7 +43,6 @@ pub const FILES: Table = &[
     ("sys/kernel/tainted", Fixed("0\n")),
     ("sys/kernel/threads-max", Text(|| format!("{}\n", ids::most()))),
     ("sys/kernel/version", Fixed("#1\n")),
-    ("sys/net/core/somaxconn", Fixed("4096\n")),
 ];
 
 fn name(name: &Name) -> String {

@@ -22,6 +22,7 @@ use crate::memory::{Area, Backing, user};
 use crate::paths::permission;
 use crate::process::descriptors::Files;
 use crate::process::{self, Process, credentials, limits, thread};
+use crate::syscall::socket;
 
 /// Flags of `close_range`: stop sharing the descriptors first; close them only at `execve`.
 const CLOSE_RANGE_UNSHARE: u32 = 2;
@@ -30,6 +31,7 @@ const CLOSE_RANGE_CLOEXEC: u32 = 4;
 const CHANGEABLE: u32 = O_APPEND | O_NONBLOCK | O_DIRECT | O_NOATIME;
 
 pub fn close(r: &mut Registers) -> Answer {
+    socket::linger(&Files::current().open(r.rdi)?);
     Files::current().close(r.rdi)
 }
 

@@ -45,8 +45,8 @@ system_calls! {
     41 socket(family kind protocol) socket::socket;
     42 connect(descriptor address bytes) socket::connect;
     43 accept(descriptor address bytes) socket::accept;
-    44 sendto(descriptor buffer bytes flags address address_bytes) socket::sendto;
-    45 recvfrom(descriptor buffer bytes flags address address_bytes) socket::recvfrom;
+    44 sendto(descriptor buffer bytes flags address address_bytes) message::sendto;
+    45 recvfrom(descriptor buffer bytes flags address address_bytes) message::recvfrom;
     46 sendmsg(descriptor message flags) message::sendmsg;
     47 recvmsg(descriptor message flags) message::recvmsg;
     48 shutdown(descriptor how) socket::shutdown;

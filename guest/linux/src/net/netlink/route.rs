@@ -1,0 +1,149 @@
+//! `NETLINK_ROUTE`: devices, addresses, routes and neighbours.
+
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use linux_raw_sys::net::{AF_INET, AF_INET6};
+use linux_raw_sys::netlink::{
+    IFA_ADDRESS, IFA_BROADCAST, IFA_F_PERMANENT, IFA_LABEL, IFA_LOCAL, IFLA_ADDRESS, IFLA_BROADCAST, IFLA_IFNAME,
+    IFLA_MTU, IFLA_OPERSTATE, IFLA_STATS, IFLA_STATS64, IFLA_TXQLEN, NDA_DST, NDA_LLADDR, NUD_INCOMPLETE,
+    NUD_REACHABLE, RTM_DELADDR, RTM_GETADDR, RTM_GETLINK, RTM_GETNEIGH, RTM_GETQDISC, RTM_GETROUTE, RTM_GETRULE,
+    RTM_NEWADDR, RTM_NEWLINK, RTM_NEWNEIGH, RTM_NEWROUTE, RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR, RTN_LOCAL,
+    RTN_UNICAST, RTPROT_BOOT, RTPROT_KERNEL, rt_class_t, rt_scope_t, rtattr_type_t,
+};
+use lockstep_inet::{Address, Counters, Device, Hop};
+
+use super::message::{Message, Request};
+use crate::errno::{Answer, EINVAL, EOPNOTSUPP};
+use crate::net::interfaces::{self, Interface, QUEUE_LENGTH, Route, index};
+use crate::net::internet::{address, errno};
+use crate::net::network::inspect;
+
+fn family(ip: IpAddr) -> u32 {
+    if ip.is_ipv4() { AF_INET } else { AF_INET6 }
+}
+
+fn octets(ip: IpAddr) -> Vec<u8> {
+    address::octets(family(ip), ip)
+}
+
+fn label(device: Device) -> Vec<u8> {
+    [interfaces::name(device).as_bytes(), b"\0"].concat()
+}
+
+fn link(one: &Interface) -> Message {
+    /// `IF_OPER_UNKNOWN` and `IF_OPER_UP`
+    const STATES: [u8; 2] = [0, 6];
+    let Counters { received_packets, sent_packets, received_bytes, sent_bytes } = one.counters;
+    let counters = || [received_packets, sent_packets, received_bytes, sent_bytes].into_iter().chain([0; 20]);
+    let words = [index(one.device), one.flags, 0].map(u32::to_le_bytes);
+    Message::new(RTM_NEWLINK as u32, &[&[0, 0], &one.kind.to_le_bytes(), words.as_flattened()])
+        .with(IFLA_IFNAME as u32, &label(one.device))
+        .with(IFLA_TXQLEN as u32, &QUEUE_LENGTH.to_le_bytes())
+        .with(IFLA_OPERSTATE as u32, &[STATES[one.device as usize]])
+        .with(IFLA_MTU as u32, &one.mtu.to_le_bytes())
+        .with(IFLA_ADDRESS as u32, &one.hardware)
+        .with(IFLA_BROADCAST as u32, &[if one.device == Device::Card { 0xff } else { 0 }; 6])
+        .with(IFLA_STATS64 as u32, &counters().flat_map(u64::to_le_bytes).collect::<Vec<_>>())
+        .with(IFLA_STATS as u32, &counters().flat_map(|count| (count as u32).to_le_bytes()).collect::<Vec<_>>())
+}
+
+fn own_address(kind: u32, one: &Interface, address: &Address) -> Message {
+    let scope = match address.ip {
+        ip if ip.is_loopback() => rt_scope_t::RT_SCOPE_HOST,
+        IpAddr::V6(ip) if ip.is_unicast_link_local() => rt_scope_t::RT_SCOPE_LINK,
+        _ => rt_scope_t::RT_SCOPE_UNIVERSE,
+    };
+    let flags = if address.expires_ns == u64::MAX { IFA_F_PERMANENT } else { 0 };
+    let (ip, v4) = (octets(address.ip), address.ip.is_ipv4());
+    Message::new(
+        kind,
+        &[&[family(address.ip) as u8, address.prefix, flags as u8, scope as u8], &index(one.device).to_le_bytes()],
+    )
+    .with(IFA_ADDRESS as u32, &ip)
+    .with_any(IFA_LOCAL as u32, v4.then_some(ip))
+    .with_any(IFA_BROADCAST as u32, one.broadcast(address).map(octets))
+    .with_any(IFA_LABEL as u32, v4.then(|| label(one.device)))
+}
+
+fn route(route: &Route, device: Device) -> Message {
+    let direct = route.gateway.is_none();
+    let scope =
+        if direct && route.network.is_ipv4() { rt_scope_t::RT_SCOPE_LINK } else { rt_scope_t::RT_SCOPE_UNIVERSE };
+    let (table, origin) = (rt_class_t::RT_TABLE_MAIN as u32, if direct { RTPROT_KERNEL } else { RTPROT_BOOT });
+    let kind = if device == Device::Card { RTN_UNICAST } else { RTN_LOCAL };
+    let fixed = [family(route.network) as u8, route.prefix, 0, 0, table as u8, origin as u8, scope as u8, kind as u8];
+    Message::new(RTM_NEWROUTE as u32, &[&fixed, &[0; 4]])
+        .with(rtattr_type_t::RTA_TABLE as u32, &table.to_le_bytes())
+        .with_any(rtattr_type_t::RTA_DST as u32, (route.prefix > 0).then(|| octets(route.network)))
+        .with_any(rtattr_type_t::RTA_PREFSRC as u32, route.source.map(octets))
+        .with_any(rtattr_type_t::RTA_GATEWAY as u32, route.gateway.map(octets))
+        .with(rtattr_type_t::RTA_OIF as u32, &index(device).to_le_bytes())
+}
+
+/// The route to the one destination that a request names.
+fn look_up(request: &Request) -> Answer<Message> {
+    let to = request.attribute(12, rtattr_type_t::RTA_DST as u32).ok_or(EINVAL)?;
+    let network =
+        <[u8; 4]>::try_from(to).map(IpAddr::from).or(<[u8; 16]>::try_from(to).map(IpAddr::from)).or(Err(EINVAL))?;
+    let found = inspect(|stack| stack.route(network)).map_err(errno)?;
+    let gateway = if let Hop::Neighbour(hop) = found.hop { Some(hop).filter(|&hop| hop != network) } else { None };
+    let device = if found.hop == Hop::Loopback { Device::Loopback } else { Device::Card };
+    Ok(route(&Route { network, prefix: 8 * to.len() as u8, gateway, source: Some(found.source) }, device))
+}
+
+fn neighbour(ip: IpAddr, hardware: Option<[u8; 6]>) -> Message {
+    let state = if hardware.is_some() { NUD_REACHABLE } else { NUD_INCOMPLETE };
+    let words = [family(ip), index(Device::Card), state | (RTN_UNICAST as u32) << 24].map(u32::to_le_bytes);
+    Message::new(RTM_NEWNEIGH as u32, &[words.as_flattened()])
+        .with(NDA_DST as u32, &octets(ip))
+        .with_any(NDA_LLADDR as u32, hardware.map(Vec::from))
+}
+
+/// Passes the messages that answer a request to `send`.
+pub fn answer(request: &Request, send: &mut dyn FnMut(Message)) -> Answer<()> {
+    let is_asked = |ip: IpAddr| ![AF_INET, AF_INET6].contains(&request.byte(0)) || request.byte(0) == family(ip);
+    let is = |kind| request.kind == kind;
+    match request.is_dump() {
+        true if is(RTM_GETLINK as u32) => interfaces::all().iter().map(link).for_each(send),
+        false if is(RTM_GETLINK as u32) => send(link(&match request.attribute(16, IFLA_IFNAME as u32) {
+            Some(name) => interfaces::named(name.strip_suffix(b"\0").unwrap_or(name))?,
+            None => interfaces::numbered(request.word(4) as i32)?,
+        })),
+        true if is(RTM_GETADDR as u32) => {
+            let all = interfaces::all();
+            for (v4, one) in [true, false].into_iter().flat_map(|v4| all.iter().map(move |one| (v4, one))) {
+                let asked = one.addresses.iter().filter(|address| address.ip.is_ipv4() == v4 && is_asked(address.ip));
+                asked.for_each(|address| send(own_address(RTM_NEWADDR as u32, one, address)));
+            }
+        }
+        true if is(RTM_GETROUTE as u32) => {
+            interfaces::routes()
+                .iter()
+                .filter(|one| is_asked(one.network))
+                .for_each(|one| send(route(one, Device::Card)));
+        }
+        false if is(RTM_GETROUTE as u32) => send(look_up(request)?),
+        true if is(RTM_GETNEIGH as u32) => {
+            let all: Vec<_> = inspect(|stack| stack.neighbours().filter(|(ip, _)| is_asked(*ip)).collect());
+            all.into_iter().for_each(|(ip, hardware)| send(neighbour(ip, hardware)));
+        }
+        // The machine has none of these.
+        true if is(RTM_GETRULE as u32) || is(RTM_GETQDISC as u32) => {}
+        _ => return Err(EOPNOTSUPP),
+    }
+    Ok(())
+}
+
+/// The announcements of a change of the card's addresses, each with the bit of its group.
+pub fn changes(before: &[Address], now: &[Address]) -> Vec<(u32, Message)> {
+    let Some(card) = interfaces::all().pop() else { return Vec::new() };
+    let mut messages = Vec::new();
+    for (kind, these, others) in [(RTM_DELADDR, before, now), (RTM_NEWADDR, now, before)] {
+        for address in these.iter().filter(|address| others.iter().all(|other| other.ip != address.ip)) {
+            let group = if address.ip.is_ipv4() { RTMGRP_IPV4_IFADDR } else { RTMGRP_IPV6_IFADDR };
+            messages.push((group, own_address(kind as u32, &card, address)));
+        }
+    }
+    messages
+}

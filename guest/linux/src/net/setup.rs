@@ -1,0 +1,173 @@
+//! Prepares the network for the first program: the card's address, the name servers, and the machine's own name.
+
+use alloc::format;
+use alloc::rc::Rc;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::cell::{Cell, RefCell};
+use core::net::{IpAddr, Ipv4Addr};
+
+use linux_raw_sys::general::O_RDWR;
+use lockstep_inet::Lease;
+use lockstep_runtime::single::Single;
+use lockstep_runtime::{Args, report};
+
+use super::names;
+use super::network::{self, call, inspect};
+use crate::errno::{self, Answer, EEXIST, EINVAL, ENOENT};
+use crate::fs::files::{Open, Regular};
+use crate::fs::{Context, Dentry, mode};
+use crate::memory::user;
+use crate::process::thread::Thread;
+use crate::{clock, paths, sched};
+
+/// How long the program waits for a DHCP server. Servers take up to 3 s to check that an address is free.
+const DHCP_WAIT_S: u64 = 5;
+
+/// The settings of the kernel's command line.
+#[derive(Default)]
+struct Settings {
+    address: Option<&'static str>,
+    gateway: Option<&'static str>,
+    name_servers: Vec<&'static str>,
+}
+
+static SETTINGS: Single<Option<Settings>> = Single::new(None);
+
+impl Settings {
+    /// Reads `ip=`, `gw=` and any number of `dns=`.
+    fn new(args: &Args) -> Self {
+        let values = |name: &'static str| {
+            let settings = args.line().split_ascii_whitespace().take_while(|word| *word != "--");
+            settings.filter_map(move |word| word.strip_prefix(name))
+        };
+        Settings {
+            address: values("ip=").next().filter(|address| *address != "dhcp"),
+            gateway: values("gw=").next(),
+            name_servers: values("dns=").collect(),
+        }
+    }
+
+    fn fixed(&self, address: &str) -> Option<(Ipv4Addr, u8, Option<Ipv4Addr>)> {
+        let (ip, prefix) = address.split_once('/')?;
+        let gateway = self.gateway.map(str::parse).transpose().ok()?;
+        Some((ip.parse().ok()?, prefix.parse().ok().filter(|&prefix| prefix <= 32)?, gateway))
+    }
+}
+
+/// Starts the stack and the card. Must be called before the scheduler polls them.
+pub fn init(args: &Args) {
+    network::init();
+    *SETTINGS.borrow_mut() = Some(Settings::new(args));
+}
+
+/// Must be called from the first thread while it is root, because it waits and writes to `/etc`.
+pub fn set_up(root: &Rc<Dentry>) -> Answer<()> {
+    let settings = SETTINGS.borrow_mut().take().unwrap_or_default();
+    let named = !settings.name_servers.is_empty();
+    match settings.address {
+        _ if inspect(|stack| stack.interface().is_none()) => {}
+        Some(address) => {
+            let wrong = || report!("linux: ip= and gw= must be like 10.9.0.2/24 and 10.9.0.1");
+            let (ip, prefix, gateway) = settings.fixed(address).ok_or(EINVAL).inspect_err(|_| wrong())?;
+            call(|stack| stack.configure(ip, prefix, gateway));
+        }
+        None => {
+            call(|stack| stack.start_dhcp());
+            if let Some(lease) = wait_for_lease(Some(clock::now_ns() + DHCP_WAIT_S * 1_000_000_000)) {
+                adopt(&lease, named);
+            } else {
+                report!(
+                    "linux: no DHCP server has answered in {DHCP_WAIT_S} s; starting without an IPv4 address (see ip=)"
+                );
+                let context = Context {
+                    root: RefCell::new(root.clone()),
+                    directory: RefCell::new(root.clone()),
+                    umask: Cell::new(0o022),
+                };
+                Thread::kernel(context, if named { adopt_later::<true> } else { adopt_later::<false> });
+            }
+        }
+    }
+    if named {
+        set_name_servers(&settings.name_servers, None);
+    }
+    warn("/etc/hosts", add_own_name());
+    Ok(())
+}
+
+fn wait_for_lease(deadline_ns: Option<u64>) -> Option<Lease> {
+    let lease = || inspect(|stack| stack.lease().cloned());
+    sched::wait(&[&network::readdressed()], deadline_ns, lease).ok().flatten()
+}
+
+/// `named`: the command line names the name servers.
+fn adopt(lease: &Lease, named: bool) {
+    report!("linux: the address is {}/{} (DHCP)", lease.address, lease.prefix);
+    if !named && !lease.name_servers.is_empty() {
+        set_name_servers(&lease.name_servers, lease.domain.as_deref());
+    }
+}
+
+extern "C" fn adopt_later<const NAMED: bool>() -> ! {
+    if let Some(lease) = wait_for_lease(None) {
+        adopt(&lease, NAMED);
+    }
+    sched::end_thread()
+}
+
+fn set_name_servers(servers: &[impl core::fmt::Display], domain: Option<&str>) {
+    let lines = servers.iter().map(|server| format!("nameserver {server}\n"));
+    let text: String = lines.chain(domain.map(|domain| format!("search {domain}\n"))).collect();
+    // The old file may be a link to that of a daemon which does not run here.
+    let removed = paths::unlink(&paths::here(), b"/etc/resolv.conf", false).or_else(|error| allow(error, ENOENT));
+    warn("/etc/resolv.conf", removed.and_then(|()| write(&*open(b"/etc/resolv.conf")?, 0, &text)));
+}
+
+/// Adds the host name to `/etc/hosts`, unless it is there or the image has no `/etc`.
+fn add_own_name() -> Answer<()> {
+    if paths::find(&paths::here(), b"/etc", true).is_err() {
+        return Ok(());
+    }
+    let file = open(b"/etc/hosts")?;
+    let size = file.attributes().size;
+    let mut known = alloc::vec![0; size.min(64 << 10) as usize];
+    let length = known.len();
+    file.with_disk(Some(0), length, false, || file.read(Some(0), &mut known))?;
+    let known = user::text(&known);
+    let has = |name: &str| {
+        let mut entries = known.lines().map(|line| line.split('#').next().unwrap_or_default());
+        entries.any(|entry| entry.split_ascii_whitespace().skip(1).any(|word| word == name))
+    };
+    // Servers tell others the address of their name, so it is the card's if possible.
+    let card = inspect(|stack| Some(stack.interface()?.v4()?.ip));
+    let own = (card.unwrap_or(IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1))), user::text(&names::HOST.get()));
+    let missing = [(Ipv4Addr::LOCALHOST.into(), "localhost".into()), own].into_iter().filter(|(_, name)| !has(name));
+    let text: String = missing.map(|(ip, name)| format!("{ip}\t{name}\n")).collect();
+    let separator = if known.is_empty() || known.ends_with('\n') { "" } else { "\n" };
+    if text.is_empty() { Ok(()) } else { write(&file, size, &format!("{separator}{text}")) }
+}
+
+fn allow(error: errno::Errno, harmless: errno::Errno) -> Answer<()> {
+    if error == harmless { Ok(()) } else { Err(error) }
+}
+
+/// Opens a file in `/etc`, and creates it if need be.
+fn open(path: &[u8]) -> Answer<Rc<Open>> {
+    let here = paths::here();
+    for (path, mode) in [(&b"/etc"[..], mode::DIRECTORY | 0o755), (path, mode::REGULAR | 0o644)] {
+        paths::create(&here, path, paths::new(mode)).map(drop).or_else(|error| allow(error, EEXIST))?;
+    }
+    let dentry = paths::find(&here, path, true)?;
+    Ok(Open::new(Rc::new(Regular::new(&dentry.node).ok_or(EINVAL)?), O_RDWR))
+}
+
+fn write(file: &Open, at: u64, text: &str) -> Answer<()> {
+    file.with_disk(Some(at), text.len(), true, || file.write(Some(at), text.as_bytes())).map(drop)
+}
+
+fn warn(path: &str, result: Answer<()>) {
+    if let Err(error) = result {
+        report!("linux: cannot write {path}: {}", errno::name(error));
+    }
+}

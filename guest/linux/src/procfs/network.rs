@@ -1,0 +1,183 @@
+//! `/proc/net` and `/proc/sys/net`.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use linux_raw_sys::net::{AF_INET, AF_INET6};
+use lockstep_inet::{Counters, Device, EPHEMERAL_PORTS, Endpoint, MAX_BACKLOG, MAX_BUFFER, Protocol, State};
+
+use super::Content::{Fixed, Number, Text};
+use super::Table;
+use crate::memory::frames::PAGE;
+use crate::memory::user;
+use crate::net::internet::{self, address};
+use crate::net::{self, interfaces, options, socket, unix};
+
+pub const FILES: Table = &[
+    ("net/arp", Text(neighbours)),
+    ("net/dev", Text(devices)),
+    ("net/icmp", Text(|| sockets(AF_INET, |protocol| protocol == Protocol::Echo))),
+    ("net/icmp6", Text(|| sockets(AF_INET6, |protocol| protocol == Protocol::Echo))),
+    ("net/if_inet6", Text(v6_addresses)),
+    ("net/ipv6_route", Text(v6_routes)),
+    ("net/raw", Text(|| sockets(AF_INET, |protocol| matches!(protocol, Protocol::Raw(_))))),
+    ("net/raw6", Text(|| sockets(AF_INET6, |protocol| matches!(protocol, Protocol::Raw(_))))),
+    ("net/route", Text(routes)),
+    ("net/sockstat", Text(counts)),
+    ("net/tcp", Text(|| sockets(AF_INET, |protocol| protocol == Protocol::Tcp))),
+    ("net/tcp6", Text(|| sockets(AF_INET6, |protocol| protocol == Protocol::Tcp))),
+    ("net/udp", Text(|| sockets(AF_INET, |protocol| protocol == Protocol::Udp))),
+    ("net/udp6", Text(|| sockets(AF_INET6, |protocol| protocol == Protocol::Udp))),
+    ("net/unix", Text(unix_sockets)),
+    ("sys/net/core/rmem_default", Text(|| format!("{}\n", options::USUAL_BUFFER))),
+    ("sys/net/core/rmem_max", Number(&options::MOST_BUFFER[0], 2304, i32::MAX as u64)),
+    ("sys/net/core/somaxconn", Number(&socket::MOST_WAITING, 0, MAX_BACKLOG as u64)),
+    ("sys/net/core/wmem_default", Text(|| format!("{}\n", options::USUAL_BUFFER))),
+    ("sys/net/core/wmem_max", Number(&options::MOST_BUFFER[1], 4608, i32::MAX as u64)),
+    ("sys/net/ipv4/ip_default_ttl", Fixed("64\n")),
+    ("sys/net/ipv4/ip_forward", Fixed("0\n")),
+    ("sys/net/ipv4/ip_local_port_range", Text(|| format!("{}\t{}\n", EPHEMERAL_PORTS.start(), EPHEMERAL_PORTS.end()))),
+    ("sys/net/ipv4/ip_unprivileged_port_start", Number(&internet::FIRST_FREE_PORT, 0, 32768)),
+    ("sys/net/ipv4/ping_group_range", Fixed("0\t2147483647\n")),
+    ("sys/net/ipv4/tcp_available_congestion_control", Fixed("reno cubic\n")),
+    ("sys/net/ipv4/tcp_congestion_control", Fixed("cubic\n")),
+    ("sys/net/ipv4/tcp_fastopen", Fixed("0\n")),
+    ("sys/net/ipv4/tcp_fin_timeout", Fixed("60\n")),
+    ("sys/net/ipv4/tcp_keepalive_intvl", Fixed("75\n")),
+    ("sys/net/ipv4/tcp_keepalive_probes", Fixed("9\n")),
+    ("sys/net/ipv4/tcp_keepalive_time", Fixed("7200\n")),
+    ("sys/net/ipv4/tcp_max_syn_backlog", Fixed("1024\n")),
+    ("sys/net/ipv4/tcp_rmem", Text(|| format!("4096\t131072\t{MAX_BUFFER}\n"))),
+    ("sys/net/ipv4/tcp_syncookies", Fixed("1\n")),
+    ("sys/net/ipv4/tcp_wmem", Text(|| format!("4096\t262144\t{MAX_BUFFER}\n"))),
+    ("sys/net/ipv6/bindv6only", Fixed("0\n")),
+    ("sys/net/ipv6/conf/all/disable_ipv6", Fixed("0\n")),
+    ("sys/net/ipv6/conf/default/disable_ipv6", Fixed("0\n")),
+    ("sys/net/ipv6/conf/lo/disable_ipv6", Fixed("0\n")),
+];
+
+/// An address as words of 32 bits in the processor's order.
+fn words(family: u32, ip: IpAddr) -> String {
+    address::octets(family, ip).as_chunks().0.iter().map(|word| format!("{:08X}", u32::from_le_bytes(*word))).collect()
+}
+
+fn sockets(family: u32, is_wanted: fn(Protocol) -> bool) -> String {
+    let end = |end: Option<Endpoint>| match end {
+        Some(end) => format!("{}:{:04X}", words(family, end.ip), end.port),
+        None => "0".repeat(if family == AF_INET { 8 } else { 32 }) + ":0000",
+    };
+    let all = internet::all().filter(|(one, _)| one.v6 == (family == AF_INET6) && is_wanted(one.protocol));
+    let lines = all.enumerate().map(|(slot, (one, inode))| {
+        let (local, remote, state) = (end(Some(one.local)), end(one.remote), one.state as u8);
+        let (unsent, unread, user) = (if one.state == State::Listen { 0 } else { one.unacknowledged }, one.unread, one.user);
+        let backoff = one.metrics.map_or(0, |metrics| metrics.backoff);
+        format!(
+            "{slot:4}: {local} {remote} {state:02X} {unsent:08X}:{unread:08X} 00:00000000 {backoff:08X} {user:5}        0 \
+             {inode} 1 0000000000000000 0\n"
+        )
+    });
+    let head = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n";
+    [head.into()].into_iter().chain(lines).collect()
+}
+
+fn unix_sockets() -> String {
+    let lines = unix::all().map(|one| {
+        let (flags, state) =
+            (u32::from(one.state == State::Listen) << 16, if one.state == State::Established { 3 } else { 1 });
+        let name =
+            if one.name.is_empty() { String::new() } else { format!(" {}", user::text(&one.name).replace('\0', "@")) };
+        format!("0000000000000000: 00000002 00000000 {flags:08X} {:04X} {state:02X} {:5}{name}\n", one.kind, one.number)
+    });
+    ["Num       RefCount Protocol Flags    Type St Inode Path\n".into()].into_iter().chain(lines).collect()
+}
+
+fn counts() -> String {
+    let [mut tcp, mut orphans, mut waiting, mut udp, mut raw] = [0; 5];
+    for (one, inode) in internet::all() {
+        match one.protocol {
+            Protocol::Tcp if one.state == State::TimeWait => waiting += 1,
+            Protocol::Tcp => (tcp, orphans) = (tcp + 1, orphans + usize::from(inode == 0)),
+            Protocol::Udp => udp += 1,
+            Protocol::Echo | Protocol::Raw(_) => raw += 1,
+        }
+    }
+    let (used, pages) = (tcp + udp + raw + unix::all().count(), net::inspect(|stack| stack.memory().0) as u64 / PAGE);
+    format!(
+        "sockets: used {used}\nTCP: inuse {tcp} orphan {orphans} tw {waiting} alloc {tcp} mem {pages}\n\
+         UDP: inuse {udp} mem 0\nRAW: inuse {raw}\n"
+    )
+}
+
+fn devices() -> String {
+    let head = "Inter-|   Receive                                                |  Transmit\n \
+        face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs drop fifo colls carrier \
+        compressed\n";
+    let lines = interfaces::all().into_iter().map(|one| {
+        let Counters { received_bytes, received_packets, sent_bytes, sent_packets } = one.counters;
+        let (name, none) = (interfaces::name(one.device), "    0".repeat(6));
+        format!("{name:>6}: {received_bytes:7} {received_packets:7}{none} {sent_bytes:8} {sent_packets:7}{none}\n")
+    });
+    [head.into()].into_iter().chain(lines).collect()
+}
+
+fn routes() -> String {
+    let lines = interfaces::routes().into_iter().filter(|route| route.network.is_ipv4()).map(|route| {
+        let [network, gateway, mask] =
+            [route.network, route.gateway.unwrap_or(interfaces::mask(0)), interfaces::mask(route.prefix)]
+                .map(|ip| words(AF_INET, ip));
+        let flags = if route.gateway.is_some() { 3 } else { 1 };
+        format!("{}\t{network}\t{gateway}\t{flags:04X}\t0\t0\t0\t{mask}\t0\t0\t0\n", interfaces::name(Device::Card))
+    });
+    ["Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n".into()]
+        .into_iter()
+        .chain(lines)
+        .collect()
+}
+
+fn bits(ip: IpAddr) -> u128 {
+    if let IpAddr::V6(ip) = ip { ip.to_bits() } else { 0 }
+}
+
+fn v6_routes() -> String {
+    let lines = interfaces::routes().into_iter().filter(|route| route.network.is_ipv6()).map(|route| {
+        let (network, prefix, gateway) = (bits(route.network), route.prefix, route.gateway.map_or(0, bits));
+        let (flags, name) = (if route.gateway.is_some() { 3 } else { 1 }, interfaces::name(Device::Card));
+        format!(
+            "{network:032x} {prefix:02x} {:032x} 00 {gateway:032x} 00000100 00000001 00000000 {flags:08x} {name:>8}\n",
+            0
+        )
+    });
+    lines.collect()
+}
+
+fn v6_addresses() -> String {
+    let mut text = String::new();
+    for one in interfaces::all() {
+        for address in &one.addresses {
+            let IpAddr::V6(ip) = address.ip else { continue };
+            let scope = u8::from(ip.is_loopback()) << 4 | u8::from(ip.is_unicast_link_local()) << 5;
+            let (index, name) = (interfaces::index(one.device), interfaces::name(one.device));
+            text += &format!("{:032x} {index:02x} {:02x} {scope:02x} 80 {name:>8}\n", ip.to_bits(), address.prefix);
+        }
+    }
+    text
+}
+
+fn neighbours() -> String {
+    let all: Vec<_> = net::inspect(|stack| stack.neighbours().filter(|(ip, _)| ip.is_ipv4()).collect());
+    let lines = all.into_iter().map(|(ip, hardware)| {
+        let (flags, hardware) =
+            (2 * u8::from(hardware.is_some()), hardware.unwrap_or_default().map(|byte| format!("{byte:02x}")));
+        format!(
+            "{ip:<16} 0x1         {flags:<#11x} {}     *        {}\n",
+            hardware.join(":"),
+            interfaces::name(Device::Card)
+        )
+    });
+    ["IP address       HW type     Flags       HW address            Mask     Device\n".into()]
+        .into_iter()
+        .chain(lines)
+        .collect()
+}
