@@ -1,5 +1,6 @@
 //! The `--net` option: the other end of the link, and the addresses of the card and the guest.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -24,6 +25,15 @@ pub struct NetSpec {
     pub offloads: bool,
 }
 
+/// The `--net` option where a guest boots.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BootSpec {
+    /// The link and the addresses.
+    pub spec: NetSpec,
+    /// The name servers of a Linux guest; if empty, those of DHCP or of its image.
+    pub name_servers: Vec<IpAddr>,
+}
+
 /// The other end of the link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Backend {
@@ -41,7 +51,7 @@ pub enum SpecError {
     #[error("one of tap=NAME and socket=PATH is needed")]
     Backend,
     /// An unknown setting.
-    #[error("`{0}` is not a network card setting (tap=, socket=, mac=, ip=, gw=, mtu=, offload=)")]
+    #[error("`{0}` is not a network card setting (tap=, socket=, mac=, ip=, gw=, dns=, mtu=, offload=)")]
     Unknown(String),
     /// Not a valid Ethernet address for a card.
     #[error("`{0}` is not a unicast Ethernet address (like 52:54:00:12:34:56)")]
@@ -55,7 +65,7 @@ pub enum SpecError {
     /// Neither `on` nor `off`, or `on` for a socket.
     #[error("offload must be `on` or `off` (always off for a socket), not `{0}`")]
     Offload(String),
-    /// Not an IPv4 address.
+    /// A gateway or name server that is not an address.
     #[error("`{0}` is not an IPv4 address (like 10.9.0.1)")]
     Gateway(String),
 }
@@ -88,10 +98,26 @@ impl NetSpec {
     }
 }
 
+impl BootSpec {
+    /// The addresses and name servers, as arguments for the guest's command line.
+    pub fn arguments(&self) -> String {
+        self.name_servers.iter().fold(self.spec.arguments(), |line, server| format!("{line} dns={server}"))
+    }
+}
+
 impl FromStr for NetSpec {
     type Err = SpecError;
 
     fn from_str(text: &str) -> Result<Self, SpecError> {
+        text.parse().map(|boot: BootSpec| boot.spec)
+    }
+}
+
+impl FromStr for BootSpec {
+    type Err = SpecError;
+
+    fn from_str(text: &str) -> Result<Self, SpecError> {
+        let mut name_servers = Vec::new();
         let (mut backend, mut mac, mut ip, mut gateway, mut mtu, mut offloads) = (None, None, None, None, None, None);
         for setting in text.split(',') {
             let (name, value) = setting.split_once('=').ok_or_else(|| SpecError::Unknown(setting.into()))?;
@@ -104,6 +130,7 @@ impl FromStr for NetSpec {
                 "ip" => return Err(SpecError::Ip(value.into())),
                 "gw" if value.parse::<std::net::Ipv4Addr>().is_ok() => gateway = Some(value.into()),
                 "gw" => return Err(SpecError::Gateway(value.into())),
+                "dns" => name_servers.push(value.parse().map_err(|_| SpecError::Gateway(value.into()))?),
                 "mtu" => {
                     let parsed = value.parse().ok().filter(|&mtu| mtu >= MIN_MTU);
                     mtu = Some(parsed.ok_or_else(|| SpecError::Mtu(value.into()))?);
@@ -119,7 +146,7 @@ impl FromStr for NetSpec {
         if offloads && !possible {
             return Err(SpecError::Offload("on".into()));
         }
-        Ok(NetSpec { backend, mac, ip, gateway, mtu, offloads })
+        Ok(BootSpec { spec: NetSpec { backend, mac, ip, gateway, mtu, offloads }, name_servers })
     }
 }
 
