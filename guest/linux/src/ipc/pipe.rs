@@ -35,13 +35,11 @@ pub struct Pipe {
     capacity: Cell<usize>,
     /// The lengths of the messages, if the pipe keeps their boundaries.
     messages: Option<RefCell<VecDeque<usize>>>,
-    /// Number of bytes that were written so far.
-    written: Cell<u64>,
     readers: Cell<usize>,
     writers: Cell<usize>,
     /// Number of readers and writers that have opened the pipe so far.
     came: Cell<[u64; 2]>,
-    queue: Rc<WaitQueue>,
+    queue: WaitQueue,
 }
 
 /// One end of a pipe.
@@ -52,23 +50,22 @@ pub struct End {
 }
 
 impl Pipe {
-    /// A pipe that shares its wait queue. `messages`: keeps the boundaries of messages.
-    pub fn with_queue(queue: &Rc<WaitQueue>, messages: bool) -> Rc<Self> {
+    /// `messages`: keeps the boundaries of messages.
+    fn new(messages: bool) -> Rc<Self> {
         Rc::new(Pipe {
             bytes: RefCell::default(),
             capacity: Cell::new(CAPACITY),
             messages: messages.then(RefCell::default),
-            written: Cell::new(0),
             readers: Cell::new(0),
             writers: Cell::new(0),
             came: Cell::default(),
-            queue: queue.clone(),
+            queue: WaitQueue::new(),
         })
     }
 
     /// A pipe of the running process, or of the kernel at boot.
     fn limited(messages: bool) -> Rc<Self> {
-        let (pipe, most) = (Self::with_queue(&Rc::default(), messages), MOST_CAPACITY.load(Relaxed) as usize);
+        let (pipe, most) = (Self::new(messages), MOST_CAPACITY.load(Relaxed) as usize);
         if most < CAPACITY && !may(CAP_SYS_RESOURCE) {
             pipe.capacity.set(most);
         }
@@ -133,15 +130,6 @@ pub fn open(file: &Attributes, flags: u32) -> Answer<Rc<dyn File>> {
     Ok(Rc::new(end))
 }
 
-/// The result of a read from a pipe.
-#[derive(Clone, Copy, Debug)]
-pub struct Taken {
-    /// Bytes that were copied.
-    pub length: usize,
-    /// Size of the whole message. What was not copied is lost.
-    pub whole: usize,
-}
-
 impl End {
     /// Number of bytes in the buffer.
     pub fn held(&self) -> usize {
@@ -188,16 +176,6 @@ impl End {
         Rc::ptr_eq(&self.pipe, &other.pipe)
     }
 
-    /// Number of bytes that were written and read so far.
-    pub fn passed(&self) -> (u64, u64) {
-        (self.pipe.written.get(), self.pipe.written.get() - self.held() as u64)
-    }
-
-    /// Whether this end may write.
-    pub fn writes(&self) -> bool {
-        self.writes.get()
-    }
-
     /// Closes this end for reads and writes.
     pub fn close(&self) {
         self.pipe.readers.set(self.pipe.readers.get() - usize::from(self.reads.replace(false)));
@@ -206,14 +184,14 @@ impl End {
     }
 
     /// Reads what is in the buffer. With `peek`, it stays there.
-    pub fn take(&self, to: &mut [u8], peek: bool) -> Answer<Taken> {
+    pub fn take(&self, to: &mut [u8], peek: bool) -> Answer<usize> {
         if !self.reads.get() {
-            return Ok(Taken { length: 0, whole: 0 });
+            return Ok(0);
         }
         let mut bytes = self.pipe.bytes.borrow_mut();
         let message = self.pipe.messages.as_ref().and_then(|messages| messages.borrow().front().copied());
         if bytes.is_empty() && message.is_none() && !to.is_empty() {
-            return if self.pipe.writers.get() == 0 { Ok(Taken { length: 0, whole: 0 }) } else { Err(EAGAIN) };
+            return if self.pipe.writers.get() == 0 { Ok(0) } else { Err(EAGAIN) };
         }
         let length = to.len().min(message.unwrap_or(bytes.len()));
         let whole = message.unwrap_or(length);
@@ -233,7 +211,7 @@ impl End {
                 self.pipe.queue.wake();
             }
         }
-        Ok(Taken { length, whole })
+        Ok(length)
     }
 
     /// Writes as much as there is room for. Fails without readers, even for an empty message.
@@ -261,7 +239,6 @@ impl End {
             return Err(EAGAIN);
         }
         bytes.extend(&from[..length]);
-        self.pipe.written.set(self.pipe.written.get() + length as u64);
         drop(bytes);
         self.pipe.queue.wake();
         Ok(length)
@@ -274,7 +251,7 @@ impl File for End {
     }
 
     fn read(&self, _at: u64, to: &mut [u8]) -> Answer<usize> {
-        self.take(to, false).map(|taken| taken.length)
+        self.take(to, false)
     }
 
     fn write(&self, _at: u64, from: &[u8]) -> Answer<usize> {

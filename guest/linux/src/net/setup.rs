@@ -120,7 +120,8 @@ fn set_name_servers(servers: &[impl core::fmt::Display], domain: Option<&str>) {
     let lines = servers.iter().map(|server| format!("nameserver {server}\n"));
     let text: String = lines.chain(domain.map(|domain| format!("search {domain}\n"))).collect();
     // The old file may be a link to that of a daemon which does not run here.
-    let removed = paths::unlink(&paths::here(), b"/etc/resolv.conf", false).or_else(|error| allow(error, ENOENT));
+    let removed =
+        paths::names::unlink(&paths::here(), b"/etc/resolv.conf", false).or_else(|error| allow(error, ENOENT));
     warn("/etc/resolv.conf", removed.and_then(|()| write(&*open(b"/etc/resolv.conf")?, 0, &text)));
 }
 

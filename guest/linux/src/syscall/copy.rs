@@ -160,7 +160,7 @@ fn pass(from: (&Open, u64), to: (&Open, u64), bytes: usize, waits: bool, keeps: 
         let room = sink.map_or(PART, End::room).min(part.len());
         let read = match source {
             _ if room == 0 => Err(EAGAIN),
-            Some(source) => source.take(&mut part[..room], true).map(|taken| taken.length),
+            Some(source) => source.take(&mut part[..room], true),
             None => from.file.read(at, &mut part[..room]),
         };
         match read {

@@ -15,24 +15,6 @@ use crate::memory::user;
 use crate::paths::contents;
 use crate::process::descriptors::Files;
 
-/// Calls `with` for each buffer, until one is not transferred completely.
-pub fn each(vector: u64, count: u64, mut with: impl FnMut(u64, usize) -> Answer) -> Answer {
-    let mut total = 0;
-    for (start, bytes) in user::vector(vector, count)?.into_iter().filter(|(_, bytes)| *bytes > 0) {
-        match with(start, bytes) {
-            Ok(done) => {
-                total += done;
-                if done < bytes as u64 {
-                    break;
-                }
-            }
-            Err(error) if total == 0 => return Err(error),
-            Err(_) => break,
-        }
-    }
-    Ok(total)
-}
-
 pub fn lseek(r: &mut Registers) -> Answer {
     let [descriptor, offset, whence, ..] = r.arguments();
     let open = Files::get(descriptor)?;

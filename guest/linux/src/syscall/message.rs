@@ -225,7 +225,7 @@ fn read_controls(message: &Message, unix: bool, outgoing: &mut Outgoing) -> Answ
         match (level, kind) {
             (SOL_SOCKET, SCM_RIGHTS | SCM_CREDENTIALS) if !unix => {}
             (SOL_SOCKET, SCM_RIGHTS) if files.len() + data.len() / 4 <= MOST_RIGHTS => {
-                files.extend(words().map(|descriptor| Files::get(descriptor.into())).collect::<Answer<Vec<_>>>()?);
+                files.extend(words().map(|descriptor| Files::get_any(descriptor.into())).collect::<Answer<Vec<_>>>()?);
             }
             (SOL_SOCKET, SCM_CREDENTIALS) if data.len() == 12 => {
                 outgoing.sender = Some(Identity(words().collect::<Vec<_>>().try_into().map_err(|_| EINVAL)?).check()?);

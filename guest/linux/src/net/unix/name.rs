@@ -92,7 +92,7 @@ pub fn bind(socket: &Unix, address: &[u8]) -> Answer<()> {
             let file = made.map_err(|error| if error == EEXIST { EADDRINUSE } else { error })?;
             // Only now, because another thread may have bound it while this one waited for the disk.
             if is_bound() {
-                return paths::unlink(&paths::here(), path, false).and(Err(EINVAL));
+                return paths::names::unlink(&paths::here(), path, false).and(Err(EINVAL));
             }
             enter(socket, path, Some(file))?
         }
