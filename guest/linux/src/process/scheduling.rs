@@ -1,6 +1,6 @@
 //! The scheduling policy and the priorities that a program has set for a thread.
 
-use linux_raw_sys::general::{SCHED_FIFO, SCHED_NORMAL, SCHED_RR};
+use linux_raw_sys::general::{SCHED_FIFO, SCHED_IDLE, SCHED_NORMAL, SCHED_RR};
 
 /// How late a timer may be unless the thread has chosen otherwise.
 pub const USUAL_SLACK_NS: u64 = 50_000;
@@ -32,6 +32,25 @@ impl Scheduling {
     /// Whether the policy is a real-time one.
     pub fn is_real_time(self) -> bool {
         matches!(self.policy, SCHED_FIFO | SCHED_RR)
+    }
+
+    /// Its share of the processor. As on Linux, each step of the nice value takes a fifth away. A real-time thread
+    /// counts as the least nice one, so it cannot starve the others.
+    pub fn weight(self) -> u32 {
+        /// From the nice value -20 on.
+        const WEIGHTS: [u32; 40] = {
+            let (mut weights, mut index) = ([88_818; 40], 1);
+            while index < weights.len() {
+                weights[index] = (weights[index - 1] * 4 + 2) / 5;
+                index += 1;
+            }
+            weights
+        };
+        match self.policy {
+            SCHED_IDLE => 3,
+            _ if self.is_real_time() => WEIGHTS[0],
+            _ => WEIGHTS[(self.nice + 20) as usize],
+        }
     }
 
     /// The settings of a new thread or process.

@@ -22,7 +22,7 @@ use crate::process::descriptors::Files;
 use crate::process::scheduling::Scheduling;
 use crate::process::usage::{self, Used};
 use crate::process::{Process, futex, ids, resume};
-use crate::sched::{self, Reason, Task, WaitQueue, Waits};
+use crate::sched::{self, Reason, Share, Task, WaitQueue, Waits};
 use crate::signal::stack::SignalStack;
 use crate::signal::{self, Pending};
 
@@ -97,6 +97,7 @@ pub struct Thread {
     /// Its scheduling policy and priority.
     pub scheduling: Cell<Scheduling>,
     waits: Waits,
+    share: Share,
     ending: Cell<bool>,
 }
 
@@ -142,6 +143,7 @@ impl Thread {
             ended: WaitQueue::new(),
             scheduling: Cell::new(like.map_or(Scheduling::default(), |like| like.scheduling.get().inherited())),
             waits: Waits::default(),
+            share: Share::default(),
             ending: Cell::new(false),
         });
         STARTED.fetch_add(1, Relaxed);
@@ -295,6 +297,14 @@ impl Task for Thread {
 
     fn interrupted(&self) -> bool {
         self.ending.get() || signal::is_due(self)
+    }
+
+    fn weight(&self) -> u32 {
+        self.scheduling.get().weight()
+    }
+
+    fn share(&self) -> &Share {
+        &self.share
     }
 
     fn charge(&self, ns: u64) {

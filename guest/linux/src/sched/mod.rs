@@ -13,10 +13,12 @@ use crate::arch::entry;
 use crate::clock;
 
 mod lock;
+mod share;
 mod timers;
 mod wait;
 
 pub use lock::{Lock, Locked, alone};
+pub use share::Share;
 pub use timers::{Timer, at, cancel, check_alarm};
 pub use wait::{Reason, WaitQueue, Waits, Watcher, end_wait, sleep, wait, wait_uninterrupted};
 
@@ -27,6 +29,12 @@ pub trait Task {
 
     /// Whether a wait must end, because the thread has a signal to handle or must end.
     fn interrupted(&self) -> bool;
+
+    /// Its share of the processor, relative to others that compute. Not 0.
+    fn weight(&self) -> u32;
+
+    /// What it has earned towards its next turn.
+    fn share(&self) -> &Share;
 
     /// Adds processor time that it has used.
     fn charge(&self, ns: u64);
@@ -68,7 +76,7 @@ impl Scheduler {
     /// The two queues take turns, so that a sleep ends on time and no thread starves.
     fn take_next(&mut self) -> Option<Rc<dyn Task>> {
         self.was_due = !self.due.is_empty() && (!self.was_due || self.ready.is_empty());
-        if self.was_due { self.due.pop_front() } else { self.ready.pop_front() }
+        if self.was_due { self.due.pop_front() } else { share::take_next(&mut self.ready) }
     }
 
     fn is_empty(&self) -> bool {
@@ -144,6 +152,7 @@ pub fn yield_now() {
     if SCHEDULER.borrow_mut().is_empty() {
         before_run();
     } else {
+        thread.share().has_computed.set(true);
         make_ready(thread);
         switch();
     }

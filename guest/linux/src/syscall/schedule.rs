@@ -1,5 +1,4 @@
-//! System calls for scheduling. Policies and priorities are stored and returned, but have no effect: all threads take
-//! turns.
+//! System calls for scheduling. Policies and priorities only decide [shares](Scheduling::weight) of the processor.
 
 use alloc::rc::Rc;
 use alloc::vec::Vec;

@@ -139,10 +139,10 @@ system_calls! {
     138 fstatfs(descriptor result) space::fstatfs;
     139 sysfs(option argument buffer) space::sysfs;
     140 getpriority(which who) schedule::getpriority;
-    141 setpriority(which who nice) schedule::setpriority, "has no effect";
-    142 sched_setparam(id parameters) schedule::sched_setparam, "has no effect";
+    141 setpriority(which who nice) schedule::setpriority;
+    142 sched_setparam(id parameters) schedule::sched_setparam, "real-time priorities are all alike";
     143 sched_getparam(id result) schedule::sched_getparam;
-    144 sched_setscheduler(id policy parameters) schedule::sched_setscheduler, "has no effect";
+    144 sched_setscheduler(id policy parameters) schedule::sched_setscheduler, "a real-time policy acts like nice -20";
     145 sched_getscheduler(id) schedule::sched_getscheduler;
     146 sched_get_priority_max(policy) schedule::sched_get_priority_max;
     147 sched_get_priority_min(policy) schedule::sched_get_priority_min;
