@@ -139,6 +139,8 @@ pub fn write(thread: &Thread, signal: u32) -> Answer<()> {
 
 /// Writes at most `limit` bytes of a dump of the running process.
 fn fill(node: &Rc<dyn Node>, head: Vec<u8>, segments: Vec<Segment>, limit: u64) -> Answer<()> {
+    /// The pages of this many bytes are listed at a time.
+    const PART: u64 = 256 << 20;
     let (open, memory) = (Open::new(Rc::new(Regular::new(node).ok_or(EINVAL)?), O_WRONLY), memory::current());
     let mut written = 0;
     let mut put = |at: u64, bytes: &[u8]| {
@@ -151,8 +153,12 @@ fn fill(node: &Rc<dyn Node>, head: Vec<u8>, segments: Vec<Segment>, limit: u64) 
     head.chunks(PAGE as usize).zip(0..).try_for_each(|(part, index)| put(index * PAGE, part))?;
     let mut at = (head.len() as u64).next_multiple_of(PAGE);
     for Segment { addresses, is_file, .. } in segments {
-        let all = || addresses.clone().step_by(PAGE as usize).collect();
-        for page in if is_file { all() } else { memory.borrow().mapped_pages(addresses.clone()) } {
+        let pages = |start: u64| {
+            safepoint();
+            let part = start..addresses.end.min(start + PART);
+            if is_file { part.step_by(PAGE as usize).collect() } else { memory.borrow().mapped_pages(part) }
+        };
+        for page in addresses.clone().step_by(PART as usize).flat_map(pages) {
             // Pages that cannot be read, or have only zeros, are holes.
             let contents = user::input(page, PAGE as usize).ok().filter(|bytes| bytes.iter().any(|&byte| byte != 0));
             if let Some(contents) = contents.map(<[u8]>::to_vec) {

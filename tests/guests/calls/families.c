@@ -3,11 +3,13 @@
 #include <asm/prctl.h>
 #include <linux/futex.h>
 #include <linux/sched.h>
+#include <poll.h>
 #include <pthread.h>
 #include <sched.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/resource.h>
+#include <sys/signalfd.h>
 #include <sys/uio.h>
 #include <time.h>
 #include <ucontext.h>
@@ -39,6 +41,9 @@ static void *take_and_release(void *unused) { return take(0) ?: (void *)(long)pt
 
 static int word;
 static void *wait_for_bit(void *unused) { return (void *)syscall(SYS_futex, &word, FUTEX_WAIT_BITSET, 0, 0, 0, 2); }
+
+// Without arguments, this program ends with the status 2.
+static void *execute(void *unused) { return (void *)(long)execl("/proc/self/exe", "calls", NULL); }
 
 static void invalid_requests(void) {
     int status;
@@ -75,11 +80,13 @@ static void waits(void) {
           CHILD(if (!fork()) { while (getppid() != reaper) usleep(100); _exit(5); });
           CASE(wait(&status) > 0 ? status : -1));
 
-    // A stop does not end a pause.
-    child = fork();
-    if (child == 0) pause(), _exit(6);
-    usleep(2000), kill(child, SIGSTOP), waitpid(child, &status, WUNTRACED), kill(child, SIGCONT), usleep(2000);
-    CASE(kill(child, SIGTERM) ?: waitpid(child, &status, 0) == child ? status : -1);
+    // A stop ends neither a pause nor a poll.
+    for (int polls = 0; polls < 2; polls++) {
+        child = fork();
+        if (child == 0) polls ? poll(0, 0, -1) : pause(), _exit(6);
+        usleep(2000), kill(child, SIGSTOP), waitpid(child, &status, WUNTRACED), kill(child, SIGCONT), usleep(2000);
+        CASE(kill(child, SIGTERM) ?: waitpid(child, &status, 0) == child ? status : -1);
+    }
 
     // The bit for a core dump depends on a setting of the host, so this only checks that dumping ends.
     child = fork();
@@ -126,6 +133,13 @@ void families(void) {
     CHILD(invalid_requests());
     CHILD(waits());
     CHILD(threads());
+    CHILD(run(execute, 0));
+    // A signalfd has the signals of the process that uses it.
+    sigset_t all;
+    sigfillset(&all);
+    struct pollfd signals = {signalfd(-1, &all, 0), POLLIN};
+    CHILD(sigprocmask(SIG_BLOCK, &all, 0); ualarm(1000, 0); CASE(poll(&signals, 1, 10000)));
+    close(signals.fd);
     static char text[8] = "parent";
     pid_t parent = getpid();
     CHILD(char own[8] = ""; struct iovec here = {own, 8}, there[] = {{text, 3}, {BAD, 1}}; strcpy(text, "child");

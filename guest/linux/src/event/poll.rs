@@ -7,7 +7,7 @@ use linux_raw_sys::general::{
     POLLERR, POLLHUP, POLLIN, POLLNVAL, POLLOUT, POLLPRI, POLLRDBAND, POLLRDNORM, POLLWRNORM, RLIMIT_NOFILE,
 };
 
-use crate::errno::{Answer, EINVAL, ENOMEM, not_restarted};
+use crate::errno::{Answer, EINVAL, ENOMEM};
 use crate::fs::files::Open;
 use crate::memory::user;
 use crate::process::descriptors::Files;
@@ -53,7 +53,7 @@ fn wait_for_any(all: &mut [Wanted], deadline_ns: Option<u64>) -> Answer {
     let (mut files, mut queues) = (with_capacity(all.len())?, with_capacity::<&WaitQueue>(all.len())?);
     files.extend(all.iter().filter_map(|wanted| Some(wanted.open.as_ref()?.file.clone())));
     queues.extend(files.iter().filter_map(|file| file.queue()));
-    Ok(not_restarted(sched::wait(&queues, deadline_ns, || look(all)))?.unwrap_or(0))
+    Ok(crate::signal::until_handler(|| sched::wait(&queues, deadline_ns, || look(all)))?.unwrap_or(0))
 }
 
 /// `poll`

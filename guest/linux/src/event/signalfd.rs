@@ -8,14 +8,13 @@ use linux_raw_sys::general::{POLLIN, SIGBUS, SIGCHLD, SIGFPE, SIGILL, SIGSEGV, S
 
 use crate::errno::{Answer, EAGAIN, EINVAL};
 use crate::fs::files::File;
-use crate::process::{self, Process, thread};
+use crate::process::thread;
 use crate::sched::WaitQueue;
 use crate::signal::{self, FROM_KERNEL, FROM_TIMER, Sent};
 
-/// A `signalfd`. Reads return blocked signals of the process that reads. `poll` reports those of the process that has
-/// created the file.
+/// A `signalfd`. It has the blocked signals of whichever thread reads or polls it.
 pub struct SignalFile {
-    maker: Rc<Process>,
+    queue: Rc<WaitQueue>,
     /// The signals that it reads, one bit each.
     pub wanted: Cell<u64>,
 }
@@ -40,9 +39,9 @@ fn info(sent: &Sent) -> [u8; INFO] {
 }
 
 impl SignalFile {
-    /// Creates one for the running process.
+    /// Creates one.
     pub fn new(wanted: u64) -> Self {
-        SignalFile { maker: process::current(), wanted: Cell::new(wanted) }
+        SignalFile { queue: signal::arrivals(), wanted: Cell::new(wanted) }
     }
 }
 
@@ -70,12 +69,13 @@ impl File for SignalFile {
     }
 
     fn ready(&self) -> u32 {
-        let threads = self.maker.threads.borrow();
-        let pending = threads.iter().fold(self.maker.pending.borrow().set(), |set, t| set | t.pending.borrow().set());
+        let thread = thread::current();
+        // An `epoll` first looks while the sender runs, and again in the thread that waits.
+        let pending = thread.pending.borrow().set() | thread.process.pending.borrow().set() | signal::arriving();
         if pending & self.wanted.get() != 0 { POLLIN } else { 0 }
     }
 
     fn queue(&self) -> Option<&WaitQueue> {
-        Some(&self.maker.signalled)
+        Some(&self.queue)
     }
 }

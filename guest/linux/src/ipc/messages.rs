@@ -70,14 +70,14 @@ impl Kind for Queue {
 }
 
 /// `/proc/sysvipc/msg`
-pub fn list() -> String {
+pub fn list() -> Answer<String> {
     let line = |queue: Rc<Object<Queue>>| {
         let ((sender, sent_s), (receiver, received_s)) = (queue.sender.get(), queue.receiver.get());
         let before = [queue.bytes.get(), queue.count(), sender.into(), receiver.into()];
         queue.line(&before, &[sent_s, received_s, queue.changed_s.get()])
     };
     let title = "key msqid perms cbytes qnum lspid lrpid uid gid cuid cgid stime rtime ctime\n";
-    core::iter::once(title.into()).chain(QUEUES.all().into_iter().map(line)).collect()
+    QUEUES.list(title, line)
 }
 
 /// `msgget`

@@ -211,11 +211,11 @@ impl Drop for Undo {
 }
 
 /// `/proc/sysvipc/sem`
-pub fn list() -> String {
+pub fn list() -> Answer<String> {
     let line =
         |set: Rc<Object<Set>>| set.line(&[set.semaphores.len() as u64], &[set.operated_s.get(), set.changed_s.get()]);
     let title = "key semid perms nsems uid gid cuid cgid otime ctime\n";
-    core::iter::once(title.into()).chain(SETS.all().into_iter().map(line)).collect()
+    SETS.list(title, line)
 }
 
 /// `semget`

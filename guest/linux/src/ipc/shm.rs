@@ -100,13 +100,13 @@ fn segments() -> &'static Table<Segment> {
 }
 
 /// `/proc/sysvipc/shm`
-pub fn list() -> String {
+pub fn list() -> Answer<String> {
     let line = |it: Rc<Object<Segment>>| {
         let before = [it.bytes, it.creator.into(), it.last_process.get().into(), it.attached()];
         it.line(&before, &[it.attached_s.get(), it.detached_s.get(), it.changed_s.get(), it.resident_bytes(), 0])
     };
     let title = "key shmid perms size cpid lpid nattch uid gid cuid cgid atime dtime ctime rss swap\n";
-    core::iter::once(title.into()).chain(segments().all().into_iter().map(line)).collect()
+    segments().list(title, line)
 }
 
 /// `shmget`

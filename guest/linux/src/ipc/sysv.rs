@@ -10,6 +10,7 @@ use core::ops::Deref;
 use core::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use linux_raw_sys::general::{CAP_IPC_OWNER, CAP_SYS_ADMIN};
+use lockstep_runtime::safepoint;
 use lockstep_runtime::single::Single;
 
 use crate::clock;
@@ -138,6 +139,14 @@ impl<T: Kind> Table<T> {
     /// All objects, by index.
     pub fn all(&self) -> Vec<Rc<Object<T>>> {
         self.by_index.borrow_mut().values().cloned().collect()
+    }
+
+    /// Its file in `/proc/sysvipc`.
+    pub fn list(&self, title: &str, line: impl Fn(Rc<Object<T>>) -> String) -> Answer<String> {
+        self.all().into_iter().map(line).try_fold(String::from(title), |mut all, line| {
+            safepoint();
+            all.try_reserve(line.len()).map(|()| all + &line).map_err(|_| ENOMEM)
+        })
     }
 
     fn at(&self, index: u32) -> Answer<Rc<Object<T>>> {

@@ -1,6 +1,6 @@
 //! The files about message queues, semaphores and shared memory.
 
-use super::Content::{Number, Setting, Text};
+use super::Content::{LongText, Number, Setting};
 use super::Table;
 use crate::ipc::{messages, mqueue, semaphores, shm, sysv};
 
@@ -18,7 +18,7 @@ pub const FILES: Table = &[
     ("sys/kernel/shmall", Number(&shm::MOST_PAGES, 0, u64::MAX)),
     ("sys/kernel/shmmax", Number(&shm::MOST_BYTES, 0, u64::MAX)),
     ("sys/kernel/shmmni", Number(&shm::MOST_SEGMENTS, 0, MOST_OBJECTS)),
-    ("sysvipc/msg", Text(messages::list)),
-    ("sysvipc/sem", Text(semaphores::list)),
-    ("sysvipc/shm", Text(shm::list)),
+    ("sysvipc/msg", LongText(messages::list)),
+    ("sysvipc/sem", LongText(semaphores::list)),
+    ("sysvipc/shm", LongText(shm::list)),
 ];

@@ -15,7 +15,7 @@ use crate::sched::Task;
 use crate::{clock, sched};
 
 /// The Linux version whose interface is implemented, in part.
-pub const RELEASE: &str = "5.15.0-lockstep";
+pub const RELEASE: &str = "5.16.0-lockstep";
 /// The unit of times in `/proc`: a hundredth of a second.
 pub const TICK_NS: u64 = 10_000_000;
 

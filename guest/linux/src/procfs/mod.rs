@@ -35,6 +35,8 @@ const OF_PROCESS: &[Table] = &[process::FILES, memory::OF_PROCESS];
 enum Content {
     Fixed(&'static str),
     Text(fn() -> String),
+    /// A text for which there may not be enough memory.
+    LongText(fn() -> Answer<String>),
     /// Root may write it. The second function gets the text without the spaces around it.
     Setting(fn() -> String, fn(&str) -> Answer<()>),
     /// A number that root may set, with its minimum and maximum.

@@ -116,7 +116,7 @@ impl ProcNode {
             Some(DescriptorStates) if self.descriptor.is_some() => mode::REGULAR | 0o444,
             None | Some(EmptyDirectory | Threads) => mode::DIRECTORY | 0o555,
             Some(Descriptors | DescriptorStates) => mode::DIRECTORY | 0o500,
-            Some(Fixed(_) | Text(_) | TextOf(_) | BytesOf(_)) => mode::REGULAR | 0o444,
+            Some(Fixed(_) | Text(_) | Content::LongText(_) | TextOf(_) | BytesOf(_)) => mode::REGULAR | 0o444,
             Some(SecretOf(_)) => mode::REGULAR | 0o400,
             Some(Setting(..) | Number(..) | SettingOf(..)) => mode::REGULAR | 0o644,
             Some(Link(_) | PlaceOf(_)) => mode::LINK | 0o777,
@@ -127,6 +127,7 @@ impl ProcNode {
         Ok(match (self.content.ok_or(EINVAL)?, self.descriptor) {
             (Content::Fixed(text), _) => text.as_bytes().to_vec(),
             (Content::Text(text) | Content::Setting(text, _), _) => text().into_bytes(),
+            (Content::LongText(text), _) => text()?.into_bytes(),
             (Content::Number(number, ..), _) => format!("{}\n", number.load(Relaxed)).into_bytes(),
             (Content::TextOf(text) | Content::SettingOf(text, _), _) => text(self.subject()?).into_bytes(),
             (Content::BytesOf(bytes) | Content::SecretOf(bytes), _) => bytes(self.subject()?),

@@ -7,6 +7,7 @@ pub mod timer;
 
 use alloc::rc::Rc;
 use alloc::string::String;
+use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use linux_raw_sys::general::{
     RLIMIT_CORE, RLIMIT_SIGPENDING, SA_EXPOSE_TAGBITS, SA_NOCLDSTOP, SA_NOCLDWAIT, SA_NODEFER, SA_ONSTACK,
@@ -25,7 +26,7 @@ use crate::memory::{self, user};
 use crate::process::limits::Charge;
 use crate::process::thread::{self, Thread};
 use crate::process::{self, Process, family, ids};
-use crate::sched;
+use crate::sched::{self, WaitQueue};
 
 /// `SIG_DFL` and `SIG_IGN`.
 const DEFAULT: u64 = 0;
@@ -201,6 +202,19 @@ pub fn hears_of_stops(process: &Process) -> bool {
     action(process, SIGCHLD).flags & u64::from(SA_NOCLDSTOP) == 0
 }
 
+static ARRIVALS: Single<Option<Rc<WaitQueue>>> = Single::new(None);
+static ARRIVING: AtomicU64 = AtomicU64::new(0);
+
+/// The queue that is woken when any process gets a signal.
+pub fn arrivals() -> Rc<WaitQueue> {
+    ARRIVALS.borrow_mut().get_or_insert_default().clone()
+}
+
+/// The bit of the signal for which that queue is being woken, or 0.
+pub fn arriving() -> u64 {
+    ARRIVING.load(Relaxed)
+}
+
 /// Removes these signals from the process and all its threads.
 fn discard(process: &Process, signals: u64) {
     process.pending.borrow_mut().discard(signals);
@@ -255,6 +269,11 @@ fn send(process: &Rc<Process>, thread: Option<&Rc<Thread>>, sent: Sent, timer: O
     };
     pending.borrow_mut().add(sent, bound);
     process.signalled.wake();
+    // A watcher of that queue may send a signal itself.
+    if ARRIVING.compare_exchange(0, set, Relaxed, Relaxed).is_ok() {
+        arrivals().wake();
+        ARRIVING.store(0, Relaxed);
+    }
     taker.iter().for_each(Thread::interrupt);
     Ok(true)
 }

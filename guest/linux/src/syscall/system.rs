@@ -46,7 +46,7 @@ pub fn uname(r: &mut Registers) -> Answer {
     const UNAME26: u32 = 0x2_0000;
     const LINUX32: u32 = 8;
     let personality = process::current().personality.get();
-    let release = if personality & UNAME26 == 0 { crate::procfs::RELEASE } else { "2.6.75-lockstep" };
+    let release = if personality & UNAME26 == 0 { crate::procfs::RELEASE } else { "2.6.76-lockstep" };
     set(&mut name.release, release.as_bytes());
     set(&mut name.version, b"#1");
     set(&mut name.machine, if personality & 0xff == LINUX32 { b"i686" } else { b"x86_64" });
