@@ -3,6 +3,7 @@
 
 mod basics;
 mod doctor;
+mod fuzzer;
 mod guest_cpuid;
 mod guest_faults;
 mod guest_runtime;

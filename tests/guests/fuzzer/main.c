@@ -1,0 +1,153 @@
+// The supervisor: fuzzer SEED SECONDS DIRECTORY...
+//
+// In each round, a few workers make random calls in one of the directories. The seed of a round decides the calls of
+// each thread, and the next round has the next seed. The supervisor interrupts calls that wait, cleans up, and prints
+// a line at least once a second: if the lines stop, the kernel is frozen.
+#include "fuzzer.h"
+#include <dirent.h>
+#include <ftw.h>
+#include <net/if.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/prctl.h>
+#include <sys/stat.h>
+#include <sys/utsname.h>
+#include <sys/wait.h>
+#include <time.h>
+
+struct board *board;
+struct setting settings[];
+int setting_count;
+static long calls, successes;
+
+// Root's random calls would wreck a real system, and must reach no network.
+static bool is_isolated_guest(void) {
+    struct utsname system;
+    return getpid() == 1 && !uname(&system) && strstr(system.release, "-lockstep") && !if_nametoindex("eth0");
+}
+
+static long now_ms(void) {
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return now.tv_sec * 1000 + now.tv_nsec / 1000000;
+}
+
+static void show_progress(uint64_t seed) {
+    static long shown_ms = -1000;
+    if (now_ms() - shown_ms < 1000) return;
+    shown_ms = now_ms();
+    printf("seed %lu: %ld calls\n", seed, calls);
+}
+
+// Waits for the children that have ended. Returns false if there are no others.
+static bool has_children(void) {
+    pid_t ended;
+    while ((ended = waitpid(-1, 0, WNOHANG | __WALL)) > 0) {}
+    return ended == 0;
+}
+
+// Interrupts threads that wait, until none has made a call for a while.
+static void supervise(uint64_t seed) {
+    long seen[WORKERS][THREADS] = {0};
+    for (int idle = 0; idle < 6 && has_children(); idle++) {
+        usleep(1000);
+        show_progress(seed);
+        for (int w = 0; w < WORKERS; w++)
+            for (int i = 0; i < THREADS; i++) {
+                struct progress *thread = &board->threads[w][i];
+                if (thread->calls != seen[w][i]) idle = 0;
+                else if (thread->thread) kill(thread->process, SIGCONT), tgkill(thread->process, thread->thread, SIGURG);
+                seen[w][i] = thread->calls;
+            }
+    }
+}
+
+static void kill_all(uint64_t seed) {
+    for (long start = now_ms(); kill(-1, SIGKILL), has_children(); usleep(200)) {
+        if (now_ms() - start < 30000) continue;
+        printf("seed %lu: a process survives SIGKILL\n", seed);
+        exit(1);
+    }
+}
+
+// Empties the working directory without recursion, because it may be very deep.
+static void remove_files(void) {
+    for (long depth = 0; depth >= 0;) {
+        DIR *directory = opendir(".");
+        bool has_entered = false;
+        for (struct dirent *entry; directory && !has_entered && (entry = readdir(directory));) {
+            if (!strcmp(entry->d_name, ".") || !strcmp(entry->d_name, "..") || !remove(entry->d_name)) continue;
+            has_entered = errno == ENOTEMPTY && !chdir(entry->d_name);
+        }
+        if (directory) closedir(directory);
+        if (has_entered) depth++;
+        else if (depth-- > 0 && chdir("..")) return;
+    }
+}
+
+// Removes the objects in a file of /proc/sysvipc.
+static void remove_objects(const char *path, long control) {
+    FILE *list = fopen(path, "r");
+    char line[256];
+    for (int id; list && fgets(line, sizeof line, list);)
+        if (sscanf(line, "%*d %d", &id) == 1) raw(control, id, 0, 0, 0, 0, 0);
+    if (list) fclose(list);
+}
+
+static int note_setting(const char *path, const struct stat *file, int kind) {
+    if (kind != FTW_F || !(file->st_mode & S_IWUSR) || setting_count == COUNT(settings)) return 0;
+    struct setting *new = &settings[setting_count++];
+    int descriptor = open(strncpy(new->path, path, sizeof new->path - 1), O_RDONLY);
+    read(descriptor, new->value, sizeof new->value - 1);
+    return close(descriptor);
+}
+
+static void restore_settings(void) {
+    for (int i = 0; i < setting_count; i++) {
+        int descriptor = open(settings[i].path, O_WRONLY);
+        write(descriptor, settings[i].value, strlen(settings[i].value));
+        close(descriptor);
+    }
+    board->has_changed_settings = false;
+}
+
+static void run_round(uint64_t seed, const char *directory) {
+    if (chdir(directory) || (mkdir("round", 0777), chown("round", 0, 0), chmod("round", 0777), chdir("round"))) {
+        printf("seed %lu: cannot enter %s: %m\n", seed, directory);
+        exit(1);
+    }
+    memset(board->threads, 0, sizeof board->threads);
+    uint64_t state = seed;
+    for (int w = 0; w < WORKERS; w++) {
+        uint64_t own = next(&state);
+        if (fork() == 0) work(own, board->threads[w]);
+    }
+    supervise(seed);
+    kill_all(seed);
+    for (int w = 0; w < WORKERS; w++)
+        for (int i = 0; i < THREADS; i++) calls += board->threads[w][i].calls, successes += board->threads[w][i].successes;
+    if (board->has_changed_settings) restore_settings();
+    remove_objects("/proc/sysvipc/shm", SYS_shmctl);
+    remove_objects("/proc/sysvipc/sem", SYS_semctl);
+    remove_objects("/proc/sysvipc/msg", SYS_msgctl);
+    CALL(mq_unlink, "queue");
+    remove_files();
+}
+
+int main(int count, char **arguments) {
+    if (count < 4 || !is_isolated_guest()) {
+        fputs("usage: fuzzer SEED SECONDS DIRECTORY..., as the first process of a guest without a network card\n", stderr);
+        return 2;
+    }
+    setvbuf(stdout, 0, _IOLBF, 0);
+    CALL(rt_sigprocmask, SIG_SETMASK, &(long){-1}, 0, 8);
+    prctl(PR_SET_CHILD_SUBREAPER, 1);
+    board = mmap(0, sizeof *board, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    ftw("/proc/sys", note_setting, 8);
+    uint64_t first = strtoull(arguments[1], 0, 10), seed = first;
+    long end_ms = now_ms() + 1000 * atol(arguments[2]);
+    do run_round(seed, arguments[3 + seed % (count - 3)]);
+    while (++seed, now_ms() < end_ms);
+    printf("done: %lu rounds, %ld calls, %ld successes\n", seed - first, calls, successes);
+    return 0;
+}
