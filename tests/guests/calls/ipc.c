@@ -94,6 +94,9 @@ static void posix_queues(void) {
     CASE(mq_receive(queue, text, 16, &priority) * 10 + priority);
     CASE(mq_receive(queue, text, 16, &priority) * 10 + priority);
     CASE(mq_setattr(queue, &(struct mq_attr){O_NONBLOCK}, 0) ?: mq_receive(queue, text, 16, 0));
+    pipe(notices);
+    event.sigev_notify = SIGEV_THREAD, event.sigev_notify_function = notice;
+    CASE(mq_notify(queue, &event) ?: mq_send(queue, "", 0, 0) ?: read(notices[0], text, 1) * text[0]);
     setrlimit(RLIMIT_MSGQUEUE, &(struct rlimit){10, 10});
     CASE(mq_open(name, O_RDWR | O_CREAT, 0600, &sizes));
 }

@@ -1,15 +1,18 @@
 //! System calls for POSIX message queues, and for the objects of System V.
 
+use alloc::boxed::Box;
 use alloc::rc::Rc;
 
-use linux_raw_sys::general::{CLOCK_REALTIME, O_NONBLOCK, O_RDONLY, O_WRONLY, SIGEV_NONE, SIGEV_SIGNAL};
+use linux_raw_sys::general::{CLOCK_REALTIME, O_NONBLOCK, O_RDONLY, O_WRONLY, SIGEV_NONE, SIGEV_SIGNAL, SIGEV_THREAD};
 
 use crate::arch::entry::Registers;
-use crate::errno::{Answer, EBADF, EINVAL, EMSGSIZE};
+use crate::errno::{Answer, EBADF, EINVAL, EMSGSIZE, ENOTSOCK};
 use crate::fs::files::Open;
 use crate::ipc::mqueue::{self, Notice, Patience, QueueFile};
 use crate::ipc::{messages, semaphores};
 use crate::memory::user;
+use crate::net::netlink;
+use crate::net::socket::Socket;
 use crate::process::descriptors::Files;
 use crate::syscall::timers::Event;
 use crate::{clock, signal};
@@ -91,9 +94,24 @@ pub fn mq_timedreceive(r: &mut Registers) -> Answer {
     user::put_bytes(buffer, text.len(), &text).map(|bytes| bytes as u64)
 }
 
+/// The notice with which a C library starts a thread: a cookie for its netlink socket, whose last byte says why.
+fn notice_for_thread(event: Event) -> Answer<Notice> {
+    const WOKEN: u8 = 1;
+    const REMOVED: u8 = 2;
+    let mut cookie = user::input(event.value, 32)?.to_vec();
+    let open = Files::get(event.signal.into())?;
+    let Socket(socket) = open.file.as_any().downcast_ref().ok_or(ENOTSOCK)?;
+    let send = netlink::sender(socket).ok_or(EINVAL)?;
+    Ok(Notice::Call(Box::new(move |has_message| {
+        cookie[31] = if has_message { WOKEN } else { REMOVED };
+        send(cookie);
+    })))
+}
+
 pub fn mq_notify(r: &mut Registers) -> Answer {
     let notice = |event: Event| match event.kind {
         SIGEV_NONE => Ok(Notice::Nothing),
+        SIGEV_THREAD => notice_for_thread(event),
         SIGEV_SIGNAL if event.signal <= signal::LAST => Ok(Notice::Signal(event.signal, event.value)),
         _ => Err(EINVAL),
     };

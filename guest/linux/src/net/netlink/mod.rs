@@ -77,6 +77,16 @@ pub(super) fn announce(before: &[Address], now: &[Address]) {
     }
 }
 
+/// Returns a function that sends one datagram from the kernel to this socket, if it is a netlink socket.
+pub fn sender(socket: &Rc<dyn Protocol>) -> Option<impl FnOnce(Vec<u8>) + use<>> {
+    let this = (&**socket as &dyn core::any::Any).downcast_ref::<Netlink>()?.this.clone();
+    Some(move |bytes| {
+        if let Some(socket) = this.upgrade().filter(|socket| socket.has_room()) {
+            socket.deliver(0, bytes);
+        }
+    })
+}
+
 /// The number and the groups in a `struct sockaddr_nl`.
 fn read_address(bytes: &[u8]) -> Answer<[u32; 2]> {
     if bytes.len() < 12 || family(bytes)? != AF_NETLINK {
