@@ -65,5 +65,6 @@ void timers(void);
 void ipc(void);
 void signals(void);
 void sockets(void);
+void network(void);
 void times(void);
 void terminals(void);

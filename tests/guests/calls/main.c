@@ -28,6 +28,7 @@ int main(int count, char **arguments) {
     part("ipc", ipc);
     part("signals", signals);
     part("sockets", sockets);
+    part("network", network);
     part("times", times);
     part("terminals", terminals);
     return 0;

@@ -15,6 +15,8 @@ pub(super) const TIME_WAIT_NS: u64 = 60 * SECOND;
 const RETRIES: u8 = 15;
 const ORPHAN_RETRIES: u8 = 8;
 const SYN_ACK_RETRIES: u8 = 5;
+/// Probes after which a closed connection ends, if its peer answers but never reads: about 5 minutes.
+const ORPHAN_PROBES: u8 = 10;
 
 /// Only one of these runs at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,8 +124,7 @@ impl Connection {
         let exhausted = match self.state {
             State::SynSent => self.unanswered >= options.syn_retries,
             State::SynReceived => self.unanswered >= SYN_ACK_RETRIES,
-            // A peer that answers but never reads must not keep a closed socket for ever.
-            _ if orphan => self.backoff >= ORPHAN_RETRIES,
+            _ if orphan => self.unanswered >= ORPHAN_RETRIES || self.backoff >= ORPHAN_PROBES,
             _ => gives_up == NEVER && self.unanswered >= RETRIES,
         };
         if exhausted || now >= gives_up {

@@ -20,7 +20,8 @@ fn receive(network: &mut Network, side: usize, id: Id) -> Result<Vec<u8>, Error>
 #[test]
 fn fragments_are_put_together_in_any_order() {
     for seed in seeds(10) {
-        let mut network = Network::new(seed, Wire { delay_ns: MILLISECOND, reordering: 500, duplication: 100, ..Wire::default() });
+        let mut network =
+            Network::new(seed, Wire { delay_ns: MILLISECOND, reordering: 500, duplication: 100, ..Wire::default() });
         let (server, client) = (network.bind(Protocol::Udp), network.stacks[CLIENT].open(Protocol::Udp, true).unwrap());
         for (v6, longest) in [(false, 65507), (true, 65527)] {
             let to = network.server(v6);

@@ -25,7 +25,9 @@ fn as_stranger(frame: &mut Vec<u8>, kind: u8) {
     } else if frame.get(54) == Some(&133) {
         frame[38..54].copy_from_slice(&(0xff02 << 112 | 1u128).to_be_bytes());
         frame.truncate(54);
-        frame.extend([134, 0, 0, 0, 64, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 3, 4, 64, 0xc0, 0, 0, 0, 9, 0, 0, 0, 9, 0, 0, 0, 0]);
+        frame.extend([
+            134, 0, 0, 0, 64, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 3, 4, 64, 0xc0, 0, 0, 0, 9, 0, 0, 0, 9, 0, 0, 0, 0,
+        ]);
         frame.extend((0x2001_0db8u128 << 96).to_be_bytes());
     }
 }
@@ -72,13 +74,26 @@ fn inject(network: &mut Network) {
 
 fn call(network: &mut Network, side: usize, open: &mut Vec<Id>) {
     if open.len() < 6 {
-        let protocols = [Protocol::Tcp, Protocol::Tcp, Protocol::Tcp, Protocol::Udp, Protocol::Echo, Protocol::Raw(1), Protocol::Raw(58)];
+        let protocols = [
+            Protocol::Tcp,
+            Protocol::Tcp,
+            Protocol::Tcp,
+            Protocol::Udp,
+            Protocol::Echo,
+            Protocol::Raw(1),
+            Protocol::Raw(58),
+        ];
         let (protocol, v6) = (pick(network, &protocols), pick(network, &[false, true]));
         return open.extend(network.stacks[side].open(protocol, v6));
     }
-    let own: Vec<IpAddr> = network.stacks.iter().flat_map(|stack| &stack.interface().unwrap().addresses).map(|own| own.ip).collect();
-    let others = ["0.0.0.0", "::", "127.0.0.1", "::1", "10.0.0.9", "10.0.0.255", "239.1.1.1", "ff02::9"].map(|ip| ip.parse().unwrap());
-    let at = Endpoint { ip: pick(network, &[&own[..], &own, &own, &others].concat()), port: pick(network, &[0, PORT, PORT, 81]) };
+    let own: Vec<IpAddr> =
+        network.stacks.iter().flat_map(|stack| &stack.interface().unwrap().addresses).map(|own| own.ip).collect();
+    let others = ["0.0.0.0", "::", "127.0.0.1", "::1", "10.0.0.9", "10.0.0.255", "239.1.1.1", "ff02::9"]
+        .map(|ip| ip.parse().unwrap());
+    let at = Endpoint {
+        ip: pick(network, &[&own[..], &own, &own, &others].concat()),
+        port: pick(network, &[0, PORT, PORT, 81]),
+    };
     let (id, flag, other) = (pick(network, open), network.below(2) == 0, network.below(2) == 0);
     let mut bytes = vec![0; pick(network, &[0, 1, 8, 3000, 70_000])];
     bytes.iter_mut().take(1).for_each(|kind| *kind = if flag { 8 } else { 128 });
@@ -95,8 +110,10 @@ fn call(network: &mut Network, side: usize, open: &mut Vec<Id>) {
         9 => stack.shutdown(id, other, !other),
         10 => stack.join(id, at.ip, if flag { Device::Card } else { Device::Loopback }),
         11 => Ok(stack.set_options(id, |options| {
-            (options.reuse_port, options.broadcast, options.keep_rejections, options.keep_alive) = (flag, flag, flag, other);
-            (options.keep_idle_s, options.receive_buffer, options.reset_on_close) = (1, other.then_some(1152), flag && other);
+            (options.reuse_port, options.broadcast, options.keep_rejections, options.keep_alive) =
+                (flag, flag, flag, other);
+            (options.keep_idle_s, options.receive_buffer, options.reset_on_close) =
+                (1, other.then_some(1152), flag && other);
         })),
         12 => Ok(drop((stack.readiness(id), stack.take_rejection(id), stack.next_changed()))),
         13..=18 if is_stream => stack.send(id, &bytes, other).map(drop),
@@ -109,7 +126,8 @@ fn call(network: &mut Network, side: usize, open: &mut Vec<Id>) {
 #[test]
 fn no_frame_and_no_call_harms_the_stack() {
     for seed in seeds(40) {
-        let wire = Wire { delay_ns: MILLISECOND, loss: seed % 3 * 50, reordering: 100, offloads: true, ..Wire::default() };
+        let wire =
+            Wire { delay_ns: MILLISECOND, loss: seed % 3 * 50, reordering: 100, offloads: true, ..Wire::default() };
         let mut network = Network::new(seed, wire);
         let listener = network.listen();
         let ends = [false, true].map(|v6| network.connect(listener, v6));
@@ -139,7 +157,9 @@ fn no_frame_and_no_call_harms_the_stack() {
         for _ in 0..2 {
             let probe = network.stacks[CLIENT].open(Protocol::Echo, true).unwrap();
             let to = Endpoint { ip: link_local(&network), port: 0 };
-            network.stacks[CLIENT].send_datagram(probe, &[128, 0, 0, 0, 0, 0, 0, 0], &Envelope { to: Some(to), ..Envelope::default() }).unwrap();
+            network.stacks[CLIENT]
+                .send_datagram(probe, &[128, 0, 0, 0, 0, 0, 0, 0], &Envelope { to: Some(to), ..Envelope::default() })
+                .unwrap();
             network.run_for(5 * SECOND);
         }
         let client = network.dial(Endpoint { ip: link_local(&network), port: PORT });

@@ -93,13 +93,27 @@ impl Network {
     pub fn with_memory(seed: u64, wire: Wire, memory: usize) -> Self {
         let mut random = Random::new(seed);
         let stacks = [CLIENT, SERVER].map(|side| {
-            let card = Card { hardware: [2, 0, 0, 0, 0, side as u8], mtu: 1500, checksums: wire.offloads, segments: wire.offloads };
+            let card = Card {
+                hardware: [2, 0, 0, 0, 0, side as u8],
+                mtu: 1500,
+                checksums: wire.offloads,
+                segments: wire.offloads,
+            };
             let key = (u128::from(random.next_u64()) << 64 | u128::from(random.next_u64())).to_le_bytes();
             let mut stack = Stack::new(Some(card), [256 << 20, memory][side], &key);
             stack.configure(address(side), 24, None);
             stack
         });
-        Network { stacks, wire, now: 0, random, paused_until: [0; 2], frames: Vec::new(), travelling: BTreeMap::new(), numbered: 0 }
+        Network {
+            stacks,
+            wire,
+            now: 0,
+            random,
+            paused_until: [0; 2],
+            frames: Vec::new(),
+            travelling: BTreeMap::new(),
+            numbered: 0,
+        }
     }
 
     pub fn below(&mut self, limit: u64) -> u64 {
@@ -219,7 +233,11 @@ impl Network {
         let began = self.now;
         self.flush();
         while !done(self) {
-            assert!(self.step(began + 7200 * SECOND), "nothing happens any more, after {} ms", (self.now - began) / MILLISECOND);
+            assert!(
+                self.step(began + 7200 * SECOND),
+                "nothing happens any more, after {} ms",
+                (self.now - began) / MILLISECOND
+            );
         }
         self.now - began
     }

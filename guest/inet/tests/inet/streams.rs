@@ -145,7 +145,8 @@ fn a_lost_answer_is_repeated_after_a_fifth_of_a_second() {
 
 /// The seconds until a socket fails, and its error.
 fn failure(network: &mut Network, side: usize, id: Id) -> (u64, Option<Error>) {
-    (network.run_until(|network| network.stacks[side].readiness(id).failed) / SECOND, network.stacks[side].take_error(id))
+    let ns = network.run_until(|network| network.stacks[side].readiness(id).failed);
+    ((ns + MILLISECOND) / SECOND, network.stacks[side].take_error(id))
 }
 
 #[test]

@@ -5,14 +5,14 @@ use core::net::{IpAddr, Ipv4Addr};
 
 use linux_raw_sys::ioctl::{
     SIOCGIFADDR, SIOCGIFBRDADDR, SIOCGIFCONF, SIOCGIFDSTADDR, SIOCGIFFLAGS, SIOCGIFHWADDR, SIOCGIFINDEX, SIOCGIFMAP,
-    SIOCGIFMETRIC, SIOCGIFMTU, SIOCGIFNAME, SIOCGIFNETMASK, SIOCGIFTXQLEN,
+    SIOCGIFMETRIC, SIOCGIFMTU, SIOCGIFNAME, SIOCGIFNETMASK, SIOCGIFTXQLEN, SIOCSIFFLAGS,
 };
 use linux_raw_sys::net::AF_INET;
 use lockstep_inet::{Address, Counters, Device, Endpoint, LOOPBACK_MTU};
 
 use super::internet::address;
 use super::network::inspect;
-use crate::errno::{Answer, EADDRNOTAVAIL, ENODEV, ENOTTY};
+use crate::errno::{Answer, EADDRNOTAVAIL, ENODEV, ENOTTY, EOPNOTSUPP};
 use crate::memory::user;
 
 /// The packets that may wait for a device, for programs that ask.
@@ -119,6 +119,11 @@ impl Interface {
         address.broadcast().filter(|_| self.device == Device::Card).map(IpAddr::V4)
     }
 
+    /// Sets the flags in `mask`. Scripts bring up devices that are up already; nothing else is possible.
+    pub fn set_flags(&self, flags: u32, mask: u32) -> Answer<()> {
+        if (self.flags ^ flags) & mask == 0 { Ok(()) } else { Err(EOPNOTSUPP) }
+    }
+
     /// A `struct ifreq` with its name and a value.
     fn entry(&self, value: &[u8]) -> [u8; ENTRY] {
         let (mut entry, name) = ([0; ENTRY], name(self.device));
@@ -147,7 +152,7 @@ pub fn control(request: u32, argument: u64) -> Answer {
             return user::put(argument, told as u32).map(|()| 0);
         }
         SIOCGIFNAME | SIOCGIFINDEX => |one| Ok(index(one.device).to_le_bytes().to_vec()),
-        SIOCGIFFLAGS => |one| Ok((one.flags as u16).to_le_bytes().to_vec()),
+        SIOCGIFFLAGS | SIOCSIFFLAGS => |one| Ok((one.flags as u16).to_le_bytes().to_vec()),
         SIOCGIFMTU => |one| Ok(one.mtu.to_le_bytes().to_vec()),
         SIOCGIFTXQLEN => |_| Ok(QUEUE_LENGTH.to_le_bytes().to_vec()),
         SIOCGIFMETRIC | SIOCGIFMAP => |_| Ok(Vec::new()),
@@ -157,10 +162,13 @@ pub fn control(request: u32, argument: u64) -> Answer {
         SIOCGIFBRDADDR => |one| Ok(sockaddr(one.broadcast(one.v4()?).unwrap_or(mask(0)))),
         _ => return Err(ENOTTY),
     };
-    let (name, index): ([u8; NAME], i32) = (user::get(argument)?, user::get(argument + NAME as u64)?);
+    let (name, number): ([u8; NAME], i32) = (user::get(argument)?, user::get(argument + NAME as u64)?);
     let one = match request {
-        SIOCGIFNAME => numbered(index)?,
+        SIOCGIFNAME => numbered(number)?,
         _ => named(name.split(|&byte| byte == 0).next().unwrap_or_default())?,
     };
+    if request == SIOCSIFFLAGS {
+        return one.set_flags(number as u32, 0xffff).map(|()| 0);
+    }
     user::put(argument, one.entry(&value(&one)?)).map(|()| 0)
 }

@@ -2,7 +2,7 @@
 //! same sleep.
 //!
 //! Packets for the card leave when the scheduler polls, so the answers of a thread go together. Packets within the
-//! machine are delivered before their system call returns. The stack's timers run at the polls, at least once a tick.
+//! machine are delivered before their system call returns.
 
 use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
@@ -17,12 +17,14 @@ use super::netlink;
 use super::socket::Protocol;
 use crate::memory::frames::{self, PAGE};
 use crate::random;
-use crate::sched::WaitQueue;
+use crate::sched::{self, Timer, WaitQueue};
 
 /// The most frames that one poll receives. A flood then leaves time for programs, and its answers leave in between.
 const BATCH: usize = 256;
 /// After this many received frames, the card is told of their free buffers even if nothing was sent.
 const RETURNED: usize = 32;
+/// The stack's timers run at every poll. The processor wakes for them at most this often.
+const GRAIN_NS: u64 = 10_000_000;
 
 struct Nic {
     frames: Frames,
@@ -52,6 +54,8 @@ struct Network {
     addresses: Vec<Address>,
     /// Woken when they change.
     readdressed: Rc<WaitQueue>,
+    /// The scheduler's timer for the stack's deadline: its time and its key.
+    timer: Option<(u64, (u64, u64))>,
 }
 
 static NETWORK: Single<Option<Network>> = Single::new(None);
@@ -73,6 +77,7 @@ pub fn init() {
         sockets: Vec::new(),
         addresses: Vec::new(),
         readdressed: Rc::default(),
+        timer: None,
     });
 }
 
@@ -96,6 +101,18 @@ impl Network {
         let Some(nic) = &mut self.nic else { return };
         while self.stack.transmit(nic) {
             safepoint();
+        }
+    }
+
+    fn set_timer(&mut self) {
+        let due = self.stack.deadline().and_then(|deadline| deadline.checked_next_multiple_of(GRAIN_NS));
+        if due != self.timer.map(|(time, _)| time) {
+            self.timer.into_iter().for_each(|(_, key)| sched::cancel(key));
+            let expired = || {
+                with(|network| network.timer = None);
+                poll();
+            };
+            self.timer = due.map(|due| (due, sched::at(due, Timer::Call(Rc::new(expired)))));
         }
     }
 
@@ -180,6 +197,7 @@ pub fn poll() {
         }
         network.loop_back();
         network.transmit();
+        network.set_timer();
         let addresses = &network.stack.interface()?.addresses;
         let same = addresses.iter().map(|address| address.ip).eq(network.addresses.iter().map(|address| address.ip));
         (!same).then(|| core::mem::replace(&mut network.addresses, addresses.clone()))

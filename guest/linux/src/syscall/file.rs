@@ -11,7 +11,6 @@ use crate::errno::{Answer, EFBIG, EINVAL, ENODEV, ENXIO, EOPNOTSUPP, ESPIPE};
 use crate::fs::files::MOST_BYTES;
 use crate::fs::{self, Change, TYPE, mode};
 use crate::memory::frames::PAGE;
-use crate::memory::user;
 use crate::paths::contents;
 use crate::process::descriptors::Files;
 

@@ -13,7 +13,7 @@ use linux_raw_sys::netlink::{
 };
 use lockstep_inet::{Address, Counters, Device, Hop};
 
-use super::message::{Message, Request};
+use super::message::{HEADER, Message, Request};
 use crate::errno::{Answer, EINVAL, EOPNOTSUPP};
 use crate::net::interfaces::{self, Interface, QUEUE_LENGTH, Route, index};
 use crate::net::internet::{address, errno};
@@ -110,6 +110,10 @@ pub fn answer(request: &Request, send: &mut dyn FnMut(Message)) -> Answer<()> {
             Some(name) => interfaces::named(name.strip_suffix(b"\0").unwrap_or(name))?,
             None => interfaces::numbered(request.word(4) as i32)?,
         })),
+        // Without attributes, only flags are to be set.
+        false if is(RTM_NEWLINK as u32) && request.bytes.len() == HEADER + 16 => {
+            interfaces::numbered(request.word(4) as i32)?.set_flags(request.word(8), request.word(12))?;
+        }
         true if is(RTM_GETADDR as u32) => {
             let all = interfaces::all();
             for (v4, one) in [true, false].into_iter().flat_map(|v4| all.iter().map(move |one| (v4, one))) {
