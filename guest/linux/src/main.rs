@@ -87,6 +87,7 @@ app!(main);
 core::arch::global_asm!(
     include_str!("arch/entry.s"),
     system_call = sym syscall::dispatch::system_call,
+    cpuid = sym trap::cpuid,
     preempt = sym resume::preempt,
     trap = sym trap::trap,
 );

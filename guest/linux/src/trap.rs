@@ -5,7 +5,7 @@ use lockstep_runtime::safepoint;
 
 use crate::arch::entry::{self, Registers};
 use crate::errno::{EACCES, ENOMEM, ENXIO};
-use crate::exec::emulate::emulate;
+use crate::exec::emulate::{self, emulate};
 use crate::exec::{text, vdso};
 use crate::memory::fault::{self, Intent};
 use crate::memory::page_map::is_program;
@@ -37,6 +37,14 @@ pub extern "C" fn trap(registers: &mut Registers, error: u64) {
     if !in_kernel {
         resume::returns();
     }
+}
+
+/// `entry.s` calls this for a rewritten `cpuid`.
+pub extern "C" fn cpuid(registers: &mut Registers) {
+    safepoint();
+    emulate::cpuid(registers);
+    resume::leave(registers);
+    resume::returns();
 }
 
 /// The timer has interrupted a program.

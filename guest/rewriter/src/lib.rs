@@ -86,6 +86,9 @@ pub struct Targets {
 pub struct Machine<'a> {
     /// The components of the XSAVE state that programs can reach.
     pub components: u8,
+    /// The kernel's entry for `cpuid`, below 4 GiB. It is reached by a jump where there is room for one, because glibc
+    /// executes dozens at each start. `rbx` is where the program continues, and `rdx` is undefined.
+    pub cpuid: Option<u32>,
     /// Called often, because a large file takes a second and much memory. If it returns false, the file is
     /// [too large](Error::Size).
     pub progress: &'a dyn Fn() -> bool,
@@ -219,7 +222,7 @@ pub struct Statistics {
 /// # Errors
 /// The file is no such ELF file, or is damaged.
 pub fn rewrite(file: &[u8], targets: &Targets) -> Result<Option<Rewritten>, Error> {
-    rewrite_with(file, targets, &Machine { components: 3, progress: &|| true })
+    rewrite_with(file, targets, &Machine { components: 3, cpuid: None, progress: &|| true })
 }
 
 /// Like [`rewrite`], for a machine that may have more than x87 and SSE.

@@ -23,6 +23,8 @@ pub enum Kind {
     SystemCall,
     /// `xsave`.
     SaveState,
+    /// `cpuid`, and the address after it.
+    Cpuid(u64),
     /// A direct jump or call, and the address after it.
     Jump {
         target: u64,
@@ -135,6 +137,9 @@ impl Found {
                     if let Some(trapped) = Trapped::of(&instruction) {
                         let (bytes, size) = trapped.encode(instruction.len());
                         self.patches.push(Patch::new(address, &bytes[..size]));
+                        if trapped == Trapped::Cpuid {
+                            self.sites.push(PatchSite { address, kind: Kind::Cpuid(next), before });
+                        }
                         before = 0;
                     } else {
                         before = before << 4 | instruction.len() as u64;

@@ -70,7 +70,13 @@ fn is_plain(instruction: &Instruction) -> bool {
 impl Rewriter<'_> {
     fn site(&mut self, site: &PatchSite, machine: &Machine) {
         let done = match site.kind {
-            Kind::SystemCall => self.system_call(site),
+            Kind::SystemCall => self.enter_kernel(site, |stubs| stubs.system_call(site.address + 2)),
+            Kind::Cpuid(next) => {
+                if let Some(entry) = machine.cpuid {
+                    self.enter_kernel(site, |stubs| stubs.cpuid(next, entry));
+                }
+                return;
+            }
             Kind::SaveState => return self.save_state(site, machine.components),
             Kind::Jump { target, next } => {
                 target < site.address && self.unroll(target, next)
@@ -89,16 +95,16 @@ impl Rewriter<'_> {
         } += 1;
     }
 
-    /// Moves the instructions before a `syscall` into a stub, which then jumps into the kernel. The `syscall` stays in
-    /// place, because the kernel may return to it, and other code may jump to it.
-    fn system_call(&mut self, site: &PatchSite) -> bool {
+    /// Moves the instructions before a `syscall` or `cpuid` into a stub, which ends with `enter`. The instruction stays
+    /// in place, because the kernel may return to it, and other code may jump to it.
+    fn enter_kernel(&mut self, site: &PatchSite, enter: impl FnOnce(&mut Stubs)) -> bool {
         let Some(start) = self.places(site).find(|start| site.address - start >= JUMP) else { return false };
         if !self.may_change(start, site.address) {
             return false;
         }
         let stub = self.stubs.begin();
         self.relocate(start, site.address) && {
-            self.stubs.system_call(site.address + 2);
+            enter(&mut self.stubs);
             self.detour(start, stub);
             true
         }

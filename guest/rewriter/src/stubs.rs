@@ -221,6 +221,15 @@ impl Stubs {
         self.code.extend([0x41, 0xff, 0xe3]); // jmp r11
     }
 
+    /// Adds a jump to the kernel's `entry` for `cpuid`, which overwrites both registers that this uses.
+    pub fn cpuid(&mut self, resume: u64, entry: u32) {
+        self.code.extend([0x48, 0x8d, 0x1d]); // lea rbx, [resume]
+        self.distance(resume);
+        self.code.push(0xba); // mov edx, entry
+        self.code.extend(entry.to_le_bytes());
+        self.code.extend([0xff, 0xe2]); // jmp rdx
+    }
+
     /// Adds a copy of a program's instruction, whose bytes are `code`. Returns false if its operand is out of reach.
     pub fn relocate(&mut self, instruction: &Instruction, offsets: &ConstantOffsets, code: &[u8]) -> bool {
         let from = instruction.ip().wrapping_sub(self.at) as i32;

@@ -38,10 +38,12 @@ fn check(name: &str) -> Option<Rewritten> {
     };
     let image = Image::read(&file).expect("a good file");
     let functions = functions::find(&image);
-    let rewritten = rewrite(&file, &TARGETS).expect("a good file").expect("functions");
-    assert!(rewrite(&file, &TARGETS) == Ok(Some(rewritten.clone())), "{name}: the same file, another result");
+    let machine = crate::Machine { components: 3, cpuid: Some(TARGETS.syscall), progress: &|| true };
+    let rewrite = || crate::rewrite_with(&file, &TARGETS, &machine);
+    let rewritten = rewrite().expect("a good file").expect("functions");
+    assert!(rewrite() == Ok(Some(rewritten.clone())), "{name}: the same file, another result");
     let Rewritten { patches, stubs_at, stubs, statistics, .. } = &rewritten;
-    let targets = crate::scan::scan(&image, &functions, &|| ()).expect("a good file").targets;
+    let targets = crate::scan::scan(&image, &functions, &|| true).expect("a good file").targets;
     let in_stubs = |address: u64| (*stubs_at..stubs_at + stubs.len() as u64).contains(&address);
     let end = |patch: &Patch| patch.address + patch.bytes().len() as u64;
     assert!(patches.windows(2).all(|pair| end(&pair[0]) <= pair[1].address), "{name}: patches overlap");

@@ -120,6 +120,8 @@ unsafe extern "C" {
     pub fn system_call_entry();
     /// Where a safepoint jumps to when the thread's time slice is over.
     pub fn preempt_entry();
+    /// Where a rewritten `cpuid` jumps to.
+    pub fn cpuid_entry();
     /// Returns to the program whose [`Registers`] the stack pointer points to.
     pub fn return_to_program();
     /// Stores the stack pointer at `save`, and continues on the stack at `to`.

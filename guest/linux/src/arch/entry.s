@@ -157,6 +157,21 @@ preempt_entry:
     call {preempt}
     jmp return_to_program
 
+// A rewritten `cpuid`: the program continues at rbx. rdx is free.
+.globl cpuid_entry
+cpuid_entry:
+    mov rdx, rsp
+    mov rsp, [kernel_stack]
+    push 0x2b
+    push rdx
+    pushfq
+    push 0x33
+    push rbx
+    push -1
+    save_registers
+    call {cpuid}
+    jmp return_to_program
+
 page_fault:                             // rax is the address; its own value was saved
     mov [fault_address], rax
     mov qword ptr [trap_number], 14

@@ -8,6 +8,12 @@ use crate::arch::entry::Registers;
 use crate::memory::user;
 use crate::{clock, random};
 
+/// Sets the registers that `cpuid` does.
+pub fn cpuid(registers: &mut Registers) {
+    let [rax, rbx, rcx, rdx] = cpu::get().cpuid(registers.rax as u32, registers.rcx as u32).map(u64::from);
+    (registers.rax, registers.rbx, registers.rcx, registers.rdx) = (rax, rbx, rcx, rdx);
+}
+
 /// Emulates the instruction that has caused an exception. Returns false if it is none of these.
 pub fn emulate(registers: &mut Registers) -> bool {
     let Some(code) = [3, 2].into_iter().find_map(|bytes| user::input(registers.rip, bytes).ok()) else { return false };
@@ -20,10 +26,7 @@ pub fn emulate(registers: &mut Registers) -> bool {
             split(clock::now_ns());
             registers.rcx = 0;
         }
-        Trapped::Cpuid => {
-            let [rax, rbx, rcx, rdx] = cpu::get().cpuid(registers.rax as u32, registers.rcx as u32).map(u64::from);
-            (registers.rax, registers.rbx, registers.rcx, registers.rdx) = (rax, rbx, rcx, rdx);
-        }
+        Trapped::Cpuid => cpuid(registers),
         Trapped::Xgetbv => split(cpu::get().xcr0()),
         Trapped::Rdpmc => return false,
         Trapped::Rdpid { register } => *registers.general(register) = 0,

@@ -45,7 +45,8 @@ fn rewrite(bytes: &[u8]) -> Answer<Result<Option<Rewritten>, Error>> {
         }
         !is_starved.get()
     };
-    let machine = Machine { components: cpu::get().components as u8, progress: &progress };
+    let cpuid = u32::try_from(entry::cpuid_entry as *const () as u64).ok();
+    let machine = Machine { components: cpu::get().components as u8, cpuid, progress: &progress };
     let rewritten = progress().then(|| rewrite_with(bytes, &targets(), &machine));
     rewritten.filter(|_| !is_starved.get()).ok_or(ENOMEM)
 }

@@ -15,6 +15,8 @@ use crate::memory::pages::{Pages, Waiting};
 
 /// Pages of a file that are mapped together, if they are in memory.
 const AROUND: u64 = 64;
+/// The most pages of a private, writable part of a file that are copied together: a program's or a library's data.
+const SMALL_DATA: u64 = 16;
 /// Pages of a file that are read from the disk together.
 const READ_AROUND: u64 = 16;
 /// The fewest and the most anonymous pages that are mapped together.
@@ -69,6 +71,11 @@ fn around(page: u64, pages: u64, within: &Range<u64>) -> Range<u64> {
 }
 
 impl Area {
+    /// The number of pages of its file, after which nothing is accessible.
+    fn file_pages(&self) -> u64 {
+        self.file.as_ref().map_or(u64::MAX, |file| file.size().div_ceil(PAGE))
+    }
+
     /// How `frame` is mapped at `offset` bytes from the area's start.
     pub(super) fn mapping(&self, offset: u64, frame: Frame) -> Mapping {
         let Protection { read, write, execute } = self.protection;
@@ -185,10 +192,21 @@ impl Memory {
     }
 
     fn fault_in_file(&self, start: u64, area: &Area, page: u64, file: (&Pages, u64), write: bool) -> Answer<Stale> {
+        let stale = self.map_from_file(start, area, page, file, write)?;
+        if area.is_data() && file.0.has_derived() && area.end - start <= SMALL_DATA * PAGE && !frames::is_short() {
+            for at in (start..area.end).step_by(PAGE as usize).filter(|&at| self.map.get(at).is_none()) {
+                // The program gets the error if it ever needs this page.
+                let _ = self.map_from_file(start, area, at, file, true);
+            }
+        }
+        self.map_neighbours(start, area, page, file);
+        Ok(stale)
+    }
+
+    fn map_from_file(&self, start: u64, area: &Area, page: u64, file: (&Pages, u64), write: bool) -> Answer<Stale> {
         let (pages, first) = file;
         let index = |at: u64| first + (at - start) / PAGE;
-        let end = area.file.as_ref().map_or(u64::MAX, |file| file.size().div_ceil(PAGE));
-        if index(page) >= end {
+        if index(page) >= area.file_pages() {
             return Err(ENXIO);
         }
         let found = match if area.shared { None } else { pages.find(index(page))? } {
@@ -206,10 +224,15 @@ impl Memory {
             }
         };
         let stale = if self.map.get(page).is_some() { Stale::Frame } else { Stale::Nothing };
-        self.map.set(page, area.mapping(page - start, frame))?;
-        // Map the neighbours that need no disk access, too: a program needs them soon.
+        self.map.set(page, area.mapping(page - start, frame)).map(|()| stale)
+    }
+
+    /// Maps the neighbours that need no disk access: a program needs them soon.
+    fn map_neighbours(&self, start: u64, area: &Area, page: u64, (pages, first): (&Pages, u64)) {
+        let (index, end) = (|at: u64| first + (at - start) / PAGE, area.file_pages());
         let fills = area.shared && area.file.is_none() && area.end - start >= AROUND * PAGE && !frames::is_short();
-        for at in around(page, AROUND, &(start..area.end)).step_by(PAGE as usize) {
+        for at in around(page, if area.shared { AROUND } else { 4 * AROUND }, &(start..area.end)).step_by(PAGE as usize)
+        {
             if index(at) < end
                 && self.map.get(at).is_none()
                 && let Some(frame) =
@@ -219,7 +242,6 @@ impl Memory {
                 break;
             }
         }
-        Ok(stale)
     }
 }
 

@@ -171,6 +171,11 @@ impl Pages {
         Ok(made)
     }
 
+    /// Whether a value is [derived](Self::derived) from it, so that it is a program or a library.
+    pub fn has_derived(&self) -> bool {
+        self.derived.borrow().is_some()
+    }
+
     fn change(&self) {
         self.changes.set(self.changes.get() + 1);
         self.derived.take();
