@@ -34,7 +34,7 @@ fn files() -> TempDir {
 
 /// Records a guest with the least memory, and replays it. Returns what the recording has printed.
 fn record(directory: &TempDir, guest: &str) -> [String; 2] {
-    let options = "--overwrite --log log --digest-interval 100 --root root.img --memory 272";
+    let options = "--overwrite --log log --digest-interval 500 --root root.img --memory 272";
     let said = run(directory, LOCKSTEP, &format!("record {options} {guest}"));
     let [result, _] = run(directory, LOCKSTEP, "replay log --root root.img");
     assert!(result.starts_with("equivalent"), "{result}");

@@ -91,7 +91,11 @@ fn segment((start, area): (u64, &Area)) -> Option<Segment> {
     let is_large = area.end - start > LARGEST_FILE;
     let is_elsewhere = is_file && (rights.execute || is_large) || area.shared && area.file.is_some();
     let flags = 4 | u32::from(rights.write) << 1 | u32::from(rights.execute);
-    (rights.read && !is_elsewhere).then_some(Segment { addresses: start..area.end, flags, is_file })
+    (rights.read && !is_elsewhere && !area.traits.not_dumped).then_some(Segment {
+        addresses: start..area.end,
+        flags,
+        is_file,
+    })
 }
 
 /// The headers and notes. The segments follow them, from the next page on.

@@ -68,6 +68,8 @@ pub struct Traits {
     pub locked: bool,
     /// It cannot be unmapped, moved or given another protection (`mseal`).
     pub sealed: bool,
+    /// A core dump leaves it out (`MADV_DONTDUMP`).
+    pub not_dumped: bool,
     /// A child process does not get it (`MADV_DONTFORK`).
     pub not_inherited: bool,
     /// A child process gets zeros (`MADV_WIPEONFORK`).

@@ -215,6 +215,7 @@ impl Area {
             (t.grows_down, "gd "),
             (t.locked, "lo "),
             (t.sealed, "sl "),
+            (t.not_dumped, "dd "),
             (t.not_inherited, "dc "),
             (t.wiped_in_child, "wf "),
         ];

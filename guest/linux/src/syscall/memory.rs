@@ -144,14 +144,17 @@ pub fn madvise(r: &mut Registers) -> Answer {
         MADV_WIPEONFORK | MADV_KEEPONFORK => {
             memory.borrow_mut().update(&range, |area| area.traits.wiped_in_child = advice == MADV_WIPEONFORK)?;
         }
+        MADV_DONTDUMP | MADV_DODUMP => {
+            memory.borrow_mut().update(&range, |area| area.traits.not_dumped = advice == MADV_DONTDUMP)?;
+        }
         MADV_POPULATE_READ | MADV_POPULATE_WRITE => {
             mapped(&range)?;
             let populated = fault::populate(&memory, range.clone(), advice == MADV_POPULATE_WRITE);
             populated.map_err(|error| if error == ENXIO { EFAULT } else { error })?;
         }
-        // Hints, which change nothing that a program can see. There are no core dumps.
+        // Hints, which change nothing that a program can see.
         MADV_NORMAL | MADV_RANDOM | MADV_SEQUENTIAL | MADV_WILLNEED | MADV_COLD | MADV_PAGEOUT => {}
-        MADV_HUGEPAGE | MADV_NOHUGEPAGE | MADV_DONTDUMP | MADV_DODUMP => {}
+        MADV_HUGEPAGE | MADV_NOHUGEPAGE => {}
         _ => return Err(EINVAL),
     }
     mapped(&range)
