@@ -131,7 +131,7 @@ fn add_own_name() -> Answer<()> {
         return Ok(());
     }
     let file = open(b"/etc/hosts")?;
-    let size = file.attributes().size;
+    let size = file.file.size().unwrap_or(0);
     let mut known = alloc::vec![0; size.min(64 << 10) as usize];
     let length = known.len();
     file.with_disk(Some(0), length, false, || file.read(Some(0), &mut known))?;

@@ -25,6 +25,7 @@ pub const FILES: Table = &[
     ("net/raw", Text(|| sockets(AF_INET, |protocol| matches!(protocol, Protocol::Raw(_))))),
     ("net/raw6", Text(|| sockets(AF_INET6, |protocol| matches!(protocol, Protocol::Raw(_))))),
     ("net/route", Text(routes)),
+    ("net/snmp", Text(established)),
     ("net/sockstat", Text(counts)),
     ("net/tcp", Text(|| sockets(AF_INET, |protocol| protocol == Protocol::Tcp))),
     ("net/tcp6", Text(|| sockets(AF_INET6, |protocol| protocol == Protocol::Tcp))),
@@ -108,6 +109,13 @@ fn counts() -> String {
         "sockets: used {used}\nTCP: inuse {tcp} orphan {orphans} tw {waiting} alloc {tcp} mem {pages}\n\
          UDP: inuse {udp} mem 0\nRAW: inuse {raw}\n"
     )
+}
+
+/// The only figure of its file that the stack has.
+fn established() -> String {
+    let tcp = internet::all().filter(|(one, _)| one.protocol == Protocol::Tcp);
+    let count = tcp.filter(|(one, _)| matches!(one.state, State::Established | State::CloseWait)).count();
+    format!("Tcp: CurrEstab\nTcp: {count}\n")
 }
 
 fn devices() -> String {
