@@ -1,4 +1,4 @@
-// System V semaphores, messages and shared memory, and POSIX message queues.
+// System V semaphores, messages and shared memory, POSIX message queues, and passed descriptors.
 #include "case.h"
 #include <mqueue.h>
 #include <poll.h>
@@ -7,6 +7,7 @@
 #include <sys/resource.h>
 #include <sys/sem.h>
 #include <sys/shm.h>
+#include <sys/socket.h>
 
 static int operate(int set, int index, int change, int flags) { return semop(set, &(struct sembuf){index, change, flags}, 1); }
 
@@ -101,7 +102,22 @@ static void posix_queues(void) {
     CASE(mq_open(name, O_RDWR | O_CREAT, 0600, &sizes));
 }
 
+// Each socket is in the queue of the next. Closing the last must not recurse on the kernel's stack.
+static void chain_of_sockets(void) {
+    int last = dup(1), ends[2], sent = 0;
+    for (int i = 0; i < 1000; i++) {
+        long control[] = {CMSG_LEN(4), SOL_SOCKET | (long)SCM_RIGHTS << 32, last};
+        struct msghdr message = {0, 0, &(struct iovec){"x", 1}, 1, control, sizeof control};
+        socketpair(AF_UNIX, SOCK_DGRAM, 0, ends);
+        sent += sendmsg(ends[0], &message, 0);
+        close(ends[0]), close(last);
+        last = ends[1];
+    }
+    CASE(close(last) ?: sent);
+}
+
 void ipc(void) {
+    CHILD(chain_of_sockets());
     CHILD(semaphores());
     CHILD(messages());
     CHILD(shared_memory());

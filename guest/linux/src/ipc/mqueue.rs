@@ -59,6 +59,9 @@ struct Registration {
     notice: Notice,
 }
 
+/// Messages are ordered by priority, and then by their arrival.
+type Rank = (Reverse<u32>, u64);
+
 /// A queue.
 pub struct Queue {
     attributes: Attributes,
@@ -66,8 +69,7 @@ pub struct Queue {
     pub capacity: u64,
     /// The bytes that each may have.
     pub message_bytes: u64,
-    /// By priority, and then in the order of their arrival.
-    messages: RefCell<BTreeMap<(Reverse<u32>, u64), Vec<u8>>>,
+    messages: RefCell<BTreeMap<Rank, Vec<u8>>>,
     arrivals: Cell<u64>,
     /// The number of threads that wait for a message.
     receivers: Cell<u64>,
