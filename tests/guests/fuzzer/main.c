@@ -46,10 +46,10 @@ static bool has_children(void) {
     return ended == 0;
 }
 
-// Interrupts threads that wait, until none has made a call for a while.
+// Interrupts threads that wait, until none has made a call for a while, or the round has lasted too long.
 static void supervise(uint64_t seed) {
-    long seen[WORKERS][THREADS] = {0};
-    for (int idle = 0; idle < 6 && has_children(); idle++) {
+    long seen[WORKERS][THREADS] = {0}, end_ms = now_ms() + 3000;
+    for (int idle = 0; idle < 6 && now_ms() < end_ms && has_children(); idle++) {
         usleep(1000);
         show_progress(seed);
         for (int w = 0; w < WORKERS; w++)
