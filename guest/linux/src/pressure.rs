@@ -68,7 +68,7 @@ fn kill_largest() {
     let living: Vec<_> =
         process::all().into_iter().filter(lives).filter_map(|it| Some((it.try_memory()?, it))).collect();
     let Some((memory, largest)) = living.iter().max_by_key(|(memory, _)| memory.borrow().weight()) else { return };
-    let (name, mib) = (user::text(&largest.program.borrow().name), memory.borrow().resident().0 * PAGE >> 20);
+    let (name, mib) = (user::text(&largest.program.borrow().name), (memory.borrow().resident().0 * PAGE) >> 20);
     report!("linux: out of memory: killed {name}[{}], which had {mib} MiB", largest.id);
     living.iter().filter(|(other, _)| Rc::ptr_eq(other, memory)).for_each(|(_, process)| process.end(SIGKILL));
     *VICTIM.borrow_mut() = Some((largest.id, clock::now_ns()));
