@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use flate2::read::MultiGzDecoder;
 use nix::sys::stat::makedev;
-use tar::{Archive, EntryType, PaxExtensions};
+use tar::{Archive, EntryType};
 
+use super::extended::{self, Extended};
 use super::tree::{Data, Kind, MAX_PATH, Node, Part, Tree};
 
 /// The largest file name or set of extended attributes, bytes.
@@ -95,7 +96,7 @@ impl Plain {
 
 /// An archive's entry for a path.
 enum Entry {
-    Node(Node),
+    Node(Node, Extended),
     /// Another name for the file at this path.
     HardLink(PathBuf),
 }
@@ -118,8 +119,9 @@ pub fn unpack(tree: &mut Tree, data: &Data, is_layer: bool, scratch: &Path) -> R
     }
     for (path, entry) in entries {
         match entry {
-            Entry::Node(node) => {
-                tree.insert(&path, node);
+            Entry::Node(node, extended) => {
+                let id = tree.insert(&path, node);
+                tree.set_extended(id, extended);
             }
             Entry::HardLink(to) => {
                 let target = tree.find(&to).filter(|&id| !matches!(tree.node(id).kind, Kind::Directory(_)));
@@ -213,7 +215,7 @@ fn read(archive: &Plain) -> Result<Vec<(PathBuf, Entry)>, ArchiveError> {
             modified: number(header.mtime())?,
         };
         last.clone_from(&path);
-        entries.push((path, Entry::Node(node)));
+        entries.push((path, Entry::Node(node, ahead.extended)));
     }
     if entries.is_empty() && archive.length < 1024 { Err(ArchiveError::Format) } else { Ok(entries) }
 }
@@ -236,6 +238,17 @@ struct Ahead {
     size: Option<u64>,
     user: Option<u64>,
     group: Option<u64>,
+    extended: Extended,
+}
+
+/// Takes the key and the value of a pax record: `LENGTH KEY=VALUE` and a newline. The crate's reader ends a record at
+/// the first newline, which binary values may contain.
+fn take_record<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let space = rest.iter().position(|&byte| byte == b' ')?;
+    let record = rest.split_off(..std::str::from_utf8(&rest[..space]).ok()?.parse().ok()?)?;
+    let record = record.get(space + 1..)?.strip_suffix(b"\n")?;
+    let equals = record.iter().position(|&byte| byte == b'=')?;
+    Some((&record[..equals], &record[equals + 1..]))
 }
 
 impl Ahead {
@@ -246,17 +259,20 @@ impl Ahead {
             *field = Some(bytes);
             return Ok(());
         }
-        for record in PaxExtensions::new(&bytes) {
-            let record = record?;
-            let value = record.value_bytes();
+        let mut rest = bytes.as_slice();
+        while !rest.is_empty() {
+            let (key, value) = take_record(&mut rest).ok_or_else(|| io::Error::other("malformed pax extension"))?;
             let number = || std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-            match record.key_bytes() {
+            match key {
                 b"path" => self.path = Some(value.to_vec()),
                 b"linkpath" => self.link = Some(value.to_vec()),
                 b"size" | b"GNU.sparse.realsize" | b"GNU.sparse.size" => self.size = number(),
                 b"uid" => self.user = number(),
                 b"gid" => self.group = number(),
-                _ => {}
+                key => {
+                    let name = key.strip_prefix(b"SCHILY.xattr.").filter(|name| extended::is_kept(name));
+                    self.extended.extend(name.map(|name| (name.to_vec(), value.to_vec())));
+                }
             }
         }
         Ok(())

@@ -18,11 +18,12 @@ use lockstep_abi::root_image::{MAGIC, SUPERBLOCK};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
+use super::extended;
 use super::tree::{Data, Kind, MAX_PATH, Node, NodeId, ROOT, Tree};
 
 const BLOCK: u64 = 4096;
-/// Inodes are in slots of 32 bytes. An extended inode takes two.
-const SLOTS_PER_INODE: u64 = 2;
+/// The number of an inode is its offset in slots of this size.
+const SLOT: u64 = 32;
 /// Inodes begin at this block.
 const INODES_AT: u64 = 1;
 
@@ -78,9 +79,9 @@ struct DirectoryEntry {
 /// Writes the tree to `out`, in whole blocks.
 pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
     let mut out = BufWriter::with_capacity(1 << 20, out);
-    let layout = Layout::of(tree);
+    let layout = Layout::of(tree)?;
     let count = layout.order.len() as u64;
-    let inode_blocks = (count * SLOTS_PER_INODE * 32).div_ceil(BLOCK);
+    let inode_blocks = layout.inode_bytes.div_ceil(BLOCK);
 
     // Compute the positions of all data before writing.
     let mut sizes = Vec::with_capacity(layout.order.len());
@@ -125,9 +126,10 @@ pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
             Kind::Special(_, device) => device,
             _ => places[index] as u32,
         };
+        let attributes = attributes(tree, id)?;
         let inode = Inode {
             format: 1.into(), // extended inode, data in whole blocks
-            attributes: 0.into(),
+            attributes: extended::words(attributes.len()).into(),
             mode: ((file_type(node) | node.permissions) as u16).into(),
             reserved: 0.into(),
             size: sizes[index].into(),
@@ -141,8 +143,10 @@ pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
             reserved2: [0; 16],
         };
         out.write_all(inode.as_bytes())?;
+        out.write_all(&attributes)?;
+        out.write_all(&[0; size_of::<Inode>()][..inode_bytes(&attributes) - size_of::<Inode>() - attributes.len()])?;
     }
-    pad(&mut out, count * SLOTS_PER_INODE * 32)?;
+    pad(&mut out, layout.inode_bytes)?;
 
     for (&id, &size) in layout.order.iter().zip(&sizes) {
         match &tree.node(id).kind {
@@ -159,6 +163,19 @@ pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
         pad(&mut out, size)?;
     }
     out.flush()
+}
+
+/// The extended attributes that follow a node's inode.
+fn attributes(tree: &Tree, id: NodeId) -> io::Result<Vec<u8>> {
+    tree.extended(id).map_or(Some(Vec::new()), extended::encode).ok_or_else(|| {
+        let path = tree.walk().find(|(_, other)| *other == id).unwrap_or_default().0;
+        io::Error::other(format!("the extended attributes of {} do not fit into an image", path.display()))
+    })
+}
+
+/// The bytes of an inode with its attributes. They are rounded up, so that no inode lies in two blocks.
+fn inode_bytes(attributes: &[u8]) -> usize {
+    (size_of::<Inode>() + attributes.len()).next_multiple_of(size_of::<Inode>())
 }
 
 /// Writes zeros up to the end of the block, after `written` bytes.
@@ -193,16 +210,19 @@ fn entry_type(node: &Node) -> u8 {
 /// The nodes of the image, in the order of their inodes.
 struct Layout {
     order: Vec<NodeId>,
-    index: BTreeMap<NodeId, u64>,
+    /// The offsets of the inodes, and the bytes of all.
+    offsets: BTreeMap<NodeId, u64>,
+    inode_bytes: u64,
     links: BTreeMap<NodeId, u32>,
     parent: BTreeMap<NodeId, NodeId>,
 }
 
 impl Layout {
-    fn of(tree: &Tree) -> Self {
+    fn of(tree: &Tree) -> io::Result<Self> {
         let mut layout = Layout {
             order: vec![ROOT],
-            index: BTreeMap::from([(ROOT, 0)]),
+            offsets: BTreeMap::from([(ROOT, 0)]),
+            inode_bytes: inode_bytes(&attributes(tree, ROOT)?) as u64,
             links: BTreeMap::from([(ROOT, 2)]),
             parent: BTreeMap::from([(ROOT, ROOT)]),
         };
@@ -217,13 +237,13 @@ impl Layout {
                     layout.parent.insert(id, directory);
                 }
                 *layout.links.entry(id).or_default() += if is_directory { 2 } else { 1 };
-                if !layout.index.contains_key(&id) {
-                    layout.index.insert(id, layout.order.len() as u64);
+                if *layout.offsets.entry(id).or_insert(layout.inode_bytes) == layout.inode_bytes {
+                    layout.inode_bytes += inode_bytes(&attributes(tree, id)?) as u64;
                     layout.order.push(id);
                 }
             }
         }
-        layout
+        Ok(layout)
     }
 
     /// A directory's data: blocks of entries, each followed by the names, sorted by name.
@@ -242,7 +262,7 @@ impl Layout {
             let mut name_at = block.len() * ENTRY;
             for &(name, id) in block.iter() {
                 let entry = DirectoryEntry {
-                    inode: (self.index[&id] * SLOTS_PER_INODE).into(),
+                    inode: (self.offsets[&id] / SLOT).into(),
                     name_at: (name_at as u16).into(),
                     kind: entry_type(tree.node(id)),
                     reserved: 0,
@@ -276,7 +296,7 @@ pub enum ReadError {
     Damaged,
 }
 
-/// Reads the files of an image. `contents` are the bytes of `file`.
+/// Reads the files of an image, without their extended attributes. `contents` are the bytes of `file`.
 pub fn read(contents: &[u8], file: &Arc<File>) -> Result<Tree, ReadError> {
     let superblock: Superblock = part(contents, SUPERBLOCK as u64)?;
     let mut tree = Tree::default();
@@ -286,7 +306,7 @@ pub fn read(contents: &[u8], file: &Arc<File>) -> Result<Tree, ReadError> {
     let mut ahead = vec![(Rc::<Path>::from(Path::new("/")), &b""[..], u64::from(superblock.root.get()))];
     while let Some((directory, name, number)) = ahead.pop() {
         let path = directory.join(OsStr::from_bytes(name));
-        let at = number.checked_mul(32).and_then(|at| at.checked_add(u64::from(superblock.inodes_at.get()) * BLOCK));
+        let at = number.checked_mul(SLOT).and_then(|at| at.checked_add(u64::from(superblock.inodes_at.get()) * BLOCK));
         let inode: Inode = part(contents, at.ok_or(ReadError::Damaged)?)?;
         if inode.format.get() != 1 {
             return Err(ReadError::Packed);

@@ -9,6 +9,7 @@ pub mod archive;
 pub mod cache;
 pub mod container;
 pub mod erofs;
+mod extended;
 pub mod host;
 pub mod program;
 pub mod tree;

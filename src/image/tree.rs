@@ -9,6 +9,8 @@ use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+pub use super::extended::Extended;
+
 /// The number of a node in its [`Tree`].
 pub type NodeId = usize;
 /// The root directory.
@@ -167,11 +169,13 @@ pub const MAX_PATH: usize = 4096;
 #[derive(Clone, Debug)]
 pub struct Tree {
     nodes: Vec<Node>,
+    /// Only of the nodes that have any.
+    extended: BTreeMap<NodeId, Extended>,
 }
 
 impl Default for Tree {
     fn default() -> Self {
-        Tree { nodes: vec![Node::directory()] }
+        Tree { nodes: vec![Node::directory()], extended: BTreeMap::new() }
     }
 }
 
@@ -179,6 +183,20 @@ impl Tree {
     /// The node with this number.
     pub fn node(&self, id: NodeId) -> &Node {
         &self.nodes[id]
+    }
+
+    /// The extended attributes of a node, if it has any.
+    pub fn extended(&self, id: NodeId) -> Option<&Extended> {
+        self.extended.get(&id)
+    }
+
+    /// Replaces the extended attributes of a node.
+    pub fn set_extended(&mut self, id: NodeId, extended: Extended) {
+        if extended.is_empty() {
+            self.extended.remove(&id);
+        } else {
+            self.extended.insert(id, extended);
+        }
     }
 
     /// The node at `path`. The last part of the path is not followed if it is a symbolic link.
@@ -315,6 +333,7 @@ impl Tree {
             return Ok(());
         }
         let id = self.insert(path, Node::of_host(from, &found)?);
+        self.set_extended(id, super::extended::of_host(from).map_err(|error| naming(from, error))?);
         if found.is_dir() {
             for entry in fs::read_dir(from)? {
                 let entry = entry?;

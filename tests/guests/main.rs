@@ -11,6 +11,7 @@ mod image;
 mod last_words;
 mod linux;
 mod linux_calls;
+mod linux_files;
 mod linux_memory;
 mod linux_volume;
 mod processor;

@@ -10,7 +10,7 @@ use crate::fs::files::{File, MOST_BYTES};
 use crate::memory::pages::{Pages, Source};
 use crate::tty::console;
 use crate::tty::pty::{self, Master};
-use crate::tty::terminal::{self, TerminalFile};
+use crate::tty::terminal::{self, Terminal, TerminalFile};
 use crate::{process, random};
 
 /// A device without state.
@@ -42,6 +42,11 @@ pub fn open(device: u64, flags: u32) -> Answer<Rc<dyn File>> {
         }
         _ => return Err(ENXIO),
     })
+}
+
+/// The device number of a terminal.
+pub fn of_terminal(terminal: &Rc<Terminal>) -> u64 {
+    pty::number(terminal).map_or(5 << 8 | 1, |number| pty::MAJOR << 8 | number)
 }
 
 impl File for Memory {

@@ -1,10 +1,12 @@
 // Files that several processes use: locks, leases, seals, and reports of changes.
 #include "case.h"
+#include <poll.h>
 #include <sys/epoll.h>
 #include <sys/file.h>
 #include <sys/inotify.h>
 #include <sys/ioctl.h>
 #include <sys/mman.h>
+#include <sys/signalfd.h>
 
 static int lock(int file, int command, int kind, long start, long bytes) {
     return fcntl(file, command, &(struct flock){.l_type = kind, .l_start = start, .l_len = bytes});
@@ -81,6 +83,10 @@ static void signalled(void) {
     CASE(fcntl(40, F_SETSIG, SIGUSR1) + write(ends[1], "x", 1));
     show_signal(SIGUSR1);
     CASE(fcntl(40, F_SETOWN, 0x7ffffff));
+
+    // A child gets its own signals through an inherited signalfd.
+    struct pollfd polled = {signalfd(-1, &all, 0), POLLIN};
+    CHILD(ualarm(1000, 0); CASE(poll(&polled, 1, 5000)));
 
     dup2(open(".", O_RDONLY), 41);
     CASE(fcntl(41, F_SETSIG, SIGUSR2) + fcntl(41, F_NOTIFY, DN_CREATE));

@@ -1,7 +1,7 @@
 //! Tests that volumes can be used alternately by this crate and by the Linux tools.
 
 use crate::support::{Disk, File, assert_clean, make, mount};
-use lockstep_ext4::{New, Node, ROOT};
+use lockstep_ext4::{Condition, Error, New, Node, ROOT};
 use std::os::unix::fs::symlink;
 
 fn debugfs(file: &File, commands: &[&str]) -> String {
@@ -55,6 +55,47 @@ fn debugfs_reads_what_was_written_here() {
     }
     // 2027-01-15 08:00:00 UTC, with nanoseconds.
     assert!(status.contains("crtime: 0x6b49d200:1d6f3454"), "{status}");
+}
+
+#[test]
+fn extended_attributes_pass_between_debugfs_and_here() {
+    let new = New { node: Node::Regular, permissions: 0o640, uid: 7, gid: 8 };
+    for options in [&["-b", "1024"][..], &["-b", "4096", "-O", "^metadata_csum"], &["-b", "1024", "-I", "128"]] {
+        let (image, long) = (File::new(&make(8 << 10, options)), "v".repeat(201));
+        debugfs(&image, &["mkdir old", "ea_set old user.short s", &format!("ea_set old trusted.long {long}")]);
+        let disk = Disk::new(image.image());
+        let mut fs = mount(&disk);
+        let old = fs.lookup(ROOT, b"old").unwrap();
+        let mut found = fs.extended_attributes(old).unwrap();
+        found.sort();
+        assert_eq!(found, [("trusted.long".into(), long.clone().into()), ("user.short".into(), "s".into())]);
+
+        let mut set = |inode, name: &str, value: Option<&str>, condition| {
+            fs.set_extended_attribute(inode, name.as_bytes(), value.map(str::as_bytes), condition)
+        };
+        assert_eq!(set(old, "user.short", Some(""), Condition::Absent), Err(Error::Exists));
+        assert_eq!(set(old, "user.none", None, Condition::Present), Err(Error::NoAttribute));
+        assert_eq!(set(old, "user.short", Some(&"x".repeat(4096)), Condition::Any), Err(Error::NoSpace));
+        for (name, value) in [("user.empty", ""), ("security.b", "bb"), ("user.\u{e4}", &long), ("user.a", &long)] {
+            set(old, name, Some(value), Condition::Absent).unwrap();
+            set(ROOT, name, Some(value), Condition::Any).unwrap();
+        }
+        // The root's block is freed again.
+        for name in ["user.a", "user.\u{e4}"] {
+            set(ROOT, name, None, Condition::Present).unwrap();
+        }
+        set(old, "user.a", None, Condition::Present).unwrap();
+        let removed = fs.create(ROOT, b"removed", &new).unwrap();
+        fs.set_extended_attribute(removed, b"user.long", Some(long.as_bytes()), Condition::Any).unwrap();
+        fs.unlink(ROOT, b"removed").unwrap();
+        fs.release(removed).unwrap();
+        fs.unmount().unwrap();
+        assert_clean(&disk.image(), &format!("{options:?}"));
+        let listed = debugfs(&File::new(&disk.image()), &["ea_list old"]);
+        for part in ["user.short (1) = \"s\"", "trusted.long (201)", "security.b (2) = \"bb\"", "user.empty (0)"] {
+            assert!(listed.contains(part) && !listed.contains("user.a "), "{part} in {listed}");
+        }
+    }
 }
 
 /// Recovers a journal from another implementation, with each kind of checksum.

@@ -2,7 +2,9 @@
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
+use alloc::format;
 use alloc::rc::{Rc, Weak};
+use alloc::string::String;
 use core::any::Any;
 use core::cell::{Cell, RefCell};
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -179,6 +181,14 @@ impl File for Inotify {
 
     fn label(&self) -> &'static str {
         "inotify"
+    }
+
+    fn state(&self) -> String {
+        let line = |((system, number), watch): (&FileId, &Rc<Watch>)| {
+            let mask = watch.mask.get() & (IN_ALL_EVENTS | IN_ONESHOT | IN_EXCL_UNLINK);
+            format!("inotify wd:{:x} ino:{number:x} sdev:{system:x} mask:{mask:x} ignored_mask:0\n", watch.number)
+        };
+        self.watches.borrow().iter().map(line).collect()
     }
 
     fn read(&self, _at: u64, to: &mut [u8]) -> Answer<usize> {

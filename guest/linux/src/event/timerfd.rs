@@ -77,6 +77,10 @@ impl File for TimerFile {
         Ok(8)
     }
 
+    fn label(&self) -> &'static str {
+        "[timerfd]"
+    }
+
     fn ready(&self) -> u32 {
         if self.due_ns.get().is_some_and(|due| due <= clock::coarse_ns()) { POLLIN } else { 0 }
     }

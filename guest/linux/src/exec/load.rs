@@ -68,6 +68,7 @@ pub fn execute(
         file = paths::find(&from, &path, true)?;
     }
     let running = Rc::new(User::new(file.node.attributes().id(), Purpose::Run)?);
+    let capabilities = paths::contents::capabilities(&file);
     let elf = Elf::open(&file)?.rewrite()?;
     let open = |path: Vec<u8>| Elf::open(&*paths::find(&from, &path, true)?)?.rewrite();
     let interpreter = elf.interpreter().map(open).transpose()?;
@@ -100,7 +101,7 @@ pub fn execute(
     // From here on, the old program no longer exists.
     process.replace_memory(memory)?;
     let give_up = |_: &_| process.end(SIGSEGV);
-    crate::process::credentials::execute(&file.node.attributes());
+    crate::process::credentials::execute(&file.node.attributes(), capabilities);
     for (at, bytes) in zero {
         user::output(at, bytes as usize).inspect_err(give_up)?.fill(0);
     }

@@ -1,6 +1,7 @@
 //! Open files: their interface, regular files and directories.
 
 use alloc::rc::Rc;
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::any::Any;
 use core::cell::{Cell, RefCell};
@@ -62,6 +63,10 @@ pub trait File {
     /// How `/proc` calls a file that has no type.
     fn label(&self) -> &'static str {
         "[file]"
+    }
+    /// More lines for `/proc/self/fdinfo`.
+    fn state(&self) -> String {
+        String::new()
     }
     /// `ioctl`
     fn control(&self, _request: u32, _argument: u64) -> Answer {

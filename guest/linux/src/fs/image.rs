@@ -3,7 +3,7 @@
 
 use alloc::vec::Vec;
 
-use crate::fs::{TYPE, mode};
+use crate::fs::{Extended, TYPE, mode};
 use crate::memory::frames::{DIRECT_MAP, Frame, PAGE};
 
 /// The root image.
@@ -56,9 +56,13 @@ impl Image {
         self.u16(1024 + 14).into()
     }
 
+    fn inode_at(&self, number: u64) -> u64 {
+        u64::from(self.u32(1024 + 40)) * PAGE + number * 32
+    }
+
     /// The inode with this number.
     pub fn inode(&self, number: u64) -> Inode {
-        let at = u64::from(self.u32(1024 + 40)) * PAGE + number * 32;
+        let at = self.inode_at(number);
         Inode {
             mode: self.u16(at + 4),
             size: self.u64(at + 8),
@@ -68,6 +72,33 @@ impl Image {
             modified_ns: self.u64(at + 32) * 1_000_000_000 + u64::from(self.u32(at + 40)),
             links: self.u32(at + 44),
         }
+    }
+
+    /// The extended attributes of the inode with this number. They follow it: a header, the places of those that it
+    /// shares with other inodes, and its own.
+    pub fn extended(&self, number: u64) -> Extended {
+        const PREFIXES: [(u8, &[u8]); 3] = [(1, b"user."), (4, b"trusted."), (6, b"security.")];
+        let (inode, mut all) = (self.inode_at(number), Extended::new());
+        let Some(words) = u64::from(self.u16(inode + 2)).checked_sub(1) else { return all };
+        let bytes = |at: u64, length: u64| self.bytes.get(at as usize..(at + length) as usize);
+        // Returns where the next entry begins.
+        let mut read = |at: u64| {
+            let &[name, prefix, low, high] = bytes(at, 4)? else { return None };
+            let (name, value) = (u64::from(name), u64::from(u16::from_le_bytes([low, high])));
+            if let Some((_, prefix)) = PREFIXES.iter().find(|(number, _)| *number == prefix) {
+                all.insert([prefix, bytes(at + 4, name)?].concat(), bytes(at + 4 + name, value)?.to_vec());
+            }
+            Some(at + 4 + (name + value).next_multiple_of(4))
+        };
+        let (first, shared) = (inode + 64 + 12, bytes(inode + 64 + 4, 1).map_or(0, |count| u64::from(count[0])));
+        for place in (0..shared).filter_map(|index| bytes(first + 4 * index, 4)?.try_into().ok()) {
+            read(u64::from(self.u32(1024 + 44)) * PAGE + 4 * u64::from(u32::from_le_bytes(place)));
+        }
+        let mut next = Some(first + 4 * shared);
+        while let Some(at) = next.filter(|&at| at < first + 4 * words) {
+            next = read(at);
+        }
+        all
     }
 
     /// The contents of a regular file or symbolic link.

@@ -88,6 +88,7 @@ impl System {
             times_ns: [inode.modified_ns; 3],
         };
         let node = self.node(attributes, content);
+        node.extended.replace(image.extended(number));
         if inode.links > 1 && inode.mode & TYPE != mode::DIRECTORY {
             self.linked.borrow_mut().insert(number, Rc::downgrade(&node));
         }

@@ -4,7 +4,8 @@ use linux_raw_sys::general::{CAP_FSETID, IN_MODIFY, RLIMIT_FSIZE, S_ISGID, S_ISU
 
 use crate::clock;
 use crate::errno::{Answer, EFBIG};
-use crate::fs::{Change, Dentry, notify};
+use crate::fs::{Change, Condition, Dentry, mode, notify};
+use crate::process::credentials::FileCapabilities;
 use crate::process::{credentials, limits, thread};
 use crate::signal::{self, Sent};
 
@@ -32,8 +33,21 @@ pub fn without_set_id(mode: u32) -> Option<u32> {
     (lending != 0).then_some(mode & 0o7777 & !lending)
 }
 
-/// Called before a change. Who may write a program must not gain the rights of its owner by that.
-pub fn clear_set_id(file: &Dentry) -> Answer<()> {
+/// The capabilities that a program gets from its file.
+pub fn capabilities(file: &Dentry) -> Option<FileCapabilities> {
+    // Other files are written much, and on a disk, reading the attribute waits for the file system.
+    let is_program = file.kind() == mode::REGULAR && file.node.attributes().mode & 0o111 != 0;
+    FileCapabilities::parse(is_program.then(|| file.node.extended().ok())??.get(FileCapabilities::NAME)?)
+}
+
+/// Takes a program's capabilities away.
+pub fn clear_capabilities(file: &Dentry) -> Answer<()> {
+    capabilities(file).map_or(Ok(()), |_| file.node.set_extended(FileCapabilities::NAME, None, Condition::Any))
+}
+
+/// Called before a change. Who may write a program must not gain its rights by that.
+pub fn clear_rights(file: &Dentry) -> Answer<()> {
+    clear_capabilities(file)?;
     match without_set_id(file.node.attributes().mode) {
         permissions @ Some(_) if !credentials::may(CAP_FSETID) => {
             file.node.change(Change { permissions, ..Change::default() })
@@ -45,7 +59,7 @@ pub fn clear_set_id(file: &Dentry) -> Answer<()> {
 /// Sets the size of a regular file.
 pub fn truncate(file: &Dentry, size: u64) -> Answer<()> {
     permit_size(file, size)?;
-    clear_set_id(file)?;
+    clear_rights(file)?;
     file.node.change(Change { size: Some(size), modified_ns: Some(clock::wall_ns()), ..Change::default() })?;
     notify::file(file, IN_MODIFY);
     Ok(())

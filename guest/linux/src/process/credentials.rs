@@ -74,10 +74,31 @@ pub fn replace(new: Credentials) {
     }
 }
 
-/// Applies the set-user-ID and set-group-ID bits of the program that the running thread starts.
-pub fn execute(file: &Attributes) {
+/// The capabilities that a program's file gives (`setcap`).
+#[derive(Clone, Copy, Default)]
+pub struct FileCapabilities {
+    permitted: u64,
+    inheritable: u64,
+    are_effective: bool,
+}
+
+impl FileCapabilities {
+    /// The extended attribute that has them.
+    pub const NAME: &[u8] = b"security.capability";
+
+    /// Reads `struct vfs_cap_data`, of revision 2, or of revision 3 for the root of this machine.
+    pub fn parse(value: &[u8]) -> Option<Self> {
+        let word = |index: usize| Some(u64::from(u32::from_le_bytes(*value.as_chunks().0.get(index)?)));
+        let is_valid = matches!((word(0)? >> 24, value.len(), word(5)), (2, 20, _) | (3, 24, Some(0)));
+        let [permitted, inheritable] = [word(1)? | word(3)? << 32, word(2)? | word(4)? << 32];
+        is_valid.then_some(FileCapabilities { permitted, inheritable, are_effective: word(0)? & 1 != 0 })
+    }
+}
+
+/// Applies the set-user-ID and set-group-ID bits and the capabilities of the program that the running thread starts.
+pub fn execute(file: &Attributes, capabilities: Option<FileCapabilities>) {
     let mut new = Credentials::clone(&current());
-    new.execute(file);
+    new.execute(file, capabilities);
     let dumpable = !new.is_set_id();
     replace(new);
     thread::current().process.dumpable.set(dumpable);
@@ -107,7 +128,7 @@ pub struct Credentials {
     pub no_new_privileges: bool,
 }
 
-/// Sets of capabilities, one bit for each. Files have none.
+/// Sets of capabilities, one bit for each.
 #[derive(Clone, Copy, Debug)]
 pub struct Capabilities {
     /// Those in effect.
@@ -225,7 +246,7 @@ impl Credentials {
         Ok(())
     }
 
-    fn execute(&mut self, file: &Attributes) {
+    fn execute(&mut self, file: &Attributes, of_file: Option<FileCapabilities>) {
         if !self.no_new_privileges && file.mode & S_ISUID != 0 {
             self.user = file.user;
         }
@@ -235,11 +256,13 @@ impl Credentials {
         (self.saved_user, self.fs_user) = (self.user, self.user);
         (self.saved_group, self.fs_group) = (self.group, self.group);
         let old = self.capabilities;
-        let ambient = if self.is_set_id() { 0 } else { old.ambient };
+        let ambient = if self.is_set_id() || of_file.is_some() { 0 } else { old.ambient };
+        let of_file = of_file.unwrap_or_default();
         let is_root = self.secure_bits & secure::NO_ROOT == 0 && (self.user == 0 || self.real_user == 0);
-        let gained = if is_root { old.bounding | old.inheritable } else { 0 };
+        let given = old.bounding & of_file.permitted | old.inheritable & of_file.inheritable;
+        let gained = if is_root { old.bounding | old.inheritable } else { given };
         let permitted = ambient | if self.no_new_privileges { gained & old.permitted } else { gained };
-        let effective = if self.user == 0 { permitted } else { ambient };
+        let effective = if self.user == 0 || of_file.are_effective { permitted } else { ambient };
         self.capabilities = Capabilities { effective, permitted, ambient, ..old };
         self.secure_bits &= !secure::KEEP_CAPS;
     }

@@ -11,7 +11,7 @@ use crate::arch::cpu;
 use crate::fs::FileId;
 use crate::fs::locks::{self, Lock, Owner};
 use crate::process::{self, thread, usage};
-use crate::sched::Task;
+use crate::sched::{Task, load};
 use crate::{clock, sched};
 
 /// The Linux version whose interface is implemented, in part.
@@ -56,7 +56,9 @@ fn busy_and_idle() -> (u64, u64) {
 
 fn loadavg() -> String {
     let (running, all) = threads();
-    format!("0.00 0.00 0.00 {running}/{all} {}\n", process::all().last().map_or(0, |process| process.id))
+    let hundredths = load::averages().map(|average| (100 * average + load::ONE / 2) / load::ONE);
+    let [short, middle, long] = hundredths.map(|load| format!("{}.{:02}", load / 100, load % 100));
+    format!("{short} {middle} {long} {running}/{all} {}\n", process::all().last().map_or(0, |process| process.id))
 }
 
 fn locks() -> String {

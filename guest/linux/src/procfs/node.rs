@@ -155,7 +155,11 @@ fn descriptor_state(process: &Process, descriptor: u64) -> Answer<String> {
     let open = files.open(descriptor).map_err(|_| ENOENT)?;
     let flags = open.flags.get() | if files.close_on_exec(descriptor, None)? { O_CLOEXEC } else { 0 };
     let Attributes { system, number, .. } = open.attributes();
-    Ok(format!("pos:\t{}\nflags:\t0{flags:o}\nmnt_id:\t{system}\nino:\t{number}\n", open.position.get()))
+    Ok(format!(
+        "pos:\t{}\nflags:\t0{flags:o}\nmnt_id:\t{system}\nino:\t{number}\n{}",
+        open.position.get(),
+        open.file.state()
+    ))
 }
 
 impl Node for ProcNode {

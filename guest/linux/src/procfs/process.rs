@@ -1,6 +1,7 @@
 //! The files in the directory of a process or thread.
 
 use alloc::format;
+use alloc::rc::Rc;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -11,12 +12,14 @@ use super::Content::{
 };
 use super::kernel::TICK_NS;
 use super::{Subject, Table, memory, mounts};
+use crate::device;
 use crate::errno::{Answer, EINVAL};
 use crate::memory::frames::PAGE;
 use crate::memory::user;
 use crate::process::limits::{INFINITE, Limit, charged};
 use crate::process::usage::Used;
 use crate::sched::{self, Task};
+use crate::tty::terminal::{self, Terminal};
 
 pub const FILES: Table = &[
     ("auxv", SecretOf(|of| of.process.program.borrow().auxiliary.clone())),
@@ -80,9 +83,11 @@ fn stat(of: &Subject) -> String {
     let priority = if scheduling.priority == 0 { 20 + scheduling.nice } else { -1 - scheduling.priority as i32 };
     let size = memory::size(process);
     let [pending, _, blocked, ignored, caught] = signals(of).map(|set| set & 0x7fff_ffff);
+    let of_terminal = |terminal: Rc<Terminal>| (device::of_terminal(&terminal), terminal.foreground.get().into());
+    let (terminal, foreground) = terminal::of_session(process.session.get()).map_or((0, -1i64), of_terminal);
     // The 52 fields of proc_pid_stat(5). Addresses are hidden.
     format!(
-        "{} ({}) {} {} {} {} 0 -1 0 {} {} 0 0 {} {} {} {} {priority} {} {} 0 {} {} {} {} 0 0 0 0 0 \
+        "{} ({}) {} {} {} {} {terminal} {foreground} 0 {} {} 0 0 {} {} {} {} {priority} {} {} 0 {} {} {} {} 0 0 0 0 0 \
          {pending} {blocked} {ignored} {caught} 0 0 0 {} 0 {} {} 0 0 0 0 0 0 0 0 0 0 {}\n",
         of.id(),
         name(of),

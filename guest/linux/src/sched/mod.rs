@@ -12,6 +12,7 @@ use lockstep_runtime::{console, ring0, safepoint, time};
 use crate::arch::entry;
 use crate::clock;
 
+pub mod load;
 mod lock;
 mod share;
 mod timers;
@@ -103,7 +104,9 @@ static ACCOUNTED_NS: AtomicU64 = AtomicU64::new(0);
 /// Charges the time since the last call or switch to the running thread.
 pub fn account() {
     let now = clock::coarse_ns();
-    current().charge(now - ACCOUNTED_NS.swap(now, Relaxed));
+    let ns = now - ACCOUNTED_NS.swap(now, Relaxed);
+    load::add(now, ns, 1 + SCHEDULER.borrow_mut().ready.len());
+    current().charge(ns);
 }
 
 /// Whether a tick has ended the running thread's time slice.

@@ -185,6 +185,7 @@ fn change_owner(file: &Dentry, user: u64, group: u64) -> Answer {
         Some(_) => permission::permit_owner(&*file.node),
         None => Ok(()),
     };
+    let permitted = permitted.and_then(|()| contents::clear_capabilities(file));
     change(file, permitted, Change { user, group, permissions, ..Change::default() }, IN_ATTRIB)
 }
 

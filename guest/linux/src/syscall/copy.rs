@@ -33,7 +33,7 @@ fn begin_write(to: &Open, at: u64, bytes: u64) -> Answer<usize> {
     let Some(file) = to.dentry.as_ref().filter(|_| bytes > 0 && to.file.as_any().is::<Regular>()) else {
         return Ok(bytes);
     };
-    contents::clear_set_id(file)?;
+    contents::clear_rights(file)?;
     contents::allowed_bytes(at, bytes)
 }
 

@@ -64,7 +64,7 @@ pub fn fallocate(r: &mut Registers) -> Answer {
     if !keeps_size {
         contents::permit_size(&file, end)?;
     }
-    contents::clear_set_id(&file)?;
+    contents::clear_rights(&file)?;
     if clears {
         file.node.punch_hole(offset..end)?;
     }

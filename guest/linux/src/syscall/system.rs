@@ -60,6 +60,7 @@ pub fn sysinfo(r: &mut Registers) -> Answer {
     let mut info: sysinfo = unsafe { core::mem::zeroed() };
     info.uptime = (clock::now_ns() / 1_000_000_000) as _;
     (info.totalram, info.freeram, info.mem_unit) = ((total * PAGE) as _, (free * PAGE) as _, 1);
+    info.loads = crate::sched::load::averages();
     info.procs = process::ids::all_threads().len().min(u16::MAX.into()) as u16;
     // SAFETY: the whole structure, which has only integers. (It is not `Copy`.)
     let bytes = unsafe { core::slice::from_raw_parts((&raw const info).cast::<u8>(), size_of::<sysinfo>()) };

@@ -158,7 +158,7 @@ impl Transfer<'_> {
             self.write_stream(buffers, bytes).map_err(signal::writing_failed)?
         } else {
             let regular = open.dentry.as_ref().filter(|_| bytes > 0 && open.file.as_any().is::<Regular>());
-            regular.map_or(Ok(()), |file| contents::clear_set_id(file))?;
+            regular.map_or(Ok(()), |file| contents::clear_rights(file))?;
             let appends = regular.is_some() && (open.flags.get() & O_APPEND != 0 || self.flags & RWF_APPEND != 0);
             let first = if appends { open.attributes().size } else { self.place(0) };
             let bytes = if regular.is_some() { contents::allowed_bytes(first, bytes)? } else { bytes };

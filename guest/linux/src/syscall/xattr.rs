@@ -3,14 +3,16 @@
 use alloc::rc::Rc;
 use alloc::vec::Vec;
 
-use linux_raw_sys::general::{AT_SYMLINK_NOFOLLOW, CAP_SYS_ADMIN, IN_ATTRIB, S_ISVTX, XATTR_CREATE, XATTR_REPLACE};
+use linux_raw_sys::general::{
+    AT_SYMLINK_NOFOLLOW, CAP_SETFCAP, CAP_SYS_ADMIN, IN_ATTRIB, S_ISVTX, XATTR_CREATE, XATTR_REPLACE,
+};
 
 use crate::arch::entry::Registers;
 use crate::errno::{Answer, E2BIG, EINVAL, ENAMETOOLONG, ENODATA, EOPNOTSUPP, EPERM, ERANGE};
 use crate::fs::{Condition, Dentry, Extended, READ, WRITE, mode, notify};
 use crate::memory::user;
 use crate::paths::{self, HERE, permission};
-use crate::process::credentials::may;
+use crate::process::credentials::{self, FileCapabilities, may};
 use crate::process::descriptors::Files;
 
 /// The longest name, and the largest value.
@@ -43,6 +45,7 @@ fn name(at: u64, file: &Dentry, wanted: u32) -> Answer<Vec<u8>> {
             permission::permit(&*file.node, wanted)?;
         }
         b"security" if wanted == READ => {}
+        b"security" if name == FileCapabilities::NAME => credentials::require(CAP_SETFCAP)?,
         b"trusted" | b"security" if may(CAP_SYS_ADMIN) => {}
         b"trusted" | b"security" => return Err(refused),
         // Access control lists are not enforced, so none can be set.
@@ -68,6 +71,9 @@ fn set(file: &Dentry, r: &Registers) -> Answer {
         return Err(E2BIG);
     }
     let (name, value) = (name(at, file, WRITE)?, user::input(value, bytes as usize)?.to_vec());
+    if name == FileCapabilities::NAME && FileCapabilities::parse(&value).is_none() {
+        return Err(EINVAL);
+    }
     let condition = match flags as u32 {
         0 => Condition::Any,
         XATTR_CREATE => Condition::Absent,

@@ -52,6 +52,11 @@ pub fn find(number: u64) -> Answer<Rc<Terminal>> {
     if master.locked.get() { Err(EIO) } else { Ok(master.terminal.clone()) }
 }
 
+/// The number of a terminal, if it is a pseudo terminal.
+pub fn number(terminal: &Rc<Terminal>) -> Option<u64> {
+    masters().into_iter().find(|master| Rc::ptr_eq(&master.terminal, terminal)).map(|master| master.number)
+}
+
 /// The master end of a pseudo terminal.
 pub struct Master {
     terminal: Rc<Terminal>,

@@ -1,0 +1,58 @@
+//! Extended attributes of the files in an image.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use rustix::fs::{lgetxattr, llistxattr};
+use rustix::io::Errno;
+
+/// Extended attributes, by their names.
+pub type Extended = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// The most bytes of a value or of all names on Linux.
+const MOST_BYTES: usize = 64 << 10;
+
+/// Whether an attribute belongs to the file. The others belong to the host: its security labels, its overlays, and
+/// access control lists, which guests do not enforce.
+pub(crate) fn is_kept(name: &[u8]) -> bool {
+    let own = name.strip_prefix(b"user.").or_else(|| name.strip_prefix(b"trusted."));
+    name == b"security.capability" || own.is_some_and(|rest| !rest.is_empty() && !rest.starts_with(b"overlay."))
+}
+
+/// The attributes of a file of this host.
+pub(crate) fn of_host(path: &Path) -> io::Result<Extended> {
+    // Most files have none.
+    if matches!(llistxattr(path, &mut [0u8; 0]), Ok(0) | Err(Errno::NOTSUP)) {
+        return Ok(Extended::new());
+    }
+    let (mut names, mut value) = (vec![0u8; MOST_BYTES], vec![0u8; MOST_BYTES]);
+    let length = llistxattr(path, &mut names[..])?;
+    let read = |name: &[u8]| {
+        let length = lgetxattr(path, name, &mut value[..])?;
+        Ok((name.to_vec(), value[..length].to_vec()))
+    };
+    names[..length].split(|&byte| byte == 0).filter(|name| is_kept(name)).map(read).collect()
+}
+
+/// The attributes as they follow an inode of EROFS: a header, and for each the length of its name, the number of its
+/// prefix, the length of its value, the name and the value. `None`: they do not fit into these fields.
+pub(crate) fn encode(all: &Extended) -> Option<Vec<u8>> {
+    const HEADER_BYTES: usize = 12;
+    const PREFIXES: [(u8, &[u8]); 3] = [(1, b"user."), (4, b"trusted."), (6, b"security.")];
+    let mut bytes = vec![0; if all.is_empty() { 0 } else { HEADER_BYTES }];
+    for (name, value) in all {
+        let (prefix, name) =
+            PREFIXES.iter().find_map(|(number, prefix)| Some((*number, name.strip_prefix(*prefix)?)))?;
+        bytes.extend([u8::try_from(name.len()).ok()?, prefix]);
+        bytes.extend(u16::try_from(value.len()).ok()?.to_le_bytes());
+        bytes.extend(name.iter().chain(value));
+        bytes.resize(bytes.len().next_multiple_of(4), 0);
+    }
+    (bytes.len() / 4 <= u16::MAX.into()).then_some(bytes)
+}
+
+/// The inode's field for this many encoded bytes: the header counts as one word.
+pub(crate) fn words(bytes: usize) -> u16 {
+    (bytes / 4).saturating_sub(2) as u16
+}
