@@ -54,6 +54,7 @@ void directories(void);
 void names(void);
 void sharing(void);
 void transfers(void);
+void fairness(void);
 void descriptors(void);
 void waiting(void);
 void memory(void);

@@ -17,6 +17,7 @@ int main(int count, char **arguments) {
     part("names", names);
     part("sharing", sharing);
     part("transfers", transfers);
+    part("fairness", fairness);
     part("descriptors", descriptors);
     part("waiting", waiting);
     part("memory", memory);

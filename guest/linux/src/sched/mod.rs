@@ -156,10 +156,20 @@ pub fn yield_now() {
         before_run();
     } else {
         thread.share().has_computed.set(true);
+        thread.share().was_preempted.set(true);
         make_ready(thread);
         switch();
     }
     SEEN_TICKS.store(time::ticks(), Relaxed);
+}
+
+/// Called when the running thread has woken the waiter of a lock. If it computes much, it lets the waiter run first,
+/// once in each turn. Otherwise it could take the lock again, and be preempted with it, for ever.
+pub fn give_way() {
+    if current().share().was_preempted.get() {
+        yield_now();
+        current().share().was_preempted.set(false);
+    }
 }
 
 /// Ends the running thread, and switches to another one.

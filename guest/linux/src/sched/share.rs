@@ -11,6 +11,8 @@ use super::Task;
 pub struct Share {
     /// Whether it has used up its last turn. One that has waited instead is never passed over.
     pub(super) has_computed: Cell<bool>,
+    /// Whether it has lost the processor without waiting, since it last [gave way](super::give_way).
+    pub(super) was_preempted: Cell<bool>,
     credit: Cell<u32>,
 }
 

@@ -38,6 +38,10 @@ pub fn futex(r: &mut Registers) -> Answer {
     let wake = |bits| match futex::wake(address, bits, at_least_one(value)) {
         // C libraries wake after they unlock, when another thread may have unmapped the lock.
         Err(EFAULT) if flags & FUTEX_PRIVATE_FLAG != 0 && (address as i64) >= 0 => Ok(0),
+        Ok(woken @ 1..) => {
+            crate::sched::give_way();
+            Ok(woken)
+        }
         woken => woken,
     };
     // Calls that wake have a second count in place of the time.
