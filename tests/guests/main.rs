@@ -13,6 +13,7 @@ mod linux;
 mod linux_calls;
 mod linux_files;
 mod linux_memory;
+mod linux_network;
 mod linux_volume;
 mod processor;
 mod programs;

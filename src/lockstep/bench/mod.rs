@@ -160,6 +160,24 @@ pub const MEASUREMENTS: &[Measurement] = &[
         run: net::run,
     },
     Measurement {
+        name: net::clients::MQTT,
+        about: "MQTT clients that survive a kill (only if named; needs root and mosquitto)",
+        by_name_only: true,
+        run: net::clients::mqtt,
+    },
+    Measurement {
+        name: net::clients::IDLE,
+        about: "a round trip beside idle connections (only if named; needs root and redis-server)",
+        by_name_only: true,
+        run: net::clients::idle,
+    },
+    Measurement {
+        name: net::loss::NAME,
+        about: "a transfer with loss and delay, from a guest and natively (only if named; needs root and python3)",
+        by_name_only: true,
+        run: net::loss::run,
+    },
+    Measurement {
         name: net::encryption::NAME,
         about: "a protected server with TLS and in plain text (only if named; needs root and redis-server)",
         by_name_only: true,

@@ -6,9 +6,11 @@
 //! them. So each ratio is reported twice: by the CPU time that the primary's process uses for a request or a byte, and
 //! by wall-clock time.
 
+pub mod clients;
 pub mod encryption;
 pub mod kills;
 pub mod loads;
+pub mod loss;
 pub mod redis;
 
 use std::time::{Duration, Instant};
