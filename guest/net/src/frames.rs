@@ -48,8 +48,9 @@ impl Frames {
         self.0.transmitter.ready()
     }
 
-    /// Sends a frame of `length` bytes, which `write` fills in. Unless it is `complete`, the card computes its checksum,
-    /// and splits it into segments with `segment` data bytes. Call it only if [`has_room`](Self::has_room) returns true.
+    /// Sends a frame of `length` bytes, which `write` fills in. Unless it is `complete`, the card computes its
+    /// checksum, and splits it into segments with `segment` data bytes. Call it only if [`has_room`](Self::has_room)
+    /// returns true.
     pub fn send(
         &mut self,
         length: usize,

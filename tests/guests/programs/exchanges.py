@@ -162,7 +162,8 @@ def datagrams(peer: Peer) -> None:
         return peer.sealed(UDP, struct.pack("!HHHH", 2000, to, 8 + len(data), 0) + data, 6)
 
     ping = peer.sealed(ICMP, b"\x08\0\0\0\0\x01\0\x02ping", 2)
-    for what, protocol, payload in ("ping", ICMP, ping), ("closed port", UDP, udp(CLOSED, b"?")), ("protocol", 253, ping):
+    closed = udp(CLOSED, b"?")
+    for what, protocol, payload in ("ping", ICMP, ping), ("closed port", UDP, closed), ("protocol", 253, ping):
         peer.send(protocol, payload)
         _, answer = peer.receive(ICMP)
         print(f"{what}: type {answer[0]} code {answer[1]}, ends with {answer[-8:].hex() if answer[0] == 0 else '-'}")

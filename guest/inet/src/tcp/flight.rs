@@ -1,5 +1,5 @@
-//! The data that are sent and not acknowledged: what the peer has reported by SACK, and what is lost. A piece is lost if
-//! one that was sent after it has arrived, and a round trip has passed (RACK, RFC 8985).
+//! The data that are sent and not acknowledged: what the peer has reported by SACK, and what is lost. A piece is lost
+//! if one that was sent after it has arrived, and a round trip has passed (RACK, RFC 8985).
 
 use alloc::collections::VecDeque;
 use core::ops::Range;

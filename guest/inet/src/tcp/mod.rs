@@ -1,8 +1,8 @@
 //! TCP (RFC 9293) with window scaling and timestamps (RFC 7323), SACK (RFC 2018), loss detection by RACK-TLP (RFC 8985)
 //! and CUBIC (RFC 9438).
 //!
-//! A connection counts positions in its streams from the SYN, in 64 bits, so only `segment` and the code next to it deal
-//! with numbers that wrap around.
+//! A connection counts positions in its streams from the SYN, in 64 bits, so only `segment` and the code next to it
+//! deal with numbers that wrap around.
 //!
 //! The machine may stand still for seconds, in a failover. So only a number of unanswered attempts ends a connection,
 //! never time alone, and a pause is not taken for a round trip.

@@ -1,8 +1,8 @@
 //! What a connection sends next.
 //!
 //! Small segments are not held back until earlier ones are acknowledged (Nagle). The stack is asked for its output only
-//! when a program pauses, which joins small writes as well, and each wait for an acknowledgement would cost a round trip
-//! to the backup.
+//! when a program pauses, which joins small writes as well, and each wait for an acknowledgement would cost a round
+//! trip to the backup.
 
 use core::ops::Range;
 

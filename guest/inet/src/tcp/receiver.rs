@@ -104,8 +104,8 @@ impl Receiver {
         }
     }
 
-    /// Takes what is new and within the window of a segment that ends at or after `next`. While memory is `short`, takes
-    /// only what keeps the connection going.
+    /// Takes what is new and within the window of a segment that ends at or after `next`. While memory is `short`,
+    /// takes only what keeps the connection going.
     pub fn take(&mut self, start: i64, bytes: &[u8], fin: bool, short: bool) {
         let end = (start + bytes.len() as i64) as u64;
         let limit = self.fin.unwrap_or(self.window_end).min(self.window_end).max(self.next);

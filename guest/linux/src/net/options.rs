@@ -1,5 +1,5 @@
-//! Socket options. Those that are a number are in one table; each family handles its others. An option that is in neither
-//! place is refused.
+//! Socket options. Those that are a number are in one table; each family handles its others. An option that is in
+//! neither place is refused.
 
 use alloc::vec::Vec;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};

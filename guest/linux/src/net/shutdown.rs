@@ -8,8 +8,8 @@ use lockstep_runtime::{ring0, safepoint, time};
 
 use super::network::{self, call, inspect};
 
-/// How long peers may take to acknowledge everything. That is enough for four retransmissions, and half of the time that
-/// `lockstep stop` gives a guest.
+/// How long peers may take to acknowledge everything. That is enough for four retransmissions, and half of the time
+/// that `lockstep stop` gives a guest.
 const DRAIN_NS: u64 = 5_000_000_000;
 /// How long the resets after that may take to leave.
 const RESET_NS: u64 = 100_000_000;

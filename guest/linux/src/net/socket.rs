@@ -141,8 +141,8 @@ impl Received {
     }
 }
 
-/// A socket of one family. Addresses are the bytes of a `struct sockaddr`. Only `bind` and `resolve` may wait; the others
-/// fail with EAGAIN, and the queue is woken when they may succeed.
+/// A socket of one family. Addresses are the bytes of a `struct sockaddr`. Only `bind` and `resolve` may wait; the
+/// others fail with EAGAIN, and the queue is woken when they may succeed.
 pub trait Protocol: Any {
     fn base(&self) -> &Base;
     fn bind(&self, address: &[u8]) -> Answer<()>;

@@ -87,8 +87,8 @@ fn zeros(length: usize) -> Answer<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Calls `attempt` until it is possible, unless the descriptor or the flags forbid waiting. Other threads run meanwhile,
-/// so each attempt checks the program's memory again.
+/// Calls `attempt` until it is possible, unless the descriptor or the flags forbid waiting. Other threads run
+/// meanwhile, so each attempt checks the program's memory again.
 fn when_possible<T>(open: &Open, flags: u32, sends: bool, mut attempt: impl FnMut() -> Answer<T>) -> Answer<T> {
     if flags & MSG_DONTWAIT != 0 { attempt() } else { open.wait(sends, attempt) }
 }
