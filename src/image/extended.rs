@@ -22,8 +22,8 @@ pub(crate) fn is_kept(name: &[u8]) -> bool {
 
 /// The attributes of a file of this host.
 pub(crate) fn of_host(path: &Path) -> io::Result<Extended> {
-    // Most files have none.
-    if matches!(llistxattr(path, &mut [0u8; 0]), Ok(0) | Err(Errno::NOTSUP)) {
+    // Most files have none. Any name is too long for this buffer.
+    if matches!(llistxattr(path, &mut [0u8; 1]), Ok(0) | Err(Errno::NOTSUP)) {
         return Ok(Extended::new());
     }
     let (mut names, mut value) = (vec![0u8; MOST_BYTES], vec![0u8; MOST_BYTES]);

@@ -61,6 +61,16 @@ fn an_image_keeps_extended_attributes_and_capabilities() {
 }
 
 #[test]
+fn an_image_of_a_directory_keeps_extended_attributes() {
+    let directory = files();
+    let at = directory.path();
+    run(at, "tar", "-xf root.tar --one-top-level");
+    run(at, "python3", "-c __import__('os').setxattr('root/data','user.host',b'abc')");
+    run(at, LOCKSTEP, "image make root.img root");
+    assert_eq!(run(at, LOCKSTEP, "run --root root.img -- /files list /data"), "/data: user.host 3\n");
+}
+
+#[test]
 fn a_volume_keeps_attributes_holes_and_files_that_were_named_late() {
     let directory = files();
     let at = directory.path();
