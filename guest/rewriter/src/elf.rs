@@ -14,6 +14,8 @@ pub enum Error {
     JumpTables,
     /// The image is larger than the range of a jump (2 GiB).
     Size,
+    /// A Go program's table of functions has an unknown format.
+    GoTable,
 }
 
 impl fmt::Display for Error {
@@ -23,6 +25,7 @@ impl fmt::Display for Error {
             Error::Headers => "the program headers are damaged",
             Error::JumpTables => "the jump tables are damaged",
             Error::Size => "the image is larger than 2 GiB",
+            Error::GoTable => "its version of Go has an unknown table of functions",
         })
     }
 }
@@ -51,6 +54,8 @@ pub struct Image<'a> {
     pub unwind_table: Option<u64>,
     /// Address of `.gopclntab`.
     pub go_table: Option<u64>,
+    /// Address of `.go.module`, where the runtime of Go 1.26 and later finds its code.
+    pub go_module: Option<u64>,
     dynamic: Option<u64>,
 }
 
@@ -84,7 +89,8 @@ impl<'a> Image<'a> {
         if size != 56 {
             return Err(Error::Headers);
         }
-        let mut image = Image { segments: Vec::new(), end: 0, unwind_table: None, go_table: None, dynamic: None };
+        let mut image =
+            Image { segments: Vec::new(), end: 0, unwind_table: None, go_table: None, go_module: None, dynamic: None };
         let mut unwind_header = None;
         let mut loaded = 0;
         for index in 0..usize::from(count) {
@@ -141,6 +147,8 @@ impl<'a> Image<'a> {
                 self.unwind_table = self.unwind_table.or(address);
             } else if name.starts_with(b".gopclntab\0") || name.starts_with(b".data.rel.ro.gopclntab\0") {
                 self.go_table = address;
+            } else if name.starts_with(b".go.module\0") {
+                self.go_module = address;
             }
         }
         Some(())
@@ -172,9 +180,10 @@ impl<'a> Image<'a> {
         table[..size].chunks_exact(24).map(move |entry| (word(entry, 0), word(entry, 16)))
     }
 
-    /// The address that the dynamic linker writes at `place`.
-    pub fn relocation(&self, place: u64) -> Option<u64> {
-        self.relocations().find(|&(at, _)| at == place).map(|(_, address)| address)
+    /// The pointer at `place`: what the file has there, or else what the dynamic linker writes. `None`: it is null.
+    pub fn pointer(&self, place: u64) -> Option<u64> {
+        let stored = u64_at(self.from(place)?, 0).filter(|&address| address != 0);
+        stored.or_else(|| self.relocations().find(|&(at, _)| at == place).map(|(_, address)| address))
     }
 
     pub fn segment(&self, address: u64) -> Option<&Segment<'a>> {

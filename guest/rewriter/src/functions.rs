@@ -154,8 +154,9 @@ fn from_go_table(image: &Image, functions: &mut Vec<Function>) -> Option<()> {
     // the header.
     let (entries, text) = match header[..4] {
         [0xf0 | 0xf1, 0xff, 0xff, 0xff] => {
-            let text = Some(u64_at(table, 24)?).filter(|&text| text != 0);
-            (u64_at(table, 64)?, Some(text.or_else(|| image.relocation(at + 24))?))
+            // Since Go 1.26, only the field `text` of `runtime.moduledata` has that start.
+            let in_module = image.go_module.and_then(|module| image.pointer(module.checked_add(176)?));
+            (u64_at(table, 64)?, Some(in_module.or_else(|| image.pointer(at + 24))?))
         }
         [0xfa, 0xff, 0xff, 0xff] => (u64_at(table, 56)?, None),
         [0xfb, 0xff, 0xff, 0xff] => (16, None),

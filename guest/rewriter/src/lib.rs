@@ -233,7 +233,7 @@ pub fn rewrite_with(file: &[u8], targets: &Targets, machine: &Machine) -> Result
     let image = elf::Image::read(file)?;
     let functions = functions::find(&image);
     if functions.is_empty() {
-        return Ok(None);
+        return if image.go_table.is_some() { Err(Error::GoTable) } else { Ok(None) };
     }
     let mut found = scan::scan(&image, &functions, machine.progress)?;
     let recursive = recursion::find(&functions, &found);

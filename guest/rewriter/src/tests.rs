@@ -183,6 +183,30 @@ fn go_program() {
     }
 }
 
+/// Since Go 1.26, the table does not say where the code starts. This gives an older program that layout.
+#[test]
+fn go_program_with_a_module_section() {
+    let Ok(mut file) = fs::read("/usr/bin/etcd") else { return std::println!("etcd is not here") };
+    let image = Image::read(&file).expect("a good file");
+    let (expected, table) = (functions::find(&image), image.go_table.expect("a table"));
+    // The runtime's description of the module begins with the table's address.
+    let mut words = image.segments.last().map(|data| (data.address..data.end()).step_by(8)).expect("data");
+    let module = words.find(|&at| crate::elf::u64_at(image.from(at).unwrap(), 0) == Some(table));
+    let table = image.from(table).expect("a table").as_ptr() as usize - file.as_ptr() as usize;
+    file[table + 24..][..8].fill(0);
+    assert!(functions::find(&Image::read(&file).unwrap()).len() < 1000);
+
+    // The first section gets the new one's name and address.
+    let word = |at| crate::elf::u64_at(&file, at).unwrap() as usize;
+    let (sections, names) = (word(40), word(56) >> 48);
+    let names = word(sections + 64 * names + 24);
+    let end = file.len();
+    file.extend(b".go.module\0");
+    file[sections + 64..][..4].copy_from_slice(&((end - names) as u32).to_le_bytes());
+    file[sections + 64 + 16..][..8].copy_from_slice(&module.expect("a module").to_le_bytes());
+    assert!(functions::find(&Image::read(&file).unwrap()) == expected);
+}
+
 /// Damaged files must give an error or a result, but no panic.
 #[test]
 fn damaged_files() {
