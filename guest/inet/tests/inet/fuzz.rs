@@ -101,21 +101,23 @@ fn call(network: &mut Network, side: usize, open: &mut Vec<Id>) {
     let is_stream = stack.summary(id).unwrap().protocol == Protocol::Tcp;
     // Most of these calls fail, and may.
     let _ = match choice {
-        0 => Ok(stack.close(open.remove(open.iter().position(|&other| other == id).unwrap()))),
+        0 => return stack.close(open.remove(open.iter().position(|&other| other == id).unwrap())),
         1 => stack.bind(id, at),
         2 => stack.listen(id, flag.into()),
         3 | 4 => stack.accept(id).map(|accepted| open.push(accepted)),
         5..=8 => stack.connect(id, at),
-        9 if flag => Ok(stack.disconnect(id)),
+        9 if flag => return stack.disconnect(id),
         9 => stack.shutdown(id, other, !other),
         10 => stack.join(id, at.ip, if flag { Device::Card } else { Device::Loopback }),
-        11 => Ok(stack.set_options(id, |options| {
-            (options.reuse_port, options.broadcast, options.keep_rejections, options.keep_alive) =
-                (flag, flag, flag, other);
-            (options.keep_idle_s, options.receive_buffer, options.reset_on_close) =
-                (1, other.then_some(1152), flag && other);
-        })),
-        12 => Ok(drop((stack.readiness(id), stack.take_rejection(id), stack.next_changed()))),
+        11 => {
+            return stack.set_options(id, |options| {
+                (options.reuse_port, options.broadcast, options.keep_rejections, options.keep_alive) =
+                    (flag, flag, flag, other);
+                (options.keep_idle_s, options.receive_buffer, options.reset_on_close) =
+                    (1, other.then_some(1152), flag && other);
+            });
+        }
+        12 => return drop((stack.readiness(id), stack.take_rejection(id), stack.next_changed())),
         13..=18 if is_stream => stack.send(id, &bytes, other).map(drop),
         13..=18 => stack.send_datagram(id, &bytes, &Envelope { to: other.then_some(at), ..Envelope::default() }),
         _ if is_stream => stack.read(id, &mut bytes).map(drop),

@@ -72,7 +72,10 @@ fn at_the_limit_of_memory_new_connections_are_refused_and_old_ones_go_on() {
     let all: Vec<_> = (0..21).map(|_| network.connect(listener, false)).collect();
     // The server reads nothing from these clients.
     for _ in 0..10 {
-        all[1..].iter().for_each(|ends| drop(network.stacks[CLIENT].send(ends[CLIENT], &[0; 100_000], false)));
+        for ends in &all[1..] {
+            let sent = network.stacks[CLIENT].send(ends[CLIENT], &[0; 100_000], false);
+            assert!(matches!(sent, Ok(_) | Err(Error::WouldBlock)));
+        }
         network.run_for(SECOND);
     }
     let used = network.stacks[SERVER].memory().0;

@@ -4,6 +4,7 @@ pub mod address;
 mod control;
 mod options;
 
+use alloc::boxed::Box;
 use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
 use core::cell::RefCell;
@@ -68,8 +69,11 @@ pub struct Internet {
     base: Base,
     id: Id,
     /// A datagram to which the program will add more.
-    begun: RefCell<Option<alloc::boxed::Box<(Envelope, Vec<u8>)>>>,
+    begun: RefCell<Option<Box<Begun>>>,
 }
+
+/// Where a datagram goes, and its bytes so far.
+type Begun = (Envelope, Vec<u8>);
 
 /// A new socket.
 pub fn open(class: Class) -> Answer<Rc<dyn Protocol>> {
