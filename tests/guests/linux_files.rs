@@ -86,7 +86,25 @@ fn a_volume_keeps_attributes_holes_and_files_that_were_named_late() {
 }
 
 #[test]
+fn a_write_to_a_file_of_the_image_outlasts_the_name_that_was_used() {
+    let directory = tempfile::tempdir().unwrap();
+    let at = directory.path();
+    run(at, "mkdir", "-p root/a root/b");
+    run(at, "cp", "/bin/busybox root");
+    fs::write(at.join("root/a/file"), "old\n").unwrap();
+    fs::hard_link(at.join("root/a/file"), at.join("root/b/file")).unwrap();
+    fs::write(at.join("root/script"), "echo new >/a/file; /busybox rm /a/file; /busybox cat /b/file").unwrap();
+    run(at, LOCKSTEP, "image make root.img root");
+    assert_eq!(run(at, LOCKSTEP, "run --root root.img -- /busybox sh /script"), "new\n");
+}
+
+#[test]
 fn files_and_pipes_fail_when_memory_is_used_up() {
     let output = run(files().path(), LOCKSTEP, "run --root root.img --memory 384 -- /files fill");
     assert_eq!(output, "data: ENOSPC\nnames: ENOSPC\npipes: ENOMEM\n");
+}
+
+#[test]
+fn a_fork_fails_when_there_is_no_memory_for_its_descriptors() {
+    assert_eq!(run(files().path(), LOCKSTEP, "run --root root.img --memory 384 -- /files tables"), "fork: ENOMEM\n");
 }

@@ -73,10 +73,20 @@ static void fill(void) {
     MUST(write(creat("/tmp/again", 0644), bytes, sizeof bytes));
 }
 
+// Makes children that each need a table of 16 MB for their descriptors.
+static void tables(void) {
+    MUST(setrlimit(RLIMIT_NOFILE, &(struct rlimit){1 << 20, 1 << 20}));
+    MUST(dup2(0, (1 << 20) - 1));
+    for (int child; (child = fork()) >= 0;)
+        while (!child) pause();
+    printf("fork: %s\n", strerrorname_np(errno));
+}
+
 int main(int count, char **arguments) {
     if (!strcmp(arguments[1], "store")) store();
     else if (!strcmp(arguments[1], "load")) load();
     else if (!strcmp(arguments[1], "fill")) fill();
+    else if (!strcmp(arguments[1], "tables")) tables();
     else if (!strcmp(arguments[1], "capabilities")) capabilities();
     for (int index = 2; index < count; index++) attributes(arguments[index]);
     return 0;

@@ -26,8 +26,9 @@ struct System {
     number: u64,
     next_node: Cell<u64>,
     image: Option<Image>,
-    /// Files of the image that have several names, by inode number in the image.
-    linked: RefCell<BTreeMap<u64, Weak<MemoryNode>>>,
+    /// Files of the image that have several names, by inode number in the image. Their changes must last even while
+    /// all remaining names are in directories that were not read yet.
+    linked: RefCell<BTreeMap<u64, Rc<MemoryNode>>>,
 }
 
 type Entries = BTreeMap<Box<[u8]>, Rc<MemoryNode>>;
@@ -65,8 +66,8 @@ pub fn new(number: u64, image: Option<Image>, permissions: u32) -> Rc<dyn Node> 
 impl System {
     /// The node for this inode number of the image.
     fn load(self: &Rc<Self>, image: Image, number: u64) -> Rc<MemoryNode> {
-        if let Some(known) = self.linked.borrow().get(&number).and_then(Weak::upgrade) {
-            return known;
+        if let Some(known) = self.linked.borrow().get(&number) {
+            return known.clone();
         }
         let inode = image.inode(number);
         let content = match inode.mode & TYPE {
@@ -90,7 +91,7 @@ impl System {
         let node = self.node(attributes, content);
         node.extended.replace(image.extended(number));
         if inode.links > 1 && inode.mode & TYPE != mode::DIRECTORY {
-            self.linked.borrow_mut().insert(number, Rc::downgrade(&node));
+            self.linked.borrow_mut().insert(number, node.clone());
         }
         node
     }
@@ -272,6 +273,9 @@ impl Node for MemoryNode {
         }
         node.update(|attributes| attributes.links -= if node.is_directory() { 2 } else { 1 });
         self.with_entries(|entries| entries.remove(name))?;
+        if let Attributes { links: 0, number, .. } = node.attributes.get() {
+            self.system.linked.borrow_mut().remove(&(number - 1));
+        }
         self.touch();
         Ok(())
     }

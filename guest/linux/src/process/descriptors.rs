@@ -125,8 +125,11 @@ impl Files {
     }
 
     /// A copy for another process, with the same open files.
-    pub fn copy(&self) -> Files {
-        Files { slots: self.slots.clone(), first_free: self.first_free.clone() }
+    pub fn copy(&self) -> Answer<Rc<Files>> {
+        let (slots, mut copy) = (self.slots.borrow(), Vec::new());
+        copy.try_reserve_exact(slots.len()).map_err(|_| ENOMEM)?;
+        copy.extend_from_slice(&slots);
+        Ok(Rc::new(Files { slots: RefCell::new(copy), first_free: self.first_free.clone() }))
     }
 
     /// All descriptors, with their files.

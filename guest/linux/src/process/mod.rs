@@ -277,11 +277,11 @@ impl Process {
     }
 
     /// The other effects of `execve` on the process.
-    pub fn begin_program(&self) {
+    pub fn begin_program(&self) -> Answer<()> {
         // Another process may share the descriptors and the actions.
         let files = self.files.borrow().clone();
         if Rc::strong_count(&files) > 2 {
-            self.files.replace(Rc::new(files.copy()));
+            self.files.replace(files.copy()?);
         }
         self.files.borrow().exec();
         let mut actions = self.actions.borrow().borrow().clone();
@@ -291,6 +291,7 @@ impl Process {
         self.exit_signal.set(SIGCHLD);
         self.has_executed.set(true);
         self.barriers.set(0);
+        Ok(())
     }
 
     /// Ends all threads. `status` is the `wait` status.

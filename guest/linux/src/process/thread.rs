@@ -15,6 +15,7 @@ use crate::arch::context::KernelStack;
 use crate::arch::entry::{self, Registers};
 use crate::arch::float::FloatState;
 use crate::arch::segments::Bases;
+use crate::errno::Answer;
 use crate::fs::Context;
 use crate::memory::{self, user};
 use crate::process::credentials::Credentials;
@@ -170,25 +171,27 @@ impl Thread {
     }
 
     /// Gives a new thread the descriptors and the working directory of the running thread `creator`, or copies.
-    pub fn separate(&self, creator: &Thread, copies_files: bool, copies_context: bool) {
+    pub fn separate(&self, creator: &Thread, copied_files: Option<Rc<Files>>, copies_context: bool) {
         let (files, context) = (self.process.files.borrow(), self.process.context.borrow());
         let shared_files = creator.own_files.borrow().as_ref().map(|_| files.clone());
         let shared_context = creator.own_context.borrow().as_ref().map(|_| context.clone());
-        self.own_files.replace(copies_files.then(|| Rc::new(files.copy())).or(shared_files));
+        self.own_files.replace(copied_files.or(shared_files));
         self.own_context.replace(copies_context.then(|| Rc::new(Context::clone(&context))).or(shared_context));
     }
 
     /// Gives the running thread its own copy of its descriptors, or of its working directory.
-    pub fn unshare(&self, files: bool, context: bool) {
+    pub fn unshare(&self, files: bool, context: bool) -> Answer<()> {
         let (process, has_peers) = (&self.process, self.process.threads.borrow().len() > 1);
         if files && (has_peers || Rc::strong_count(&process.files.borrow()) > 1) {
-            let shared = process.files.replace_with(|files| Rc::new(files.copy()));
+            let copy = process.files.borrow().copy()?;
+            let shared = process.files.replace(copy);
             self.own_files.replace_with(|kept| kept.take().or(has_peers.then_some(shared)));
         }
         if context {
             let shared = process.context.replace_with(|context| Rc::new(Context::clone(context)));
             self.own_context.replace_with(|kept| kept.take().or(has_peers.then_some(shared)));
         }
+        Ok(())
     }
 
     /// Called when it gets and when it leaves the processor.

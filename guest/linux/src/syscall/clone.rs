@@ -142,6 +142,8 @@ fn make(r: &Registers, request: Request) -> Answer {
         registers.rsp = request.stack;
     }
     let mut descriptor = None;
+    let copies_files = has(CLONE_THREAD) && !has(CLONE_FILES);
+    let copied_files = copies_files.then(|| Files::current().copy()).transpose()?;
     let process = if has(CLONE_THREAD) {
         this.process.clone()
     } else {
@@ -154,7 +156,7 @@ fn make(r: &Registers, request: Request) -> Answer {
     };
     let thread = Thread::new(&process, id, registers, Some(&this));
     if has(CLONE_THREAD) {
-        thread.separate(&this, !has(CLONE_FILES), !has(CLONE_FS));
+        thread.separate(&this, copied_files, !has(CLONE_FS));
     }
     if has(CLONE_VM) && !has(CLONE_VFORK) {
         thread.signal_stack.set(SignalStack::default());
@@ -186,7 +188,7 @@ fn resources(parent: &Process, request: &Request) -> Answer<Resources> {
     let memory = parent.memory();
     let memory = if request.has(CLONE_VM) { memory } else { Rc::new(RefCell::new(memory.borrow().fork()?)) };
     let files = parent.files.borrow().clone();
-    let files = if request.has(CLONE_FILES) { files } else { Rc::new(files.copy()) };
+    let files = if request.has(CLONE_FILES) { files } else { files.copy()? };
     let context = parent.context.borrow().clone();
     let context = if request.has(CLONE_FS) { context } else { Rc::new((*context).clone()) };
     let actions = parent.actions.borrow().clone();
@@ -225,7 +227,7 @@ pub fn unshare(r: &mut Registers) -> Answer {
     if invalid {
         return Err(EINVAL);
     }
-    this.unshare(has(CLONE_FILES), has(CLONE_FS));
+    this.unshare(has(CLONE_FILES), has(CLONE_FS))?;
     if has(CLONE_SYSVSEM) {
         this.semaphore_undo.take();
     }

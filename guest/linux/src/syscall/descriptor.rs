@@ -41,7 +41,7 @@ pub fn close_range(r: &mut Registers) -> Answer {
         return Err(EINVAL);
     }
     if flags as u32 & CLOSE_RANGE_UNSHARE != 0 {
-        thread::current().unshare(true, false);
+        thread::current().unshare(true, false)?;
     }
     let files = Files::current();
     for (descriptor, _) in files.all() {

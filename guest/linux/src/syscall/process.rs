@@ -29,7 +29,10 @@ fn run(r: &mut Registers, path: &[u8], arguments: u64, environment: u64) -> Answ
     let process = process::current();
     *r = load::execute(&process, path, arguments, environment)?;
     thread::current().begin_program(r);
-    process.begin_program();
+    if process.begin_program().is_err() {
+        // The old program is gone, so nobody can take the error.
+        process.end(linux_raw_sys::general::SIGSEGV);
+    }
     Ok(0)
 }
 

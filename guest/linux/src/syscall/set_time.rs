@@ -73,7 +73,7 @@ pub fn adjtimex(r: &mut Registers) -> Answer {
 pub fn clock_adjtime(r: &mut Registers) -> Answer {
     match r.rdi as u32 {
         CLOCK_REALTIME => adjust(r.rsi),
-        ..=CLOCK_TAI => Err(EOPNOTSUPP),
+        1..=CLOCK_TAI => Err(EOPNOTSUPP),
         _ => Err(EINVAL),
     }
 }
