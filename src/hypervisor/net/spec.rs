@@ -23,13 +23,6 @@ pub struct NetSpec {
     pub mtu: Option<u16>,
     /// Whether the card offers checksum and segmentation offloads. Only a TAP device supports them.
     pub offloads: bool,
-}
-
-/// The `--net` option where a guest boots.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BootSpec {
-    /// The link and the addresses.
-    pub spec: NetSpec,
     /// The name servers of a Linux guest; if empty, those of DHCP or of its image.
     pub name_servers: Vec<IpAddr>,
 }
@@ -94,26 +87,12 @@ impl NetSpec {
     pub fn arguments(&self) -> String {
         let ip = self.ip.iter().map(|ip| format!(" ip={ip}"));
         let gateway = self.gateway.iter().map(|gateway| format!(" gw={gateway}"));
-        ip.chain(gateway).collect()
-    }
-}
-
-impl BootSpec {
-    /// The addresses and name servers, as arguments for the guest's command line.
-    pub fn arguments(&self) -> String {
-        self.name_servers.iter().fold(self.spec.arguments(), |line, server| format!("{line} dns={server}"))
+        let name_servers = self.name_servers.iter().map(|server| format!(" dns={server}"));
+        ip.chain(gateway).chain(name_servers).collect()
     }
 }
 
 impl FromStr for NetSpec {
-    type Err = SpecError;
-
-    fn from_str(text: &str) -> Result<Self, SpecError> {
-        text.parse().map(|boot: BootSpec| boot.spec)
-    }
-}
-
-impl FromStr for BootSpec {
     type Err = SpecError;
 
     fn from_str(text: &str) -> Result<Self, SpecError> {
@@ -146,7 +125,7 @@ impl FromStr for BootSpec {
         if offloads && !possible {
             return Err(SpecError::Offload("on".into()));
         }
-        Ok(BootSpec { spec: NetSpec { backend, mac, ip, gateway, mtu, offloads }, name_servers })
+        Ok(NetSpec { backend, mac, ip, gateway, mtu, offloads, name_servers })
     }
 }
 

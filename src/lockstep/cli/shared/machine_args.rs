@@ -10,7 +10,7 @@ use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::port::DiskPort;
 use lockstep_hypervisor::disk::spec::{DiskSpec, Remote};
 use lockstep_hypervisor::net::port::Port;
-use lockstep_hypervisor::net::spec::{BootSpec, NetSpec};
+use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_machine::machine::snapshot::{Boot, CpuidLeaf};
 use lockstep_machine::machine::{Revision, boot, cpuid, memory, vcpu};
@@ -92,7 +92,7 @@ pub struct MachineArgs {
     /// `offload=off`: no checksum and segmentation offloads. A backup can then use a socket although its primary uses a
     /// TAP device.
     #[arg(long, value_name = "SPEC")]
-    pub net: Option<BootSpec>,
+    pub net: Option<NetSpec>,
     /// Also write the packets that the guest's network card sends and receives on this host to this file, for Wireshark
     /// (pcap)
     #[arg(long, value_name = "FILE", requires = "net")]
@@ -144,7 +144,7 @@ impl MachineArgs {
         if guest::find(self.guest()).is_some() || !Path::new(self.guest()).is_file() {
             guest::check_not_removed(self.guest(), &self.arguments)?;
         }
-        let addresses = self.net.as_ref().map(BootSpec::arguments).unwrap_or_default();
+        let addresses = self.net.as_ref().map(NetSpec::arguments).unwrap_or_default();
         let arguments = self.arguments.join(" ") + &addresses;
         let linux =
             self.linux.boot(self.guest.as_deref(), &self.arguments, disk.as_ref().map_or(&[], |disk| disk.parts()))?;
@@ -175,7 +175,7 @@ impl MachineArgs {
             memory_bytes: memory_mib.saturating_mul(1 << 20),
             command_line,
             boot_time_ns: wall_clock_ns(),
-            net: self.net.as_ref().map(|net| net.spec.card(&self.name)),
+            net: self.net.as_ref().map(|net| net.card(&self.name)),
             disk: disk.as_ref().map(|disk| disk.config()),
             root,
             cpuid: self.processor()?,
@@ -201,9 +201,8 @@ impl MachineArgs {
 
     /// Opens the link of the network card.
     pub fn port(&self) -> anyhow::Result<Option<Arc<Port>>> {
-        let net = self.net.as_ref().map(|net| net.spec.clone());
-        let port = plug_in(&net, &self.pcap)?;
-        if let (Some(net), Some(port)) = (&net, &port) {
+        let port = plug_in(&self.net, &self.pcap)?;
+        if let (Some(net), Some(port)) = (&self.net, &port) {
             port.set_mac(net.card(&self.name).mac);
         }
         Ok(port)

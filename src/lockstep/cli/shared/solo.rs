@@ -15,7 +15,7 @@ use lockstep_hypervisor::host::backends::HostBackends;
 use lockstep_hypervisor::host::control::HostControl;
 use lockstep_hypervisor::host::solo::{self, From, SoloEnd};
 use lockstep_hypervisor::migration::snapshot;
-use lockstep_hypervisor::net::spec::{BootSpec, NetSpec};
+use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_hypervisor::status::Role;
 use lockstep_machine::log::file::LogReader;
 use lockstep_machine::machine::interface::EndReason;
@@ -64,7 +64,6 @@ pub fn run_copy(
     net: Option<NetSpec>,
     limits: LimitArgs,
 ) -> anyhow::Result<ExitCode> {
-    let net = net.map(|spec| BootSpec { spec, name_servers: Vec::new() });
     let args = MachineArgs { name: name.into(), net, ..MachineArgs::default() };
     let (overwrite, http) = Default::default();
     let solo = SoloArgs { control: control.into(), detached: false, overwrite, http, limits };
