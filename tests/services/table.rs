@@ -1,0 +1,49 @@
+//! Reads and writes the manual's table of services.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use crate::catalogue::{Service, project, services};
+use crate::trial::Verdicts;
+
+const PAGE: &str = "docs/reference/services.md";
+const BEGIN: &str = "<!-- begin: scripts/campaign services -->\n";
+const END: &str = "<!-- end -->\n";
+const HEAD: &str = "| service | what | from | does its job | survives the kill | replays | cause of the failure |\n\
+                    | --- | --- | --- | --- | --- | --- | --- |\n";
+
+/// A service's row. A failure without a known cause gets the trial's message.
+pub fn row(service: &Service, origin: &str, verdicts: &Verdicts) -> String {
+    let [job, failover, replay] = verdicts.all().map(|verdict| if verdict.is_ok() { "yes" } else { "**no**" });
+    let state = if service.port.is_none() && verdicts.failover.is_ok() { " (UDP)" } else { "" };
+    let cause = verdicts.failure().map(|failure| service.cause.clone().unwrap_or(failure)).unwrap_or_default();
+    let (Service { name, what, .. }, cause) = (service, cause.replace(['\n', '|'], " "));
+    format!("| {name} | {what} | {origin} | {job} | {failover}{state} | {replay} | {cause} |\n").replace("|  |", "| |")
+}
+
+/// The text before the table, the table, and the text after it.
+fn page() -> [String; 3] {
+    let page = fs::read_to_string(project(PAGE)).expect("the page");
+    let (before, rest) = page.split_once(BEGIN).expect("the table's first marker");
+    let (table, after) = rest.split_once(END).expect("the table's last marker");
+    [before, table, after].map(str::to_owned)
+}
+
+/// The table's rows, by the names of their services.
+pub fn rows() -> BTreeMap<String, String> {
+    let [_, table, _] = page();
+    let rows = table.split_inclusive('\n').filter(|line| line.starts_with('|')).skip(2);
+    rows.map(|row| (row.split('|').nth(1).expect("a name").trim().to_owned(), row.to_owned())).collect()
+}
+
+/// Replaces these rows, and keeps those of the other services.
+pub fn update(new: BTreeMap<String, String>) {
+    let ([before, _, after], mut rows) = (page(), rows());
+    rows.extend(new);
+    let untried = |service: &Service| format!("| {} | {} | | | | | not tried yet |\n", service.name, service.what);
+    let row = |service: &Service| rows.remove(&service.name).unwrap_or_else(|| untried(service));
+    let rows: Vec<String> = services().iter().map(row).collect();
+    let passed = rows.iter().filter(|row| row.ends_with("| yes | |\n")).count();
+    let table = format!("**{passed} of {} services pass.**\n\n{HEAD}{}", rows.len(), rows.concat());
+    fs::write(project(PAGE), [&before, BEGIN, &table, END, &after].concat()).expect("the page can be written");
+}
