@@ -50,7 +50,7 @@ fn pipes_carry_bytes_unchanged_and_every_reader_finds_their_end() {
 fn a_slow_reader_gets_all_output() {
     let directory = tempfile::tempdir().unwrap();
     let image = busybox_image(directory.path(), "root", &[]);
-    let script = format!("busybox dd if=/dev/zero bs=1M count={} status=none", 2 * MUCH >> 20);
+    let script = format!("busybox dd if=/dev/zero bs=1M count={} status=none", (2 * MUCH) >> 20);
     let mut child = fed(process::lockstep(["run", "--root", &image, "--", "/bin/sh", "-c", &script]), Vec::new());
     child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     std::thread::sleep(std::time::Duration::from_secs(1));
