@@ -109,6 +109,7 @@ fn handle(registers: &mut Registers, error: u64) {
     let (signal, code, address) = match vector {
         0 => (SIGFPE, 1, registers.rip),
         1 => (SIGTRAP, 2, registers.rip),
+        entry::BREAKPOINT => (SIGTRAP, signal::FROM_KERNEL, 0),
         INVALID_OPCODE => (SIGILL, 2, registers.rip),
         PAGE_FAULT => (SIGSEGV, 1, address),
         16 | 19 => (SIGFPE, 7, registers.rip),

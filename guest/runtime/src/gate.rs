@@ -2,8 +2,6 @@
 //! in `rax`. `rcx`, `rdx`, `rsi` and `rdi` are lost. Of all ways into ring 0, only `int3` works everywhere and leaves
 //! the interrupt flag unchanged.
 
-use core::arch::asm;
-
 /// The function numbers, in the order of the ring 0 code's table.
 #[repr(u64)]
 #[derive(Clone, Copy)]
@@ -26,21 +24,12 @@ enum Function {
 pub(crate) const COUNT: u64 = Function::Cr3 as u64 + 1;
 
 fn call(function: Function, rdi: u64, rsi: u64) -> u64 {
-    let result;
+    unsafe extern "C" {
+        fn gate_call(rdi: u64, rsi: u64, function: u64) -> u64;
+    }
     // SAFETY: the ring 0 code preserves all other registers, has its own stack, and accesses only the memory that
     // `write` and `read` below pass to it.
-    unsafe {
-        asm!(
-            "int3",
-            inlateout("rax") function as u64 => result,
-            inlateout("rdi") rdi => _,
-            inlateout("rsi") rsi => _,
-            lateout("rcx") _,
-            lateout("rdx") _,
-            options(nostack),
-        );
-    }
-    result
+    unsafe { gate_call(rdi, rsi, function as u64) }
 }
 
 /// Sleeps until the next interrupt. Returns at once if [`interrupts`](crate::ring0::interrupts) has changed since it

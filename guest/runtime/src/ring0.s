@@ -233,6 +233,14 @@ irq_other:                              // spurious
 // The gate: calls from ring 3 with `int3`. Function in rax, arguments in rdi and rsi, result in rax. Changes rax, rcx,
 // rdx, rsi, rdi. Runs with interrupts off.
 
+// Ring 3. All calls of the runtime come from here, so a kernel can tell them from a program's `int3`.
+.globl gate_call, gate_return, gate_table
+gate_call:
+    mov eax, edx
+    int3
+gate_return:
+    ret
+
 gate:
     cmp rax, {gates}
     jae gate_unknown

@@ -206,4 +206,6 @@ void signals(void) {
     CASE(syscall(SYS_pidfd_open, -1, 0));
     CASE(syscall(SYS_pidfd_open, getpid(), 9));
     CASE(close(process));
+    // With these registers, the kernel's own `int3` would end the machine.
+    CHILD(signal(SIGTRAP, SIG_DFL); __asm__ volatile("int3" : : "a"(5), "D"(42)));
 }

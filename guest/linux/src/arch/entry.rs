@@ -104,6 +104,7 @@ unsafe extern "C" {
     static stack_guard: u8;
 
     fn ring0_syscall();
+    fn ring0_breakpoint();
     fn ring0_page_fault();
     fn ring0_timer();
     fn ring0_trap_0();
@@ -143,6 +144,8 @@ const TSD: u64 = 1 << 2;
 const FSGSBASE: u64 = 1 << 16;
 const OSXSAVE: u64 = 1 << 18;
 
+/// The vector of `int3`.
+pub const BREAKPOINT: u64 = 3;
 /// The vector of the timer's interrupt.
 pub const TIMER: u64 = 32;
 
@@ -153,9 +156,10 @@ pub fn init() {
         // The entries use the stack of ring 0 with interrupts on, and the kernel cannot switch threads anyway.
         pv::write(NO_PREEMPTION, (&raw const image_end as u64) << 32 | image_start());
     }
-    let handlers: [(usize, unsafe extern "C" fn()); 11] = [
+    let handlers: [(usize, unsafe extern "C" fn()); 12] = [
         (0, ring0_trap_0),
         (1, ring0_trap_1),
+        (BREAKPOINT as usize, ring0_breakpoint),
         (6, ring0_trap_6),
         (11, ring0_trap_11),
         (12, ring0_trap_12),
@@ -168,8 +172,9 @@ pub fn init() {
     ];
     for (vector, handler) in handlers {
         let at = handler as usize as u64;
-        // An interrupt gate to the code segment of ring 0.
-        let low = at & 0xffff | 8 << 16 | 0x8e00 << 32 | (at >> 16 & 0xffff) << 48;
+        // An interrupt gate to the code segment of ring 0. Ring 3 may use only that of `int3`.
+        let kind: u64 = if vector as u64 == BREAKPOINT { 0xee00 } else { 0x8e00 };
+        let low = at & 0xffff | 8 << 16 | kind << 32 | (at >> 16 & 0xffff) << 48;
         // SAFETY: the interrupt descriptor table is plain memory, and the new entry is complete before an exception can
         // use it.
         unsafe { (&raw mut idt[vector]).write_volatile([low, at >> 32]) };

@@ -17,18 +17,23 @@
 .balign 16
 to_page_fault:      trap_return_to page_fault
 to_system_call:     trap_return_to system_call_trapped
-.irp vector, 0, 1, 6, 11, 12, 13, 16, 17, 19, 32
+.irp vector, 0, 1, 3, 6, 11, 12, 13, 16, 17, 19, 32
 to_trap_\vector:    trap_return_to trap_\vector
 .endr
 
 .text
-.globl ring0_page_fault, ring0_syscall, ring0_timer
-.irp vector, 0, 1, 6, 11, 12, 13, 16, 17, 19
+.globl ring0_breakpoint, ring0_page_fault, ring0_syscall, ring0_timer
+.irp vector, 0, 1, 3, 6, 11, 12, 13, 16, 17, 19
 .globl ring0_trap_\vector
 ring0_trap_\vector:
     mov esp, offset to_trap_\vector
     iretq
 .endr
+
+ring0_breakpoint:                       // only the kernel may use the gate
+    cmp qword ptr [rsp], offset gate_return
+    jne ring0_trap_3
+    jmp [gate_table + rax * 8]
 
 ring0_page_fault:
     mov [trap_rax], rax
@@ -177,7 +182,7 @@ page_fault:                             // rax is the address; its own value was
     mov qword ptr [trap_number], 14
     jmp trap
 
-.irp vector, 0, 1, 6, 11, 12, 13, 16, 17, 19, 32
+.irp vector, 0, 1, 3, 6, 11, 12, 13, 16, 17, 19, 32
 trap_\vector:
     mov [trap_rax], rax
     mov qword ptr [trap_number], \vector

@@ -1,4 +1,4 @@
-//! The line between the console and the host: the machine's [streams](lockstep_abi::streams), or the serial port of an
+//! The line between the console and the host: the machine's [streams], or the serial port of an
 //! older machine, which has one output for both streams and costs an exit for each byte.
 
 use core::cell::UnsafeCell;
