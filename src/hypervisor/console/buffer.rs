@@ -136,11 +136,16 @@ impl ConsoleBuffer {
     /// The next input for the guest, at most `max` bytes. The caller must [log](Self::input_logged) it before it takes
     /// more.
     pub fn take_input(&self, max: usize) -> Option<ConsoleInput> {
+        self.take_for_streams(max.min(ConsoleInput::MAX))
+    }
+
+    /// The same without the UART's limit.
+    pub(crate) fn take_for_streams(&self, max: usize) -> Option<ConsoleInput> {
         if self.input_waiting() == 0 {
             return None;
         }
         let mut inner = self.lock();
-        let input = inner.input.take(max);
+        let input = inner.input.take_for_streams(max);
         self.publish_waiting(&inner);
         drop(inner);
         if input.is_some() {

@@ -181,9 +181,13 @@ impl InputTable {
         self.waiting_bytes
     }
 
-    /// The next input for the guest, at most `max` bytes. Sessions take turns. Only a guest with more room than a UART
-    /// gets the end of the input.
+    /// The next input for the guest, at most `max` bytes. Sessions take turns.
     pub fn take(&mut self, max: usize) -> Option<ConsoleInput> {
+        self.take_for_streams(max.min(ConsoleInput::MAX))
+    }
+
+    /// The same without the UART's limit. Only a guest with more room than that gets the end of the input.
+    pub(super) fn take_for_streams(&mut self, max: usize) -> Option<ConsoleInput> {
         if max == 0 || self.waiting_bytes == 0 {
             let (&session, stream) =
                 self.streams.iter_mut().find(|(_, stream)| stream.ends && max > ConsoleInput::MAX)?;

@@ -157,7 +157,7 @@ impl Console for crate::console::buffer::ConsoleBuffer {
     }
 
     fn take(&self, room: usize) -> Option<ConsoleInput> {
-        self.take_input(room)
+        self.take_for_streams(room)
     }
 
     fn logged(&self, input: &ConsoleInput, entry: u64) {
