@@ -103,9 +103,17 @@ impl Elf {
 
     /// Rewrites its code, unless that was done before. A file that the rewriter refuses runs unchanged, with a message.
     pub fn rewrite(mut self) -> Answer<Self> {
+        /// A smaller file fails only while memory is short. It may be the C library, which must never stay unchanged.
+        const LARGE: u64 = 32 << 20;
         let name = || user::text(&self.name);
         let make = || {
-            let text = Text::new(&self.pages, self.file.size(), &self.segments)?;
+            let text = match Text::new(&self.pages, self.file.size(), &self.segments) {
+                Err(ENOMEM) if self.file.size() >= LARGE => {
+                    report!("linux: {} runs unchanged: too little memory to rewrite it (--memory)", name());
+                    return Ok(None);
+                }
+                text => text?,
+            };
             Ok(text.inspect_err(|why| report!("linux: {} is not rewritten: {why}", name())).ok().flatten().map(Rc::new))
         };
         let text: Answer<Rc<Option<Rc<Text>>>> = self.pages.derived(make);
@@ -113,6 +121,9 @@ impl Elf {
             report!("linux: cannot load {}: too little memory to rewrite it (--memory)", name());
         }
         self.text = Option::clone(&*text?);
+        if self.text.is_none() && self.file.size() >= LARGE {
+            super::generated::announce();
+        }
         Ok(self)
     }
 
