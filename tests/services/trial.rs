@@ -122,6 +122,8 @@ pub fn protected(service: &Service, files: &Files, log: &Path) -> anyhow::Result
     let boots = words(&format!("--net tap=tap0,mac={MAC},ip={GUEST}/24 --memory {memory}"));
     let mut vm = Vm::new([0, 1].map(|host| Host::of(&site, host)), boots)?;
     vm.boots.extend(words("--timeout 20000 --heartbeat 1000"));
+    // The replay must compare a digest, and a quick session ends before the default interval does.
+    vm.boots.extend(words("--digest-interval 100"));
     vm.boots.extend(["--root", &image, "--", "/bin/sh", "-c", &server_script(service)].map(str::to_owned));
     vm.follows = ["--net", "tap=tap0", "--root", &image, "--log", &log].map(str::to_owned).into();
     let controls = vm.hosts.each_ref().map(|host| host.control.clone());
