@@ -49,6 +49,23 @@ fn arguments_that_make_no_sense() {
 }
 
 #[test]
+fn a_backup_says_where_the_options_of_a_primary_belong() {
+    let backup = |words: &[&'static str]| [&["backup", "--name", "vm", "--arbiter", "/nowhere"], words].concat();
+    for words in [&["--memory", "1g"][..], &["--timeout=2s"], &["--start-alone"], &["--", "redis-server"]] {
+        assert_refused(&backup(words), &["belongs to `lockstep primary`"]);
+    }
+    assert_refused(&backup(&["--colour"]), &["unexpected argument '--colour'"]);
+}
+
+#[test]
+fn sizes_and_times_have_units() {
+    assert_refused(&["run", "--memory", "1.5t"], &["1572864 MiB"]);
+    let primary = ["primary", "--name", "vm", "--arbiter", "/nowhere", "--protect", "checkpoint=2s"];
+    assert_refused(&primary, &["must be 5 to 1000 ms"]);
+    assert_refused(&["status", "--watch", "--every", "2GiB"], &["--every", "like 500ms or 2s"]);
+}
+
+#[test]
 fn guests_that_are_none() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = |name: &str, bytes: &[u8]| {

@@ -23,8 +23,6 @@ pub struct NetSpec {
     pub mtu: Option<u16>,
     /// Whether the card offers checksum and segmentation offloads. Only a TAP device supports them.
     pub offloads: bool,
-    /// The name servers of a Linux guest; if empty, those of DHCP or of its image.
-    pub name_servers: Vec<IpAddr>,
 }
 
 /// The other end of the link.
@@ -59,7 +57,7 @@ pub enum SpecError {
     #[error("offload must be `on` or `off` (always off for a socket), not `{0}`")]
     Offload(String),
     /// A gateway or name server that is not an address.
-    #[error("`{0}` is not an IPv4 address (like 10.9.0.1)")]
+    #[error("`{0}` is not an IPv4 address (like 10.9.0.1), nor an IPv6 address for dns=")]
     Gateway(String),
 }
 
@@ -87,8 +85,7 @@ impl NetSpec {
     pub fn arguments(&self) -> String {
         let ip = self.ip.iter().map(|ip| format!(" ip={ip}"));
         let gateway = self.gateway.iter().map(|gateway| format!(" gw={gateway}"));
-        let name_servers = self.name_servers.iter().map(|server| format!(" dns={server}"));
-        ip.chain(gateway).chain(name_servers).collect()
+        ip.chain(gateway).collect()
     }
 }
 
@@ -96,7 +93,6 @@ impl FromStr for NetSpec {
     type Err = SpecError;
 
     fn from_str(text: &str) -> Result<Self, SpecError> {
-        let mut name_servers = Vec::new();
         let (mut backend, mut mac, mut ip, mut gateway, mut mtu, mut offloads) = (None, None, None, None, None, None);
         for setting in text.split(',') {
             let (name, value) = setting.split_once('=').ok_or_else(|| SpecError::Unknown(setting.into()))?;
@@ -109,7 +105,7 @@ impl FromStr for NetSpec {
                 "ip" => return Err(SpecError::Ip(value.into())),
                 "gw" if value.parse::<std::net::Ipv4Addr>().is_ok() => gateway = Some(value.into()),
                 "gw" => return Err(SpecError::Gateway(value.into())),
-                "dns" => name_servers.push(value.parse().map_err(|_| SpecError::Gateway(value.into()))?),
+                "dns" => _ = name_server(value)?,
                 "mtu" => {
                     let parsed = value.parse().ok().filter(|&mtu| mtu >= MIN_MTU);
                     mtu = Some(parsed.ok_or_else(|| SpecError::Mtu(value.into()))?);
@@ -125,8 +121,17 @@ impl FromStr for NetSpec {
         if offloads && !possible {
             return Err(SpecError::Offload("on".into()));
         }
-        Ok(NetSpec { backend, mac, ip, gateway, mtu, offloads, name_servers })
+        Ok(NetSpec { backend, mac, ip, gateway, mtu, offloads })
     }
+}
+
+/// The name servers (`dns=`) in the text of a `--net` option. They concern only the guest, so a [`NetSpec`] lacks them.
+pub fn name_servers(text: &str) -> Result<Vec<IpAddr>, SpecError> {
+    text.split(',').filter_map(|setting| setting.strip_prefix("dns=")).map(name_server).collect()
+}
+
+fn name_server(text: &str) -> Result<IpAddr, SpecError> {
+    text.parse().map_err(|_| SpecError::Gateway(text.into()))
 }
 
 /// Parses a unicast address that is not all zero.

@@ -14,6 +14,7 @@ use nix::unistd::User;
 
 use super::shared::cluster::ClusterArgs;
 use super::shared::http::HttpArgs;
+use super::shared::units;
 use crate::process::runtime;
 
 /// Run this host's agent. The agents of a cluster start VMs and keep them protected.
@@ -45,7 +46,7 @@ pub struct AgentArgs {
     #[arg(long, value_name = "IP")]
     address: Option<std::net::IpAddr>,
     /// Total memory that guests may use on this host, in MiB; by default most of the host's memory
-    #[arg(long, value_name = "MIB")]
+    #[arg(long, value_name = "MIB", value_parser = units::mebibytes)]
     capacity: Option<u64>,
     /// Set a label on this host, for `lockstep protect --require`; may be given several times
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]

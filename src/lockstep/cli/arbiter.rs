@@ -22,6 +22,7 @@ use tokio::sync::watch;
 
 use super::shared::http::{HttpArgs, Metrics, Report, Source};
 use super::shared::remote::address;
+use super::shared::units;
 use crate::process::raise_descriptor_limit;
 
 /// The default port for clients.
@@ -72,20 +73,20 @@ pub struct ArbiterArgs {
     #[arg(long)]
     join: bool,
     /// Time between two heartbeats of the leader, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 40)]
+    #[arg(long, value_name = "MS", value_parser = units::milliseconds, default_value_t = 40)]
     heartbeat: u64,
     /// Silence of the leader after which an election begins, in milliseconds. The actual time is random, up to twice
     /// this value
-    #[arg(long, value_name = "MS", default_value_t = 150)]
+    #[arg(long, value_name = "MS", value_parser = units::milliseconds, default_value_t = 150)]
     election_timeout: u64,
     /// The shortest session timeout that a client can get, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 400)]
+    #[arg(long, value_name = "MS", value_parser = units::milliseconds, default_value_t = 400)]
     min_session_timeout: u64,
     /// The longest session timeout that a client can get, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 60_000)]
+    #[arg(long, value_name = "MS", value_parser = units::milliseconds, default_value_t = 60_000)]
     max_session_timeout: u64,
     /// Time between two searches for empty container nodes, which are removed, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 60_000)]
+    #[arg(long, value_name = "MS", value_parser = units::milliseconds, default_value_t = 60_000)]
     container_check: u64,
     /// Threads that serve clients; by default one for each processor, but at most 4
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]

@@ -1,8 +1,11 @@
 //! `lockstep backup`: replays the guest of a primary, and takes over when the primary fails.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Arg, Command};
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_hypervisor::host::exit_report::{ExitReport, scratch_log};
@@ -58,6 +61,29 @@ pub struct BackupArgs {
     /// Address on which the next backup connects, after this host has taken over
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:0")]
     channel: String,
+}
+
+/// Says where an option belongs, if `error` is about one of `lockstep primary` that `lockstep backup` was given.
+pub(super) fn misplaced(program: &Command, arguments: &[OsString], error: &clap::Error) -> Option<String> {
+    let command = arguments.iter().skip(1).find_map(|word| program.find_subcommand(word))?;
+    let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidArg) else { return None };
+    if command.get_name() != "backup" || error.kind() != ErrorKind::UnknownArgument {
+        return None;
+    }
+    if arguments.iter().skip_while(|word| *word != "--").nth(1).is_some_and(|first| first == word.as_str()) {
+        return Some("the program belongs to `lockstep primary`: a backup gets the guest from its primary".into());
+    }
+    let is_named = |option: &&Arg| {
+        option.get_long().is_some_and(|long| *word == format!("--{long}"))
+            || option.get_short().is_some_and(|short| *word == format!("-{short}"))
+    };
+    let option = program.find_subcommand("primary")?.get_arguments().find(is_named)?;
+    let why = match option.get_id().as_str() {
+        "peer" => "a backup names the other host with --primary",
+        "start_alone" | "replace" | "only_after" => "only that command boots a guest",
+        _ => "a backup gets this setting from its primary",
+    };
+    Some(format!("{word} belongs to `lockstep primary`: {why}"))
 }
 
 /// Runs the backup.

@@ -3,6 +3,7 @@
 
 use super::shared::files::Overwrite;
 use super::shared::remote::{Consoles, Hosts};
+use super::shared::units;
 use crate::process::{self, Signals, runtime};
 use anyhow::Context;
 use lockstep_hypervisor::console::client::{Client, ClientError, Event, Keyboard, Options, Timing, What};
@@ -57,13 +58,13 @@ pub struct ConsoleArgs {
     pub events: Option<PathBuf>,
     /// Give up a host after this many milliseconds of silence. The other host is called after at most a third of that
     /// time
-    #[arg(long, value_name = "MS", default_value_t = 500, value_parser = clap::value_parser!(u64).range(50..=60_000))]
+    #[arg(long, value_name = "MS", default_value_t = 500, value_parser = units::within(units::milliseconds, 50..=60_000, "ms"))]
     pub timeout: u64,
     /// Seconds to wait for the first connection to a host
-    #[arg(long, value_name = "SECONDS", default_value_t = 5)]
+    #[arg(long, value_name = "SECONDS", value_parser = units::seconds, default_value_t = 5)]
     pub wait: u64,
     /// Give up after this many seconds without a host that runs the machine [default: never]
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", value_parser = units::seconds)]
     pub give_up: Option<u64>,
     #[command(flatten)]
     overwrite: Overwrite,

@@ -14,6 +14,7 @@ use lockstep_hypervisor::output;
 use nix::sys::signal::Signal;
 
 use self::net::NetArgs;
+use super::shared::units;
 use crate::process;
 use crate::testbed::pair::{Pair, Vm};
 
@@ -45,9 +46,9 @@ pub struct DemoArgs {
         value_name = "MS",
         default_value_t = 50,
         conflicts_with = "net",
-        value_parser = clap::value_parser!(u32).range(1..=10_000)
+        value_parser = units::within(units::milliseconds, 1..=10_000, "ms")
     )]
-    pace: u32,
+    pace: u64,
     #[command(flatten)]
     network: NetArgs,
 }

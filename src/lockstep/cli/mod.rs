@@ -142,7 +142,7 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitC
         note!("{error:#}");
         ExitCode::from(USAGE)
     })?;
-    let matches = help::grouped(Cli::command()).try_get_matches_from(arguments);
+    let matches = help::grouped(Cli::command()).try_get_matches_from(&arguments);
     matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|error| {
         if !error.use_stderr() {
             return match error.print() {
@@ -153,7 +153,8 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitC
                 _ => ExitCode::SUCCESS,
             };
         }
-        note!("{}", in_one_line(&error.render().to_string()));
+        let misplaced = backup::misplaced(&Cli::command(), &arguments, &error);
+        note!("{}", misplaced.unwrap_or_else(|| in_one_line(&error.render().to_string())));
         ExitCode::from(USAGE)
     })
 }

@@ -14,7 +14,7 @@ use lockstep_replication::{Method, Settings};
 use super::shared::machine_args::{MachineArgs, TimeArgs, open_disk};
 use super::shared::name_in_use::{RUNS_PATIENCE, has_it, refuse_if_it_runs};
 use super::shared::pair::{PairArgs, channel_runtime, run_side, with_exit_report};
-use super::shared::protection::{self, Quorum, ReleaseArgs};
+use super::shared::protection::{self, Quorum, ReleaseArgs, method};
 
 /// Run a guest as the primary of a pair: waits for a backup, then boots the guest. Later, a new backup can join at any
 /// time.
@@ -47,7 +47,7 @@ pub struct PrimaryArgs {
     ///
     /// `checkpoint`: it gets the memory that the guest has changed, by default every 50 ms, and needs almost no
     /// processor time. The outputs wait for the next checkpoint.
-    #[arg(long, value_name = "METHOD", default_value_t)]
+    #[arg(long, value_name = "METHOD", value_parser = method, default_value_t)]
     protect: Method,
     /// Let storage nodes (`lockstep store`) keep the VM's log, beside a backup or instead of one: W/N, such as 2/3
     ///

@@ -23,7 +23,8 @@ use super::agent::label;
 use super::shared::cluster::{ClusterArgs, SIDE_PATIENCE};
 use super::shared::linux_args::{LinuxArgs, warn_of_data_in_memory_for};
 use super::shared::managed::{Managed, Until, order};
-use super::shared::protection::{Quorum, ReleaseArgs};
+use super::shared::protection::{Quorum, ReleaseArgs, method};
+use super::shared::units;
 
 /// Let the agents start a VM, protect it, and restore its protection after every loss.
 ///
@@ -62,7 +63,7 @@ pub struct ProtectArgs {
     #[command(flatten)]
     linux: LinuxArgs,
     /// Memory of the guest, in MiB; by default 64, or 1024 for a Linux program
-    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "MIB", value_parser = units::within(units::mebibytes, 1.., "MiB"))]
     memory: Option<u64>,
     /// The guest's instruction sets, as in `lockstep run --cpu`; by default what all its possible hosts share
     #[arg(long, value_name = "LEVEL")]
@@ -82,17 +83,17 @@ pub struct ProtectArgs {
     #[arg(long, value_name = "SETTINGS")]
     net: Option<String>,
     /// Time between two heartbeats of the pair, in milliseconds; by default 20
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_name = "MS", value_parser = units::milliseconds)]
     heartbeat: Option<u64>,
     /// Silence after which a host is suspected to have failed, in milliseconds; by default 200
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_name = "MS", value_parser = units::milliseconds)]
     timeout: Option<u64>,
     /// Number of backups: 1, or 0 for a VM that the agents only start
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=1))]
     backups: Option<u32>,
     /// How the backup gets the state of the guest: `replay`, or `checkpoint=MS` (see `lockstep primary --help`). Only
     /// for a VM that is to boot
-    #[arg(long, value_name = "METHOD")]
+    #[arg(long, value_name = "METHOD", value_parser = method)]
     protect: Option<Method>,
     /// Let storage nodes (`lockstep store`, with the same arbiter) keep the VM's log, beside a backup or instead of
     /// one: W/N, such as 2/3, 3/5, or 4/6 over three sites. Only for a VM that is to boot

@@ -16,6 +16,7 @@ use lockstep_machine::machine::Tracking;
 use super::shared::limits::Writes;
 use super::shared::machine_args::{MachineArgs, open_disk};
 use super::shared::solo::{Ran, SoloArgs, begin, status, with_console};
+use super::shared::units;
 
 /// Boot a guest and record all its non-deterministic input, for `lockstep replay`.
 #[derive(Clone, Debug, clap::Args)]
@@ -24,10 +25,10 @@ pub struct RecordArgs {
     #[arg(long, value_name = "FILE")]
     log: PathBuf,
     /// Time between two digests of the machine, in milliseconds. A replay compares them with its own execution
-    #[arg(long, value_name = "MS", default_value_t = 1000)]
+    #[arg(long, value_name = "MS", value_parser = units::milliseconds, default_value_t = 1000)]
     digest_interval: u64,
     /// Write a snapshot into the log at this interval, in seconds, for `lockstep replay --from-entry`
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "SECONDS", value_parser = units::within(units::seconds, 1.., "s"))]
     snapshot_every: Option<u64>,
     /// Continue from this snapshot (`lockstep snapshot`, `lockstep replay --save`) instead of booting. Name, memory,
     /// network card and disk are those of the snapshot

@@ -1,6 +1,7 @@
 //! `lockstep status`: shows the status of a machine's hosts.
 
 use super::shared::remote::Hosts;
+use super::shared::units;
 use crate::process::runtime;
 use lockstep_hypervisor::control::request;
 use std::io::{IsTerminal, Write};
@@ -23,7 +24,7 @@ pub struct StatusArgs {
         long,
         value_name = "MS",
         default_value_t = 500,
-        value_parser = clap::value_parser!(u64).range(10..),
+        value_parser = units::within(units::milliseconds, 10.., "ms"),
         requires = "watch"
     )]
     pub every: u64,

@@ -13,6 +13,7 @@ use super::shared::cluster::ClusterArgs;
 use super::shared::managed::{Managed, Until};
 use super::shared::operate::{PATIENCE, ask, ends_within, may_run, tell};
 use super::shared::remote::Hosts;
+use super::shared::units;
 use crate::process::GRACE;
 use crate::process::runtime;
 
@@ -24,8 +25,8 @@ pub struct StopArgs {
     #[command(flatten)]
     hosts: Hosts,
     /// Seconds until a program that does not end by itself is stopped; 0: at once
-    #[arg(long, value_name = "SECONDS", default_value_t = GRACE.as_secs())]
-    grace: u64,
+    #[arg(long, value_name = "SECONDS", value_parser = units::duration, default_value = &*GRACE.as_secs().to_string().leak())]
+    grace: Duration,
 }
 
 /// Runs `lockstep stop`.
@@ -38,14 +39,14 @@ pub fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Ends a machine: by itself, or by force after `grace_s` seconds.
-async fn stop_at(addresses: &[String], grace_s: u64) -> anyhow::Result<()> {
-    if grace_s == 0 {
+/// Ends a machine: by itself, or by force after `grace`.
+async fn stop_at(addresses: &[String], grace: Duration) -> anyhow::Result<()> {
+    if grace.is_zero() {
         return tell(addresses, Command::Stop, PATIENCE).await;
     }
     let (asked, answer) = ask(addresses, Command::PowerButton, PATIENCE).await?;
     super::print(&format!("{asked}: {answer}\n"))?;
-    if ends_within(addresses, asked, Duration::from_secs(grace_s)).await {
+    if ends_within(addresses, asked, grace).await {
         return Ok(());
     }
     match tell(addresses, Command::Stop, PATIENCE).await {

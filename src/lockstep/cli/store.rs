@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 use super::shared::http::{HttpArgs, Metrics, Report, Source};
 use super::shared::listen::{listen, wait_for_predecessor};
 use super::shared::remote::address;
+use super::shared::units;
 use super::volume::{CatalogueArgs, NODE_PATIENCE, state_of};
 use crate::process::{raise_descriptor_limit, runtime};
 
@@ -68,7 +69,7 @@ pub struct StoreArgs {
     ///
     /// The node makes them by replaying the log, so it needs KVM. For a Linux program it also needs the root image: run
     /// `lockstep image show FILE` once on this host.
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    #[arg(long, value_name = "SECONDS", value_parser = units::seconds, default_value_t = 60)]
     snapshot_every: u64,
     /// How far back such a VM can be restored (`lockstep history`): 90s, 2h, 7days. Use the same value on all nodes,
     /// because the shortest one counts

@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::shared::table::Table;
+use super::shared::units;
 use crate::process::runtime;
 
 /// The number of copies, if the user does not name the nodes.
@@ -69,8 +70,8 @@ enum VolumeCommand {
         /// Name of the volume
         #[arg(value_name = "NAME")]
         name: String,
-        /// Size in bytes, or with a suffix: K, M, G or T
-        #[arg(long, value_name = "SIZE", value_parser = size)]
+        /// Size in bytes, or like 512M, 10G or 2T
+        #[arg(long, value_name = "SIZE", value_parser = units::bytes)]
         size: u64,
         /// Numbers of the storage nodes that shall keep it: N,N,…; by default the three with the fewest volumes
         #[arg(long, value_name = "NODES", value_delimiter = ',')]
@@ -103,7 +104,7 @@ enum VolumeCommand {
         #[arg(value_name = "NAME")]
         name: String,
         /// New size in bytes, or with a suffix: K, M, G or T
-        #[arg(long, value_name = "SIZE", value_parser = size)]
+        #[arg(long, value_name = "SIZE", value_parser = units::bytes)]
         size: u64,
         #[command(flatten)]
         catalogue: CatalogueArgs,
@@ -142,17 +143,6 @@ enum VolumeCommand {
         #[command(flatten)]
         catalogue: CatalogueArgs,
     },
-}
-
-/// Parses a number of bytes with an optional suffix.
-fn size(text: &str) -> Result<u64, String> {
-    let (number, unit) = match text.find(|letter: char| !letter.is_ascii_digit()) {
-        Some(at) => text.split_at(at),
-        None => (text, ""),
-    };
-    let shift = ["", "K", "M", "G", "T"].iter().position(|known| *known == unit).map(|index| 10 * index as u32);
-    let bytes = shift.and_then(|shift| number.parse::<u64>().ok()?.checked_mul(1 << shift));
-    bytes.ok_or_else(|| "write it as a number of bytes, or like 512M, 10G or 2T".into())
 }
 
 /// The size as people write it.
@@ -426,10 +416,10 @@ mod tests {
     #[test]
     fn sizes_are_read_as_they_are_shown() {
         for (text, bytes) in [("512", 512), ("4K", 4096), ("3M", 3 << 20), ("10G", 10 << 30), ("2T", 2 << 40)] {
-            assert_eq!((size(text), shown(bytes).as_str()), (Ok(bytes), text));
+            assert_eq!((units::bytes(text), shown(bytes).as_str()), (Ok(bytes), text));
         }
-        for text in ["", "G", "1.5G", "1GB", "-1", "99999999999999999999", "99999999T"] {
-            assert!(size(text).is_err(), "{text}");
+        for text in ["", "G", "-1", "99999999999999999999", "99999999T"] {
+            assert!(units::bytes(text).is_err(), "{text}");
         }
     }
 }

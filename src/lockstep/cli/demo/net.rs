@@ -10,6 +10,7 @@ use nix::sys::signal::Signal;
 
 use super::tell;
 use crate::bench::statistics::{largest, median};
+use crate::cli::shared::units;
 use crate::testbed::load::counting::{Account, Counting};
 use crate::testbed::load::redis_benchmark::RedisBenchmark;
 use crate::testbed::pair::{Pair, Vm, hear};
@@ -38,7 +39,7 @@ pub struct NetArgs {
         value_name = "S",
         requires = "net",
         default_value_t = 3,
-        value_parser = clap::value_parser!(u64).range(1..=3600)
+        value_parser = units::within(units::seconds, 1..=3600, "s")
     )]
     seconds: u64,
     /// No load and no kill: keep the pair running until Ctrl-C, and show how to use it and how to kill its host

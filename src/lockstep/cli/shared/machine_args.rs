@@ -1,16 +1,18 @@
 //! Options of all subcommands that boot a guest.
 
 use std::io::IsTerminal;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
+use clap::error::ErrorKind;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::port::DiskPort;
 use lockstep_hypervisor::disk::spec::{DiskSpec, Remote};
 use lockstep_hypervisor::net::port::Port;
-use lockstep_hypervisor::net::spec::NetSpec;
+use lockstep_hypervisor::net::spec::{self, NetSpec};
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_machine::machine::snapshot::{Boot, CpuidLeaf};
 use lockstep_machine::machine::{Revision, boot, cpuid, memory, vcpu};
@@ -18,19 +20,20 @@ use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_replication::Settings;
 
 use super::linux_args::{LinuxArgs, check_memory};
+use super::units;
 use crate::guest;
 
 /// The times of a pair.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct TimeArgs {
     /// Time between two heartbeats, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 20)]
+    #[arg(long, value_name = "MS", value_parser = units::milliseconds, default_value_t = 20)]
     heartbeat: u64,
     /// Silence after which the other host is suspected to have failed, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 200)]
+    #[arg(long, value_name = "MS", value_parser = units::milliseconds, default_value_t = 200)]
     timeout: u64,
     /// How far the backup may be behind before the guest is slowed down, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 100)]
+    #[arg(long, value_name = "MS", value_parser = units::milliseconds, default_value_t = 100)]
     lag_limit: u64,
 }
 
@@ -59,7 +62,7 @@ pub struct MachineArgs {
     #[allow(missing_docs, reason = "clap would take it for the help of the whole command")]
     pub linux: LinuxArgs,
     /// Memory of the guest, in MiB; by default 64, or 1024 for a Linux program
-    #[arg(long, value_name = "MIB")]
+    #[arg(long, value_name = "MIB", value_parser = units::mebibytes)]
     pub memory: Option<u64>,
     /// The guest's instruction sets: x86-64, x86-64-v2 or x86-64-v3, each with any of +aes, +pclmul and +sha; by default
     /// all that this host has
@@ -73,6 +76,10 @@ pub struct MachineArgs {
     /// Name of the VM. Both hosts of a pair and the arbiter identify the VM by it
     #[arg(long, default_value = "lockstep")]
     pub name: String,
+    // Before `net`, whose value clap removes when it fills that field.
+    #[command(flatten)]
+    #[allow(missing_docs, reason = "clap would take it for the help of the whole command")]
+    pub name_servers: NameServers,
     /// A network card for the guest: `tap=NAME` or `socket=PATH`, then optional settings, separated by commas
     ///
     /// `tap=NAME`: connect it to this TAP device.
@@ -132,6 +139,32 @@ pub struct MachineArgs {
     pub arguments: Vec<String>,
 }
 
+/// The name servers in `--net`; if there are none, a Linux guest has those of DHCP or of its image.
+#[derive(Clone, Debug, Default)]
+pub struct NameServers(pub Vec<IpAddr>);
+
+impl clap::FromArgMatches for NameServers {
+    fn from_arg_matches(matches: &clap::ArgMatches) -> Result<Self, clap::Error> {
+        let text = matches.get_raw("net").and_then(|mut values| values.next()?.to_str()).unwrap_or_default();
+        spec::name_servers(text).map(NameServers).map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, error))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &clap::ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl clap::Args for NameServers {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        command
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        command
+    }
+}
+
 impl MachineArgs {
     /// The chosen guest, or the default one.
     fn guest(&self) -> &str {
@@ -144,7 +177,8 @@ impl MachineArgs {
         if guest::find(self.guest()).is_some() || !Path::new(self.guest()).is_file() {
             guest::check_not_removed(self.guest(), &self.arguments)?;
         }
-        let addresses = self.net.as_ref().map(NetSpec::arguments).unwrap_or_default();
+        let mut addresses = self.net.as_ref().map(NetSpec::arguments).unwrap_or_default();
+        addresses.extend(self.name_servers.0.iter().map(|server| format!(" dns={server}")));
         let arguments = self.arguments.join(" ") + &addresses;
         let linux =
             self.linux.boot(self.guest.as_deref(), &self.arguments, disk.as_ref().map_or(&[], |disk| disk.parts()))?;

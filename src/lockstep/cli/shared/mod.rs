@@ -20,3 +20,4 @@ pub mod protection;
 pub mod remote;
 pub mod solo;
 pub mod table;
+pub mod units;

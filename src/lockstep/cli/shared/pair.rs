@@ -30,6 +30,7 @@ use lockstep_transport::{Listener, Service};
 use super::http::HttpArgs;
 use super::limits::{LimitArgs, Writes};
 use super::listen::listen;
+use super::units;
 use crate::cli::events;
 use crate::process::{Signals, stop_on_signal};
 
@@ -83,16 +84,16 @@ pub struct PairArgs {
     #[arg(long)]
     pub allow_other_cpu: bool,
     /// Limit for the transfer of a running guest's state to a new backup, in MiB per second
-    #[arg(long, value_name = "MIB")]
+    #[arg(long, value_name = "MIB", value_parser = units::mebibytes_per_second)]
     pub transfer_rate: Option<u64>,
     /// Write a copy of the log to this file. (A backup that diverges writes one in any case, and prints its name)
     #[arg(long, value_name = "FILE")]
     pub log: Option<PathBuf>,
     /// Size at which the log copy is given up, in MiB
-    #[arg(long, value_name = "MIB", default_value_t = 1024)]
+    #[arg(long, value_name = "MIB", value_parser = units::mebibytes, default_value_t = 1024)]
     pub log_limit: u64,
     /// Time between two digests of the machine, in milliseconds. The backup compares them with its own execution
-    #[arg(long, value_name = "MS", default_value_t = 1000)]
+    #[arg(long, value_name = "MS", value_parser = units::milliseconds, default_value_t = 1000)]
     pub digest_interval: u64,
     /// Write the reason to this file when this process ends, for programs: a JSON object with `ended` (whether the
     /// guest has ended), `crashed`, `text` and `output` (the guest's last lines)

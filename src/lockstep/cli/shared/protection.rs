@@ -102,3 +102,9 @@ pub fn check(method: Method, log: Option<ReleaseOn>, disk: Option<&DiskSpec>) ->
     );
     Ok(())
 }
+
+/// Parses `--protect`, whose time may have a unit.
+pub fn method(text: &str) -> Result<Method, &'static str> {
+    let in_ms = text.strip_prefix("checkpoint=").and_then(|time| super::units::milliseconds(time).ok());
+    in_ms.map_or_else(|| text.parse(), |ms| format!("checkpoint={ms}").parse())
+}

@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use self::screen::{Request, Screen};
 use super::shared::cluster::{self, ClusterArgs, SIDE_PATIENCE};
+use super::shared::units;
 use crate::process::Signals;
 use crate::process::runtime;
 
@@ -40,7 +41,7 @@ pub struct TopArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// Time between two updates of the figures, in milliseconds (changes of roles are shown at once)
-    #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(100..))]
+    #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = units::within(units::milliseconds, 100.., "ms"))]
     every: u64,
     /// Print the tables once, and exit
     #[arg(long)]
