@@ -47,9 +47,8 @@ use super::shared::units;
 ///
 /// The command fails if the guest cannot boot, or ends within its first second.
 #[derive(Clone, Debug, clap::Args)]
-// The VM may have its root image and its disk already.
+// The VM may have its root image already.
 #[command(mut_arg("user", |user| user.requires(Resettable::Reset)))]
-#[command(mut_arg("volume", |volume| volume.requires(Resettable::Reset)))]
 pub struct ProtectArgs {
     /// Name of the VM
     #[arg(value_name = "VM")]

@@ -232,7 +232,7 @@ impl ProtectArgs {
             spec.disk = Some(disk.clone());
         }
         ensure!(
-            spec.disk.is_some() || program.volume.is_empty(),
+            spec.disk.is_some() || program.mounts()?.disk.is_empty(),
             "--volume needs a disk: give one with --disk, or remove the volume with --unset volume"
         );
         if let Some(net) = &self.net {

@@ -16,6 +16,8 @@ use lockstep_machine::machine::root_image;
 use lockstep_machine::machine::snapshot::RootImageId;
 use lockstep_machine::machine::system_calls::CallNames;
 
+use super::volume_args::{self, Mounts};
+
 /// The environment variables that a program of this host gets. Others may contain secrets, and every log would contain
 /// them.
 const KEPT: [&str; 10] = ["HOME", "LANG", "LANGUAGE", "LOGNAME", "PATH", "SHELL", "TERM", "TZ", "USER", "COLORTERM"];
@@ -54,9 +56,15 @@ pub struct LinuxArgs {
     /// Start the program in this directory
     #[arg(long, value_name = "DIR")]
     pub workdir: Option<String>,
-    /// Where the program finds the ext4 file system on the disk (--disk); by default /data. With several images, the
-    /// second --volume is for the second image (by default /data2), and so on
-    #[arg(long, value_name = "DIR", requires = "disk")]
+    /// NAME:DIR keeps the directory in a volume; /PATH:DIR shows files of this host; DIR is where the file system of
+    /// --disk is. May be given several times
+    ///
+    /// `NAME:DIR[:ro,size=SIZE]`: a new volume gets 10G or this size, and the owner, mode and contents that the root
+    /// image has at DIR. In a pair, storage nodes keep it; otherwise it is a file in ~/.local/share/lockstep/volumes.
+    /// `lockstep volume resize` makes it larger while the program runs.
+    ///
+    /// `DIR`: by default /data. With several images, the second one is at the second DIR (by default /data2), and so on.
+    #[arg(short, long, value_name = "[SOURCE:]DIR", value_parser = volume_args::checked)]
     pub volume: Vec<String>,
     /// Run the program as this user of the image: a name or a number, optionally followed by `:GROUP`
     #[arg(long, value_name = "USER[:GROUP]", requires = "root")]
@@ -86,6 +94,11 @@ impl LinuxArgs {
     pub fn open(&self) -> anyhow::Result<()> {
         self.root.as_deref().map(root_image::open).transpose()?;
         Ok(())
+    }
+
+    /// The values of `-v`.
+    pub fn mounts(&self) -> anyhow::Result<Mounts> {
+        Mounts::of(&self.volume)
     }
 
     /// The options except for the program and its files, as arguments of a command line.
@@ -128,6 +141,10 @@ impl LinuxArgs {
                     !is_for_linux,
                     "--add, --env, --workdir and --strace are for Linux programs: name one after `--`"
                 );
+                ensure!(
+                    self.volume.is_empty() || !disk.is_empty() && self.mounts()?.disk == self.volume,
+                    "--volume is for Linux programs: name one after `--`"
+                );
                 return Ok(None);
             }
         };
@@ -141,12 +158,15 @@ impl LinuxArgs {
         let name = start.program.first().context("the root image has no entry point: name a program after `--`")?;
         let path = start.environment.iter().find_map(|variable| variable.strip_prefix("PATH="));
         // The disk's contents are unknown here, so paths on it are not checked.
-        let volumes: Vec<String> = (0..disk.len()).map(|index| mount_point(&self.volume, index)).collect();
+        let mounts = self.mounts()?;
+        ensure!(mounts.named.is_empty(), "volumes with a name are not supported (--volume)");
+        ensure!(mounts.host.is_empty(), "files of this host are not supported (--volume)");
+        let volumes: Vec<String> = (0..disk.len()).map(|index| mount_point(&mounts.disk, index)).collect();
         let is_on_disk = |path: &Path| volumes.iter().any(|volume| path.starts_with(volume));
         ensure!(
-            self.volume.len() <= disk.len(),
+            mounts.disk.len() <= disk.len(),
             "there is no file system for --volume {}: the disk has {} of them (--disk FILE,also=FILE)",
-            self.volume[disk.len()..].join(", "),
+            mounts.disk[disk.len()..].join(", "),
             disk.len()
         );
         let directory = Path::new(&start.directory);
@@ -161,7 +181,7 @@ impl LinuxArgs {
         if self.root.is_some() {
             warn_of_data_in_memory(&files, &volumes)?;
         }
-        Ok(Some(LinuxBoot { root, command_line: self.command_line(&start, disk) }))
+        Ok(Some(LinuxBoot { root, command_line: self.command_line(&start, &mounts, disk) }))
     }
 
     /// Prepares a program from a root image.
@@ -205,13 +225,13 @@ impl LinuxArgs {
     }
 
     /// The command line of the kernel that runs the program.
-    fn command_line(&self, start: &Start, disk: &[u64]) -> String {
+    fn command_line(&self, start: &Start, mounts: &Mounts, disk: &[u64]) -> String {
         let mut line = format!("tty={} {}", u8::from(std::io::stdin().is_terminal()), root_image::REMAP_AT_RESET);
         if let Some(calls) = &self.strace {
             line += &format!(" strace={calls}");
         }
         for (index, sectors) in disk.iter().enumerate() {
-            line += &format!(" volume={sectors}:{}", encode(&mount_point(&self.volume, index)));
+            line += &format!(" volume={sectors}:{}", encode(&mount_point(&mounts.disk, index)));
         }
         if let Some(user) = &self.user {
             line += &format!(" user={}", encode(user));

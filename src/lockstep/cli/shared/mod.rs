@@ -21,3 +21,4 @@ pub mod remote;
 pub mod solo;
 pub mod table;
 pub mod units;
+pub mod volume_args;
