@@ -131,6 +131,9 @@ pub mod pv {
     pub const STREAMS: u64 = 0x0b0;
     /// write u64: an exit without another effect, at which the machine takes the streams' output.
     pub const STREAMS_FLUSH: u64 = 0x0b8;
+    /// write u64: guest-physical address of the record of an [incident](super::incident), in RAM. Every host that runs
+    /// or replays the machine may read it now. This does not change the machine's state.
+    pub const INCIDENT: u64 = 0x0c0;
 
     /// write u64: the guest-physical address of a page, plus the number of pages that follow it. If all of them are in
     /// RAM and none is the safepoint page, they become zero, and the host frees their memory. Before the guest uses one
@@ -243,6 +246,49 @@ pub mod report {
     pub const TEXT: u64 = 8;
     /// Maximum length of the text in bytes.
     pub const MOST: usize = 4088;
+}
+
+/// An incident: something in the guest that its operator will want to examine.
+pub mod incident {
+    /// What has happened.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    #[repr(u32)]
+    pub enum Kind {
+        /// A process dies of a signal that dumps the core by default. The thread that got the signal tells of it, while
+        /// the process still has its memory.
+        Signal = 1,
+        /// A process is killed for lack of memory. One of its threads tells of it, in the same way.
+        OutOfMemory = 2,
+        /// The health check has begun to fail.
+        Unhealthy = 3,
+        /// The health check has begun to pass.
+        Healthy = 4,
+    }
+
+    impl Kind {
+        /// All kinds.
+        pub const ALL: [Kind; 4] = [Kind::Signal, Kind::OutOfMemory, Kind::Unhealthy, Kind::Healthy];
+    }
+
+    /// Size of a program's name in bytes.
+    pub const NAME_BYTES: usize = 16;
+
+    /// The record of an incident.
+    #[repr(C)]
+    pub struct Record {
+        /// Its [`Kind`].
+        pub kind: u32,
+        /// The signal of which the process dies, or 0.
+        pub signal: u32,
+        /// The number of the process.
+        pub process: u32,
+        /// The number of the thread.
+        pub thread: u32,
+        /// The virtual address of that [thread](super::thread).
+        pub registers: u64,
+        /// The short name of the program, padded with zeros.
+        pub program: [u8; NAME_BYTES],
+    }
 }
 
 /// The safepoint page, in guest RAM. The guest increments the count at every safepoint, and writes to [`pv::DOORBELL`]

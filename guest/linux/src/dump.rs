@@ -18,8 +18,8 @@ use crate::fs::{Change, Node, mode};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::{self, Area, Backing, user};
 use crate::paths::{self, names};
-use crate::process::Process;
 use crate::process::thread::Thread;
+use crate::process::{Process, incident};
 
 /// The path of dumps, if root has set one.
 static PATTERN: Single<Option<String>> = Single::new(None);
@@ -119,6 +119,7 @@ pub fn write(thread: &Thread, signal: u32) -> Answer<()> {
     let (process, memory) = (&thread.process, memory::current());
     // The other threads end as soon as this one waits for the disk.
     process.end(signal);
+    incident::tell_crash(thread);
     let threads = process.threads.borrow().clone();
     if !frames::has_room(1024 * (threads.len() + memory.borrow().areas().count()) as u64) {
         return Err(ENOMEM);

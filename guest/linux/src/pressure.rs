@@ -4,7 +4,7 @@ use alloc::rc::Rc;
 use alloc::vec::Vec;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use linux_raw_sys::general::{CAP_IPC_LOCK, RLIMIT_AS, RLIMIT_DATA, RLIMIT_MEMLOCK, RLIMIT_STACK, SIGKILL};
+use linux_raw_sys::general::{CAP_IPC_LOCK, RLIMIT_AS, RLIMIT_DATA, RLIMIT_MEMLOCK, RLIMIT_STACK};
 use lockstep_abi::pv::{DISCARD, DISCARD_MOST_PAGES};
 use lockstep_runtime::single::Single;
 use lockstep_runtime::{pv, report};
@@ -70,7 +70,7 @@ fn kill_largest() {
     let Some((memory, largest)) = living.iter().max_by_key(|(memory, _)| memory.borrow().weight()) else { return };
     let (name, mib) = (user::text(&largest.program.borrow().name), (memory.borrow().resident().0 * PAGE) >> 20);
     report!("linux: out of memory: killed {name}[{}], which had {mib} MiB", largest.id);
-    living.iter().filter(|(other, _)| Rc::ptr_eq(other, memory)).for_each(|(_, process)| process.end(SIGKILL));
+    living.iter().filter(|(other, _)| Rc::ptr_eq(other, memory)).for_each(|(_, process)| process.end_for_memory());
     *VICTIM.borrow_mut() = Some((largest.id, clock::now_ns()));
 }
 

@@ -14,6 +14,7 @@
 use super::blocks::{Completions, Requests};
 use super::digest::Digest;
 use super::execution_point::ExecutionPoint;
+use super::incident::Incident;
 use super::packets::{Offloads, Packets};
 use super::preemption::Part;
 use super::snapshot::MachineState;
@@ -208,6 +209,8 @@ pub trait Outputs {
     }
     /// The guest's kernel reports `text` to the person who runs the machine. It does not affect the machine.
     fn report(&mut self, _text: &str) {}
+    /// The guest's kernel tells of an incident at `_at`, live and in every replay. It does not affect the machine.
+    fn incident(&mut self, _at: ExecutionPoint, _incident: &Incident) {}
     /// The guest has ended at `at` and will not run again.
     fn ended(&mut self, at: ExecutionPoint, reason: &EndReason) -> Result<(), Halt>;
 }

@@ -11,6 +11,7 @@ pub mod devices;
 pub mod digest;
 pub mod divergence;
 pub mod execution_point;
+pub mod incident;
 pub mod interface;
 pub mod memory;
 pub mod memory_digest;

@@ -41,6 +41,7 @@ use lockstep_abi::{port, pv, safepoint, virtio};
 
 pub mod debug;
 mod discard;
+mod incident;
 mod preempt;
 mod state;
 
@@ -449,6 +450,8 @@ impl Machine {
                             self.name_safepoint_page(page);
                         } else if let (pv::DISCARD, Ok(pages)) = (offset, data.try_into()) {
                             self.discard(u64::from_le_bytes(pages))?;
+                        } else if let (pv::INCIDENT, Ok(address)) = (offset, data.try_into()) {
+                            self.incident_told(u64::from_le_bytes(address), interface);
                         } else if self.revision >= Revision::V4 {
                             if let Some(text) = self.devices.pv.report_text(offset, data, &self.memory) {
                                 interface.report(&text);

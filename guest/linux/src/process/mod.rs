@@ -5,6 +5,7 @@ pub mod descriptors;
 pub mod family;
 pub mod futex;
 pub mod ids;
+pub mod incident;
 pub mod limits;
 pub mod resume;
 pub mod scheduling;
@@ -15,7 +16,7 @@ use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 
-use linux_raw_sys::general::{CAP_SYS_PTRACE, SIGCHLD, SIGTERM};
+use linux_raw_sys::general::{CAP_SYS_PTRACE, SIGCHLD, SIGKILL, SIGTERM};
 use lockstep_runtime::single::Single;
 
 pub use self::ids::{FIRST, all, find, find_by_thread, find_thread};
@@ -75,6 +76,8 @@ pub struct Process {
     pub status: Cell<Option<u32>>,
     /// The `wait` status with which it must end.
     ending: Cell<Option<u32>>,
+    /// Its crash and the signal, until the host is told.
+    untold_crash: Cell<Option<(incident::Kind, u32)>>,
     /// Whether a signal has stopped it.
     pub stopped: Cell<bool>,
     /// Woken when it continues after a stop.
@@ -188,6 +191,7 @@ impl Process {
             session: Cell::new(FIRST),
             status: Cell::new(None),
             ending: Cell::new(None),
+            untold_crash: Cell::new(None),
             stopped: Cell::new(false),
             continued: WaitQueue::new(),
             news: Cell::new(None),
@@ -298,10 +302,20 @@ impl Process {
     pub fn end(&self, status: u32) {
         if self.ending.get().is_none() {
             self.ending.set(Some(status));
+            self.untold_crash.set(signal::is_crash(status).then_some((incident::Kind::Signal, status)));
         }
         self.stopped.set(false);
         self.news.set(None);
         self.threads.borrow().iter().for_each(Thread::ask_to_end);
+    }
+
+    /// Ends all threads, to free their memory.
+    pub fn end_for_memory(&self) {
+        let was_ending = self.is_ending();
+        self.end(SIGKILL);
+        if !was_ending {
+            self.untold_crash.set(Some((incident::Kind::OutOfMemory, SIGKILL)));
+        }
     }
 
     /// Notes in its `wait` status that its core was dumped.

@@ -22,7 +22,7 @@ use crate::process::credentials::Credentials;
 use crate::process::descriptors::Files;
 use crate::process::scheduling::Scheduling;
 use crate::process::usage::{self, Used};
-use crate::process::{Process, futex, ids, resume};
+use crate::process::{Process, futex, ids, incident, resume};
 use crate::sched::{self, Reason, Share, Task, WaitQueue, Waits};
 use crate::signal::stack::SignalStack;
 use crate::signal::{self, Pending};
@@ -273,6 +273,7 @@ impl Thread {
     /// Ends the running thread.
     pub fn exit() -> ! {
         let thread = current();
+        incident::tell_crash(&thread);
         thread.stack.show(ENDS);
         let process = thread.process.clone();
         sched::account();

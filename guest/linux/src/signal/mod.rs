@@ -162,6 +162,11 @@ const HARMLESS: u64 = bit(SIGCHLD) | bit(SIGCONT) | bit(SIGURG) | bit(SIGWINCH);
 const FAULTS: u64 = bit(SIGSEGV) | bit(SIGBUS) | bit(SIGILL) | bit(SIGTRAP) | bit(SIGFPE) | bit(SIGSYS);
 const DUMPS: u64 = FAULTS | bit(SIGQUIT) | bit(SIGABRT) | bit(SIGXCPU) | bit(SIGXFSZ);
 
+/// Whether a process that ends with this `wait` status has crashed. The other signals are requests to end.
+pub fn is_crash(status: u32) -> bool {
+    (1..=LAST).contains(&status) && DUMPS & bit(status) != 0
+}
+
 /// Ends the running thread's process with a signal, and dumps its core.
 type Dump = fn(&Thread, u32) -> Answer<()>;
 static DUMP: Single<Option<Dump>> = Single::new(None);
