@@ -30,6 +30,7 @@
 //! | [`history`] | the events of a VM |
 //! | [`figures`] | asks the replicas for their status |
 //! | [`versions`] | finds out which version each process runs |
+//! | [`files`] | the port at which an agent serves images, logs and recordings |
 //! | [`agent`] | the daemon that starts and protects the VMs |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 #![allow(clippy::disallowed_methods, reason = "this module connects lockstep with the host")]
@@ -39,6 +40,7 @@ extern crate lockstep_hypervisor;
 
 pub mod agent;
 pub mod figures;
+pub mod files;
 pub mod follow;
 pub mod history;
 pub mod paths;

@@ -62,7 +62,7 @@ pub struct Host {
     pub name: String,
     /// The agent's process.
     pub process: Process,
-    /// The address at which the agent listens, `HOST:PORT`.
+    /// The address of [the agent's port](crate::files), `HOST:PORT`. Agents of earlier releases have none.
     pub control: Option<String>,
     /// The host's addresses, for logging channels and consoles.
     pub addresses: Vec<String>,

@@ -6,12 +6,16 @@ use std::task::{Context, Poll};
 
 use tokio::net::TcpStream;
 
-use crate::{Service, Stream};
+use crate::{Role, Service, Stream};
 
 pub type TlsStream = TcpStream;
 
 pub fn socket(connection: &mut TlsStream) -> &mut TcpStream {
     connection
+}
+
+pub fn peer_has(_: &TlsStream, _: Role) -> bool {
+    false
 }
 
 pub struct Identity(Infallible);

@@ -8,8 +8,8 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::Service;
 use crate::tls::{self, Handshake, TlsStream};
+use crate::{Role, Service};
 
 /// A connection: plain text on this host, and TLS to others.
 pub struct Stream(State);
@@ -60,6 +60,15 @@ impl Stream {
         };
         *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
         Ok(())
+    }
+
+    /// Whether the peer has shown a certificate without this role. A peer in plain text shows none.
+    pub fn peer_lacks(&self, role: Role) -> bool {
+        match &self.0 {
+            State::Plain(_) => false,
+            State::Tls(stream) => !tls::peer_has(stream, role),
+            State::Accepted(_) | State::Refused => true,
+        }
     }
 
     /// Waits until the certificates are checked.

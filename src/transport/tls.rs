@@ -289,6 +289,13 @@ pub fn socket(connection: &mut TlsStream) -> &mut TcpStream {
     connection.stream.get_mut().0.get_mut()
 }
 
+/// Whether the certificate of a connection's peer has this role.
+pub fn peer_has(connection: &TlsStream, role: Role) -> bool {
+    let certificate = connection.stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let certificate = certificate.and_then(|certificate| ParsedCertificate::try_from(certificate).ok());
+    certificate.is_some_and(|certificate| verify_server_name(&certificate, &server_name(role)).is_ok())
+}
+
 impl TlsStream {
     /// Completes a write when the socket has all of it, as for a socket itself. Otherwise the end of a message would
     /// stay here until the next one, because the writers do not flush. While a write waits, its writer must offer the

@@ -1,6 +1,7 @@
 //! Tests of the agents' decisions in a simulated cluster.
 #![allow(clippy::disallowed_methods, reason = "tests use the host's clock")]
 
+mod agent_port;
 mod agent_simulator;
 mod agents;
 mod switching;

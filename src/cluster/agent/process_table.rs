@@ -183,9 +183,8 @@ impl ProcessTable {
         self.directory.join(format!("{}.{what}", escape(vm)))
     }
 
-    /// The only directory of the agent in which a VM's process may write. So it cannot change the agent's records.
     fn own_directory(&self, vm: &str) -> PathBuf {
-        self.file(vm, "files")
+        crate::files::own_directory(&self.directory, vm)
     }
 
     /// The file for a process's exit report.

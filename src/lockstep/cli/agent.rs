@@ -6,10 +6,12 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_cluster::agent::run::{self, Settings};
+use lockstep_cluster::files::Server;
 use lockstep_cluster::process::Process;
 use lockstep_cluster::records::{Host, VERSION};
 use lockstep_cluster::side::own_ip;
 use lockstep_machine::machine::{cpuid, vcpu};
+use lockstep_machine::os::task;
 use nix::unistd::User;
 
 use super::shared::cluster::ClusterArgs;
@@ -62,6 +64,10 @@ pub struct AgentArgs {
     /// Ports for the consoles and logging channels of VMs on this host; by default any free ports
     #[arg(long, value_name = "FIRST-LAST", value_parser = ports)]
     ports: Option<(u16, u16)>,
+    /// The port at which other hosts and operators fetch images, logs and recordings from this agent; by default 7730,
+    /// or any free port if that is in use
+    #[arg(long, value_name = "PORT")]
+    port: Option<u16>,
     /// Also run a storage node on this host (`lockstep store`, at port 7720), with its data in this directory
     ///
     /// The agent starts it again whenever it ends. It outlives the agent, as VMs do. Its site is the label `site` of
@@ -154,7 +160,7 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
     };
     let sessions = args.cluster.open()?;
     note!("agent of {name} at {address}; {capacity_mib} MiB for guests; data in {}", data.display());
-    let settings = Settings {
+    let mut settings = Settings {
         host,
         address: address.to_string(),
         ports: args.ports,
@@ -170,6 +176,10 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
     };
     let left = runtime()?.block_on(async {
         let stopped = crate::process::signalled();
+        let files = Server::bind(address, args.port, &settings.data).await;
+        let files = files.with_context(|| format!("cannot listen on {address} (--address, --port)"))?;
+        settings.host.control = Some(files.address()?.to_string());
+        task::spawn(files.serve());
         args.http.serve_agent(name.clone(), sessions.clone()).await?;
         anyhow::Ok(run::run(settings, sessions, async { _ = stopped.await }).await?)
     })?;

@@ -1,0 +1,216 @@
+//! Serves an agent's port.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind, Seek, SeekFrom};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+
+use lockstep_machine::os::task;
+use lockstep_store::wire::{self, FrameError};
+use lockstep_transport::accept::Acceptor;
+use lockstep_transport::{Listener, Role, Service, Stream};
+use nix::fcntl::{OFlag, open, openat};
+use nix::sys::stat::Mode;
+use nix::sys::statvfs::statvfs;
+use tempfile::NamedTempFile;
+use tokio::sync::Semaphore;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::{Answer, Directory, Listed, Request, blocking, image_name, is_name, receive_file, send, send_file};
+
+/// The port of an agent, if it is free.
+pub const DEFAULT_PORT: u16 = 7730;
+
+/// The most requests that are served at a time.
+const MOST_REQUESTS: usize = 32;
+
+/// The most files of a directory that are listed.
+const MOST_LISTED: usize = 2000;
+
+/// The beginning of the names of images that are being received.
+const UNFINISHED: &str = ".received-";
+
+/// An agent's port.
+pub struct Server {
+    listener: Listener,
+    data: Arc<Path>,
+}
+
+impl Server {
+    /// Listens for requests for the files in the agent's directory `data`. Without a `port`, it takes
+    /// [`DEFAULT_PORT`], or any free one if that is in use.
+    pub async fn bind(address: IpAddr, port: Option<u16>, data: &Path) -> io::Result<Self> {
+        // The roles are those of a VM's console port: a host serves hosts and operators.
+        let bind = |port| Listener::bind((address, port), Service::Control);
+        let listener = match bind(port.unwrap_or(DEFAULT_PORT)).await {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && port.is_none() => bind(0).await?,
+            bound => bound?,
+        };
+        Ok(Server { listener, data: data.into() })
+    }
+
+    /// Where it listens.
+    pub fn address(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+
+    /// Serves requests until the future is dropped.
+    pub async fn serve(self) {
+        let mut acceptor = Acceptor::new("clients of the agent");
+        let places = Arc::new(Semaphore::new(MOST_REQUESTS));
+        loop {
+            let (mut stream, request) = acceptor.next(|| self.listener.accept(), greet).await;
+            let Ok(place) = places.clone().try_acquire_owned() else {
+                // This cannot wait: nothing was sent on the connection yet.
+                let _ = send(&mut stream, &Answer::Refused(format!("it serves {MOST_REQUESTS} others"))).await;
+                continue;
+            };
+            let data = self.data.clone();
+            task::spawn(async move {
+                if let Err(error) = answer(&mut stream, request, &data).await {
+                    tracing::info!(%error, "a request for a file has failed");
+                }
+                drop(place);
+            });
+        }
+    }
+}
+
+/// Reads a connection's request, and refuses it if its client may not make it.
+async fn greet(mut stream: Stream, _: SocketAddr) -> Option<(Stream, Request)> {
+    let refusal = match wire::read(&mut stream).await {
+        Ok((request, _)) => match permit(&stream, &request) {
+            Ok(()) => return Some((stream, request)),
+            Err(refusal) => refusal,
+        },
+        Err(FrameError::Meaning(_)) => "it does not know this request; is it of an older release?".into(),
+        Err(_) => return None,
+    };
+    let _ = send(&mut stream, &Answer::Refused(refusal)).await;
+    None
+}
+
+fn permit(client: &Stream, request: &Request) -> Result<(), String> {
+    let (directory, name) = match request {
+        Request::List(directory) => (directory, None),
+        Request::Fetch(directory, name, _) => (directory, Some(name)),
+        Request::PutImage(name, _) => (&Directory::Images, Some(name)),
+    };
+    if name.is_some_and(|name| !is_name(name)) {
+        return Err("that is no name of a file".into());
+    }
+    if matches!(directory, Directory::Recordings(_)) && client.peer_lacks(Role::Operator) {
+        return Err("recordings have the guest's secrets, and need an operator's keys".into());
+    }
+    Ok(())
+}
+
+async fn answer(stream: &mut Stream, request: Request, data: &Path) -> io::Result<()> {
+    let answer = match request {
+        Request::List(directory) => {
+            let path = directory.path(data);
+            blocking(move || list(&path)).await.map(Answer::Listed)
+        }
+        Request::Fetch(directory, name, from) => {
+            let path = directory.path(data);
+            match blocking(move || open_from(&path, &name, from)).await {
+                Ok((file, bytes)) => {
+                    send(stream, &Answer::Follows(bytes)).await?;
+                    return send_file(file, bytes, stream, |_| ()).await;
+                }
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(Answer::Missing),
+                Err(error) => Err(error),
+            }
+        }
+        Request::PutImage(name, bytes) => {
+            receive_image(stream, Directory::Images.path(data), name, bytes).await.map(|()| Answer::Stored)
+        }
+    };
+    send(stream, &answer.unwrap_or_else(|error| Answer::Refused(error.to_string()))).await
+}
+
+/// A VM's process writes some of the directories, and a guest may have taken control of it. So no symbolic link is
+/// followed there.
+fn open_directory(path: &Path) -> io::Result<OwnedFd> {
+    Ok(open(path, OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?)
+}
+
+fn list(path: &Path) -> io::Result<Vec<Listed>> {
+    match open_directory(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        opened => drop(opened?),
+    }
+    let listed = |entry: fs::DirEntry| {
+        let name = entry.file_name().into_string().ok().filter(|name| is_name(name))?;
+        let file = entry.metadata().ok().filter(fs::Metadata::is_file)?;
+        let modified_ms = file.modified().ok()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+        Some(Listed { name, bytes: file.len(), modified_ms })
+    };
+    let mut files: Vec<Listed> = fs::read_dir(path)?.flatten().filter_map(listed).take(MOST_LISTED + 1).collect();
+    if files.len() > MOST_LISTED {
+        return Err(io::Error::other(format!("the directory has more than {MOST_LISTED} files")));
+    }
+    files.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(files)
+}
+
+/// Opens a file at an offset. Also returns how many bytes follow.
+fn open_from(directory: &Path, name: &str, from: u64) -> io::Result<(File, u64)> {
+    // Opening a named pipe would wait for its writer.
+    let flags = OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
+    let mut file = File::from(openat(open_directory(directory)?, name, flags, Mode::empty())?);
+    let found = file.metadata()?;
+    if !found.is_file() {
+        return Err(ErrorKind::NotFound.into());
+    }
+    let from = file.seek(SeekFrom::Start(from.min(found.len())))?;
+    Ok((file, found.len() - from))
+}
+
+/// Receives an image, unless it is there. It gets its name only if that is its digest.
+async fn receive_image(stream: &mut Stream, directory: PathBuf, name: String, bytes: u64) -> io::Result<()> {
+    let path = directory.join(&name);
+    if path.exists() {
+        return Ok(());
+    }
+    let new = blocking(move || make_room(&directory, bytes)).await?;
+    send(stream, &Answer::Ready).await?;
+    let mut digest = Xxh3::new();
+    receive_file(stream, bytes, new.as_file().try_clone()?, |piece| digest.update(piece)).await?;
+    if image_name(digest.digest128()) != name {
+        return Err(io::Error::other("the image does not have the digest that names it"));
+    }
+    blocking(move || {
+        // VMs may run as another user.
+        new.as_file().set_permissions(Permissions::from_mode(0o644))?;
+        new.as_file().sync_all()?;
+        Ok(new.persist(path).map(drop)?)
+    })
+    .await
+}
+
+/// Creates the file for an image that is being received. It is locked for as long as that takes, so others of its kind
+/// are left over from agents that were killed.
+fn make_room(directory: &Path, bytes: u64) -> io::Result<NamedTempFile> {
+    fs::create_dir_all(directory)?;
+    for entry in fs::read_dir(directory)?.flatten() {
+        let is_unused = || File::open(entry.path()).is_ok_and(|file| file.try_lock().is_ok());
+        // An empty one may be about to be locked.
+        let has_begun = || entry.metadata().is_ok_and(|file| file.len() > 0);
+        if entry.file_name().to_string_lossy().starts_with(UNFINISHED) && has_begun() && is_unused() {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+    let space = statvfs(directory)?;
+    let free = space.blocks_available() * space.fragment_size();
+    if free < bytes {
+        return Err(io::Error::other(format!("the image has {bytes} bytes, and {free} are free")));
+    }
+    let new = NamedTempFile::with_prefix_in(UNFINISHED, directory)?;
+    new.as_file().lock()?;
+    Ok(new)
+}
