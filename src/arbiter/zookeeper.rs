@@ -187,6 +187,7 @@ async fn connect(address: &str, credentials: Option<&Credentials>) -> Result<Ses
     let mut is_remote = false;
     for found in lookup_host(address).await? {
         is_remote |= lockstep_transport::must_encrypt(found)?;
+        is_remote |= lockstep_transport::shows_keys_to(found, Service::ArbiterClients);
     }
     let near = match is_remote {
         true => {

@@ -160,6 +160,21 @@ impl Spec {
         wanted.with(now, next_boot)
     }
 
+    /// The specification as it is shown: the values of the program's environment may be secrets.
+    pub fn without_secrets(mut self) -> Spec {
+        let next = self.next_boot.iter_mut().flat_map(|next| &mut next.guest);
+        for guest in self.guest.iter_mut().chain(next) {
+            let mut words = guest.options.iter_mut();
+            while let Some(word) = words.next() {
+                let variable = if word == "--env" { words.next() } else { None };
+                if let Some((equals, variable)) = variable.and_then(|variable| Some((variable.find('=')?, variable))) {
+                    variable.replace_range(equals.., "=***");
+                }
+            }
+        }
+        self
+    }
+
     /// Whether the agents are to boot the VM again by themselves, and know how.
     pub fn restarts(&self) -> bool {
         self.restart && self.next_boot.as_ref().map_or(&self.guest, |next| &next.guest).is_some()

@@ -125,6 +125,8 @@ impl<'a> Reader<'a> {
             match asked.await {
                 Ok((data, stat)) => Ok((path, Some(Node { data, version: stat.version }))),
                 Err(zk::Error::NoNode) => Ok((path, None)),
+                // An arbiter shows the other users of its host only the status.
+                Err(zk::Error::NoAuth) if path.ends_with("/spec") => Ok((path, None)),
                 Err(source) => Err(ClusterError::Read { location: location.into(), path, source }),
             }
         }

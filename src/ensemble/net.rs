@@ -21,6 +21,14 @@ pub trait Net: Clone + Send + Sync + 'static {
     fn bind(&self, address: &str, service: Service) -> impl Future<Output = io::Result<Self::Listener>> + Send;
     /// Waits for the next connection.
     fn accept(listener: &Self::Listener) -> impl Future<Output = io::Result<(Self::Stream, SocketAddr)>> + Send;
+    /// The same for clients, among which may be strangers.
+    fn accept_client(listener: &Self::Listener) -> impl Future<Output = io::Result<(Self::Stream, SocketAddr)>> + Send {
+        Self::accept(listener)
+    }
+    /// Whether a client is a user of this host who may only read the cluster's status.
+    fn is_stranger(_stream: &mut Self::Stream) -> impl Future<Output = io::Result<bool>> + Send {
+        async { Ok(false) }
+    }
     /// The address of a listener, with the port that was chosen if it was 0.
     fn local_address(listener: &Self::Listener) -> io::Result<SocketAddr>;
 }
@@ -43,6 +51,14 @@ impl Net for Tcp {
 
     async fn accept(listener: &Listener) -> io::Result<(Stream, SocketAddr)> {
         listener.accept().await
+    }
+
+    async fn accept_client(listener: &Listener) -> io::Result<(Stream, SocketAddr)> {
+        listener.accept_strangers_too().await
+    }
+
+    async fn is_stranger(stream: &mut Stream) -> io::Result<bool> {
+        Ok(stream.stranger().await?.is_some())
     }
 
     fn local_address(listener: &Listener) -> io::Result<SocketAddr> {

@@ -90,6 +90,11 @@ pub fn identity_for(peer: SocketAddr) -> io::Result<Option<Arc<Identity>>> {
     if peer.ip().to_canonical().is_loopback() || settings().insecure_plaintext {
         return Ok(None);
     }
+    identity().map(Some)
+}
+
+/// The identity of this process.
+pub fn identity() -> io::Result<Arc<Identity>> {
     let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
     let known = loaded.as_ref().map(|(version, _)| *version);
     match read(&path(), known) {
@@ -105,7 +110,7 @@ pub fn identity_for(peer: SocketAddr) -> io::Result<Option<Arc<Identity>>> {
             }
         }
     }
-    Ok(loaded.as_ref().map(|(_, identity)| identity.clone()))
+    loaded.as_ref().map(|(_, identity)| identity.clone()).ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
 /// Reads the keys, if the file has another version than `known`.

@@ -2,7 +2,8 @@
 //!
 //! Both sides prove by a certificate that they belong to the same site, and which [`Role`]s they have there. A
 //! [`Service`] says which role its server has, and which roles may connect. Connections that do not leave this host
-//! are plain text: whoever can read them can also read the memory of the processes.
+//! are plain text: whoever can read them can also read the memory of the processes. There the kernel says who the
+//! client's user is, and a [`Stranger`] needs keys too.
 //!
 //! A process has one identity, because it has one set of keys: a file with its private key, its certificate and the
 //! certificate of the site's authority. A new version of the file is used for the next connection.
@@ -17,6 +18,7 @@ mod tls;
 mod tls;
 
 mod keys;
+mod local;
 mod program;
 mod socket;
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "there are no encrypted streams then"))]
@@ -27,12 +29,14 @@ use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream, ToSocketAddrs};
 use tokio::time::timeout;
 
 pub use keys::{KeysError, check_keys, configure, environment, settings};
+pub use local::{Stranger, USERS_VARIABLE, check_peer, trust_users};
 pub use program::program_version;
 pub use socket::keep_alive;
 pub use stream::Stream;
@@ -186,12 +190,31 @@ pub async fn connect(address: impl ToSocketAddrs, service: Service, patience: Du
     let connecting = async {
         let socket = TcpStream::connect(address).await?;
         socket::prepare(&socket, service)?;
-        match keys::identity_for(socket.peer_addr()?)? {
-            None => Ok(Stream::plain(socket)),
-            Some(identity) => identity.connect(socket, service).await,
+        let server = socket.peer_addr()?;
+        if let Some(identity) = keys::identity_for(server)? {
+            return identity.connect(socket, service).await;
         }
+        let Some(identity) = identity_for_other_user(server, service) else { return Ok(Stream::plain(socket)) };
+        if let Ok(Ok(stream)) = timeout(patience / 2, identity.connect(socket, service)).await {
+            return Ok(stream);
+        }
+        // A server that listens only on loopback need not have keys. It may trust this user without them.
+        let socket = TcpStream::connect(server).await?;
+        socket::prepare(&socket, service)?;
+        Ok(Stream::plain(socket))
     };
     timeout(patience, connecting).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}
+
+/// The keys to show to a server on this host, if it is another user's and this process has keys for it.
+fn identity_for_other_user(server: SocketAddr, service: Service) -> Option<Arc<tls::Identity>> {
+    let needs_keys = local::is_loopback(server) && local::is_of_another_user(server);
+    needs_keys.then(keys::identity)?.ok().filter(|identity| identity.may_use(service))
+}
+
+/// Whether [`connect`] shows keys to this server, although it is on this host.
+pub fn shows_keys_to(server: SocketAddr, service: Service) -> bool {
+    identity_for_other_user(server, service).is_some()
 }
 
 /// Listens for the clients of a service.
@@ -228,13 +251,22 @@ impl Listener {
         self.socket.local_addr()
     }
 
-    /// Waits for the next connection. Its first read also checks the certificates, and fails with [`TrustError`].
-    /// Whoever reads needs a time limit.
+    /// Waits for the next connection. Its first read also checks the certificates, and fails with [`TrustError`] or
+    /// [`Stranger`]. Whoever reads needs a time limit.
     pub async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
+        self.accept_with(false).await
+    }
+
+    /// The same for a server that has something to offer to strangers. It must ask [`Stream::stranger`].
+    pub async fn accept_strangers_too(&self) -> io::Result<(Stream, SocketAddr)> {
+        self.accept_with(true).await
+    }
+
+    async fn accept_with(&self, admits_strangers: bool) -> io::Result<(Stream, SocketAddr)> {
         let (socket, from) = self.socket.accept().await?;
         socket::prepare(&socket, self.service)?;
         let stream = match keys::identity_for(from)? {
-            None => Stream::plain(socket),
+            None => Stream::local(socket, self.service, admits_strangers),
             Some(identity) => identity.accept(socket, self.service),
         };
         Ok((stream, from))
@@ -268,6 +300,7 @@ impl Settings {
     fn environment(&self) -> Vec<(&'static str, OsString)> {
         let keys = self.keys.as_ref().map(|keys| (KEYS_VARIABLE, keys.clone().into_os_string()));
         let plaintext = self.insecure_plaintext.then(|| (PLAINTEXT_VARIABLE, "true".into()));
-        keys.into_iter().chain(plaintext).collect()
+        let users = local::variable().map(|users| (USERS_VARIABLE, users.into()));
+        keys.into_iter().chain(plaintext).chain(users).collect()
     }
 }

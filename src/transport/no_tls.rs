@@ -18,11 +18,19 @@ pub fn peer_has(_: &TlsStream, _: Role) -> bool {
     false
 }
 
+pub fn is_time_to_report() -> bool {
+    false
+}
+
 pub struct Identity(Infallible);
 
 impl Identity {
     pub fn new(_pem: &[u8]) -> Result<Self, String> {
         Err("it was built without TLS".into())
+    }
+
+    pub fn may_use(&self, _: Service) -> bool {
+        match self.0 {}
     }
 
     pub async fn connect(&self, _: TcpStream, _: Service) -> io::Result<Stream> {

@@ -9,13 +9,22 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::tls::{self, Handshake, TlsStream};
-use crate::{Role, Service};
+use crate::{Role, Service, Stranger};
 
 /// A connection: plain text on this host, and TLS to others.
 pub struct Stream(State);
 
 enum State {
     Plain(TcpStream),
+    /// Plain text from a stranger.
+    Stranger(TcpStream, Stranger),
+    /// A client has connected over loopback. Its first bytes tell whether it shows keys.
+    Local {
+        socket: TcpStream,
+        service: Service,
+        user: Result<(), Stranger>,
+        admits_strangers: bool,
+    },
     Tls(Box<TlsStream>),
     /// A client has connected. Its certificate is checked while its first message is awaited.
     Accepted(Box<Handshake>),
@@ -29,6 +38,21 @@ impl Stream {
         Stream(State::Plain(socket))
     }
 
+    /// A client's connection that need not be encrypted.
+    pub(crate) fn local(socket: TcpStream, service: Service, admits_strangers: bool) -> Self {
+        let user = crate::check_peer(&socket);
+        Stream(State::Local { socket, service, user, admits_strangers })
+    }
+
+    /// Waits for a client's first bytes, and tells whether it is a stranger.
+    ///
+    /// # Errors
+    /// Those of the first read.
+    pub async fn stranger(&mut self) -> io::Result<Option<Stranger>> {
+        std::future::poll_fn(|context| self.poll_open(context).map_ok(drop)).await?;
+        Ok(if let State::Stranger(_, stranger) = self.0 { Some(stranger) } else { None })
+    }
+
     pub(crate) fn encrypted(stream: TlsStream) -> Self {
         Stream(State::Tls(Box::new(stream)))
     }
@@ -40,11 +64,10 @@ impl Stream {
     /// Begins TLS on a client's connection, which was plain text so far.
     ///
     /// # Errors
-    /// It is encrypted already, or [need not be](crate::must_encrypt).
+    /// It is encrypted already, or this process has no keys.
     pub fn start_tls(self, service: Service) -> io::Result<Self> {
         let State::Plain(socket) = self.0 else { return Err(io::ErrorKind::AlreadyExists.into()) };
-        let identity = crate::keys::identity_for(socket.peer_addr()?)?.ok_or(io::ErrorKind::Unsupported)?;
-        Ok(identity.accept(socket, service))
+        Ok(crate::keys::identity()?.accept(socket, service))
     }
 
     /// From now on the current runtime waits for this connection, and not the one in which it was made. The thread of
@@ -54,7 +77,7 @@ impl Stream {
     /// The system's error, or nothing was read from this connection yet.
     pub fn move_to_this_runtime(&mut self) -> io::Result<()> {
         let socket = match &mut self.0 {
-            State::Plain(socket) => socket,
+            State::Plain(socket) | State::Stranger(socket, _) | State::Local { socket, .. } => socket,
             State::Tls(stream) => tls::socket(stream),
             State::Accepted(_) | State::Refused => return Err(io::ErrorKind::NotConnected.into()),
         };
@@ -67,22 +90,48 @@ impl Stream {
         match &self.0 {
             State::Plain(_) => false,
             State::Tls(stream) => !tls::peer_has(stream, role),
-            State::Accepted(_) | State::Refused => true,
+            State::Stranger(..) | State::Local { .. } | State::Accepted(_) | State::Refused => true,
         }
     }
 
     /// Waits until the certificates are checked.
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
+        if let State::Local { socket, .. } = &self.0 {
+            let mut first = [0; 3];
+            ready!(socket.poll_peek(context, &mut ReadBuf::new(&mut first)))?;
+            self.0 = std::mem::replace(&mut self.0, State::Refused).after_first_bytes(first)?;
+        }
         if let State::Accepted(handshake) = &mut self.0 {
             let checked = ready!(handshake.poll(context));
             self.0 = State::Refused;
             self.0 = State::Tls(Box::new(checked?));
         }
         Poll::Ready(match &mut self.0 {
-            State::Plain(socket) => Ok(Pin::new(socket)),
+            State::Plain(socket) | State::Stranger(socket, _) => Ok(Pin::new(socket)),
             State::Tls(stream) => Ok(Pin::new(&mut **stream)),
-            State::Accepted(_) | State::Refused => Err(io::ErrorKind::NotConnected.into()),
+            State::Local { .. } | State::Accepted(_) | State::Refused => Err(io::ErrorKind::NotConnected.into()),
         })
+    }
+}
+
+impl State {
+    fn after_first_bytes(self, first: [u8; 3]) -> io::Result<State> {
+        /// The record with a client's hello. None of our protocols begins like this.
+        const TLS: [u8; 3] = [22, 3, 1];
+        let State::Local { socket, service, user, admits_strangers } = self else { return Ok(self) };
+        match user {
+            _ if first == TLS && crate::local::is_loopback(socket.peer_addr()?) => {
+                Ok(crate::keys::identity()?.accept(socket, service).0)
+            }
+            Ok(()) => Ok(State::Plain(socket)),
+            Err(stranger) if admits_strangers => Ok(State::Stranger(socket, stranger)),
+            Err(stranger) => {
+                if stranger != Stranger::Unknown && tls::is_time_to_report() {
+                    tracing::warn!("refused a connection at the port for {service}: {stranger}");
+                }
+                Err(io::Error::new(io::ErrorKind::PermissionDenied, stranger))
+            }
+        }
     }
 }
 

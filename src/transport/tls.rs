@@ -60,6 +60,7 @@ pub struct Identity {
     client: TlsConnector,
     /// In the order of [`Service::ALL`].
     servers: Vec<TlsAcceptor>,
+    roles: Vec<Role>,
 }
 
 impl Identity {
@@ -107,7 +108,14 @@ impl Identity {
             Ok(Arc::new(server).into())
         };
         let servers = Service::ALL.into_iter().map(server).collect::<Result<_, _>>()?;
-        Ok(Identity { client: Arc::new(client).into(), servers })
+        let parsed = ParsedCertificate::try_from(&own)?;
+        let roles = Role::ALL.into_iter().filter(|role| verify_server_name(&parsed, &server_name(*role)).is_ok());
+        Ok(Identity { client: Arc::new(client).into(), servers, roles: roles.collect() })
+    }
+
+    /// Whether it has a role that a client of this service needs.
+    pub fn may_use(&self, service: Service) -> bool {
+        service.clients().iter().any(|role| self.roles.contains(role))
     }
 
     /// Checks the server of a new connection, and shows it this process's certificate.
@@ -253,7 +261,7 @@ fn refused(error: io::Error, mut socket: Socket) -> io::Error {
 }
 
 /// Whether another refusal may be reported. Somebody who tries again and again should not fill the disk.
-fn is_time_to_report() -> bool {
+pub fn is_time_to_report() -> bool {
     static LAST: Mutex<Option<Instant>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
     let is_time = last.is_none_or(|last| last.elapsed() >= REPORT_PAUSE);

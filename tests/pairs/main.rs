@@ -1,6 +1,7 @@
 //! Tests of pairs and clusters with real processes, in which hosts are killed, stopped, disconnected and moved.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
+mod access;
 mod agent_changes;
 mod agent_cluster;
 mod agent_ends;

@@ -30,6 +30,7 @@
 )]
 
 pub mod advice;
+mod environment;
 pub mod filter;
 pub mod plug;
 pub mod process_table;

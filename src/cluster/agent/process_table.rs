@@ -9,7 +9,6 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, chown};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
 use lockstep_arbiter::names::{escape, unescape};
@@ -20,8 +19,8 @@ use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::plug;
 use super::reconciler::{Here, Process as State, Started};
+use super::{environment, plug};
 use crate::process::Process;
 
 /// The files with the process of the host's storage node, and with its output.
@@ -293,11 +292,15 @@ impl ProcessTable {
         let output = OpenOptions::new().create(true).append(true).open(&log);
         let output = output.map_err(|source| ProcessTableError::Write { path: log, source })?;
         let installed = installed_program();
+        let (arguments, variables) = environment::separate(arguments);
         let start = |program: &Path| {
             let mut command = Command::new(program);
             command.arg0(&installed).args(&arguments).current_dir("/");
             command.env("LOCKSTEP_ARBITER", &arbiter).env("TMPDIR", temporary).envs(lockstep_transport::environment());
-            command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output.try_clone()?);
+            command
+                .stdin(environment::as_input(variables.as_deref())?)
+                .stdout(output.try_clone()?)
+                .stderr(output.try_clone()?);
             // SAFETY: between fork and exec, the closure makes one system call, which does not touch the parent's
             // memory.
             unsafe {

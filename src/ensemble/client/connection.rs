@@ -75,6 +75,7 @@ type Writing<N> = TimedWriter<WriteHalf<<N as Net>::Stream>>;
 pub struct Caller<N: Net> {
     /// Its address.
     pub from: IpAddr,
+    is_stranger: bool,
     /// Its first frame.
     connect: Bytes,
     reading: ReadHalf<N::Stream>,
@@ -86,9 +87,10 @@ pub struct Caller<N: Net> {
 /// closed the connection, or because this member cannot serve it.
 pub async fn greet<N: Net>(
     core: &Core<N>,
-    stream: N::Stream,
+    mut stream: N::Stream,
     from: IpAddr,
 ) -> Result<Option<Caller<N>>, ConnectionError> {
+    let is_stranger = N::is_stranger(&mut stream).await?;
     let (mut reading, writing) = tokio::io::split(stream);
     let mut writing = with_write_timeout(writing);
     let mut buffer = BytesMut::with_capacity(MAX_CONNECT);
@@ -107,7 +109,7 @@ pub async fn greet<N: Net>(
     }
     loop {
         if let Some(connect) = next_frame(&mut buffer, MAX_CONNECT, 1)? {
-            return Ok(Some(Caller { from, connect, reading, writing, buffer }));
+            return Ok(Some(Caller { from, is_stranger, connect, reading, writing, buffer }));
         }
         if reading.read_buf(&mut buffer).await? == 0 {
             return Ok(None);
@@ -117,7 +119,7 @@ pub async fn greet<N: Net>(
 
 /// Serves a client.
 pub async fn serve<N: Net>(core: &Core<N>, caller: Caller<N>) -> Result<(), ConnectionError> {
-    let Caller { from, connect, reading, mut writing, mut buffer } = caller;
+    let Caller { from, is_stranger, connect, reading, mut writing, mut buffer } = caller;
     let connect = Connect::read(&connect)?;
     let id = Id { scheme: "ip".into(), id: from.to_string() };
     let mailbox = Mailbox::new(core.replica.number_connection(), vec![id]);
@@ -131,6 +133,7 @@ pub async fn serve<N: Net>(core: &Core<N>, caller: Caller<N>) -> Result<(), Conn
     };
     writing.write_all(&answer).await?;
     if let Some(slots) = &mut slots {
+        slots.is_stranger = is_stranger;
         go_on(core, &entered.1, slots, &mut buffer, reading, &mut writing).await?;
     }
     // Let the client read the last replies before the connection is closed.

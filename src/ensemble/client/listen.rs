@@ -21,7 +21,7 @@ pub async fn listen<N: Net>(core: Arc<Core<N>>, listener: N::Listener) {
                 greeted.inspect_err(|error| ended(error, from.ip())).ok().flatten()
             }
         };
-        let caller = acceptor.next(|| N::accept(&listener), greet).await;
+        let caller = acceptor.next(|| N::accept_client(&listener), greet).await;
         let (core, slot) = (core.clone(), slots.clone().try_acquire_owned());
         tokio::spawn(async move {
             let from = caller.from;

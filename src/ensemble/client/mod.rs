@@ -6,4 +6,5 @@ pub mod listen;
 pub mod memory;
 mod slots;
 pub mod statistics;
+mod stranger;
 mod words;

@@ -16,6 +16,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
 use super::answer::Asker;
+use super::stranger;
 use crate::core::Core;
 use crate::log::proposal::Proposal;
 use crate::replica::State;
@@ -72,6 +73,8 @@ pub(super) struct Slots {
     /// The zxid of the last reply. Later replies must not have an older one.
     zxid: i64,
     ended: bool,
+    /// Whether only the requests of a [stranger] are allowed.
+    pub is_stranger: bool,
     /// Data to be sent.
     pub out: BytesMut,
 }
@@ -93,6 +96,7 @@ impl Slots {
             bytes: 0,
             zxid: attached,
             ended: false,
+            is_stranger: false,
             out: BytesMut::new(),
         }
     }
@@ -230,6 +234,7 @@ impl Slots {
         }
         let short = |result| ShortReply { xid, result, last: false };
         let short = match request::read(kind, body) {
+            Ok(request) if self.is_stranger && !stranger::may(&request, &state.tree) => short(Err(Code::NoAuth)),
             Ok(Request::Query(query)) => {
                 if !self.waiting.is_empty() {
                     return false;

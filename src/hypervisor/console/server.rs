@@ -5,8 +5,8 @@
 //!      │ StatusRequest, Control: answered in every state
 //! ```
 //!
-//! Status requests and commands are possible even when the maximum number of clients has attached. If there are too
-//! many connections that have not attached, the oldest of them is closed.
+//! A [`Stranger`] gets only the status. Status requests and commands are possible even when the maximum number of
+//! clients has attached. If there are too many connections that have not attached, the oldest of them is closed.
 //!
 //! A client that attaches to a host which is not live stays connected, and is attached as soon as the host goes live.
 //! So a failover needs no polling and no extra round trip. Connections do not affect each other: an error is reported
@@ -21,8 +21,8 @@ use crate::console_port::wire::{
 pub use crate::control::handler::{ControlError, ControlHandler, Pending, Requester};
 use crate::status::Status;
 use lockstep_machine::os::task;
-use lockstep_transport::Listener;
 use lockstep_transport::accept::{Acceptor, with_write_timeout};
+use lockstep_transport::{Listener, Stranger, Stream};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -67,12 +67,14 @@ impl From<io::Error> for ConnectionError {
     }
 }
 
-/// What all connections share.
+/// What a connection works with.
 #[derive(Clone)]
 struct Shared {
     console: Arc<ConsoleBuffer>,
     control: Arc<dyn ControlHandler>,
     closing: watch::Receiver<bool>,
+    /// Why this connection's client may only read the status.
+    stranger: Option<Stranger>,
 }
 
 /// Serves the console port until `shutdown` completes. Then it sends clients the output that has been released, and
@@ -84,14 +86,20 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) {
     let (close, closing) = watch::channel(false);
-    let shared = Shared { console, control, closing };
+    let shared = Shared { console, control, closing, stranger: None };
     // No time limit here: each message has its own.
     let mut acceptor = Acceptor::with_time("the console port", Duration::MAX);
     let mut attached = tokio::task::JoinSet::new();
     let mut shutdown = pin!(shutdown);
-    let greet = |stream, address| {
-        let shared = shared.clone();
+    let greet = |mut stream: Stream, address| {
+        let mut shared = shared.clone();
         async move {
+            let mut closing = shared.closing.clone();
+            shared.stranger = tokio::select! {
+                biased;
+                () = closed(&mut closing) => return None,
+                stranger = timeout(CLIENT_SILENCE_MAX, stream.stranger()) => stranger.ok()?.ok()?,
+            };
             let (reader, writer) = tokio::io::split(stream);
             let mut client = Client {
                 reader: Reader::new(reader),
@@ -106,7 +114,7 @@ pub async fn serve(
     loop {
         let (mut client, attach) = tokio::select! {
             () = &mut shutdown => break,
-            greeted = acceptor.next(|| listener.accept(), &greet) => greeted,
+            greeted = acceptor.next(|| listener.accept_strangers_too(), &greet) => greeted,
             Some(_) = attached.join_next() => continue,
         };
         let busy = attached.len() >= ATTACHED_MAX;
@@ -141,8 +149,12 @@ pub async fn serve_connection(
     control: Arc<dyn ControlHandler>,
 ) -> Result<(), ConnectionError> {
     let (_open, closing) = watch::channel(false);
-    let mut client =
-        Client { reader: Reader::new(reader), writer, requester, shared: Shared { console, control, closing } };
+    let mut client = Client {
+        reader: Reader::new(reader),
+        writer,
+        requester,
+        shared: Shared { console, control, closing, stranger: None },
+    };
     match client.until_it_attaches().await? {
         Some(attach) => client.serve(attach).await,
         None => Ok(()),
@@ -224,6 +236,11 @@ async fn accepted(
                 message.map_err(|_| ConnectionError::Silent)??
             }
         };
+        if let Some(stranger) = shared.stranger
+            && !matches!(message, Some(ClientMessage::StatusRequest | ClientMessage::KeepAlive) | None)
+        {
+            return refuse(writer, Refusal::Denied(stranger.to_string())).await.map(|()| None);
+        }
         match message {
             Some(ClientMessage::Attach(attach)) => return Ok(Some(attach)),
             Some(ClientMessage::Input { .. }) => return Err(ConnectionError::OutOfPlace("input")),

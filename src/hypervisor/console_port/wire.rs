@@ -149,6 +149,9 @@ pub enum Refusal {
     /// The same session has attached on another connection.
     #[error("the same session has attached again")]
     Superseded,
+    /// The client may only read the status. The text says who may do more.
+    #[error("{0}")]
+    Denied(String),
 }
 
 /// From client to server.

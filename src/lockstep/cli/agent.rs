@@ -158,6 +158,8 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
         name: name.clone(),
         ..Host::default()
     };
+    // Its replicas use this host's storage node.
+    lockstep_transport::trust_users(args.run_as.iter().map(|user| user.uid.as_raw()));
     let sessions = args.cluster.open()?;
     note!("agent of {name} at {address}; {capacity_mib} MiB for guests; data in {}", data.display());
     let mut settings = Settings {

@@ -20,6 +20,7 @@ use lockstep_machine::os::task::{self, AnyFuture, Runtime};
 use nix::unistd::User;
 use tokio::sync::watch;
 
+use super::shared::files::create_private_directory;
 use super::shared::http::{HttpArgs, Metrics, Report, Source};
 use super::shared::remote::address;
 use super::shared::units;
@@ -197,7 +198,7 @@ fn environment() -> Environment {
 fn give(directory: &Path, user: &str) -> anyhow::Result<()> {
     let user = User::from_name(user)?.context("there is no such user")?;
     let (uid, gid) = (Some(user.uid.as_raw()), Some(user.gid.as_raw()));
-    std::fs::create_dir_all(directory)?;
+    create_private_directory(directory)?;
     for entry in directory.read_dir()? {
         let entry = entry?;
         // The user may have left links to what is not theirs. The arbiter has only plain files.
@@ -219,6 +220,7 @@ fn serve(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
         give(&data, user).with_context(|| format!("cannot give {} to the user `{user}`", data.display()))?;
         return Ok(ExitCode::SUCCESS);
     }
+    create_private_directory(&data).context("choose another directory with --data")?;
     let storage = Storage::open(&data).context("choose another directory with --data")?;
     runtime(args.threads)?.block_on(async {
         let member = Member::start_on_tcp(plan, storage).await?;

@@ -83,6 +83,11 @@ pub struct Cli {
     /// VMs, disks and logs. All hosts need the same choice
     #[arg(long, global = true, env = lockstep_transport::PLAINTEXT_VARIABLE)]
     insecure_plaintext: bool,
+    /// Let this user of this host connect without keys, and so control VMs, like root and the process's own user; may
+    /// be given several times
+    #[arg(long, value_name = "USER", global = true, env = lockstep_transport::USERS_VARIABLE)]
+    #[arg(value_delimiter = ',', value_parser = user_id)]
+    trust_user: Vec<u32>,
     #[command(subcommand)]
     command: Command,
 }
@@ -133,6 +138,11 @@ enum Command {
     Man(man::ManArgs),
 }
 
+fn user_id(name: &str) -> Result<u32, String> {
+    let named = || nix::unistd::User::from_name(name).ok().flatten().map(|user| user.uid.as_raw());
+    name.parse().ok().or_else(named).ok_or_else(|| "there is no such user".into())
+}
+
 /// Exit status: invalid arguments.
 pub const USAGE: u8 = 2;
 
@@ -180,6 +190,7 @@ pub fn exit_status(error: &anyhow::Error) -> u8 {
 /// Runs the subcommand.
 pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     lockstep_transport::configure(Settings { keys: cli.keys, insecure_plaintext: cli.insecure_plaintext });
+    lockstep_transport::trust_users(cli.trust_user);
     if let Some(images) = cache::directory() {
         root_image::keep_index(images.join("by-digest"));
     }

@@ -108,6 +108,7 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
     };
     let archive = args.archive.as_deref().map(Archive::open).transpose().context("--archive")?;
     let register = args.catalogue.open()?;
+    super::shared::files::create_private_directory(&data)?;
     wait_for_predecessor([&listen_at, &nbd], || Store::is_in_use(&data));
     keep_buffers();
     // Each log of a machine takes five, and more for its connections.

@@ -308,6 +308,7 @@ fn lockstep(directory: &Path, clients: &[Port], between: &[[Port; 2]], settings:
         between.iter().zip(1..).map(|([peer, _], id)| format!("{id}={}", peer.address())).collect();
     let member = |(index, client): (usize, &Port)| {
         let mut command = Command::new(program());
+        command.envs(lockstep_transport::environment());
         command.args(["arbiter", "--id", &(index + 1).to_string(), "--peers", &peers.join(",")]);
         command.args(["--client", &client.address()]).arg("--data").arg(directory.join(format!("data{index}")));
         let [least, most] = settings.session_ms;

@@ -82,7 +82,8 @@ async fn greet<V: Volume>(
 ) -> io::Result<Option<Connection<V>>> {
     socket.set_nodelay(true)?;
     lockstep_transport::keep_alive(&socket, SILENCE)?;
-    let (mut stream, mut must_encrypt) = (Stream::plain(socket), lockstep_transport::must_encrypt(from)?);
+    let mut must_encrypt = lockstep_transport::must_encrypt(from)? || lockstep_transport::check_peer(&socket).is_err();
+    let mut stream = Stream::plain(socket);
     stream.write_all(&hello()).await?;
     let mut handshake = Handshake::new(stream.read_u32().await?)?;
     loop {

@@ -45,6 +45,15 @@ pub fn replace<T>(path: &Path, write: impl FnOnce(&File) -> anyhow::Result<T>) -
     written
 }
 
+/// Creates the directory of a daemon's data, unless it exists. Other users must not read VMs' disks and secrets there.
+#[cfg(any(feature = "arbiter", feature = "store"))]
+pub fn create_private_directory(path: &Path) -> anyhow::Result<()> {
+    use std::os::unix::fs::DirBuilderExt;
+    let above = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+    let created = above.and_then(|()| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path));
+    created.with_context(|| format!("cannot create {}", path.display()))
+}
+
 /// Reads a whole file, if it has at most `limit` bytes. The limit is checked while reading, because devices and pipes
 /// do not report their size.
 pub fn read(path: &Path, limit: u64) -> anyhow::Result<Vec<u8>> {

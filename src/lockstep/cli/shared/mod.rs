@@ -18,6 +18,7 @@ pub mod operate;
 pub mod pair;
 pub mod protection;
 pub mod remote;
+pub mod secrets;
 pub mod solo;
 pub mod table;
 pub mod units;

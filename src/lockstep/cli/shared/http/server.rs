@@ -3,7 +3,7 @@
 //! Each request has its own connection, and each connection a time limit, whatever its client does.
 
 use std::convert::Infallible;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,9 +37,9 @@ const PATIENCE: Duration = Duration::from_secs(20);
 const PAGE: &str = include_str!("page.html");
 const OPENAPI: &str = include_str!("openapi.json");
 
-/// Why a client on another host cannot switch or stop VMs.
-const NOT_HERE: &str = "the web page changes VMs only for its own host: use a tunnel (ssh -L), or `lockstep switch` and \
-                        `lockstep stop`";
+/// Why a stranger cannot switch or stop VMs.
+const NOT_HERE: &str = "the web page changes VMs only for root and its owner on its own host: use a tunnel (ssh -L), or \
+                        `lockstep switch` and `lockstep stop`";
 
 const JSON: &str = "application/json";
 
@@ -63,13 +63,11 @@ pub async fn serve(listener: TcpListener, site: Arc<Content>) {
     let mut acceptor = Acceptor::new("the web page");
     loop {
         // A connection takes a place only when its client has sent something.
-        let stream = acceptor.next(
-            || listener.accept(),
-            |stream, from| async move { stream.readable().await.ok().map(|()| (stream, from)) },
-        );
-        let (stream, from): (TcpStream, SocketAddr) = stream.await;
-        // Where hosts must prove who they are, a browser cannot.
-        let may_act = matches!(lockstep_transport::must_encrypt(from), Ok(false));
+        let stream = acceptor
+            .next(|| listener.accept(), |stream, _| async move { stream.readable().await.ok().map(|()| stream) });
+        let stream: TcpStream = stream.await;
+        // A browser shows no keys.
+        let may_act = lockstep_transport::check_peer(&stream).is_ok();
         // Without a place, this closes the connection.
         let Ok(place) = places.clone().try_acquire_owned() else { continue };
         let site = site.clone();
