@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lockstep_hypervisor::keeper;
 use lockstep_replication::{Method, ReleaseOn};
 use serde::{Deserialize, Serialize};
 
@@ -49,6 +50,9 @@ pub struct Spec {
     /// Whether the hosts of its pair may have different models of one vendor's processors.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allow_other_cpu: bool,
+    /// How much its replicas keep of its run (`--keep-last`). `None`: nothing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep: Option<keeper::Limits>,
     /// The settings for the next boot, if they differ.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_boot: Option<Box<BootSettings>>,
@@ -132,6 +136,7 @@ impl Default for Spec {
             backup: None,
             restart: false,
             allow_other_cpu: false,
+            keep: None,
             next_boot: None,
         }
     }

@@ -13,6 +13,7 @@
 //! | [`disk`] | the disk back end: image files, pending requests, writes that are held until released |
 //! | [`net`] | the network back end: TAP device or socket, packets that are held until released |
 //! | [`migration`] | copies the state of a running machine to a new backup or into a snapshot |
+//! | [`keeper`] | keeps the last stretch of a run, and saves it as a recording when a process crashes |
 //! | [`host`] | runs one host of a pair: threads, files and sockets for the machine and the protocol |
 //! | [`debug`] | debugs a recorded run with gdb, forwards and backwards |
 
@@ -29,6 +30,7 @@ pub mod debug;
 pub mod disk;
 pub mod execution;
 pub mod host;
+pub mod keeper;
 pub mod migration;
 pub mod net;
 pub mod status;

@@ -19,6 +19,7 @@ mod failover;
 mod fencing;
 mod join_any_time;
 mod join_during_snapshot;
+mod keep_last;
 mod keys;
 mod killed_in_between;
 mod large_transfer;

@@ -66,6 +66,9 @@ pub enum PlacementError {
     /// The VM has a network card, and the host's agent has no bridge.
     #[error("its agent has no bridge for the network card (--bridge)")]
     NoBridge,
+    /// The VM is to keep the last stretch of its run, and the host's agent does not know that setting.
+    #[error("its agent is of a release without --keep-last")]
+    NoRecordings,
     /// The host is excluded for now.
     #[error("{why}")]
     Out {
@@ -197,6 +200,9 @@ impl<'a> Fitting<'a> {
         }
         if wanted.spec.net.as_ref().is_some_and(|card| card.tap.is_none()) && !agent.bridge {
             return Err(PlacementError::NoBridge);
+        }
+        if wanted.spec.keep.is_some() && agent.control.is_none() {
+            return Err(PlacementError::NoRecordings);
         }
         let placement = self.view.vms.get(wanted.vm).and_then(|vm| vm.placement.as_ref());
         if let Some(out) = placement.and_then(|placement| placement.is.out(host)) {

@@ -7,6 +7,7 @@ use super::plug;
 use super::process_table::Order;
 use super::reconciler::Origin;
 use super::run::Agent;
+use crate::files::Directory;
 use crate::spec::{Card, Spec};
 use crate::view::View;
 
@@ -59,6 +60,11 @@ impl Agent {
         }
         if spec.allow_other_cpu {
             add(&["--allow-other-cpu"]);
+        }
+        if let Some(keep) = spec.keep {
+            add(&["--keep-last", &keep.seconds.to_string(), "--keep-log", &format!("{}b", keep.log_bytes)]);
+            let directory = Directory::Recordings(vm.into()).path(&std::path::absolute(&self.settings.data)?);
+            add(&["--keep-recordings", &keep.recordings.to_string(), "--recordings", &directory.to_string_lossy()]);
         }
         if let Some(disk) = &spec.disk {
             add(&["--disk", disk]);

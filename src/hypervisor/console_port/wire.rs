@@ -111,6 +111,8 @@ pub enum Command {
     Leave,
     /// Ask the guest to shut down. A guest that cannot do so is stopped.
     PowerButton,
+    /// Save the stretch of the run that this host keeps. A backup does that too.
+    Save,
 }
 
 /// The answer to a [`Command`].

@@ -51,6 +51,21 @@ impl Log for NoLog {
     }
 }
 
+/// No log, but digests for a [keeper](crate::keeper) that makes its own.
+pub struct OnlyDigests;
+
+impl Log for OnlyDigests {
+    const DIGESTS: bool = true;
+
+    fn append(&mut self, entry: &Entry) -> Result<u64, Halt> {
+        NoLog.append(entry)
+    }
+
+    fn position(&self) -> Encoder {
+        NoLog.position()
+    }
+}
+
 /// The machine's interface for a live run.
 pub struct Recorder<L> {
     events: Arc<HostEvents>,

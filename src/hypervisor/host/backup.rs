@@ -187,7 +187,8 @@ impl<'a> Driver<'a> {
         self.host.control.watch(machine.safepoints());
         self.role.stream = EntryStream::new();
         let incoming = Incoming::new(machine.safepoints());
-        let guest = Guest::replica(machine, incoming, 0, self.host.environment())?;
+        let tap = self.host.control.tap(&machine, None)?;
+        let guest = Guest::replica_with(machine, tap, incoming, 0, self.host.environment())?;
         self.host.guest = Some(guest);
         Ok(())
     }

@@ -1,11 +1,13 @@
 //! The host's status and the operator's requests: the connection between the console port and the channel thread.
 
 use std::collections::VecDeque;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Instant;
 
 use lockstep_machine::log::summary::Total;
+use lockstep_machine::machine::Machine;
 use lockstep_machine::machine::safepoint::Safepoints;
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_replication::message::Operation;
@@ -15,9 +17,11 @@ use tokio::sync::{Notify, broadcast, mpsc, oneshot, watch};
 use super::events::{Event, What};
 use super::exit_report::ExitReport;
 use super::outgoing::Totals;
+use super::{HostError, system};
 use crate::console::buffer::ConsoleBuffer;
 use crate::console_port::wire::{Answer, Command};
 use crate::control::handler::{ControlError, ControlHandler, Pending, Requester};
+use crate::keeper::{Keeper, Limits, Saved, Tap};
 use crate::migration::{VmHandle, snapshot};
 use crate::status::{GuestState, Role, Status, VolumeStatus};
 
@@ -114,6 +118,7 @@ pub struct HostControl {
     requests: Mutex<VecDeque<Request>>,
     requested: Notify,
     live: AtomicBool,
+    keeper: OnceLock<Arc<Keeper>>,
 }
 
 /// Maximum number of events that wait for a receiver.
@@ -138,7 +143,33 @@ impl HostControl {
             requests: Mutex::default(),
             requested: Notify::new(),
             live: AtomicBool::new(false),
+            keeper: OnceLock::new(),
         })
+    }
+
+    /// Lets this host keep the last stretch of the machines that start from now on, and save recordings in `directory`.
+    /// Only the first call has an effect.
+    pub fn keep_last(self: &Arc<Self>, limits: Limits, directory: PathBuf) {
+        let (control, place) = (Arc::downgrade(self), directory.clone());
+        let on_saved = move |Saved { name, reason }| {
+            note!("{reason}; to see how it came to that: lockstep debug {}", place.join(&name).display());
+            let (recording, reason) = (Some(name), Some(reason));
+            if let Some(control) = control.upgrade() {
+                control.report(Event { what: What::Recorded, recording, reason, ..Event::default() });
+            }
+        };
+        let _ = self.keeper.set(Arc::new(Keeper::new(limits, directory, on_saved)));
+    }
+
+    /// What keeps the last stretch, if this host does that.
+    pub fn keeper(&self) -> Option<&Arc<Keeper>> {
+        self.keeper.get()
+    }
+
+    /// The tap for a machine that is about to run: see [`Keeper::begin`].
+    pub(super) fn tap(&self, machine: &Machine, clock_ns: Option<u64>) -> Result<Option<Tap>, HostError> {
+        let tap = self.keeper().map(|keeper| keeper.begin(machine, clock_ns));
+        tap.transpose().map_err(system("start the thread of --keep-last"))
     }
 
     /// Changes the status.
@@ -170,17 +201,20 @@ impl HostControl {
         if !report.ended || !self.live.load(SeqCst) {
             return;
         }
-        let status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
-        // This fails if there is no receiver.
-        let _ = self.events.send(Event {
-            at_ms: wall_clock_ns() / 1_000_000,
-            host: status.host.clone(),
-            generation: status.generation,
+        self.report(Event {
             what: if report.crashed { What::Crashed } else { What::Ended },
             reason: Some(report.text.clone()),
             output: report.output.clone(),
             ..Event::default()
         });
+    }
+
+    /// Reports an event that happens now, on this host.
+    fn report(&self, event: Event) {
+        let status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let (at_ms, host) = (wall_clock_ns() / 1_000_000, status.host.clone());
+        // This fails if there is no receiver.
+        let _ = self.events.send(Event { at_ms, host, generation: status.generation, ..event });
     }
 
     /// The VM's events from now on, as this host sees them.
@@ -274,6 +308,7 @@ impl ControlHandler for HostControl {
         if status.guest == GuestState::Running && self.vm().is_some_and(|vm| vm.events.paused()) {
             status.guest = GuestState::Paused;
         }
+        status.stretch = self.keeper().and_then(|keeper| keeper.status());
         status.console = self.console.console_status();
         status.outputs_held = status.console.outputs_held;
         status.uptime_ms = self.began.elapsed().as_millis() as u64;
@@ -282,7 +317,7 @@ impl ControlHandler for HostControl {
     }
 
     fn command(&self, command: Command, requester: &Requester) -> Result<Pending, ControlError> {
-        if command != Command::Leave {
+        if !matches!(command, Command::Leave | Command::Save) {
             self.check_accepts()?;
         }
         if self.requests.lock().unwrap_or_else(PoisonError::into_inner).len() >= MAX_REQUESTS {
@@ -304,6 +339,10 @@ impl ControlHandler for HostControl {
                 let (reply, answer) = Reply::new();
                 self.ask(Request::Leave(reply));
                 Pending::Later(answer)
+            }
+            Command::Save => {
+                let keeper = self.keeper().ok_or(ControlError::NotPossible("this host runs without --keep-last"))?;
+                Pending::Later(keeper.save().map_err(ControlError::NotPossible)?)
             }
             Command::Snapshot => return Err(ControlError::NotPossible("a snapshot needs its own connection")),
         })

@@ -27,7 +27,10 @@ pub struct Event {
     /// The volume that the event is about.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeStatus>,
-    /// Why the VM has ended or was lost.
+    /// The name of the recording that this host has saved.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recording: Option<String>,
+    /// Why the VM has ended or was lost, or why a recording was saved.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// The last lines of a guest that has ended: its console and its kernel's reports.
@@ -61,6 +64,8 @@ pub enum What {
     Crashed,
     /// No replica of the VM is left. An agent reports this for the host that ran it last.
     Lost,
+    /// This host has saved a recording.
+    Recorded,
     /// An event of a later version of this program.
     #[default]
     #[serde(other)]
@@ -129,6 +134,7 @@ impl fmt::Display for Event {
             What::Ended => write!(f, "ended: {reason}"),
             What::Crashed => write!(f, "crashed: {reason}"),
             What::Lost => write!(f, "lost: {reason}"),
+            What::Recorded => write!(f, "saved {}: {reason}", self.recording.as_deref().unwrap_or("a recording")),
             What::Unknown => f.write_str("an event that this version of lockstep does not know"),
         }
     }

@@ -32,6 +32,7 @@ use crate::disk::DiskError;
 use crate::execution::recorder::{Log, Recorder};
 use crate::execution::replayer::Replayer;
 use crate::execution::role_switch::{Circumstances, RoleChange, RoleSwitch};
+use crate::keeper::{Tap, Tapped};
 
 /// What the vCPU thread reports to the driver.
 pub enum VcpuReport {
@@ -131,8 +132,18 @@ pub struct Guest {
 impl Guest {
     /// Runs `machine` live with the events of `recording`, and logs to its `outgoing`.
     pub fn live(machine: Machine, recording: Recording, environment: Environment) -> Result<Self, HostError> {
+        Self::live_with(machine, None, recording, environment)
+    }
+
+    /// The same with a tap.
+    pub(super) fn live_with(
+        machine: Machine,
+        tap: Option<Tap>,
+        recording: Recording,
+        environment: Environment,
+    ) -> Result<Self, HostError> {
         let (mode, made) = (Mode::Recording(recording.clone()), recording);
-        Self::start(machine, mode, environment, move |shared, role_change| {
+        Self::start(machine, tap, mode, environment, move |shared, role_change| {
             let (log, backends) = (OutgoingLog(made.outgoing), shared.environment.backends.backends());
             let live = Recorder::new(made.events, backends, log, shared.environment.digest_every_ns);
             RoleSwitch::recording(live, role_change)
@@ -146,8 +157,19 @@ impl Guest {
         clock_ns: u64,
         environment: Environment,
     ) -> Result<Self, HostError> {
+        Self::replica_with(machine, None, incoming, clock_ns, environment)
+    }
+
+    /// The same with a tap.
+    pub(super) fn replica_with(
+        machine: Machine,
+        tap: Option<Tap>,
+        incoming: Arc<Incoming>,
+        clock_ns: u64,
+        environment: Environment,
+    ) -> Result<Self, HostError> {
         let (mode, paused) = (Mode::Replaying(incoming.clone()), machine.paused());
-        Self::start(machine, mode, environment, move |shared, role_change| {
+        Self::start(machine, tap, mode, environment, move |shared, role_change| {
             let backends = shared.environment.backends.backends();
             RoleSwitch::replaying(
                 Replayer::new(incoming.source(), backends).from_clock(clock_ns).starting_paused(paused),
@@ -158,6 +180,7 @@ impl Guest {
 
     fn start(
         mut machine: Machine,
+        tap: Option<Tap>,
         mode: Mode,
         environment: Environment,
         make_interface: impl FnOnce(&Shared, HostRoleChange) -> RoleSwitch<IncomingSource, OutgoingLog, HostRoleChange>
@@ -179,7 +202,7 @@ impl Guest {
             VcpuThread::spawn(move || {
                 let run = || {
                     let mut interface = make_interface(&shared, role_change);
-                    let done = machine.run(&mut interface);
+                    let done = machine.run(&mut Tapped::new(&mut interface, tap));
                     *shared.circumstances.lock().unwrap_or_else(PoisonError::into_inner) =
                         interface.take_circumstances();
                     if let (Ok(_), Some(disk)) = (&done, &shared.environment.backends.disk) {

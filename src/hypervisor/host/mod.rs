@@ -21,6 +21,7 @@ pub mod machine_log;
 pub mod outgoing;
 pub mod pair;
 mod primary;
+mod relief;
 pub mod replay;
 mod report;
 pub mod snapshot_maker;

@@ -29,7 +29,7 @@ use super::guest::{Guest, Recording};
 use super::machine_log::NewLog;
 use super::outgoing::Outgoing;
 use super::state::{HostState, NextRole};
-use super::{HostError, LogSettings, Outcome, backup, primary, system};
+use super::{HostError, LogSettings, Outcome, backup, primary, relief, system};
 use crate::migration::source;
 use crate::status::Role;
 
@@ -89,6 +89,7 @@ pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
     let rejoin = site.rejoin;
     let HostConfig { me, settings, log_settings, transfer, backends, control, arbiter, listener, peers, .. } = site;
     let network_task = backends.network.clone().map(|port| task::spawn(port.run()));
+    let relief = control.keeper().map(|keeper| task::spawn(relief::follow(keeper.clone(), control.clone())));
     let mut host = HostState {
         arbiter_client: ArbiterClient::new(arbiter, me.clone(), Times::default())
             .map_err(system("start the arbiter's threads"))?,
@@ -121,6 +122,7 @@ pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
     if let Some(network_task) = network_task {
         network_task.abort();
     }
+    relief.inspect(|relief| relief.abort());
     finish(host, result).await
 }
 

@@ -179,7 +179,8 @@ impl<'a> Driver<'a> {
         self.host.backends.go_live(generation, protection)?;
         self.host.control.set_live(true);
         tracing::info!(generation, ?protection, "the guest starts");
-        self.host.guest = Some(Guest::live(machine, self.role.recording.clone(), self.host.environment())?);
+        let tap = self.host.control.tap(&machine, None)?;
+        self.host.guest = Some(Guest::live_with(machine, tap, self.role.recording.clone(), self.host.environment())?);
         self.host.operate();
         // A backup may have connected while the machine log began.
         match self.role.transfer_to_come {

@@ -19,6 +19,7 @@ use super::{HostError, system};
 use crate::disk::DiskError;
 use crate::execution::file_log::SharedLog;
 use crate::execution::recorder::{Log, Recorder};
+use crate::keeper::Tapped;
 use crate::migration::state::GuestState;
 use crate::migration::{VmHandle, snapshot};
 use crate::status::{GuestState as Doing, Role};
@@ -86,12 +87,13 @@ pub async fn run<L: Log + Send + 'static>(
     });
     let (sender, mut done) = mpsc::unbounded_channel();
     let thread = {
+        let tap = control.tap(&machine, from.state.as_ref().map(|state| state.guest_clock_ns))?;
         let events = events.clone();
         let backends = backends.backends();
         VcpuThread::spawn(move || {
             let mut interface = Recorder::new(events, backends, log, digest_every_ns);
             interface.set_paused(paused);
-            let result = machine.run(&mut interface);
+            let result = machine.run(&mut Tapped::new(&mut interface, tap));
             // This fails only when the process is ending.
             let _ = sender.send((result, machine.at(), interface.into_log()));
         })

@@ -107,6 +107,18 @@ impl fmt::Display for TransferStatus {
     }
 }
 
+/// What a host keeps of its guest's run (`--keep-last`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StretchStatus {
+    /// The guest's clock at its start, in nanoseconds.
+    pub since_ns: u64,
+    /// Its length, in milliseconds of that clock.
+    pub length_ms: u64,
+    /// Bytes of its log.
+    pub log_bytes: u64,
+}
+
 /// The full status of a host and its machine. Fields that do not apply to the host's role are `None`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -187,6 +199,8 @@ pub struct Status {
     pub arbiter: Option<ArbiterStatus>,
     /// The log on storage nodes; `None`: there is none, or this host does not write it.
     pub machine_log: Option<LogStatus>,
+    /// What this host keeps of the run; `None`: nothing.
+    pub stretch: Option<StretchStatus>,
     /// The console.
     pub console: ConsoleStatus,
 }
@@ -279,6 +293,10 @@ impl fmt::Display for Status {
         }
         if let Some(why) = &self.log_copy_given_up {
             rows.insert(rows.len() - 1, ("copy of log", format!("given up: {why}")));
+        }
+        if let Some(StretchStatus { length_ms, log_bytes, .. }) = self.stretch {
+            let length = duration(length_ms.saturating_mul(1_000_000));
+            rows.insert(rows.len() - 1, ("keeps", format!("the last {length}, with {log_bytes} bytes of log")));
         }
         if let Some(transfer) = &self.transfer {
             rows.insert(rows.len() - 1, ("transfer", transfer.to_string()));

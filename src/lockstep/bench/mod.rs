@@ -19,6 +19,7 @@ mod failover;
 mod floor;
 mod heal;
 mod instructions;
+mod keep;
 mod lag;
 mod log_rate;
 mod loops;
@@ -108,6 +109,12 @@ pub const MEASUREMENTS: &[Measurement] = &[
         run: replay::busy,
     },
     Measurement { name: replay::IDLE, about: "replay of an idle guest", by_name_only: false, run: replay::idle },
+    Measurement {
+        name: keep::NAME,
+        about: "compute with --keep-last and without (only if named)",
+        by_name_only: true,
+        run: keep::run,
+    },
     Measurement { name: codec::NAME, about: "encoding and decoding log entries", by_name_only: false, run: codec::run },
     Measurement {
         name: python::NAME,

@@ -45,7 +45,7 @@ pub fn compare(bench: &Bench, guest: &str, samples: usize, rounds: u64) -> anyho
 }
 
 /// Measures this many rounds of `compute`.
-async fn window(guest: &Process, rounds: u64) -> anyhow::Result<Window> {
+pub async fn window(guest: &Process, rounds: u64) -> anyhow::Result<Window> {
     let mut console = console([guest]).await?;
     hear(&mut console, &format!("compute {WARM_UP} ")).await?;
     let before = Look::at(guest).await?;

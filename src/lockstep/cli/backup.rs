@@ -14,6 +14,7 @@ use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_machine::machine::{cpuid, root_image, vcpu};
 use lockstep_replication::Settings;
 
+use super::shared::keep_args::KeepArgs;
 use super::shared::machine_args::{open_disk, plug_in};
 use super::shared::pair::{PairArgs, channel_runtime, run_side, with_exit_report};
 
@@ -27,6 +28,8 @@ use super::shared::pair::{PairArgs, channel_runtime, run_side, with_exit_report}
 pub struct BackupArgs {
     #[command(flatten)]
     pair: PairArgs,
+    #[command(flatten)]
+    keep: KeepArgs,
     /// Name of the VM, the same as on the primary
     #[arg(long)]
     name: String,
@@ -92,7 +95,7 @@ pub fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn backup(args: BackupArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
-    args.pair.begin(args.disk.as_ref())?;
+    let keeping = args.pair.begin(args.disk.as_ref(), &args.keep, &args.name)?;
     args.root.as_deref().map(root_image::open).transpose()?;
     let cpu = cpuid::CpuKind::of(&cpuid::template(&vcpu::host_cpuid()?));
     channel_runtime()?.block_on(async {
@@ -115,6 +118,6 @@ fn backup(args: BackupArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
             config.listener.local_addr()?,
             control.local_addr()?
         );
-        run_side(config, control, Start::Backup, listing).await
+        run_side(config, control, Start::Backup, listing, keeping).await
     })
 }

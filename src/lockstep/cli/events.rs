@@ -95,14 +95,16 @@ pub async fn print_events(
             _ = &mut stop => break,
         };
         let generation = event.generation;
-        if event.leaves_unprotected() {
+        if event.what == What::Recorded {
+            // Whoever has saved it has said so.
+        } else if event.leaves_unprotected() {
             tracing::warn!(generation, "`{vm}` {event}. To protect it: {advice}");
         } else if alarmed || event.what == What::PeerLost || event.volume.is_some() {
             tracing::warn!(generation, "`{vm}` {event}");
         } else {
             tracing::info!(generation, "`{vm}` {event}");
         }
-        if event.volume.is_none() {
+        if event.volume.is_none() && event.recording.is_none() {
             alarmed = event.leaves_unprotected() || event.what == What::PeerLost;
         }
         // If the queue is full, the event is left out. The history keeps no more events than the queue holds.

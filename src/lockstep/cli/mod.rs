@@ -32,6 +32,7 @@ pub mod reset;
 pub mod restore;
 pub mod resume;
 pub mod run;
+pub mod save;
 pub mod shared;
 pub mod snapshot;
 pub mod status;
@@ -128,6 +129,7 @@ enum Command {
     Reset(reset::ResetArgs),
     Switch(switch::SwitchArgs),
     Snapshot(snapshot::SnapshotArgs),
+    Save(save::SaveArgs),
     Image(image::ImageArgs),
     #[cfg(feature = "tls")]
     Keys(keys::KeysArgs),
@@ -228,6 +230,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Reset(args) => reset::run(args),
         Command::Switch(args) => switch::run(args),
         Command::Snapshot(args) => snapshot::run(args),
+        Command::Save(args) => save::run(args),
         Command::Image(args) => image::run(args),
         #[cfg(feature = "tls")]
         Command::Keys(args) => keys::run(args),

@@ -11,6 +11,7 @@ use lockstep_hypervisor::host::pair::Start;
 use lockstep_machine::machine::cpuid;
 use lockstep_replication::{Method, Settings};
 
+use super::shared::keep_args::KeepArgs;
 use super::shared::machine_args::{MachineArgs, TimeArgs, open_disk};
 use super::shared::name_in_use::{RUNS_PATIENCE, has_it, refuse_if_it_runs};
 use super::shared::pair::{PairArgs, channel_runtime, run_side, with_exit_report};
@@ -29,6 +30,8 @@ pub struct PrimaryArgs {
     machine: MachineArgs,
     #[command(flatten)]
     pair: PairArgs,
+    #[command(flatten)]
+    keep: KeepArgs,
     /// Address on which backups connect for the logging channel
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7700")]
     channel: String,
@@ -72,7 +75,7 @@ pub fn run(args: PrimaryArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
-    args.pair.begin(args.machine.disk.as_ref())?;
+    let keeping = args.pair.begin(args.machine.disk.as_ref(), &args.keep, &args.machine.name)?;
     let mut settings = Settings {
         start_alone: args.start_alone,
         method: args.protect,
@@ -158,6 +161,6 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
                 Start::Primary(Box::new(boot))
             }
         };
-        run_side(config, control, start, listing).await
+        run_side(config, control, start, listing, keeping).await
     })
 }

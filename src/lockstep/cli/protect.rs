@@ -21,6 +21,7 @@ use lockstep_replication::Method;
 use self::change::Setting;
 use super::agent::label;
 use super::shared::cluster::{ClusterArgs, SIDE_PATIENCE};
+use super::shared::keep_args::KeepLimitArgs;
 use super::shared::linux_args::{LinuxArgs, warn_of_data_in_memory_for};
 use super::shared::managed::{Managed, Until, order};
 use super::shared::protection::{Quorum, ReleaseArgs, method};
@@ -121,10 +122,12 @@ pub struct ProtectArgs {
     /// are back and report that they do not have it.
     #[arg(long, value_name = "YES|NO", num_args = 0..=1, default_missing_value = "yes", value_parser = ["yes", "no"])]
     restart: Option<String>,
+    #[command(flatten)]
+    keep: KeepLimitArgs,
     /// Remove settings, before the other options take effect
     ///
     /// `program` (then the image's entry point runs), `env=NAME`, `env` (all variables), `workdir`, `user`, `volume`,
-    /// `strace`, `cpu`, `disk`, `net`, `log-quorum`, `primary`, `backup`, `avoid` or `require`.
+    /// `strace`, `cpu`, `disk`, `net`, `log-quorum`, `keep-last`, `primary`, `backup`, `avoid` or `require`.
     #[arg(long, value_name = "SETTING,…", value_delimiter = ',')]
     unset: Vec<Setting>,
     /// Boot the guest again after it has ended or was lost. You must be sure that none of its hosts still runs it
@@ -248,6 +251,9 @@ async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Result<Written>
             if wanted.guest.is_none() {
                 // It was booted by hand, and these options tell its backups where its devices are.
                 (running.disk, running.net) = (wanted.disk.clone(), wanted.net.clone());
+            }
+            if runs && wanted.keep != running.keep {
+                note!("what `{name}` keeps of its run changes only for replicas that start from now on");
             }
             running.until_boot_of(&wanted)
         }

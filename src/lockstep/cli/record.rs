@@ -13,7 +13,6 @@ use lockstep_hypervisor::migration::snapshot;
 use lockstep_machine::log::file::{LogReader, LogWriter};
 use lockstep_machine::machine::Tracking;
 
-use super::shared::limits::Writes;
 use super::shared::machine_args::{MachineArgs, open_disk};
 use super::shared::solo::{Ran, SoloArgs, begin, status, with_console};
 use super::shared::units;
@@ -41,8 +40,8 @@ pub struct RecordArgs {
 }
 
 /// `lockstep record`.
-pub fn record(args: RecordArgs) -> anyhow::Result<ExitCode> {
-    args.solo.limits.begin(Writes { disk: args.machine.disk.as_ref(), ..Writes::default() })?;
+pub fn record(mut args: RecordArgs) -> anyhow::Result<ExitCode> {
+    args.solo.begin(&args.machine)?;
     let disk = open_disk(&args.machine.disk, Owner::Alone(&args.machine.name), None)?;
     let (machine, from) = begin(&args.machine, &args.from, &disk, Tracking::On, &args.solo)?;
     let boot = machine.boot().clone();

@@ -17,6 +17,7 @@ use lockstep_store::catalogue::Known;
 use tempfile::NamedTempFile;
 
 use super::replay::moment;
+use super::shared::keep_args::{KeepArgs, Keeping};
 use super::shared::machine_args::{TimeArgs, open_disk, plug_in};
 use super::shared::name_in_use::refuse_if_it_runs;
 use super::shared::pair::{DEFAULT_CONTROL, PairArgs, channel_runtime, run_side, with_exit_report};
@@ -41,6 +42,8 @@ pub struct RestoreArgs {
     name: String,
     #[command(flatten)]
     pair: PairArgs,
+    #[command(flatten)]
+    keep: KeepArgs,
     #[command(flatten)]
     release: ReleaseArgs,
     #[command(flatten)]
@@ -68,7 +71,7 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "MOMENT", value_parser = moment, requires = "copy")]
     at: Option<When>,
     /// Name of the copy
-    #[arg(long = "as", value_name = "NAME", id = "copy", requires = "at", conflicts_with_all = ["rejoin", "replace"])]
+    #[arg(long = "as", value_name = "NAME", id = "copy", requires = "at", conflicts_with_all = ["rejoin", "replace", "keep_last"])]
     copy: Option<String>,
     /// Start the VM although the host that ran it last does not answer. If it still runs there, it stops when it
     /// reaches the storage nodes. With `--release-on backup`, clients may get answers from both until then
@@ -82,11 +85,11 @@ pub struct RestoreArgs {
 
 /// Runs the host of a VM that is restored.
 pub fn run(args: RestoreArgs) -> anyhow::Result<ExitCode> {
-    args.pair.begin(args.disk.as_ref())?;
+    let keeping = args.pair.begin(args.disk.as_ref(), &args.keep, &args.name)?;
     if let (Some(at), Some(name)) = (args.at, &args.copy) {
         return run_copy(&args, at, name);
     }
-    with_exit_report(args.pair.outcome.clone(), restore(args))
+    with_exit_report(args.pair.outcome.clone(), restore(args, keeping))
 }
 
 /// Runs a copy of the VM on this host.
@@ -98,7 +101,7 @@ fn run_copy(args: &RestoreArgs, at: When, name: &str) -> anyhow::Result<ExitCode
     solo::run_copy(snapshot.path(), name, control, args.net.clone(), args.pair.limits.clone())
 }
 
-fn restore(args: RestoreArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
+fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitReport, ExitCode)> {
     args.root.as_deref().map(root_image::open).transpose()?;
     let cpu = cpuid::CpuKind::of(&cpuid::template(&vcpu::host_cpuid()?));
     let name = &args.name;
@@ -147,6 +150,6 @@ fn restore(args: RestoreArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
             config.listener.local_addr()?,
             control.local_addr()?
         );
-        run_side(config, control, Start::MachineLog, listing).await
+        run_side(config, control, Start::MachineLog, listing, keeping).await
     })
 }

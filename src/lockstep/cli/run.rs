@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use lockstep_hypervisor::disk::open::Owner;
-use lockstep_hypervisor::execution::recorder::NoLog;
+use lockstep_hypervisor::disk::port::DiskPort;
+use lockstep_hypervisor::execution::recorder::{Log, NoLog, OnlyDigests};
 use lockstep_hypervisor::host::solo::From;
 use lockstep_machine::machine::Tracking;
 
-use super::shared::limits::Writes;
 use super::shared::machine_args::{MachineArgs, open_disk};
 use super::shared::solo::{SoloArgs, begin, status, with_console};
 use crate::guest;
@@ -31,18 +32,25 @@ pub struct RunArgs {
 }
 
 /// `lockstep run`.
-pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
+pub fn run(mut args: RunArgs) -> anyhow::Result<ExitCode> {
     if args.machine.guest.as_deref() == Some("list") {
         let line = |app: &guest::App| format!("{:<48} {}\n", format!("{} {}", app.name, app.arguments()), app.about);
         super::print(&guest::APPS.iter().map(line).collect::<String>())?;
         return Ok(ExitCode::SUCCESS);
     }
-    args.solo.limits.begin(Writes { disk: args.machine.disk.as_ref(), ..Writes::default() })?;
+    args.solo.begin(&args.machine)?;
     let disk = open_disk(&args.machine.disk, Owner::Alone(&args.machine.name), None)?;
-    let (machine, from) = begin(&args.machine, &args.from, &disk, Tracking::Off, &args.solo)?;
-    let log = |_: &mut From| Ok(NoLog);
+    if args.solo.keeping.is_some() { run_with(OnlyDigests, &args, disk) } else { run_with(NoLog, &args, disk) }
+}
+
+fn run_with<L: Log + Send + 'static>(log: L, args: &RunArgs, disk: Option<Arc<DiskPort>>) -> anyhow::Result<ExitCode> {
+    /// The time between two digests, by which a replay is checked.
+    const DIGEST_EVERY_NS: u64 = 1_000_000_000;
+    let tracking = if L::DIGESTS { Tracking::On } else { Tracking::Off };
+    let (machine, from) = begin(&args.machine, &args.from, &disk, tracking, &args.solo)?;
+    let log = |_: &mut From| Ok(log);
     let name = machine.boot().name.clone();
-    let ran = with_console(machine, &name, from, log, u64::MAX, disk, &args.machine, &args.solo)?;
+    let ran = with_console(machine, &name, from, log, DIGEST_EVERY_NS, disk, &args.machine, &args.solo)?;
     ran.console?;
     Ok(status(&ran.end.reason))
 }

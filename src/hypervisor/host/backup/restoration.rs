@@ -71,7 +71,8 @@ impl Driver<'_> {
         }
         self.role.stream = EntryStream::continuing(&state.position);
         let incoming = Incoming::from_entry(machine.safepoints(), entries);
-        let guest = Guest::replica(machine, incoming, clock_ns, self.host.environment())?;
+        let tap = self.host.control.tap(&machine, Some(state.guest_clock_ns))?;
+        let guest = Guest::replica_with(machine, tap, incoming, clock_ns, self.host.environment())?;
         guest.set_primary_clock(state.guest_clock_ns, received_ns);
         tracing::info!(entries, "received the guest's state");
         self.host.guest = Some(guest);

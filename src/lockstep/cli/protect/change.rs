@@ -31,13 +31,14 @@ pub enum Setting {
     Disk,
     Net,
     LogQuorum,
+    KeepLast,
     Primary,
     Backup,
     Avoid,
     Require,
 }
 
-const SETTINGS: [(&str, Setting); 14] = [
+const SETTINGS: [(&str, Setting); 15] = [
     ("program", Setting::Program),
     ("env", Setting::Environment),
     ("workdir", Setting::Workdir),
@@ -48,6 +49,7 @@ const SETTINGS: [(&str, Setting); 14] = [
     ("disk", Setting::Disk),
     ("net", Setting::Net),
     ("log-quorum", Setting::LogQuorum),
+    ("keep-last", Setting::KeepLast),
     ("primary", Setting::Primary),
     ("backup", Setting::Backup),
     ("avoid", Setting::Avoid),
@@ -116,6 +118,7 @@ fn unset(setting: &Setting, spec: &mut Spec, program: &mut LinuxArgs) {
         Setting::Disk => spec.disk = None,
         Setting::Net => spec.net = None,
         Setting::LogQuorum => spec.log = None,
+        Setting::KeepLast => spec.keep = None,
         Setting::Primary => spec.primary = None,
         Setting::Backup => spec.backup = None,
         Setting::Avoid => spec.avoid.clear(),
@@ -248,6 +251,7 @@ impl ProtectArgs {
         if !Settings::times_are_sane(spec.heartbeat_ms, spec.timeout_ms) {
             bail!("--timeout must be at least twice --heartbeat, and both above 0");
         }
+        spec.keep = self.keep.limits(spec.keep)?;
         spec.backups = self.backups.unwrap_or(spec.backups);
         spec.method = self.protect.unwrap_or(spec.method);
         if let Some(quorum) = self.log_quorum {

@@ -53,6 +53,8 @@ pub struct Writes<'a> {
     pub arbiter: Option<&'a ArbiterUri>,
     /// Files that are created later.
     pub files: Vec<&'a Path>,
+    /// The directory of the recordings.
+    pub recordings: Option<&'a Path>,
 }
 
 impl LimitArgs {
@@ -71,6 +73,7 @@ impl LimitArgs {
         let mut directories: Vec<_> = files.iter().map(|file| directory_of(file)).chain(metadata.clone()).collect();
         let targets = files.iter().filter_map(|link| Some(directory_of(link).join(link.read_link().ok()?)));
         directories.extend(targets.map(|target| directory_of(&target)));
+        directories.extend(writes.recordings.map(PathBuf::from));
         // Logs and snapshots of a pair pass through temporary files.
         directories.extend(writes.arbiter.map(|_| std::env::temp_dir()));
         if self.no_seccomp {
@@ -90,6 +93,11 @@ impl LimitArgs {
             become_own_user().context("cannot continue as a user of its own (--run-as root goes without one)")?;
         }
         Ok(())
+    }
+
+    /// The ID of the user of `--run-as`, if there is one.
+    pub fn user_id(&self) -> Option<u32> {
+        Some(User::from_name(self.run_as.as_ref()?).ok()??.uid.as_raw())
     }
 
     /// Gives up what the process needs only to open its files, devices and ports. `has_tap`: it may have to open a TAP

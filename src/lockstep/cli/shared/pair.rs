@@ -28,6 +28,7 @@ use lockstep_replication::{Identity, Settings, StopReason};
 use lockstep_transport::{Listener, Service};
 
 use super::http::HttpArgs;
+use super::keep_args::{self, KeepArgs, Keeping};
 use super::limits::{LimitArgs, Writes};
 use super::listen::listen;
 use super::units;
@@ -135,10 +136,18 @@ impl PairArgs {
             .with_context(|| format!("{} cannot serve as arbiter (--arbiter)", self.arbiter))
     }
 
-    /// Begins to limit the process. Call this before it starts a thread.
-    pub(in crate::cli) fn begin(&self, disk: Option<&DiskSpec>) -> anyhow::Result<()> {
+    /// Begins to limit the process, and returns what it keeps of the run of `vm`. Call this before it starts a thread.
+    pub(in crate::cli) fn begin(
+        &self,
+        disk: Option<&DiskSpec>,
+        keep: &KeepArgs,
+        vm: &str,
+    ) -> anyhow::Result<Option<Keeping>> {
+        let keeping = keep.prepare(vm, &self.limits)?;
+        let recordings = keeping.as_ref().map(Keeping::directory);
         let files = [&self.log, &self.outcome].into_iter().flatten().map(PathBuf::as_path).collect();
-        self.limits.begin(Writes { disk, arbiter: Some(&self.arbiter), files })
+        self.limits.begin(Writes { disk, arbiter: Some(&self.arbiter), files, recordings })?;
+        Ok(keeping)
     }
 
     /// Prepares everything but the machine: the parameters of the drivers, and the console's listener. Then the process
@@ -263,15 +272,18 @@ pub(in crate::cli) async fn run_side(
     control: Listener,
     start: Start,
     Listing { entry, advice, http }: Listing,
+    keeping: Option<Keeping>,
 ) -> anyhow::Result<(ExitReport, ExitCode)> {
     let (console, host_control) = (config.backends.console.clone(), config.control.clone());
+    keeping.inspect(|keeping| keeping.start(&host_control));
     let (over, stop) = tokio::sync::oneshot::channel();
     let vm = config.me.vm().to_owned();
     let history = config.arbiter.events(&vm)?;
     http.serve_machine(control.local_addr()?.to_string(), Some((vm.clone(), history.clone()))).await?;
     let printing = task::spawn(events::print_events(host_control.events(), vm, advice, history, stop));
     let listed = entry.map(|entry| Listed::start(entry, &host_control));
-    let end = serve(control, console, host_control, pair::run(config, start)).await;
+    let end = serve(control, console, host_control.clone(), pair::run(config, start)).await;
+    keep_args::finish(&host_control).await;
     drop::<tokio::sync::oneshot::Sender<()>>(over);
     let _ = printing.await;
     if let Some(listed) = listed {

@@ -26,7 +26,8 @@ use lockstep_transport::Service;
 
 use super::files::Overwrite;
 use super::http::HttpArgs;
-use super::limits::LimitArgs;
+use super::keep_args::{self, KeepArgs, Keeping};
+use super::limits::{LimitArgs, Writes};
 use super::listen::listen;
 use super::machine_args::MachineArgs;
 use crate::process::{Signals, power_off_on_signal};
@@ -47,7 +48,20 @@ pub(in crate::cli) struct SoloArgs {
     #[command(flatten)]
     http: HttpArgs,
     #[command(flatten)]
+    keep: KeepArgs,
+    #[command(flatten)]
     pub(in crate::cli) limits: LimitArgs,
+    #[arg(skip)]
+    pub(in crate::cli) keeping: Option<Keeping>,
+}
+
+impl SoloArgs {
+    /// Begins to limit the process. Call this before it starts a thread.
+    pub(in crate::cli) fn begin(&mut self, machine: &MachineArgs) -> anyhow::Result<()> {
+        self.keeping = self.keep.prepare(&machine.name, &self.limits)?;
+        let recordings = self.keeping.as_ref().map(Keeping::directory);
+        self.limits.begin(Writes { disk: machine.disk.as_ref(), recordings, ..Writes::default() })
+    }
 }
 
 /// The end of a machine, and the result of its console on this terminal.
@@ -65,8 +79,8 @@ pub fn run_copy(
     limits: LimitArgs,
 ) -> anyhow::Result<ExitCode> {
     let args = MachineArgs { name: name.into(), net, ..MachineArgs::default() };
-    let (overwrite, http) = Default::default();
-    let solo = SoloArgs { control: control.into(), detached: false, overwrite, http, limits };
+    let (overwrite, http, keep, keeping) = Default::default();
+    let solo = SoloArgs { control: control.into(), detached: false, overwrite, http, keep, limits, keeping };
     let (machine, state) = snapshot::restore(&mut LogReader::open(snapshot)?, Tracking::Off)?;
     let from = From { state, snapshots: None };
     let ran = with_console(machine, name, from, |_: &mut From| Ok(NoLog), u64::MAX, None, &args, &solo)?;
@@ -165,6 +179,7 @@ pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
         }
         let console = Arc::new(ConsoleBuffer::new(name, "this host", HISTORY_BYTES));
         let control = HostControl::new(console.clone(), name, "this host");
+        choice.keeping.iter().for_each(|keeping| keeping.start(&control));
         let (over, stop) = tokio::sync::oneshot::channel::<()>();
         let serve = task::spawn(server::serve(listener, console.clone(), control.clone(), async {
             let _ = stop.await;
@@ -180,7 +195,7 @@ pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
             })
         });
         let backends = HostBackends { console: console.clone(), network, disk };
-        let end = solo::run(machine, log, digest_every_ns, backends, control, from).await;
+        let end = solo::run(machine, log, digest_every_ns, backends, control.clone(), from).await;
         if end.is_err() {
             console.not_live(Role::Retired);
         }
@@ -202,6 +217,7 @@ pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
             }
             None => Ok(()),
         };
+        keep_args::finish(&control).await;
         Ok(Ran { end: end?, console })
     });
     // A read from the terminal may still be waiting in the background.
