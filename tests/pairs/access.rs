@@ -85,6 +85,7 @@ fn another_user_reads_the_status_and_needs_keys_for_more() {
     for command in ["console", "pause", "reset", "switch", "stop"] {
         stranger.is_refused(&format!("{command} {console}"), "permission denied for user 61234");
     }
+    stranger.is_refused(&format!("exec {console} true"), "permission denied for user 61234");
     stranger.is_refused(&format!("protect other --guest idle --memory 16 {arbiter}"), "not authorized");
     assert!(!stranger.does(&format!("vms --json {arbiter}")).contains("heartbeat_ms"), "it reads the specification");
     as_stranger(|| {
@@ -141,9 +142,8 @@ fn a_secret_of_the_environment_reaches_the_guest_and_is_shown_nowhere() {
     let (mut cluster, files) = (Cluster::of(&["alpha"], 400), tempfile::tempdir().unwrap());
     // Other tests' processes are searched too.
     let secret = format!("s3cret{}", std::process::id());
-    let script = format!("[ \"$PASSWORD\" = '\"\\é={secret}' ] && echo it has it; busybox sleep 1000");
-    let image = busybox_image(files.path(), "image", &[("run", &script)]);
-    let program = format!("--root {image} --memory 300 --env PASSWORD=\"\\é={secret} -- sh /run");
+    let image = busybox_image(files.path(), "image", &[]);
+    let program = format!("--root {image} --memory 300 --env PASSWORD=\"\\é={secret} -- busybox sleep 1000");
     let start = |words: String| {
         let mut command = lockstep(words.split(' '));
         command.env("LOCKSTEP_ARBITER", cluster.agents.arbiter());
@@ -166,7 +166,7 @@ fn a_secret_of_the_environment_reaches_the_guest_and_is_shown_nowhere() {
     cluster.protected("vm", None);
     let protected = protect.output().unwrap();
     shown.extend([protected.stdout, protected.stderr].map(|said| String::from_utf8(said).unwrap()));
-    eventually("the guest's answer", || cluster.does("console vm --eof-quit").contains("it has it").then_some(()));
+    assert!(cluster.does("exec vm busybox env").contains(&format!("PASSWORD=\"\\é={secret}\n")));
     shown.push(cluster.does(&format!("protect vm --env NEXT={secret}")));
     for words in ["vms", "vms --json", "hosts --json", "status vm", "status vm --json", "events vm --json"] {
         shown.push(cluster.does(words));

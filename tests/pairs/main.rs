@@ -15,6 +15,7 @@ mod demo_net;
 mod disk_failover;
 mod disk_faults_pair;
 mod disk_nbd;
+mod exec;
 mod failover;
 mod fencing;
 mod join_any_time;

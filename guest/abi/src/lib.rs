@@ -6,6 +6,8 @@
 //! missing there, and reads do not return [`pv::MAGIC`].
 #![no_std]
 
+pub mod exec;
+
 /// Port numbers (I/O space).
 pub mod port {
     /// Master i8259: command at +0, data at +1.
@@ -221,6 +223,11 @@ pub mod streams {
     pub const INPUT_ENDED: u64 = 16;
     /// Offset of the number of bytes in the output buffer (u64). The machine sets it to 0 when it takes them.
     pub const OUTPUT_LENGTH: u64 = 24;
+    /// Offset of a word (u64) that the guest sets to 1 if second streams follow these, for the messages of
+    /// [`exec`](super::exec). Their output buffer has these messages instead of records.
+    pub const HAS_EXEC: u64 = 32;
+    /// Offset of the guest's [`Health`] (u64); 0 if it has no health check.
+    pub const HEALTH: u64 = 40;
     /// Offset of the input ring.
     pub const INPUT: u64 = 4096;
     /// Size of the input ring in bytes.
@@ -235,6 +242,17 @@ pub mod streams {
     pub const ERROR: u32 = 1 << 31;
     /// Size of everything in bytes.
     pub const SIZE: usize = OUTPUT as usize + OUTPUT_BYTES;
+
+    /// The result of a health check.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Health {
+        /// It has neither passed nor failed often enough yet.
+        Starting = 1,
+        /// It has passed, and has not failed often enough since.
+        Healthy = 2,
+        /// It has failed often enough in a row.
+        Unhealthy = 3,
+    }
 }
 
 /// A report: a message of the guest's kernel to the operator of the machine, separate from the console output of

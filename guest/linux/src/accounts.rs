@@ -1,4 +1,4 @@
-//! Finds the user for the first program, by name or number, like `docker run --user`.
+//! Finds the user for a program, by name or number, like `docker run --user`.
 
 use alloc::rc::Rc;
 use alloc::vec::Vec;
@@ -23,7 +23,7 @@ pub fn table(root: &Rc<Dentry>, path: &[u8]) -> Answer<Vec<Vec<Vec<u8>>>> {
         found => found?,
     };
     let mut bytes = alloc::vec![0; file.node.attributes().size as usize];
-    file.node.pages().ok_or(EISDIR)?.read(0, &mut bytes)?;
+    file.node.pages().ok_or(EISDIR)?.fetch(0, &mut bytes)?;
     let fields = |line: &[u8]| line.split(|&byte| byte == b':').map(<[u8]>::to_vec).collect();
     Ok(bytes.split(|&byte| byte == b'\n').map(fields).collect())
 }

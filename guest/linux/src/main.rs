@@ -30,6 +30,7 @@
 //! | `trap` | exceptions of programs |
 //! | `syscall` | the system calls: `table.rs` lists them, the other files implement them |
 //! | `accounts` | the user of the first program, by name |
+//! | `operator` | what runs beside the first program: `lockstep exec`, `lockstep cp` and the health check |
 //!
 //! The command line has settings, then `--`, the program and its arguments. In each argument, `%` and two hexadecimal
 //! digits stand for a byte.
@@ -50,6 +51,7 @@ mod fs;
 mod ipc;
 mod memory;
 mod net;
+mod operator;
 mod paths;
 mod pressure;
 mod process;
@@ -76,6 +78,7 @@ use crate::fs::image::Image;
 use crate::fs::{Context, Dentry, New, disk, mode};
 use crate::memory::{Memory, frames, user};
 use crate::net::names;
+use crate::operator::Defaults;
 use crate::process::descriptors::Files;
 use crate::process::{Process, resume, thread};
 use crate::syscall::open::open_dentry;
@@ -97,6 +100,7 @@ const DEVICES: sched::Devices = sched::Devices {
         net::poll();
         disk::poll();
         tty::console::poll();
+        operator::poll();
         pressure::watch();
         if time::power_button_pressed() {
             process::ask_to_end();
@@ -133,6 +137,7 @@ fn main(args: Args) -> u8 {
         all.filter_map(move |word| word.strip_prefix(name)?.strip_prefix('=')).map(decode)
     };
     let environment: Vec<Vec<u8>> = settings("env").collect();
+    operator::configure(settings("health").collect(), args.setting("health_times"));
     let volumes = settings("volume").collect();
     let directory = settings("workdir").next().unwrap_or_else(|| b"/".to_vec());
     let Some(program) = words.next() else {
@@ -268,6 +273,12 @@ fn start(
         names::HOST.set(name.trim_ascii());
     }
     net::set_up(&root)?;
+    let defaults = Defaults {
+        root: root.clone(),
+        user: user.clone(),
+        environment: environment.clone(),
+        directory: directory.into(),
+    };
     if let Some(user) = user {
         let account = accounts::find_account(&root, &user)
             .inspect_err(|_| report!("linux: no user or group {} in the image", user::text(&user)))?;
@@ -278,19 +289,11 @@ fn start(
     }
     let directory = paths::find(&root, directory, true)?;
     *process.context.borrow().directory.borrow_mut() = directory;
-    let program = if program.contains(&b'/') { program } else { search(&program, &environment)? };
+    let program = if program.contains(&b'/') { program } else { operator::search(&program, &environment)? };
     let mut registers = load::execute(&process, &program, arguments, environment)?;
+    operator::begin(defaults);
     resume::leave(&mut registers);
     thread.restart(registers)
-}
-
-/// Finds a program of this name in the directories of PATH.
-fn search(name: &[u8], environment: &[Vec<u8>]) -> Answer<Vec<u8>> {
-    const USUAL: &[u8] = b"/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-    let path = environment.iter().find_map(|text| text.strip_prefix(b"PATH=")).unwrap_or(USUAL);
-    let from = paths::here();
-    let candidates = path.split(|&byte| byte == b':').map(|directory| [directory, b"/", name].concat());
-    candidates.into_iter().find(|path| paths::find(&from, path, true).is_ok()).ok_or(ENOENT)
 }
 
 /// What the end of a process means for the machine and for terminals.
@@ -308,5 +311,5 @@ fn end(status: u32) -> ! {
     fs::volume::unmount();
     console::flush();
     net::shut_down();
-    gate::exit(if status & 0x7f == 0 { (status >> 8) as u8 } else { 128 + (status & 0x7f) as u8 })
+    gate::exit(operator::exit_status(status))
 }

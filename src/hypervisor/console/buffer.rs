@@ -9,12 +9,13 @@
 //! One lock guards everything. It is held for a copy at most, and never while code outside of this module is called.
 //! Output that is held back notifies nobody.
 
+use super::exec::relay::Relay;
 use super::history::Scrollback;
 use super::input::{InputError, InputTable};
 use super::pacing::Pacing;
 use super::state::{ConsoleState, MAX_OUTPUT};
 use crate::console_port::wire::Ended;
-use crate::status::{ConsoleStatus, Role};
+use crate::status::{ConsoleStatus, Health, Role};
 use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Stream};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_replication::output_gate::{Gated, OutputGate, Protection};
@@ -26,6 +27,7 @@ use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
 mod attachment;
+mod exec;
 
 pub use attachment::{Admission, Attachment, Step};
 
@@ -66,6 +68,12 @@ struct Inner {
     pacing: Pacing,
     /// Whether the guest can be told of the end of its input.
     takes_eof: bool,
+    /// Whether the guest serves `exec`.
+    takes_exec: bool,
+    relay: Relay,
+    /// The console port that the other host has named.
+    reported_peer: Option<String>,
+    health: Option<Health>,
 }
 
 impl ConsoleBuffer {
@@ -89,6 +97,10 @@ impl ConsoleBuffer {
                 next_attachment: 0,
                 pacing: Pacing::default(),
                 takes_eof: false,
+                takes_exec: false,
+                relay: Relay::default(),
+                reported_peer: None,
+                health: None,
             }),
             waiting_bytes: AtomicUsize::new(0),
             changed: Notify::new(),
@@ -233,6 +245,7 @@ impl ConsoleBuffer {
         inner.history.let_go(boot_clock_ns());
         inner.input_is_safe();
         inner.attachments.clear();
+        inner.relay = Relay::default();
         drop(inner);
         self.changed.notify_waiters();
         self.room.notify_waiters();
@@ -247,6 +260,7 @@ impl ConsoleBuffer {
         inner.history.held.gate = OutputGate::default();
         inner.role = role;
         inner.attachments.clear();
+        inner.relay = Relay::default();
         drop(inner);
         self.changed.notify_waiters();
         self.room.notify_waiters();
@@ -266,9 +280,11 @@ impl ConsoleBuffer {
         self.changed.notify_waiters();
     }
 
-    /// Tells clients whether the guest can be told of the end of its input: whether its command line has `eof=1`.
+    /// Learns from the guest's command line whether it can be told of the end of its input, and whether it serves `exec`.
     pub(crate) fn configure(&self, command_line: &str) {
-        self.lock().takes_eof = command_line.split(' ').take_while(|word| *word != "--").any(|word| word == "eof=1");
+        let has = |setting| command_line.split(' ').take_while(|word| *word != "--").any(|word| word == setting);
+        let mut inner = self.lock();
+        (inner.takes_eof, inner.takes_exec) = (has("eof=1"), has("exec=1"));
     }
 
     pub(super) fn takes_eof(&self) -> bool {
@@ -325,6 +341,7 @@ impl Gated for ConsoleBuffer {
         let opened = !was_open && gate.is_open(now_ns);
         // Like an output, the guest's end is sent when it is released.
         let moved = inner.history.let_go(now_ns) | inner.input_is_safe() | opened | inner.ended.is_some();
+        let moved = moved || inner.relay.has_output();
         drop(inner);
         if moved {
             self.changed.notify_waiters();

@@ -346,6 +346,6 @@ impl Client {
 }
 
 #[expect(clippy::disallowed_methods, reason = "a session is a random number; nothing of the machine depends on it")]
-fn random_session() -> Result<u64, ClientError> {
+pub(super) fn random_session() -> Result<u64, ClientError> {
     getrandom::u64().map_err(ClientError::Random)
 }

@@ -4,7 +4,7 @@
 //! live keeps the connection open and attaches the session as soon as it goes live, so a failover needs no polling.
 
 use super::client::Timing;
-use crate::console_port::wire::{Attach, Attached, ClientMessage, Reader, ServerMessage};
+use crate::console_port::wire::{self, Attach, Attached, ClientMessage, Purpose, Reader, ServerMessage};
 use crate::console_port::{DialError, open};
 use crate::status::Role;
 use lockstep_machine::os::task;
@@ -43,22 +43,29 @@ pub(super) struct Dials {
     calls: JoinSet<Link>,
     notes: mpsc::UnboundedReceiver<Note>,
     note: mpsc::UnboundedSender<Note>,
-    attach: Attach,
+    /// The first frame of each connection.
+    attach: Vec<u8>,
     timing: Timing,
 }
 
 impl Dials {
     /// Calls `addresses` to attach a session. `attach` must stay valid until this is dropped.
-    pub fn start<'a>(addresses: impl Iterator<Item = &'a String>, attach: Attach, timing: Timing) -> Self {
+    pub fn start<'a>(
+        addresses: impl Iterator<Item = &'a String>,
+        attach: Attach,
+        purpose: Purpose,
+        timing: Timing,
+    ) -> Self {
         let (note, notes) = mpsc::unbounded_channel();
-        let mut dials = Dials { calls: JoinSet::new(), notes, note, attach, timing };
+        let mut dials = Dials { calls: JoinSet::new(), notes, note, attach: Vec::new(), timing };
+        wire::encode_attach(&attach, purpose, &mut dials.attach);
         addresses.for_each(|address| dials.call(address.clone()));
         dials
     }
 
     /// Calls another address.
     pub fn call(&mut self, address: String) {
-        self.calls.spawn(task::any(call(address, self.attach, self.timing, self.note.clone())));
+        self.calls.spawn(task::any(call(address, self.attach.clone(), self.timing, self.note.clone())));
     }
 
     /// The next event. Never completes while there are no calls. Cancellation safe.
@@ -79,7 +86,7 @@ impl Dials {
 }
 
 /// Calls one address until it attaches.
-async fn call(address: String, attach: Attach, timing: Timing, notes: mpsc::UnboundedSender<Note>) -> Link {
+async fn call(address: String, attach: Vec<u8>, timing: Timing, notes: mpsc::UnboundedSender<Note>) -> Link {
     let mut pause = timing.retry_min;
     loop {
         let mut parked = false;
@@ -102,14 +109,13 @@ async fn call(address: String, attach: Attach, timing: Timing, notes: mpsc::Unbo
 
 async fn attempt(
     address: &str,
-    attach: &Attach,
+    attach: &[u8],
     timing: Timing,
     notes: &mpsc::UnboundedSender<Note>,
     parked: &mut bool,
 ) -> Result<Link, DialError> {
     let (mut reader, mut writer) = open(address, timing.hello).await?;
-    let mut out = Vec::new();
-    ClientMessage::Attach(*attach).encode(&mut out);
+    let mut out = attach.to_vec();
     let mut patience = timing.hello;
     loop {
         writer.write_all(&out).await?;

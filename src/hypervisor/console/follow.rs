@@ -17,7 +17,7 @@ use super::client::{ClientError, Event, HostProblem, Keyboard, Lost, Options, Wh
 use super::dial::{Dials, Link, News, Note};
 use super::server::KEEP_ALIVE;
 use super::session::Session;
-use crate::console_port::wire::{self, ClientMessage, DATA_MAX, ServerMessage};
+use crate::console_port::wire::{self, ClientMessage, DATA_MAX, Purpose, ServerMessage};
 use lockstep_machine::machine::interface::Stream;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -103,7 +103,8 @@ impl Core {
         let limit = if again { self.options.reattach } else { self.options.first_attach };
         let mut problems: BTreeMap<String, HostProblem> =
             self.addresses.iter().map(|address| (address.clone(), HostProblem::NoAnswer)).collect();
-        let mut dials = Dials::start(self.addresses.iter(), self.session.attach(), self.options.timing);
+        let mut dials =
+            Dials::start(self.addresses.iter(), self.session.attach(), Purpose::Console, self.options.timing);
         loop {
             let finals = problems.values().filter(|t| matches!(t, HostProblem::Unusable(e) if e.is_final())).count();
             let limit = match finals {
@@ -281,7 +282,7 @@ impl Core {
                         continue;
                     }
                     let others = self.addresses.iter().filter(|&other| *other != address);
-                    dials.get_or_insert_with(|| Dials::start(others, self.session.attach(), timing));
+                    dials.get_or_insert_with(|| Dials::start(others, self.session.attach(), Purpose::Console, timing));
                 }
             }
         }

@@ -15,7 +15,8 @@
 use super::buffer::{Admission, Attachment, ConsoleBuffer};
 use super::input::InputError;
 use crate::console_port::wire::{
-    Answer, Attach, Attached, ClientMessage, Command, NotLive, PAYLOAD_MAX, Reader, Refusal, ServerMessage, WireError,
+    Answer, Attach, Attached, ClientMessage, Command, NotLive, PAYLOAD_MAX, Purpose, Reader, Refusal, ServerMessage,
+    WireError,
 };
 #[doc(hidden)]
 pub use crate::control::handler::{ControlError, ControlHandler, Pending, Requester};
@@ -33,6 +34,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 mod attached;
+mod exec;
 
 /// The most clients attached to one host at a time. (For connections that have not attached, the limit is
 /// [`GREETINGS`](lockstep_transport::accept::GREETINGS).)
@@ -183,11 +185,16 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Client<R, W> {
     async fn serve(&mut self, attach: Attach) -> Result<(), ConnectionError> {
         let Client { reader, writer, requester, shared } = &mut *self;
         let result = async {
-            let Some((attachment, attached)) = parked(reader, writer, requester, shared, attach).await? else {
+            let purpose = reader.purpose();
+            let Some((attachment, attached)) = parked(reader, writer, requester, shared, attach, purpose).await? else {
                 return Ok(());
             };
-            let attachment = AttachmentGuard { console: shared.console.clone(), attachment };
-            attached::serve(reader, writer, requester, shared, &attachment.attachment, attached).await
+            let attachment = AttachmentGuard { console: shared.console.clone(), attachment, purpose };
+            let attachment = &attachment.attachment;
+            match purpose {
+                Purpose::Console => attached::serve(reader, writer, requester, shared, attachment, attached).await,
+                Purpose::Exec => exec::serve(reader, writer, shared, attachment, attached).await,
+            }
         }
         .await;
         self.close(result.as_ref().err()).await;
@@ -212,11 +219,15 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Client<R, W> {
 struct AttachmentGuard {
     console: Arc<ConsoleBuffer>,
     attachment: Attachment,
+    purpose: Purpose,
 }
 
 impl Drop for AttachmentGuard {
     fn drop(&mut self) {
-        self.console.detach(&self.attachment);
+        match self.purpose {
+            Purpose::Console => self.console.detach(&self.attachment),
+            Purpose::Exec => self.console.detach_exec(&self.attachment),
+        }
     }
 }
 
@@ -270,6 +281,7 @@ async fn parked(
     requester: &Requester,
     shared: &Shared,
     attach: Attach,
+    purpose: Purpose,
 ) -> Result<Option<(Attachment, Attached)>, ConnectionError> {
     let (console, mut closing) = (&shared.console, shared.closing.clone());
     let mut reported: Option<NotLive> = None;
@@ -278,7 +290,8 @@ async fn parked(
     loop {
         let mut changed = pin!(console.changed());
         changed.as_mut().enable();
-        match console.attach(&attach) {
+        let admission = if purpose == Purpose::Exec { console.attach_exec(&attach) } else { console.attach(&attach) };
+        match admission {
             Admission::Attached(attachment, attached) => return Ok(Some((attachment, attached))),
             Admission::Refused(refusal) => {
                 refuse(writer, refusal).await?;

@@ -56,6 +56,17 @@ pub fn restore() {
     }
 }
 
+/// Rows and columns of the terminal at one of the standard streams. Without one, those of a usual terminal.
+pub fn size() -> [u16; 2] {
+    let of = |stream| {
+        let mut size = nix::libc::winsize { ws_row: 0, ws_col: 0, ws_xpixel: 0, ws_ypixel: 0 };
+        // SAFETY: the kernel writes one such structure, or nothing.
+        unsafe { nix::libc::ioctl(stream, nix::libc::TIOCGWINSZ, &raw mut size) };
+        (size.ws_row > 0).then_some([size.ws_row, size.ws_col])
+    };
+    (0..3).find_map(of).unwrap_or([24, 80])
+}
+
 /// What the user's input means.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Key {

@@ -24,6 +24,15 @@ pub const DATA_MAX: usize = 8 << 10;
 /// Marks an Output as standard error, an empty Input as the end of the input, and an Attached as being from a guest
 /// that takes such an end.
 const MARKED: u32 = 1;
+/// Marks an Attach, and the Attached that answers it, as being for [`Purpose::Exec`].
+const EXEC: u32 = 2;
+
+/// What a client attaches for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Console,
+    Exec,
+}
 
 const CONFIG: bincode::config::Configuration<
     bincode::config::LittleEndian,
@@ -299,9 +308,13 @@ impl<'a> ServerMessage<'a> {
 }
 
 fn encode(kind: FrameKind, message: impl Encode, out: &mut Vec<u8>) {
+    encode_counted(kind, message, 0, out);
+}
+
+fn encode_counted(kind: FrameKind, message: impl Encode, count: u32, out: &mut Vec<u8>) {
     // These messages contain only names and numbers, far below the limit.
     let payload = bincode::encode_to_vec(message, CONFIG).expect("a message of ours is encodable");
-    put(kind, 0, &payload, out);
+    frame::encode(kind, 0, count, &payload, out).expect("it is below the limit");
 }
 
 fn put(kind: FrameKind, number: u64, payload: &[u8], out: &mut Vec<u8>) {
@@ -315,8 +328,17 @@ pub(crate) fn encode_output(position: u64, stream: Stream, bytes: &[u8], out: &m
 
 /// Appends an Attached that says whether the guest takes the end of its input.
 pub(crate) fn encode_attached(attached: &Attached, takes_eof: bool, out: &mut Vec<u8>) {
-    let payload = bincode::encode_to_vec(attached, CONFIG).expect("a message of ours is encodable");
-    put_marked(FrameKind::Attached, 0, takes_eof, &payload, out);
+    encode_counted(FrameKind::Attached, attached, if takes_eof { MARKED } else { 0 }, out);
+}
+
+/// Appends an Attach.
+pub(crate) fn encode_attach(attach: &Attach, purpose: Purpose, out: &mut Vec<u8>) {
+    encode_counted(FrameKind::Attach, attach, if purpose == Purpose::Exec { EXEC } else { 0 }, out);
+}
+
+/// Appends the Attached of a host that knows [`Purpose::Exec`].
+pub(crate) fn encode_exec_attached(attached: &Attached, out: &mut Vec<u8>) {
+    encode_counted(FrameKind::Attached, attached, EXEC, out);
 }
 
 /// Appends the end of the input.
@@ -350,8 +372,8 @@ pub struct Reader<R> {
     buffer: Vec<u8>,
     /// Bytes at the start of `buffer` that belong to the message returned last.
     consumed: usize,
-    /// The number of that message, and whether it is marked.
-    last: (u64, bool),
+    /// The number and the count of that message.
+    last: (u64, u32),
 }
 
 struct Raw {
@@ -365,7 +387,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     /// A reader of `stream`.
     pub fn new(stream: R) -> Self {
-        Reader { stream, buffer: Vec::new(), consumed: 0, last: (0, false) }
+        Reader { stream, buffer: Vec::new(), consumed: 0, last: (0, 0) }
     }
 
     /// The next message of a client; `None` if the stream ends between two messages. Cancellation safe.
@@ -391,7 +413,12 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     /// Whether the last message was [marked](MARKED).
     pub(crate) fn was_marked(&self) -> bool {
-        self.last.1
+        self.last.1 == MARKED
+    }
+
+    /// What the last message, an Attach or an Attached, is for.
+    pub(crate) fn purpose(&self) -> Purpose {
+        if self.last.1 == EXEC { Purpose::Exec } else { Purpose::Console }
     }
 
     /// The position in the last message, a client's keep-alive, if it has one.
@@ -438,7 +465,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             if let Some((frame, consumed)) = frame::parse(&self.buffer)? {
                 let payload = consumed - frame.payload.len()..consumed;
                 let raw = Raw { kind: frame.kind, number: frame.number, payload };
-                (self.consumed, self.last) = (consumed, (frame.number, frame.count == MARKED));
+                (self.consumed, self.last) = (consumed, (frame.number, frame.count));
                 return Ok(Some(raw));
             }
             self.buffer.reserve(Self::READ_BYTES.max(payload_max.min(256 << 10)));

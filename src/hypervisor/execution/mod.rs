@@ -10,7 +10,7 @@ pub mod role_switch;
 use std::time::Duration;
 
 use lockstep_machine::machine::blocks::{Completion, Completions, Outcome, Requests};
-use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Stream};
+use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Health, Stream};
 use lockstep_machine::machine::packets::{Offloads, Packets};
 use lockstep_machine::machine::system_calls::CallNames;
 
@@ -36,6 +36,14 @@ pub trait Console: Send + Sync {
     fn replayed_stream(&self, entry: u64, _stream: Stream, bytes: &[u8]) {
         self.replayed_output(entry, bytes);
     }
+    /// Whole messages of `exec` clients to give to the guest, at most `_room` bytes of them.
+    fn take_exec(&self, _room: usize) -> Option<ConsoleInput> {
+        None
+    }
+    /// The live guest sent messages to `exec` clients, logged as `_entry`. They may leave once that entry is released.
+    fn exec(&self, _entry: u64, _messages: &[u8]) {}
+    /// The result of the guest's health check has changed, live or in a replay.
+    fn health(&self, _health: Option<Health>) {}
     /// Waits at most this long until the guest may write more to its streams. False: it may not yet.
     fn wait_for_readers(&self, _patience: Duration) -> bool {
         true
@@ -178,6 +186,18 @@ impl Console for crate::console::buffer::ConsoleBuffer {
 
     fn replayed_stream(&self, entry: u64, stream: Stream, bytes: &[u8]) {
         self.write_replayed(entry, stream, bytes);
+    }
+
+    fn take_exec(&self, room: usize) -> Option<ConsoleInput> {
+        self.take_exec(room)
+    }
+
+    fn exec(&self, entry: u64, messages: &[u8]) {
+        self.write_exec(entry, messages);
+    }
+
+    fn health(&self, health: Option<Health>) {
+        self.set_health(health.map(Into::into));
     }
 
     fn wait_for_readers(&self, patience: Duration) -> bool {

@@ -12,7 +12,7 @@ use lockstep_machine::machine::blocks::{Completion, Completions, Outcome, Reques
 use lockstep_machine::machine::digest::Digest;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{
-    ConsoleInput, Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Stream, Until,
+    ConsoleInput, Control, EndReason, Event, Halt, Inputs, KernelState, Outputs, Question, Readiness, Stream, Until,
 };
 use lockstep_machine::machine::packets::{Offloads, Packets};
 use lockstep_machine::machine::preemption::Part;
@@ -86,6 +86,9 @@ pub struct Recorder<L> {
     has_written: bool,
     /// The guest is known to use the console's streams.
     has_streams: bool,
+    kernel: KernelState,
+    /// The room for console input and for messages of `exec` when no input was found last. More may have waited.
+    searched_rooms: [usize; 2],
 }
 
 /// How often a guest that waits for the console's readers looks for an operator's request.
@@ -111,6 +114,8 @@ impl<L: Log> Recorder<L> {
             is_new: true,
             has_written: false,
             has_streams: false,
+            kernel: KernelState::default(),
+            searched_rooms: [usize::MAX; 2],
         }
     }
 
@@ -136,6 +141,23 @@ impl<L: Log> Recorder<L> {
 
     fn log(&mut self, at: ExecutionPoint, body: Body) -> Result<u64, Halt> {
         self.log.append(&Entry { at, body })
+    }
+
+    /// Takes and logs input for the console or for `exec`, as far as there is room. Neither waits for the other's room.
+    fn input(&mut self, at: ExecutionPoint, rooms: [usize; 2]) -> Result<Option<ConsoleInput>, Halt> {
+        self.events.looking_for_input();
+        let console = &self.backends.console;
+        let typed = (rooms[0] > 0).then(|| console.take(rooms[0])).flatten();
+        let Some(input) = typed.or_else(|| console.take_exec(rooms[1])) else {
+            self.searched_rooms = rooms;
+            return Ok(None);
+        };
+        self.events.input_may_remain();
+        let entry = self.log(at, Body::Console(input.clone()))?;
+        if input.session != ConsoleInput::EXEC {
+            self.backends.console.logged(&input, entry);
+        }
+        Ok(Some(input))
     }
 
     /// Takes and logs packets for the guest, at most `room`.
@@ -177,6 +199,12 @@ impl<L: Log> Recorder<L> {
             // The end of the input has waited for the streams.
             self.events.input_may_remain();
         }
+        let rooms = [ready.console_room, self.kernel.exec_room];
+        if rooms.iter().zip(self.searched_rooms).any(|(&room, searched)| room > searched) {
+            self.searched_rooms = [usize::MAX; 2];
+            self.events.input_may_remain();
+        }
+        let has_input_room = rooms != [0, 0];
         loop {
             self.has_written = self.has_written && !self.backends.console.wait_for_readers(READERS_PATIENCE);
             let due = self.events.take_due(ready.timer_period_ns);
@@ -223,12 +251,8 @@ impl<L: Log> Recorder<L> {
                 self.schedule_digest();
                 return Ok(Some(Event::Tick));
             }
-            if due.input && ready.console_room > 0 {
-                self.events.looking_for_input();
-                if let Some(input) = self.backends.console.take(ready.console_room) {
-                    self.events.input_may_remain();
-                    let entry = self.log(at, Body::Console(input.clone()))?;
-                    self.backends.console.logged(&input, entry);
+            if due.input && has_input_room {
+                if let Some(input) = self.input(at, rooms)? {
                     return Ok(Some(Event::Console(input)));
                 }
                 continue;
@@ -250,7 +274,7 @@ impl<L: Log> Recorder<L> {
             if !ready.idle {
                 return Ok(None);
             }
-            self.events.wait(ready.console_room > 0, ready.packet_room > 0);
+            self.events.wait(has_input_room, ready.packet_room > 0);
         }
     }
 
@@ -320,6 +344,12 @@ impl<L: Log> Inputs for Recorder<L> {
         Ok(Until::Exit)
     }
 
+    fn observe(&mut self, kernel: KernelState) {
+        if std::mem::replace(&mut self.kernel, kernel).health != kernel.health {
+            self.backends.console.health(kernel.health);
+        }
+    }
+
     fn event(&mut self, at: ExecutionPoint, ready: Readiness) -> Result<Option<Event>, Halt> {
         let event = self.next_event(at, ready)?;
         match &event {
@@ -353,6 +383,12 @@ impl<L: Log> Outputs for Recorder<L> {
         let entry = self.log(at, Body::Output { length: bytes.len() as u32, check: output_check(bytes) })?;
         self.backends.console.stream(entry, stream, bytes);
         self.has_written = true;
+        Ok(())
+    }
+
+    fn exec(&mut self, at: ExecutionPoint, messages: &[u8]) -> Result<(), Halt> {
+        let entry = self.log(at, Body::Output { length: messages.len() as u32, check: output_check(messages) })?;
+        self.backends.console.exec(entry, messages);
         Ok(())
     }
 

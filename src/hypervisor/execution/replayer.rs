@@ -8,7 +8,8 @@ use lockstep_machine::machine::digest::Digest;
 use lockstep_machine::machine::divergence::{Difference, Divergence};
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{
-    Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Stream, Until,
+    ConsoleInput, Control, EndReason, Event, Halt, Health, Inputs, KernelState, Outputs, Question, Readiness, Stream,
+    Until,
 };
 use lockstep_machine::machine::memory;
 use lockstep_machine::machine::packets::Packets;
@@ -72,12 +73,13 @@ pub struct Replayer<S> {
     ticks_ns: u64,
     /// The machine was asked for its state here, and has not handed it out yet.
     capturing: Option<ExecutionPoint>,
+    health: Option<Health>,
 }
 
 impl<S: Source> Replayer<S> {
     /// Replays `source`, and shows the guest's outputs to `backends`.
     pub fn new(source: S, backends: Backends) -> Self {
-        Replayer { source, backends, tally: Tally::default(), ticks_ns: 0, capturing: None }
+        Replayer { source, backends, tally: Tally::default(), ticks_ns: 0, capturing: None, health: None }
     }
 
     /// Sets the last clock value that the guest has read, for a machine that has run before.
@@ -229,6 +231,12 @@ impl<S: Source> Inputs for Replayer<S> {
         Ok(if stop.exits == at.exits { Until::Poll(stop.polls) } else { Until::Exit })
     }
 
+    fn observe(&mut self, kernel: KernelState) {
+        if std::mem::replace(&mut self.health, kernel.health) != kernel.health {
+            self.backends.console.health(kernel.health);
+        }
+    }
+
     fn event(&mut self, at: ExecutionPoint, ready: Readiness) -> Result<Option<Event>, Halt> {
         // The state is captured only where the execution has been compared with the log, so below.
         let clock_ns = self.tally.clock_ns + self.ticks_ns;
@@ -290,7 +298,9 @@ impl<S: Source> Inputs for Replayer<S> {
         };
         self.source.take();
         self.tally.events += 1;
-        if let Event::Console(input) = &event {
+        if let Event::Console(input) = &event
+            && input.session != ConsoleInput::EXEC
+        {
             self.backends.console.replayed_input(input, number);
         }
         Ok(Some(event))
@@ -311,6 +321,14 @@ impl<S: Source> Outputs for Replayer<S> {
         let (number, ()) = self.meet(at, || describe(&own), |body| (*body == own).then_some(()))?;
         self.tally.outputs += 1;
         self.backends.console.replayed_stream(number, stream, bytes);
+        Ok(())
+    }
+
+    /// They are dropped: the guest sends them again if a client asks this host.
+    fn exec(&mut self, at: ExecutionPoint, messages: &[u8]) -> Result<(), Halt> {
+        let own = Body::Output { length: messages.len() as u32, check: output_check(messages) };
+        self.meet(at, || describe(&own), |body| (*body == own).then_some(()))?;
+        self.tally.outputs += 1;
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use lockstep_machine::machine::blocks::Requests;
 use lockstep_machine::machine::digest::Digest;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{
-    Control, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Stream, Until,
+    Control, EndReason, Event, Halt, Inputs, KernelState, Outputs, Question, Readiness, Stream, Until,
 };
 use lockstep_machine::machine::packets::Packets;
 use lockstep_machine::machine::preemption::Part;
@@ -145,6 +145,14 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> Inputs for RoleSwitch<S, L, T> {
         self.call(at, |replay| replay.run_until(at), |live| live.run_until(at))
     }
 
+    fn observe(&mut self, kernel: KernelState) {
+        match &mut self.mode {
+            Mode::Recording(live) => live.observe(kernel),
+            Mode::Replaying(replay) => replay.observe(kernel),
+            Mode::Switching => {}
+        }
+    }
+
     fn event(&mut self, at: ExecutionPoint, ready: Readiness) -> Result<Option<Event>, Halt> {
         let event = self.call(at, |replay| replay.event(at, ready), |live| live.event(at, ready))?;
         if let Some(Event::Control(control @ (Control::PowerButton | Control::Reset))) = &event {
@@ -174,6 +182,10 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> Outputs for RoleSwitch<S, L, T> {
     fn stream(&mut self, at: ExecutionPoint, stream: Stream, bytes: &[u8]) -> Result<(), Halt> {
         self.circumstances.add(bytes);
         self.call(at, |replay| replay.stream(at, stream, bytes), |live| live.stream(at, stream, bytes))
+    }
+
+    fn exec(&mut self, at: ExecutionPoint, messages: &[u8]) -> Result<(), Halt> {
+        self.call(at, |replay| replay.exec(at, messages), |live| live.exec(at, messages))
     }
 
     fn network(&mut self, at: ExecutionPoint, packets: &mut Packets) -> Result<(), Halt> {

@@ -23,7 +23,7 @@ use crate::console_port::wire::{Answer, Command};
 use crate::control::handler::{ControlError, ControlHandler, Pending, Requester};
 use crate::keeper::{Keeper, Limits, Saved, Tap};
 use crate::migration::{VmHandle, snapshot};
-use crate::status::{GuestState, Role, Status, VolumeStatus};
+use crate::status::{GuestState, Health, Role, Status, VolumeStatus};
 
 /// A request of the operator to a host's driver.
 #[derive(Debug)]
@@ -175,7 +175,12 @@ impl HostControl {
     /// Changes the status.
     pub fn update(&self, change: impl FnOnce(&mut Status)) {
         let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let peer = status.peer_control.clone();
         change(&mut status);
+        if status.peer_control != peer {
+            self.console.set_reported_peer(status.peer_control.clone());
+        }
+        self.follow_health(&mut status);
         self.summary.send_if_modified(|summary| {
             let before = summary.clone();
             let differs = summary.follow(&status);
@@ -194,6 +199,21 @@ impl HostControl {
             }
             changed
         });
+    }
+
+    /// Makes a new result of the health check an event, unless the other host runs the guest and does so.
+    fn follow_health(&self, status: &mut Status) {
+        let health = self.console.health();
+        let what = match health.filter(|_| std::mem::replace(&mut status.health, health) != health) {
+            Some(Health::Healthy) => What::Healthy,
+            Some(Health::Unhealthy) => What::Unhealthy,
+            Some(Health::Starting) | None => return,
+        };
+        if self.live.load(SeqCst) {
+            let (at_ms, host) = (wall_clock_ns() / 1_000_000, status.host.clone());
+            // This fails if there is no receiver.
+            let _ = self.events.send(Event { at_ms, host, generation: status.generation, what, ..Event::default() });
+        }
     }
 
     /// Makes the guest's end an event, unless the other host has run the guest and does so.
@@ -310,6 +330,7 @@ impl ControlHandler for HostControl {
         }
         status.stretch = self.keeper().and_then(|keeper| keeper.status());
         status.console = self.console.console_status();
+        status.health = self.console.health();
         status.outputs_held = status.console.outputs_held;
         status.uptime_ms = self.began.elapsed().as_millis() as u64;
         status.program = lockstep_transport::program_version().into();

@@ -64,6 +64,10 @@ pub enum What {
     Crashed,
     /// No replica of the VM is left. An agent reports this for the host that ran it last.
     Lost,
+    /// The guest's health check has failed as often in a row as it may.
+    Unhealthy,
+    /// It passes: for the first time, or again.
+    Healthy,
     /// This host has saved a recording.
     Recorded,
     /// An event of a later version of this program.
@@ -134,6 +138,8 @@ impl fmt::Display for Event {
             What::Ended => write!(f, "ended: {reason}"),
             What::Crashed => write!(f, "crashed: {reason}"),
             What::Lost => write!(f, "lost: {reason}"),
+            What::Unhealthy => f.write_str("unhealthy: its health check fails"),
+            What::Healthy => f.write_str("healthy"),
             What::Recorded => write!(f, "saved {}: {reason}", self.recording.as_deref().unwrap_or("a recording")),
             What::Unknown => f.write_str("an event that this version of lockstep does not know"),
         }

@@ -9,7 +9,7 @@ use lockstep_machine::machine::digest::Digest;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::incident::{Incident, Kind};
 use lockstep_machine::machine::interface::{
-    EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Stream, Until,
+    EndReason, Event, Halt, Inputs, KernelState, Outputs, Question, Readiness, Stream, Until,
 };
 use lockstep_machine::machine::packets::Packets;
 use lockstep_machine::machine::pages::Pages;
@@ -140,6 +140,10 @@ impl<I: Inputs> Inputs for Tapped<'_, I> {
         self.inner.run_until(at)
     }
 
+    fn observe(&mut self, kernel: KernelState) {
+        self.inner.observe(kernel);
+    }
+
     fn event(&mut self, at: ExecutionPoint, ready: Readiness) -> Result<Option<Event>, Halt> {
         if let Some(tap) = self.tap.as_mut().filter(|tap| tap.wants_state && !tap.awaits_state) {
             tap.awaits_state = true;
@@ -172,6 +176,11 @@ impl<I: Outputs> Outputs for Tapped<'_, I> {
     fn stream(&mut self, at: ExecutionPoint, stream: Stream, bytes: &[u8]) -> Result<(), Halt> {
         self.log(at, || output(bytes));
         self.inner.stream(at, stream, bytes)
+    }
+
+    fn exec(&mut self, at: ExecutionPoint, messages: &[u8]) -> Result<(), Halt> {
+        self.log(at, || output(messages));
+        self.inner.exec(at, messages)
     }
 
     fn network(&mut self, at: ExecutionPoint, packets: &mut Packets) -> Result<(), Halt> {

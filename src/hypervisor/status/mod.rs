@@ -1,5 +1,6 @@
 //! The status of a host and its machine: the answer to `lockstep status`.
 
+use lockstep_abi::streams;
 use lockstep_machine::log::describe::Kind;
 use lockstep_replication::Method;
 use lockstep_replication::phase::Phase;
@@ -73,6 +74,38 @@ impl fmt::Display for GuestState {
             GuestState::Stalled => f.write_str("stalled"),
             GuestState::Ended(why) => write!(f, "ended: {why}"),
         }
+    }
+}
+
+/// The result of the guest's health check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Health {
+    /// It has neither passed nor failed often enough yet.
+    Starting,
+    /// It has passed, and has not failed often enough since.
+    Healthy,
+    /// It has failed often enough in a row.
+    Unhealthy,
+}
+
+impl From<streams::Health> for Health {
+    fn from(health: streams::Health) -> Self {
+        match health {
+            streams::Health::Starting => Health::Starting,
+            streams::Health::Healthy => Health::Healthy,
+            streams::Health::Unhealthy => Health::Unhealthy,
+        }
+    }
+}
+
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Health::Starting => "starting",
+            Health::Healthy => "healthy",
+            Health::Unhealthy => "unhealthy",
+        })
     }
 }
 
@@ -187,6 +220,8 @@ pub struct Status {
     pub instant_polls: u64,
     /// What the guest is doing.
     pub guest: GuestState,
+    /// The result of its health check; `None` without one.
+    pub health: Option<Health>,
     /// How much the vCPU is slowed down to bound the execution lag; 0 is full speed, 1000 is stopped.
     pub slowdown_per_mille: u32,
     /// The current transfer of the guest's state to a new backup, or the last one.
@@ -290,6 +325,9 @@ impl fmt::Display for Status {
             let LogKindStatus { entries, bytes, entries_per_s, bytes_per_s, .. } = kind;
             let text = format!("{entries_per_s} entries/s, {bytes_per_s} B/s; {entries} entries, {bytes} bytes so far");
             rows.insert(rows.len() - 1, ("preemptions", text));
+        }
+        if let Some(health) = self.health {
+            rows.insert(rows.len() - 1, ("health", health.to_string()));
         }
         if let Some(why) = &self.log_copy_given_up {
             rows.insert(rows.len() - 1, ("copy of log", format!("given up: {why}")));

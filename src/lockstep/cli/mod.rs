@@ -8,9 +8,11 @@ pub mod backup;
 pub mod bench;
 mod completions;
 pub mod console;
+pub mod cp;
 pub mod demo;
 pub mod doctor;
 pub mod events;
+pub mod exec;
 pub mod forget;
 pub mod help;
 pub mod history;
@@ -115,6 +117,8 @@ enum Command {
     Forget(forget::ForgetArgs),
     Place(place::PlaceArgs),
     Console(console::ConsoleArgs),
+    Exec(exec::ExecArgs),
+    Cp(cp::CpArgs),
     Status(status::StatusArgs),
     Events(events::EventsArgs),
     Hosts(hosts::HostsArgs),
@@ -216,6 +220,8 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Forget(args) => forget::run(args),
         Command::Place(args) => place::run(args),
         Command::Console(args) => console::run(args),
+        Command::Exec(args) => exec::run(args),
+        Command::Cp(args) => cp::run(args),
         Command::Status(args) => status::run(args),
         Command::Events(args) => events::run(args),
         Command::Hosts(args) => hosts::run(args),

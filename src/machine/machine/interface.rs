@@ -11,6 +11,8 @@
 //!
 //! At go-live the implementation changes while the machine keeps running.
 
+pub use lockstep_abi::streams::Health;
+
 use super::blocks::{Completions, Requests};
 use super::digest::Digest;
 use super::execution_point::ExecutionPoint;
@@ -106,6 +108,8 @@ impl ConsoleInput {
     pub const MAX: usize = 64;
     /// The most bytes one event carries to the console's streams.
     pub const STREAM_MAX: usize = 64 << 10;
+    /// The session of input that consists of [messages of `exec`](lockstep_abi::exec). Its offset is always 0.
+    pub const EXEC: u64 = u64::from_be_bytes(*b"\0\0\0\0exec");
 }
 
 /// The two outputs of the console.
@@ -136,6 +140,15 @@ pub struct Readiness {
     pub time_record: bool,
     /// How far ahead of its own clock the guest believes the wall clock to be, in nanoseconds.
     pub wall_offset_ns: u64,
+}
+
+/// What the guest's kernel shows in its streams.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KernelState {
+    /// Bytes of [`ConsoleInput::EXEC`] that it has room for.
+    pub exec_room: usize,
+    /// The result of its health check, if it has one.
+    pub health: Option<Health>,
 }
 
 /// How far the guest may run before the machine asks [`Inputs`] again. An exit caused by the guest always ends the run.
@@ -171,6 +184,8 @@ pub trait Inputs {
     fn answer(&mut self, at: ExecutionPoint, question: Question) -> Result<u64, Halt>;
     /// How far the guest may run from `at`.
     fn run_until(&mut self, at: ExecutionPoint) -> Result<Until, Halt>;
+    /// Called before each [`event`](Self::event).
+    fn observe(&mut self, _kernel: KernelState) {}
     /// The next event to be delivered at exactly `at`.
     fn event(&mut self, at: ExecutionPoint, ready: Readiness) -> Result<Option<Event>, Halt>;
     /// A signal interrupted the guest between two execution points. `Err` stops the machine.
@@ -189,6 +204,10 @@ pub trait Outputs {
     /// The same for a guest with streams.
     fn stream(&mut self, at: ExecutionPoint, _stream: Stream, bytes: &[u8]) -> Result<(), Halt> {
         self.console(at, bytes)
+    }
+    /// The guest sent these [messages of `exec`](lockstep_abi::exec) at `at`; never none.
+    fn exec(&mut self, _at: ExecutionPoint, _messages: &[u8]) -> Result<(), Halt> {
+        Ok(())
     }
     /// The guest sent `packets` at `at`; never none. The implementation may take them out.
     fn network(&mut self, at: ExecutionPoint, packets: &mut Packets) -> Result<(), Halt>;

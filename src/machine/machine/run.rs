@@ -251,6 +251,7 @@ impl Machine {
                 time_record: self.devices.pv.has_time_record(),
                 wall_offset_ns: self.devices.pv.wall_offset_ns(),
             };
+            interface.observe(self.devices.streams.kernel_state(&self.memory));
             let event = interface.event(self.at, ready)?;
             // A waiting guest does not wait for these: digests, captures, operator's commands, the time.
             self.waiting &= match event {
@@ -263,7 +264,7 @@ impl Machine {
                     self.devices.tick();
                     transmit(&mut self.devices, &self.memory, self.at, interface)?;
                 }
-                Some(Event::Console(input)) => self.devices.receive_input(&input.bytes, &self.memory),
+                Some(Event::Console(input)) => self.devices.receive_input(&input, &self.memory),
                 Some(Event::Packets(packets)) => self.devices.receive_packets(&self.memory, &packets),
                 Some(Event::Disk(completions)) => self.devices.complete_requests(&self.memory, completions),
                 Some(Event::Clock(ns)) => self.devices.pv.write_clock(ns, &self.memory),
@@ -552,6 +553,10 @@ fn transmit(
 ) -> Result<(), Halt> {
     for (stream, bytes) in streams::records(&devices.streams.take_output(memory)) {
         interface.stream(at, stream, bytes)?;
+    }
+    let messages = devices.streams.exec(memory).map(|exec| exec.take_output(memory));
+    if let Some(messages) = messages.filter(|messages| !messages.is_empty()) {
+        interface.exec(at, &messages)?;
     }
     let sent = devices.uart.transmitted();
     if !sent.is_empty() {

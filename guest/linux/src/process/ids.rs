@@ -87,7 +87,16 @@ fn is_user_at_limit() -> bool {
 
 /// Returns a number for a new process or thread of the running one: `wanted`, or the next that is free.
 pub fn new(wanted: Option<u32>) -> Answer<u32> {
-    if PROCESSES.borrow_mut().len().max(THREADS.borrow_mut().len()) as u64 >= most() || is_user_at_limit() {
+    if is_user_at_limit() { Err(EAGAIN) } else { take(wanted) }
+}
+
+/// Returns a number for a process that the kernel starts.
+pub fn for_kernel() -> Answer<u32> {
+    take(None)
+}
+
+fn take(wanted: Option<u32>) -> Answer<u32> {
+    if PROCESSES.borrow_mut().len().max(THREADS.borrow_mut().len()) as u64 >= most() {
         return Err(EAGAIN);
     }
     let (next, limit) = (LAST.load(Relaxed) as u32 + 1, LIMIT.load(Relaxed) as u32);

@@ -158,6 +158,15 @@ impl Process {
         first
     }
 
+    /// Another process without a parent, which leads a session.
+    pub fn leader(id: u32, memory: Memory, context: Context) -> Rc<Self> {
+        let mut leader = Self::without_parent(id, Some(memory), Files::default(), context);
+        let new = Rc::get_mut(&mut leader).expect("nobody knows it yet");
+        (new.group, new.session, new.started_ns) = (Cell::new(id), Cell::new(id), clock::now_ns());
+        leader.register();
+        leader
+    }
+
     /// The process of the kernel's threads. It has no memory, and is not in the list of processes.
     pub fn kernel(context: Context) -> Rc<Self> {
         Self::without_parent(0, None, Files::default(), context)

@@ -47,6 +47,9 @@ pub fn current() -> Rc<Thread> {
     CURRENT.borrow_mut().clone().expect("a thread runs")
 }
 
+/// Loads a program into the running process and returns its registers, or else ends the process.
+pub type Begin = Box<dyn FnOnce() -> Option<Registers>>;
+
 /// A thread.
 pub struct Thread {
     /// Its number. The first thread has the number of its process.
@@ -243,6 +246,15 @@ impl Thread {
         sched::make_ready(thread);
     }
 
+    /// Starts the first thread of a process that has no program yet.
+    pub fn begin_in_kernel(process: &Rc<Process>, begin: Begin) {
+        let registers = Registers { rdi: Box::into_raw(Box::new(begin)) as u64, ..Registers::start(0, 0) };
+        let thread = Self::new(process, process.id, registers, None);
+        // SAFETY: the place where `new` has put the return address.
+        unsafe { ((thread.stack_pointer.get() + 48) as *mut u64).write(loading_thread_start as *const () as u64) };
+        sched::make_ready(thread);
+    }
+
     /// Enters the running thread's program with these registers, and drops the contents of its kernel stack.
     pub fn restart(&self, registers: Registers) -> ! {
         let at = self.stack.top() - size_of::<Registers>() as u64;
@@ -372,6 +384,27 @@ unsafe extern "C" fn kernel_thread_start() {
         arrived = sym thread_arrived,
         function = const core::mem::offset_of!(Registers, rip),
     )
+}
+
+/// The same for a thread that first runs the [`Begin`] whose address is in `rdi`.
+#[unsafe(naked)]
+unsafe extern "C" fn loading_thread_start() {
+    core::arch::naked_asm!(
+        "mov rdi, rsp",
+        "call {load}",
+        "jmp {return_to_program}",
+        load = sym load_program,
+        return_to_program = sym entry::return_to_program,
+    )
+}
+
+extern "C" fn load_program(registers: &mut Registers) {
+    sched::arrived();
+    // SAFETY: `begin_in_kernel` has put it there, and this runs once.
+    let begin = *unsafe { Box::from_raw(registers.rdi as *mut Begin) };
+    *registers = begin().unwrap_or(*registers);
+    resume::leave(registers);
+    resume::returns();
 }
 
 extern "C" fn thread_arrived(registers: &mut Registers) {

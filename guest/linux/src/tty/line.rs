@@ -1,12 +1,14 @@
 //! The line between the console and the host: the machine's [streams], or the serial port of an
 //! older machine, which has one output for both streams and costs an exit for each byte.
 
+use alloc::vec::Vec;
 use core::cell::UnsafeCell;
 use core::mem::offset_of;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use lockstep_abi::exec::Header;
 use lockstep_abi::pv::{STREAMS, STREAMS_FLUSH};
-use lockstep_abi::streams::{self, ERROR, HEADER_BYTES, INPUT_BYTES, OUTPUT_BYTES};
+use lockstep_abi::streams::{self, ERROR, HEADER_BYTES, Health, INPUT_BYTES, OUTPUT_BYTES};
 use lockstep_runtime::single::Single;
 use lockstep_runtime::{console, pv};
 
@@ -26,7 +28,9 @@ struct Shared {
     input_read: AtomicU64,
     input_ended: AtomicU64,
     output_length: AtomicU64,
-    padding: [u8; streams::INPUT as usize - 32],
+    has_exec: AtomicU64,
+    health: AtomicU64,
+    padding: [u8; streams::INPUT as usize - 48],
     input: UnsafeCell<[u8; INPUT_BYTES]>,
     output: UnsafeCell<[u8; OUTPUT_BYTES]>,
 }
@@ -39,11 +43,16 @@ const _: () = assert!(
         && offset_of!(Shared, input_read) as u64 == streams::INPUT_READ
         && offset_of!(Shared, input_ended) as u64 == streams::INPUT_ENDED
         && offset_of!(Shared, output_length) as u64 == streams::OUTPUT_LENGTH
+        && offset_of!(Shared, has_exec) as u64 == streams::HAS_EXEC
+        && offset_of!(Shared, health) as u64 == streams::HEALTH
         && offset_of!(Shared, output) as u64 == streams::OUTPUT
+        && size_of::<Shared>() == streams::SIZE
 );
 
 // SAFETY: integers only.
-static SHARED: Shared = unsafe { core::mem::zeroed() };
+static BOTH: [Shared; 2] = unsafe { core::mem::zeroed() };
+static SHARED: &Shared = &BOTH[0];
+static EXEC: &Shared = &BOTH[1];
 
 struct Line {
     has_streams: bool,
@@ -61,7 +70,8 @@ static LINE: Single<Line> =
 /// Uses the streams if the machine has them.
 pub fn init() {
     if pv::present() {
-        let address = &raw const SHARED as u64;
+        let address = &raw const BOTH as u64;
+        SHARED.has_exec.store(1, Relaxed);
         pv::write(STREAMS, address);
         LINE.borrow_mut().has_streams = pv::read(STREAMS) == address;
     }
@@ -125,4 +135,45 @@ pub fn read(mut take: impl FnMut(&[u8]) -> usize) -> bool {
             taken => SHARED.input_read.store(read + taken as u64, Relaxed),
         }
     }
+}
+
+/// Shows the host the result of the health check.
+pub fn show_health(health: Health) {
+    SHARED.health.store(health as u64, Relaxed);
+}
+
+/// Whether a client of `exec` has sent a message.
+#[inline]
+pub fn has_message() -> bool {
+    EXEC.input_read.load(Relaxed) != EXEC.input_written.load(Relaxed)
+}
+
+/// The next message of a client of `exec`, and its payload. The host puts only whole and valid ones into the ring.
+pub fn receive_message() -> Option<(Header, Vec<u8>)> {
+    let (read, written) = (EXEC.input_read.load(Relaxed), EXEC.input_written.load(Relaxed));
+    // SAFETY: the machine writes to the ring only at safepoints and exits, and this function has none.
+    let ring = unsafe { &*EXEC.input.get() };
+    let bytes = |at: u64, length: usize| {
+        let (before, from) = ring.split_at(at as usize % INPUT_BYTES);
+        let first = length.min(from.len());
+        [&from[..first], &before[..length - first]].concat()
+    };
+    let header = (read < written).then(|| Header::parse(bytes(read, Header::BYTES).first_chunk()?))?;
+    let end = header.map_or(written, |header| written.min(read + (Header::BYTES + header.length) as u64));
+    EXEC.input_read.store(end, Relaxed);
+    header.map(|header| (header, bytes(read + Header::BYTES as u64, header.length)))
+}
+
+/// Sends a message to a client of `exec`. The machine takes it at its next exit or tick.
+pub fn send_message(header: Header, payload: &[u8]) {
+    let length = Header::BYTES + payload.len();
+    while EXEC.output_length.load(Relaxed) as usize + length > OUTPUT_BYTES {
+        pv::write(STREAMS_FLUSH, 0);
+    }
+    let start = EXEC.output_length.load(Relaxed) as usize;
+    // SAFETY: only this function refers to the buffer, and the machine reads it only at safepoints and exits.
+    let output = unsafe { &mut *EXEC.output.get() };
+    output[start..][..Header::BYTES].copy_from_slice(&header.to_bytes());
+    output[start + Header::BYTES..][..payload.len()].copy_from_slice(payload);
+    EXEC.output_length.store((start + length) as u64, Relaxed);
 }

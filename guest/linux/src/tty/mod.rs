@@ -1,6 +1,6 @@
 //! Terminals, and the console: the standard streams of the first program.
 
 pub mod console;
-mod line;
+pub mod line;
 pub mod pty;
 pub mod terminal;

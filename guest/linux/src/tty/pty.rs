@@ -80,6 +80,12 @@ impl Master {
         ALL.borrow_mut().insert(number, Rc::downgrade(&master));
         Ok(master)
     }
+
+    /// Lets programs open its terminal. Returns that, with its device file.
+    pub fn unlock(&self) -> Answer<(Rc<Terminal>, Rc<Dentry>)> {
+        self.locked.set(false);
+        Ok((self.terminal.clone(), directory().child(self.number.to_string().as_bytes())?))
+    }
 }
 
 impl Drop for Master {
@@ -87,6 +93,7 @@ impl Drop for Master {
         ALL.borrow_mut().remove(&self.number);
         // `new` has created the file, and nothing else removes it.
         let _ = directory().node.unlink(self.number.to_string().as_bytes(), false);
+        directory().forget(self.number.to_string().as_bytes());
         self.terminal.hung_up.set(true);
         let leader = process::find(self.terminal.session.replace(0));
         if let Ok(leader) = leader {

@@ -235,6 +235,13 @@ impl Terminal {
         }
     }
 
+    /// Sets the rows and columns of the window, and its size in pixels.
+    pub fn resize(&self, new: [u16; 4]) {
+        if self.window.replace(new) != new {
+            signal::send_to_group(self.foreground.get(), SIGWINCH);
+        }
+    }
+
     fn forget_input(&self) {
         self.ready.borrow_mut().clear();
         self.line.borrow_mut().clear();
@@ -306,12 +313,7 @@ impl Terminal {
             TCFLSH if argument != 1 => self.forget_input(),
             TCFLSH | TCSBRK | TCSBRKP | TCXONC => {}
             TIOCGWINSZ => user::put(argument, self.window.get())?,
-            TIOCSWINSZ => {
-                let new = user::get(argument)?;
-                if self.window.replace(new) != new {
-                    signal::send_to_group(self.foreground.get(), SIGWINCH);
-                }
-            }
+            TIOCSWINSZ => self.resize(user::get(argument)?),
             TIOCSCTTY => self.take_session()?,
             TIOCGPGRP | TIOCSPGRP | TIOCGSID | TIOCNOTTY if !is_own => return Err(ENOTTY),
             TIOCGPGRP => user::put(argument, self.foreground.get())?,

@@ -5,15 +5,15 @@ use super::{ConsoleBuffer, Inner};
 use crate::console::history::Read;
 use crate::console::input::InputError;
 use crate::console_port::wire::{Attach, Attached, Ended, NotLive, Refusal, Start};
-use lockstep_machine::machine::interface::Stream;
+use lockstep_machine::machine::interface::{ConsoleInput, Stream};
 use lockstep_machine::os::clock::boot_clock_ns;
 use std::pin::pin;
 
 /// An attached connection. To be returned to [`ConsoleBuffer::detach`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct Attachment {
-    session: u64,
-    number: u64,
+    pub(super) session: u64,
+    pub(super) number: u64,
 }
 
 /// The answer to an attach.
@@ -54,6 +54,9 @@ impl ConsoleBuffer {
         };
         if inner.attachments.get(&attach.session).is_some_and(|&(_, search)| search >= attach.search) {
             return Admission::Refused(Refusal::Superseded);
+        }
+        if attach.session == ConsoleInput::EXEC {
+            return Admission::Refused(Refusal::BadMessage("this session's number is reserved".into()));
         }
         let output_position = match attach.start {
             Start::At(position) if position > inner.history.released() => {
@@ -223,7 +226,7 @@ impl Inner {
         self.attachments.get(&attachment.session).is_some_and(|&(number, _)| number == attachment.number)
     }
 
-    fn not_live_answer(&self) -> NotLive {
+    pub(super) fn not_live_answer(&self) -> NotLive {
         NotLive { role: self.role, peer: self.peer.clone() }
     }
 }

@@ -193,7 +193,8 @@ impl MachineArgs {
                 // Other kernels, and the previous machine, may have no streams, and take Ctrl-D as the end of the input.
                 let has_streams = app.is_some() && !self.previous_machine;
                 let eof = if has_streams && !std::io::stdin().is_terminal() { " eof=1" } else { "" };
-                (kernel, format!("hz=100{addresses}{eof} {}", linux.command_line))
+                let exec = if has_streams { " exec=1" } else { "" };
+                (kernel, format!("hz=100{addresses}{eof}{exec} {}", linux.command_line))
             }
             (None, Some(app)) => (guest::IMAGE.to_vec(), format!("{} {arguments}", app.name).trim_end().to_string()),
             (None, None) => (self.read_image()?, arguments),

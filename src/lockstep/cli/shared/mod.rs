@@ -8,6 +8,7 @@ pub mod http;
 #[cfg(not(feature = "http"))]
 #[path = "http/absent.rs"]
 pub mod http;
+pub(super) mod in_guest;
 pub(super) mod keep_args;
 pub(super) mod limits;
 pub mod linux_args;

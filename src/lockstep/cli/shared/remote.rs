@@ -43,6 +43,23 @@ pub struct Hosts {
     arbiter: Option<ArbiterUri>,
 }
 
+/// For a command whose machine is a part of another argument.
+#[derive(Clone, Debug, clap::Args)]
+pub struct LookupArgs {
+    /// The VM's arbiter, which knows where the VM runs: DIR, zk://HOST,… or etcd://HOST,…
+    #[arg(long, value_name = "URI", env = "LOCKSTEP_ARBITER", hide_env_values = true)]
+    arbiter: Option<ArbiterUri>,
+}
+
+impl LookupArgs {
+    /// The hosts of a machine that is named as for [`Hosts`].
+    pub fn hosts(&self, machine: &str) -> anyhow::Result<Hosts> {
+        let parts =
+            machine.split(',').map(|part| address_or_vm(part).map_err(|why| anyhow::anyhow!("`{part}`: {why}")));
+        Ok(Hosts { machine: parts.collect::<anyhow::Result<_>>()?, arbiter: self.arbiter.clone() })
+    }
+}
+
 /// The console ports of a machine's hosts, now and after each change.
 pub type Consoles = watch::Receiver<Vec<String>>;
 

@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::machine::blocks::{Completions, Requests};
 use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::interface::{Halt, Inputs, Question};
+use crate::machine::interface::{ConsoleInput, Halt, Inputs, Question};
 use crate::machine::memory::Memory;
 use crate::machine::packets::{Offloads, Packets};
 use crate::machine::preemption::PreemptionState;
@@ -284,11 +284,12 @@ impl Devices {
     }
 
     /// Input arrived at the console: for the streams if the guest uses them, otherwise for the UART.
-    pub(super) fn receive_input(&mut self, bytes: &[u8], memory: &Memory) {
+    pub(super) fn receive_input(&mut self, input: &ConsoleInput, memory: &Memory) {
         if !self.streams.are_registered() {
-            return self.receive(bytes);
+            return self.receive(&input.bytes);
         }
-        self.streams.receive(bytes, memory);
+        let exec = self.streams.exec(memory).filter(|_| input.session == ConsoleInput::EXEC);
+        exec.unwrap_or(self.streams).receive(&input.bytes, memory);
         self.pic.raise(irq::COM1);
     }
 

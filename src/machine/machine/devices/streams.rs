@@ -3,12 +3,12 @@
 
 use bincode::{Decode, Encode};
 use lockstep_abi::streams::{
-    ERROR, HEADER_BYTES, INPUT, INPUT_BYTES, INPUT_ENDED, INPUT_READ, INPUT_WRITTEN, OUTPUT, OUTPUT_BYTES,
-    OUTPUT_LENGTH, SIZE,
+    ERROR, HAS_EXEC, HEADER_BYTES, HEALTH, INPUT, INPUT_BYTES, INPUT_ENDED, INPUT_READ, INPUT_WRITTEN, OUTPUT,
+    OUTPUT_BYTES, OUTPUT_LENGTH, SIZE,
 };
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 
-use crate::machine::interface::Stream;
+use crate::machine::interface::{Health, KernelState, Stream};
 use crate::machine::memory::Memory;
 use crate::machine::safepoint::PAGE;
 
@@ -42,6 +42,20 @@ impl Streams {
         if (Streams { address }).is_valid(memory) {
             self.address = address;
         }
+    }
+
+    /// The second streams, for the messages of `exec`, if the guest has them.
+    pub fn exec(&self, memory: &Memory) -> Option<Streams> {
+        let second = Streams { address: self.address + SIZE as u64 };
+        (self.are_registered() && self.word(HAS_EXEC, memory) == 1 && second.is_valid(memory)).then_some(second)
+    }
+
+    /// What the guest's kernel shows here.
+    pub fn kernel_state(&self, memory: &Memory) -> KernelState {
+        let Some(exec) = self.exec(memory) else { return KernelState::default() };
+        let shown = self.word(HEALTH, memory);
+        let health = [Health::Starting, Health::Healthy, Health::Unhealthy].into_iter().find(|&is| is as u64 == shown);
+        KernelState { exec_room: exec.room(memory), health }
     }
 
     fn word(&self, offset: u64, memory: &Memory) -> u64 {
@@ -115,8 +129,9 @@ mod tests {
         }
         streams.register(memory::MIN - SIZE as u64, &memory);
         for value in [0, 1, INPUT_BYTES as u64 - 1, INPUT_BYTES as u64 + 1, u64::MAX] {
-            for offset in [INPUT_WRITTEN, INPUT_READ, OUTPUT_LENGTH, OUTPUT] {
+            for offset in [INPUT_WRITTEN, INPUT_READ, OUTPUT_LENGTH, HAS_EXEC, OUTPUT] {
                 streams.write(offset, &value.to_le_bytes(), &memory);
+                assert_eq!(streams.exec(&memory), None, "they would lie outside of memory");
                 assert!(streams.room(&memory) <= INPUT_BYTES);
                 streams.receive(&[7; 70_000], &memory);
                 let output = streams.take_output(&memory);

@@ -1,0 +1,242 @@
+//! The messages between a guest's kernel and the clients of `lockstep exec` and `lockstep cp`. They travel through the
+//! [second streams](crate::streams::HAS_EXEC).
+//!
+//! The two ends have all state, as with TCP, and hosts only pass messages on. In each direction, the [numbered](Kind)
+//! messages of a session count from 0. Their sender keeps them until they are acknowledged, and sends them again when
+//! the client has a new connection. Their receiver drops those that are not the next one.
+
+/// The most bytes of a message's payload.
+pub const PAYLOAD_MAX: usize = 32 << 10;
+/// A sender sends no further numbered message while this many bytes of them, with headers, are not acknowledged.
+pub const WINDOW: usize = 256 << 10;
+/// The most bytes of all [`Kind::Setup`] messages of a session.
+pub const SETUP_MAX: usize = 1 << 20;
+/// The most sessions of a guest.
+pub const SESSIONS_MAX: usize = 64;
+
+/// What a message is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// From a client that has never had an answer, as the first message of a connection. Like the next two, it has
+    /// [`Settings`].
+    Open,
+    /// From any other client, as the first message of a connection.
+    Resume,
+    /// From a client: it is still there.
+    Alive,
+    /// From a client: it leaves. The guest hangs up, and answers [`Unknown`](Kind::Unknown).
+    HangUp,
+    /// From the guest: only an acknowledgement.
+    Ack,
+    /// From the guest: it has no such session.
+    Unknown,
+    /// From the guest: it has too many sessions, or no memory for another.
+    Busy,
+    /// From a client, numbered: the next bytes of the [fields](field).
+    Setup,
+    /// From a client, numbered: start the process.
+    Start,
+    /// From a client, numbered: bytes of standard input.
+    Input,
+    /// From a client, numbered: the end of standard input.
+    End,
+    /// From the guest, numbered: bytes of standard output, or of the terminal.
+    Output,
+    /// From the guest, numbered: bytes of standard error.
+    Error,
+    /// From the guest, numbered: what the kernel could not do. An error number (u32, or 0), then a text.
+    Failed,
+    /// From the guest, numbered and last: the exit status, as a shell shows it (one byte).
+    Exit,
+}
+
+impl Kind {
+    const ALL: [Kind; 15] = {
+        use Kind::*;
+        [Open, Resume, Alive, HangUp, Ack, Unknown, Busy, Setup, Start, Input, End, Output, Error, Failed, Exit]
+    };
+}
+
+/// What precedes a message's payload. All numbers are little endian.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Header {
+    /// A random number that the client has chosen.
+    pub session: u64,
+    /// The number of a numbered message.
+    pub number: u64,
+    /// How many numbered messages of the other side the sender has passed on.
+    pub acknowledged: u64,
+    /// What it is.
+    pub kind: Kind,
+    /// Bytes of its payload.
+    pub length: usize,
+}
+
+fn word(bytes: &[u8], index: usize) -> u64 {
+    u64::from_le_bytes(bytes.as_chunks().0[index])
+}
+
+fn words<const BYTES: usize>(words: &[u64]) -> [u8; BYTES] {
+    core::array::from_fn(|at| words[at / 8].to_le_bytes()[at % 8])
+}
+
+impl Header {
+    /// Its size in bytes.
+    pub const BYTES: usize = 32;
+
+    /// Its encoding.
+    pub fn to_bytes(self) -> [u8; Self::BYTES] {
+        words(&[self.session, self.number, self.acknowledged, self.kind as u64 | (self.length as u64) << 32])
+    }
+
+    /// Decodes it. `None`: its kind is unknown, or its payload too long.
+    pub fn parse(bytes: &[u8; Self::BYTES]) -> Option<Self> {
+        let [session, number, acknowledged, last] = [0, 1, 2, 3].map(|index| word(bytes, index));
+        let (kind, length) = (*Kind::ALL.get(last as u32 as usize)?, (last >> 32) as usize);
+        (length <= PAYLOAD_MAX).then_some(Header { session, number, acknowledged, kind, length })
+    }
+
+    /// Takes the first message off `bytes`, and returns it with its header. `None`: there is no whole and valid one.
+    pub fn split_off<'a>(bytes: &mut &'a [u8]) -> Option<(Self, &'a [u8])> {
+        let header = Self::parse(bytes.first_chunk()?)?;
+        Some((header, bytes.split_off(..Self::BYTES + header.length)?))
+    }
+}
+
+/// What a client repeats for as long as it is there.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Settings {
+    /// Rows and columns of its terminal.
+    pub window: [u16; 2],
+    /// The guest hangs up when it has run for this many seconds without a message of the client.
+    pub patience_s: u32,
+}
+
+impl Settings {
+    /// Its encoding.
+    pub fn to_bytes(self) -> [u8; 8] {
+        words(&[u64::from(self.window[0]) | u64::from(self.window[1]) << 16 | u64::from(self.patience_s) << 32])
+    }
+
+    /// Decodes it.
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        let word = u64::from_le_bytes(*bytes.first_chunk()?);
+        Some(Settings { window: [word as u16, (word >> 16) as u16], patience_s: (word >> 32) as u32 })
+    }
+}
+
+/// What to run is a list of fields. Each is one of these letters, a value, and a zero.
+pub mod field {
+    /// The program, and then its next argument.
+    pub const ARGUMENT: u8 = b'a';
+    /// `NAME=VALUE`, in addition to the environment of the first program.
+    pub const VARIABLE: u8 = b'e';
+    /// `USER` or `USER:GROUP`, instead of those of the first program.
+    pub const USER: u8 = b'u';
+    /// The working directory, instead of that of the first program.
+    pub const DIRECTORY: u8 = b'w';
+    /// No value: the standard streams are a terminal.
+    pub const TERMINAL: u8 = b't';
+    /// Instead of a program: the kernel writes the [tree](super::tree) at this path to standard output.
+    pub const READ: u8 = b'r';
+    /// No value: if that path is a symbolic link, the tree is that of its target.
+    pub const FOLLOW: u8 = b'l';
+    /// Instead of a program: the kernel [places](super::tree::place) the tree from standard input at this path.
+    pub const WRITE: u8 = b'c';
+}
+
+/// A file or a directory with all that is in it, as a stream of bytes. Each file is a [`Head`](tree::Head), its name,
+/// and the target of a symbolic link. A regular file's contents follow in pieces: a length (u32) and as many bytes,
+/// until a length of 0. A directory's files follow it, until a head with the mode 0.
+pub mod tree {
+    use super::{word, words};
+
+    /// The most directories above a file.
+    pub const DEPTH_MAX: usize = 256;
+    /// The most bytes of a piece.
+    pub const PIECE_MAX: usize = 64 << 10;
+
+    /// The attributes of a file.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Head {
+        /// Type and permissions, as in `stat`.
+        pub mode: u32,
+        /// Its owner.
+        pub user: u32,
+        /// Its group.
+        pub group: u32,
+        /// Bytes of its name, which is one part of a path. A first directory without a name stands for its contents.
+        pub name_bytes: u8,
+        /// Bytes of a link's target.
+        pub target_bytes: u16,
+        /// Whether a directory that exists keeps its attributes.
+        pub is_implied: bool,
+        /// When it was modified, in nanoseconds since 1970 UTC.
+        pub modified_ns: u64,
+    }
+
+    impl Head {
+        /// Its size in bytes.
+        pub const BYTES: usize = 24;
+
+        /// Its encoding.
+        pub fn to_bytes(self) -> [u8; Self::BYTES] {
+            let pair = |low: u32, high: u32| u64::from(low) | u64::from(high) << 32;
+            let rest =
+                u32::from(self.name_bytes) | u32::from(self.is_implied) << 8 | u32::from(self.target_bytes) << 16;
+            words(&[pair(self.mode, self.user), pair(self.group, rest), self.modified_ns])
+        }
+
+        /// Decodes it.
+        pub fn parse(bytes: &[u8; Self::BYTES]) -> Self {
+            let [first, second, modified_ns] = [0, 1, 2].map(|index| word(bytes, index));
+            Head {
+                mode: first as u32,
+                user: (first >> 32) as u32,
+                group: second as u32,
+                name_bytes: (second >> 32) as u8,
+                is_implied: second >> 40 & 1 != 0,
+                target_bytes: (second >> 48) as u16,
+                modified_ns,
+            }
+        }
+    }
+
+    /// Whether a name is that of a file in a directory, and cannot lead elsewhere.
+    pub fn is_name(name: &[u8]) -> bool {
+        !matches!(name, b"" | b"." | b"..") && !name.contains(&b'/') && !name.contains(&0)
+    }
+
+    /// What there is at a copy's destination, after symbolic links.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Existing {
+        /// Nothing.
+        Nothing,
+        /// A directory.
+        Directory,
+        /// A regular file.
+        File,
+        /// A device, a pipe or a socket.
+        Special,
+    }
+
+    /// Where the first file of a tree goes.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Place {
+        /// It becomes the destination.
+        At,
+        /// Into the destination, under its name. If it has none, its files go there.
+        Inside,
+    }
+
+    /// The rules of `docker cp`. An error says what is wrong with the destination.
+    pub fn place(is_directory: bool, destination: &[u8], existing: Existing) -> Result<Place, &'static str> {
+        match existing {
+            Existing::Directory => Ok(Place::Inside),
+            Existing::Special => Err("is neither a directory nor a regular file"),
+            Existing::File if is_directory => Err("is a file, so a directory cannot be copied to it"),
+            Existing::Nothing if !is_directory && destination.ends_with(b"/") => Err("is no directory that exists"),
+            Existing::File | Existing::Nothing => Ok(Place::At),
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! The guest's end of the [sessions](lockstep_abi::exec) of `lockstep exec` and `lockstep cp`. All their state is here,
+//! in the guest's memory, so it survives whatever the guest survives.
+
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::rc::Rc;
+use alloc::vec::Vec;
+use core::cell::{Cell, RefCell};
+
+use linux_raw_sys::general::{O_RDWR, SIGCONT, SIGHUP};
+use lockstep_abi::exec::{Header, Kind, PAYLOAD_MAX, SESSIONS_MAX, SETUP_MAX, Settings, WINDOW, field};
+use lockstep_runtime::single::Single;
+
+use super::copy;
+use super::launch::{self, Command, Failure};
+use crate::arch::entry::Registers;
+use crate::errno::{Answer, E2BIG, EAGAIN, ENOMEM};
+use crate::fs::files::Open;
+use crate::ipc::pipe;
+use crate::memory::frames;
+use crate::process::Process;
+use crate::syscall::open::open_dentry;
+use crate::tty::line;
+use crate::tty::pty::Master;
+use crate::tty::terminal::Terminal;
+use crate::{clock, signal};
+
+const SECOND_NS: u64 = 1_000_000_000;
+/// How long a session waits for the end of the outputs after its process has ended. A daemon may keep them open.
+const LINGER_NS: u64 = 2 * SECOND_NS;
+/// How many more bytes it takes after that, if they are there: what a pipe can hold.
+const LAST_BYTES: usize = 1 << 20;
+/// How many numbers of sessions that were given up are remembered.
+const GIVEN_UP_MAX: usize = 1024;
+
+struct Server {
+    sessions: BTreeMap<u64, Session>,
+    /// Their clients may never have had an answer, and must not run their commands again.
+    given_up: VecDeque<u64>,
+    /// The clock at the last poll with sessions.
+    polled_ns: u64,
+    buffer: Vec<u8>,
+}
+
+static SERVER: Single<Server> =
+    Single::new(Server { sessions: BTreeMap::new(), given_up: VecDeque::new(), polled_ns: 0, buffer: Vec::new() });
+
+/// Handles the clients' messages, and moves what their processes read and write.
+#[inline]
+pub fn poll() {
+    let server = &mut *SERVER.borrow_mut();
+    if (line::has_message() || !server.sessions.is_empty()) && launch::is_ready() {
+        server.poll();
+    }
+}
+
+impl Server {
+    fn poll(&mut self) {
+        let now = clock::coarse_ns();
+        // A longer step is a pause or a failover, during which no client could be heard.
+        let passed_ns = (now - core::mem::replace(&mut self.polled_ns, now)).min(SECOND_NS / 4);
+        self.sessions.values_mut().for_each(|session| session.wait(passed_ns));
+        while let Some((header, payload)) = line::receive_message() {
+            self.receive(header, payload);
+        }
+        self.buffer.resize(PAYLOAD_MAX, 0);
+        self.sessions.retain(|&id, session| {
+            if session.silent_ns > session.patience_ns {
+                session.hang_up();
+                self.given_up.drain(..self.given_up.len().saturating_sub(GIVEN_UP_MAX));
+                self.given_up.push_back(id);
+                return false;
+            }
+            session.pump(&mut self.buffer);
+            !(session.has_exited && session.sent.is_empty())
+        });
+    }
+
+    fn receive(&mut self, header: Header, payload: Vec<u8>) {
+        let id = header.session;
+        let answer =
+            |kind| line::send_message(Header { session: id, number: 0, acknowledged: 0, kind, length: 0 }, &[]);
+        if header.kind == Kind::Open && !self.sessions.contains_key(&id) && !self.given_up.contains(&id) {
+            if self.sessions.len() >= SESSIONS_MAX || !frames::has_room(2 * WINDOW as u64) {
+                return answer(Kind::Busy);
+            }
+            self.sessions.insert(id, Session { id, ..Session::default() });
+        }
+        if header.kind == Kind::HangUp {
+            self.sessions.remove(&id).iter_mut().for_each(Session::hang_up);
+        }
+        match self.sessions.get_mut(&id) {
+            Some(session) => session.receive(header, payload),
+            None => answer(Kind::Unknown),
+        }
+    }
+}
+
+/// What a process gives to its session. Only its own thread can open streams as its user.
+#[derive(Default)]
+struct Ends {
+    /// The kernel's ends of the standard streams, while they are open. A terminal is the first two.
+    streams: RefCell<[Option<Rc<Open>>; 3]>,
+    are_open: Cell<bool>,
+    terminal: RefCell<Option<Rc<Terminal>>>,
+    window: Cell<[u16; 2]>,
+    failure: Cell<Option<Failure>>,
+}
+
+impl Ends {
+    fn size(&self) -> [u16; 4] {
+        let [rows, columns] = self.window.get();
+        [rows, columns, 0, 0]
+    }
+
+    /// Opens the standard streams, and returns the process's ends.
+    fn open(&self, is_terminal: bool) -> Answer<[Rc<Open>; 3]> {
+        self.are_open.set(true);
+        if !is_terminal {
+            let [input, output, error] = [0; 3].map(pipe::new);
+            self.streams.replace([input.1, output.0, error.0].map(Some));
+            return Ok([input.0, output.1, error.1]);
+        }
+        let master = Master::new()?;
+        let (terminal, device) = master.unlock()?;
+        terminal.resize(self.size());
+        let own = open_dentry(device, O_RDWR)?;
+        let master = Open::new(master, O_RDWR);
+        self.streams.replace([Some(master.clone()), Some(master), None]);
+        self.terminal.replace(Some(terminal));
+        Ok([own.clone(), own.clone(), own])
+    }
+
+    /// Does what the [fields](field) ask for, in the new process.
+    fn begin(&self, fields: &[u8]) -> Result<Registers, u8> {
+        let all = |letter: u8| fields.split(|&byte| byte == 0).filter_map(move |field| field.strip_prefix(&[letter]));
+        let first = |letter| all(letter).next().map(<[u8]>::to_vec);
+        let pipes = || self.open(false).map_err(|error| Failure::to_start(error, "cannot open pipes".into()));
+        let copied = match (first(field::READ), first(field::WRITE)) {
+            (Some(path), _) => pipes().and_then(|[_, to, _]| copy::read(&path, first(field::FOLLOW).is_some(), &to)),
+            (_, Some(path)) => pipes().and_then(|[from, ..]| copy::write(&path, &from)),
+            (None, None) => {
+                let [arguments, variables] =
+                    [field::ARGUMENT, field::VARIABLE].map(|letter| all(letter).map(<[u8]>::to_vec).collect());
+                let command =
+                    Command { arguments, variables, user: first(field::USER), directory: first(field::DIRECTORY) };
+                return command
+                    .load(|| self.open(first(field::TERMINAL).is_some()))
+                    .map_err(|failure| self.fail(failure));
+            }
+        };
+        Err(copied.map_or_else(|failure| self.fail(failure), |()| 0))
+    }
+
+    /// Returns the exit status.
+    fn fail(&self, failure: Failure) -> u8 {
+        let status = failure.status;
+        self.failure.set(Some(failure));
+        status
+    }
+}
+
+/// Numbered messages of one direction that are not acknowledged yet.
+#[derive(Default)]
+struct Window {
+    messages: VecDeque<(Kind, Vec<u8>)>,
+    /// The number of the first.
+    first: u64,
+    /// Their size, with headers.
+    bytes: usize,
+}
+
+impl Window {
+    fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+
+    fn has_room(&self) -> bool {
+        self.bytes < WINDOW
+    }
+
+    /// The number of the next.
+    fn end(&self) -> u64 {
+        self.first + self.messages.len() as u64
+    }
+
+    fn push(&mut self, kind: Kind, payload: Vec<u8>) {
+        self.bytes += Header::BYTES + payload.len();
+        self.messages.push_back((kind, payload));
+    }
+
+    fn pop(&mut self) -> Option<(Kind, Vec<u8>)> {
+        let message = self.messages.pop_front()?;
+        (self.first, self.bytes) = (self.first + 1, self.bytes - Header::BYTES - message.1.len());
+        Some(message)
+    }
+}
+
+#[derive(Default)]
+struct Session {
+    id: u64,
+    /// The client's messages that are not passed on yet.
+    received: Window,
+    /// Bytes of the first of them that are.
+    written: usize,
+    /// The acknowledgement that the client was sent last; `None`: it needs one anyway.
+    acknowledged: Option<u64>,
+    sent: Window,
+    silent_ns: u64,
+    patience_ns: u64,
+    setup: Vec<u8>,
+    ends: Rc<Ends>,
+    process: Option<Rc<Process>>,
+    /// The exit status, and for how long it has been known.
+    status: Option<(u8, u64)>,
+    /// Bytes of output that were taken after [`LINGER_NS`].
+    late_bytes: usize,
+    /// Whether its last message was sent.
+    has_exited: bool,
+}
+
+impl Session {
+    fn wait(&mut self, passed_ns: u64) {
+        self.silent_ns += passed_ns;
+        self.status.iter_mut().for_each(|(_, since_ns)| *since_ns += passed_ns);
+    }
+
+    fn receive(&mut self, header: Header, payload: Vec<u8>) {
+        self.silent_ns = 0;
+        while self.sent.first < header.acknowledged && self.sent.pop().is_some() {}
+        match header.kind {
+            Kind::Open | Kind::Resume | Kind::Alive => {
+                let Settings { window, patience_s } = Settings::parse(&payload).unwrap_or_default();
+                self.patience_ns = u64::from(patience_s) * SECOND_NS;
+                // A program may have set another size meanwhile.
+                if self.ends.window.replace(window) != window {
+                    self.ends.terminal.borrow().iter().for_each(|terminal| terminal.resize(self.ends.size()));
+                }
+                if header.kind != Kind::Alive {
+                    self.acknowledged = None;
+                    (self.sent.first..self.sent.end()).for_each(|number| self.transmit(number));
+                }
+            }
+            Kind::Setup | Kind::Start | Kind::Input | Kind::End => {
+                if header.number == self.received.end() && self.received.has_room() {
+                    self.received.push(header.kind, payload);
+                }
+            }
+            Kind::HangUp | Kind::Ack | Kind::Unknown | Kind::Busy => {}
+            Kind::Output | Kind::Error | Kind::Failed | Kind::Exit => {}
+        }
+    }
+
+    fn header(&mut self, kind: Kind, number: u64, length: usize) -> Header {
+        Header { session: self.id, number, acknowledged: *self.acknowledged.insert(self.received.first), kind, length }
+    }
+
+    fn transmit(&mut self, number: u64) {
+        let index = (number - self.sent.first) as usize;
+        let header = self.header(self.sent.messages[index].0, number, self.sent.messages[index].1.len());
+        line::send_message(header, &self.sent.messages[index].1);
+    }
+
+    fn send(&mut self, kind: Kind, payload: Vec<u8>) {
+        self.sent.push(kind, payload);
+        self.transmit(self.sent.end() - 1);
+    }
+
+    fn pump(&mut self, buffer: &mut [u8]) {
+        while self.pass_on() {}
+        self.status = self.status.or_else(|| Some((launch::exit_status(self.process.as_ref()?.status.get()?), 0)));
+        let is_drained = self.take_output(buffer);
+        if let Some((status, _)) = self.status.filter(|_| is_drained && !self.has_exited && self.sent.has_room()) {
+            let Some(Failure { error, text, .. }) = self.ends.failure.take() else {
+                self.has_exited = true;
+                return self.send(Kind::Exit, alloc::vec![status]);
+            };
+            let text = &text.as_bytes()[..text.len().min(PAYLOAD_MAX - 4)];
+            self.send(Kind::Failed, [&error.map_or(0, |error| error.0).to_le_bytes(), text].concat());
+        }
+        if self.acknowledged != Some(self.received.first) {
+            line::send_message(self.header(Kind::Ack, 0, 0), &[]);
+        }
+    }
+
+    /// Acts on the client's next message. False: there is none, or it must wait.
+    fn pass_on(&mut self) -> bool {
+        let Some((kind, payload)) = self.received.messages.front() else { return false };
+        let has_started = self.process.is_some() || self.status.is_some();
+        match kind {
+            Kind::Setup if !has_started && self.setup.len() <= SETUP_MAX => self.setup.extend(payload),
+            Kind::Start if !has_started => self.start(),
+            Kind::Input | Kind::End if !self.ends.are_open.get() && self.status.is_none() => return false,
+            Kind::Input => {
+                let input = self.ends.streams.borrow()[0].clone();
+                match input.map(|input| input.file.write(0, &payload[self.written..])) {
+                    Some(Err(EAGAIN | ENOMEM)) => return false,
+                    Some(Ok(length)) if self.written + length < payload.len() => {
+                        self.written += length;
+                        return true;
+                    }
+                    // Input that nobody will read is dropped.
+                    Some(_) | None => self.written = 0,
+                }
+            }
+            Kind::End => self.ends.streams.borrow_mut()[0] = None,
+            _ => {}
+        }
+        self.received.pop().is_some()
+    }
+
+    fn start(&mut self) {
+        let (ends, fields) = (self.ends.clone(), core::mem::take(&mut self.setup));
+        match if fields.len() > SETUP_MAX { Err(E2BIG) } else { launch::spawn(move || ends.begin(&fields)) } {
+            Ok(process) => self.process = Some(process),
+            Err(error) => {
+                self.status = Some((self.ends.fail(Failure::to_start(error, "cannot start a process".into())), 0))
+            }
+        }
+    }
+
+    /// Sends what the outputs have, as far as the client takes it. Returns whether no more of them is to be sent.
+    fn take_output(&mut self, buffer: &mut [u8]) -> bool {
+        let is_late = self.status.is_some_and(|(_, since_ns)| since_ns > LINGER_NS);
+        let mut has_more = true;
+        // The two take turns, so that neither starves.
+        while core::mem::take(&mut has_more) {
+            for (index, kind) in [(1, Kind::Output), (2, Kind::Error)] {
+                let output = self.ends.streams.borrow()[index].clone();
+                let Some(output) = output.filter(|_| self.sent.has_room()) else { continue };
+                match output.file.read(0, buffer) {
+                    Ok(length @ 1..) if self.late_bytes < LAST_BYTES => {
+                        self.late_bytes += if is_late { length } else { 0 };
+                        self.send(kind, buffer[..length].to_vec());
+                        has_more = true;
+                    }
+                    Err(EAGAIN) if !is_late => {}
+                    // A process may close its terminal and open it again.
+                    Err(_) if self.status.is_none() => {}
+                    Ok(_) | Err(_) => self.ends.streams.borrow_mut()[index] = None,
+                }
+            }
+        }
+        self.ends.streams.borrow()[1..].iter().all(Option::is_none)
+    }
+
+    /// The client is gone. The streams are closed when the session is dropped.
+    fn hang_up(&mut self) {
+        if let Some(process) = self.process.take().filter(|process| process.status.get().is_none()) {
+            signal::send_to_group(process.id, SIGHUP);
+            signal::send_to_group(process.id, SIGCONT);
+        }
+    }
+}

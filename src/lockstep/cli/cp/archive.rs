@@ -1,0 +1,142 @@
+//! Converts between trees and tar archives, for `-`.
+
+use std::ffi::OsStr;
+use std::io::{self, Read, Seek, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use anyhow::{Context, bail, ensure};
+use lockstep_abi::exec::tree::{self, DEPTH_MAX, Head};
+use nix::sys::stat::SFlag;
+use tar::{Archive, Builder, EntryType, Header};
+
+use super::stream::{self, Entry};
+
+const NANOSECONDS: u64 = 1_000_000_000;
+
+/// The kinds of files that are copied.
+const KINDS: [(EntryType, SFlag); 4] = [
+    (EntryType::Regular, SFlag::S_IFREG),
+    (EntryType::Directory, SFlag::S_IFDIR),
+    (EntryType::Symlink, SFlag::S_IFLNK),
+    (EntryType::Fifo, SFlag::S_IFIFO),
+];
+
+/// Writes a tree, whose first file is called `name`, as an archive.
+pub fn from_tree(from: &mut impl Read, name: Vec<u8>, to: impl Write) -> anyhow::Result<()> {
+    let first = Entry::read_first(from, name)?;
+    let mut archive = Builder::new(to);
+    append(from, Path::new("."), &first, 0, &mut archive)?;
+    Ok(archive.into_inner()?.flush()?)
+}
+
+fn append(
+    from: &mut impl Read,
+    parent: &Path,
+    entry: &Entry,
+    depth: usize,
+    archive: &mut Builder<impl Write>,
+) -> anyhow::Result<()> {
+    let path = parent.join(OsStr::from_bytes(&entry.name));
+    let Some((kind, _)) = KINDS.into_iter().find(|(_, kind)| *kind == entry.kind()) else {
+        stream::leave_out(path.as_os_str().as_bytes());
+        return Ok(());
+    };
+    let mut header = Header::new_gnu();
+    header.set_entry_type(kind);
+    header.set_mode(entry.head.mode & 0o7777);
+    header.set_uid(entry.head.user.into());
+    header.set_gid(entry.head.group.into());
+    header.set_mtime(entry.head.modified_ns / NANOSECONDS);
+    header.set_size(0);
+    match kind {
+        EntryType::Symlink => archive.append_link(&mut header, &path, OsStr::from_bytes(&entry.target))?,
+        EntryType::Regular => {
+            // An archive has a file's size before its contents, and the file may grow while the guest reads it.
+            let mut contents = tempfile::spooled_tempfile(1 << 20);
+            stream::read_contents(from, &mut contents)?;
+            header.set_size(contents.stream_position()?);
+            contents.rewind()?;
+            archive.append_data(&mut header, &path, contents)?;
+        }
+        _ => archive.append_data(&mut header, &path, io::empty())?,
+    }
+    while entry.is_directory()
+        && let Some(inner) = Entry::read_next(from, depth)?
+    {
+        append(from, &path, &inner, depth + 1, archive)?;
+    }
+    Ok(())
+}
+
+/// Writes the files of an archive as the contents of a tree's first directory.
+pub fn to_tree(archive: impl Read, keeps_owners: bool, to: &mut impl Write) -> anyhow::Result<()> {
+    const INVALID: &str = "standard input is no valid tar archive";
+    let implied = |name: &[u8]| {
+        let modified_ns = lockstep_machine::os::clock::wall_clock_ns();
+        let head = Head { mode: SFlag::S_IFDIR.bits() | 0o755, is_implied: true, modified_ns, ..Head::default() };
+        Entry { head, name: name.to_vec(), target: Vec::new() }
+    };
+    implied(b"").write(to)?;
+    // The directories that the tree has entered.
+    let mut open: Vec<Vec<u8>> = Vec::new();
+    for file in Archive::new(archive).entries().context(INVALID)? {
+        let mut file = file.context(INVALID)?;
+        let path = file.path_bytes().into_owned();
+        let shown = path.escape_ascii();
+        let mut names: Vec<&[u8]> =
+            path.split(|&byte| byte == b'/').filter(|name| !matches!(*name, b"" | b".")).collect();
+        ensure!(
+            names.iter().all(|name| tree::is_name(name)) && names.len() <= DEPTH_MAX,
+            "the archive has the path {shown}"
+        );
+        let (header, Some(name)) = (file.header(), names.pop()) else { continue };
+        let kind = match header.entry_type() {
+            EntryType::Link => bail!("{shown} in the archive is a hard link: make it with `tar --hard-dereference`"),
+            EntryType::XGlobalHeader => continue,
+            EntryType::Continuous | EntryType::GNUSparse => EntryType::Regular,
+            kind => kind,
+        };
+        let Some((_, flag)) = KINDS.into_iter().find(|(known, _)| *known == kind) else {
+            stream::leave_out(&path);
+            continue;
+        };
+        let shared = open.iter().zip(&names).take_while(|(open, name)| open == *name).count();
+        open.drain(shared..).try_for_each(|_| stream::write_end(to))?;
+        for name in &names[shared..] {
+            implied(name).write(to)?;
+            open.push(name.to_vec());
+        }
+        let id = |id: io::Result<u64>| if keeps_owners { id.ok().and_then(|id| id.try_into().ok()) } else { Some(0) };
+        let head = Head {
+            mode: flag.bits() | header.mode().context(INVALID)? & 0o7777,
+            user: id(header.uid()).context(INVALID)?,
+            group: id(header.gid()).context(INVALID)?,
+            modified_ns: header.mtime().context(INVALID)?.saturating_mul(NANOSECONDS),
+            ..Head::default()
+        };
+        Entry { head, name: name.to_vec(), target: file.link_name_bytes().unwrap_or_default().into() }.write(to)?;
+        match kind {
+            EntryType::Regular => {
+                stream::write_contents(Whole { left: file.size(), file: &mut file }, to).context(INVALID)?
+            }
+            EntryType::Directory => open.push(name.to_vec()),
+            _ => {}
+        }
+    }
+    (0..=open.len()).try_for_each(|_| stream::write_end(to))
+}
+
+/// A file of an archive. If the archive is cut short, that is an error and not the file's end.
+struct Whole<R> {
+    file: R,
+    left: u64,
+}
+
+impl<R: Read> Read for Whole<R> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        let length = self.file.read(to)?;
+        self.left = self.left.saturating_sub(length as u64);
+        if length == 0 && self.left > 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(length) }
+    }
+}

@@ -1,0 +1,195 @@
+//! Creates the files of a guest's tree on this host.
+//!
+//! Nothing lands outside the destination: each file is created by one name in a directory that is open, and no symbolic
+//! link is followed. The guest gets no devices here, and no programs that lend their owner's rights.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail};
+use lockstep_abi::exec::tree::{self, Existing, Head, Place};
+use nix::errno::Errno;
+use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat, renameat};
+use nix::sys::stat::{Mode, SFlag, UtimensatFlags, fchmod, mkdirat, utimensat};
+use nix::sys::time::TimeSpec;
+use nix::unistd::{UnlinkatFlags, fchownat, mkfifoat, symlinkat, unlinkat};
+
+use super::stream::{self, Entry};
+
+/// Places a tree, whose first file is called `name`, at `destination`.
+pub fn tree(from: &mut impl Read, name: Vec<u8>, destination: &Path, keeps_owners: bool) -> anyhow::Result<()> {
+    let mut first = Entry::read_first(from, name)?;
+    let cannot = || format!("cannot write {}", destination.display());
+    let existing = match destination.metadata() {
+        Ok(found) if found.is_dir() => Existing::Directory,
+        Ok(found) if found.is_file() => Existing::File,
+        Ok(_) => Existing::Special,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Existing::Nothing,
+        Err(error) => return Err(error).with_context(cannot),
+    };
+    let place = tree::place(first.is_directory(), destination.as_os_str().as_bytes(), existing);
+    let place = place.map_err(|why| anyhow!("{} {why}", destination.display()))?;
+    if !is_copied(&first) {
+        bail!("the source is a device or a socket");
+    }
+    // The user's own link at the destination is followed.
+    let resolved = destination.canonicalize().unwrap_or_else(|_| destination.into());
+    let path = match place {
+        Place::Inside => &resolved,
+        Place::At => {
+            first.name = resolved.file_name().with_context(cannot)?.as_bytes().to_vec();
+            resolved.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."))
+        }
+    };
+    let directory = openat(AT_FDCWD, path, OFlag::O_PATH | OFlag::O_DIRECTORY, Mode::empty()).with_context(cannot)?;
+    let mut extraction = Extraction { from, keeps_owners };
+    match first.name.is_empty() {
+        true => extraction.fill(directory.as_fd(), path, 0),
+        false => extraction.create(directory.as_fd(), path, &first, 0),
+    }
+}
+
+fn is_copied(entry: &Entry) -> bool {
+    [SFlag::S_IFDIR, SFlag::S_IFREG, SFlag::S_IFLNK, SFlag::S_IFIFO].contains(&entry.kind())
+}
+
+fn permissions(head: Head) -> Mode {
+    Mode::from_bits_truncate(head.mode & 0o1777)
+}
+
+struct Extraction<'a, R> {
+    from: &'a mut R,
+    keeps_owners: bool,
+}
+
+impl<R: Read> Extraction<'_, R> {
+    /// Creates the files of a directory. Its path is only for messages.
+    fn fill(&mut self, directory: BorrowedFd<'_>, path: &Path, depth: usize) -> anyhow::Result<()> {
+        while let Some(entry) = Entry::read_next(self.from, depth)? {
+            self.create(directory, path, &entry, depth + 1)?;
+        }
+        Ok(())
+    }
+
+    fn create(&mut self, parent: BorrowedFd<'_>, path: &Path, entry: &Entry, depth: usize) -> anyhow::Result<()> {
+        let name = OsStr::from_bytes(&entry.name);
+        let path = path.join(name);
+        let cannot = || format!("cannot write {}", path.to_string_lossy().escape_debug());
+        if !is_copied(entry) {
+            stream::leave_out(path.as_os_str().as_bytes());
+            return Ok(());
+        }
+        if !entry.is_directory() {
+            return self.replace(parent, name, entry).with_context(cannot);
+        }
+        let made = mkdirat(parent, name, Mode::S_IRWXU)
+            .or_else(|error| if error == Errno::EEXIST { Ok(()) } else { Err(error) });
+        let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW;
+        let directory = made.and_then(|()| openat(parent, name, flags, Mode::empty())).with_context(cannot)?;
+        self.fill(directory.as_fd(), &path, depth)?;
+        let finished = self.set_owner_and_time(parent, name, entry.head);
+        finished.and_then(|()| fchmod(&directory, permissions(entry.head))).with_context(cannot)
+    }
+
+    /// Creates a file that is no directory. One that has its name is replaced when the new one is complete, and is never
+    /// written to: it may be a link to anywhere.
+    fn replace(&mut self, parent: BorrowedFd<'_>, name: &OsStr, entry: &Entry) -> io::Result<()> {
+        let temporary = format!(".lockstep-cp.{:016x}", getrandom::u64()?);
+        let temporary = OsStr::new(&temporary);
+        let mut create = || -> io::Result<()> {
+            match entry.kind() {
+                SFlag::S_IFLNK => symlinkat(OsStr::from_bytes(&entry.target), parent, temporary)?,
+                SFlag::S_IFIFO => mkfifoat(parent, temporary, permissions(entry.head))?,
+                _ => {
+                    let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
+                    let file = File::from(openat(parent, temporary, flags, Mode::S_IRUSR | Mode::S_IWUSR)?);
+                    stream::read_contents(self.from, &file)?;
+                    fchmod(&file, permissions(entry.head))?;
+                }
+            }
+            self.set_owner_and_time(parent, temporary, entry.head)?;
+            Ok(renameat(parent, temporary, parent, name)?)
+        };
+        // If the removal fails, the file was never created.
+        create().inspect_err(|_| _ = unlinkat(parent, temporary, UnlinkatFlags::NoRemoveDir))
+    }
+
+    fn set_owner_and_time(&self, parent: BorrowedFd<'_>, name: &OsStr, head: Head) -> nix::Result<()> {
+        if self.keeps_owners {
+            fchownat(parent, name, Some(head.user.into()), Some(head.group.into()), AtFlags::AT_SYMLINK_NOFOLLOW)?;
+        }
+        let modified = TimeSpec::from(Duration::from_nanos(head.modified_ns));
+        utimensat(parent, name, &TimeSpec::UTIME_OMIT, &modified, UtimensatFlags::NoFollowSymlink)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    /// A tree of a directory with these files: name, mode, and target or contents. A directory stays open.
+    fn sent(files: &[(&str, u32, &str)]) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for &(name, mode, text) in [("../top", 0o040755, "")].iter().chain(files) {
+            let target = if mode == 0o120777 { text.into() } else { Vec::new() };
+            Entry { head: Head { mode, ..Head::default() }, name: name.into(), target }.write(&mut bytes).unwrap();
+            if mode & 0o170000 == 0o100000 {
+                stream::write_contents(text.as_bytes(), &mut bytes).unwrap();
+            }
+        }
+        (0..=files.len()).for_each(|_| stream::write_end(&mut bytes).unwrap());
+        bytes
+    }
+
+    #[test]
+    fn a_damaged_tree_does_no_harm() {
+        let whole = sent(&[("a", 0o100644, "text"), ("b", 0o120777, "a"), ("c", 0o040755, ""), ("d", 0o010644, "")]);
+        let directory = tempfile::tempdir().unwrap();
+        for at in 0..whole.len() {
+            let (mut changed, inside) = (whole.clone(), tempfile::tempdir_in(directory.path()).unwrap());
+            changed[at] ^= 0x81;
+            let _ = tree(&mut &changed[..], b"top".into(), inside.path(), false);
+            let _ = super::super::archive::from_tree(&mut &changed[..], b"top".into(), io::sink());
+            assert_eq!(directory.path().read_dir().unwrap().count(), 1);
+        }
+    }
+
+    #[test]
+    fn nothing_that_a_guest_sends_lands_outside_the_destination() {
+        let around = tempfile::tempdir().unwrap();
+        let (outside, file) = (around.path().join("outside"), 0o100644);
+        std::fs::write(&outside, "kept").unwrap();
+        let (outside_text, around_text) = (outside.to_str().unwrap(), around.path().to_str().unwrap());
+        let deep = [("d", 0o040755, ""); 300];
+        let trees: [(&[_], bool); 7] = [
+            (&[("../outside", file, "changed")], false),
+            (&[(outside_text, file, "changed")], false),
+            (&[("..", 0o040755, ""), ("outside", file, "changed")], false),
+            (&[("link", 0o120777, around_text), ("link", 0o040755, ""), ("outside", file, "changed")], false),
+            (&deep, false),
+            (&[("link", 0o120777, outside_text), ("link", file, "changed")], true),
+            (&[("disk", 0o060666, ""), ("shell", 0o106755, "")], true),
+        ];
+        for (files, succeeds) in trees {
+            let inside = tempfile::tempdir_in(around.path()).unwrap();
+            let result = tree(&mut &sent(files)[..], Vec::new(), inside.path(), false);
+            assert_eq!(result.is_ok(), succeeds, "{files:?}: {result:?}");
+            assert_eq!(
+                (std::fs::read(&outside).unwrap(), around.path().read_dir().unwrap().count()),
+                (b"kept".into(), 2)
+            );
+            for made in inside.path().read_dir().unwrap().map(|file| file.unwrap().metadata().unwrap()) {
+                assert!(
+                    made.permissions().mode() & 0o6000 == 0 && (made.is_file() || made.is_dir() || made.is_symlink())
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Reads and writes the parts of a [tree](lockstep_abi::exec::tree). A guest may send anything.
+
+use std::io::{self, Read, Write};
+
+use anyhow::{Context, ensure};
+use lockstep_abi::exec::tree::{self, DEPTH_MAX, Head, PIECE_MAX};
+use nix::sys::stat::SFlag;
+
+/// A file, without its contents.
+#[derive(Clone, Debug, Default)]
+pub struct Entry {
+    /// Its attributes. The lengths follow from the next two fields.
+    pub head: Head,
+    pub name: Vec<u8>,
+    pub target: Vec<u8>,
+}
+
+impl Entry {
+    pub fn kind(&self) -> SFlag {
+        SFlag::from_bits_truncate(self.head.mode & SFlag::S_IFMT.bits())
+    }
+
+    pub fn is_directory(&self) -> bool {
+        self.kind() == SFlag::S_IFDIR
+    }
+
+    fn read(from: &mut impl Read) -> io::Result<Self> {
+        let mut bytes = [0; Head::BYTES];
+        from.read_exact(&mut bytes)?;
+        let head = Head::parse(&bytes);
+        let [mut name, mut target] = [head.name_bytes.into(), head.target_bytes.into()].map(|bytes| vec![0; bytes]);
+        from.read_exact(&mut name)?;
+        from.read_exact(&mut target)?;
+        Ok(Entry { head, name, target })
+    }
+
+    /// Reads the first file of a tree. Its name is not the guest's choice.
+    pub fn read_first(from: &mut impl Read, name: Vec<u8>) -> anyhow::Result<Self> {
+        let first = Entry { name, ..Entry::read(from)? };
+        ensure!(first.is_directory() || !first.name.is_empty(), "the guest has sent a file in place of a directory");
+        Ok(first)
+    }
+
+    /// Reads the next file of a directory that has `depth` directories above it. `None`: there is no more.
+    pub fn read_next(from: &mut impl Read, depth: usize) -> anyhow::Result<Option<Self>> {
+        let entry = Entry::read(from)?;
+        if entry.head.mode == 0 {
+            return Ok(None);
+        }
+        ensure!(tree::is_name(&entry.name), "the guest has sent a file named \"{}\"", entry.name.escape_ascii());
+        ensure!(depth < DEPTH_MAX, "directories are nested more than {DEPTH_MAX} deep");
+        Ok(Some(entry))
+    }
+
+    pub fn write(&self, to: &mut impl Write) -> anyhow::Result<()> {
+        let name_bytes = self.name.len().try_into().ok().context("its name is too long")?;
+        let target_bytes = self.target.len().try_into().ok().context("its target is too long")?;
+        let head = Head { name_bytes, target_bytes, ..self.head };
+        Ok(to.write_all(&[&head.to_bytes()[..], &self.name, &self.target].concat())?)
+    }
+}
+
+/// Ends a directory.
+pub fn write_end(to: &mut impl Write) -> anyhow::Result<()> {
+    Entry::default().write(to)
+}
+
+/// Writes a regular file's contents into a tree.
+pub fn write_contents(mut file: impl Read, to: &mut impl Write) -> io::Result<()> {
+    let mut piece = vec![0; PIECE_MAX];
+    loop {
+        let length = file.read(&mut piece)?;
+        to.write_all(&(length as u32).to_le_bytes())?;
+        to.write_all(&piece[..length])?;
+        if length == 0 {
+            return Ok(());
+        }
+    }
+}
+
+/// Reads a regular file's contents from a tree.
+pub fn read_contents(from: &mut impl Read, mut file: impl Write) -> io::Result<()> {
+    let mut buffer = vec![0; PIECE_MAX];
+    loop {
+        let mut length = [0; 4];
+        from.read_exact(&mut length)?;
+        let piece = buffer.get_mut(..u32::from_le_bytes(length) as usize).ok_or(io::ErrorKind::InvalidData)?;
+        if piece.is_empty() {
+            return Ok(());
+        }
+        from.read_exact(piece)?;
+        file.write_all(piece)?;
+    }
+}
+
+/// Reports a file that is not copied.
+pub fn leave_out(path: &[u8]) {
+    note!("left out \"{}\": it is a device or a socket", path.escape_ascii());
+}

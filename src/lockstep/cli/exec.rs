@@ -1,0 +1,101 @@
+//! `lockstep exec`: runs a command in a VM, beside its program.
+
+use std::ffi::OsString;
+use std::io::{self, Read, Write};
+use std::os::unix::ffi::OsStringExt;
+use std::process::ExitCode;
+
+use lockstep_abi::exec::{PAYLOAD_MAX, field};
+use lockstep_hypervisor::console::exec::client::{Input, Output};
+use lockstep_hypervisor::output;
+use lockstep_machine::machine::interface::Stream;
+use tokio::sync::mpsc;
+
+use super::shared::in_guest::{self, PatienceArgs, Request};
+use super::shared::remote::{Hosts, LookupArgs};
+
+/// Run a command in a VM that runs a Linux program. Example: `lockstep exec -it db sh`.
+///
+/// It has the user, the environment and the working directory of the VM's program. It goes on across failovers, with
+/// every byte of input and output exactly once. The exit status is the command's; 126 or 127 if it cannot be started,
+/// and 137 if the VM ends first. When this client ends, the command gets SIGHUP.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ExecArgs {
+    /// Pass standard input on to the command
+    #[arg(short, long)]
+    interactive: bool,
+    /// Give the command a terminal, with the size of this one
+    #[arg(short, long)]
+    tty: bool,
+    /// Run the command as this user of the image: a name or a number, optionally followed by `:GROUP`
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    user: Option<OsString>,
+    /// Set an environment variable; with NAME alone, use its value from here. May be given several times
+    #[arg(short, long, value_name = "NAME[=VALUE]")]
+    env: Vec<OsString>,
+    /// Start the command in this directory
+    #[arg(short, long, value_name = "DIR")]
+    workdir: Option<OsString>,
+    #[command(flatten)]
+    patience: PatienceArgs,
+    #[command(flatten)]
+    arbiter: LookupArgs,
+    /// Name of the VM, or the console ports of its hosts: HOST:PORT[,HOST:PORT]. Then the command and its arguments
+    #[arg(value_names = ["VM|ADDR", "COMMAND"], required = true, num_args = 2.., trailing_var_arg = true)]
+    words: Vec<OsString>,
+}
+
+/// Runs `lockstep exec`.
+pub fn run(args: ExecArgs) -> anyhow::Result<ExitCode> {
+    let mut words = args.words.into_iter().peekable();
+    let hosts: Hosts = args.arbiter.hosts(&words.next().unwrap_or_default().to_string_lossy())?;
+    words.next_if(|word| word == "--");
+    anyhow::ensure!(words.peek().is_some(), "name a command after the VM");
+    let with_value = |variable: OsString| match variable.as_encoded_bytes().contains(&b'=') {
+        true => Some(variable),
+        false => std::env::var_os(&variable).map(|value| [variable, value].join("=".as_ref())),
+    };
+    let variables =
+        args.tty.then(|| "TERM=xterm".into()).into_iter().chain(args.env.into_iter().filter_map(with_value));
+    let fields = (words.map(|word| (field::ARGUMENT, word)))
+        .chain(variables.map(|variable| (field::VARIABLE, variable)))
+        .chain(args.user.map(|user| (field::USER, user)))
+        .chain(args.workdir.map(|directory| (field::DIRECTORY, directory)))
+        .chain(args.tty.then(|| (field::TERMINAL, OsString::new())));
+    let fields = fields.map(|(letter, value)| (letter, value.into_vec())).collect();
+    let request = Request { fields, is_raw: args.tty && args.interactive };
+    in_guest::run(&hosts, &args.patience, request, move |input, output| {
+        if args.interactive {
+            std::thread::Builder::new().spawn(move || pass_input(input, args.tty))?;
+        } else {
+            drop(input);
+        }
+        show(output)
+    })
+}
+
+/// An error means that the command has ended, or ends its input.
+fn pass_input(mut input: Input, is_terminal: bool) -> io::Result<()> {
+    let (mut buffer, mut in_line) = (vec![0; PAYLOAD_MAX], false);
+    while let length @ 1.. = io::stdin().read(&mut buffer)? {
+        input.write_all(&buffer[..length])?;
+        in_line = !matches!(buffer[length - 1], b'\n' | b'\r');
+    }
+    // A terminal's input ends with Ctrl-D at the start of a line.
+    let keys: &[u8] = if in_line { b"\x04\x04" } else { b"\x04" };
+    if is_terminal { input.write_all(keys) } else { Ok(()) }
+}
+
+fn show(mut output: mpsc::Receiver<Output>) -> anyhow::Result<Option<u8>> {
+    let mut stdout = output::stdout();
+    while let Some(next) = output.blocking_recv() {
+        match next {
+            Output::Bytes(Stream::Output, bytes) => stdout.write_all(&bytes).and_then(|()| stdout.flush())?,
+            // Like a program's own, a standard error that fails ends nothing.
+            Output::Bytes(Stream::Error, bytes) => drop(io::stderr().write_all(&bytes)),
+            Output::Failed(text) => note!("{text}"),
+            Output::Exit(status) => return Ok(Some(status)),
+        }
+    }
+    Ok(None)
+}
