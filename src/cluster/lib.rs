@@ -27,6 +27,7 @@
 //! | [`view`] | combines the nodes into one view |
 //! | [`follow`] | keeps the view up to date |
 //! | [`mod@write`] | writes what agents and people decide |
+//! | [`images`] | moves root images between hosts |
 //! | [`history`] | the events of a VM |
 //! | [`figures`] | asks the replicas for their status |
 //! | [`versions`] | finds out which version each process runs |
@@ -43,6 +44,7 @@ pub mod figures;
 pub mod files;
 pub mod follow;
 pub mod history;
+pub mod images;
 pub mod paths;
 pub mod placement;
 pub mod process;

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use lockstep_hypervisor::status::{Role, VolumeStatus};
+use lockstep_image::roots::RootId;
 use lockstep_replication::phase::Phase;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -50,6 +51,9 @@ pub struct Side {
     pub program: String,
     /// The volume of storage nodes that is the guest's disk. Only the replica that runs the VM tells it.
     pub volume: Option<VolumeStatus>,
+    /// The root image that it was started with.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image: Option<RootId>,
 }
 
 /// A host whose agent runs.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_hypervisor::keeper;
+use lockstep_image::roots::RootId;
 use lockstep_replication::{Method, ReleaseOn};
 use serde::{Deserialize, Serialize};
 
@@ -77,8 +78,11 @@ pub struct BootSettings {
 pub struct Guest {
     /// An application of the built-in image, or the path of an ELF image on each host; empty for a Linux program.
     pub name: String,
-    /// The path of a Linux program's root image on each host.
+    /// The path of a Linux program's root image on the hosts, or the name of its container image.
     pub root: Option<String>,
+    /// The root image that hosts get from each other. `None`: only its path is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image: Option<Image>,
     /// The value of `--cpu`. `None`: what all hosts share on which the VM may run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu: Option<String>,
@@ -86,6 +90,20 @@ pub struct Guest {
     pub options: Vec<String>,
     /// The program's arguments; for a Linux program, the program and its arguments.
     pub arguments: Vec<String>,
+}
+
+/// A root image, by its digest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Image {
+    /// Its identity.
+    #[serde(flatten)]
+    pub id: RootId,
+    /// The container image that it was made of: `REPOSITORY@DIGEST`. `None`: a file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<String>,
+    /// Whether it is the file [`Guest::root`], unchanged. A host that has a file at that path then uses it instead.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_file: bool,
 }
 
 /// A log that storage nodes keep.
@@ -191,7 +209,7 @@ impl Spec {
         let [old, new] = [&self.guest, &next.guest].map(|guest| guest.clone().unwrap_or_default());
         let changes = [
             ("guest", old.name != new.name),
-            ("root image", old.root != new.root),
+            ("root image", old.root != new.root || old.image != new.image),
             ("program", old.arguments != new.arguments),
             ("program's options", old.options != new.options),
             ("memory", self.memory_mib != next.memory_mib),

@@ -1,22 +1,62 @@
-//! Unpacks tar archives, optionally with gzip, into a [`Tree`]. File contents stay in the archive until the image is
-//! written; only names and attributes are in memory.
+//! Unpacks tar archives, optionally with gzip or zstd, into a [`Tree`]. File contents stay in the archive until the
+//! image is written; only names and attributes are in memory.
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, BufWriter, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use flate2::read::MultiGzDecoder;
 use nix::sys::stat::makedev;
 use tar::{Archive, EntryType};
 
+use super::compression::Compression;
 use super::extended::{self, Extended};
-use super::tree::{Data, Kind, MAX_PATH, Node, Part, Tree};
+use super::tree::{Data, Kind, MAX_NAME, MAX_PATH, Node, Part, Tree};
 
 /// The largest file name or set of extended attributes, bytes.
 const MOST_BYTES: u64 = 1 << 20;
+/// The most layers of an image. Each keeps a file open. Docker has at most 127.
+const MOST_LAYERS: usize = 256;
+
+/// What the archives of one image may still take. A few compressed bytes could otherwise fill the disk or the memory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Budget {
+    /// Uncompressed bytes.
+    bytes: u64,
+    /// Entries, with the directories that they imply.
+    files: u64,
+    /// The bytes of names, targets of links and extended attributes, which stay in memory.
+    names: u64,
+}
+
+impl Budget {
+    pub(crate) const FULL: Budget = Budget { bytes: 32 << 30, files: 2_000_000, names: 512 << 20 };
+
+    fn spend(&mut self, spent: Budget) -> Result<(), ArchiveError> {
+        let over = |limit: String| {
+            let text = format!("the image has more than {limit}, which is lockstep's limit");
+            ArchiveError::Read(io::Error::new(io::ErrorKind::FileTooLarge, text))
+        };
+        let Budget { bytes, files, names } = Budget::FULL;
+        self.bytes = self.bytes.checked_sub(spent.bytes).ok_or_else(|| over(format!("{} GiB", bytes >> 30)))?;
+        self.files = self.files.checked_sub(spent.files).ok_or_else(|| over(format!("{files} files")))?;
+        let too_many_names = || over(format!("{} MiB of names and attributes", names >> 20));
+        self.names = self.names.checked_sub(spent.names).ok_or_else(too_many_names)?;
+        Ok(())
+    }
+}
+
+const NOTHING: Budget = Budget { bytes: 0, files: 0, names: 0 };
+
+/// Refuses an image with too many layers, or whose layers are known to have too many bytes.
+pub(crate) fn check_layers(layers: usize, bytes: u64) -> anyhow::Result<()> {
+    anyhow::ensure!(layers <= MOST_LAYERS, "the image has {layers} layers (at most {MOST_LAYERS})");
+    let most = Budget::FULL.bytes;
+    anyhow::ensure!(bytes <= most, "the image has {} GiB (at most {})", bytes >> 30, most >> 30);
+    Ok(())
+}
 
 /// An archive that cannot be unpacked.
 #[derive(Debug, thiserror::Error)]
@@ -25,10 +65,10 @@ pub enum ArchiveError {
     #[error("cannot read the archive")]
     Read(#[source] io::Error),
     /// It is not a tar archive.
-    #[error("this is neither a tar archive nor one compressed with gzip")]
+    #[error("this is neither a tar archive nor one compressed with gzip or zstd")]
     Format,
     /// It has an unsupported compression.
-    #[error("the archive is compressed with {0}: lockstep takes gzip, or none")]
+    #[error("the archive is compressed with {0}: lockstep takes gzip, zstd, or none")]
     Compression(&'static str),
     /// A header is not valid.
     #[error("the archive is damaged behind {after}")]
@@ -61,34 +101,28 @@ struct Plain {
 }
 
 impl Plain {
-    /// Compressed data is unpacked to an unnamed file in `scratch`.
-    fn of(data: &Data, scratch: &Path) -> Result<Self, ArchiveError> {
+    /// Compressed data is unpacked to an unnamed file in `scratch`, up to `most` bytes.
+    fn of(data: &Data, scratch: &Path, most: u64) -> Result<Self, ArchiveError> {
         let (_, reader) = data.open().map_err(ArchiveError::Read)?;
         let mut start = Vec::new();
-        reader.take(6).read_to_end(&mut start).map_err(ArchiveError::Read)?;
-        match start.as_slice() {
-            [0x1f, 0x8b, ..] => {}
-            [0x28, 0xb5, 0x2f, 0xfd, ..] => return Err(ArchiveError::Compression("zstd")),
-            [0xfd, b'7', b'z', b'X', b'Z', ..] => return Err(ArchiveError::Compression("xz")),
-            [b'B', b'Z', b'h', ..] => return Err(ArchiveError::Compression("bzip2")),
-            _ => {
-                return match data {
-                    Data::Part { file, offset, length } => {
-                        Ok(Plain { file: file.clone(), offset: *offset, length: *length })
-                    }
-                    Data::File(path) => {
-                        let file = File::open(path).map_err(ArchiveError::Read)?;
-                        let length = file.metadata().map_err(ArchiveError::Read)?.len();
-                        Ok(Plain { file: file.into(), offset: 0, length })
-                    }
-                    Data::Bytes(_) => Err(ArchiveError::Format),
-                };
-            }
-        }
+        reader.take(Compression::MAGIC_BYTES).read_to_end(&mut start).map_err(ArchiveError::Read)?;
+        let Some(compression) = Compression::of(&start).map_err(ArchiveError::Compression)? else {
+            return match data {
+                Data::Part { file, offset, length } => {
+                    Ok(Plain { file: file.clone(), offset: *offset, length: *length })
+                }
+                Data::File(path) => {
+                    let file = File::open(path).map_err(ArchiveError::Read)?;
+                    let length = file.metadata().map_err(ArchiveError::Read)?.len();
+                    Ok(Plain { file: file.into(), offset: 0, length })
+                }
+                Data::Bytes(_) => Err(ArchiveError::Format),
+            };
+        };
         let unpack = || {
-            let mut file = tempfile::tempfile_in(scratch)?;
-            let length = io::copy(&mut MultiGzDecoder::new(data.open()?.1), &mut file)?;
-            Ok(Plain { file: file.into(), offset: 0, length })
+            let mut file = BufWriter::with_capacity(1 << 20, tempfile::tempfile_in(scratch)?);
+            let length = io::copy(&mut compression.decoder(data.open()?.1).take(most), &mut file)?;
+            Ok(Plain { file: file.into_inner()?.into(), offset: 0, length })
         };
         unpack().map_err(ArchiveError::Read)
     }
@@ -104,7 +138,23 @@ enum Entry {
 /// Unpacks an archive into `tree` and replaces files that exist. `is_layer`: names that begin with `.wh.` remove files
 /// of lower layers of a container image.
 pub fn unpack(tree: &mut Tree, data: &Data, is_layer: bool, scratch: &Path) -> Result<(), ArchiveError> {
-    let entries = read(&Plain::of(data, scratch)?)?;
+    unpack_within(tree, data, is_layer, scratch, &mut { Budget::FULL })
+}
+
+/// The same for one of several archives of an image.
+pub(crate) fn unpack_within(
+    tree: &mut Tree,
+    data: &Data,
+    is_layer: bool,
+    scratch: &Path,
+    budget: &mut Budget,
+) -> Result<(), ArchiveError> {
+    let archive = Plain::of(data, scratch, budget.bytes.saturating_add(1))?;
+    budget.spend(Budget { bytes: archive.length, ..NOTHING })?;
+    if is_layer && archive.length == 0 {
+        return Ok(());
+    }
+    let entries = read(&archive, budget)?;
     // A layer only removes files of lower layers, never its own, regardless of the order in the archive.
     let (hidden, entries): (Vec<_>, Vec<_>) =
         entries.into_iter().partition(|(path, _)| is_layer && name(path).starts_with(b".wh."));
@@ -114,10 +164,12 @@ pub fn unpack(tree: &mut Tree, data: &Data, is_layer: bool, scratch: &Path) -> R
             b".wh..wh..opq" => tree.clear(directory),
             // Metadata of the file system on which the layer was made.
             other if other.starts_with(b".wh..wh.") => {}
+            b".wh." | b".wh.." | b".wh..." => return Err(ArchiveError::Unsupported(path, "a whiteout of no file")),
             other => tree.remove(&directory.join(OsStr::from_bytes(&other[4..]))),
         }
     }
     for (path, entry) in entries {
+        let before = tree.nodes();
         match entry {
             Entry::Node(node, extended) => {
                 let id = tree.insert(&path, node);
@@ -129,6 +181,8 @@ pub fn unpack(tree: &mut Tree, data: &Data, is_layer: bool, scratch: &Path) -> R
                 tree.link(&path, target);
             }
         }
+        let implied = (tree.nodes() - before).saturating_sub(1) as u64;
+        budget.spend(Budget { files: implied, names: implied * MAX_NAME as u64, ..NOTHING })?;
     }
     Ok(())
 }
@@ -139,7 +193,7 @@ fn name(path: &Path) -> &[u8] {
 
 /// Reads all entries of an archive. Long names and attributes before a file's header are read here, because the crate
 /// does not limit their length.
-fn read(archive: &Plain) -> Result<Vec<(PathBuf, Entry)>, ArchiveError> {
+fn read(archive: &Plain, budget: &mut Budget) -> Result<Vec<(PathBuf, Entry)>, ArchiveError> {
     let mut reader = Archive::new(Part::new(&archive.file, archive.offset, archive.length));
     let mut entries = Vec::new();
     let mut ahead = Ahead::default();
@@ -162,6 +216,7 @@ fn read(archive: &Plain) -> Result<Vec<(PathBuf, Entry)>, ArchiveError> {
             if size > MOST_BYTES {
                 return Err(ArchiveError::Unsupported(last, "followed by a name of more than 1 MiB"));
             }
+            budget.spend(Budget { names: size, ..NOTHING })?;
             let mut bytes = Vec::with_capacity(size as usize);
             entry.read_to_end(&mut bytes).map_err(ArchiveError::Read)?;
             ahead.read(kind, bytes).map_err(|source| ArchiveError::Damaged { after: last.clone(), source })?;
@@ -180,6 +235,7 @@ fn read(archive: &Plain) -> Result<Vec<(PathBuf, Entry)>, ArchiveError> {
         if target.len() > MAX_PATH {
             return Err(ArchiveError::Unsupported(path, "a link to a path that is too long for Linux"));
         }
+        budget.spend(Budget { files: 1, names: (path.as_os_str().len() + target.len()) as u64, ..NOTHING })?;
         let number =
             |field: io::Result<u64>| field.map_err(|source| ArchiveError::Damaged { after: last.clone(), source });
         if ahead.size.is_some_and(|real| real != size) {
@@ -288,6 +344,28 @@ mod tests {
         let length = file.metadata().unwrap().len();
         let (data, mut tree) = (Data::Part { file, offset: 0, length }, Tree::default());
         unpack(&mut tree, &data, false, Path::new("/tmp")).map(|()| tree)
+    }
+
+    #[test]
+    fn the_layers_of_an_image_share_its_limits() {
+        let mut archive = tar::Builder::new(flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast()));
+        let mut header = tar::Header::new_gnu();
+        header.set_metadata(&std::fs::metadata("/dev/null").unwrap());
+        header.set_entry_type(EntryType::Regular);
+        header.set_size(100_000);
+        archive.append_data(&mut header, "a/b/c/d", io::repeat(0).take(100_000)).unwrap();
+        let layer = Data::Bytes(archive.into_inner().unwrap().finish().unwrap());
+        let full = Budget::FULL;
+        for (mut budget, named) in [
+            (Budget { bytes: 150_000, ..full }, "GiB"),
+            (Budget { files: 7, ..full }, "files"),
+            (Budget { names: 1000, ..full }, "names"),
+        ] {
+            let mut unpack = || unpack_within(&mut Tree::default(), &layer, true, Path::new("/tmp"), &mut budget);
+            unpack().unwrap();
+            let error = format!("{:?}", unpack().unwrap_err());
+            assert!(error.contains(named), "{error}");
+        }
     }
 
     #[test]

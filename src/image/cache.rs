@@ -2,7 +2,7 @@
 //! replay finds it.
 
 use std::fs;
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -19,11 +19,16 @@ use super::tree::{Data, Kind, Tree, naming};
 /// If the cache has more bytes than this, the images that were not used for the longest time are deleted.
 const MOST_BYTES: u64 = 4 << 30;
 
+/// Where the cache is in `$XDG_CACHE_HOME`.
+pub const BELOW_CACHE_HOME: &str = "lockstep/images";
+/// The directory in the cache with a link to each image that was used, named by its digest.
+pub const INDEX: &str = "by-digest";
+
 /// The cache directory: `$XDG_CACHE_HOME/lockstep/images`, or `~/.cache/lockstep/images`.
 pub fn directory() -> Option<PathBuf> {
     let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let cache = absolute("XDG_CACHE_HOME").or_else(|| Some(absolute("HOME")?.join(".cache")))?;
-    Some(cache.join("lockstep/images"))
+    Some(cache.join(BELOW_CACHE_HOME))
 }
 
 /// The image of these files. Makes it if it is not in the cache, and returns whether it did.
@@ -37,7 +42,7 @@ pub fn image(tree: &Tree) -> anyhow::Result<(PathBuf, bool)> {
         return Ok((path, false));
     }
     write(tree, &path)?;
-    tidy(&directory, &path);
+    tidy(&directory, |other| other == path);
     Ok((path, true))
 }
 
@@ -56,7 +61,7 @@ pub fn write(tree: &Tree, out: &Path) -> anyhow::Result<()> {
 /// A hash of what the image is made from: names, owners and permissions; for the host's files also size, inode and time
 /// of change.
 fn key(tree: &Tree) -> io::Result<u128> {
-    let mut key = Xxh3::new();
+    let (mut key, mut buffer) = (Xxh3::new(), vec![0; 1 << 16]);
     for (path, id) in tree.walk() {
         let node = tree.node(id);
         key.update(path.as_os_str().as_bytes());
@@ -78,7 +83,11 @@ fn key(tree: &Tree) -> io::Result<u128> {
             }
             Kind::File(data) => {
                 numbers.push(2);
-                key.update(&data.read(u64::MAX)?);
+                let (length, mut reader) = data.open()?;
+                numbers.push(length);
+                while let read @ 1.. = reader.read(&mut buffer)? {
+                    key.update(&buffer[..read]);
+                }
             }
             Kind::Link(target) => {
                 numbers.push(3);
@@ -87,24 +96,28 @@ fn key(tree: &Tree) -> io::Result<u128> {
             Kind::Directory(entries) => numbers.extend([4, entries.len() as u64]),
             Kind::Special(kind, device) => numbers.extend([5, (*kind).into(), (*device).into()]),
         }
+        for (name, value) in tree.extended(id).into_iter().flatten() {
+            numbers.extend([name.len() as u64, value.len() as u64]);
+            key.update(&[&name[..], value].concat());
+        }
         numbers.iter().for_each(|number: &u64| key.update(&number.to_le_bytes()));
     }
     Ok(key.digest128())
 }
 
-/// Deletes the images that were not used for the longest time, if the cache is too large. Never deletes `keep`. Ignores
+/// Deletes the images that were not used for the longest time, if those that are not kept have too many bytes. Ignores
 /// errors.
-fn tidy(directory: &Path, keep: &Path) {
+pub(crate) fn tidy(directory: &Path, is_kept: impl Fn(&Path) -> bool) {
     let Ok(entries) = fs::read_dir(directory) else { return };
     let images =
         entries.flatten().map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|e| e == "img"));
     let with_time =
         |path: PathBuf| fs::metadata(&path).ok().map(|found| (found.mtime(), found.mtime_nsec(), path, found.len()));
-    let mut images: Vec<_> = images.filter_map(with_time).collect();
+    let mut images: Vec<_> = images.filter(|path| !is_kept(path)).filter_map(with_time).collect();
     images.sort();
     let mut total: u64 = images.iter().map(|(.., bytes)| bytes).sum();
     for (.., path, bytes) in images {
-        if total > MOST_BYTES && path != keep && fs::remove_file(&path).is_ok() {
+        if total > MOST_BYTES && fs::remove_file(&path).is_ok() {
             total -= bytes;
         }
     }

@@ -8,13 +8,12 @@ use anyhow::{Context, bail, ensure};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::archive;
+use super::archive::{self, Budget};
+use super::oci::{Content, Descriptor, LARGEST_DOCUMENT, MOST_INDEXES, Manifest, printable};
 use super::tree::{Data, Kind, Node, Tree};
 
 /// The file in a root image that contains the container's configuration.
 pub const CONFIG: &str = "/.lockstep/config.json";
-/// The largest manifest or configuration, bytes.
-const LARGEST: u64 = 4 << 20;
 
 /// How a container's program is started. The field names are those of the OCI image configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +31,39 @@ pub struct Config {
     pub user: Option<String>,
     /// The ports on which it listens, like `6379/tcp`.
     pub exposed_ports: Option<BTreeMap<String, serde_json::Value>>,
+    // The following are left out if they are not set, so that such images keep their digests.
+    /// The signal that asks it to end, like `SIGINT`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stop_signal: Option<String>,
+    /// How to find out whether it works.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub healthcheck: Option<Healthcheck>,
+    /// The program and the first arguments that run a health check of the form `CMD-SHELL`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shell: Option<Vec<String>>,
+}
+
+/// An image's `HEALTHCHECK`. Times are in ns, and 0 stands for Docker's default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Healthcheck {
+    /// `NONE`; `CMD` with a program and its arguments; or `CMD-SHELL` with a command.
+    #[serde(deserialize_with = "null_as_empty")]
+    pub test: Vec<String>,
+    /// The time between two checks.
+    pub interval: u64,
+    /// The time after which a check has failed.
+    pub timeout: u64,
+    /// The time after the start in which failures do not count.
+    pub start_period: u64,
+    /// The time between two checks in that period.
+    pub start_interval: u64,
+    /// The number of failures in a row after which the program is unhealthy.
+    pub retries: u32,
+}
+
+fn null_as_empty<'a, D: serde::Deserializer<'a>>(from: D) -> Result<Vec<String>, D::Error> {
+    Option::deserialize(from).map(Option::unwrap_or_default)
 }
 
 impl Config {
@@ -42,7 +74,12 @@ impl Config {
 
     /// The program and arguments to run by default.
     pub fn program(&self) -> Vec<String> {
-        [&self.entrypoint, &self.cmd].into_iter().flatten().flatten().cloned().collect()
+        [self.entry_point(), self.cmd.as_deref().unwrap_or_default()].concat()
+    }
+
+    /// The entry point. `[""]` is how an image removes that of its base.
+    pub fn entry_point(&self) -> &[String] {
+        self.entrypoint.as_deref().filter(|words| *words != [""]).unwrap_or_default()
     }
 }
 
@@ -65,36 +102,31 @@ pub fn volumes(image: &Tree) -> anyhow::Result<Vec<String>> {
 
 /// The OCI image configuration: `config` and the platform.
 #[derive(Deserialize)]
-struct ImageConfig {
+pub(crate) struct Settings {
     architecture: Option<String>,
     os: Option<String>,
     config: Option<Stored>,
 }
 
-/// An OCI index or an OCI manifest.
-#[derive(Deserialize)]
-struct Manifest {
-    #[serde(default)]
-    manifests: Vec<Descriptor>,
-    config: Option<Descriptor>,
-    #[serde(default)]
-    layers: Vec<Descriptor>,
-}
-
-#[derive(Clone, Deserialize)]
-struct Descriptor {
-    digest: String,
-    platform: Option<Platform>,
-}
-
-#[derive(Clone, Deserialize)]
-struct Platform {
-    architecture: String,
-    os: String,
+impl Settings {
+    /// Refuses an image for another platform.
+    pub(crate) fn parse(data: &Data) -> anyhow::Result<Self> {
+        let bytes = data.read(LARGEST_DOCUMENT).context("cannot read the image's configuration")?;
+        let this: Self =
+            serde_json::from_slice(&bytes).context("the image's configuration has an unexpected format")?;
+        let (os, architecture) =
+            (this.os.as_deref().unwrap_or("linux"), this.architecture.as_deref().unwrap_or("amd64"));
+        ensure!(
+            os == "linux" && architecture == "amd64",
+            "this is a container image for {}: the guest runs linux/amd64",
+            printable(&format!("{os}/{architecture}"))
+        );
+        Ok(this)
+    }
 }
 
 /// An image in Docker's `manifest.json`.
-#[derive(Deserialize)]
+#[derive(PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Saved {
     config: String,
@@ -110,62 +142,58 @@ struct Container {
 /// The files in a container image. `None`: `files` are not a container image.
 pub fn unpack(files: &Tree, scratch: &Path) -> anyhow::Result<Option<Tree>> {
     let Some(container) = container(files)? else { return Ok(None) };
-    let config: ImageConfig = find(files, &container.config)?.context("the container image has no configuration")?;
-    let (os, architecture) =
-        (config.os.as_deref().unwrap_or("linux"), config.architecture.as_deref().unwrap_or("amd64"));
-    ensure!(
-        os == "linux" && architecture == "amd64",
-        "this is a container image for {os}/{architecture}: the guest runs linux/amd64 \
-         (`docker pull --platform linux/amd64 …`)"
-    );
-    let mut tree = Tree::default();
-    for (number, layer) in (1..).zip(&container.layers) {
-        let data = data(files, layer).with_context(|| format!("the container image has no layer {layer}"))?;
-        let of = container.layers.len();
-        archive::unpack(&mut tree, data, true, scratch).with_context(|| format!("layer {number} of {of}"))?;
+    let settings =
+        Settings::parse(data(files, &container.config).context("the container image has no configuration")?)?;
+    let layer =
+        |path: &String| data(files, path).cloned().with_context(|| format!("the container image has no layer {path}"));
+    let layers: Vec<Data> = container.layers.iter().map(layer).collect::<Result<_, _>>()?;
+    assemble(&settings, &layers, scratch).map(Some)
+}
+
+/// The files of these layers, one on the other, with the configuration.
+pub(crate) fn assemble(settings: &Settings, layers: &[Data], scratch: &Path) -> anyhow::Result<Tree> {
+    archive::check_layers(layers.len(), 0)?;
+    let (mut tree, mut budget) = (Tree::default(), Budget::FULL);
+    for (number, layer) in (1..).zip(layers) {
+        archive::unpack_within(&mut tree, layer, true, scratch, &mut budget)
+            .with_context(|| format!("layer {number} of {}", layers.len()))?;
     }
     // Container engines create this file when they start a container.
     let hosts = Path::new("/etc/hosts");
     if tree.resolve(hosts).is_none_or(|id| matches!(&tree.node(id).kind, Kind::File(Data::Part { length: 0, .. }))) {
         tree.insert(hosts, Node::file(b"127.0.0.1 localhost\n".to_vec()));
     }
-    let config = serde_json::to_vec_pretty(&config.config.unwrap_or_default())?;
+    let config = serde_json::to_vec_pretty(settings.config.as_ref().unwrap_or(&Stored::default()))?;
     tree.insert(Path::new(CONFIG), Node::file(config));
-    Ok(Some(tree))
+    Ok(tree)
 }
 
 fn container(files: &Tree) -> anyhow::Result<Option<Container>> {
     if files.find(Path::new("oci-layout")).is_none() {
         // Other directories may also have a file with this name. It only counts if it has Docker's format.
         let Ok(Some(mut saved)) = find::<Vec<Saved>>(files, "manifest.json") else { return Ok(None) };
+        // An image may be listed once for each of its tags.
+        saved.dedup();
         ensure!(saved.len() <= 1, "the archive has {} container images: save one alone", saved.len());
         return Ok(saved.pop().map(|Saved { config, layers }| Container { config, layers }));
     }
-    let mut manifest: Manifest = find(files, "index.json")?.context("the OCI layout has no index.json")?;
-    // An index may refer to further indexes, for example one for each platform.
-    for _ in 0..4 {
-        if let Some(config) = manifest.config {
-            let layers = manifest.layers.iter().map(|layer| blob(&layer.digest)).collect::<Result<_, _>>()?;
-            return Ok(Some(Container { config: blob(&config.digest)?, layers }));
+    let mut path = "index.json".to_owned();
+    for _ in 0..=MOST_INDEXES {
+        let manifest: Manifest = find(files, &path)?.with_context(|| format!("the OCI layout has no {path}"))?;
+        match manifest.content()? {
+            Content::Index(image) => path = blob(&image),
+            Content::Image { config, layers } => {
+                return Ok(Some(Container { config: blob(&config), layers: layers.iter().map(blob).collect() }));
+            }
         }
-        let fits = |platform: &Platform| platform.os == "linux" && platform.architecture == "amd64";
-        let images: Vec<&Descriptor> =
-            manifest.manifests.iter().filter(|image| image.platform.as_ref().is_none_or(fits)).collect();
-        let image = match images.as_slice() {
-            [] => bail!("the container image has no version for linux/amd64"),
-            [image] => blob(&image.digest)?,
-            _ => bail!("the OCI layout has {} container images: save one alone", images.len()),
-        };
-        manifest = find(files, &image)?.with_context(|| format!("the OCI layout has no {image}"))?;
     }
     bail!("the indexes of the OCI layout name no image")
 }
 
-/// The path of the blob with this digest, `sha256:…`.
-fn blob(digest: &str) -> anyhow::Result<String> {
-    let parts = digest.split_once(':').filter(|(_, hash)| hash.bytes().all(|byte| byte.is_ascii_alphanumeric()));
-    let (kind, hash) = parts.with_context(|| format!("`{digest}` is not a digest"))?;
-    Ok(format!("blobs/{kind}/{hash}"))
+/// The path of a blob in an OCI layout.
+fn blob(blob: &Descriptor) -> String {
+    let (function, hash) = blob.digest.parts();
+    format!("blobs/{function}/{hash}")
 }
 
 fn data<'a>(files: &'a Tree, path: &str) -> Option<&'a Data> {
@@ -178,6 +206,6 @@ fn data<'a>(files: &'a Tree, path: &str) -> Option<&'a Data> {
 /// Parses a JSON file. `None`: it does not exist.
 fn find<T: DeserializeOwned>(files: &Tree, path: &str) -> anyhow::Result<Option<T>> {
     let Some(data) = data(files, path) else { return Ok(None) };
-    let bytes = data.read(LARGEST).with_context(|| format!("cannot read {path}"))?;
+    let bytes = data.read(LARGEST_DOCUMENT).with_context(|| format!("cannot read {path}"))?;
     serde_json::from_slice(&bytes).map(Some).with_context(|| format!("{path} has an unexpected format"))
 }

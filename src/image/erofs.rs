@@ -19,7 +19,7 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::extended;
-use super::tree::{Data, Kind, MAX_PATH, Node, NodeId, ROOT, Tree};
+use super::tree::{Data, Kind, MAX_NAME, MAX_PATH, Node, NodeId, ROOT, Tree};
 
 const BLOCK: u64 = 4096;
 /// The number of an inode is its offset in slots of this size.
@@ -230,6 +230,10 @@ impl Layout {
         while let Some(&directory) = layout.order.get(next) {
             next += 1;
             let Kind::Directory(entries) = &tree.node(directory).kind else { continue };
+            if let Some(name) = entries.keys().find(|name| name.len() > MAX_NAME || name.contains(&0)) {
+                let name = name[..name.len().min(60)].escape_ascii();
+                return Err(io::Error::other(format!("Linux has no such name of a file: `{name}`…")));
+            }
             for &id in entries.values() {
                 let is_directory = matches!(tree.node(id).kind, Kind::Directory(_));
                 if is_directory {
@@ -296,18 +300,19 @@ pub enum ReadError {
     Damaged,
 }
 
-/// Reads the files of an image, without their extended attributes. `contents` are the bytes of `file`.
+/// Reads the files of an image. `contents` are the bytes of `file`.
 pub fn read(contents: &[u8], file: &Arc<File>) -> Result<Tree, ReadError> {
     let superblock: Superblock = part(contents, SUPERBLOCK as u64)?;
     let mut tree = Tree::default();
     let mut known: BTreeMap<u64, NodeId> = BTreeMap::new();
-    // Directories that share one list could name far more files than the image has bytes.
+    // Inodes that share one list of names or attributes could need far more memory than the image has bytes.
     let mut listed_bytes = 0;
     let mut ahead = vec![(Rc::<Path>::from(Path::new("/")), &b""[..], u64::from(superblock.root.get()))];
     while let Some((directory, name, number)) = ahead.pop() {
         let path = directory.join(OsStr::from_bytes(name));
         let at = number.checked_mul(SLOT).and_then(|at| at.checked_add(u64::from(superblock.inodes_at.get()) * BLOCK));
-        let inode: Inode = part(contents, at.ok_or(ReadError::Damaged)?)?;
+        let at = at.ok_or(ReadError::Damaged)?;
+        let inode: Inode = part(contents, at)?;
         if inode.format.get() != 1 {
             return Err(ReadError::Packed);
         }
@@ -355,7 +360,13 @@ pub fn read(contents: &[u8], file: &Arc<File>) -> Result<Tree, ReadError> {
             group: inode.group.get(),
             modified: inode.modified.get(),
         };
-        known.insert(number, tree.insert(&path, node));
+        let id = tree.insert(&path, node);
+        let attribute_bytes = extended::bytes(inode.attributes.get());
+        listed_bytes += attribute_bytes;
+        let attributes = contents.get(at as usize + size_of::<Inode>()..).and_then(|rest| rest.get(..attribute_bytes));
+        let attributes = attributes.filter(|_| listed_bytes <= contents.len()).ok_or(ReadError::Damaged)?;
+        tree.set_extended(id, extended::decode(attributes).ok_or(ReadError::Damaged)?);
+        known.insert(number, id);
     }
     Ok(tree)
 }
@@ -413,6 +424,17 @@ mod tests {
         let list = u32::from_le_bytes(image[INODES + 16..][..4].try_into().unwrap()) as usize * BLOCK as usize;
         (0..3).for_each(|entry| image[list + entry * size_of::<DirectoryEntry>() + 7] |= 0x08);
         assert_eq!(read_again(&image).err(), Some(ReadError::Damaged));
+    }
+
+    #[test]
+    fn extended_attributes_are_read_again() {
+        let (mut tree, mut image) = (Tree::default(), Vec::new());
+        let id = tree.insert(Path::new("ping"), Node::file(Vec::new()));
+        let attributes = BTreeMap::from([(b"security.capability".into(), vec![1; 21]), (b"user.a".into(), Vec::new())]);
+        tree.set_extended(id, attributes.clone());
+        write(&tree, &mut image).unwrap();
+        let again = read_again(&image).unwrap();
+        assert_eq!(again.extended(again.find(Path::new("ping")).unwrap()), Some(&attributes));
     }
 
     #[test]

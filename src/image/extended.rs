@@ -12,6 +12,10 @@ pub type Extended = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The most bytes of a value or of all names on Linux.
 const MOST_BYTES: usize = 64 << 10;
+/// The bytes before the attributes of an inode.
+const HEADER_BYTES: usize = 12;
+/// The numbers of EROFS for the beginnings of names.
+const PREFIXES: [(u8, &[u8]); 3] = [(1, b"user."), (4, b"trusted."), (6, b"security.")];
 
 /// Whether an attribute belongs to the file. The others belong to the host: its security labels, its overlays, and
 /// access control lists, which guests do not enforce.
@@ -38,8 +42,6 @@ pub(crate) fn of_host(path: &Path) -> io::Result<Extended> {
 /// The attributes as they follow an inode of EROFS: a header, and for each the length of its name, the number of its
 /// prefix, the length of its value, the name and the value. `None`: they do not fit into these fields.
 pub(crate) fn encode(all: &Extended) -> Option<Vec<u8>> {
-    const HEADER_BYTES: usize = 12;
-    const PREFIXES: [(u8, &[u8]); 3] = [(1, b"user."), (4, b"trusted."), (6, b"security.")];
     let mut bytes = vec![0; if all.is_empty() { 0 } else { HEADER_BYTES }];
     for (name, value) in all {
         let (prefix, name) =
@@ -50,6 +52,26 @@ pub(crate) fn encode(all: &Extended) -> Option<Vec<u8>> {
         bytes.resize(bytes.len().next_multiple_of(4), 0);
     }
     (bytes.len() / 4 <= u16::MAX.into()).then_some(bytes)
+}
+
+/// The reverse of [`encode`]. It leaves out what only other programs write: shared attributes, and other prefixes.
+pub(crate) fn decode(bytes: &[u8]) -> Option<Extended> {
+    let mut all = Extended::new();
+    let Some(&shared) = bytes.get(4) else { return Some(all) };
+    let mut rest = bytes.get(HEADER_BYTES + 4 * usize::from(shared)..)?;
+    while let Some((&[name_bytes, number, low, high], after)) = rest.split_first_chunk() {
+        let length = usize::from(name_bytes) + usize::from(u16::from_le_bytes([low, high]));
+        let (name, value) = after.get(..length)?.split_at(name_bytes.into());
+        let prefix = PREFIXES.iter().find(|(known, _)| *known == number);
+        all.extend(prefix.map(|(_, prefix)| ([prefix, name].concat(), value.to_vec())));
+        rest = after.get(length.next_multiple_of(4)..)?;
+    }
+    Some(all)
+}
+
+/// The reverse of [`words`].
+pub(crate) fn bytes(words: u16) -> usize {
+    if words == 0 { 0 } else { (usize::from(words) + 2) * 4 }
 }
 
 /// The inode's field for this many encoded bytes: the header counts as one word.

@@ -2,16 +2,25 @@
 //!
 //! An image is made from a [`tree`] of files and written as an [`erofs`] file system, which Linux can also mount and
 //! check. The files come from a directory, an [`archive`], a [`container`] image, or a program on this [`host`].
+//! `registry` pulls container images into the [`store`].
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 
 pub mod archive;
+pub mod bind;
 pub mod cache;
+mod compression;
 pub mod container;
 pub mod erofs;
 mod extended;
 pub mod host;
+pub mod oci;
 pub mod program;
+pub mod reference;
+#[cfg(feature = "registry")]
+pub mod registry;
+pub mod roots;
+pub mod store;
 pub mod tree;
 
 use std::path::Path;
@@ -20,7 +29,7 @@ use anyhow::Context;
 
 use tree::{Data, Tree};
 
-/// The files in `from`: a directory, a tar archive (optionally with gzip), or a container image in one of these.
+/// The files in `from`: a directory, a tar archive (optionally with gzip or zstd), or a container image in one of these.
 /// Compressed archives are unpacked to unnamed files in `scratch`.
 pub fn files(from: &Path, scratch: &Path) -> anyhow::Result<Tree> {
     let mut tree = Tree::default();

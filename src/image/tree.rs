@@ -165,6 +165,9 @@ impl Node {
 /// The longest path that Linux opens, bytes. A longer one takes very long to follow.
 pub const MAX_PATH: usize = 4096;
 
+/// The longest name in a directory, bytes.
+pub const MAX_NAME: usize = 255;
+
 /// A file tree.
 #[derive(Clone, Debug)]
 pub struct Tree {
@@ -183,6 +186,11 @@ impl Tree {
     /// The node with this number.
     pub fn node(&self, id: NodeId) -> &Node {
         &self.nodes[id]
+    }
+
+    /// The number of nodes that were ever added.
+    pub(crate) fn nodes(&self) -> usize {
+        self.nodes.len()
     }
 
     /// The extended attributes of a node, if it has any.

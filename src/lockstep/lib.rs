@@ -7,7 +7,7 @@
 //! | crate | what it does |
 //! | --- | --- |
 //! | [`lockstep_transport`] | encrypts connections between hosts, and accepts those of all servers |
-//! | [`lockstep_image`] | makes root images for unmodified Linux programs |
+//! | [`lockstep_image`] | pulls container images, and makes root images for unmodified Linux programs |
 //! | [`lockstep_machine`] | the deterministic virtual machine, and the log of its non-deterministic events |
 //! | [`lockstep_arbiter`] | the register that decides which host may run a VM: in files, ZooKeeper or etcd |
 //! | [`lockstep_ensemble`] | lockstep's own servers for that register: Raft, and ZooKeeper's protocol |

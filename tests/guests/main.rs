@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
 mod basics;
+mod containers;
 mod doctor;
 mod fuzzer;
 mod guest_cpuid;
@@ -17,6 +18,7 @@ mod linux_network;
 mod linux_volume;
 mod processor;
 mod programs;
+mod pull;
 mod qemu_boot;
 mod qemu_disk;
 mod qemu_net;

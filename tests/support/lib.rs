@@ -9,6 +9,7 @@
 //! | [`net`] | clients of a guest on a network, and checks of what they saw |
 //! | [`recording`] | recording and replay of machines in this process |
 //! | [`linux`] | root images of this host's programs |
+//! | [`registry`] | a registry, and container images like the official ones |
 //! | [`etcd`], [`qemu`], [`web`] | other programs that tests need |
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
@@ -23,6 +24,7 @@ pub mod net;
 pub mod pair;
 pub mod qemu;
 pub mod recording;
+pub mod registry;
 pub mod relay;
 pub mod web;
 

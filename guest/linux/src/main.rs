@@ -31,6 +31,7 @@
 //! | `syscall` | the system calls: `table.rs` lists them, the other files implement them |
 //! | `accounts` | the user of the first program, by name |
 //! | `operator` | what runs beside the first program: `lockstep exec`, `lockstep cp` and the health check |
+//! | `container` | read-only files, missing directories, the host name and the stop signal of the first program |
 //!
 //! The command line has settings, then `--`, the program and its arguments. In each argument, `%` and two hexadecimal
 //! digits stand for a byte.
@@ -42,6 +43,7 @@ extern crate alloc;
 mod accounts;
 mod arch;
 mod clock;
+mod container;
 mod device;
 mod dump;
 mod errno;
@@ -71,6 +73,7 @@ use linux_raw_sys::general::O_RDWR;
 use lockstep_runtime::{Args, app, console, gate, report, time};
 
 use crate::arch::entry;
+use crate::container::Container;
 use crate::errno::{Answer, EINVAL, ENODEV, ENOENT};
 use crate::exec::load;
 use crate::fs::files::Open;
@@ -147,7 +150,7 @@ fn main(args: Args) -> u8 {
     let mut arguments = alloc::vec![program.clone()];
     arguments.extend(words);
     let user = settings("user").next();
-    match start(program.clone(), arguments, environment, &directory, volumes, user, streams) {
+    match start(program.clone(), arguments, environment, &directory, volumes, user, streams, Container::new(settings)) {
         Ok(never) => match never {},
         Err(error) => {
             fs::volume::unmount();
@@ -248,6 +251,7 @@ fn mount() -> Answer<Rc<Dentry>> {
     Ok(root)
 }
 
+#[allow(clippy::too_many_arguments, reason = "each is a part of the command line")]
 fn start(
     program: Vec<u8>,
     arguments: Vec<Vec<u8>>,
@@ -256,6 +260,7 @@ fn start(
     volumes: Vec<Vec<u8>>,
     user: Option<Vec<u8>>,
     streams: [Option<Rc<Open>>; 3],
+    container: Container,
 ) -> Answer<core::convert::Infallible> {
     let root = mount()?;
     let context =
@@ -263,6 +268,7 @@ fn start(
     let process = Process::first(Memory::new(0)?, Files::default(), context);
     let thread = thread::Thread::new(&process, process::FIRST, entry::Registers::start(0, 0), None);
     sched::begin(thread.clone());
+    container.protect_files(&root)?;
     mount_volumes(&root, &volumes)?;
     let console = open_dentry(paths::find(&root, b"/dev/console", true)?, O_RDWR)?;
     for stream in streams {
@@ -272,6 +278,7 @@ fn start(
     if let Some([name, ..]) = accounts::table(&root, b"/etc/hostname")?.first().map(Vec::as_slice) {
         names::HOST.set(name.trim_ascii());
     }
+    container.set_up(&root);
     net::set_up(&root)?;
     let defaults = Defaults {
         root: root.clone(),
@@ -283,8 +290,9 @@ fn start(
         let account = accounts::find_account(&root, &user)
             .inspect_err(|_| report!("linux: no user or group {} in the image", user::text(&user)))?;
         process::credentials::replace(account.credentials);
-        if !account.home.is_empty() && !environment.iter().any(|text| text.starts_with(b"HOME=")) {
-            environment.push([b"HOME=", account.home.as_slice()].concat());
+        if !environment.iter().any(|text| text.starts_with(b"HOME=")) {
+            let home = if account.home.is_empty() { b"/" } else { account.home.as_slice() };
+            environment.push([b"HOME=", home].concat());
         }
     }
     let directory = paths::find(&root, directory, true)?;

@@ -189,6 +189,10 @@ impl<'a> Fitting<'a> {
         {
             return Err(PlacementError::InstructionSets { needed: needed.to_string() });
         }
+        let image = wanted.spec.guest.as_ref().and_then(|guest| guest.image.as_ref());
+        if image.is_some_and(|image| !image.is_file) && agent.control.is_none() {
+            return Err(PlacementError::Out { why: "its agent is of a release that cannot fetch images".into() });
+        }
         let avoided = avoided(self.view, wanted.vm, wanted.spec);
         if let Some(vm) = there.keys().find(|vm| avoided.contains(**vm)) {
             return Err(PlacementError::Avoided { vm: (*vm).into() });

@@ -22,6 +22,7 @@
 //! | [`reconciler`] | which processes to start or stop on this host |
 //! | [`times`] | how long each state has lasted |
 //! | [`process_table`] | the processes that the agent has started |
+//! | `images` | the root images of this host |
 //! | [`plug`] | TAP devices, the uplink |
 //! | [`run`] | the daemon; `start` builds the command lines of its processes |
 #![allow(
@@ -32,6 +33,7 @@
 pub mod advice;
 mod environment;
 pub mod filter;
+mod images;
 pub mod plug;
 pub mod process_table;
 pub mod reconciler;

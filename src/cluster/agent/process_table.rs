@@ -297,6 +297,10 @@ impl ProcessTable {
             let mut command = Command::new(program);
             command.arg0(&installed).args(&arguments).current_dir("/");
             command.env("LOCKSTEP_ARBITER", &arbiter).env("TMPDIR", temporary).envs(lockstep_transport::environment());
+            if lockstep_image::cache::directory().is_none() {
+                // The agent's port finds the images that its processes use through the cache's index.
+                command.env("XDG_CACHE_HOME", &self.directory);
+            }
             command
                 .stdin(environment::as_input(variables.as_deref())?)
                 .stdout(output.try_clone()?)

@@ -23,6 +23,7 @@ use lockstep_machine::os::task;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
+use super::images::{Images, Root};
 use super::plug;
 use super::process_table::{ProcessTable, ProcessTableError};
 use super::reconciler::{Action, Process, What, host_record, reconcile};
@@ -143,6 +144,7 @@ pub(super) struct Agent {
     sessions: Arc<Sessions>,
     writer: Writer,
     pub(super) processes: ProcessTable,
+    images: Images,
     following: Following,
     views: watch::Receiver<ViewResult>,
     /// The host's record. It is published once no other agent uses the host's name.
@@ -177,6 +179,7 @@ impl Agent {
         let (record, _) = watch::channel(settings.host.clone());
         Agent {
             writer: Writer::new(sessions.clone()),
+            images: Images::new(&settings.data),
             views,
             record,
             settings,
@@ -294,6 +297,7 @@ impl Agent {
         }
         let view = without_ended_replicas(view, self.me());
         self.update_record(&view);
+        self.images.look(&view);
         // Act only while this agent's own record is the one that the other agents see.
         let process = &self.settings.host.process.number;
         let listed = view.hosts.get(self.me()).and_then(|host| host.record.as_ref());
@@ -342,7 +346,8 @@ impl Agent {
         let host = &self.settings.host;
         let site = host.labels.get("site").unwrap_or(&host.name);
         let (listen, data) = (self.settings.at(STORE_PORT), store.display().to_string());
-        let arguments = ["store", "--listen", &listen, "--data", &data, "--site", site].map(str::to_owned).to_vec();
+        let mut arguments = ["store", "--listen", &listen, "--data", &data, "--site", site].map(str::to_owned).to_vec();
+        arguments.push(format!("--images={}", self.images.roots().directory().display()));
         if let Err(error) = self.processes.keep_node(arguments, self.settings.arbiter.with_password()) {
             self.note_once("storage node", &format!("the storage node: {error}"));
         }
@@ -486,9 +491,21 @@ impl Agent {
                     note!("`{vm}` (placement {number}): it cannot run here: {reason}");
                     self.processes.failed((vm, number, boot), reason.to_string());
                 }
-                What::Start { number, boot, origin, spec } => {
-                    if self.confirmed(&vm, version).await {
-                        self.start((&vm, number, boot), &origin, &spec, view).await;
+                What::Start { number, boot, origin, mut spec } => {
+                    match self.images.root(view, &view.vms[&vm], &origin, &spec) {
+                        Root::Coming => {}
+                        Root::Missing(why) => {
+                            note!("`{vm}` (placement {number}): {why}");
+                            self.processes.failed((vm, number, boot), why);
+                        }
+                        Root::Ready(root) => {
+                            if let Some(root) = root {
+                                spec.guest.get_or_insert_default().root = Some(root.display().to_string());
+                            }
+                            if self.confirmed(&vm, version).await {
+                                self.start((&vm, number, boot), &origin, &spec, view).await;
+                            }
+                        }
                     }
                 }
             }

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use lockstep_store::wire;
@@ -74,6 +75,16 @@ pub async fn fetch(
     };
     receive_file(&mut stream, bytes, out.try_clone()?, received).await?;
     Ok(bytes)
+}
+
+/// Whether the host of the agent at `address` has a file at this path.
+pub async fn has_file(address: &str, path: &Path) -> Result<bool, FilesError> {
+    match ask(address, Request::HasFile(path.into())).await {
+        Ok((_, Answer::Stored)) => Ok(true),
+        Ok(_) => Err(FilesError::NoAgent),
+        Err(FilesError::Missing) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// Gives a root image with this digest to the agent at `address`, unless it has it. `progress` is as for [`fetch`].

@@ -12,7 +12,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub use client::{FilesError, fetch, list, put};
+pub use client::{FilesError, fetch, has_file, list, put};
 use lockstep_arbiter::names::escape;
 use serde::{Deserialize, Serialize};
 pub use server::{DEFAULT_PORT, Server};
@@ -75,6 +75,8 @@ enum Request {
     Fetch(Directory, String, u64),
     /// An image with this name and size. Its bytes follow [`Answer::Ready`].
     PutImage(String, u64),
+    /// Whether the host has a file at this path, for `--root`.
+    HasFile(PathBuf),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

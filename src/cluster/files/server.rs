@@ -1,14 +1,15 @@
 //! Serves an agent's port.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Seek, SeekFrom};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
+use lockstep_image::cache;
+use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::os::task;
 use lockstep_store::wire::{self, FrameError};
 use lockstep_transport::accept::Acceptor;
@@ -18,9 +19,8 @@ use nix::sys::stat::Mode;
 use nix::sys::statvfs::statvfs;
 use tempfile::NamedTempFile;
 use tokio::sync::Semaphore;
-use xxhash_rust::xxh3::Xxh3;
 
-use super::{Answer, Directory, Listed, Request, blocking, image_name, is_name, receive_file, send, send_file};
+use super::{Answer, Directory, Listed, Request, blocking, is_name, receive_file, send, send_file};
 
 /// The port of an agent, if it is free.
 pub const DEFAULT_PORT: u16 = 7730;
@@ -30,9 +30,6 @@ const MOST_REQUESTS: usize = 32;
 
 /// The most files of a directory that are listed.
 const MOST_LISTED: usize = 2000;
-
-/// The beginning of the names of images that are being received.
-const UNFINISHED: &str = ".received-";
 
 /// An agent's port.
 pub struct Server {
@@ -99,6 +96,7 @@ fn permit(client: &Stream, request: &Request) -> Result<(), String> {
         Request::List(directory) => (directory, None),
         Request::Fetch(directory, name, _) => (directory, Some(name)),
         Request::PutImage(name, _) => (&Directory::Images, Some(name)),
+        Request::HasFile(_) => (&Directory::Images, None),
     };
     if name.is_some_and(|name| !is_name(name)) {
         return Err("that is no name of a file".into());
@@ -116,8 +114,14 @@ async fn answer(stream: &mut Stream, request: Request, data: &Path) -> io::Resul
             blocking(move || list(&path)).await.map(Answer::Listed)
         }
         Request::Fetch(directory, name, from) => {
-            let path = directory.path(data);
-            match blocking(move || open_from(&path, &name, from)).await {
+            let data = data.to_owned();
+            let open = move || match open_from(&directory.path(&data), &name, from) {
+                Err(error) if error.kind() == ErrorKind::NotFound && directory == Directory::Images => {
+                    open_used_image(&data, &name, from)
+                }
+                opened => opened,
+            };
+            match blocking(open).await {
                 Ok((file, bytes)) => {
                     send(stream, &Answer::Follows(bytes)).await?;
                     return send_file(file, bytes, stream, |_| ()).await;
@@ -125,6 +129,9 @@ async fn answer(stream: &mut Stream, request: Request, data: &Path) -> io::Resul
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(Answer::Missing),
                 Err(error) => Err(error),
             }
+        }
+        Request::HasFile(path) => {
+            blocking(move || Ok(if path.is_file() { Answer::Stored } else { Answer::Missing })).await
         }
         Request::PutImage(name, bytes) => {
             receive_image(stream, Directory::Images.path(data), name, bytes).await.map(|()| Answer::Stored)
@@ -171,46 +178,40 @@ fn open_from(directory: &Path, name: &str, from: u64) -> io::Result<(File, u64)>
     Ok((file, found.len() - from))
 }
 
-/// Receives an image, unless it is there. It gets its name only if that is its digest.
-async fn receive_image(stream: &mut Stream, directory: PathBuf, name: String, bytes: u64) -> io::Result<()> {
-    let path = directory.join(&name);
-    if path.exists() {
-        return Ok(());
-    }
-    let new = blocking(move || make_room(&directory, bytes)).await?;
-    send(stream, &Answer::Ready).await?;
-    let mut digest = Xxh3::new();
-    receive_file(stream, bytes, new.as_file().try_clone()?, |piece| digest.update(piece)).await?;
-    if image_name(digest.digest128()) != name {
-        return Err(io::Error::other("the image does not have the digest that names it"));
-    }
-    blocking(move || {
-        // VMs may run as another user.
-        new.as_file().set_permissions(Permissions::from_mode(0o644))?;
-        new.as_file().sync_all()?;
-        Ok(new.persist(path).map(drop)?)
-    })
-    .await
+/// Opens an image that a VM of this host has used although it is not in [`Directory::Images`]: one that was named with
+/// `--root`. Its file may have been replaced since, which the receiver finds out.
+fn open_used_image(data: &Path, name: &str, from: u64) -> io::Result<(File, u64)> {
+    let index = cache::directory().unwrap_or_else(|| data.join(cache::BELOW_CACHE_HOME)).join(cache::INDEX);
+    let path = fs::read_link(index.join(name.strip_suffix(".img").ok_or(ErrorKind::NotFound)?))?;
+    let (directory, name) =
+        path.parent().zip(path.file_name().and_then(|name| name.to_str())).ok_or(ErrorKind::NotFound)?;
+    open_from(directory, name, from)
 }
 
-/// Creates the file for an image that is being received. It is locked for as long as that takes, so others of its kind
-/// are left over from agents that were killed.
-fn make_room(directory: &Path, bytes: u64) -> io::Result<NamedTempFile> {
-    fs::create_dir_all(directory)?;
-    for entry in fs::read_dir(directory)?.flatten() {
-        let is_unused = || File::open(entry.path()).is_ok_and(|file| file.try_lock().is_ok());
-        // An empty one may be about to be locked.
-        let has_begun = || entry.metadata().is_ok_and(|file| file.len() > 0);
-        if entry.file_name().to_string_lossy().starts_with(UNFINISHED) && has_begun() && is_unused() {
-            let _ = fs::remove_file(entry.path());
-        }
-    }
-    let space = statvfs(directory)?;
+/// Receives an image, unless it is there and intact. It gets its name only if that is its digest.
+async fn receive_image(stream: &mut Stream, directory: PathBuf, name: String, bytes: u64) -> io::Result<()> {
+    let digest = name.strip_suffix(".img").and_then(|digest| u128::from_str_radix(digest, 16).ok());
+    let id = RootId { bytes, digest: digest.ok_or_else(|| io::Error::other("that is no name of an image"))? };
+    let roots = Roots::at(directory);
+    let there = roots.clone();
+    let Some(new) = blocking(move || (!there.is_intact(id)).then(|| make_room(&there, bytes)).transpose()).await?
+    else {
+        // It is about to be needed.
+        roots.touch(id);
+        return Ok(());
+    };
+    send(stream, &Answer::Ready).await?;
+    receive_file(stream, bytes, new.as_file().try_clone()?, |_| ()).await?;
+    blocking(move || roots.add(new, Some(id)).map(drop)).await
+}
+
+/// Creates the file for an image that is being received.
+fn make_room(roots: &Roots, bytes: u64) -> io::Result<NamedTempFile> {
+    let new = roots.begin()?;
+    let space = statvfs(roots.directory())?;
     let free = space.blocks_available() * space.fragment_size();
     if free < bytes {
         return Err(io::Error::other(format!("the image has {bytes} bytes, and {free} are free")));
     }
-    let new = NamedTempFile::with_prefix_in(UNFINISHED, directory)?;
-    new.as_file().lock()?;
     Ok(new)
 }

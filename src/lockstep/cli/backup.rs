@@ -96,15 +96,16 @@ pub fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
 
 fn backup(args: BackupArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
     let keeping = args.pair.begin(args.disk.as_ref(), &args.keep, &args.name)?;
-    args.root.as_deref().map(root_image::open).transpose()?;
+    let root = args.root.as_deref().map(root_image::open).transpose()?;
     let cpu = cpuid::CpuKind::of(&cpuid::template(&vcpu::host_cpuid()?));
     channel_runtime()?.block_on(async {
         let disk = open_disk(&args.disk, Owner::Pair(&args.name), Some(&args.pair.arbiter))?;
         let plugged = (plug_in(&args.net, &args.pcap)?, disk);
         let ends = (args.channel.as_str(), args.primary.clone());
         let opened = args.pair.open_arbiter(&args.name)?;
-        let (mut config, control, listing) =
+        let (mut config, control, mut listing) =
             args.pair.host_config(&args.name, opened, &cpu, Settings::default(), plugged, ends).await?;
+        listing.has_image(root);
         // A divergence can be examined only with the log that shows it. Without --log, the log is written to a
         // temporary file, which is kept only after a divergence.
         if config.log_settings.file.is_none() {

@@ -1,4 +1,4 @@
-//! `lockstep image`: creates and inspects root images for unmodified Linux programs.
+//! `lockstep image`: pulls container images, and creates and inspects root images.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,9 +6,14 @@ use std::process::ExitCode;
 
 use lockstep_image::cache;
 use lockstep_image::container::{self, Config};
+use lockstep_image::reference::Reference;
+use lockstep_image::store::{Pulled, Store};
 use lockstep_image::tree::{Data, Kind, Tree};
 
-/// Create and inspect root images: the files that an unmodified Linux program finds in its guest.
+use super::shared::pull::{self, Policy};
+use super::shared::table::Table;
+
+/// Pull container images, and create and inspect root images: the files that a Linux program finds in its guest.
 #[derive(Debug, clap::Args)]
 pub struct ImageArgs {
     #[command(subcommand)]
@@ -17,6 +22,30 @@ pub struct ImageArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum ImageCommand {
+    /// Pull a container image from its registry, or the image that its tag stands for now
+    ///
+    /// It uses the logins of `docker login`, and Docker's mirrors, certificates and proxy variables. With
+    /// LOCKSTEP_REGISTRY_MIRROR=URL, Docker Hub's images come only from that registry.
+    Pull {
+        /// Its name: [REGISTRY/]REPOSITORY[:TAG][@DIGEST]
+        image: Reference,
+    },
+    /// List the images that were pulled
+    #[command(visible_alias = "ls")]
+    List {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Remove pulled images, and the layers that no other image has
+    ///
+    /// Running VMs keep their images. To replay a recording, pull its image again.
+    #[command(visible_alias = "rm")]
+    Remove {
+        /// Their names
+        #[arg(value_name = "IMAGE", required = true)]
+        images: Vec<Reference>,
+    },
     /// Create an image from a directory, an archive or a container image
     ///
     /// The same files always give the same image, byte for byte. A container image comes from `docker save`, `podman
@@ -24,13 +53,13 @@ enum ImageCommand {
     Make {
         /// The image to write; an existing one is replaced
         out: PathBuf,
-        /// A directory, a tar archive (also with gzip), or a container image: an OCI layout or the output of `docker
+        /// A directory, a tar archive (also with gzip or zstd), or a container image: an OCI layout or the output of `docker
         /// save`
         from: PathBuf,
     },
     /// Show an image's size, digest and files, and the program that it starts
     Show {
-        /// The image
+        /// A root image, or the name of a pulled image
         image: PathBuf,
         /// List all files
         #[arg(long)]
@@ -41,13 +70,44 @@ enum ImageCommand {
 /// Runs `lockstep image`.
 pub fn run(args: ImageArgs) -> anyhow::Result<ExitCode> {
     match args.command {
+        ImageCommand::Pull { image } => {
+            let (image, root) = pull::get(&image, Policy::Always)?;
+            // This adds it to the index, in which a backup and a replay look for it.
+            lockstep_machine::machine::root_image::open(&root)?;
+            super::print(&format!("{} {}\n", image.name, image.digest))?;
+        }
+        ImageCommand::List { json } => super::print(&list(json)?)?,
+        ImageCommand::Remove { images } => images.iter().try_for_each(remove)?,
         ImageCommand::Make { out, from } => {
             let place = out.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
             cache::write(&lockstep_image::files(&from, place)?, &out)?;
         }
-        ImageCommand::Show { image, files } => super::print(&show(&image, files)?)?,
+        ImageCommand::Show { image, files } => super::print(&show(&pulled_or_file(image), files)?)?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn list(json: bool) -> anyhow::Result<String> {
+    let store = Store::open()?;
+    let (mut table, mut objects) = (Table::new(["IMAGE", "DIGEST", "SIZE"]), Vec::new());
+    for Pulled { name, digest, root, .. } in store.list()? {
+        let path = store.roots().path(root);
+        objects.push(serde_json::json!({ "name": name, "digest": digest, "bytes": root.bytes, "root": path }));
+        table.row([name, digest.short().into(), indicatif::HumanBytes(root.bytes).to_string()]);
+    }
+    Ok(if json { format!("{:#}\n", serde_json::Value::from(objects)) } else { table.to_string() })
+}
+
+fn remove(name: &Reference) -> anyhow::Result<()> {
+    let removed = Store::open()?.remove(name)?;
+    anyhow::ensure!(!removed.is_empty(), "there is no image {name} (lockstep image list)");
+    Ok(super::print(&removed.iter().map(|image| format!("removed {}\n", image.name)).collect::<String>())?)
+}
+
+/// The root image of the pulled image with this name, unless there is such a file.
+fn pulled_or_file(word: PathBuf) -> PathBuf {
+    let name = word.to_str().filter(|_| !word.exists()).and_then(|name| name.parse().ok());
+    name.and_then(|name| pull::get(&name, Policy::Never).ok()).map_or(word, |(_, root)| root)
 }
 
 /// How many directories are shown, beginning with the largest.
@@ -94,6 +154,8 @@ fn show(path: &Path, all: bool) -> anyhow::Result<String> {
     }
     config.working_dir.iter().filter(|directory| !directory.is_empty()).for_each(|value| line("directory", value));
     config.user.iter().filter(|user| !user.is_empty()).for_each(|value| line("user", value));
+    config.stop_signal.iter().for_each(|value| line("stop signal", value));
+    config.healthcheck.iter().for_each(|check| line("health check", &check.test.join(" ")));
     config.exposed_ports.iter().flat_map(|ports| ports.keys()).for_each(|value| line("port", value));
     container::volumes(&tree)?.iter().for_each(|value| line("volume", value));
     config.env.iter().flatten().for_each(|value| line("environment", value));

@@ -65,6 +65,8 @@ use lockstep_machine::machine::interface::EndReason;
 use lockstep_machine::machine::root_image;
 use lockstep_transport::Settings;
 
+use self::shared::docker_habits;
+
 /// Exit status: the command failed, or the request is not possible.
 pub const FAILED: u8 = 1;
 /// Exit status: a replay or a backup has diverged from the log.
@@ -154,7 +156,9 @@ pub const USAGE: u8 = 2;
 
 /// Parses the arguments, or reports in one line what is wrong with them. Help and version go to standard output.
 pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> {
-    let arguments = shared::config::expand(&Cli::command(), arguments.into_iter().collect()).map_err(|error| {
+    let program = Cli::command();
+    let arguments = docker_habits::end_options_at_image(&program, arguments.into_iter().collect());
+    let arguments = shared::config::expand(&program, arguments).map_err(|error| {
         note!("{error:#}");
         ExitCode::from(USAGE)
     })?;
@@ -170,6 +174,7 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitC
             };
         }
         let misplaced = backup::misplaced(&Cli::command(), &arguments, &error);
+        let misplaced = misplaced.or_else(|| docker_habits::refusal(&program, &arguments, &error));
         note!("{}", misplaced.unwrap_or_else(|| in_one_line(&error.render().to_string())));
         ExitCode::from(USAGE)
     })
@@ -198,7 +203,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     lockstep_transport::configure(Settings { keys: cli.keys, insecure_plaintext: cli.insecure_plaintext });
     lockstep_transport::trust_users(cli.trust_user);
     if let Some(images) = cache::directory() {
-        root_image::keep_index(images.join("by-digest"));
+        root_image::keep_index(images.join(cache::INDEX));
     }
     match cli.command {
         Command::Run(args) => run::run(args),

@@ -74,7 +74,8 @@ pub fn run(args: PrimaryArgs) -> anyhow::Result<ExitCode> {
     with_exit_report(args.pair.outcome.clone(), primary(args))
 }
 
-fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
+fn primary(mut args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
+    args.machine.resolve()?;
     let keeping = args.pair.begin(args.machine.disk.as_ref(), &args.keep, &args.machine.name)?;
     let mut settings = Settings {
         start_alone: args.start_alone,
@@ -141,6 +142,7 @@ fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
         if let Some(entry) = &mut listing.entry {
             entry.side.memory_mib = Some(boot.memory_bytes >> 20);
         }
+        listing.has_image(boot.root.filter(|_| boots));
         let (channel, console) = (config.listener.local_addr()?, control.local_addr()?);
         if let Some(disk) = config.backends.disk.as_ref().filter(|_| register.is_none() || !args.pair.rejoin) {
             disk.check_generation(register.as_ref().map(|claim| claim.generation))?;

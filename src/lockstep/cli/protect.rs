@@ -1,6 +1,7 @@
 //! `lockstep protect`: lets the cluster's agents manage a VM, or changes its specification.
 
 mod change;
+mod image;
 
 use std::process::ExitCode;
 
@@ -25,12 +26,13 @@ use super::shared::keep_args::KeepLimitArgs;
 use super::shared::linux_args::{LinuxArgs, warn_of_data_in_memory_for};
 use super::shared::managed::{Managed, Until, order};
 use super::shared::protection::{Quorum, ReleaseArgs, method};
+use super::shared::pull::PullArgs;
 use super::shared::units;
 
 /// Let the agents start a VM, protect it, and restore its protection after every loss.
 ///
-/// For a new VM: `lockstep protect db --root /images/redis.img --net ip=10.9.0.2/24,gw=10.9.0.1 -- redis-server`. Each
-/// host must have the root image (`lockstep image make`) at this path.
+/// For a new VM: `lockstep protect db -p 6379:6379 -v data:/data redis:7`. The image is pulled on this computer and sent
+/// to the hosts. So is a root image (`--root`) that they do not have at the same path.
 ///
 /// For a VM that was started by hand (`lockstep primary`) and is listed by `lockstep vms`: `lockstep protect web`
 /// starts a backup for it, and a new one whenever that is lost. (If the VM has a disk, use `--disk` to tell where a
@@ -62,8 +64,12 @@ pub struct ProtectArgs {
     guest: Option<String>,
     #[command(flatten)]
     linux: LinuxArgs,
+    #[command(flatten)]
+    image: PullArgs,
+    #[arg(skip)]
+    prepared: image::Prepared,
     /// Memory of the guest, in MiB; by default 64, or 1024 for a Linux program
-    #[arg(long, value_name = "MIB", value_parser = units::within(units::mebibytes, 1.., "MiB"))]
+    #[arg(short, long, value_name = "MIB", value_parser = units::within(units::mebibytes, 1.., "MiB"))]
     memory: Option<u64>,
     /// The guest's instruction sets, as in `lockstep run --cpu`; by default what all its possible hosts share
     #[arg(long, value_name = "LEVEL")]
@@ -126,8 +132,9 @@ pub struct ProtectArgs {
     keep: KeepLimitArgs,
     /// Remove settings, before the other options take effect
     ///
-    /// `program` (then the image's entry point runs), `env=NAME`, `env` (all variables), `workdir`, `user`, `volume`,
-    /// `strace`, `cpu`, `disk`, `net`, `log-quorum`, `keep-last`, `primary`, `backup`, `avoid` or `require`.
+    /// `program` (then the image's entry point runs), `entrypoint`, `env=NAME`, `env` (all variables), `workdir`,
+    /// `user`, `hostname`, `stop-signal`, `volume`, `strace`, `cpu`, `disk`, `net`, `log-quorum`, `keep-last`,
+    /// `primary`, `backup`, `avoid` or `require`.
     #[arg(long, value_name = "SETTING,…", value_delimiter = ',')]
     unset: Vec<Setting>,
     /// Boot the guest again after it has ended or was lost. You must be sure that none of its hosts still runs it
@@ -136,7 +143,7 @@ pub struct ProtectArgs {
     /// Do not wait until the VM is protected
     #[arg(long)]
     no_wait: bool,
-    /// With --root, a program of the image and its arguments; by default the image's entry point. With --guest,
+    /// Arguments for the entry point of the IMAGE. With --root, a program of the image and its arguments; by default the image's entry point. With --guest,
     /// arguments for the guest
     #[arg(last = true, value_name = "PROGRAM|ARG")]
     arguments: Vec<String>,
@@ -146,8 +153,8 @@ impl ProtectArgs {
     /// The specification of a VM that was started by hand.
     async fn as_it_runs(&self, vm: &Vm) -> anyhow::Result<Spec> {
         ensure!(
-            self.guest.is_none() && self.linux.root.is_none(),
-            "`{}` runs already, so its guest cannot be changed (omit --guest and --root)",
+            self.guest.is_none() && self.linux.root.is_none() && self.image.image.is_none(),
+            "`{}` runs already, so its guest cannot be changed (omit IMAGE, --guest and --root)",
             self.vm
         );
         let side = vm.runner().or_else(|| vm.sides.first()).context("no host runs it")?;
@@ -214,7 +221,11 @@ async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Result<Written>
         None => None,
     };
     let mut wanted = running.as_ref().map(Spec::at_next_boot).unwrap_or_default();
+    let earlier = wanted.guest.clone();
     args.change(&mut wanted)?;
+    if args.choose_image(&view, earlier, &mut wanted).await? == image::Took::Long {
+        return Ok(Written::Overtaken);
+    }
     warn_of_data_in_memory_for(&wanted)?;
     let placement = vm.placement.as_ref();
     let is_to_boot = vm.runner().is_none()
@@ -234,7 +245,7 @@ async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Result<Written>
                 claim.host_name
             );
         }
-        ensure!(wanted.guest.is_some(), "there is no VM `{name}` yet: name its guest with --root or --guest");
+        ensure!(wanted.guest.is_some(), "there is no VM `{name}` yet: name its image, or use --root or --guest");
     }
     if running.is_none() || (is_to_boot && !runs) {
         check(&view, name, &wanted)?;

@@ -41,7 +41,7 @@ pub struct RecordArgs {
 
 /// `lockstep record`.
 pub fn record(mut args: RecordArgs) -> anyhow::Result<ExitCode> {
-    args.solo.begin(&args.machine)?;
+    args.solo.begin(&mut args.machine)?;
     let disk = open_disk(&args.machine.disk, Owner::Alone(&args.machine.name), None)?;
     let (machine, from) = begin(&args.machine, &args.from, &disk, Tracking::On, &args.solo)?;
     let boot = machine.boot().clone();

@@ -102,7 +102,7 @@ fn run_copy(args: &RestoreArgs, at: When, name: &str) -> anyhow::Result<ExitCode
 }
 
 fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitReport, ExitCode)> {
-    args.root.as_deref().map(root_image::open).transpose()?;
+    let root = args.root.as_deref().map(root_image::open).transpose()?;
     let cpu = cpuid::CpuKind::of(&cpuid::template(&vcpu::host_cpuid()?));
     let name = &args.name;
     protection::check(Method::Replay, Some(args.release.release_on()), args.disk.as_ref())?;
@@ -136,13 +136,18 @@ fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitR
             Some(_) => {}
             None => bail!("the storage nodes have no log of a VM `{name}` (lockstep primary --log-quorum)"),
         }
+        // An agent has named the image already.
+        if root.is_none() && args.only_after.is_none() {
+            super::shared::cluster_images::open_for(&args.pair.arbiter, name).await?;
+        }
         let settings = Settings {
             only_after: Some(claim.generation),
             machine_log: Some(args.release.release_on()),
             ..args.times.settings()?
         };
         let ends = (args.channel.as_str(), args.peer.clone());
-        let (config, control, listing) = args.pair.host_config(name, opened, &cpu, settings, plugged, ends).await?;
+        let (config, control, mut listing) = args.pair.host_config(name, opened, &cpu, settings, plugged, ends).await?;
+        listing.has_image(root);
         note!(
             "restoring `{name}` from its log, as it was on {} (generation {}); logging channel {}, console {}",
             claim.host_name,

@@ -14,8 +14,8 @@ use super::shared::machine_args::{MachineArgs, open_disk};
 use super::shared::solo::{SoloArgs, begin, status, with_console};
 use crate::guest;
 
-/// Boot a guest on this host, unprotected, with its console on this terminal. Example: `lockstep run -- python3 x.py`
-/// runs a Linux program.
+/// Boot a guest on this host, unprotected, with its console on this terminal. Example: `lockstep run redis:7`
+/// runs a container image, and `lockstep run -- python3 x.py` a program of this host.
 ///
 /// Press Ctrl-] and then `q` to leave. The exit status is that of the guest. Without a terminal it works as a pipe: a
 /// Linux program gets the three standard streams unchanged, and any other guest a Ctrl-D at the end of standard input.
@@ -38,7 +38,7 @@ pub fn run(mut args: RunArgs) -> anyhow::Result<ExitCode> {
         super::print(&guest::APPS.iter().map(line).collect::<String>())?;
         return Ok(ExitCode::SUCCESS);
     }
-    args.solo.begin(&args.machine)?;
+    args.solo.begin(&mut args.machine)?;
     let disk = open_disk(&args.machine.disk, Owner::Alone(&args.machine.name), None)?;
     if args.solo.keeping.is_some() { run_with(OnlyDigests, &args, disk) } else { run_with(NoLog, &args, disk) }
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use lockstep_cluster::side::reachable;
-use lockstep_hypervisor::host::machine_log::replayer::KvmReplayer;
+use lockstep_hypervisor::host::machine_log::replayer::WithImages;
+use lockstep_image::roots::Roots;
 use lockstep_machine::os::task::AnyFuture;
 use lockstep_store::blocks::store::Store;
 use lockstep_store::catalogue::{CatalogueError, Known};
@@ -67,10 +68,13 @@ pub struct StoreArgs {
     site: Option<String>,
     /// Time between two snapshots of a VM whose log this node keeps, in seconds; 0: make none here
     ///
-    /// The node makes them by replaying the log, so it needs KVM. For a Linux program it also needs the root image: run
-    /// `lockstep image show FILE` once on this host.
+    /// The node makes them by replaying the log, so it needs KVM. It gets the root image of a Linux program from an
+    /// agent. If there are none, run `lockstep image show FILE` once on this host.
     #[arg(long, value_name = "SECONDS", value_parser = units::seconds, default_value_t = 60)]
     snapshot_every: u64,
+    /// Directory for the root images that it gets from agents; by default `images` in --data
+    #[arg(long, value_name = "DIR")]
+    images: Option<PathBuf>,
     /// How far back such a VM can be restored (`lockstep history`): 90s, 2h, 7days. Use the same value on all nodes,
     /// because the shortest one counts
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
@@ -136,11 +140,17 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
         let report = move || -> AnyFuture<Report> { Box::pin(report(own.clone())) };
         args.http.serve(|| Source::cluster(arbiter), Box::new(report)).await?;
         let (listener, nbd) = ((listener, address), (nbd, nbd_address));
+        let images = Roots::at(args.images.unwrap_or_else(|| data.join("images")));
+        let arbiter = args.catalogue.arbiter.clone();
+        let replayer = WithImages(Box::new(move |id| {
+            let (arbiter, images) = (arbiter.clone(), images.clone());
+            Box::pin(async move { super::shared::cluster_images::open(&arbiter, id, Some(images)).await })
+        }));
         let plan = Plan { id, data, site, archive: args.archive, listener, nbd, register };
         let policy = Policy { every: Duration::from_secs(args.snapshot_every), history: args.history, archive };
         let snapshots = |known, me| async move {
             if !policy.every.is_zero() {
-                keeper::keep(known, me, policy, KvmReplayer).await;
+                keeper::keep(known, me, policy, replayer).await;
             }
         };
         daemon::run(plan, snapshots, async { _ = stopped.await }).await?;

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{Builder, JoinHandle};
 
 use anyhow::{Context as _, bail, ensure};
+use lockstep_image::reference::{MIRROR_VARIABLE, NO_MIRROR};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
@@ -45,6 +46,8 @@ pub fn lockstep_at(program: &Path, arguments: impl IntoIterator<Item = impl AsRe
     let mut command = Command::new(program);
     command.args(arguments).env_remove("LOCKSTEP_LOG").env_remove("RUST_BACKTRACE");
     command.envs(lockstep_transport::environment());
+    // A word that is taken for an image must not reach a public registry.
+    command.env(MIRROR_VARIABLE, NO_MIRROR);
     command
 }
 

@@ -14,7 +14,7 @@ use linux_raw_sys::general::{F_SEAL_FUTURE_WRITE, F_SEAL_GROW, F_SEAL_SEAL, F_SE
 use super::image::Image;
 use super::{Attributes, Change, Condition, Entry, Extended, New, Node, RenameMode, TYPE, mode};
 use crate::clock;
-use crate::errno::{Answer, EEXIST, ENODATA, ENOENT, ENOMEM, ENOSPC, ENOTDIR, ENOTEMPTY, EPERM, EXDEV};
+use crate::errno::{Answer, EBUSY, EEXIST, ENODATA, ENOENT, ENOMEM, ENOSPC, ENOTDIR, ENOTEMPTY, EPERM, EXDEV};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::{Pages, Source};
 
@@ -48,6 +48,7 @@ pub struct MemoryNode {
     attributes: Cell<Attributes>,
     extended: RefCell<Extended>,
     seals: Cell<u32>,
+    read_only: Cell<bool>,
     content: Content,
 }
 
@@ -61,6 +62,18 @@ pub fn new(number: u64, image: Option<Image>, permissions: u32) -> Rc<dyn Node> 
             system.make(new)
         }
     }
+}
+
+/// Makes a file, or a directory with all below it, like a read-only mount: it can be neither changed nor removed.
+pub fn make_read_only(node: &Rc<dyn Node>) -> Answer<()> {
+    let mut ahead = Vec::from_iter(own(node)?.this.upgrade());
+    while let Some(node) = ahead.pop() {
+        node.read_only.set(true);
+        if node.is_directory() {
+            node.with_entries(|entries| ahead.extend(entries.values().cloned()))?;
+        }
+    }
+    Ok(())
 }
 
 impl System {
@@ -127,6 +140,7 @@ impl System {
             attributes: Cell::new(attributes),
             extended: RefCell::default(),
             seals: Cell::new(F_SEAL_SEAL),
+            read_only: Cell::new(false),
             content,
         })
     }
@@ -154,6 +168,12 @@ impl MemoryNode {
     /// Updates the modification time after a change of the names.
     fn touch(&self) {
         self.update(|attributes| attributes.times_ns[1] = clock::wall_ns());
+    }
+
+    /// Fails if this name is like a mount point: see [`make_read_only`].
+    fn permit_removal(&self, name: &[u8]) -> Answer<()> {
+        let is_fixed = self.with_entries(|entries| entries.get(name).is_some_and(|node| node.read_only.get()))?;
+        if is_fixed { Err(EBUSY) } else { Ok(()) }
     }
 
     /// Takes a name out of this directory, for a rename.
@@ -264,6 +284,7 @@ impl Node for MemoryNode {
     }
 
     fn unlink(&self, name: &[u8], _directory: bool) -> Answer<()> {
+        self.permit_removal(name)?;
         let node = self.with_entries(|entries| entries.get(name).cloned())?.ok_or(ENOENT)?;
         if node.is_directory() {
             if node.with_entries(|entries| !entries.is_empty())? {
@@ -282,6 +303,8 @@ impl Node for MemoryNode {
 
     fn rename(&self, name: &[u8], to: &Rc<dyn Node>, new_name: &[u8], how: RenameMode) -> Answer<()> {
         let to = own(to)?;
+        self.permit_removal(name)?;
+        to.permit_removal(new_name)?;
         let is_directory =
             self.with_entries(|entries| entries.get(name).map(|node| node.is_directory()))?.ok_or(ENOENT)?;
         let other = match (how, to.with_entries(|entries| entries.contains_key(new_name))?) {
@@ -326,6 +349,10 @@ impl Node for MemoryNode {
             return Err(EPERM);
         }
         self.pages().ok_or(EPERM)?.punch_hole(bytes)
+    }
+
+    fn is_read_only(&self) -> bool {
+        self.read_only.get()
     }
 
     fn seals(&self) -> Option<&Cell<u32>> {

@@ -14,7 +14,7 @@ use lockstep_runtime::{Args, report};
 
 use super::names;
 use super::network::{self, call, inspect};
-use crate::errno::{self, Answer, EEXIST, EINVAL, ENOENT};
+use crate::errno::{self, Answer, EBUSY, EEXIST, EINVAL, ENOENT};
 use crate::fs::files::{Open, Regular};
 use crate::fs::{Context, Dentry, mode};
 use crate::memory::user;
@@ -96,6 +96,12 @@ pub fn set_up(root: &Rc<Dentry>) -> Answer<()> {
     Ok(())
 }
 
+/// Names the machine, also in `/etc/hostname`. Like [`set_up`], it must be called as root.
+pub fn set_host_name(name: &[u8]) {
+    names::HOST.set(name);
+    warn("/etc/hostname", replace(b"/etc/hostname", &format!("{}\n", user::text(name))));
+}
+
 fn wait_for_lease(deadline_ns: Option<u64>) -> Option<Lease> {
     let lease = || inspect(|stack| stack.lease().cloned());
     sched::wait(&[&network::readdressed()], deadline_ns, lease).ok().flatten()
@@ -119,15 +125,22 @@ extern "C" fn adopt_later<const NAMED: bool>() -> ! {
 fn set_name_servers(servers: &[impl core::fmt::Display], domain: Option<&str>) {
     let lines = servers.iter().map(|server| format!("nameserver {server}\n"));
     let text: String = lines.chain(domain.map(|domain| format!("search {domain}\n"))).collect();
-    // The old file may be a link to that of a daemon which does not run here.
-    let removed =
-        paths::names::unlink(&paths::here(), b"/etc/resolv.conf", false).or_else(|error| allow(error, ENOENT));
-    warn("/etc/resolv.conf", removed.and_then(|()| write(&*open(b"/etc/resolv.conf")?, 0, &text)));
+    warn("/etc/resolv.conf", replace(b"/etc/resolv.conf", &text));
 }
 
-/// Adds the host name to `/etc/hosts`, unless it is there or the image has no `/etc`.
+/// Replaces a file in `/etc`, unless the user has given it from the host.
+fn replace(path: &[u8], text: &str) -> Answer<()> {
+    // The old file may be a link to that of a daemon which does not run here.
+    match paths::names::unlink(&paths::here(), path, false) {
+        Ok(()) | Err(ENOENT) => write(&*open(path)?, 0, text),
+        Err(error) => allow(error, EBUSY),
+    }
+}
+
+/// Adds the host name to `/etc/hosts`, unless it is there, the file is read-only, or the image has no `/etc`.
 fn add_own_name() -> Answer<()> {
-    if paths::find(&paths::here(), b"/etc", true).is_err() {
+    let find = |path: &[u8]| paths::find(&paths::here(), path, true);
+    if find(b"/etc").is_err() || find(b"/etc/hosts").is_ok_and(|file| file.node.is_read_only()) {
         return Ok(());
     }
     let file = open(b"/etc/hosts")?;

@@ -146,9 +146,13 @@ pub fn current() -> Rc<Process> {
 /// Asks the first process to end, as `docker stop` does. Called when the power button is pressed.
 pub fn ask_to_end() {
     if let Ok(first) = find(FIRST) {
-        signal::send_to_process(&first, Sent::by_kernel(SIGTERM));
+        let signal = *STOP_SIGNAL.borrow_mut();
+        signal::send_to_process(&first, Sent::by_kernel(signal));
     }
 }
+
+/// The signal by which [`ask_to_end`] asks.
+pub static STOP_SIGNAL: Single<u32> = Single::new(SIGTERM);
 
 impl Process {
     /// The first process.

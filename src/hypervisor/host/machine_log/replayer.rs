@@ -1,10 +1,12 @@
 //! Replays machine logs for a storage node, which keeps the snapshots that result.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use anyhow::Context;
+use lockstep_machine::machine::snapshot::RootImageId;
 use lockstep_store::machine_log::client::LogAccess;
 use lockstep_store::machine_log::keeper::{Due, Replayer};
 use lockstep_store::machine_log::snapshots::{SnapshotError, SnapshotRecord};
@@ -19,7 +21,26 @@ use crate::host::snapshot_maker::{self, Snapshot};
 /// Replays on this host's KVM.
 pub struct KvmReplayer;
 
+/// The same, but it first awaits a function that opens the machine's root image.
+pub struct WithImages(pub Box<dyn Fn(RootImageId) -> OpeningImage + Send + Sync>);
+
+/// The result of that function.
+pub type OpeningImage = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
+
 impl Replayer for KvmReplayer {
+    async fn replay(
+        &self,
+        access: &LogAccess,
+        newest: SnapshotRecord,
+        due: Due,
+        limit: Duration,
+        is_full: &Arc<AtomicBool>,
+    ) -> anyhow::Result<(u64, bool)> {
+        WithImages(Box::new(|_| Box::pin(async { Ok(()) }))).replay(access, newest, due, limit, is_full).await
+    }
+}
+
+impl Replayer for WithImages {
     async fn replay(
         &self,
         access: &LogAccess,
@@ -34,6 +55,9 @@ impl Replayer for KvmReplayer {
         };
         let file = NamedTempFile::new()?;
         let reader = stream::open(access, &newest, file.path(), Some(limit)).await?;
+        if let Some(id) = reader.boot().root {
+            self.0(id).await?;
+        }
         let (watch, access, runtime) = (Arc::new(Watch::default()), access.clone(), Handle::current());
         let (is_full, has_stored) = (is_full.clone(), Arc::new(AtomicBool::new(false)));
         let stores = has_stored.clone();

@@ -21,6 +21,9 @@ const LINUX_MIB: u64 = 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Setting {
     Program,
+    Entrypoint,
+    Hostname,
+    StopSignal,
     Environment,
     Variable(String),
     Workdir,
@@ -38,8 +41,11 @@ pub enum Setting {
     Require,
 }
 
-const SETTINGS: [(&str, Setting); 15] = [
+const SETTINGS: [(&str, Setting); 18] = [
     ("program", Setting::Program),
+    ("entrypoint", Setting::Entrypoint),
+    ("hostname", Setting::Hostname),
+    ("stop-signal", Setting::StopSignal),
     ("env", Setting::Environment),
     ("workdir", Setting::Workdir),
     ("user", Setting::User),
@@ -103,6 +109,9 @@ fn on_each_host(what: &str, path: &str) -> anyhow::Result<()> {
 fn unset(setting: &Setting, spec: &mut Spec, program: &mut LinuxArgs) {
     match setting {
         Setting::Program => spec.guest.iter_mut().for_each(|guest| guest.arguments.clear()),
+        Setting::Entrypoint => program.start.entrypoint = None,
+        Setting::Hostname => program.start.hostname = None,
+        Setting::StopSignal => program.start.stop_signal = None,
         Setting::Environment => program.env.clear(),
         Setting::Variable(name) => {
             if !program.env.iter().any(|variable| name_of(variable) == name) {
@@ -137,6 +146,7 @@ fn set(given: &LinuxArgs, program: &mut LinuxArgs) {
     if !given.volume.is_empty() {
         program.volume.clone_from(&given.volume);
     }
+    given.start.options().iter().for_each(|word| _ = program.start.take_option(word));
     program.workdir = given.workdir.clone().or(program.workdir.take());
     program.user = given.user.clone().or(program.user.take());
     program.strace = given.strace.clone().or(program.strace.take());
@@ -150,19 +160,20 @@ impl ProtectArgs {
         spec.guest.iter_mut().for_each(|guest| guest.cpu.clone_from(&cpu));
         let mut program = LinuxArgs::from_options(spec.guest.as_ref().map_or(&[], |guest| &guest.options))?;
         self.unset.iter().for_each(|setting| unset(setting, spec, &mut program));
-        set(&self.linux, &mut program);
+        set(&self.given()?, &mut program);
+        self.change_form(spec, &mut program)?;
         self.change_program(spec, &program)?;
         self.change_devices(spec, &program)?;
         self.change_protection(spec)?;
         self.change_hosts(spec)
     }
 
-    /// `--root` and `--guest`. Arguments and options stay, unless they were for another kind of guest.
+    /// IMAGE, `--root` and `--guest`. Arguments and options stay, unless they were for another kind of guest.
     fn change_image(&self, spec: &mut Spec) -> anyhow::Result<()> {
-        if let Some(root) = &self.linux.root {
+        let file = self.linux.root.as_ref().map(|root| root.display().to_string());
+        file.iter().try_for_each(|file| on_each_host("--root", file))?;
+        if let Some(root) = file.or(self.image.name()?.map(|name| name.to_string())) {
             ensure!(self.guest.is_none(), "--root and --guest exclude each other");
-            let root = root.display().to_string();
-            on_each_host("--root", &root)?;
             let earlier = spec.guest.take().filter(|guest| guest.root.is_some());
             if earlier.is_none() && check_memory(spec.memory_mib).is_err() {
                 spec.memory_mib = LINUX_MIB;

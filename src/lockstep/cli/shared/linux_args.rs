@@ -16,6 +16,7 @@ use lockstep_machine::machine::root_image;
 use lockstep_machine::machine::snapshot::RootImageId;
 use lockstep_machine::machine::system_calls::CallNames;
 
+use super::container_args::{ContainerArgs, with_host_files};
 use super::volume_args::{self, Mounts};
 
 /// The environment variables that a program of this host gets. Others may contain secrets, and every log would contain
@@ -40,9 +41,9 @@ pub struct LinuxArgs {
     /// Run an unmodified Linux program (after `--`) with the files of this root image; without a program, the image's
     /// entry point
     ///
-    /// `lockstep image make` creates root images. What the program writes outside of a volume stays in memory. Both
-    /// hosts of a pair need the same image.
-    #[arg(long, value_name = "IMAGE")]
+    /// `lockstep image make` creates root images. Words that begin with `-` are arguments of the entry point. What the
+    /// program writes outside of a volume stays in memory. Both hosts of a pair need the same image.
+    #[arg(long, value_name = "FILE", group = "root_or_image")]
     pub root: Option<PathBuf>,
     /// Without --root: also give the program this file, directory or program of this host; may be given several times
     ///
@@ -51,10 +52,10 @@ pub struct LinuxArgs {
     #[arg(long, value_name = "PATH", conflicts_with_all = ["root", "guest"])]
     pub add: Vec<PathBuf>,
     /// Set an environment variable of the program; with NAME alone, use its value from here. May be given several times
-    #[arg(long, value_name = "NAME[=VALUE]")]
+    #[arg(short, long, value_name = "NAME[=VALUE]")]
     pub env: Vec<String>,
     /// Start the program in this directory
-    #[arg(long, value_name = "DIR")]
+    #[arg(short, long, value_name = "DIR")]
     pub workdir: Option<String>,
     /// NAME:DIR keeps the directory in a volume; /PATH:DIR shows files of this host; DIR is where the file system of
     /// --disk is. May be given several times
@@ -67,8 +68,11 @@ pub struct LinuxArgs {
     #[arg(short, long, value_name = "[SOURCE:]DIR", value_parser = volume_args::checked)]
     pub volume: Vec<String>,
     /// Run the program as this user of the image: a name or a number, optionally followed by `:GROUP`
-    #[arg(long, value_name = "USER[:GROUP]", requires = "root")]
+    #[arg(short, long, value_name = "USER[:GROUP]", requires = "root_or_image")]
     pub user: Option<String>,
+    #[command(flatten)]
+    #[allow(missing_docs, reason = "clap would take it for the help of the whole command")]
+    pub start: ContainerArgs,
     /// Print the program's system calls on standard error; with names (`--strace=openat,read`), only these
     #[arg(long, value_name = "CALLS", num_args = 0..=1, require_equals = true, default_missing_value = "all")]
     pub strace: Option<CallNames>,
@@ -87,6 +91,7 @@ struct Start {
     program: Vec<String>,
     environment: Vec<String>,
     directory: String,
+    user: Option<String>,
 }
 
 impl LinuxArgs {
@@ -108,6 +113,7 @@ impl LinuxArgs {
         let others = [("--workdir", &self.workdir), ("--user", &self.user)];
         let others = others.into_iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
         let words = env.chain(volumes).chain(others).flat_map(|(name, value)| [name.to_owned(), value.clone()]);
+        let words = words.chain(self.start.options());
         words.chain(self.strace.iter().map(|calls| format!("--strace={calls}"))).collect()
     }
 
@@ -120,6 +126,7 @@ impl LinuxArgs {
                 ("--volume", _) => args.volume.extend(words.next()),
                 ("--workdir", _) => args.workdir = words.next(),
                 ("--user", _) => args.user = words.next(),
+                _ if args.start.take_option(&word) => {}
                 (_, Some(calls)) => args.strace = Some(calls.parse().map_err(|error| anyhow::anyhow!("{error}"))?),
                 (_, None) => anyhow::bail!("this version of lockstep does not know the program's option {word}"),
             }
@@ -131,12 +138,15 @@ impl LinuxArgs {
     /// Linux program. `disk`: the number of sectors of each disk image. If the first argument is a setting (`hz=1000`),
     /// the arguments are for the built-in guest; any other first argument is a program.
     pub fn boot(&self, guest: Option<&str>, words: &[String], disk: &[u64]) -> anyhow::Result<Option<LinuxBoot>> {
-        let (root, files, mut start) = match (&self.root, words.first()) {
+        let (mut root, mut files, mut start) = match (&self.root, words.first()) {
             (Some(path), _) => self.start_in_image(path, words)?,
             (None, Some(name)) if guest.is_none() && !name.contains('=') => self.start_here(name, words)?,
             _ => {
                 let is_for_linux =
                     !self.env.is_empty() || !self.add.is_empty() || self.workdir.is_some() || self.strace.is_some();
+                if let Some(option) = self.start.options().first() {
+                    anyhow::bail!("{option} is for Linux programs: name an image, or a program after `--`");
+                }
                 ensure!(
                     !is_for_linux,
                     "--add, --env, --workdir and --strace are for Linux programs: name one after `--`"
@@ -152,6 +162,7 @@ impl LinuxArgs {
             match (variable.contains('='), std::env::var(variable)) {
                 (true, _) => set(&mut start.environment, variable.clone()),
                 (false, Ok(value)) => set(&mut start.environment, format!("{variable}={value}")),
+                (false, Err(_)) if self.start.container => remove(&mut start.environment, variable),
                 (false, Err(_)) => {}
             }
         }
@@ -160,7 +171,6 @@ impl LinuxArgs {
         // The disk's contents are unknown here, so paths on it are not checked.
         let mounts = self.mounts()?;
         ensure!(mounts.named.is_empty(), "volumes with a name are not supported (--volume)");
-        ensure!(mounts.host.is_empty(), "files of this host are not supported (--volume)");
         let volumes: Vec<String> = (0..disk.len()).map(|index| mount_point(&mounts.disk, index)).collect();
         let is_on_disk = |path: &Path| volumes.iter().any(|volume| path.starts_with(volume));
         ensure!(
@@ -169,38 +179,53 @@ impl LinuxArgs {
             mounts.disk[disk.len()..].join(", "),
             disk.len()
         );
+        if !mounts.host.is_empty() && !self.start.host_files_in_root {
+            (root, files) = lockstep_machine::image::open(&with_host_files(files, &mounts, &volumes)?)?;
+        }
         let directory = Path::new(&start.directory);
         if !is_on_disk(&directory.join(name)) {
             check(&files, name, path.unwrap_or(USUAL_PATH), &start.directory)?;
         }
         ensure!(
-            is_on_disk(directory) || files.resolve(directory).is_some(),
+            self.start.container || is_on_disk(directory) || files.resolve(directory).is_some(),
             "there is no directory {} in the root image (--workdir)",
             start.directory
         );
-        if self.root.is_some() {
+        if self.start.container {
+            self.start.warn_of_data_in_memory(&files, &mounts, &volumes)?;
+        } else if self.root.is_some() {
             warn_of_data_in_memory(&files, &volumes)?;
         }
-        Ok(Some(LinuxBoot { root, command_line: self.command_line(&start, &mounts, disk) }))
+        let settings = self.start.settings(&files, &mounts, &start.directory)?;
+        let settings: String = settings.iter().map(|(name, value)| format!("{name}={} ", encode(value))).collect();
+        Ok(Some(LinuxBoot { root, command_line: settings + &self.command_line(&start, &mounts, disk) }))
     }
 
     /// Prepares a program from a root image.
     fn start_in_image(&self, path: &Path, words: &[String]) -> anyhow::Result<(RootImageId, Tree, Start)> {
         let (root, files) = lockstep_machine::image::open(path)?;
         let config = Config::of(&files)?;
-        let mut environment = vec![format!("PATH={USUAL_PATH}"), "HOME=/root".into()];
-        if let Ok(terminal) = std::env::var("TERM") {
-            environment.push(format!("TERM={terminal}"));
+        let user = self.start.user(&self.user, &config);
+        let mut environment = vec![format!("PATH={USUAL_PATH}")];
+        // The kernel finds the home of a user.
+        environment.extend(user.is_none().then(|| "HOME=/root".into()));
+        environment.extend(self.start.hostname.iter().map(|name| format!("HOSTNAME={name}")));
+        if !self.start.container {
+            environment.extend(std::env::var("TERM").map(|terminal| format!("TERM={terminal}")));
+        } else if std::io::stdin().is_terminal() {
+            // An image may not know this host's terminal.
+            environment.push("TERM=xterm".into());
         }
         config.env.iter().flatten().for_each(|variable| set(&mut environment, variable.clone()));
-        let program = if words.is_empty() { config.program() } else { words.to_vec() };
+        let program = self.start.program(&config, words);
         let own = config.working_dir.filter(|directory| !directory.is_empty());
         let directory = self.workdir.clone().or(own).unwrap_or_else(|| "/".into());
-        Ok((root, files, Start { program, environment, directory }))
+        Ok((root, files, Start { program, environment, directory, user }))
     }
 
     /// Prepares a program of this host, with an image of its files.
     fn start_here(&self, name: &str, words: &[String]) -> anyhow::Result<(RootImageId, Tree, Start)> {
+        ensure!(self.start.entrypoint.is_none(), "--entrypoint is for an image: a program of this host follows `--`");
         let here = std::env::current_dir().context("the working directory is gone")?;
         let directory = self.workdir.as_ref().map_or(here.clone(), |directory| here.join(directory));
         let path = std::env::var_os("PATH").unwrap_or_else(|| USUAL_PATH.into());
@@ -221,7 +246,7 @@ impl LinuxArgs {
         environment.sort();
         let directory = directory.to_str().context("the working directory's name is not UTF-8")?.to_owned();
         let (root, files) = lockstep_machine::image::open(&image)?;
-        Ok((root, files, Start { program: words.to_vec(), environment, directory }))
+        Ok((root, files, Start { program: words.to_vec(), environment, directory, user: None }))
     }
 
     /// The command line of the kernel that runs the program.
@@ -233,7 +258,7 @@ impl LinuxArgs {
         for (index, sectors) in disk.iter().enumerate() {
             line += &format!(" volume={sectors}:{}", encode(&mount_point(&mounts.disk, index)));
         }
-        if let Some(user) = &self.user {
+        if let Some(user) = &start.user {
             line += &format!(" user={}", encode(user));
         }
         start.environment.iter().for_each(|variable| line += &format!(" env={}", encode(variable)));
@@ -244,7 +269,7 @@ impl LinuxArgs {
 }
 
 /// The mount point of the file system on a disk's image number `index`. `named`: the values of `--volume`.
-fn mount_point(named: &[String], index: usize) -> String {
+pub(in crate::cli) fn mount_point(named: &[String], index: usize) -> String {
     let usual = || if index == 0 { "/data".into() } else { format!("/data{}", index + 1) };
     named.get(index).cloned().unwrap_or_else(usual)
 }
@@ -266,6 +291,9 @@ fn warn_of_data_in_memory(image: &Tree, mount_points: &[String]) -> anyhow::Resu
 /// The same warning for a VM that an agent will boot. This computer need not have its root image.
 pub fn warn_of_data_in_memory_for(spec: &Spec) -> anyhow::Result<()> {
     let (Some(Guest { root: Some(root), options, .. }), Some(disk)) = (&spec.guest, &spec.disk) else { return Ok(()) };
+    if LinuxArgs::from_options(options)?.start.container {
+        return Ok(());
+    }
     let named = options.windows(2).filter(|option| option[0] == "--volume").map(|option| option[1].clone());
     let named: Vec<String> = named.collect();
     let images = 1 + disk.parse::<DiskSpec>().context("--disk")?.also.len();
@@ -284,9 +312,13 @@ pub fn warn_of_data_in_memory_for(spec: &Spec) -> anyhow::Result<()> {
 
 /// Sets a variable, `NAME=VALUE`, and removes an earlier one with the same name.
 fn set(environment: &mut Vec<String>, variable: String) {
-    let name = |variable: &str| variable.split('=').next().map(str::to_owned);
-    environment.retain(|known| name(known) != name(&variable));
+    remove(environment, &variable);
     environment.push(variable);
+}
+
+/// Removes the variable `NAME` or `NAME=VALUE`, whatever its value.
+fn remove(environment: &mut Vec<String>, variable: &str) {
+    environment.retain(|known| known.split('=').next() != variable.split('=').next());
 }
 
 /// Encodes one word of a kernel command line. Characters that would end the word, or make it look like a setting,

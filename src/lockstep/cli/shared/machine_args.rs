@@ -20,6 +20,7 @@ use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_replication::Settings;
 
 use super::linux_args::{LinuxArgs, check_memory};
+use super::pull::PullArgs;
 use super::units;
 use crate::guest;
 
@@ -61,8 +62,11 @@ pub struct MachineArgs {
     #[command(flatten)]
     #[allow(missing_docs, reason = "clap would take it for the help of the whole command")]
     pub linux: LinuxArgs,
+    #[command(flatten)]
+    #[allow(missing_docs, reason = "clap would take it for the help of the whole command")]
+    pub image: PullArgs,
     /// Memory of the guest, in MiB; by default 64, or 1024 for a Linux program
-    #[arg(long, value_name = "MIB", value_parser = units::mebibytes)]
+    #[arg(short, long, value_name = "MIB", value_parser = units::mebibytes)]
     pub memory: Option<u64>,
     /// The guest's instruction sets: x86-64, x86-64-v2 or x86-64-v3, each with any of +aes, +pclmul and +sha; by default
     /// all that this host has
@@ -166,6 +170,17 @@ impl clap::Args for NameServers {
 }
 
 impl MachineArgs {
+    /// Reads the files of `--env-file`, and replaces an IMAGE by its root image, which it pulls if need be. Call this
+    /// first.
+    pub fn resolve(&mut self) -> anyhow::Result<()> {
+        self.linux.start.read_env_files(&mut self.linux.env)?;
+        if let Some((_, root)) = self.image.get()? {
+            (self.linux.root, self.linux.start.container) = (Some(root), true);
+        }
+        self.linux.start.name_after(&self.name);
+        Ok(())
+    }
+
     /// The chosen guest, or the default one.
     fn guest(&self) -> &str {
         self.guest.as_deref().unwrap_or("shell")

@@ -1,7 +1,11 @@
 //! Options and code that several commands share.
 
+pub(super) mod background;
 pub mod cluster;
+pub mod cluster_images;
 pub(super) mod config;
+pub mod container_args;
+pub(super) mod docker_habits;
 pub(super) mod files;
 #[cfg(feature = "http")]
 pub mod http;
@@ -19,6 +23,7 @@ pub(super) mod name_in_use;
 pub mod operate;
 pub mod pair;
 pub mod protection;
+pub mod pull;
 pub mod remote;
 pub mod secrets;
 pub mod solo;

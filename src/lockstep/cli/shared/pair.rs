@@ -22,6 +22,7 @@ use lockstep_hypervisor::migration::source;
 use lockstep_hypervisor::net::port::Port;
 use lockstep_hypervisor::output::wait;
 use lockstep_machine::machine::cpuid;
+use lockstep_machine::machine::snapshot::RootImageId;
 use lockstep_machine::os::priority::set_realtime_priority;
 use lockstep_machine::os::task::{self, Runtime};
 use lockstep_replication::{Identity, Settings, StopReason};
@@ -116,6 +117,13 @@ pub(in crate::cli) struct Listing {
     advice: String,
     /// Its web page.
     http: HttpArgs,
+}
+
+impl Listing {
+    /// Tells agents which root image a backup of this replica needs.
+    pub(in crate::cli) fn has_image(&mut self, image: Option<RootImageId>) {
+        self.entry.iter_mut().for_each(|entry| entry.side.image = image.map(lockstep_cluster::images::id_of));
+    }
 }
 
 impl PairArgs {

@@ -24,6 +24,7 @@ use lockstep_machine::os::priority::set_realtime_priority;
 use lockstep_machine::os::task;
 use lockstep_transport::Service;
 
+use super::background;
 use super::files::Overwrite;
 use super::http::HttpArgs;
 use super::keep_args::{self, KeepArgs, Keeping};
@@ -44,6 +45,8 @@ pub(in crate::cli) struct SoloArgs {
     #[arg(long)]
     detached: bool,
     #[command(flatten)]
+    docker: DockerArgs,
+    #[command(flatten)]
     pub(in crate::cli) overwrite: Overwrite,
     #[command(flatten)]
     http: HttpArgs,
@@ -56,12 +59,36 @@ pub(in crate::cli) struct SoloArgs {
 }
 
 impl SoloArgs {
-    /// Begins to limit the process. Call this before it starts a thread.
-    pub(in crate::cli) fn begin(&mut self, machine: &MachineArgs) -> anyhow::Result<()> {
+    /// Pulls the image, goes into the background if that is asked for, and begins to limit the process. Call this
+    /// before it starts a thread.
+    pub(in crate::cli) fn begin(&mut self, machine: &mut MachineArgs) -> anyhow::Result<()> {
+        machine.resolve()?;
+        machine.linux.start.is_disposable = self.docker.rm;
+        if self.docker.detach {
+            self.detached = true;
+            background::enter()?;
+        }
         self.keeping = self.keep.prepare(&machine.name, &self.limits)?;
         let recordings = self.keeping.as_ref().map(Keeping::directory);
         self.limits.begin(Writes { disk: machine.disk.as_ref(), recordings, ..Writes::default() })
     }
+}
+
+/// The options of `docker run` that concern the command itself.
+#[derive(Clone, Debug, Default, clap::Args)]
+struct DockerArgs {
+    /// Run in the background, and print the address for `lockstep console` and `lockstep stop`
+    #[arg(short, long)]
+    detach: bool,
+    /// As in Docker; the program always gets standard input
+    #[arg(short, long)]
+    interactive: bool,
+    /// Give a Linux program a terminal as its output, even if lockstep's own is none
+    #[arg(short, long)]
+    tty: bool,
+    /// Do not warn that a VOLUME of the IMAGE without -v is lost at the end. Nothing else of a VM remains anyway
+    #[arg(long)]
+    rm: bool,
 }
 
 /// The end of a machine, and the result of its console on this terminal.
@@ -79,8 +106,8 @@ pub fn run_copy(
     limits: LimitArgs,
 ) -> anyhow::Result<ExitCode> {
     let args = MachineArgs { name: name.into(), net, ..MachineArgs::default() };
-    let (overwrite, http, keep, keeping) = Default::default();
-    let solo = SoloArgs { control: control.into(), detached: false, overwrite, http, keep, limits, keeping };
+    let (docker, overwrite, http, keep, keeping) = Default::default();
+    let solo = SoloArgs { control: control.into(), detached: false, docker, overwrite, http, keep, limits, keeping };
     let (machine, state) = snapshot::restore(&mut LogReader::open(snapshot)?, Tracking::Off)?;
     let from = From { state, snapshots: None };
     let ran = with_console(machine, name, from, |_: &mut From| Ok(NoLog), u64::MAX, None, &args, &solo)?;
@@ -89,8 +116,11 @@ pub fn run_copy(
 }
 
 /// The setting that tells a Linux program's kernel which of this process's standard streams are terminals.
-fn terminals() -> String {
-    let streams = [('0', stdin().is_terminal()), ('1', stdout().is_terminal()), ('2', stderr().is_terminal())];
+fn terminals(solo: &SoloArgs) -> String {
+    // A detached program has a terminal as its input if `lockstep console` is to type into it.
+    let DockerArgs { interactive, tty, .. } = solo.docker;
+    let input = stdin().is_terminal() || solo.detached && interactive;
+    let streams = [('0', input), ('1', tty || stdout().is_terminal()), ('2', tty || stderr().is_terminal())];
     let digits: String = streams.iter().filter_map(|&(digit, is_terminal)| is_terminal.then_some(digit)).collect();
     format!("terminals={digits} ")
 }
@@ -105,8 +135,8 @@ pub(in crate::cli) fn begin(
 ) -> anyhow::Result<(Machine, From)> {
     let Some(file) = from else {
         let mut boot = args.boot(disk)?;
-        if boot.root.is_some() && !solo.detached {
-            boot.command_line.insert_str(0, &terminals());
+        if boot.root.is_some() && (!solo.detached || solo.docker.tty) {
+            boot.command_line.insert_str(0, &terminals(solo));
         }
         return Ok((Machine::new(&boot, tracking)?, From::default()));
     };
@@ -176,6 +206,7 @@ pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
         choice.limits.confine(network.as_ref().is_some_and(|port| port.has_offloads()))?;
         if choice.detached {
             note!("`{name}` runs detached; console {address}");
+            background::started(&address);
         }
         let console = Arc::new(ConsoleBuffer::new(name, "this host", HISTORY_BYTES));
         let control = HostControl::new(console.clone(), name, "this host");

@@ -1,0 +1,163 @@
+//! A directory of root images that are named by their digests.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use nix::fcntl::AT_FDCWD;
+use nix::sys::stat::{UtimensatFlags, utimensat};
+use nix::sys::time::TimeSpec;
+use serde::{Deserialize, Serialize};
+use tempfile::NamedTempFile;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::tree::naming;
+
+/// The size of the buffers in which images are read.
+const CHUNK: usize = 1 << 20;
+/// The beginning of the names of images that are being written.
+const UNFINISHED: &str = ".received-";
+
+/// The identity by which a machine knows its root image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RootId {
+    /// Its length.
+    pub bytes: u64,
+    /// The XXH3 of its bytes.
+    #[serde(with = "hexadecimal")]
+    pub digest: u128,
+}
+
+/// JSON has no numbers of 128 bits.
+mod hexadecimal {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(number: &u128, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(&format!("{number:032x}"))
+    }
+
+    pub fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<u128, D::Error> {
+        u128::from_str_radix(&String::deserialize(from)?, 16).map_err(serde::de::Error::custom)
+    }
+}
+
+impl RootId {
+    /// Reads a whole file.
+    pub fn of(path: &Path) -> io::Result<Self> {
+        let read = || {
+            let (mut file, mut hash, mut bytes) = (open(path)?, Xxh3::new(), 0);
+            while let chunk @ [_, ..] = file.fill_buf()? {
+                let length = chunk.len();
+                hash.update(chunk);
+                file.consume(length);
+                bytes += length as u64;
+            }
+            Ok(RootId { bytes, digest: hash.digest128() })
+        };
+        read().map_err(|error| naming(path, error))
+    }
+}
+
+impl fmt::Display for RootId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.digest)
+    }
+}
+
+fn open(path: &Path) -> io::Result<BufReader<File>> {
+    Ok(BufReader::with_capacity(CHUNK, File::open(path)?))
+}
+
+fn are_equal(a: &Path, b: &Path) -> io::Result<bool> {
+    let (mut a, mut b) = (open(a)?, open(b)?);
+    loop {
+        let (one, other) = (a.fill_buf()?, b.fill_buf()?);
+        let length = one.len().min(other.len());
+        if length == 0 || one[..length] != other[..length] {
+            return Ok(one.is_empty() && other.is_empty());
+        }
+        a.consume(length);
+        b.consume(length);
+    }
+}
+
+/// Such a directory. A file gets its name only when it is whole and on the disk.
+#[derive(Clone, Debug)]
+pub struct Roots {
+    directory: PathBuf,
+}
+
+impl Roots {
+    /// The directory is created with the first image.
+    pub fn at(directory: PathBuf) -> Self {
+        Roots { directory }
+    }
+
+    /// The directory.
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// The file that an image has, if it is here.
+    pub fn path(&self, id: RootId) -> PathBuf {
+        self.directory.join(format!("{id}.img"))
+    }
+
+    /// Whether an image is here, and still has its digest.
+    pub fn is_intact(&self, id: RootId) -> bool {
+        RootId::of(&self.path(id)).is_ok_and(|found| found == id)
+    }
+
+    /// Marks an image as used now, if it is here.
+    pub fn touch(&self, id: RootId) {
+        let now = TimeSpec::UTIME_NOW;
+        let _ = utimensat(AT_FDCWD, &self.path(id), &now, &now, UtimensatFlags::FollowSymlink);
+    }
+
+    /// Deletes images that are not `needed`, as far as the [cache](super::cache) would.
+    pub fn tidy(&self, needed: &BTreeSet<RootId>) {
+        super::cache::tidy(&self.directory, |path| needed.iter().any(|id| self.path(*id) == path));
+    }
+
+    /// An empty file for [`add`](Self::add). It is locked, so others of its kind are left over from processes that were
+    /// killed, and are deleted.
+    pub fn begin(&self) -> io::Result<NamedTempFile> {
+        let begin = || {
+            // Images may contain secrets.
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+            for entry in fs::read_dir(&self.directory)?.flatten() {
+                let is_unused = || File::open(entry.path()).is_ok_and(|file| file.try_lock().is_ok());
+                // An empty one may be about to be locked.
+                let has_begun = || entry.metadata().is_ok_and(|file| file.len() > 0);
+                if entry.file_name().to_string_lossy().starts_with(UNFINISHED) && has_begun() && is_unused() {
+                    let _ = fs::remove_file(entry.path());
+                }
+            }
+            let new = NamedTempFile::with_prefix_in(UNFINISHED, &self.directory)?;
+            new.as_file().lock().map(|()| new)
+        };
+        begin().map_err(|error| naming(&self.directory, error))
+    }
+
+    /// Adds an image. Fails if it is not the `expected` one.
+    pub fn add(&self, file: NamedTempFile, expected: Option<RootId>) -> io::Result<RootId> {
+        let invalid = |text| Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        let id = RootId::of(file.path())?;
+        if let Some(expected) = expected.filter(|expected| *expected != id) {
+            return invalid(format!("the image {expected} arrived with the digest {id}"));
+        }
+        let path = self.path(id);
+        if RootId::of(&path).is_ok_and(|there| there.digest == id.digest) {
+            // XXH3 finds accidents, but an image can be made to have the digest of another.
+            let is_same = are_equal(file.path(), &path)?;
+            return if is_same { Ok(id) } else { invalid(format!("two different images have the digest {id}")) };
+        }
+        file.as_file().sync_all()?;
+        file.persist(&path).map_err(|error| naming(&path, error.error))?;
+        File::open(&self.directory)?.sync_all()?;
+        Ok(id)
+    }
+}
