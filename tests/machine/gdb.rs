@@ -1,12 +1,89 @@
-//! Tests `lockstep replay --gdb` with the real gdb: the example in docs/guide/debugging.md, statically and dynamically
-//! linked, and the way back from a crash at the end of a long run.
+//! Tests `lockstep debug` and `lockstep replay --gdb` with the real gdb: the example in docs/guide/debugging.md, and the
+//! way back through long runs and preemptions.
+
+mod command;
+mod view;
+mod watch;
 
 use std::fs;
 use std::net::TcpListener;
-use std::path::Path;
-use std::process::Command;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
 
 use support::recording::process::{lockstep, path, start, text};
+use tempfile::TempDir;
+
+/// A C program, and a recording of it.
+struct Recorded {
+    directory: TempDir,
+    program: PathBuf,
+    log: PathBuf,
+}
+
+impl Recorded {
+    fn compile(code: &str, flags: &str) -> Self {
+        let directory = tempfile::tempdir().expect("a directory");
+        let [program, source, log] = ["sum", "sum.c", "log"].map(|name| directory.path().join(name));
+        fs::write(&source, code).expect("a file");
+        let mut gcc = Command::new("gcc");
+        let compiler =
+            gcc.args(["-g", "-pthread", "-o", path(&program), path(&source)]).args(flags.split(' ')).output();
+        assert!(compiler.as_ref().is_ok_and(|output| output.status.success()), "{compiler:?}");
+        Recorded { directory, program, log }
+    }
+
+    /// Records a guest that ends with `status`. Frequent digests show whether a debugger changes the run.
+    fn record(&self, arguments: &[&str], status: i32) {
+        let output = lockstep(&[&["record", "--digest-interval", "5", "--log", path(&self.log)], arguments].concat());
+        assert_eq!(output.status.code(), Some(status), "{}", text(&output));
+    }
+
+    fn new(code: &str, flags: &str, status: i32) -> Self {
+        let recorded = Self::compile(code, flags);
+        recorded.record(&["--", path(&recorded.program)], status);
+        recorded
+    }
+
+    /// Runs `lockstep debug` with these options, and a session as for [`check`]. Returns all that was printed.
+    fn debug(&self, options: &[&str], session: &str) -> String {
+        let commands: Vec<&str> = commands(session).collect();
+        let output = lockstep(&[&["debug", path(&self.log)], options, &["--", "-nx", "-batch"], &commands].concat());
+        assert!(output.status.success(), "{}", text(&output));
+        check(session, &output)
+    }
+
+    /// The same with `lockstep replay --gdb`, which then checks that the run was the recorded one up to its end.
+    fn replay(&self, session: &str) -> String {
+        // gdb tries again until the port is open. Both times are for busy hosts.
+        let port = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port();
+        let replay = start(&["replay", path(&self.log), "--gdb", &port.to_string()]);
+        let mut gdb = Command::new("gdb");
+        gdb.args(["-nx", "-batch", "-ex", "set tcp connect-timeout 300", "-ex", "set remotetimeout 300"]);
+        gdb.args(["-ex", &format!("target remote :{port}")]).args(commands(session)).arg(&self.program);
+        let told = gdb.output().expect("gdb is installed");
+        let output = replay.output().expect("the replay");
+        let result = text(&output);
+        assert!(output.status.success() && result.contains("equivalent") && !result.contains(" 0 digests"), "{result}");
+        check(session, &told)
+    }
+}
+
+/// The lines of a session that the user types, as arguments of gdb.
+fn commands(session: &str) -> impl Iterator<Item = &str> {
+    session.lines().filter_map(|line| line.strip_prefix("(gdb) ")).flat_map(|command| ["-ex", command])
+}
+
+/// gdb must have answered with the other lines of a session, in their order. `…` stands for any text.
+fn check(session: &str, output: &Output) -> String {
+    let told = String::from_utf8_lossy(&output.stdout);
+    let mut rest = &*told;
+    for line in session.lines().filter(|line| !line.starts_with("(gdb) ")) {
+        for part in line.split('…') {
+            (_, rest) = rest.split_once(part).unwrap_or_else(|| panic!("gdb did not say `{line}`: {}", text(output)));
+        }
+    }
+    text(output)
+}
 
 /// The text of the first block in this language in the page, after `heading`.
 fn block<'a>(page: &'a str, heading: &str, language: &str) -> &'a str {
@@ -15,62 +92,69 @@ fn block<'a>(page: &'a str, heading: &str, language: &str) -> &'a str {
     rest.split_once("```").expect("its end").0
 }
 
-fn debug_the_example(kind: &str) {
+#[test]
+fn the_example_of_the_guide_is_debugged_forwards_and_backwards() {
     let page =
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guide/debugging.md")).expect("the page");
-    debug(block(&page, "## gdb", "c"), kind, 0, block(&page, "## gdb", "console"));
+    let recorded = Recorded::new(block(&page, "## gdb", "c"), "-pie", 139);
+    let said = recorded.debug(&[], block(&page, "## gdb", "console"));
+    assert!(said.contains("sum[1] died of SIGSEGV"), "{said}");
 }
 
-/// Records a program that ends with `status`, and types the commands of `session` into gdb. It must answer with the
-/// other lines, in their order.
-fn debug(code: &str, kind: &str, status: i32, session: &str) {
-    let directory = tempfile::tempdir().expect("a directory");
-    let [program, source, log] = ["sum", "sum.c", "log"].map(|name| directory.path().join(name));
-    fs::write(&source, code).expect("a file");
-    let arguments = ["-g", "-pthread", kind, "-o", path(&program), path(&source)];
-    let compiler = Command::new("gcc").args(arguments).output();
-    assert!(compiler.as_ref().is_ok_and(|output| output.status.success()), "{compiler:?}");
-    let record = ["record", "--digest-interval", "5", "--log", path(&log), "--", path(&program)];
-    let output = lockstep(&record);
-    assert_eq!(output.status.code(), Some(status), "{}", text(&output));
-
-    // gdb tries again until the port is open. Both times are for busy hosts.
-    let port = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port();
-    let replay = start(&["replay", path(&log), "--gdb", &port.to_string()]);
-    let mut gdb = Command::new("gdb");
-    gdb.args(["-nx", "-batch", "-ex", "set tcp connect-timeout 300", "-ex", "set remotetimeout 300"]);
-    gdb.arg(&program).current_dir(&directory);
-    let mut expected = Vec::new();
-    for line in session.lines() {
-        match line.strip_prefix("(gdb) ") {
-            Some(command) => {
-                gdb.args(["-ex", &command.replace(":1234", &format!(":{port}"))]);
-            }
-            None => expected.push(line),
-        }
-    }
-    let output = gdb.output().expect("gdb is installed");
-    let told = String::from_utf8_lossy(&output.stdout).into_owned();
-    let mut rest = told.as_str();
-    for line in expected {
-        // Addresses and numbers of threads differ.
-        let known = line.split("0x").next().expect("a part").trim_end();
-        (_, rest) = rest.split_once(known).unwrap_or_else(|| panic!("gdb did not say `{known}`: {}", text(&output)));
-    }
-    // The debugged run was the recorded one, up to its end.
-    let output = replay.output().expect("the replay");
-    let result = text(&output);
-    assert!(output.status.success() && result.contains("equivalent") && !result.contains(" 0 digests"), "{result}");
+const ADDS_IN_A_THREAD: &str = "
+#include <pthread.h>
+int total;
+void add(int number) { total += number; }
+void *work(void *unused) {
+    for (int i = 1; i <= 5; i++)
+        add(i);
+    return unused;
 }
+int main(void) {
+    pthread_t worker;
+    pthread_create(&worker, NULL, work, NULL);
+    pthread_join(worker, NULL);
+}";
+
+const BACK_TO_THE_THIRD_CALL: &str = "\
+(gdb) break add if number == 4
+(gdb) continue
+(gdb) print total
+$1 = 6
+(gdb) backtrace
+#0  add (number=4) at
+(gdb) info threads
+  Id   Target Id
+(gdb) delete
+(gdb) break add
+(gdb) reverse-continue
+add (number=3)
+(gdb) print total
+$2 = 3
+(gdb) next
+(gdb) delete";
 
 #[test]
-fn a_static_program_is_debugged_forwards_and_backwards() {
-    debug_the_example("-static");
+fn a_debugged_replay_stays_equivalent() {
+    Recorded::new(ADDS_IN_A_THREAD, "-static", 0).replay(&format!("{BACK_TO_THE_THIRD_CALL}\n(gdb) continue\nNo more"));
 }
 
+/// The kernels of earlier releases answer no inquiries. This one seems not to.
 #[test]
-fn a_dynamic_program_is_debugged_forwards_and_backwards() {
-    debug_the_example("-pie");
+fn the_first_program_of_an_earlier_kernel_is_debugged() {
+    let recorded = Recorded::compile(ADDS_IN_A_THREAD, "-static");
+    let images = tempfile::tempdir().expect("a directory");
+    let image = images.path().join("root");
+    assert!(lockstep(&["image", "make", path(&image), path(recorded.directory.path())]).status.success());
+    let mut kernel = lockstep::guest::LINUX.to_vec();
+    let mark = kernel.windows(16).position(|bytes| bytes == lockstep_abi::inquiry::MARK).expect("the mark");
+    kernel[mark] = 0;
+    let file = recorded.directory.path().join("kernel");
+    fs::write(&file, kernel).expect("a file");
+    recorded.record(&["--guest", path(&file), "--root", path(&image), "--", "/sum"], 0);
+    recorded.replay(&format!("(gdb) set trust-readonly-sections on\n{BACK_TO_THE_THIRD_CALL}"));
+    let refused = lockstep(&["debug", path(&recorded.log)]);
+    assert!(refused.status.code() == Some(1) && text(&refused).contains("replay --gdb"), "{}", text(&refused));
 }
 
 const CRASHES: &str = "
@@ -89,9 +173,8 @@ int main(void) {
 #[test]
 fn gdb_goes_back_from_a_crash_to_the_last_of_many_calls() {
     let session = "\
-(gdb) set trust-readonly-sections on
-(gdb) target remote :1234
 (gdb) continue
+Program received signal SIGSEGV
 (gdb) reverse-stepi
 *nowhere = total;
 (gdb) print total
@@ -111,7 +194,7 @@ early ()
 $2 = 0
 (gdb) reverse-continue
 No more reverse-execution history.";
-    debug(CRASHES, "-static", 139, session);
+    Recorded::new(CRASHES, "-static", 139).replay(session);
 }
 
 const SPINS_IN_GENERATED_CODE: &str = r#"
@@ -136,7 +219,6 @@ int main(void) {
 #[test]
 fn gdb_crosses_preemptions_in_both_directions() {
     let session = "\
-(gdb) target remote :1234
 (gdb) break after
 (gdb) continue
 after ()
@@ -150,5 +232,5 @@ $2 = 0
 (gdb) continue
 after ()
 (gdb) delete";
-    debug(SPINS_IN_GENERATED_CODE, "-static", 0, session);
+    Recorded::new(SPINS_IN_GENERATED_CODE, "-static", 0).replay(session);
 }

@@ -7,6 +7,7 @@
 #![no_std]
 
 pub mod exec;
+pub mod inquiry;
 
 /// Port numbers (I/O space).
 pub mod port {
@@ -334,6 +335,16 @@ pub mod safepoint {
     pub const CALLS: u64 = 1;
     /// See [`SHOWN`]: all events of threads.
     pub const THREADS: u64 = 2;
+    /// See [`SHOWN`]: also the events of programs and of their memory.
+    pub const PROGRAMS: u64 = 3;
+    /// Offset of a word (u64) with a bit for each [event](super::thread) that the host does not want to see, whatever
+    /// [`SHOWN`] says. Older kernels ignore it.
+    pub const HIDDEN_EVENTS: u64 = 136;
+    /// Offset of [`SUBJECTS`] bits of the same kind, for events that have a subject: the number of a system call, or of
+    /// a virtual page. The remainder of that number chooses the bit.
+    pub const HIDDEN_SUBJECTS: u64 = 512;
+    /// See [`HIDDEN_SUBJECTS`].
+    pub const SUBJECTS: u64 = 4096;
 }
 
 /// A thread of a Linux program, as the guest's kernel shows it to the host: its registers in the program, at the top of
@@ -350,6 +361,15 @@ pub mod thread {
     pub const RUNS: u64 = 3;
     /// The thread ends.
     pub const ENDS: u64 = 4;
+    /// The thread's process is new, or has just loaded a program. A safepoint follows.
+    pub const STARTS_PROGRAM: u64 = 5;
+    /// The thread's process ends, or loads another program. It still has its memory, and a safepoint follows.
+    pub const LEAVES_PROGRAM: u64 = 6;
+    /// The kernel has changed the mapping of a virtual page, or is about to access one. This event and the next have no
+    /// address.
+    pub const TOUCHES_PAGE: u64 = 7;
+    /// The kernel is about to read a frame that may have a program's code.
+    pub const READS_CODE: u64 = 8;
 
     /// The kernel's addresses, the same in every address space.
     pub const KERNEL: core::ops::Range<u64> = 256 << 20..4 << 30;
@@ -369,6 +389,10 @@ pub mod thread {
     pub const NUMBER: usize = 432;
     /// Offset of the number of its process (u32).
     pub const PROCESS: usize = 436;
+    /// Offset of the number of its program (u32). Each `execve` gives a new one, and `fork` keeps it. 0: it has none.
+    pub const PROGRAM: usize = 440;
+    /// Offset of the guest-physical page number of its program's top page table (u32).
+    pub const PAGE_MAP: usize = 444;
     /// Size in bytes.
     pub const SIZE: usize = 448;
 }

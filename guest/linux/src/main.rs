@@ -26,6 +26,7 @@
 //! | `procfs` | `/proc` and `/sys` |
 //! | `event` | `epoll`, `poll`, `select`, and the files that report events |
 //! | `exec` | loads and rewrites programs; the vDSO |
+//! | `inquiry` | answers a debugger on the host |
 //! | `pressure` | kills a process when memory is used up, and gives free memory back to the host |
 //! | `trap` | exceptions of programs |
 //! | `syscall` | the system calls: `table.rs` lists them, the other files implement them |
@@ -50,6 +51,7 @@ mod errno;
 mod event;
 mod exec;
 mod fs;
+mod inquiry;
 mod ipc;
 mod memory;
 mod net;

@@ -122,6 +122,10 @@ pub struct Rewritten {
     /// Instructions in the stubs that may fault: offset in the stubs, and distance from the start of the stubs to the
     /// original.
     moved: Vec<(u32, i32)>,
+    /// The same for those that do the work of an original without being its copy.
+    replaced: Vec<(u32, i32)>,
+    /// The distances to the jumps that overwrite instructions, in ascending order.
+    detours: Vec<i32>,
 }
 
 impl Rewritten {
@@ -138,6 +142,8 @@ impl Rewritten {
 #[derive(Debug)]
 pub struct Origins {
     moved: Vec<(u32, i32)>,
+    replaced: Vec<(u32, i32)>,
+    detours: Vec<i32>,
     /// Indices of `moved`, sorted by the original. Few programs need them.
     by_origin: OnceCell<Vec<u32>>,
 }
@@ -146,7 +152,28 @@ impl Origins {
     /// Keeps only this part of a result.
     pub fn of(mut rewritten: Rewritten) -> Self {
         rewritten.moved.shrink_to_fit();
-        Origins { moved: rewritten.moved, by_origin: OnceCell::new() }
+        rewritten.replaced.shrink_to_fit();
+        rewritten.detours.shrink_to_fit();
+        let Rewritten { moved, replaced, detours, .. } = rewritten;
+        Origins { moved, replaced, detours, by_origin: OnceCell::new() }
+    }
+
+    /// For a debugger: the program's instruction whose work begins at this offset in the stubs. This method and the next
+    /// two change nothing.
+    pub fn stands_for(&self, offset: u32) -> Option<i32> {
+        let find = |all: &[(u32, i32)]| all.binary_search_by_key(&offset, |&(at, _)| at).ok().map(|found| all[found].1);
+        find(&self.moved).or_else(|| find(&self.replaced))
+    }
+
+    /// All offsets that [stand for](Self::stands_for) an instruction.
+    pub fn stand_ins(&self, origin: i32) -> impl Iterator<Item = u32> {
+        self.moved.iter().chain(&self.replaced).filter(move |found| found.1 == origin).map(|found| found.0)
+    }
+
+    /// Whether a jump to a stub overwrites this byte of the program.
+    pub fn is_overwritten(&self, origin: i32) -> bool {
+        let before = &self.detours[..self.detours.partition_point(|&start| start <= origin)];
+        before.last().is_some_and(|&start| u64::from(origin.abs_diff(start)) < sites::JUMP)
     }
 
     /// Bytes that the first call of [`origin`](Self::origin) allocates.

@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction};
 
 /// Size of a jump with a 32-bit distance.
-const JUMP: u64 = 5;
+pub const JUMP: u64 = 5;
 const PAGE: u64 = 4096;
 
 struct Rewriter<'a> {
@@ -23,6 +23,8 @@ struct Rewriter<'a> {
     liveness: Liveness<'a>,
     stubs: Stubs,
     patches: Vec<Patch>,
+    /// The distances from the stubs to the jumps that overwrite instructions.
+    detours: Vec<i32>,
     statistics: Statistics,
     /// Shared stubs: a safepoint and a jump to this address.
     on_the_way: BTreeMap<u64, u64>,
@@ -44,6 +46,7 @@ pub fn rewrite(
         liveness: Liveness::new(image),
         stubs: Stubs::new(stubs_at, *targets),
         patches: core::mem::take(&mut found.patches),
+        detours: Vec::new(),
         statistics: found.statistics,
         on_the_way: BTreeMap::new(),
     };
@@ -52,13 +55,15 @@ pub fn rewrite(
         rewriter.site(site, machine);
     }
     rewriter.stubs.finish();
-    let Rewriter { mut patches, stubs, statistics, .. } = rewriter;
+    let Rewriter { mut patches, mut detours, stubs, statistics, .. } = rewriter;
     let start = image.segments.first().map_or(0, |segment| segment.address);
     if i32::try_from(stubs.next() - start).is_err() {
         return Err(Error::Size);
     }
     patches.sort_unstable();
-    Ok(Rewritten { patches, stubs_at, stubs: stubs.code, statistics, moved: stubs.moved })
+    detours.sort_unstable();
+    let Stubs { code, moved, replaced, .. } = stubs;
+    Ok(Rewritten { patches, stubs_at, stubs: code, statistics, moved, replaced, detours })
 }
 
 /// Whether a copy of this instruction will do, because it needs no patch of its own.
@@ -104,6 +109,7 @@ impl Rewriter<'_> {
         }
         let stub = self.stubs.begin();
         self.relocate(start, site.address) && {
+            self.stubs.replace(site.address);
             enter(&mut self.stubs);
             self.detour(start, stub);
             true
@@ -240,8 +246,11 @@ impl Rewriter<'_> {
                 }
             }
             places.push((last.ip(), self.stubs.next()));
+            self.stubs.replace(last.ip());
             if last.flow_control() == FlowControl::ConditionalBranch {
                 self.stubs.jump_unless(last, next);
+            } else {
+                self.stubs.code.push(0x90); // nop: a place for a breakpoint on the jump
             }
             for (target, jump) in jumps {
                 let Some(&(_, place)) = places.iter().find(|place| place.0 == target) else { return false };
@@ -284,6 +293,7 @@ impl Rewriter<'_> {
     /// Overwrites code with a jump to a stub.
     fn detour(&mut self, start: u64, stub: u64) {
         self.stubs.keep();
+        self.detours.push(self.stubs.distance_to(start));
         let [a, b, c, d] = (stub.wrapping_sub(start + JUMP) as u32).to_le_bytes();
         self.patches.push(Patch::new(start, &[0xe9, a, b, c, d]));
         (start..start + JUMP).for_each(|address| _ = self.taken.insert(address));

@@ -63,8 +63,10 @@ pub struct Stubs {
     pub code: Vec<u8>,
     /// Instructions from the program: offset in the stubs, and distance from the start of the stubs to the original.
     pub moved: Vec<(u32, i32)>,
-    /// How many of them are in complete stubs.
-    kept: usize,
+    /// The same for instructions that do the work of one of the program's without being its copy.
+    pub replaced: Vec<(u32, i32)>,
+    /// How many of both are in complete stubs.
+    kept: (usize, usize),
     /// Address of the stubs.
     at: u64,
     targets: Targets,
@@ -73,7 +75,15 @@ pub struct Stubs {
 
 impl Stubs {
     pub fn new(at: u64, targets: Targets) -> Self {
-        Stubs { code: Vec::new(), moved: Vec::new(), kept: 0, at, targets, pending: Vec::new() }
+        Stubs {
+            code: Vec::new(),
+            moved: Vec::new(),
+            replaced: Vec::new(),
+            kept: (0, 0),
+            at,
+            targets,
+            pending: Vec::new(),
+        }
     }
 
     /// Address of the next byte.
@@ -84,13 +94,24 @@ impl Stubs {
     /// Begins a stub, and returns its address. Forgets the instructions of one that was given up, so that no program
     /// continues there.
     pub fn begin(&mut self) -> u64 {
-        self.moved.truncate(self.kept);
+        self.moved.truncate(self.kept.0);
+        self.replaced.truncate(self.kept.1);
         self.next()
     }
 
     /// The current stub is complete.
     pub fn keep(&mut self) {
-        self.kept = self.moved.len();
+        self.kept = (self.moved.len(), self.replaced.len());
+    }
+
+    /// The distance from the start of the stubs to an address of the program.
+    pub fn distance_to(&self, address: u64) -> i32 {
+        address.wrapping_sub(self.at) as i32
+    }
+
+    /// Notes that the next instruction does the work of the program's at `origin`.
+    pub fn replace(&mut self, origin: u64) {
+        self.replaced.push((self.code.len() as u32, self.distance_to(origin)));
     }
 
     /// Adds an instruction with a memory operand at an absolute address.
@@ -232,8 +253,7 @@ impl Stubs {
 
     /// Adds a copy of a program's instruction, whose bytes are `code`. Returns false if its operand is out of reach.
     pub fn relocate(&mut self, instruction: &Instruction, offsets: &ConstantOffsets, code: &[u8]) -> bool {
-        let from = instruction.ip().wrapping_sub(self.at) as i32;
-        self.moved.push((self.code.len() as u32, from));
+        self.moved.push((self.code.len() as u32, self.distance_to(instruction.ip())));
         match instruction.flow_control() {
             FlowControl::UnconditionalBranch => self.jump(instruction.near_branch_target()),
             FlowControl::ConditionalBranch => {

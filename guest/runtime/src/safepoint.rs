@@ -119,6 +119,38 @@ pub fn show_thread(level: u64, address_and_event: u64) {
     }
 }
 
+/// Like [`show_thread`], unless the host has [hidden](abi::safepoint::HIDDEN_EVENTS) this event or its subject.
+#[inline(always)]
+pub fn show_event(level: u64, address: u64, event: u64, subject: Option<u64>) {
+    use abi::safepoint::{HIDDEN_EVENTS, HIDDEN_SUBJECTS, SUBJECTS};
+    // Both bitmaps as bits of the page. Without a subject, the event's bit is tested twice.
+    let event_bit = 8 * HIDDEN_EVENTS + event;
+    let subject_bit = subject.map_or(event_bit, |subject| 8 * HIDDEN_SUBJECTS + subject % SUBJECTS);
+    // SAFETY: as in `show_thread`; both bits lie in the page.
+    unsafe {
+        asm!(
+            "mov {register:e}, {thread}",
+            "cmp qword ptr [rip + {page} + 128], {level}",
+            "jb 2f",
+            "bt qword ptr [rip + {page}], {event_bit}",
+            "jc 2f",
+            "bt qword ptr [rip + {page}], {subject_bit}",
+            "jc 2f",
+            "cmp {register}, {register}",
+            "mov [{register}], {address}",
+            "2: cmp {register}, {register}",
+            register = out(reg) _,
+            address = in(reg) address + event,
+            level = in(reg) level,
+            event_bit = in(reg) event_bit,
+            subject_bit = in(reg) subject_bit,
+            page = sym LOCKSTEP_SAFEPOINT,
+            thread = const abi::pv::BASE + abi::pv::THREAD,
+            options(nostack),
+        );
+    }
+}
+
 /// The number of safepoints so far.
 pub fn count() -> u64 {
     // SAFETY: only ring 3 of this processor writes the count.

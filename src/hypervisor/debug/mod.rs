@@ -7,6 +7,8 @@
 //! The debugged run is a replay like any other: all digests and outputs are compared with the log. Going back is a
 //! replay from a snapshot, up to a place before the present one.
 
+mod files;
+mod registers;
 pub mod server;
 pub mod session;
 mod snapshots;

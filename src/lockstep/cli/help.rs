@@ -7,7 +7,7 @@ use clap::Command;
 /// The heading of each group, and its commands.
 pub const GROUPS: [(&str, &[&str]); 7] = [
     ("Commands to run a guest on one host", &["run", "image", "snapshot"]),
-    ("Commands to record, replay and debug", &["record", "replay", "save", "log"]),
+    ("Commands to record, replay and debug", &["record", "replay", "debug", "save", "log"]),
     ("Commands to protect a VM in a cluster", &["protect", "place", "unprotect", "forget"]),
     ("Commands to protect a VM by hand", &["primary", "backup", "restore", "history"]),
     (

@@ -9,6 +9,7 @@ pub mod bench;
 mod completions;
 pub mod console;
 pub mod cp;
+pub mod debug;
 pub mod demo;
 pub mod doctor;
 pub mod events;
@@ -103,6 +104,7 @@ enum Command {
     Run(run::RunArgs),
     Record(record::RecordArgs),
     Replay(replay::ReplayArgs),
+    Debug(debug::DebugArgs),
     Log(log::LogArgs),
     Primary(primary::PrimaryArgs),
     Backup(backup::BackupArgs),
@@ -209,6 +211,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Run(args) => run::run(args),
         Command::Record(args) => record::record(args),
         Command::Replay(args) => replay::run(args),
+        Command::Debug(args) => debug::run(args),
         Command::Log(args) => log::run(args).map(|()| ExitCode::SUCCESS),
         Command::Primary(args) => primary::run(args),
         Command::Backup(args) => backup::run(args),

@@ -65,6 +65,9 @@ pub struct ReplayArgs {
     /// and backwards
     #[arg(long, value_name = "PORT", conflicts_with_all = ["tamper", "save", "show", "strace", "from_entry"])]
     pub gdb: Option<u16>,
+    /// Debug the process with this number or name, instead of the guest's first program
+    #[arg(long, value_name = "PROCESS", requires = "gdb")]
+    process: Option<String>,
     /// Show the guest's console output
     #[arg(long)]
     pub show: bool,
@@ -122,10 +125,14 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<ExitCode> {
     args.limits.begin(Writes { files: args.save.as_deref().into_iter().collect(), ..Writes::default() })?;
     args.root.as_deref().map(root_image::open).transpose()?;
     if let Some(port) = args.gdb {
-        // The debugger opens the log and makes machines on the vCPU's thread.
+        // The debugger makes its machine on the vCPU's thread.
         allow_all_calls();
         let boot = LogReader::open(&args.file)?.boot().clone();
-        return conclude(&args, &boot, server::serve(port, &args.file, &until_signal()?));
+        return conclude(
+            &args,
+            &boot,
+            server::serve_process(port, &args.file, args.process.as_deref(), &until_signal()?),
+        );
     }
     if let Some(file) = &args.save {
         args.overwrite.check(file)?;

@@ -194,7 +194,10 @@ impl Machine {
     /// Passes these system calls of Linux programs to [`Outputs::report`] from now on; `None`: none. This does not
     /// change the execution.
     pub fn show_system_calls(&mut self, names: Option<CallNames>) {
-        self.safepoints.show(if names.is_some() { safepoint::CALLS } else { 0 });
+        match &names {
+            Some(names) => self.safepoints.show_only(safepoint::CALLS, u64::MAX, &names.subjects()),
+            None => self.safepoints.show(0),
+        }
         self.tracer = names.map(Tracer::new);
     }
 
@@ -218,9 +221,6 @@ impl Machine {
             if let Some(reason) = self.execute(interface)? {
                 break reason;
             }
-            if self.step_ended() {
-                return Err(Halt::Requested(self.at));
-            }
         };
         interface.ended(self.at, &reason)?;
         Ok(reason)
@@ -232,6 +232,7 @@ impl Machine {
             self.capture(interface)?;
         }
         loop {
+            self.debugger_settles()?;
             // Set the limit before asking for events: an event that arrives in between moves the limit again.
             let until = interface.run_until(self.at)?;
             self.safepoints.set_limit(match until {
@@ -340,7 +341,13 @@ impl Machine {
         self.devices.preemption.is_preempted = false;
         loop {
             self.set_traps().map_err(failed("set breakpoints"))?;
-            let exit = self.vcpu.run().map_err(failed("run the vCPU"))?;
+            let exit = self.vcpu.run();
+            if let Some(debug) = &mut self.debug
+                && debug.has_run(exit.as_ref().err()).map_err(failed("watch memory"))?
+            {
+                return Err(self.writes_watched());
+            }
+            let exit = exit.map_err(failed("run the vCPU"))?;
             match exit {
                 Exit::Interrupted => {
                     interface.interrupted(self.at).inspect_err(|_| self.between_points = true)?;
@@ -375,15 +382,15 @@ impl Machine {
                 {
                     let shown = data.try_into().map_or(0, u64::from_le_bytes);
                     self.access = Access::Pending;
-                    if let Some(line) = self.thread_shown(shown).map_err(failed("follow a thread"))? {
+                    if self.debug.is_some() {
+                        return Err(self.debugger_sees(shown));
+                    }
+                    if let Some(line) = self.thread_shown(shown) {
                         interface.report(&line);
                     }
                     continue;
                 }
-                Exit::PortWrite { port: traps::PORT, .. } if self.debug.is_some() => {
-                    self.trapped()?;
-                    continue;
-                }
+                Exit::PortWrite { port: traps::PORT, .. } if self.debug.is_some() => return Err(self.trapped()),
                 _ => {}
             }
             let count = self.safepoints.count_or(least_count);
@@ -483,13 +490,11 @@ impl Machine {
     }
 
     /// The guest's kernel shows a thread. Returns a line for the operator when a system call is complete.
-    fn thread_shown(&mut self, address: u64) -> Result<Option<String>, KvmError> {
-        let shown = Shown::read(address, |address, bytes| self.vcpu.read_virtual(address, bytes));
-        let Some(shown) = shown else { return Ok(None) };
-        self.follow(&shown)?;
+    fn thread_shown(&mut self, address: u64) -> Option<String> {
+        let shown = Shown::read(address, |address, bytes| self.vcpu.read_virtual(address, bytes))?;
         let clock_ns = self.devices.pv.clock_ns(&self.memory);
         let read = |address, bytes: &mut [u8]| self.vcpu.read_virtual(address, bytes);
-        Ok(self.tracer.as_mut().and_then(|tracer| tracer.show(&shown, clock_ns, &read)))
+        self.tracer.as_mut()?.show(&shown, clock_ns, &read)
     }
 
     /// Hands out what the guest has queued at its network card and its disk.

@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::execution_point::ExecutionPoint;
 use super::memory::Memory;
-use lockstep_abi::safepoint::{ALARM_NS, COUNT, LIMIT, SHOWN, TIME_IS_OLD, TIME_READ};
+use lockstep_abi::safepoint::{
+    ALARM_NS, COUNT, HIDDEN_EVENTS, HIDDEN_SUBJECTS, LIMIT, SHOWN, SUBJECTS, TIME_IS_OLD, TIME_READ,
+};
 use vm_memory::{Address, GuestAddress, GuestMemoryBackend};
 
 /// A limit that no count reaches.
@@ -16,6 +18,29 @@ pub const NO_LIMIT: u64 = u64::MAX;
 
 /// Size of a page of guest memory, in bytes.
 pub const PAGE: u64 = 4096;
+
+/// A set of [subjects](HIDDEN_SUBJECTS) of events.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Subjects([u64; SUBJECTS as usize / 64]);
+
+impl Subjects {
+    pub const ALL: Subjects = Subjects([u64::MAX; _]);
+
+    pub fn of(numbers: impl Iterator<Item = u64>) -> Self {
+        let mut subjects = Subjects([0; _]);
+        numbers.for_each(|number| subjects.0[(number % SUBJECTS / 64) as usize] |= 1 << (number % 64));
+        subjects
+    }
+}
+
+/// What the guest's kernel shows of threads.
+struct Shown {
+    /// A value of [`SHOWN`].
+    level: u64,
+    /// One bit for each event.
+    events: u64,
+    subjects: Subjects,
+}
 
 /// Handle to a guest's safepoint page. The guest sets its address while it runs.
 #[derive(Clone)]
@@ -31,8 +56,7 @@ struct Inner {
     exits: AtomicU64,
     /// The guest must stop at its next safepoint, even if a thread changes the limit.
     stop_at_next: Mutex<bool>,
-    /// What the guest's kernel shows of threads.
-    shown: AtomicU64,
+    shown: Mutex<Shown>,
     /// The host has marked the time record as old.
     time_is_old: AtomicBool,
 }
@@ -46,7 +70,7 @@ impl Safepoints {
                 page: AtomicU64::new(0),
                 exits: AtomicU64::new(0),
                 stop_at_next: Mutex::new(false),
-                shown: AtomicU64::new(0),
+                shown: Mutex::new(Shown { level: 0, events: u64::MAX, subjects: Subjects::ALL }),
                 time_is_old: AtomicBool::new(false),
             }),
         }
@@ -65,14 +89,15 @@ impl Safepoints {
             if let Some(limit) = self.word(LIMIT) {
                 limit.store(NO_LIMIT, Ordering::SeqCst);
             }
-            self.store_shown(0);
+            let shown = self.shown();
+            self.store_shown(&Shown { level: 0, events: u64::MAX, subjects: Subjects::ALL }, shown.level != 0);
             if let Some(is_old) =
                 self.word(TIME_IS_OLD).filter(|_| self.inner.time_is_old.swap(false, Ordering::SeqCst))
             {
                 is_old.store(0, Ordering::SeqCst);
             }
             self.inner.page.store(address, Ordering::SeqCst);
-            self.store_shown(self.inner.shown.load(Ordering::SeqCst));
+            self.store_shown(&shown, shown.level != 0);
             if let Some(count) = self.word(COUNT) {
                 count.fetch_max(passed, Ordering::SeqCst);
             }
@@ -88,14 +113,28 @@ impl Safepoints {
     }
 
     /// Chooses what the kernel of Linux programs shows to the host: a value of [`SHOWN`].
-    pub(super) fn show(&self, wanted: u64) {
-        self.inner.shown.store(wanted, Ordering::SeqCst);
-        self.store_shown(wanted);
+    pub(super) fn show(&self, level: u64) {
+        self.show_only(level, u64::MAX, &Subjects::ALL);
     }
 
-    fn store_shown(&self, wanted: u64) {
-        if let Some(word) = self.word(SHOWN) {
-            word.store(wanted, Ordering::SeqCst);
+    /// The same, with only these events (one bit each) and subjects.
+    pub(super) fn show_only(&self, level: u64, events: u64, subjects: &Subjects) {
+        let mut shown = self.shown();
+        let is_new = (level, events, subjects) != (shown.level, shown.events, &shown.subjects);
+        *shown = Shown { level, events, subjects: subjects.clone() };
+        self.store_shown(&shown, is_new);
+    }
+
+    fn shown(&self) -> MutexGuard<'_, Shown> {
+        self.inner.shown.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// `with_filters`: also the hidden events and subjects. A guest that shows nothing may use their bytes itself.
+    fn store_shown(&self, shown: &Shown, with_filters: bool) {
+        let subjects = (HIDDEN_SUBJECTS..).step_by(8).zip(shown.subjects.0);
+        let filters = [(HIDDEN_EVENTS, shown.events)].into_iter().chain(subjects).take_while(|_| with_filters);
+        for (offset, value) in filters.map(|(offset, bits)| (offset, !bits)).chain([(SHOWN, shown.level)]) {
+            self.word(offset).into_iter().for_each(|word| word.store(value, Ordering::SeqCst));
         }
     }
 

@@ -31,7 +31,12 @@ impl Shown {
 
     /// The word at an offset of the structure.
     pub fn word(&self, at: usize) -> u64 {
-        u64::from_le_bytes(*self.bytes[at..].first_chunk().expect("all offsets lie in the structure"))
+        u64::from_le_bytes(self.bytes(at))
+    }
+
+    /// The bytes at an offset of the structure.
+    pub(super) fn bytes<const N: usize>(&self, at: usize) -> [u8; N] {
+        *self.bytes[at..].first_chunk().expect("all offsets lie in the structure")
     }
 
     /// The general registers in the program, in the order of
@@ -67,6 +72,11 @@ impl Threads {
     /// The number of the running thread.
     pub fn running(&self) -> u32 {
         self.running
+    }
+
+    /// The address of its registers, unless it has ended.
+    pub(super) fn running_address(&self) -> Option<u64> {
+        self.known.get(&self.running).copied()
     }
 
     /// The addresses of the registers of all threads, in the order of their numbers.

@@ -1,10 +1,10 @@
 //! The KVM virtual machine and its one vCPU. Only this module uses KVM's exits: it converts them to [`Exit`].
 
 use kvm_bindings::{
-    KVM_CAP_X86_MSR_FILTER, KVM_EXIT_FAIL_ENTRY, KVM_EXIT_INTERNAL_ERROR, KVM_EXIT_IO, KVM_EXIT_IO_IN, KVM_EXIT_MMIO,
-    KVM_INTERNAL_ERROR_EMULATION, KVM_MAX_CPUID_ENTRIES, KVM_MEM_LOG_DIRTY_PAGES, KVM_MEM_READONLY, Msrs,
-    kvm_interrupt, kvm_msr_entry, kvm_run, kvm_sregs, kvm_userspace_memory_region, kvm_vcpu_events, kvm_xcrs,
-    kvm_xsave,
+    KVM_CAP_X86_MSR_FILTER, KVM_EXIT_FAIL_ENTRY, KVM_EXIT_INTERNAL_ERROR, KVM_EXIT_IO, KVM_EXIT_IO_IN,
+    KVM_EXIT_MEMORY_FAULT, KVM_EXIT_MMIO, KVM_INTERNAL_ERROR_EMULATION, KVM_MAX_CPUID_ENTRIES, KVM_MEM_LOG_DIRTY_PAGES,
+    KVM_MEM_READONLY, Msrs, kvm_interrupt, kvm_msr_entry, kvm_run, kvm_sregs, kvm_userspace_memory_region,
+    kvm_vcpu_events, kvm_xcrs, kvm_xsave,
 };
 use kvm_ioctls::{Cap, Kvm, MsrFilterDefaultAction, MsrFilterRange, MsrFilterRangeFlags, VcpuExit, VcpuFd, VmFd};
 use lockstep_abi::{pv, root_image};
@@ -82,6 +82,19 @@ pub enum KvmError {
         source: kvm_ioctls::Error,
     },
 }
+
+impl KvmError {
+    /// Whether the guest cannot run because it accesses memory that the host does not let it access.
+    pub(super) fn is_memory_fault(&self) -> bool {
+        match self {
+            KvmError::Call { call: "KVM_RUN", source } => source.errno() == libc_errno::EFAULT,
+            KvmError::Failed { what: UNEXPECTED_EXIT, code } => *code == u64::from(KVM_EXIT_MEMORY_FAULT),
+            _ => false,
+        }
+    }
+}
+
+const UNEXPECTED_EXIT: &str = "unexpected exit";
 
 fn failed(call: &'static str) -> impl FnOnce(kvm_ioctls::Error) -> KvmError {
     move |source| KvmError::Call { call, source }
@@ -175,7 +188,7 @@ fn unexpected_exit(run: &kvm_run) -> Result<Exit<'static>, KvmError> {
             KVM_EXIT_FAIL_ENTRY => {
                 ("the processor refused the guest, reason", details.fail_entry.hardware_entry_failure_reason)
             }
-            other => ("unexpected exit", other.into()),
+            other => (UNEXPECTED_EXIT, other.into()),
         }
     };
     Err(KvmError::Failed { what, code })
@@ -612,10 +625,11 @@ impl Vcpu {
     }
 }
 
-/// The two error numbers that mean "interrupted", from the kernel's `errno-base.h`.
+/// Error numbers of `KVM_RUN`, from the kernel's `errno-base.h`.
 mod libc_errno {
     pub const EINTR: i32 = 4;
     pub const EAGAIN: i32 = 11;
+    pub const EFAULT: i32 = 14;
 }
 
 #[cfg(test)]

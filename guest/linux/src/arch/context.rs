@@ -2,16 +2,17 @@
 
 use alloc::boxed::Box;
 
-use lockstep_abi::safepoint::THREADS as SHOW_THREADS;
-use lockstep_runtime::safepoint::show_thread;
+use lockstep_abi::safepoint::{PROGRAMS, THREADS};
+use lockstep_abi::thread::{NUMBER, PROGRAM, STARTS_PROGRAM};
+use lockstep_runtime::safepoint::{safepoint, show_event};
 
 use crate::arch::entry::Registers;
 
 /// Bytes of a kernel stack.
 const STACK: usize = 32 << 10;
 
-/// The stack on which a thread's system calls run. Above it are the numbers of the thread and its process, for a host
-/// that looks at the [registers](lockstep_abi::thread) below.
+/// The stack on which a thread's system calls run. Above it are the numbers of the thread, its process and its
+/// program, for a host that looks at the [registers](lockstep_abi::thread) below.
 pub struct KernelStack(Box<[u128]>);
 
 impl KernelStack {
@@ -38,8 +39,21 @@ impl KernelStack {
         self.0[..16].iter().all(|&word| word == 0)
     }
 
+    /// Sets the number of its thread's program, and the physical address of that program's top page table.
+    pub fn set_program(&self, number: u32, page_map: u64) {
+        let place = self.top() as usize + PROGRAM - NUMBER;
+        // SAFETY: the upper half of the last word, to which there is no reference.
+        unsafe { (place as *mut [u32; 2]).write_volatile([number, (page_map >> 12) as u32]) };
+    }
+
     /// Shows the host what happens to this thread.
+    #[inline]
     pub fn show(&self, event: u64) {
-        show_thread(SHOW_THREADS, self.top() - size_of::<Registers>() as u64 + event);
+        let address = self.top() - size_of::<Registers>() as u64;
+        if event < STARTS_PROGRAM {
+            return show_event(THREADS, address, event, None);
+        }
+        show_event(PROGRAMS, address, event, None);
+        safepoint();
     }
 }

@@ -52,8 +52,8 @@ const _: () = assert!(
 );
 
 /// Selectors and flags of a program.
-const CS: u64 = 0x33;
-const SS: u64 = 0x2b;
+const CS: u64 = lockstep_abi::inquiry::SELECTORS.0;
+const SS: u64 = lockstep_abi::inquiry::SELECTORS.1;
 const FLAGS: u64 = 0x202;
 
 impl Registers {
@@ -97,6 +97,8 @@ unsafe extern "C" {
     pub static mut kernel_stack: u64;
     /// The address of the last page fault.
     pub static fault_address: u64;
+    /// The level 4 table at boot.
+    pub static mut page_map: [u64; 512];
     static safepoint_words: [u64; 4];
     static LOCKSTEP_INTERRUPTS: [u64; 3];
     static mut idt: [[u64; 2]; 48];
@@ -209,9 +211,6 @@ pub fn image_start() -> u64 {
 
 /// The level 4 table at boot. It maps virtual addresses to the same physical addresses.
 pub fn kernel_page_map() -> *mut u64 {
-    unsafe extern "C" {
-        static mut page_map: [u64; 512];
-    }
     (&raw mut page_map).cast()
 }
 

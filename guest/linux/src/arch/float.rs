@@ -51,6 +51,11 @@ impl FloatState {
         })
     }
 
+    /// The address of its bytes, unless they are being changed.
+    pub fn address(&self) -> Option<u64> {
+        self.0.try_borrow().ok().map(|lines| lines.as_ptr() as u64)
+    }
+
     /// Makes it the state of [`new`](Self::new).
     pub fn reset(&self) {
         let bytes = &mut *self.bytes();

@@ -2,6 +2,7 @@
 
 use alloc::rc::Rc;
 use alloc::vec::Vec;
+use core::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use linux_raw_sys::auxvec::{
     AT_BASE, AT_CLKTCK, AT_EGID, AT_ENTRY, AT_EUID, AT_EXECFN, AT_FLAGS, AT_GID, AT_HWCAP, AT_MINSIGSTKSZ, AT_NULL,
@@ -20,13 +21,16 @@ use crate::fs::{Dentry, EXECUTE, TYPE, mode};
 use crate::memory::frames::PAGE;
 use crate::memory::{Area, Memory, Protection, Traits, user};
 use crate::paths::{self, permission};
-use crate::process::{Process, Program};
+use crate::process::{Process, Program, thread};
 use crate::random;
 
 /// A bit of `personality`.
 const ADDR_NO_RANDOMIZE: u32 = 0x4_0000;
 /// Bytes of a new stack below the arguments.
 const STACK: u64 = 128 << 10;
+
+/// The number of programs that were loaded.
+static LOADED: AtomicU32 = AtomicU32::new(0);
 
 /// The interpreter of a script and its argument, or `None` if the file is no script.
 fn script(dentry: &Dentry) -> Option<Vec<Vec<u8>>> {
@@ -117,12 +121,15 @@ pub fn execute(
         build_stack(process, &layout, &path, &arguments, &environment, &auxiliary).inspect_err(give_up)?;
     let short = file.path().rsplit(|&byte| byte == b'/').next().unwrap_or_default().to_vec();
     process.program.replace(Program {
+        // Never 0, which stands for no program.
+        number: LOADED.fetch_add(1, Relaxed) % u32::MAX + 1,
         file: Some((file, running)),
         name: short[..short.len().min(15)].to_vec(),
         arguments: arguments.into(),
         environment: environment.into(),
         auxiliary,
     });
+    thread::current().show_start_of_program();
     Ok(Registers::start(crate::memory::page_map::program_address(start), stack))
 }
 

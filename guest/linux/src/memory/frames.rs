@@ -276,6 +276,7 @@ impl Frame {
 
     /// A frame with the contents of another one.
     pub fn copy_of(other: Frame) -> Option<Self> {
+        super::shown::reads_code();
         let (frame, _) = Self::take()?;
         // SAFETY: two different frames of one page each, and nothing else uses the new one.
         unsafe { frame.data().copy_from_nonoverlapping(other.data(), PAGE as usize) };

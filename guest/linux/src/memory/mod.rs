@@ -6,6 +6,7 @@ pub mod frames;
 pub mod heap;
 pub mod page_map;
 pub mod pages;
+mod shown;
 pub mod usage;
 pub mod user;
 mod zone;
@@ -177,6 +178,16 @@ impl Memory {
     pub fn area_at(&self, address: u64) -> Option<(u64, &Area)> {
         let (&start, area) = self.areas.range(..=address).next_back()?;
         (address < area.end).then_some((start, area))
+    }
+
+    /// The frame that is mapped at this address.
+    pub fn frame_at(&self, address: u64) -> Option<frames::Frame> {
+        self.map.get(address).map(|mapping| mapping.frame)
+    }
+
+    /// The physical address of its top page table.
+    pub fn page_map(&self) -> u64 {
+        self.map.root()
     }
 
     /// Whose code is at this address.

@@ -244,16 +244,17 @@ impl PageMap {
     pub fn set(&self, address: u64, mapping: Mapping) -> Answer<()> {
         let slot = self.entry(address).inspect_err(|_| mapping.frame.release())?;
         let old = Mapping::of(read(slot));
-        self.replace(slot, old, Some(mapping));
+        self.replace(address, slot, old, Some(mapping));
         old.into_iter().for_each(|old| old.frame.release());
         Ok(())
     }
 
-    fn replace(&self, slot: *mut u64, old: Option<Mapping>, new: Option<Mapping>) {
+    fn replace(&self, address: u64, slot: *mut u64, old: Option<Mapping>, new: Option<Mapping>) {
         let count = |mapping: Option<Mapping>| u64::from(mapping.is_some_and(Mapping::is_resident));
         self.resident.set((self.resident.get() + count(new)).saturating_sub(count(old)));
         self.peak.set(self.peak.get().max(self.resident.get()));
         write(slot, new.map_or(0, Mapping::entry));
+        super::shown::touches_page(address);
     }
 
     /// Calls `with` for every mapped page in a range of the program, and replaces the mapping with the result. Returns
@@ -297,7 +298,7 @@ impl PageMap {
                 Some(old) if shift == PAGE_SHIFT => {
                     let new = with(at, old);
                     if new != Some(old) {
-                        self.replace(slot, Some(old), new);
+                        self.replace(at, slot, Some(old), new);
                         changed = true;
                     }
                 }

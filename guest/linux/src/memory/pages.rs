@@ -209,6 +209,9 @@ impl Pages {
 
     /// The frame of page `index`, with a new user who only reads it. `None`: the page is zero and has no frame.
     pub fn find(&self, index: u64) -> Answer<Option<Frame>> {
+        if self.has_derived() {
+            super::shown::reads_code();
+        }
         if let Some(frame) = self.cached.borrow().get(&index) {
             return Ok(Some(frame.share()));
         }
@@ -219,6 +222,29 @@ impl Pages {
             Source::Stored(..) if in_source => Err(ABSENT),
             _ => Ok(None),
         }
+    }
+
+    /// Like [`find`](Self::find) for a debugger: it changes nothing. `None`: the page is on the disk, or being changed.
+    pub fn peek(&self, index: u64) -> Option<Option<Frame>> {
+        let (cached, in_source) =
+            (self.cached.try_borrow().ok()?.get(&index).copied(), index * PAGE < self.from_source.get());
+        match &self.source {
+            _ if cached.is_some() => Some(cached),
+            Source::Image(start, _) if in_source => Some(Some(Frame(start.0 + index * PAGE))),
+            Source::Pages(_) => self.original()?.peek(index),
+            Source::Stored(..) if in_source => None,
+            _ => Some(None),
+        }
+    }
+
+    /// The file of which these pages are a changed copy.
+    pub fn original(&self) -> Option<Rc<Pages>> {
+        if let Source::Pages(file) = &self.source { file.upgrade() } else { None }
+    }
+
+    /// Whether it is a file of the root image that has this size there, and was never written.
+    pub fn is_as_in_image(&self, size: u64) -> bool {
+        matches!(self.source, Source::Image(_, bytes) if bytes == size) && self.changes.get() == 0
     }
 
     /// The frame of page `index` with a new user, if it is in memory. `shared`: the user must see later writes.

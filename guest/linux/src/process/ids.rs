@@ -27,9 +27,9 @@ pub static LAST: AtomicU64 = AtomicU64::new(FIRST as u64);
 pub static LIMIT: AtomicU64 = AtomicU64::new(HIGHEST_LIMIT);
 
 /// All processes, until their parents have waited for them.
-pub(super) static PROCESSES: Single<BTreeMap<u32, Rc<Process>>> = Single::new(BTreeMap::new());
+pub static PROCESSES: Single<BTreeMap<u32, Rc<Process>>> = Single::new(BTreeMap::new());
 /// The threads of these processes.
-pub(super) static THREADS: Single<BTreeMap<u32, Rc<Thread>>> = Single::new(BTreeMap::new());
+pub static THREADS: Single<BTreeMap<u32, Rc<Thread>>> = Single::new(BTreeMap::new());
 
 /// How many threads, and how many processes, may exist. Their kernel stacks then take a quarter of the memory.
 pub fn most() -> u64 {

@@ -50,7 +50,8 @@ pub struct Process {
     pub child_changed: WaitQueue,
     /// Its threads.
     pub threads: RefCell<Vec<Rc<Thread>>>,
-    memory: RefCell<Option<Rc<RefCell<Memory>>>>,
+    /// Its address space, until it has ended.
+    pub memory: RefCell<Option<Rc<RefCell<Memory>>>>,
     /// Open files.
     pub files: RefCell<Rc<Files>>,
     /// Working directory, root directory and file mode mask.
@@ -109,6 +110,8 @@ pub struct Process {
 /// The program that a process runs.
 #[derive(Clone, Default)]
 pub struct Program {
+    /// Counts the programs since the boot.
+    pub number: u32,
     /// Its file, which nobody may write while it runs.
     pub file: Option<(Rc<Dentry>, Rc<User>)>,
     /// The short name (`prctl(PR_SET_NAME)`).
@@ -286,6 +289,7 @@ impl Process {
             return Err(EINTR);
         }
         this.leave_program();
+        this.show_end_of_program();
         self.note_memory();
         let new = Rc::new(RefCell::new(memory));
         memory::enter(&new);

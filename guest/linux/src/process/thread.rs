@@ -8,7 +8,7 @@ use core::arch::asm;
 use core::cell::{Cell, OnceCell, RefCell};
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use lockstep_abi::thread::{ENDS, RETURNS, RUNS};
+use lockstep_abi::thread::{ENDS, LEAVES_PROGRAM, RETURNS, RUNS, STARTS_PROGRAM};
 use lockstep_runtime::single::Single;
 
 use crate::arch::context::KernelStack;
@@ -67,7 +67,7 @@ pub struct Thread {
     /// The bases of its segments when it was last switched out.
     pub bases: Cell<Bases>,
     /// Its name, unless that is the program's.
-    name: RefCell<Option<Vec<u8>>>,
+    pub name: RefCell<Option<Vec<u8>>>,
     /// Its descriptors, if they are not those of the other threads. While it runs, they change places with those.
     own_files: RefCell<Option<Rc<Files>>>,
     /// The same for its working directory.
@@ -150,12 +150,31 @@ impl Thread {
             share: Share::default(),
             ending: Cell::new(false),
         });
+        thread.note_program();
         STARTED.fetch_add(1, Relaxed);
         process.threads.borrow_mut().push(thread.clone());
         if id != 0 {
             ids::THREADS.borrow_mut().insert(id, thread.clone());
         }
         thread
+    }
+
+    /// Notes its process's program where the host looks for it.
+    fn note_program(&self) {
+        let page_map = self.process.try_memory().map_or(0, |memory| memory.borrow().page_map());
+        self.stack.set_program(self.process.program.borrow().number, page_map);
+    }
+
+    /// Shows the host that the running thread's process is new, or has a new program.
+    pub fn show_start_of_program(&self) {
+        self.note_program();
+        self.stack.show(STARTS_PROGRAM);
+    }
+
+    /// Shows the host that the running thread's process is about to lose its memory.
+    pub(super) fn show_end_of_program(&self) {
+        self.stack.set_program(0, 0);
+        self.stack.show(LEAVES_PROGRAM);
     }
 
     /// Its name (`PR_SET_NAME`).
@@ -292,6 +311,9 @@ impl Thread {
         thread.leave_program();
         thread.swap_own();
         drop((thread.own_files.take(), thread.own_context.take(), thread.semaphore_undo.take(), thread.pending.take()));
+        if process.threads.borrow().len() == 1 {
+            thread.show_end_of_program();
+        }
         process.threads.borrow_mut().retain(|other| !Rc::ptr_eq(other, &thread));
         ids::THREADS.borrow_mut().remove(&thread.id);
         thread.ended.wake();
@@ -410,6 +432,9 @@ extern "C" fn load_program(registers: &mut Registers) {
 extern "C" fn thread_arrived(registers: &mut Registers) {
     sched::arrived();
     let (at, id) = (current().set_at_start.get(), current().id);
+    if id == current().process.id {
+        current().show_start_of_program();
+    }
     // Linux ignores a bad address too.
     let _ = user::put_option(at, id);
     resume::leave(registers);

@@ -3,7 +3,7 @@
 use lockstep_abi::safepoint::{CALLS as SHOW_CALLS, THREADS as SHOW_THREADS};
 use lockstep_abi::thread;
 use lockstep_runtime::report;
-use lockstep_runtime::safepoint::show_thread;
+use lockstep_runtime::safepoint::show_event;
 use lockstep_runtime::single::Single;
 
 use super::*;
@@ -34,9 +34,9 @@ include!("table.rs");
 /// and false if it simply returns from its call.
 pub extern "C" fn system_call(registers: &mut Registers) -> bool {
     let shown = &raw const *registers as u64;
-    show_thread(SHOW_CALLS, shown + thread::BEGINS_CALL);
-    sched::begin_call();
     let number = registers.number;
+    show_event(SHOW_CALLS, shown, thread::BEGINS_CALL, Some(number));
+    sched::begin_call();
     let answer = match CALLS.get(number as usize).copied().flatten() {
         Some(serve) => serve(registers),
         None => {
@@ -49,11 +49,11 @@ pub extern "C" fn system_call(registers: &mut Registers) -> bool {
     if !replaced {
         registers.rax = answer.unwrap_or_else(|Errno(error)| u64::from(error).wrapping_neg());
     }
-    show_thread(SHOW_CALLS, shown + thread::ENDS_CALL);
+    show_event(SHOW_CALLS, shown, thread::ENDS_CALL, Some(number));
     crate::pressure::relieve();
     let delivered = resume::leave(registers);
     registers.number = u64::MAX;
-    show_thread(SHOW_THREADS, shown + thread::RETURNS);
+    show_event(SHOW_THREADS, shown, thread::RETURNS, None);
     replaced || delivered
 }
 

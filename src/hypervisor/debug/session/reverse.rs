@@ -1,169 +1,258 @@
 //! Reverse execution: a replay from a snapshot finds the place to go back to, and a second one stops there.
 
+use std::ops::Range;
 use std::sync::atomic::Ordering::SeqCst;
 
-use anyhow::{bail, ensure};
+use anyhow::bail;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
+use lockstep_machine::machine::run::debug::{Arrival, Goal, Values, Who};
 
-use super::{Move, Place, Session, Stop};
+use super::{FEW_SAFEPOINTS, Move, Outcome, Place, Reason, Session, Stop};
 use crate::execution::file_log::Pause;
 
-/// After so many stops at breakpoints, it is faster to skip half of the way than to stop at all of them.
+/// After so many stops, or so many false writes, it is faster to skip half of the way than to stop at all of them.
 const MANY_HITS: usize = 32;
-/// Single steps through so many safepoints are faster than a search for a later start.
-const FEW_SAFEPOINTS: u64 = 8;
+const MANY_FALSE_WRITES: u64 = 1000;
 
-/// The breakpoints on a part of the execution.
-enum Hits {
-    None,
-    /// This is the last one.
-    Last(Place),
+/// A place at which a goal is met.
+enum Hit {
+    Instruction(Place),
+    /// Directly after a change.
+    Change(Place),
+    /// Memory has changed to these values between a point and a place.
+    Late(ExecutionPoint, Place, Values),
+}
+
+/// The result of a search on a part of the execution.
+enum Scan {
+    /// All hits, in their order.
+    Hits(Vec<Hit>),
     /// The search has ended early, and should go on from this point.
     Many(ExecutionPoint),
+    /// The user has ended it.
+    Paused,
+}
+
+/// The known side of a change, and the values there.
+pub(super) enum Side {
+    Before(Values),
+    After(Values),
 }
 
 impl Session {
-    /// Goes back to the last breakpoint before this place. Searches from each snapshot to the next, the latest first.
-    pub fn back(&mut self) -> anyhow::Result<Stop> {
-        let (mut end, stops) = (self.place.clone(), self.breakpoints.clone());
-        let mut skip_to = None;
-        while !end.is_beginning() {
-            let point = skip_to.take().or_else(|| self.snapshots.before(end.point?));
-            self.go_to(&Place::at(point))?;
+    /// Goes back to the last breakpoint, or to before the last change.
+    pub(in crate::debug) fn backward(&mut self) -> anyhow::Result<Reason> {
+        let reason = match self.search(self.goal(), u64::MAX)?.map(|mut hits| hits.pop()) {
+            Ok(Some(Hit::Instruction(place))) => self.go_to(&place).map(|()| Reason::Plain(Stop::Breakpoint)),
+            Ok(Some(Hit::Change(place))) => self.go_before_change(place).map(|()| Reason::Change),
+            Ok(Some(Hit::Late(..)) | None) => self.go_to_beginning().map(|()| Reason::Plain(Stop::Beginning)),
+            Err(place) => self.go_to_or_before(&place).map(|()| Reason::Plain(Stop::Paused)),
+        }?;
+        self.look().map(|()| reason)
+    }
+
+    /// Takes the last instruction of these threads back.
+    pub(in crate::debug) fn step_backward(&mut self, who: Who) -> anyhow::Result<Stop> {
+        let mut trail =
+            self.trail.take().filter(|(known, _)| *known == who).map(|(_, trail)| trail).unwrap_or_default();
+        if trail.pop().as_ref() != Some(&self.place) || trail.is_empty() {
+            let here = self.place.clone();
+            let Ok(hits) = self.search(Goal::step(who), 0)? else {
+                self.go_to(&here)?;
+                return self.look().map(|()| Stop::Paused);
+            };
+            trail = hits
+                .into_iter()
+                .filter_map(|hit| if let Hit::Instruction(it) = hit { Some(it) } else { None })
+                .collect();
+        }
+        let stop = match trail.last() {
+            Some(place) => self.go_to(place).map(|()| Stop::Step),
+            None => self.go_to_beginning().map(|()| Stop::Beginning),
+        }?;
+        self.trail = Some((who, trail));
+        self.look().map(|()| stop)
+    }
+
+    /// Goes to the process's first instruction, or to the beginning of a log in which it runs already.
+    pub(super) fn go_to_beginning(&mut self) -> anyhow::Result<()> {
+        self.go_to(&Place::at(self.origin))?;
+        if self.process.as_ref().is_none_or(|process| process.starts_at.is_some()) || !self.is_presentable()? {
+            self.advance(&Goal { milestones: self.process.is_some(), ..Goal::step(Who::Any) }, Pause::default())?;
+        }
+        Ok(())
+    }
+
+    /// Goes to a place, or to the last instruction before it if the user could see nothing there.
+    fn go_to_or_before(&mut self, place: &Place) -> anyhow::Result<()> {
+        self.go_to(place)?;
+        if !self.is_presentable()? {
+            self.step_backward(Who::Any)?;
+        }
+        Ok(())
+    }
+
+    /// Goes to the instruction that makes the change before `place`. If the kernel or another process makes it, this is
+    /// a place shortly before, where the threads show what they wait for.
+    fn go_before_change(&mut self, mut place: Place) -> anyhow::Result<()> {
+        if place.moves.is_empty() {
+            // The replay has skipped it, to a preemption.
+            let before = ExecutionPoint::new(place.point.exits.saturating_sub(1), place.point.polls);
+            return self.go_to_or_before(&Place::at(before.max(self.origin)));
+        }
+        self.go_to(&place)?;
+        if self.machine.stands_at().is_some() && self.machine.running_in_scope().is_some() {
+            return self.step_backward(Who::Any).map(drop);
+        }
+        while place.moves.pop_if(|last| matches!(last, Move::Change(_))).is_some() {}
+        self.go_to_or_before(&place)
+    }
+
+    /// Searches backwards, first `distance` safepoints and then more, but at most from one snapshot to the next. Returns
+    /// the hits of the last part that has any. `Err`: the user has ended the search, which has come back to this place.
+    fn search(&mut self, mut goal: Goal, mut distance: u64) -> anyhow::Result<Result<Vec<Hit>, Place>> {
+        let (mut end, mut false_writes) = (self.place.clone(), goal.false_writes);
+        let (mut skip_to, mut is_narrow) = (None, false);
+        while end.point > self.origin || !end.moves.is_empty() {
+            let start = skip_to.take().unwrap_or_else(|| self.start_before(&end, distance));
+            self.go_to(&Place::at(start))?;
             let start = self.place.clone();
-            match self.run_to(&end, &stops)? {
-                Hits::Last(place) => return self.go_to(&place).map(|()| Stop::Breakpoint),
-                Hits::Many(point) => skip_to = Some(point),
-                Hits::None => end = start,
+            goal.false_writes =
+                if std::mem::take(&mut is_narrow) { u64::MAX } else { false_writes.min(MANY_FALSE_WRITES) };
+            self.machine.false_writes();
+            let scan = self.scan(&end, &goal)?;
+            let spent = self.machine.false_writes();
+            if (1..=spent).contains(&false_writes) {
+                self.note_busy_page();
             }
-            if self.watch.pause.load(SeqCst) {
-                return self.go_to(&end).map(|()| Stop::Paused);
+            false_writes = false_writes.saturating_sub(spent);
+            match scan {
+                Scan::Hits(hits) => match hits.last() {
+                    Some(Hit::Late(before, after, values)) => {
+                        let (start, stop) =
+                            self.bisect(*before, after.point, &goal.watched, Side::After(values.clone()))?;
+                        end = if stop == after.point { after.clone() } else { Place::at(stop) };
+                        (skip_to, is_narrow) = (Some(start), true);
+                    }
+                    Some(Hit::Instruction(_) | Hit::Change(_)) => return Ok(Ok(hits)),
+                    None => (end, distance) = (start, distance.saturating_mul(4).saturating_add(1)),
+                },
+                Scan::Many(point) => skip_to = Some(point),
+                Scan::Paused => return Ok(Err(end)),
             }
         }
-        self.restart().map(|()| Stop::Beginning)
+        Ok(Ok(Vec::new()))
     }
 
-    /// Takes the last instruction back. At the end of the log, this is the last one that a program has begun.
-    pub fn step_back(&mut self) -> anyhow::Result<Stop> {
-        if self.place.is_beginning() {
-            return Ok(Stop::Beginning);
+    /// The point from which to search up to `end`.
+    fn start_before(&self, end: &Place, distance: u64) -> ExecutionPoint {
+        if distance == 0 && !end.moves.is_empty() {
+            return end.point;
         }
-        let mut before = self.place.clone();
-        let last = before.moves.pop();
-        if matches!(last, Some(Move::Step)) && before.is_in_program() {
-            return self.go_to(&before).map(|()| Stop::Step);
-        }
-        let (point, address, was_end) = (self.point(), self.at()?, self.place.end);
-        // A system call on the way may never return.
-        let beyond = ExecutionPoint::new(point.exits, point.polls.saturating_add(1));
-        let pause = Pause { at: Some(beyond), ..Pause::default() };
-        // Executes an instruction, and returns whether the guest is still before the place where it is now.
-        let step = |session: &mut Self| -> anyhow::Result<bool> {
-            let ended = session.make(Move::Step, pause)? != Stop::Breakpoint;
-            let is_earlier =
-                session.point() < point || session.point() == point && last.is_some() && session.at()? != address;
-            Ok(!ended && (was_end || is_earlier))
-        };
-        if !before.is_in_program() {
-            before = self.instruction_before(point, step)?;
-        }
-        self.go_to(&before)?;
-        while step(self)? {
-            before.moves.push(Move::Step);
-        }
-        self.go_to(&before).map(|()| Stop::Step)
+        let snapshot = self.snapshots.before(end.point).map_or(self.origin, |snapshot| snapshot.max(self.origin));
+        ExecutionPoint::new(snapshot.exits, snapshot.polls.max(end.point.polls.saturating_sub(distance.max(1))))
     }
 
-    /// A place in a program shortly before `point`. The kernel may have run for any time in between, so this doubles
-    /// the distance until `step` finds an instruction, and then bisects it.
-    fn instruction_before(
+    /// Narrows down two points between which watched memory changes, and no exit lies.
+    pub(super) fn bisect(
         &mut self,
-        point: ExecutionPoint,
-        step: impl Fn(&mut Self) -> anyhow::Result<bool>,
-    ) -> anyhow::Result<Place> {
-        // A replay cannot pause at the point where it ends.
-        let (mut too_near, mut far) = (0, u64::from(self.place.end));
-        let mut look = |distance: u64| -> anyhow::Result<Option<Place>> {
-            let start = ExecutionPoint::new(point.exits.saturating_sub(distance), point.polls.saturating_sub(distance));
-            if self.beginning.has_reached(start) {
-                return Ok(Some(Place::default()));
-            }
-            self.go_to(&Place::at(Some(start)))?;
-            Ok(step(self)?.then(|| self.place.clone()))
-        };
-        let mut found = loop {
-            match look(far)? {
-                Some(place) => break place,
-                None => (too_near, far) = (far, far.saturating_mul(2).max(1)),
-            }
-        };
-        while far - too_near > FEW_SAFEPOINTS {
-            let middle = far.midpoint(too_near);
-            match look(middle)? {
-                Some(place) => (found, far) = (place, middle),
-                None => too_near = middle,
-            }
+        mut before: ExecutionPoint,
+        mut after: ExecutionPoint,
+        watched: &[Range<u64>],
+        known: Side,
+    ) -> anyhow::Result<(ExecutionPoint, ExecutionPoint)> {
+        while after.polls.saturating_sub(before.polls) > FEW_SAFEPOINTS {
+            self.go_to(&Place::at(ExecutionPoint::new(before.exits, before.polls.midpoint(after.polls))))?;
+            let is_before = match (&known, self.machine.watched_values(watched)) {
+                (Side::Before(old), values) => values == *old,
+                (Side::After(new), values) => values != *new,
+            };
+            *if is_before { &mut before } else { &mut after } = self.place.point;
         }
-        Ok(found)
+        Ok((before, after))
     }
 
     /// Replays to `place`, from the nearest snapshot.
-    fn go_to(&mut self, place: &Place) -> anyhow::Result<()> {
-        match place.point {
-            Some(point) if self.snapshots.restore(point, &mut self.machine, &mut self.replay)? => {
-                (self.place, self.end) = (Place::at(Some(self.machine.at())), None);
-                self.postpone_snapshot();
-            }
-            Some(_) | None => self.restart()?,
-        }
-        self.run_to(place, &[]).map(drop)
+    pub(super) fn go_to(&mut self, place: &Place) -> anyhow::Result<()> {
+        // A replay cannot go on from the point where it ends.
+        let before = self.snapshots.before(place.point).filter(|_| place.is_end);
+        self.snapshots.restore(before.unwrap_or(place.point), &mut self.machine, &mut self.replay)?;
+        (self.place, self.end) = (Place::at(self.machine.at()), None);
+        self.postpone_snapshot();
+        self.scan(place, &Goal::default()).map(drop)
     }
 
-    /// Runs on to `place`, and looks for the instructions at `stops` before it.
-    fn run_to(&mut self, place: &Place, stops: &[u64]) -> anyhow::Result<Hits> {
-        let mut last = None;
-        if let Some(goal) = place.point {
-            // Between two execution points, the guest still has the limit from before it had this goal.
-            self.machine.safepoints().ring();
-            for hits in 0.. {
-                self.note_hit(stops, &mut last)?;
-                let ExecutionPoint { exits, polls } = self.point();
-                if hits >= MANY_HITS && goal.polls.saturating_sub(polls) > FEW_SAFEPOINTS {
-                    return Ok(Hits::Many(ExecutionPoint::new(exits, polls.midpoint(goal.polls))));
+    /// Runs on to `end`, and looks for the places before it at which `goal` is met.
+    fn scan(&mut self, end: &Place, goal: &Goal) -> anyhow::Result<Scan> {
+        const LOST: &str = "the replay did not come to this place again";
+        let searches = !goal.stops.is_empty() || !goal.watched.is_empty() || goal.step.is_some();
+        let (mut hits, mut is_busy) = (Vec::new(), false);
+        let pause = Pause { at: (!end.is_end).then_some(end.point), on_request: searches, after: None };
+        loop {
+            let ExecutionPoint { exits, polls } = self.place.point;
+            if searches && self.watch.pause.load(SeqCst) {
+                return Ok(Scan::Paused);
+            }
+            if (is_busy || hits.len() >= MANY_HITS) && end.point.polls.saturating_sub(polls) > FEW_SAFEPOINTS {
+                return Ok(Scan::Many(ExecutionPoint::new(exits, polls.midpoint(end.point.polls))));
+            }
+            let from = self.place.point;
+            match self.advance(goal, pause)? {
+                Outcome::Arrived(arrival) if goal.false_writes == 0 && arrival.instruction.is_none() => {
+                    let values = self.machine.watched_values(&goal.watched);
+                    hits.push(Hit::Late(arrival.unchanged_at.unwrap_or(from), self.place.clone(), values));
                 }
-                match self.advance(stops, Pause { at: (!place.end).then_some(goal), ..Pause::default() })? {
-                    Stop::Breakpoint => {}
-                    Stop::End if place.end => break,
-                    Stop::Paused => {
-                        // The next place to go back to is probably near.
-                        self.take_snapshot()?;
-                        break;
-                    }
-                    Stop::End | Stop::Step | Stop::Beginning => bail!("the replay did not come to this place again"),
+                Outcome::Arrived(arrival) => {
+                    let hit = self.hit(&arrival, goal);
+                    is_busy = hit.is_none();
+                    hits.extend(hit);
                 }
+                Outcome::Paused if pause.at.is_some_and(|at| self.place.point.has_reached(at)) => {
+                    // The next place to go back to is probably near.
+                    self.take_snapshot()?;
+                    break;
+                }
+                Outcome::Paused => return Ok(Scan::Paused),
+                Outcome::End if end.is_end => break,
+                Outcome::End => bail!(LOST),
             }
         }
-        for step in &place.moves {
+        let beyond = Pause { at: Some(ExecutionPoint::new(end.point.exits, end.point.polls + 1)), ..Pause::default() };
+        for (index, step) in end.moves.iter().enumerate() {
+            let mut both = Goal { false_writes: u64::MAX, ..goal.clone() };
+            match step {
+                Move::To(address) => both.stops.push(*address),
+                Move::Change(piece) => both.watched.push(piece.clone()),
+            }
             loop {
-                self.note_hit(stops, &mut last)?;
-                let stop = match step {
-                    Move::Step => self.make(Move::Step, Pause::default())?,
-                    Move::To(goals) => self.advance(&[goals, stops].concat(), Pause::default())?,
+                if searches && self.watch.pause.load(SeqCst) {
+                    return Ok(Scan::Paused);
+                }
+                let Outcome::Arrived(mut arrival) = self.make(&both, beyond)? else { bail!(LOST) };
+                let is_made = match step {
+                    Move::To(address) => arrival.instruction == Some(*address),
+                    Move::Change(piece) => arrival.changed.contains(piece),
                 };
-                ensure!(stop == Stop::Breakpoint, "the replay did not come to this place again");
-                match step {
-                    Move::To(goals) if !goals.contains(&self.at()?) => {}
-                    Move::To(_) | Move::Step => break,
+                // The instruction at the end has not run yet, but a change that has led there lies before it.
+                arrival.instruction.take_if(|_| is_made && index + 1 == end.moves.len());
+                hits.extend(self.hit(&arrival, goal));
+                if is_made {
+                    break;
                 }
             }
         }
-        Ok(last.map_or(Hits::None, Hits::Last))
+        Ok(Scan::Hits(hits))
     }
 
-    fn note_hit(&mut self, stops: &[u64], last: &mut Option<Place>) -> anyhow::Result<()> {
-        if stops.contains(&self.at()?) {
-            *last = Some(self.place.clone());
+    /// The present place as a hit, if this arrival meets `goal`.
+    fn hit(&self, arrival: &Arrival, goal: &Goal) -> Option<Hit> {
+        let is_step = goal.step.is_some_and(|who| who.includes(self.machine.running_thread()));
+        let mut place = self.place.clone();
+        if let Some(address) = arrival.instruction.filter(|address| is_step || goal.stops.contains(address)) {
+            // The search has stopped at each earlier visit, so the other moves are not needed to get here.
+            place.moves.retain(|earlier| *earlier == Move::To(address));
+            return Some(Hit::Instruction(place));
         }
-        Ok(())
+        arrival.changed.iter().any(|piece| goal.watched.contains(piece)).then_some(Hit::Change(place))
     }
 }

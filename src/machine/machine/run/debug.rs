@@ -1,62 +1,83 @@
-//! Runs a guest with Linux programs for a debugger: to chosen instructions, or one instruction at a time. This does not
-//! change the execution, so a replay can be debugged, and is still compared with its log.
+//! Runs a guest with Linux programs for a debugger. This does not change the execution, so a replay can be debugged, and
+//! is still compared with its log.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | this one | the debugger's state, and snapshots of it |
+//! | `goal.rs` | runs to a [`Goal`]: breakpoints, single steps, watchpoints |
+//! | `watch.rs` | notices writes to watched memory |
+//! | `inquiry.rs` | asks the guest's kernel about processes and their memory |
+
+use std::collections::BTreeMap;
 
 use lockstep_abi::safepoint;
-use lockstep_abi::thread::{BEGINS_CALL, KERNEL, RETURNS, RIP};
+use lockstep_abi::thread::KERNEL;
 
 use super::{Access, Machine, MachineError, failed};
 use crate::machine::blank::Blank;
+use crate::machine::devices::Devices;
+use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{EndReason, Halt, Inputs, Outputs};
-use crate::machine::snapshot::MachineState;
+use crate::machine::safepoint::PAGE;
+use crate::machine::snapshot::{MachineState, StateError};
 use crate::machine::threads::{Shown, Threads};
-use crate::machine::vcpu::{KvmError, traps};
+use crate::machine::vcpu::KvmError;
+
+mod goal;
+mod inquiry;
+mod watch;
+
+pub use goal::{Arrival, Goal, Milestone, Who};
+pub use inquiry::{Area, Registers, Task, Thread};
+pub use watch::{Values, pieces};
 
 /// The number of the thread that starts first.
 const FIRST_THREAD: u32 = 1;
 
-/// What the debugger waits for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Goal {
-    /// The instructions at these addresses.
-    Stops(Vec<u64>),
-    /// The end of the next instruction.
-    Step,
-    /// This thread's return from the kernel; `None`: the next return of any thread.
-    Return(Option<u32>),
+/// The processes in which a debugger stops.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Scope {
+    /// All.
+    #[default]
+    All,
+    /// The first program of the guest, and its forks.
+    FirstProgram,
+    /// The process of this task, while it runs the task's program.
+    Process(Task),
 }
 
-/// A program. Others that a process runs instead of it can have the same virtual addresses, but not the same memory
-/// there.
-#[derive(Clone)]
-struct Program {
-    /// The virtual address of an instruction.
-    address: u64,
-    /// The physical one, once the program has used its page.
-    physical: Option<u64>,
+/// What a debugger has learned on its way to an execution point.
+#[derive(Clone, Default)]
+struct Known {
+    /// The number of exits at the last reset, when the count of safepoints began again.
+    reset_at: u64,
+    /// Without inquiries: the threads that the kernel has shown.
+    threads: Threads,
+    /// The physical address of [`Debug::entry`], once the program has used its page.
+    entry: Option<u64>,
 }
 
 /// The state of a debugged guest.
-#[derive(Clone)]
+#[derive(Default)]
 pub(in crate::machine) struct Debug {
-    goal: Goal,
-    threads: Threads,
-    /// The kernel handles a system call, or an exception that the program has caused itself. There are no traps until
-    /// it returns to a program.
-    in_kernel: bool,
-    /// The program that is debugged.
-    program: Option<Program>,
-    /// The guest has reached the goal.
-    reached: bool,
-    /// The debugger waits for the end of an instruction. A preemption ends it too.
-    is_stepping: bool,
-    /// The machine was reset, so its count of safepoints has begun again.
-    pub(super) was_reset: bool,
+    /// `None`: the kernel answers no inquiries, so it must show every event.
+    anchor: Option<inquiry::Anchor>,
+    scope: Scope,
+    /// An instruction of the debugged program. Other programs may have the same virtual address, but not the same
+    /// memory there.
+    entry: Option<u64>,
+    known: Known,
+    run: goal::Run,
+    watches: watch::Watches,
+    /// Whether the instructions at these addresses are those of the program with this number.
+    is_own: BTreeMap<(u32, u64), bool>,
 }
 
 /// The state of a debugged machine without its memory, and what the debugger knows of its threads.
 pub struct DebuggedState {
     machine: MachineState,
-    debug: Option<Debug>,
+    known: Known,
+    entry: Option<u64>,
 }
 
 impl DebuggedState {
@@ -64,94 +85,140 @@ impl DebuggedState {
     pub fn restore(&self, blank: Blank) -> Result<Machine, MachineError> {
         let mut machine = blank.finish(&self.machine)?;
         machine.safepoints.show(safepoint::THREADS);
-        machine.debug.clone_from(&self.debug);
+        machine.debug = Some(Debug { known: self.known.clone(), entry: self.entry, ..Debug::default() });
         Ok(machine)
+    }
+
+    /// See [`Machine::reset_at`].
+    pub fn reset_at(&self) -> u64 {
+        self.known.reset_at
     }
 }
 
 impl Machine {
-    /// The state of a machine that pauses at an execution point. `None` elsewhere, inside an instruction, and after a
-    /// reset: a debugger orders its snapshots by counts that only grow.
-    pub fn debugged_state(&mut self) -> Result<Option<DebuggedState>, KvmError> {
-        let was_reset = self.debug.as_ref().is_some_and(|debug| debug.was_reset);
-        let state = if self.between_points || was_reset { None } else { self.state()? };
-        Ok(state.map(|machine| DebuggedState { machine, debug: self.debug.clone() }))
-    }
-
-    /// Prepares the machine for a debugger. Call it before the guest boots, because the debugger follows all threads.
+    /// Prepares the machine for a debugger that follows all threads. Call it before the guest boots.
     pub fn debug(&mut self) {
         self.safepoints.show(safepoint::THREADS);
-        let goal = Goal::Return(Some(FIRST_THREAD));
-        let threads = Threads::default();
-        self.debug = Some(Debug {
-            goal,
-            threads,
-            in_kernel: false,
-            program: None,
-            reached: false,
-            is_stepping: false,
-            was_reset: false,
-        });
+        self.debug = Some(Debug::default());
+    }
+
+    /// Prepares the machine for a debugger at any time, if its kernel answers [inquiries](lockstep_abi::inquiry).
+    /// Otherwise this is [`debug`](Self::debug), and returns false.
+    pub fn debug_by_inquiries(&mut self) -> bool {
+        self.debug();
+        self.tracer = None;
+        self.debugger().anchor = inquiry::Anchor::find(&self.boot.image);
+        self.debugger().anchor.is_some()
+    }
+
+    fn debugger(&mut self) -> &mut Debug {
+        self.debug.as_mut().expect("`debug` was called")
+    }
+
+    /// From now on, stops only in these processes. This needs inquiries.
+    pub fn stay_in(&mut self, scope: Scope) {
+        self.debugger().scope = scope;
     }
 
     /// From now on, stops only in the program that has an instruction at this virtual address, and in its forks. Call
     /// it before that instruction is executed.
     pub fn stay_in_program(&mut self, address: u64) {
-        let debug = self.debug.as_mut().expect("`debug` was called");
-        debug.program = Some(Program { address, physical: None });
+        self.debugger().entry = Some(address);
+    }
+
+    /// Whether the debugger stops in this task.
+    pub fn is_in_scope(&self, task: &Task) -> bool {
+        match self.debug.as_ref().filter(|debug| debug.anchor.is_some()).map(|debug| debug.scope) {
+            None => task.thread != 0,
+            Some(Scope::All) => task.program != 0,
+            Some(Scope::FirstProgram) => task.program == 1,
+            Some(Scope::Process(own)) => (task.process, task.program) == (own.process, own.program),
+        }
+    }
+
+    /// The running task, if the debugger stops in it.
+    pub fn running_in_scope(&mut self) -> Option<Task> {
+        let task = self.running().filter(|task| self.is_in_scope(task))?;
+        let Some(Debug { entry: Some(entry), known, .. }) = &mut self.debug else { return Some(task) };
+        let here = self.vcpu.physical(*entry);
+        known.entry = known.entry.or(here);
+        (known.entry == here).then_some(task)
+    }
+
+    /// The number of exits at the last reset. Counts of safepoints can be compared only from there on.
+    pub fn reset_at(&self) -> u64 {
+        self.debug.as_ref().map_or(0, |debug| debug.known.reset_at)
+    }
+
+    /// The machine was reset at the execution point `before`.
+    pub(super) fn debugger_resets(&mut self, before: ExecutionPoint) {
+        if let Some(debug) = &mut self.debug {
+            debug.known = Known { reset_at: self.at.exits, ..Known::default() };
+            debug.run.milestone = Some(Milestone::Reset(before));
+        }
+    }
+
+    /// The state of a machine that pauses at an execution point. `None` elsewhere, and inside an instruction.
+    pub fn debugged_state(&mut self) -> Result<Option<DebuggedState>, KvmError> {
+        let state = if self.between_points { None } else { self.state()? };
+        let (known, entry) = self.debug.as_ref().map(|debug| (debug.known.clone(), debug.entry)).unwrap_or_default();
+        Ok(state.map(|machine| DebuggedState { machine, known, entry }))
+    }
+
+    /// Sets the machine back or forth to one of its own states. `pages` are those that differ there, and the safepoint
+    /// pages of both states.
+    pub fn return_to<'a>(
+        &mut self,
+        to: &DebuggedState,
+        pages: impl Iterator<Item = (u32, &'a [u8; PAGE as usize])>,
+    ) -> Result<(), MachineError> {
+        let state = &to.machine;
+        // First, because completing the last access may write to memory.
+        self.vcpu.set_state(&state.vcpu)?;
+        self.safepoints.forget_page();
+        for (number, bytes) in pages {
+            self.pages.write(number as usize, bytes);
+        }
+        self.vcpu.vm().forget_translations()?;
+        if let Some(safepoints) = state.safepoints {
+            self.safepoints.set_page(safepoints.page, safepoints.count);
+            self.safepoints.ring();
+        }
+        self.safepoints.set_exits(state.exits);
+        self.devices =
+            Devices::from_state(&state.devices, self.boot.net, self.boot.disk).map_err(StateError::Device)?;
+        self.at = ExecutionPoint::new(state.exits, state.polls);
+        (self.halted, self.waiting, self.paused) = (state.halted, state.waiting, state.paused);
+        (self.access, self.capture_due, self.between_points) = (Access::None, false, false);
+        let debug = self.debugger();
+        (debug.known, debug.run, debug.watches) = (to.known.clone(), Default::default(), Default::default());
+        Ok(())
     }
 
     /// Runs to the first instruction of the first program. Returns `None` there, or how the guest has ended before.
     pub fn run_to_program<D: Inputs + Outputs>(&mut self, interface: &mut D) -> Result<Option<EndReason>, Halt> {
-        self.run_for(interface, Goal::Return(Some(FIRST_THREAD)))
+        Ok(self.run_for(interface, &Goal::step(Who::Thread(FIRST_THREAD)))?.end)
     }
 
     /// Runs to the next of the instructions at these virtual addresses, in any program. Returns `None` there, or how
     /// the guest has ended. If it stands at such an instruction, it stays there.
     pub fn run_to<D: Inputs + Outputs>(&mut self, interface: &mut D, stops: &[u64]) -> Result<Option<EndReason>, Halt> {
-        self.run_for(interface, Goal::Stops(stops.to_vec()))
+        if self.stands_at().is_some_and(|address| stops.contains(&address)) {
+            return Ok(None);
+        }
+        Ok(self.run_for(interface, &Goal { stops: stops.to_vec(), ..Goal::default() })?.end)
     }
 
     /// Executes one instruction of the running program, with everything that the kernel does for it. Returns like
     /// [`run_to`](Self::run_to).
     pub fn step<D: Inputs + Outputs>(&mut self, interface: &mut D) -> Result<Option<EndReason>, Halt> {
-        self.debug.as_mut().expect("`debug` was called").is_stepping = true;
-        let result = self.step_once(interface);
-        self.debug.as_mut().expect("`debug` was called").is_stepping = false;
-        result
+        let who = if self.stands_at().is_some() { Who::Thread(self.running_thread()) } else { Who::Any };
+        Ok(self.run_for(interface, &Goal::step(who))?.end)
     }
 
-    fn step_once<D: Inputs + Outputs>(&mut self, interface: &mut D) -> Result<Option<EndReason>, Halt> {
-        loop {
-            let at = self.instruction_pointer()?;
-            if KERNEL.contains(&at) {
-                return self.run_for(interface, Goal::Return(None));
-            }
-            if !self.between_points {
-                // Events may be due here, and the processor would save the trap flag for an interrupt.
-                let ended = self.run_to(interface, &[at])?;
-                if ended.is_some() || self.debug.as_ref().is_some_and(|debug| !debug.is_stepping) {
-                    return Ok(ended);
-                }
-            }
-            let ended = self.run_for(interface, Goal::Step)?;
-            // After a page fault, the program executes the same instruction again.
-            let again = self.debug.as_ref().is_some_and(|debug| debug.goal == Goal::Stops(vec![at]));
-            if ended.is_some() || !again {
-                return Ok(ended);
-            }
-        }
-    }
-
-    fn run_for<D: Inputs + Outputs>(&mut self, interface: &mut D, goal: Goal) -> Result<Option<EndReason>, Halt> {
-        let debug = self.debug.as_mut().expect("`debug` was called");
-        (debug.goal, debug.reached) = (goal, false);
-        let result = self.run(interface);
-        self.clear_traps().map_err(failed("remove breakpoints"))?;
-        match result {
-            Err(Halt::Requested(_)) if self.debug.as_ref().is_some_and(|debug| debug.reached) => Ok(None),
-            other => other.map(Some),
-        }
+    /// The instruction outside the kernel before which a run has stopped the guest. `None` at an execution point.
+    pub fn stands_at(&self) -> Option<u64> {
+        self.debug.as_ref()?.run.stands_at
     }
 
     /// The virtual address of the next instruction.
@@ -163,13 +230,10 @@ impl Machine {
     /// The general registers of the running program, in the order of
     /// [`REGISTER_NAMES`](crate::machine::digest::REGISTER_NAMES).
     pub fn program_registers(&mut self) -> Result<[u64; 18], Halt> {
-        let own = self.instruction_pointer()?;
-        if KERNEL.contains(&own)
-            && let Some(thread) = self.threads().into_iter().find(|thread| thread.number == self.running_thread())
-        {
-            return Ok(thread.registers());
+        match (KERNEL.contains(&self.instruction_pointer()?), self.running_shown()) {
+            (true, Some(thread)) => Ok(thread.registers()),
+            _ => self.vcpu.registers().map_err(failed("read the registers")),
         }
-        self.vcpu.registers().map_err(failed("read the registers"))
     }
 
     /// Reads memory at a virtual address, as the running program sees it. Returns how many bytes could be read.
@@ -179,97 +243,21 @@ impl Machine {
 
     /// The number of the running thread.
     pub fn running_thread(&self) -> u32 {
-        self.debug.as_ref().map_or(0, |debug| debug.threads.running())
+        self.running().map_or(0, |task| task.thread)
     }
 
-    /// All threads of all programs. The registers of the running thread are those from its last entry into the kernel.
+    /// All threads that the kernel has shown. The registers of the running thread are those from its last entry into
+    /// the kernel.
     pub fn threads(&self) -> Vec<Shown> {
-        let addresses = self.debug.iter().flat_map(|debug| debug.threads.addresses());
-        addresses.filter_map(|address| Shown::read(address, |at, bytes| self.read_virtual(at, bytes))).collect()
+        let addresses = self.debug.iter().flat_map(|debug| debug.known.threads.addresses());
+        addresses.filter_map(|address| self.thread_at(address)).collect()
     }
 
     pub(in crate::machine) fn clear_traps(&mut self) -> Result<(), KvmError> {
-        if self.debug.is_some() {
+        if self.vcpu.has_traps() {
             self.complete_access()?;
             self.vcpu.clear_traps()?;
         }
         Ok(())
-    }
-
-    /// Sets the traps that the debugger needs, before the guest runs.
-    pub(super) fn set_traps(&mut self) -> Result<(), KvmError> {
-        let Some(debug) = self.debug.as_mut().filter(|debug| !debug.in_kernel) else { return Ok(()) };
-        if let Some(program) = &mut debug.program {
-            let here = self.vcpu.physical(program.address);
-            program.physical = program.physical.or(here);
-            if program.physical != here {
-                return Ok(());
-            }
-        }
-        match &debug.goal {
-            Goal::Stops(stops) => self.vcpu.set_traps(stops, false),
-            Goal::Step => self.vcpu.set_traps(&[], true),
-            Goal::Return(_) => Ok(()),
-        }
-    }
-
-    /// The guest's kernel shows a thread.
-    pub(super) fn follow(&mut self, shown: &Shown) -> Result<(), KvmError> {
-        if matches!(shown.event, BEGINS_CALL | RETURNS) {
-            // The kernel may use this memory for something else, or return to another program.
-            self.clear_traps()?;
-        }
-        let Some(debug) = &mut self.debug else { return Ok(()) };
-        debug.threads.follow(shown);
-        match shown.event {
-            BEGINS_CALL => debug.in_kernel = true,
-            RETURNS => debug.in_kernel = false,
-            _ => {}
-        }
-        if let Goal::Return(thread) = debug.goal
-            && shown.event == RETURNS
-            && thread.is_none_or(|thread| thread == shown.number)
-        {
-            debug.goal = Goal::Stops(vec![shown.word(RIP)]);
-        }
-        Ok(())
-    }
-
-    /// The replay skips a stretch of the guest. A step into it ends where a program is next executed.
-    pub(super) fn debugger_skips(&mut self) {
-        let Some(debug) = &mut self.debug else { return };
-        debug.in_kernel = false;
-        if std::mem::take(&mut debug.is_stepping) {
-            debug.goal = Goal::Return(None);
-        }
-    }
-
-    /// A trap has stopped the guest. `Err` if the debugger waits for it.
-    pub(super) fn trapped(&mut self) -> Result<(), Halt> {
-        let exception = self.vcpu.take_trap().map_err(failed("return from a breakpoint"))?;
-        self.access = Access::None;
-        let at = self.vcpu.instruction_pointer();
-        let debug = self.debug.as_mut().expect("it has set the trap");
-        match &debug.goal {
-            Goal::Stops(stops) if exception == traps::PROTECTION && stops.contains(&at) => debug.reached = true,
-            Goal::Step if exception == traps::DEBUG && !KERNEL.contains(&at) => debug.reached = true,
-            // The instruction has entered the kernel, or will do so because of its exception.
-            Goal::Step => debug.goal = Goal::Return(Some(debug.threads.running())),
-            Goal::Stops(_) | Goal::Return(_) => debug.in_kernel = true,
-        }
-        if debug.reached { self.stopped() } else { Ok(()) }
-    }
-
-    /// Ends a run between two execution points.
-    fn stopped(&mut self) -> Result<(), Halt> {
-        self.between_points = true;
-        Err(Halt::Requested(self.at))
-    }
-
-    /// Whether the debugger waits for the end of the last instruction, which has accessed a device.
-    pub(super) fn step_ended(&mut self) -> bool {
-        let Some(debug) = self.debug.as_mut().filter(|debug| debug.goal == Goal::Step) else { return false };
-        debug.reached = true;
-        true
     }
 }

@@ -9,6 +9,7 @@ impl Machine {
     pub(super) fn incident_told(&mut self, address: u64, interface: &mut impl Outputs) {
         if let Some(incident) = Incident::read(address, &self.memory) {
             interface.incident(self.at, &incident);
+            self.debugger_hears(incident);
         }
     }
 }

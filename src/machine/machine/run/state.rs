@@ -51,9 +51,6 @@ impl Machine {
         self.safepoints.forget_page();
         // The host has written it without a record.
         self.pages.mark([self.devices.pv.safepoint_page; 2]);
-        if let Some(debug) = &mut self.debug {
-            debug.was_reset = true;
-        }
         let reload = || -> Result<u64, Box<dyn std::error::Error + Send + Sync>> {
             self.pages.discard_all()?;
             Ok(boot::load_as(self.revision, &self.boot, &self.memory)?)
@@ -70,7 +67,9 @@ impl Machine {
         }
         self.devices.reset(self.boot.net, self.boot.disk);
         (self.halted, self.waiting) = (false, false);
-        self.at = ExecutionPoint::new(self.at.exits + 1, 0);
+        let before = self.at;
+        self.at = ExecutionPoint::new(before.exits + 1, 0);
+        self.debugger_resets(before);
         self.safepoints.set_exits(self.at.exits);
         Ok(())
     }

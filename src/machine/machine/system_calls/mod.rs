@@ -9,6 +9,7 @@ use std::str::FromStr;
 use lockstep_abi::thread::{ARGUMENTS, BEGINS_CALL, CALL, ENDS_CALL, REGISTERS};
 use nix::errno::Errno;
 
+use super::safepoint::Subjects;
 use super::threads::Shown;
 use arguments::Program;
 
@@ -66,6 +67,14 @@ impl fmt::Display for CallNames {
 }
 
 impl CallNames {
+    /// Their numbers. The guest stops for no other call.
+    pub(super) fn subjects(&self) -> Subjects {
+        match self.0.is_empty() {
+            true => Subjects::ALL,
+            false => Subjects::of(CALLS.iter().filter(|call| self.0.contains(&call.name)).map(|call| call.number)),
+        }
+    }
+
     /// The calls that the kernel's command line names (`strace=`); `None`: do not show any.
     pub fn of(command_line: &str) -> Option<Self> {
         let settings = command_line.split_ascii_whitespace().take_while(|word| *word != "--");

@@ -9,11 +9,13 @@
 
 use std::sync::atomic::{AtomicU8, Ordering::SeqCst};
 
-use kvm_bindings::{kvm_debugregs, kvm_dtable, kvm_segment, kvm_sregs, kvm_userspace_memory_region};
+use kvm_bindings::{kvm_debugregs, kvm_dtable, kvm_regs, kvm_segment, kvm_sregs, kvm_userspace_memory_region};
+use lockstep_abi::inquiry::{ANSWER_BYTES, SELECTORS};
 use lockstep_abi::pv;
 use vm_memory::{Bytes, MmapRegion, VolatileMemory};
 
-use super::{KvmError, Vcpu, failed};
+use super::{Exit, KvmError, Vcpu, failed};
+use crate::machine::vcpu_state::{Events, VcpuState};
 
 /// The port at which the code of this module exits. Guests do not use it.
 pub const PORT: u16 = 0xf6;
@@ -30,6 +32,11 @@ const TABLE: usize = 0;
 const TASK: usize = 0x1000;
 const CODE: usize = 0x2000;
 const STACK: usize = 0x4000;
+/// For an inquiry: the `hlt` to which it returns, the end of its stack, and its answer.
+const RETURN: usize = CODE + 0x800;
+const INQUIRY_STACK: usize = 0xc000;
+const ANSWER: usize = INQUIRY_STACK;
+const SIZE: usize = ANSWER + ANSWER_BYTES;
 
 /// Number of exceptions, and the distance between the code for two of them in bytes.
 const EXCEPTIONS: u64 = 32;
@@ -38,6 +45,17 @@ const DISTANCE: u64 = 16;
 const HLT: u8 = 0xf4;
 const TRAP_FLAG: u64 = 1 << 8;
 const RESUME_FLAG: u64 = 1 << 16;
+
+/// Which exceptions lead to this module.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::machine) enum Catch {
+    /// Only the general protection fault.
+    Breakpoints,
+    /// All.
+    Exceptions,
+    /// All, and the trap flag is set.
+    Step,
+}
 
 /// The memory of this module, and what has to be put back.
 pub(super) struct Traps {
@@ -51,6 +69,7 @@ pub(super) struct Traps {
 struct Before {
     interrupts: kvm_dtable,
     task: u64,
+    page_map: u64,
     /// The number of the last exception, which KVM keeps and digests have.
     exception: u8,
     step: Option<kvm_debugregs>,
@@ -73,14 +92,25 @@ impl Vcpu {
     /// Makes the guest exit at [`PORT`] before the instructions at these virtual addresses, and after its next
     /// instruction if `step`. Pages that the guest has not mapped yet are left out: call this again when it has.
     pub fn set_traps(&mut self, stops: &[u64], step: bool) -> Result<(), KvmError> {
+        self.set_traps_for(stops, if step { Catch::Step } else { Catch::Breakpoints })
+    }
+
+    /// Whether there is anything to [clear](Self::clear_traps).
+    pub(in crate::machine) fn has_traps(&self) -> bool {
+        self.traps.as_ref().is_some_and(|traps| traps.before.is_some())
+    }
+
+    pub(in crate::machine) fn set_traps_for(&mut self, stops: &[u64], catch: Catch) -> Result<(), KvmError> {
         let mut traps = match self.traps.take() {
             Some(traps) => traps,
             None => self.new_traps()?,
         };
         if traps.before.is_none() {
-            traps.before = Some(self.enter_traps(&traps, step)?);
+            traps.before = Some(self.enter_traps(&traps, catch)?);
         }
-        for &address in stops {
+        // Before a library is loaded, its addresses may have data.
+        let page_map = traps.before.as_ref().map_or(0, |before| before.page_map);
+        for &address in stops.iter().filter(|&&address| !self.is_data(page_map, address)) {
             let Some(place) = self.writable(address).map(|place| place.as_ptr() as usize) else { continue };
             if traps.replaced.iter().all(|&(known, _)| known != place) {
                 traps.replaced.push((place, exchange(place, HLT)));
@@ -94,7 +124,11 @@ impl Vcpu {
     pub fn clear_traps(&mut self) -> Result<(), KvmError> {
         let Some(traps) = &mut self.traps else { return Ok(()) };
         for (address, byte) in traps.replaced.drain(..) {
-            exchange(address, byte);
+            let found = exchange(address, byte);
+            if found != HLT {
+                // The program has generated other code there.
+                exchange(address, found);
+            }
         }
         let Some(before) = traps.before.take() else { return Ok(()) };
         let mut sregs = self.sregs()?;
@@ -133,13 +167,55 @@ impl Vcpu {
         Ok(number)
     }
 
+    /// Makes an [inquiry](lockstep_abi::inquiry) at `entry`, and returns its answer. Clear the traps and complete the
+    /// last access first.
+    pub(in crate::machine) fn inquire(&mut self, entry: u64, arguments: [u64; 4]) -> Result<Option<Vec<u8>>, KvmError> {
+        let before = self.state()?;
+        self.set_state(&VcpuState { interrupt_bitmap: [0; 4], events: Events::default(), ..before.clone() })?;
+        let answer = self.call(entry, arguments);
+        self.clear_traps()?;
+        self.set_state(&before)?;
+        answer
+    }
+
+    fn call(&mut self, entry: u64, [rdi, rsi, rdx, rcx]: [u64; 4]) -> Result<Option<Vec<u8>>, KvmError> {
+        /// A kernel that does not answer is interrupted again and again when the user gives up.
+        const MOST_SIGNALS: usize = 20;
+        let at = |offset: usize| BASE + offset as u64;
+        let mut sregs = self.sregs()?;
+        (sregs.cs, sregs.ss) = (self.segment(&sregs, SELECTORS.0), self.segment(&sregs, SELECTORS.1));
+        self.fd.set_sregs(&sregs).map_err(failed("KVM_SET_SREGS"))?;
+        let (rsp, r8) = (at(INQUIRY_STACK - 8), at(ANSWER));
+        let regs = kvm_regs { rip: entry, rflags: 0x202, rsp, rdi, rsi, rdx, rcx, r8, ..Default::default() };
+        self.fd.set_regs(&regs).map_err(failed("KVM_SET_REGS"))?;
+        self.set_traps_for(&[], Catch::Exceptions)?;
+        self.traps.iter().for_each(|traps| traps.write(INQUIRY_STACK - 8, &at(RETURN).to_le_bytes()));
+        let mut signals = 0;
+        loop {
+            match self.run()? {
+                Exit::Interrupted if signals < MOST_SIGNALS => signals += 1,
+                Exit::PortWrite { port: PORT, .. } => break,
+                _ => return Err(KvmError::State("the guest's kernel does not answer")),
+            }
+        }
+        let memory = self.traps.as_ref().expect("they were set").memory.as_volatile_slice();
+        if memory.read_obj::<u64>(STACK - 40).ok() != Some(at(RETURN)) {
+            return Err(KvmError::State("the guest's kernel has failed to answer"));
+        }
+        let length = self.fd.get_regs().map_err(failed("KVM_GET_REGS"))?.rax;
+        let mut answer = (length <= ANSWER_BYTES as u64).then(|| vec![0; length as usize]);
+        answer.iter_mut().for_each(|bytes| memory.read_slice(bytes, ANSWER).expect("it lies in this memory"));
+        self.complete_access()?;
+        Ok(answer)
+    }
+
     fn new_traps(&self) -> Result<Traps, KvmError> {
-        let memory = MmapRegion::new(STACK).map_err(|_| KvmError::Missing("memory for breakpoints"))?;
+        let memory = MmapRegion::new(SIZE).map_err(|_| KvmError::Missing("memory for breakpoints"))?;
         let region = kvm_userspace_memory_region {
             slot: 2,
             flags: 0,
             guest_phys_addr: BASE,
-            memory_size: STACK as u64,
+            memory_size: SIZE as u64,
             userspace_addr: memory.as_ptr() as u64,
         };
         // SAFETY: the region is the whole mapping, which lives as long as this vCPU. No guest runs without it.
@@ -148,11 +224,12 @@ impl Vcpu {
         for exception in 0..EXCEPTIONS {
             traps.write(CODE + (exception * DISTANCE) as usize, &[0xe6, PORT as u8]); // out PORT, al
         }
+        traps.write(RETURN, &[HLT]);
         Ok(traps)
     }
 
     /// Makes the processor use the copies of its tables.
-    fn enter_traps(&self, traps: &Traps, step: bool) -> Result<Before, KvmError> {
+    fn enter_traps(&self, traps: &Traps, catch: Catch) -> Result<Before, KvmError> {
         let mut sregs = self.sregs()?;
         let (interrupts, task) = (sregs.idt, sregs.tr.base);
         let (mut table, mut state) = ([0; TASK - TABLE], [0; 104]);
@@ -161,7 +238,7 @@ impl Vcpu {
         self.read_virtual(task, &mut state);
         // The first interrupt stack.
         state[36..44].copy_from_slice(&(BASE + STACK as u64).to_le_bytes());
-        for exception in (0..EXCEPTIONS).filter(|&exception| step || exception == PROTECTION) {
+        for exception in (0..EXCEPTIONS).filter(|&exception| catch != Catch::Breakpoints || exception == PROTECTION) {
             let code = BASE + CODE as u64 + exception * DISTANCE;
             // An interrupt gate for ring 3 to the code segment of ring 0, with that stack.
             let low = code & 0xffff | 8 << 16 | 1 << 32 | 0xee00 << 32 | (code >> 16 & 0xffff) << 48;
@@ -172,7 +249,7 @@ impl Vcpu {
         traps.write(TASK, &state);
         (sregs.idt.base, sregs.tr.base) = (BASE + TABLE as u64, BASE + TASK as u64);
         self.fd.set_sregs(&sregs).map_err(failed("KVM_SET_SREGS"))?;
-        let step = if step {
+        let step = if catch == Catch::Step {
             let debug = self.fd.get_debug_regs().map_err(failed("KVM_GET_DEBUGREGS"))?;
             let mut regs = self.fd.get_regs().map_err(failed("KVM_GET_REGS"))?;
             regs.rflags |= TRAP_FLAG;
@@ -181,7 +258,7 @@ impl Vcpu {
         } else {
             None
         };
-        Ok(Before { interrupts, task, exception: self.events()?.exception.nr, step })
+        Ok(Before { interrupts, task, page_map: sregs.cr3, exception: self.events()?.exception.nr, step })
     }
 
     /// The segment that the guest's descriptor table has for a selector.
