@@ -11,7 +11,7 @@
 //! | [`console`] | the guest's console over the network |
 //! | [`execution`] | runs the machine: records it live, replays a log, and switches between the two |
 //! | [`disk`] | the disk back end: image files, pending requests, writes that are held until released |
-//! | [`net`] | the network back end: TAP device or socket, packets that are held until released |
+//! | [`net`] | the network back end: TAP device, socket or published ports; packets that are held until released |
 //! | [`migration`] | copies the state of a running machine to a new backup or into a snapshot |
 //! | [`keeper`] | keeps the last stretch of a run, and saves it as a recording when a process crashes |
 //! | [`host`] | runs one host of a pair: threads, files and sockets for the machine and the protocol |

@@ -65,6 +65,11 @@ impl Stack {
         self.ip.configure(Some((address, prefix)), gateway);
     }
 
+    /// Takes every IPv4 address but that of `neighbour` for its own, as a transparent proxy does.
+    pub fn stand_in_for_all_but(&mut self, neighbour: Ipv4Addr) {
+        self.ip.only_neighbour = Some(neighbour);
+    }
+
     /// Gets the card's IPv4 address from a DHCP server, and keeps it renewed.
     pub fn start_dhcp(&mut self) {
         self.ip.start_dhcp();

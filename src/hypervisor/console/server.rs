@@ -18,6 +18,7 @@ use crate::console_port::wire::{
     Answer, Attach, Attached, ClientMessage, Command, NotLive, PAYLOAD_MAX, Purpose, Reader, Refusal, ServerMessage,
     WireError,
 };
+use crate::control::handler::Tunnel;
 #[doc(hidden)]
 pub use crate::control::handler::{ControlError, ControlHandler, Pending, Requester};
 use crate::status::Status;
@@ -39,6 +40,8 @@ mod exec;
 /// The most clients attached to one host at a time. (For connections that have not attached, the limit is
 /// [`GREETINGS`](lockstep_transport::accept::GREETINGS).)
 pub const ATTACHED_MAX: usize = 64;
+/// The most tunnels of one host.
+const TUNNELS_MAX: usize = 256;
 /// A server that has nothing else to send sends a keep-alive at this interval.
 pub const KEEP_ALIVE: Duration = Duration::from_millis(50);
 /// A client must send a whole message at least this often (keep-alives count).
@@ -92,6 +95,7 @@ pub async fn serve(
     // No time limit here: each message has its own.
     let mut acceptor = Acceptor::with_time("the console port", Duration::MAX);
     let mut attached = tokio::task::JoinSet::new();
+    let mut tunnels = tokio::task::JoinSet::new();
     let mut shutdown = pin!(shutdown);
     let greet = |mut stream: Stream, address| {
         let mut shared = shared.clone();
@@ -109,15 +113,25 @@ pub async fn serve(
                 requester: Requester { address },
                 shared,
             };
-            let attach = client.until_it_attaches().await.inspect_err(|error| closed_with(address, error)).ok()??;
-            Some((client, attach))
+            let wanted = client.until_it_attaches().await.inspect_err(|error| closed_with(address, error)).ok()??;
+            Some((client, wanted))
         }
     };
     loop {
-        let (mut client, attach) = tokio::select! {
+        let (mut client, wanted) = tokio::select! {
             () = &mut shutdown => break,
             greeted = acceptor.next(|| listener.accept_strangers_too(), &greet) => greeted,
             Some(_) = attached.join_next() => continue,
+            Some(_) = tunnels.join_next() => continue,
+        };
+        let attach = match wanted {
+            Wanted::Console(attach) => attach,
+            Wanted::Tunnel(tunnel) => {
+                if tunnels.len() < TUNNELS_MAX {
+                    tunnels.spawn(tunnel(client.reader, client.writer));
+                }
+                continue;
+            }
         };
         let busy = attached.len() >= ATTACHED_MAX;
         attached.spawn(task::any(async move {
@@ -158,9 +172,16 @@ pub async fn serve_connection(
         shared: Shared { console, control, closing, stranger: None },
     };
     match client.until_it_attaches().await? {
-        Some(attach) => client.serve(attach).await,
+        Some(Wanted::Console(attach)) => client.serve(attach).await,
+        Some(Wanted::Tunnel(_)) => Err(ConnectionError::OutOfPlace("a tunnel")),
         None => Ok(()),
     }
+}
+
+/// What a client stays for.
+enum Wanted {
+    Console(Attach),
+    Tunnel(Tunnel),
 }
 
 /// A connection.
@@ -173,7 +194,7 @@ struct Client<R, W> {
 
 impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Client<R, W> {
     /// Answers requests until the client attaches. `None`: it has left.
-    async fn until_it_attaches(&mut self) -> Result<Option<Attach>, ConnectionError> {
+    async fn until_it_attaches(&mut self) -> Result<Option<Wanted>, ConnectionError> {
         let result = accepted(&mut self.reader, &mut self.writer, &self.requester, &self.shared).await;
         if !matches!(result, Ok(Some(_))) {
             self.close(result.as_ref().err()).await;
@@ -237,7 +258,7 @@ async fn accepted(
     writer: &mut (impl AsyncWrite + Unpin),
     requester: &Requester,
     shared: &Shared,
-) -> Result<Option<Attach>, ConnectionError> {
+) -> Result<Option<Wanted>, ConnectionError> {
     let (mut out, mut closing) = (Vec::new(), shared.closing.clone());
     loop {
         let message = tokio::select! {
@@ -253,12 +274,13 @@ async fn accepted(
             return refuse(writer, Refusal::Denied(stranger.to_string())).await.map(|()| None);
         }
         match message {
-            Some(ClientMessage::Attach(attach)) => return Ok(Some(attach)),
+            Some(ClientMessage::Attach(attach)) => return Ok(Some(Wanted::Console(attach))),
             Some(ClientMessage::Input { .. }) => return Err(ConnectionError::OutOfPlace("input")),
             Some(ClientMessage::StatusRequest) => answer_status(shared, &mut out),
             Some(ClientMessage::Control(Command::Snapshot)) => {
                 return send_snapshot(writer, requester, shared).await.map(|()| None);
             }
+            Some(ClientMessage::Control(Command::Tunnel)) => return open_tunnel(writer, shared).await,
             Some(ClientMessage::Control(command)) => answer_control(shared, requester, command, &mut out).await,
             Some(ClientMessage::KeepAlive) => {}
             None => return Ok(None),
@@ -344,6 +366,21 @@ async fn answer_control(shared: &Shared, requester: &Requester, command: Command
     };
     tracing::info!(address = %requester.address, ?command, accepted = answer.accepted, "control");
     ServerMessage::Answer(answer).encode(out);
+}
+
+/// Answers the request for a tunnel. `None`: it is refused.
+async fn open_tunnel(
+    writer: &mut (impl AsyncWrite + Unpin),
+    shared: &Shared,
+) -> Result<Option<Wanted>, ConnectionError> {
+    let (tunnel, text) = match shared.control.tunnel() {
+        Ok((vm, tunnel)) => (Some(tunnel), vm),
+        Err(error) => (None, error.to_string()),
+    };
+    let mut out = Vec::new();
+    ServerMessage::Answer(Answer { accepted: tunnel.is_some(), text }).encode(&mut out);
+    writer.write_all(&out).await?;
+    Ok(tunnel.map(Wanted::Tunnel))
 }
 
 /// Sends a snapshot, if the host can take one. Then the connection ends.

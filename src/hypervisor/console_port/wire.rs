@@ -122,6 +122,8 @@ pub enum Command {
     PowerButton,
     /// Save the stretch of the run that this host keeps. A backup does that too.
     Save,
+    /// Make this connection a tunnel for the guest's packets. The answer's text is the VM's name.
+    Tunnel,
 }
 
 /// The answer to a [`Command`].

@@ -2,9 +2,13 @@
 
 use std::net::SocketAddr;
 
+use lockstep_machine::os::task::AnyFuture;
+use lockstep_transport::Stream;
+use lockstep_transport::accept::TimedWriter;
+use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::console_port::wire::{Answer, Command};
+use crate::console_port::wire::{Answer, Command, Reader};
 use crate::status::Status;
 
 /// Answers requests about the machine. Its methods run on the server's thread and must not block.
@@ -18,7 +22,14 @@ pub trait ControlHandler: Send + Sync {
     fn snapshot(&self, _requester: &Requester) -> Result<mpsc::Receiver<Vec<u8>>, ControlError> {
         Err(ControlError::NotPossible("this host takes no snapshots"))
     }
+    /// Opens a tunnel to the guest's network card. Also returns the VM's name.
+    fn tunnel(&self) -> Result<(String, Tunnel), ControlError> {
+        Err(ControlError::NotPossible("this host has no tunnels"))
+    }
 }
+
+/// Serves a connection that has become a tunnel.
+pub type Tunnel = Box<dyn FnOnce(Reader<ReadHalf<Stream>>, TimedWriter<WriteHalf<Stream>>) -> AnyFuture<()> + Send>;
 
 /// The result of a command.
 pub enum Pending {

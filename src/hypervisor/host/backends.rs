@@ -99,10 +99,7 @@ impl HostBackends {
         if boot.net.is_some_and(|net| net.offloads) && self.network.as_ref().is_some_and(|port| !port.has_offloads()) {
             return Err(HostError::NoOffloads);
         }
-        if let (Some(port), Some(card)) = (&self.network, boot.net) {
-            port.set_mac(card.mac);
-        }
-        Ok(())
+        Ok(self.network.as_ref().map_or(Ok(()), |port| port.configure(boot))?)
     }
 
     /// This host runs the machine from now on.
@@ -112,6 +109,7 @@ impl HostBackends {
         }
         self.console.go_live(generation, protection);
         if let Some(network) = &self.network {
+            network.set_generation(generation);
             network.go_live(protection);
         }
         Ok(())

@@ -10,6 +10,7 @@ use lockstep_machine::log::summary::Total;
 use lockstep_machine::machine::Machine;
 use lockstep_machine::machine::safepoint::Safepoints;
 use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_machine::os::task;
 use lockstep_replication::message::Operation;
 use lockstep_replication::phase::Phase;
 use tokio::sync::{Notify, broadcast, mpsc, oneshot, watch};
@@ -20,9 +21,11 @@ use super::outgoing::Totals;
 use super::{HostError, system};
 use crate::console::buffer::ConsoleBuffer;
 use crate::console_port::wire::{Answer, Command};
-use crate::control::handler::{ControlError, ControlHandler, Pending, Requester};
+use crate::control::handler::{ControlError, ControlHandler, Pending, Requester, Tunnel};
 use crate::keeper::{Keeper, Limits, Saved, Tap};
 use crate::migration::{VmHandle, snapshot};
+use crate::net::port::Port;
+use crate::net::user::tunnel;
 use crate::status::{GuestState, Health, Role, Status, VolumeStatus};
 
 /// A request of the operator to a host's driver.
@@ -114,6 +117,7 @@ pub struct HostControl {
     safepoints: Mutex<Option<Safepoints>>,
     /// The machine, while it runs live on this host.
     vm: Mutex<Option<VmHandle>>,
+    network: Mutex<Option<Arc<Port>>>,
     began: Instant,
     requests: Mutex<VecDeque<Request>>,
     requested: Notify,
@@ -139,6 +143,7 @@ impl HostControl {
             status: Mutex::new(status),
             safepoints: Mutex::new(None),
             vm: Mutex::new(None),
+            network: Mutex::new(None),
             began: Instant::now(),
             requests: Mutex::default(),
             requested: Notify::new(),
@@ -262,6 +267,11 @@ impl HostControl {
         *self.vm.lock().unwrap_or_else(PoisonError::into_inner) = Some(vm);
     }
 
+    /// Sets the network to which tunnels lead.
+    pub(super) fn set_network(&self, port: Option<Arc<Port>>) {
+        *self.network.lock().unwrap_or_else(PoisonError::into_inner) = port;
+    }
+
     fn vm(&self) -> Option<VmHandle> {
         self.vm.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -366,7 +376,15 @@ impl ControlHandler for HostControl {
                 Pending::Later(keeper.save().map_err(ControlError::NotPossible)?)
             }
             Command::Snapshot => return Err(ControlError::NotPossible("a snapshot needs its own connection")),
+            Command::Tunnel => return Err(ControlError::NotPossible("a tunnel needs its own connection")),
         })
+    }
+
+    fn tunnel(&self) -> Result<(String, Tunnel), ControlError> {
+        let port = self.network.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let port = port.ok_or(ControlError::NotPossible("the guest has no network card: boot it with `--net user`"))?;
+        let vm = self.status.lock().unwrap_or_else(PoisonError::into_inner).vm.clone();
+        Ok((vm, Box::new(|reader, writer| task::any(tunnel::serve(port, reader, writer)))))
     }
 
     fn snapshot(&self, requester: &Requester) -> Result<mpsc::Receiver<Vec<u8>>, ControlError> {

@@ -84,6 +84,9 @@ pub enum HostError {
              …,offload=off"
     )]
     NoOffloads,
+    /// This host's network does not fit the guest.
+    #[error(transparent)]
+    Network(#[from] crate::net::NetError),
     /// The guest has a disk, but this host has no image for it.
     #[error("the guest has a disk: name this host's image with --disk")]
     NoDisk,

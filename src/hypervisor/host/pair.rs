@@ -88,6 +88,7 @@ pub struct PairEnd {
 pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
     let rejoin = site.rejoin;
     let HostConfig { me, settings, log_settings, transfer, backends, control, arbiter, listener, peers, .. } = site;
+    control.set_network(backends.network.clone());
     let network_task = backends.network.clone().map(|port| task::spawn(port.run()));
     let relief = control.keeper().map(|keeper| task::spawn(relief::follow(keeper.clone(), control.clone())));
     let mut host = HostState {
@@ -119,7 +120,13 @@ pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
     };
     host.use_machine_log(settings.machine_log);
     let result = run_roles(&mut host, start, rejoin).await;
-    if let Some(network_task) = network_task {
+    if let Some((network_task, network)) = network_task.zip(host.backends.network.as_ref()) {
+        if result.is_err() {
+            // The other host need not wait for the clients of this one.
+            network.not_live();
+            host.connection = None;
+        }
+        network.close().await;
         network_task.abort();
     }
     relief.inspect(|relief| relief.abort());

@@ -31,6 +31,9 @@ fn common<'a>(host: &mut HostState, replica: &'a ReplicaCommon, counts: bool) ->
     let (rate, log_bytes, heartbeats_sent) = (host.rate.per_second(), host.rate.total(), host.heartbeats_sent);
     let traffic = host.connection.as_ref().map(Connection::traffic);
     let net = host.backends.network.as_ref().map(|port| port.counters());
+    if let Some(port) = &host.backends.network {
+        port.set_peer(replica.peer.as_ref().and_then(|peer| peer.control.as_deref()));
+    }
     let disk = host.backends.disk.as_ref().map(|disk| disk.counters());
     let expected = if counts { replica.generation } else { 0 };
     host.arbiter_client.expect(expected, replica.peer.as_ref().map(|peer| peer.host));

@@ -70,6 +70,8 @@ pub async fn run<L: Log + Send + 'static>(
     let paused = machine.paused();
     let (boot, pages) = (machine.boot().clone(), machine.pages());
     backends.console.configure(&boot.command_line);
+    backends.network.as_ref().map_or(Ok(()), |port| port.configure(&boot))?;
+    control.set_network(backends.network.clone());
     let vm = VmHandle { boot, events: events.clone(), pages, console: backends.console.clone() };
     control.operate(vm.clone());
     events.set_host_name(
@@ -153,7 +155,8 @@ pub async fn run<L: Log + Send + 'static>(
         }
         disk.not_live();
     }
-    if let Some(carrier) = carrier {
+    if let Some((carrier, network)) = carrier.zip(backends.network.as_ref()) {
+        network.close().await;
         carrier.abort();
     }
     vcpu_thread::stop(Some(thread)).await;

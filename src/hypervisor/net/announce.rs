@@ -69,6 +69,11 @@ impl Addresses {
         }
     }
 
+    /// The guest's newest IPv4 address.
+    pub(super) fn newest(&self) -> Option<std::net::Ipv4Addr> {
+        self.arp_addresses.last().copied().or(self.source).map(Into::into)
+    }
+
     /// The packets that announce the guest; none if no address is known.
     pub fn announcement(&self) -> Packets {
         let mut packets = Packets::new();

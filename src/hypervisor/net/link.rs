@@ -22,6 +22,9 @@ pub enum LinkError {
     /// The TAP device was removed.
     #[error("the TAP device is gone")]
     TapGone(#[source] io::Error),
+    /// User-mode networking has no link.
+    #[error("user-mode networking has no link")]
+    Absent,
     /// The socket failed.
     #[error(transparent)]
     Socket(#[from] SocketError),
@@ -70,6 +73,7 @@ impl Link {
         Ok(match backend {
             Backend::Tap(name) => Link::Tap(Tap::open(name)?, vec![0; Packets::MAX_PACKET].into_boxed_slice()),
             Backend::Socket(path) => Link::Socket(Socket::connect(path)?),
+            Backend::User => return Err(LinkError::Absent),
         })
     }
 

@@ -12,6 +12,7 @@
 //! | [`replayed`] | packets that a replayed guest has sent and that the primary may not have sent |
 //! | [`forwarded`] | packets that the old host forwards after a switch-over |
 //! | [`announce`] | announces the guest's location by gratuitous ARP and RARP |
+//! | [`user`] | networking without privileges: published ports, outgoing connections, tunnels |
 //! | [`pcap`] | captures of the packets |
 
 pub mod announce;
@@ -25,6 +26,7 @@ pub mod socket;
 pub mod spec;
 pub mod tap;
 mod task;
+pub mod user;
 mod wire;
 
 use std::io;
@@ -38,6 +40,12 @@ pub enum NetError {
     /// The link cannot be opened.
     #[error(transparent)]
     Link(#[from] link::LinkError),
+    /// The guest was booted for user-mode networking, and this host has a link.
+    #[error("the guest has user-mode networking: use `--net user` here, too")]
+    NeedsUser,
+    /// The reverse.
+    #[error("the guest has the address of a real network: name this host's network device with --net")]
+    NeedsLink,
     /// The capture cannot be written.
     #[error("cannot write the capture {}", path.display())]
     Capture {

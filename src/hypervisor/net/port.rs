@@ -11,13 +11,16 @@
 //!
 //! There are two locks. `state` is shared with the vCPU thread, so no system call is made while it is held. `wire`
 //! guards the link. It is held while packets are sent or received and while the gate changes. The vCPU thread takes it
-//! only when the guest's driver starts, to set the link's offloads. `wire` is locked before `state`.
+//! only when the guest's driver starts, to set the link's offloads. `wire` is locked before `state`. The
+//! [switch](super::user) takes its own lock last.
 
 use std::path::Path;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lockstep_machine::machine::packets::{Offloads, Packets};
+use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_replication::output_gate::{Gated, HeldOutputs, OutputGate, Protection};
 use tokio::sync::Notify;
@@ -28,6 +31,9 @@ use super::pcap::Capture;
 use super::received::Received;
 use super::replayed::Replayed;
 use super::spec::Backend;
+use super::user::publish::Listener;
+use super::user::service::Service;
+use super::user::switch::Switch;
 use super::wire::Wire;
 use crate::execution::Network;
 use crate::status::NetStatus;
@@ -56,6 +62,8 @@ pub(super) struct State {
     pub live: bool,
     /// This host has handed the machine over, and forwards packets that still arrive for it.
     pub forwards: bool,
+    /// A task waits for room in `received`.
+    wants_room: bool,
     pub rx_packets: u64,
     pub rx_bytes: u64,
     pub rx_dropped: u64,
@@ -113,6 +121,12 @@ pub struct Port {
     pub(super) to_forward: Notify,
     /// Notified when [`run`](Self::run) has something to do.
     pub(super) changed: Notify,
+    /// Notified when a computing guest has packets from the switch.
+    pub(super) to_remind: Notify,
+    /// Notified when there is more room for received packets.
+    room: Notify,
+    pub(super) switch: Switch,
+    pub(super) service: Service,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -128,7 +142,33 @@ impl Port {
             waker: Mutex::new(None),
             to_forward: Notify::new(),
             changed: Notify::new(),
+            to_remind: Notify::new(),
+            room: Notify::new(),
+            switch: Switch::new(*backend == Backend::User),
+            service: Service::default(),
         }))
+    }
+
+    /// Has [`run`](Self::run) lead the clients of these sockets to the guest, on whichever host of its pair it runs.
+    pub fn publish(&self, listeners: Vec<Listener>) {
+        self.service.publish(listeners);
+    }
+
+    /// Adopts the card and the addresses of the guest that this host is to run.
+    pub fn configure(&self, boot: &Boot) -> Result<(), NetError> {
+        let Some(card) = boot.net else { return Ok(()) };
+        self.set_mac(card.mac);
+        self.switch.configure(card, &boot.command_line)
+    }
+
+    /// Tells tunnels the console port of the other host.
+    pub(crate) fn set_peer(&self, console: Option<&str>) {
+        self.switch.set_peer(console);
+    }
+
+    /// Sets the generation in which this host is about to [go live](Self::go_live).
+    pub(crate) fn set_generation(&self, generation: u64) {
+        self.switch.set_generation(generation);
     }
 
     /// From now on, also writes all received and sent packets to the file `path`, which is created or emptied.
@@ -149,6 +189,11 @@ impl Port {
     /// Whether the link supports checksum and segmentation offloads.
     pub fn has_offloads(&self) -> bool {
         self.wire().has_offloads()
+    }
+
+    /// Whether the link is a TAP device.
+    pub fn has_tap(&self) -> bool {
+        self.wire().has_tap()
     }
 
     /// Sets the MAC address of the card. It is announced as soon as this host is live, because a switch may still
@@ -191,6 +236,7 @@ impl Port {
             state.hold_replayed();
             state.held.gate.go_live(protection);
         }
+        self.switch.set_live(true);
         wire.begin_to_announce(self);
         self.send(&mut wire);
         drop(wire);
@@ -221,6 +267,12 @@ impl Port {
                 return tracing::warn!(packets, "the network link did not take the guest's last packets");
             }
         }
+        self.switch.drain().await;
+    }
+
+    /// Before the process ends: gives clients and servers what the guest has sent them, and closes their connections.
+    pub(crate) async fn close(&self) {
+        self.service.finish().await;
     }
 
     /// Packets of entries below this number were sent or dropped, so none of them can be missing.
@@ -244,6 +296,7 @@ impl Port {
         }
         drop(state);
         wire.stop();
+        self.leave_switch();
         self.to_forward.notify_one();
     }
 
@@ -286,6 +339,36 @@ impl Port {
         let mut wire = self.wire();
         self.state().forget_all();
         wire.stop();
+        self.leave_switch();
+    }
+
+    fn leave_switch(&self) {
+        self.switch.set_live(false);
+        self.room.notify_waiters();
+    }
+
+    /// Adds packets from the switch for the guest. Unlike a link, their sender can wait for room.
+    pub(super) async fn offer(&self, mut packets: Packets) {
+        loop {
+            let mut room = pin!(self.room.notified());
+            room.as_mut().enable();
+            {
+                let wire = self.wire();
+                let mut state = self.state();
+                if !state.live {
+                    return;
+                }
+                if state.received.has_room(&packets) {
+                    drop(state);
+                    if Wire::deliver(self, &mut packets, &wire.capture) {
+                        self.to_remind.notify_one();
+                    }
+                    return;
+                }
+                state.wants_room = true;
+            }
+            room.await;
+        }
     }
 
     /// The live host has sent the packets of entries below `below`. A backup need not repeat them after a take-over.
@@ -325,19 +408,26 @@ impl Network for Port {
         let packets = state.received.take(room)?;
         state.rx_packets += packets.len() as u64;
         state.rx_bytes += super::frame_bytes(&packets);
+        let wants_room = std::mem::take(&mut state.wants_room);
+        drop(state);
+        if wants_room {
+            self.room.notify_waiters();
+        }
         Some(packets)
     }
 
     fn set_offloads(&self, offloads: Offloads) {
         self.wire().set_offloads(offloads);
+        self.switch.set_offloads(offloads);
     }
 
     fn sent(&self, entry: u64, packets: Packets) {
         let mut state = self.state();
         state.addresses.learn(&packets);
         state.hold_output(entry, packets);
-        let at_once = state.may_leave(entry);
+        let (at_once, address) = (state.may_leave(entry), state.addresses.newest());
         drop(state);
+        self.switch.learn_address(address);
         if at_once {
             self.changed.notify_one();
         }
@@ -347,5 +437,9 @@ impl Network for Port {
         let mut state = self.state();
         state.addresses.learn(packets);
         state.replayed.push(entry, packets);
+        let address = state.addresses.newest();
+        drop(state);
+        self.switch.learn_address(address);
+        self.switch.note_replayed(packets);
     }
 }

@@ -23,7 +23,7 @@ impl Received {
     /// dropped.
     pub fn append(&mut self, batch: &mut Packets, mut see: impl FnMut(&Packets)) -> usize {
         let bytes = batch.bytes().len();
-        let fits = self.packets + batch.len() <= MAX_PACKETS && self.bytes + bytes <= MAX_BYTES;
+        let fits = self.has_room(batch);
         let same = |back: &&mut Packets| {
             back.len() + batch.len() <= Packets::MAX_COUNT && back.bytes().len() + bytes <= Packets::MAX_BYTES
         };
@@ -39,6 +39,11 @@ impl Received {
         }
         batch.clear();
         0
+    }
+
+    /// Whether all of `batch` would be added.
+    pub(super) fn has_room(&self, batch: &Packets) -> bool {
+        self.packets + batch.len() <= MAX_PACKETS && self.bytes + batch.bytes().len() <= MAX_BYTES
     }
 
     fn append_what_fits(&mut self, batch: &mut Packets, see: impl FnMut(&Packets)) -> usize {

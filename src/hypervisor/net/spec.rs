@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use lockstep_machine::machine::snapshot::NicConfig;
 
-use super::tap;
+use super::{tap, user};
 
 /// The link of a network card, and the addresses that the guest is told.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct NetSpec {
     pub gateway: Option<String>,
     /// The longest IP packet on the guest's link, in bytes; `None`: that of the TAP device.
     pub mtu: Option<u16>,
-    /// Whether the card offers checksum and segmentation offloads. Only a TAP device supports them.
+    /// Whether the card offers checksum and segmentation offloads. A socket does not support them.
     pub offloads: bool,
 }
 
@@ -33,16 +33,21 @@ pub enum Backend {
     /// The stream socket at this path, to which lockstep connects. Each frame is preceded by its length (4 bytes, big
     /// endian).
     Socket(PathBuf),
+    /// No link: this process translates the guest's connections to sockets of the host ([`user`]).
+    User,
 }
 
 /// What is wrong with a `--net` option.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
-    /// Neither `tap=` nor `socket=`, or both.
-    #[error("one of tap=NAME and socket=PATH is needed")]
+    /// Not exactly one of `user`, `tap=` and `socket=`.
+    #[error("one of `user`, tap=NAME and socket=PATH is needed")]
     Backend,
+    /// Addresses together with `user`.
+    #[error("with `user`, the guest's address is fixed: omit ip= and gw=")]
+    UserAddress,
     /// An unknown setting.
-    #[error("`{0}` is not a network card setting (tap=, socket=, mac=, ip=, gw=, dns=, mtu=, offload=)")]
+    #[error("`{0}` is not a network card setting (user, tap=, socket=, mac=, ip=, gw=, dns=, mtu=, offload=)")]
     Unknown(String),
     /// Not a valid Ethernet address for a card.
     #[error("`{0}` is not a unicast Ethernet address (like 52:54:00:12:34:56)")]
@@ -67,6 +72,12 @@ const MIN_MTU: u16 = 576;
 const USUAL_MTU: u16 = 1500;
 
 impl NetSpec {
+    /// `--net user`.
+    pub fn user() -> Self {
+        let (ip, gateway) = (Some(format!("{}/{}", user::GUEST, user::PREFIX)), Some(user::GATEWAY.to_string()));
+        NetSpec { backend: Backend::User, mac: None, ip, gateway, mtu: None, offloads: true }
+    }
+
     /// The network card of the VM `vm`, as the guest sees it.
     pub fn card(&self, vm: &str) -> NicConfig {
         let mac = self.mac.unwrap_or_else(|| {
@@ -77,6 +88,7 @@ impl NetSpec {
         let mtu = self.mtu.or_else(|| match &self.backend {
             Backend::Tap(name) => tap::mtu(name),
             Backend::Socket(_) => None,
+            Backend::User => self.offloads.then_some(user::MTU),
         });
         NicConfig { mac, mtu: mtu.unwrap_or(USUAL_MTU), offloads: self.offloads }
     }
@@ -95,6 +107,10 @@ impl FromStr for NetSpec {
     fn from_str(text: &str) -> Result<Self, SpecError> {
         let (mut backend, mut mac, mut ip, mut gateway, mut mtu, mut offloads) = (None, None, None, None, None, None);
         for setting in text.split(',') {
+            if setting == "user" {
+                backend.replace(Backend::User).map_or(Ok(()), |_| Err(SpecError::Backend))?;
+                continue;
+            }
             let (name, value) = setting.split_once('=').ok_or_else(|| SpecError::Unknown(setting.into()))?;
             match name {
                 "tap" | "socket" if backend.is_some() || value.is_empty() => return Err(SpecError::Backend),
@@ -116,10 +132,14 @@ impl FromStr for NetSpec {
             }
         }
         let backend = backend.ok_or(SpecError::Backend)?;
-        let possible = matches!(backend, Backend::Tap(_));
+        let possible = !matches!(backend, Backend::Socket(_));
         let offloads = offloads.unwrap_or(possible);
         if offloads && !possible {
             return Err(SpecError::Offload("on".into()));
+        }
+        if backend == Backend::User {
+            let fixed = ip.is_none() && gateway.is_none();
+            return fixed.then(|| NetSpec { mac, mtu, offloads, ..NetSpec::user() }).ok_or(SpecError::UserAddress);
         }
         Ok(NetSpec { backend, mac, ip, gateway, mtu, offloads })
     }

@@ -30,7 +30,14 @@ impl AsRawFd for Timer {
 impl Port {
     /// Transfers packets, for ever. Must run on the thread that calls `release`.
     pub async fn run(self: Arc<Self>) {
-        if let Err(error) = self.transfer().await {
+        let all = async {
+            let _running = self.service.start(&self)?;
+            tokio::select! {
+                result = self.transfer() => result,
+                never = self.switch.reset_abandoned(&self) => match never {},
+            }
+        };
+        if let Err(error) = all.await {
             tracing::error!(%error, "the network task has failed");
         }
     }
@@ -87,6 +94,10 @@ impl Port {
                         self.continue_later(more).await;
                     }
                 }
+                () = self.to_remind.notified() => if !armed {
+                    timer.get_ref().0.set(remind_after, TimerSetTimeFlags::empty())?;
+                    armed = true;
+                },
                 guard = timer.readable(), if armed => {
                     guard?.clear_ready();
                     armed = false;

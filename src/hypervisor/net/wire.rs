@@ -81,7 +81,7 @@ impl Wire {
     pub fn open(backend: &Backend) -> Result<Self, NetError> {
         Ok(Wire {
             backend: backend.clone(),
-            link: Some(Link::open(backend)?),
+            link: (*backend != Backend::User).then(|| Link::open(backend)).transpose()?,
             openings: 1,
             reopen_at: None,
             incoming: Packets::new(),
@@ -98,6 +98,11 @@ impl Wire {
 
     /// Whether the link supports checksum and segmentation offloads.
     pub fn has_offloads(&self) -> bool {
+        !matches!(self.backend, Backend::Socket(_))
+    }
+
+    /// Whether the link is a TAP device.
+    pub fn has_tap(&self) -> bool {
         matches!(self.backend, Backend::Tap(_))
     }
 
@@ -172,7 +177,7 @@ impl Wire {
 
     /// Discards the packets that have arrived so far.
     pub fn discard(&mut self) {
-        if self.link.is_none() {
+        if self.link.is_none() && self.backend != Backend::User {
             self.reopen();
         }
         let mut discarded = 0;
@@ -215,26 +220,30 @@ impl Wire {
                 Turn::Empty
             }
         };
+        (turn, Self::deliver(port, &mut self.incoming, &self.capture))
+    }
+
+    /// Queues `packets` for the guest, which leaves them empty. Returns whether the guest must be reminded later.
+    pub fn deliver(port: &Port, packets: &mut Packets, capture: &Option<Capture>) -> bool {
         let mut state = port.state();
-        if state.forwards && !self.incoming.is_empty() {
-            state.received.append(&mut self.incoming, |_| ());
+        if state.forwards && !packets.is_empty() {
+            state.received.append(packets, |_| ());
             port.to_forward.notify_one();
-            return (turn, false);
+            return false;
         }
-        if !state.live || self.incoming.is_empty() {
-            self.incoming.clear();
-            return (turn, false);
+        if !state.live || packets.is_empty() {
+            packets.clear();
+            return false;
         }
-        let capture = &self.capture;
         let see = |packets: &Packets| {
             if let Some(capture) = capture {
                 capture.frames(wall_clock_ns(), packets.iter().map(|packet| &packet[HEADER..]));
             }
         };
-        let dropped = state.received.append(&mut self.incoming, see);
+        let dropped = state.received.append(packets, see);
         state.rx_dropped += dropped as u64;
         drop(state);
-        (turn, !port.wake())
+        !port.wake()
     }
 
     /// Sends packets that may leave, for one turn. Returns whether there are more.
@@ -247,10 +256,15 @@ impl Wire {
             let leaving = match &mut self.leaving {
                 Some(leaving) if state.may_leave(leaving.entry) => leaving,
                 Some(_) => return false,
-                none => match state.next_output() {
-                    Some((entry, packets)) => none.insert(Leaving { entry, packets, gone: 0 }),
-                    None => return false,
-                },
+                None if budget == 0 => return true,
+                None => {
+                    let Some((entry, packets)) = state.next_output() else { return false };
+                    drop(state);
+                    let (switched, packets) = port.switch.divert(packets);
+                    budget = budget.saturating_sub(self.count_switched(&switched));
+                    self.leaving = (!packets.is_empty()).then_some(Leaving { entry, packets, gone: 0 });
+                    continue;
+                }
             };
             drop(state);
             if budget == 0 {
@@ -294,6 +308,16 @@ impl Wire {
                 self.leaving = None;
             }
         }
+    }
+
+    /// Counts packets that have left through the switch. Returns their share of a turn.
+    fn count_switched(&mut self, packets: &Packets) -> usize {
+        self.packets += packets.len() as u64;
+        self.bytes += super::frame_bytes(packets);
+        if let Some(capture) = self.capture.as_ref().filter(|_| !packets.is_empty()) {
+            capture.frames(wall_clock_ns(), packets.iter().map(|packet| &packet[HEADER..]));
+        }
+        packets.len() + packets.bytes().len() / TURN_PACKET_BYTES
     }
 
     /// Begins to announce that the guest is on this host.

@@ -15,8 +15,9 @@ use lockstep_machine::machine::{cpuid, root_image, vcpu};
 use lockstep_replication::Settings;
 
 use super::shared::keep_args::KeepArgs;
-use super::shared::machine_args::{open_disk, plug_in};
+use super::shared::machine_args::open_disk;
 use super::shared::pair::{PairArgs, channel_runtime, run_side, with_exit_report};
+use super::shared::publish_args::PublishArgs;
 
 /// Run as the backup of a pair: replays the primary, and takes over when it fails.
 ///
@@ -33,10 +34,12 @@ pub struct BackupArgs {
     /// Name of the VM, the same as on the primary
     #[arg(long)]
     name: String,
-    /// The link of the guest's network card, used when this host runs the guest: `tap=NAME` or `socket=PATH`. The
+    /// The link of the guest's network card, used when this host runs the guest: `user`, `tap=NAME` or `socket=PATH`. The
     /// addresses are those of the primary
     #[arg(long, value_name = "SPEC")]
     net: Option<NetSpec>,
+    #[command(flatten)]
+    publish: PublishArgs,
     /// Also write the packets that the guest's network card sends and receives on this host to this file, for Wireshark
     /// (pcap)
     #[arg(long, value_name = "FILE", requires = "net")]
@@ -100,7 +103,7 @@ fn backup(args: BackupArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
     let cpu = cpuid::CpuKind::of(&cpuid::template(&vcpu::host_cpuid()?));
     channel_runtime()?.block_on(async {
         let disk = open_disk(&args.disk, Owner::Pair(&args.name), Some(&args.pair.arbiter))?;
-        let plugged = (plug_in(&args.net, &args.pcap)?, disk);
+        let plugged = (args.publish.plug_in(&args.net, &args.pcap)?, disk);
         let ends = (args.channel.as_str(), args.primary.clone());
         let opened = args.pair.open_arbiter(&args.name)?;
         let (mut config, control, mut listing) =

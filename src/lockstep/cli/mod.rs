@@ -15,6 +15,7 @@ pub mod doctor;
 pub mod events;
 pub mod exec;
 pub mod forget;
+pub mod forward;
 pub mod help;
 pub mod history;
 pub mod hosts;
@@ -123,6 +124,7 @@ enum Command {
     Console(console::ConsoleArgs),
     Exec(exec::ExecArgs),
     Cp(cp::CpArgs),
+    Forward(forward::ForwardArgs),
     Status(status::StatusArgs),
     Events(events::EventsArgs),
     Hosts(hosts::HostsArgs),
@@ -230,6 +232,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Console(args) => console::run(args),
         Command::Exec(args) => exec::run(args),
         Command::Cp(args) => cp::run(args),
+        Command::Forward(args) => forward::run(args),
         Command::Status(args) => status::run(args),
         Command::Events(args) => events::run(args),
         Command::Hosts(args) => hosts::run(args),

@@ -18,10 +18,11 @@ use tempfile::NamedTempFile;
 
 use super::replay::moment;
 use super::shared::keep_args::{KeepArgs, Keeping};
-use super::shared::machine_args::{TimeArgs, open_disk, plug_in};
+use super::shared::machine_args::{MachineArgs, TimeArgs, open_disk};
 use super::shared::name_in_use::refuse_if_it_runs;
 use super::shared::pair::{DEFAULT_CONTROL, PairArgs, channel_runtime, run_side, with_exit_report};
 use super::shared::protection::{self, ReleaseArgs};
+use super::shared::publish_args::PublishArgs;
 use super::shared::solo;
 use super::volume::CatalogueArgs;
 
@@ -48,9 +49,11 @@ pub struct RestoreArgs {
     release: ReleaseArgs,
     #[command(flatten)]
     times: TimeArgs,
-    /// The link of the guest's network card: `tap=NAME` or `socket=PATH`. The addresses are those from before
+    /// The link of the guest's network card: `user`, `tap=NAME` or `socket=PATH`. The addresses are those from before
     #[arg(long, value_name = "SPEC")]
     net: Option<NetSpec>,
+    #[command(flatten)]
+    publish: PublishArgs,
     /// Also write the packets that the guest's network card sends and receives to this file, for Wireshark (pcap)
     #[arg(long, value_name = "FILE", requires = "net")]
     pcap: Option<PathBuf>,
@@ -98,7 +101,9 @@ fn run_copy(args: &RestoreArgs, at: When, name: &str) -> anyhow::Result<ExitCode
     let snapshot = NamedTempFile::new()?;
     super::history::make(&CatalogueArgs { arbiter: args.pair.arbiter.clone() }, &args.name, at, snapshot.path())?;
     let control = if args.pair.control == DEFAULT_CONTROL { "127.0.0.1:0" } else { &args.pair.control };
-    solo::run_copy(snapshot.path(), name, control, args.net.clone(), args.pair.limits.clone())
+    let (net, publish) = (args.net.clone(), args.publish.clone());
+    let machine = MachineArgs { name: name.into(), net, publish, ..MachineArgs::default() };
+    solo::run_copy_with(snapshot.path(), &machine, control, args.pair.limits.clone())
 }
 
 fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitReport, ExitCode)> {
@@ -108,7 +113,7 @@ fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitR
     protection::check(Method::Replay, Some(args.release.release_on()), args.disk.as_ref())?;
     let disk = open_disk(&args.disk, Owner::Pair(name), Some(&args.pair.arbiter))?;
     channel_runtime()?.block_on(async {
-        let plugged = (plug_in(&args.net, &args.pcap)?, disk);
+        let plugged = (args.publish.plug_in(&args.net, &args.pcap)?, disk);
         let opened = args.pair.open_arbiter(name)?;
         let register = opened.0.read(name).context("cannot ask the arbiter for the VM's generation")?;
         let Some(claim) = register else { bail!("{} has no VM `{name}`", args.pair.arbiter) };

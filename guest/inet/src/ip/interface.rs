@@ -173,6 +173,9 @@ impl Ip {
 
     /// Whether this is a unicast address of the machine.
     pub(crate) fn is_own(&self, ip: IpAddr) -> bool {
+        if let (Some(neighbour), IpAddr::V4(v4)) = (self.only_neighbour, ip) {
+            return !(v4 == neighbour || v4.is_unspecified() || v4.is_multicast() || self.is_broadcast(ip));
+        }
         ip.is_loopback() || self.interface.iter().flat_map(|interface| &interface.addresses).any(|own| own.ip == ip)
     }
 

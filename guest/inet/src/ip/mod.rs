@@ -22,7 +22,7 @@ pub mod packet;
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
-use core::net::IpAddr;
+use core::net::{IpAddr, Ipv4Addr};
 
 use crate::secret::Secret;
 use crate::{Card, Counters, Device, Interface, NEVER};
@@ -33,6 +33,8 @@ pub(crate) struct Ip {
     pub deadline: u64,
     pub secret: Secret,
     pub interface: Option<Interface>,
+    /// If set, every other IPv4 address is one of this machine.
+    pub only_neighbour: Option<Ipv4Addr>,
     /// By [`Device`].
     pub counters: [Counters; 2],
     pub neighbours: neighbours::Neighbours,
@@ -56,6 +58,7 @@ impl Ip {
             deadline: NEVER,
             secret: Secret::new(key),
             interface: card.map(Interface::new),
+            only_neighbour: None,
             counters: Default::default(),
             neighbours: Default::default(),
             groups: Default::default(),

@@ -132,6 +132,17 @@ impl Stack {
         }
     }
 
+    /// The path to the peer was interrupted, and works again: repeats at once whatever may have been lost.
+    pub fn resume(&mut self, id: Id) {
+        if let Some(Role::Connection(connection)) = self.sockets.get_mut(id).map(|socket| &mut socket.role)
+            && !connection.state.is_over()
+        {
+            let (connection, context) = self.parts(id);
+            connection.resume(context);
+            self.settle(id);
+        }
+    }
+
     /// Sends some of the bytes, and returns how many. With `more`, a segment that is not full waits for the next call.
     pub fn send(&mut self, id: Id, bytes: &[u8], more: bool) -> Result<usize> {
         let socket = &mut self.sockets[id];

@@ -50,6 +50,27 @@ impl Connection {
         };
     }
 
+    /// Repeats everything that is not acknowledged. This is no congestion, so the window stays.
+    pub(super) fn resume(&mut self, context: Context) {
+        let now = context.now;
+        (self.backoff, self.unanswered) = (0, 0);
+        if self.state.is_opening() {
+            (self.owed.syn, self.timer, self.probed_ns) = (true, None, now);
+            return;
+        }
+        self.acknowledge_now();
+        if self.acked < self.sent {
+            self.flight.lose_all();
+            self.owed.repeat = true;
+            self.timer = Some((Timer::Retransmit, now + self.round_trip.timeout(0)));
+        } else if let Some((Timer::Persist, due)) = &mut self.timer {
+            *due = now;
+        } else if context.options.keep_alive {
+            // The acknowledgement counts as a probe: the peer may have lost the connection.
+            (self.unanswered, self.probed_ns) = (1, now);
+        }
+    }
+
     /// When a silent peer is probed, or given up by a closed socket.
     fn silence_deadline(&self, context: Context) -> u64 {
         let options = context.options;

@@ -101,7 +101,7 @@ impl LimitArgs {
     }
 
     /// Gives up what the process needs only to open its files, devices and ports. `has_tap`: it may have to open a TAP
-    /// device again (no other link has offloads).
+    /// device again.
     pub fn confine(&self, has_tap: bool) -> anyhow::Result<()> {
         // Threads that start later ask for real-time priority.
         let mut kept = vec![Capability::CAP_SYS_NICE];

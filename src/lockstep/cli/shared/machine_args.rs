@@ -12,7 +12,8 @@ use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::port::DiskPort;
 use lockstep_hypervisor::disk::spec::{DiskSpec, Remote};
 use lockstep_hypervisor::net::port::Port;
-use lockstep_hypervisor::net::spec::{self, NetSpec};
+use lockstep_hypervisor::net::spec::{self, Backend, NetSpec};
+use lockstep_hypervisor::net::user;
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_machine::machine::snapshot::{Boot, CpuidLeaf};
 use lockstep_machine::machine::{Revision, boot, cpuid, memory, vcpu};
@@ -20,6 +21,7 @@ use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_replication::Settings;
 
 use super::linux_args::{LinuxArgs, check_memory};
+use super::publish_args::PublishArgs;
 use super::pull::PullArgs;
 use super::units;
 use crate::guest;
@@ -84,7 +86,10 @@ pub struct MachineArgs {
     #[command(flatten)]
     #[allow(missing_docs, reason = "clap would take it for the help of the whole command")]
     pub name_servers: NameServers,
-    /// A network card for the guest: `tap=NAME` or `socket=PATH`, then optional settings, separated by commas
+    /// A network card for the guest: `user`, `tap=NAME` or `socket=PATH`, then optional settings, separated by commas
+    ///
+    /// `user`: the guest's connections become sockets of this host, and clients reach it through --publish. This needs
+    /// no privileges.
     ///
     /// `tap=NAME`: connect it to this TAP device.
     ///
@@ -104,6 +109,9 @@ pub struct MachineArgs {
     /// TAP device.
     #[arg(long, value_name = "SPEC")]
     pub net: Option<NetSpec>,
+    #[command(flatten)]
+    #[allow(missing_docs, reason = "clap would take it for the help of the whole command")]
+    pub publish: PublishArgs,
     /// Also write the packets that the guest's network card sends and receives on this host to this file, for Wireshark
     /// (pcap)
     #[arg(long, value_name = "FILE", requires = "net")]
@@ -192,12 +200,17 @@ impl MachineArgs {
         if guest::find(self.guest()).is_some() || !Path::new(self.guest()).is_file() {
             guest::check_not_removed(self.guest(), &self.arguments)?;
         }
-        let mut addresses = self.net.as_ref().map(NetSpec::arguments).unwrap_or_default();
+        let net = self.network();
+        self.publish.check(net.as_ref())?;
+        let mut addresses = net.as_ref().map(NetSpec::arguments).unwrap_or_default();
         addresses.extend(self.name_servers.0.iter().map(|server| format!(" dns={server}")));
         let arguments = self.arguments.join(" ") + &addresses;
         let linux =
             self.linux.boot(self.guest.as_deref(), &self.arguments, disk.as_ref().map_or(&[], |disk| disk.parts()))?;
         let root = linux.as_ref().map(|linux| linux.root);
+        if self.name_servers.0.is_empty() && net.as_ref().is_some_and(|net| net.backend == Backend::User) {
+            addresses.extend(user::NAME_SERVERS.map(|server| format!(" dns={server}")));
+        }
         let memory_mib = self.memory.unwrap_or(if root.is_some() { 1024 } else { 64 });
         if root.is_some() {
             check_memory(memory_mib)?;
@@ -225,7 +238,7 @@ impl MachineArgs {
             memory_bytes: memory_mib.saturating_mul(1 << 20),
             command_line,
             boot_time_ns: wall_clock_ns(),
-            net: self.net.as_ref().map(|net| net.card(&self.name)),
+            net: net.map(|net| net.card(&self.name)),
             disk: disk.as_ref().map(|disk| disk.config()),
             root,
             cpuid: self.processor()?,
@@ -249,10 +262,15 @@ impl MachineArgs {
         Ok(cpuid::template_for(&host, cpu, Revision::CURRENT))
     }
 
-    /// Opens the link of the network card.
+    /// The network card, if there is one.
+    pub fn network(&self) -> Option<NetSpec> {
+        self.publish.network(&self.net)
+    }
+
+    /// Opens the link of the network card, and the published ports.
     pub fn port(&self) -> anyhow::Result<Option<Arc<Port>>> {
-        let port = plug_in(&self.net, &self.pcap)?;
-        if let (Some(net), Some(port)) = (&self.net, &port) {
+        let port = self.publish.plug_in(&self.net, &self.pcap)?;
+        if let (Some(net), Some(port)) = (self.network(), &port) {
             port.set_mac(net.card(&self.name).mac);
         }
         Ok(port)

@@ -23,6 +23,7 @@ pub(super) mod name_in_use;
 pub mod operate;
 pub mod pair;
 pub mod protection;
+pub mod publish_args;
 pub mod pull;
 pub mod remote;
 pub mod secrets;

@@ -198,7 +198,7 @@ impl PairArgs {
         let bytes_per_s = self.transfer_rate.map(|mib| mib.saturating_mul(1 << 20));
         let transfer = source::Settings { bytes_per_s, ..source::Settings::default() };
         let (network, disk) = plugged;
-        self.limits.confine(network.as_ref().is_some_and(|port| port.has_offloads()))?;
+        self.limits.confine(network.as_ref().is_some_and(|port| port.has_tap()))?;
         let backends = HostBackends { console, network, disk };
         let rejoin = self.rejoin;
         let config = HostConfig {

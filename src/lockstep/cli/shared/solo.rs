@@ -105,12 +105,21 @@ pub fn run_copy(
     net: Option<NetSpec>,
     limits: LimitArgs,
 ) -> anyhow::Result<ExitCode> {
-    let args = MachineArgs { name: name.into(), net, ..MachineArgs::default() };
+    run_copy_with(snapshot, &MachineArgs { name: name.into(), net, ..MachineArgs::default() }, control, limits)
+}
+
+/// The same with the name and the network of `args`.
+pub(in crate::cli) fn run_copy_with(
+    snapshot: &Path,
+    args: &MachineArgs,
+    control: &str,
+    limits: LimitArgs,
+) -> anyhow::Result<ExitCode> {
     let (docker, overwrite, http, keep, keeping) = Default::default();
     let solo = SoloArgs { control: control.into(), detached: false, docker, overwrite, http, keep, limits, keeping };
     let (machine, state) = snapshot::restore(&mut LogReader::open(snapshot)?, Tracking::Off)?;
     let from = From { state, snapshots: None };
-    let ran = with_console(machine, name, from, |_: &mut From| Ok(NoLog), u64::MAX, None, &args, &solo)?;
+    let ran = with_console(machine, &args.name, from, |_: &mut From| Ok(NoLog), u64::MAX, None, args, &solo)?;
     ran.console?;
     Ok(status(&ran.end.reason))
 }
@@ -149,7 +158,7 @@ pub(in crate::cli) fn begin(
         file.display()
     );
     let (machine, state) = snapshot::restore(&mut reader, tracking).with_context(in_file)?;
-    match (machine.boot().net.is_some(), args.net.is_some()) {
+    match (machine.boot().net.is_some(), args.network().is_some()) {
         (true, false) => {
             anyhow::bail!("the guest in {} has a network card: name a network device with --net", in_file())
         }
@@ -203,7 +212,7 @@ pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
         }
         // Creating the log destroys an older one with the same name. So this comes after everything else that can fail.
         let log = log(&mut from)?;
-        choice.limits.confine(network.as_ref().is_some_and(|port| port.has_offloads()))?;
+        choice.limits.confine(network.as_ref().is_some_and(|port| port.has_tap()))?;
         if choice.detached {
             note!("`{name}` runs detached; console {address}");
             background::started(&address);

@@ -1,0 +1,236 @@
+//! An entry's tunnels: one to each host of the VM, opened again whenever it breaks.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockstep_machine::os::task;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::Hosts;
+use super::route::{Heard, Identity, Route};
+use crate::console_port::wire::{ClientMessage, Command, Reader, Refusal, ServerMessage};
+use crate::console_port::{self, DialError};
+use crate::net::port::Port;
+use crate::net::user::tunnel::{self, HEARTBEAT, Message};
+
+/// Stands for the console port of this process.
+const THIS_HOST: &str = "this host";
+/// How many hosts are remembered that only other hosts have named.
+const NAMED: usize = 2;
+/// How long a host may take to open a tunnel.
+const OPEN_TIME: Duration = Duration::from_secs(3);
+/// The shortest and the longest pause before a host is called again.
+const PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(500)];
+/// The bytes that a tunnel within the process holds in each direction.
+const LOCAL_BYTES: usize = 1 << 20;
+
+/// Why there is no tunnel to a host.
+#[derive(Debug, thiserror::Error)]
+enum TunnelError {
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Refused(String),
+    #[error("it runs another VM, `{0}`")]
+    OtherVm(String),
+    #[error("its version of lockstep cannot forward ports")]
+    Old,
+    #[error("another entry has this one's address")]
+    Taken,
+}
+
+impl TunnelError {
+    fn is_final(&self) -> bool {
+        match self {
+            TunnelError::Dial(error) => error.is_final(),
+            TunnelError::Refused(_) | TunnelError::OtherVm(_) | TunnelError::Old => true,
+            TunnelError::Io(_) | TunnelError::Taken => false,
+        }
+    }
+}
+
+/// Keeps the tunnels, for ever.
+pub async fn follow(hosts: Hosts, route: watch::Sender<Route>) {
+    let (port, mut addresses) = match hosts {
+        Hosts::Pair(port) => (Some(port), watch::channel(vec![THIS_HOST.to_owned()]).1),
+        Hosts::Consoles { addresses, vm } => {
+            route.send_modify(|route| route.vm = vm);
+            (None, addresses)
+        }
+    };
+    let (wanted, mut changes) = (watch::Sender::new(BTreeSet::new()), route.subscribe());
+    let (mut named, mut tasks) = (VecDeque::new(), JoinSet::new());
+    loop {
+        let known: BTreeSet<String> = {
+            let route = changes.borrow_and_update();
+            // The other host of a pair names this process.
+            let informants = route.states().filter(|(host, _)| port.is_none() || *host == THIS_HOST);
+            for peer in informants.filter_map(|(_, state)| state.peer.as_ref()) {
+                named.retain(|known| known != peer);
+                named.push_front(peer.clone());
+                named.truncate(NAMED);
+            }
+            route.hosts.keys().cloned().collect()
+        };
+        let all: BTreeSet<String> = addresses.borrow_and_update().iter().chain(&named).cloned().collect();
+        for host in all.difference(&known) {
+            route.send_modify(|route| _ = route.hosts.insert(host.clone(), Heard::Nothing));
+            let port = port.clone().filter(|_| host == THIS_HOST);
+            tasks.spawn(task::any(keep_tunnel(host.clone(), port, route.clone(), wanted.subscribe())));
+        }
+        wanted.send_replace(all);
+        tokio::select! {
+            _ = changes.changed() => {}
+            Ok(()) = addresses.changed() => {}
+            Some(_) = tasks.join_next() => {}
+        }
+    }
+}
+
+/// Keeps a tunnel to one host, until it breaks while the host is no longer `wanted`.
+async fn keep_tunnel(
+    host: String,
+    port: Option<Arc<Port>>,
+    route: watch::Sender<Route>,
+    wanted: watch::Receiver<BTreeSet<String>>,
+) {
+    let mut pause = PAUSES[0];
+    while wanted.borrow().contains(&host) {
+        let Err(error) = match &port {
+            Some(port) => local(port.clone(), &route).await,
+            None => remote(&host, &route).await,
+        };
+        let failed = Heard::Failed { why: error.to_string(), is_final: error.is_final() };
+        let before = route.borrow().hosts.get(&host).cloned();
+        if matches!(before, Some(Heard::State(_))) {
+            pause = PAUSES[0];
+        }
+        if before.as_ref() != Some(&failed) {
+            tracing::info!(host, %error, "there is no tunnel");
+            // An error can only be that of a stack for another host, whose own task meets it too.
+            let _ = change(&route, |route| route.hear(&host, failed));
+        }
+        sleep(pause).await;
+        pause = (2 * pause).min(PAUSES[1]);
+    }
+    route.send_modify(|route| _ = route.hosts.remove(&host));
+}
+
+fn change(route: &watch::Sender<Route>, action: impl FnOnce(&mut Route) -> io::Result<()>) -> io::Result<()> {
+    let mut result = Ok(());
+    route.send_modify(|route| result = action(route));
+    result
+}
+
+async fn local(port: Arc<Port>, route: &watch::Sender<Route>) -> Result<Infallible, TunnelError> {
+    let (near, far) = tokio::io::duplex(LOCAL_BYTES);
+    let [(reader, writer), (far_reader, far_writer)] = [near, far].map(tokio::io::split);
+    task::spawn(tunnel::serve(port, Reader::new(far_reader), far_writer));
+    exchange(THIS_HOST, Reader::new(reader), writer, route).await
+}
+
+async fn remote(host: &str, route: &watch::Sender<Route>) -> Result<Infallible, TunnelError> {
+    let (mut reader, mut writer) = console_port::open(host, OPEN_TIME).await?;
+    let mut request = Vec::new();
+    ClientMessage::Control(Command::Tunnel).encode(&mut request);
+    writer.write_all(&request).await?;
+    let answer = timeout(OPEN_TIME, reader.server_message()).await.map_err(|_| DialError::Silent)?;
+    let vm = match answer.map_err(DialError::from)?.ok_or(DialError::Closed)? {
+        ServerMessage::Answer(answer) if answer.accepted => answer.text,
+        ServerMessage::Answer(answer) => return Err(TunnelError::Refused(answer.text)),
+        ServerMessage::Refused(Refusal::BadMessage(_)) => return Err(TunnelError::Old),
+        ServerMessage::Refused(refusal) => return Err(DialError::Refused(refusal).into()),
+        _ => return Err(DialError::NotLockstep.into()),
+    };
+    // The port of a replica that has ended may be given to one of another VM.
+    route.send_modify(|route| _ = route.vm.get_or_insert_with(|| vm.clone()));
+    if route.borrow().vm.as_ref() != Some(&vm) {
+        return Err(TunnelError::OtherVm(vm));
+    }
+    exchange(host, reader, writer, route).await
+}
+
+async fn exchange(
+    host: &str,
+    mut reader: Reader<impl AsyncRead + Unpin>,
+    mut writer: impl AsyncWrite + Unpin,
+    route: &watch::Sender<Route>,
+) -> Result<Infallible, TunnelError> {
+    let identity = route.borrow().identity;
+    Message::Hello { address: identity.address, token: identity.token }.write(&mut writer).await?;
+    tokio::select! {
+        biased;
+        ended = write(host, identity, &mut writer, route.subscribe()) => ended,
+        ended = read(host, identity, &mut reader, route) => ended,
+    }
+}
+
+async fn read(
+    host: &str,
+    identity: Identity,
+    reader: &mut Reader<impl AsyncRead + Unpin>,
+    route: &watch::Sender<Route>,
+) -> Result<Infallible, TunnelError> {
+    loop {
+        match Message::read(reader).await? {
+            Message::Packets(packets) => {
+                let peer = route.borrow().peer.clone();
+                peer.iter().for_each(|peer| peer.with(|inner| packets.iter().for_each(|packet| inner.receive(packet))));
+            }
+            Message::State(state) => change(route, |route| route.hear(host, Heard::State(state)))?,
+            Message::Heartbeat(number) => {
+                if route.borrow().host() == Some(host) && route.borrow().passed < number {
+                    route.send_modify(|route| route.passed = number);
+                }
+            }
+            Message::Taken => {
+                change(route, |route| route.yield_address(identity))?;
+                return Err(TunnelError::Taken);
+            }
+            Message::Hello { .. } => return Err(DialError::NotLockstep.into()),
+        }
+    }
+}
+
+async fn write(
+    host: &str,
+    identity: Identity,
+    writer: &mut (impl AsyncWrite + Unpin),
+    mut route: watch::Receiver<Route>,
+) -> Result<Infallible, TunnelError> {
+    let (mut told, mut beat_at) = (0, Instant::now() + HEARTBEAT);
+    loop {
+        let (peer, barrier) = {
+            let route = route.borrow_and_update();
+            if route.identity != identity {
+                return Err(TunnelError::Taken);
+            }
+            (route.peer.clone().filter(|_| route.host() == Some(host)), route.barrier)
+        };
+        let output = async {
+            match &peer {
+                Some(peer) => peer.output().await,
+                None => std::future::pending().await,
+            }
+        };
+        let message = tokio::select! {
+            biased;
+            _ = route.changed() => continue,
+            packets = output => Message::Packets(packets),
+            () = sleep_until(if told == barrier { beat_at } else { Instant::now() }) => {
+                told = barrier;
+                Message::Heartbeat(barrier)
+            }
+        };
+        message.write(writer).await?;
+        beat_at = Instant::now() + HEARTBEAT;
+    }
+}

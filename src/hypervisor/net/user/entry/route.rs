@@ -1,0 +1,126 @@
+//! What an entry knows of the VM's hosts, and to which of them it sends.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use crate::net::user::ENTRIES;
+use crate::net::user::peer::Peer;
+use crate::net::user::switch::{Live, State};
+
+/// The last news of a host.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Heard {
+    Nothing,
+    State(State),
+    /// There is no tunnel. `is_final`: it is useless to wait.
+    Failed {
+        why: String,
+        is_final: bool,
+    },
+}
+
+/// How hosts know an entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Identity {
+    pub address: Ipv4Addr,
+    pub token: u64,
+}
+
+impl Identity {
+    fn random() -> io::Result<Self> {
+        #[allow(clippy::disallowed_methods, reason = "the guest gets the address through its log")]
+        let token = getrandom::u64()?;
+        // Some stacks take the first and the last address of a network for broadcasts.
+        let last = 1 + ((token >> 8) % 254) as u8;
+        Ok(Identity { address: Ipv4Addr::new(ENTRIES[0], ENTRIES[1], token as u8, last), token })
+    }
+}
+
+pub struct Route {
+    pub identity: Identity,
+    pub vm: Option<String>,
+    /// By console port.
+    pub hosts: BTreeMap<String, Heard>,
+    current: Option<(String, Live)>,
+    /// There is one from the moment when the guest is first found.
+    pub peer: Option<Arc<Peer>>,
+    /// The number for heartbeats, and the highest that a host has repeated.
+    pub barrier: u64,
+    pub passed: u64,
+}
+
+impl Route {
+    pub fn new() -> io::Result<Self> {
+        let (identity, hosts) = (Identity::random()?, BTreeMap::new());
+        Ok(Route { identity, vm: None, hosts, current: None, peer: None, barrier: 0, passed: 0 })
+    }
+
+    /// The host that gets the packets.
+    pub fn host(&self) -> Option<&str> {
+        self.current.as_ref().map(|(host, _)| host.as_str())
+    }
+
+    pub fn has_passed_barrier(&self) -> bool {
+        self.current.is_none() || self.passed >= self.barrier
+    }
+
+    pub fn states(&self) -> impl Iterator<Item = (&String, &State)> {
+        self.hosts
+            .iter()
+            .filter_map(|(host, heard)| if let Heard::State(state) = heard { Some((host, state)) } else { None })
+    }
+
+    /// Whether a host has answered, or all have refused.
+    pub fn is_settled(&self) -> bool {
+        let refuses = |heard: &Heard| matches!(heard, Heard::Failed { is_final: true, .. });
+        self.states().next().is_some() || !self.hosts.is_empty() && self.hosts.values().all(refuses)
+    }
+
+    /// Why clients cannot reach the guest through any host.
+    pub fn trouble(&self) -> Option<String> {
+        if let Some((_, state)) = self.states().next() {
+            return state.lacks_route.then(|| "the guest cannot answer: it has no gateway (gw= in --net)".into());
+        }
+        let reasons = self.hosts.iter().map(|(host, heard)| match heard {
+            Heard::Failed { why, .. } => format!("{host}: {why}"),
+            Heard::Nothing | Heard::State(_) => format!("{host}: no answer"),
+        });
+        Some(reasons.collect::<Vec<_>>().join("; "))
+    }
+
+    /// Notes news of a host, and follows the guest.
+    pub fn hear(&mut self, host: &str, heard: Heard) -> io::Result<()> {
+        self.hosts.insert(host.into(), heard);
+        let live =
+            self.states().filter_map(|(host, state)| Some((host.clone(), state.live?, state.address?, state.mtu)));
+        let Some((host, live, guest, mtu)) =
+            live.max_by_key(|(name, live, ..)| (live.generation, self.host() == Some(name)))
+        else {
+            self.current = None;
+            return Ok(());
+        };
+        let current = Some((host, live));
+        match &self.peer {
+            Some(peer) if peer.guest == guest && self.current == current => {}
+            Some(peer) if peer.guest == guest => peer.resume(),
+            Some(_) | None => {
+                let peer = Peer::new(self.identity.address, guest, mtu.max(576))?;
+                self.peer.replace(peer).into_iter().for_each(|old| old.end());
+            }
+        }
+        self.current = current;
+        Ok(())
+    }
+
+    /// Another entry has the address of `taken`. This one gives up its connections, and chooses anew.
+    pub fn yield_address(&mut self, taken: Identity) -> io::Result<()> {
+        if self.identity == taken {
+            (self.identity, self.current) = (Identity::random()?, None);
+            self.hosts.values_mut().for_each(|heard| *heard = Heard::Nothing);
+            self.peer.take().into_iter().for_each(|peer| peer.end());
+        }
+        Ok(())
+    }
+}

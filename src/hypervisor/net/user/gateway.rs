@@ -1,0 +1,208 @@
+//! Makes the guest's outgoing connections with sockets of the live host, and passes on its questions to name servers.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockstep_inet::Protocol;
+use lockstep_machine::machine::packets::Packets;
+use lockstep_machine::os::task;
+use tokio::io::Interest;
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::packet::{Flow, ICMP, Ip, TCP, UDP};
+use super::peer::{Peer, Socket};
+use super::relay::{DESCRIPTORS, FLUSH_TIME, relay};
+use super::switch::{News, Plug, State};
+use super::{GATEWAY, GUEST, NAME_SERVERS};
+
+/// The most connections at a time, of TCP and UDP together.
+const MOST: usize = 16384;
+const DNS_PORT: u16 = 53;
+/// Silence after which a UDP socket is closed (RFC 4787), and the same for the one question to a name server.
+pub const UDP_IDLE: Duration = Duration::from_secs(120);
+const DNS_IDLE: Duration = Duration::from_secs(10);
+
+/// The name servers in the text of resolv.conf(5).
+fn name_servers(text: &str) -> Vec<IpAddr> {
+    let address = |line: &str| line.strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok();
+    text.lines().filter_map(address).collect()
+}
+
+/// Where a connection to `remote` goes; `None`: it is refused. The host's loopback has its control ports, and
+/// link-local addresses give out a cloud machine's credentials.
+fn destination(remote: SocketAddrV4, resolv_conf: impl FnOnce() -> String) -> Option<SocketAddr> {
+    let ip = *remote.ip();
+    if let Some(index) = NAME_SERVERS.iter().position(|server| *server == ip) {
+        let servers = name_servers(&resolv_conf());
+        // The host's own programs ask its loopback, too, if the file names no server.
+        let server = servers.get(index % servers.len().max(1)).copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
+        return (remote.port() == DNS_PORT).then_some(SocketAddr::new(server, DNS_PORT));
+    }
+    let is_special = matches!(ip.octets(), [0 | 127 | 224.., ..] | [169, 254, ..] | [198, 18, 0, 0..4]);
+    (!is_special).then_some(remote.into())
+}
+
+/// The connections of one time in which the guest runs here.
+struct Session {
+    peer: Arc<Peer>,
+    open: BTreeSet<(u8, Flow)>,
+    tasks: JoinSet<(u8, Flow)>,
+    most: usize,
+}
+
+impl Session {
+    fn new(mtu: u16, most: usize) -> std::io::Result<Self> {
+        let peer = Peer::new(GATEWAY, GUEST, mtu)?;
+        peer.with(|inner| inner.stack.stand_in_for_all_but(GUEST));
+        Ok(Session { peer, open: BTreeSet::new(), tasks: JoinSet::new(), most })
+    }
+
+    fn receive(&mut self, packets: &Packets) {
+        while let Some(Ok(ended)) = self.tasks.try_join_next() {
+            self.open.remove(&ended);
+        }
+        for packet in packets.iter() {
+            if Ip::of(packet).is_none_or(|ip| self.admit(&ip, packet)) {
+                self.peer.with(|inner| inner.receive(packet));
+            }
+        }
+    }
+
+    /// Opens the connection that a packet begins. Returns whether the stack gets the packet now. It refuses what
+    /// belongs to no connection.
+    fn admit(&mut self, ip: &Ip, packet: &[u8]) -> bool {
+        let Some(flow) = ip.flow().filter(|_| ip.from == GUEST && (ip.protocol == UDP || ip.is_syn())) else {
+            // The stack would answer an echo request in the name of any address.
+            return ip.protocol != ICMP || ip.to == GATEWAY;
+        };
+        let key = (ip.protocol, flow);
+        if self.open.contains(&key) {
+            return ip.protocol == UDP;
+        }
+        let to = destination(flow.remote, || std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
+        let permit = DESCRIPTORS.clone().try_acquire_owned().ok().filter(|_| self.open.len() < self.most);
+        let (Some(to), Some(permit)) = (to, permit) else { return true };
+        let (peer, packet) = (self.peer.clone(), packet.to_vec());
+        let work = if ip.protocol == TCP {
+            task::any(connect(peer, flow, to, packet))
+        } else {
+            let Some(socket) = peer.connect(Protocol::Udp, Some(flow.remote), flow.guest_port) else { return true };
+            task::any(async move {
+                if exchange_datagrams(socket, to).await.is_err() {
+                    peer.with(|inner| inner.receive(&packet));
+                }
+            })
+        };
+        self.open.insert(key);
+        self.tasks.spawn(task::any(async move {
+            work.await;
+            drop(permit);
+            key
+        }));
+        ip.protocol == UDP
+    }
+}
+
+/// Answers the guest's `syn` when the server has answered.
+async fn connect(peer: Arc<Peer>, flow: Flow, to: SocketAddr, syn: Vec<u8>) {
+    let stream = TcpStream::connect(to).await.ok();
+    // A socket that is connecting takes a SYN as a listener would (simultaneous open).
+    let socket = stream.as_ref().and_then(|_| peer.connect(Protocol::Tcp, Some(flow.remote), flow.guest_port));
+    peer.with(|inner| inner.receive(&syn));
+    if let (Some(socket), Some(stream)) = (socket, stream) {
+        relay(socket, stream).await;
+    }
+}
+
+/// Copies datagrams until there are none for a while. Fails if the server's port is closed.
+async fn exchange_datagrams(socket: Socket, to: SocketAddr) -> std::io::Result<()> {
+    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let outside = UdpSocket::bind((any, 0)).await?;
+    outside.connect(to).await?;
+    loop {
+        tokio::select! {
+            datagram = socket.datagram() => match datagram {
+                Some(bytes) => _ = outside.send(&bytes).await?,
+                None => return Ok(()),
+            },
+            ready = outside.ready(Interest::READABLE | Interest::ERROR) => {
+                if ready?.is_error() {
+                    return Err(std::io::ErrorKind::ConnectionRefused.into());
+                }
+                let mut bytes = Vec::with_capacity(64 << 10);
+                match outside.try_recv_buf(&mut bytes) {
+                    Ok(_) => socket.send_datagram(&bytes),
+                    Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            () = sleep(if to.port() == DNS_PORT { DNS_IDLE } else { UDP_IDLE }) => return Ok(()),
+        }
+    }
+}
+
+/// Runs the gateway until `stop`. Then the servers get what the guest has sent them.
+pub async fn run(plug: Plug, mut stop: watch::Receiver<()>) -> std::io::Result<()> {
+    // The guest must leave descriptors for its clients.
+    let most = MOST.min(DESCRIPTORS.available_permits() / 2);
+    let (mut states, mut state) = (plug.states(), State::default());
+    loop {
+        let epoch = |state: &State| state.live.map(|live| live.epoch);
+        let (current, mut session) = (epoch(&state), Session::new(state.mtu.max(576), most)?);
+        let peer = session.peer.clone();
+        let mut sending = pin!(async {
+            loop {
+                plug.send(&peer.output().await).await;
+                tokio::task::yield_now().await;
+            }
+        });
+        while epoch(&state) == current {
+            tokio::select! {
+                biased;
+                () = &mut sending => {}
+                news = plug.next(&mut states) => match news {
+                    News::State(new) => state = new,
+                    News::Packets(packets) if current.is_some() => {
+                        session.receive(&packets);
+                        tokio::task::yield_now().await;
+                    }
+                    News::Packets(_) => {}
+                },
+                _ = stop.changed() => {
+                    peer.end();
+                    let _ = timeout(FLUSH_TIME, session.tasks.join_all()).await;
+                    return Ok(());
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn to(remote: &str, resolv_conf: &str) -> Option<String> {
+        destination(remote.parse().unwrap(), || resolv_conf.into()).map(|to| to.to_string())
+    }
+
+    #[test]
+    fn only_its_name_servers_lead_a_guest_to_the_hosts_loopback() {
+        let file = "# nameserver 10.0.0.9\nsearch example.org\nnameserver 127.0.0.53\nnameserver\t::1 # second\n";
+        for refused in
+            ["127.0.0.1:53", "0.0.0.0:7701", "169.254.0.9:80", "224.0.0.1:9", "198.18.0.1:53", "198.18.1.1:54"]
+        {
+            assert_eq!(to(refused, file), None, "{refused}");
+        }
+        assert_eq!(to("10.0.0.9:80", file).unwrap(), "10.0.0.9:80");
+        let servers = NAME_SERVERS.map(|server| to(&format!("{server}:53"), file).unwrap());
+        assert_eq!(servers, ["127.0.0.53:53", "[::1]:53", "127.0.0.53:53"]);
+        assert_eq!(to("198.18.1.2:53", "").unwrap(), "127.0.0.1:53");
+    }
+}

@@ -1,0 +1,58 @@
+//! User-mode networking: the guest's connections end in a TCP/IP stack of lockstep, and go on as ordinary sockets.
+//!
+//! ```text
+//!  clients ──► entry ══ tunnel ══► switch ◄──► output gate ◄──► the guest's card
+//!                ╚═════ tunnel ══► (backup)  │
+//!  servers ◄────────────────────── gateway ◄─┘
+//! ```
+//!
+//! An entry is one end of its clients' connections to the guest. It may be on any machine, and the hosts only carry its
+//! packets, so these connections survive a failover. The gateway is on the live host, and its connections end there.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`publish`] | the `--publish` option, and its sockets |
+//! | [`entry`] | accepts clients, and follows the guest from host to host |
+//! | `datagrams` | the UDP clients of an entry |
+//! | `tunnel` | the messages between an entry and a host, and the host's end |
+//! | `switch` | takes the guest's packets to entries and the gateway, and theirs to the guest |
+//! | `flows` | the guest's connections, to reset those whose other end is gone |
+//! | `gateway` | outgoing connections and DNS |
+//! | `service` | the thread on which a VM's process runs its gateway and its entry |
+//! | `peer`, `relay` | a stack that talks to the guest; copies between its sockets and those of the host |
+//! | `packet` | reads and writes headers |
+
+mod datagrams;
+pub mod entry;
+mod flows;
+mod gateway;
+mod packet;
+mod peer;
+pub mod publish;
+mod relay;
+pub(super) mod service;
+pub(super) mod switch;
+pub(crate) mod tunnel;
+
+use std::net::Ipv4Addr;
+
+// All addresses are from 198.18.0.0/15 (RFC 2544). They hide no network that the guest may need, and servers do not
+// trust them as they trust private ones. Running guests and snapshots depend on them.
+
+/// The guest's address.
+pub const GUEST: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
+/// The length of its network's prefix.
+pub const PREFIX: u8 = 30;
+/// Its router.
+pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
+/// These stand for the name servers of whichever host runs the guest.
+pub const NAME_SERVERS: [Ipv4Addr; 3] =
+    [Ipv4Addr::new(198, 18, 1, 1), Ipv4Addr::new(198, 18, 1, 2), Ipv4Addr::new(198, 18, 1, 3)];
+/// The first two bytes of an entry's address. The others are random.
+const ENTRIES: [u8; 2] = [198, 19];
+/// The MTU of the guest's card. No real link has to carry these packets, and each one costs time.
+pub const MTU: u16 = 16384;
+
+fn is_entry(address: Ipv4Addr) -> bool {
+    address.octets().starts_with(&ENTRIES)
+}

@@ -1,0 +1,78 @@
+//! The thread on which a VM's process runs its gateway and its entry. However busy they are, heartbeats do not wait.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
+use lockstep_machine::os::task::Runtime;
+use tokio::sync::watch;
+
+use super::entry::{Entry, Hosts};
+use super::publish::Listener;
+use super::switch::Plug;
+use super::{GATEWAY, gateway};
+use crate::net::port::{Port, lock};
+
+/// The gateway and the published ports of a [`Port`].
+#[derive(Default)]
+pub struct Service {
+    listeners: Mutex<Vec<Listener>>,
+    /// A change stops the thread, which then drops its receivers.
+    stop: watch::Sender<()>,
+}
+
+/// Stops the thread when it is dropped.
+pub struct Running<'a>(&'a Service);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.0.stop.send_replace(());
+    }
+}
+
+impl Service {
+    pub fn publish(&self, mut listeners: Vec<Listener>) {
+        lock(&self.listeners).append(&mut listeners);
+    }
+
+    /// Starts the thread, if it has something to do.
+    pub fn start(&self, port: &Arc<Port>) -> io::Result<Running<'_>> {
+        let listeners = std::mem::take(&mut *lock(&self.listeners));
+        let plug = port.switch.has_gateway.then(|| Plug::new(port.clone(), GATEWAY, 0)).flatten();
+        if plug.is_some() || !listeners.is_empty() {
+            let (port, stop) = (port.clone(), self.stop.subscribe());
+            std::thread::Builder::new().name("user network".into()).spawn(move || {
+                confine_thread(ThreadKind::General);
+                let gateway = async {
+                    match plug {
+                        Some(plug) => gateway::run(plug, stop.clone()).await,
+                        None => Ok(()),
+                    }
+                };
+                let both = async { tokio::try_join!(gateway, publish(port, listeners, stop.clone())) };
+                if let Err(error) = Runtime::single_threaded().and_then(|runtime| runtime.block_on(both)) {
+                    tracing::error!(%error, "user-mode networking has failed");
+                }
+            })?;
+        }
+        Ok(Running(self))
+    }
+
+    /// Stops the thread, and waits for it.
+    pub async fn finish(&self) {
+        self.stop.send_replace(());
+        self.stop.closed().await;
+    }
+}
+
+async fn publish(port: Arc<Port>, listeners: Vec<Listener>, mut stop: watch::Receiver<()>) -> io::Result<()> {
+    if listeners.is_empty() {
+        return Ok(());
+    }
+    let entry = Entry::start(Hosts::Pair(port))?;
+    let open = listeners.into_iter().map(|listener| entry.serve(listener)).collect::<io::Result<Vec<_>>>()?;
+    let _ = stop.changed().await;
+    drop(open);
+    entry.finish().await;
+    Ok(())
+}

@@ -1,0 +1,421 @@
+//! Takes the guest's packets to the entries and the gateway, and theirs to the guest. It is behind the output gate, and
+//! beside the link if there is one.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::net::Ipv4Addr;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bincode::{Decode, Encode};
+use lockstep_machine::machine::packets::{HEADER, Offloads, Packets};
+use lockstep_machine::machine::snapshot::NicConfig;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::flows::Flows;
+use super::packet::{self, Flow, Ip, SWITCH_MAC};
+use super::peer::KEEP_IDLE_S;
+use super::{GATEWAY, GUEST, is_entry};
+use crate::net::NetError;
+use crate::net::port::{Port, lock};
+use crate::net::received::Received;
+
+/// How long an entry may be away before its connections are reset.
+const ABSENCE: Duration = Duration::from_secs(60);
+/// How long a silent connection is known at least: beyond its next probe and the absence of its entry.
+const FLOW_AGE: Duration = Duration::from_secs(3 * KEEP_IDLE_S as u64);
+/// Time between two searches for absent entries.
+const SWEEP_EVERY: Duration = Duration::from_secs(5);
+/// The resets that are sent in one millisecond. Other packets must not wait behind thousands.
+const RESETS: usize = 64;
+/// How long the tunnels may take for the last packets of a guest.
+const DRAIN_TIME: Duration = Duration::from_secs(1);
+
+/// What entries and the gateway know of a host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct State {
+    /// `None`: the guest does not run here.
+    pub live: Option<Live>,
+    /// `None`: not known yet.
+    pub address: Option<Ipv4Addr>,
+    /// The MTU of the guest's card.
+    pub mtu: u16,
+    /// The guest has a fixed address and no gateway, so it cannot answer an entry.
+    pub lacks_route: bool,
+    /// The console port of the other host.
+    pub peer: Option<String>,
+}
+
+/// A time in which the guest runs on a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Live {
+    /// The generation in which the host went live.
+    pub generation: u64,
+    /// Grows when the host goes live, and when the guest reboots.
+    pub epoch: u64,
+}
+
+/// The guest's packets for one [`Plug`].
+#[derive(Default)]
+struct Queue {
+    packets: Received,
+    /// Packets were taken, and the next ones were not asked for yet.
+    is_busy: bool,
+}
+
+/// The switch's side of a [`Plug`].
+struct Jack {
+    /// Tells entries apart that have chosen the same address.
+    token: u64,
+    queue: Mutex<Queue>,
+    has_packets: Notify,
+}
+
+#[derive(Default)]
+struct Inner {
+    mac: [u8; 6],
+    offloads: Offloads,
+    has_fixed_address: bool,
+    generation: u64,
+    epoch: u64,
+    /// An entry may have several tunnels to a host. The last one gets its packets.
+    jacks: BTreeMap<Ipv4Addr, Vec<Arc<Jack>>>,
+    /// Entries without a tunnel to which the guest may have connections, and since when.
+    absent: BTreeMap<Ipv4Addr, Instant>,
+    flows: Flows,
+    /// Connections that are to be reset.
+    abandoned: BTreeMap<Flow, u32>,
+}
+
+/// The switch of a [`Port`].
+pub struct Switch {
+    /// There is no link, and the gateway gets all packets that no entry does.
+    pub has_gateway: bool,
+    inner: Mutex<Inner>,
+    state: watch::Sender<State>,
+    /// The address that the guest was last seen to use.
+    learned: AtomicU32,
+}
+
+impl Switch {
+    pub fn new(has_gateway: bool) -> Self {
+        Switch { has_gateway, inner: Mutex::default(), state: watch::Sender::default(), learned: AtomicU32::new(0) }
+    }
+
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        self.state.send_if_modified(|state| {
+            let before = state.clone();
+            change(state);
+            *state != before
+        });
+    }
+
+    /// Adopts the guest's card, and the addresses on its command line.
+    pub fn configure(&self, card: NicConfig, command_line: &str) -> Result<(), NetError> {
+        let setting = |name: &str| {
+            command_line.split(' ').take_while(|word| *word != "--").find_map(|word| word.strip_prefix(name))
+        };
+        let fixed: Option<Ipv4Addr> = setting("ip=").and_then(|text| text.split('/').next()?.parse().ok());
+        match (fixed == Some(GUEST), self.has_gateway) {
+            (true, false) => return Err(NetError::NeedsUser),
+            (false, true) => return Err(NetError::NeedsLink),
+            _ => {}
+        }
+        let mut inner = lock(&self.inner);
+        (inner.mac, inner.has_fixed_address) = (card.mac, fixed.is_some());
+        let lacks_route = fixed.is_some() && setting("gw=").is_none();
+        self.change(|state| {
+            (state.address, state.mtu, state.lacks_route) = (fixed.or(state.address), card.mtu, lacks_route)
+        });
+        Ok(())
+    }
+
+    /// The guest has sent packets from this address.
+    pub fn learn_address(&self, address: Option<Ipv4Addr>) {
+        let bits = address.map_or(0, Ipv4Addr::to_bits);
+        if self.learned.swap(bits, Relaxed) != bits && !lock(&self.inner).has_fixed_address {
+            self.change(|state| state.address = address);
+        }
+    }
+
+    pub fn set_peer(&self, console: Option<&str>) {
+        self.change(|state| state.peer = console.map(Into::into));
+    }
+
+    pub fn set_generation(&self, generation: u64) {
+        lock(&self.inner).generation = generation;
+    }
+
+    pub fn set_offloads(&self, offloads: Offloads) {
+        let mut inner = lock(&self.inner);
+        // Only a reset of the card takes offloads back.
+        if std::mem::replace(&mut inner.offloads, offloads).guest_csum && !offloads.guest_csum {
+            inner.epoch += 1;
+            (inner.flows, inner.abandoned) = Default::default();
+            self.change(|state| state.live.iter_mut().for_each(|live| live.epoch = inner.epoch));
+        }
+    }
+
+    pub fn set_live(&self, is_live: bool) {
+        let inner = &mut *lock(&self.inner);
+        if is_live && self.state.borrow().live.is_none() {
+            inner.epoch += 1;
+            // Outgoing connections have ended with the gateway that had them. Entries get time to find this host.
+            inner.abandoned = inner.flows.take(|remote| !is_entry(remote));
+            inner.absent.values_mut().for_each(|since| *since = Instant::now());
+        }
+        self.change(|state| state.live = is_live.then_some(Live { generation: inner.generation, epoch: inner.epoch }));
+    }
+
+    /// Notes a packet of the guest. Returns the address of the plug that it is for; `None`: it is for the link.
+    fn route(&self, inner: &mut Inner, packet: &[u8]) -> Option<Ipv4Addr> {
+        let Some(ip) = Ip::of(packet) else { return self.has_gateway.then_some(GATEWAY) };
+        let to = match (is_entry(ip.to), self.has_gateway) {
+            (true, _) if inner.jacks.contains_key(&ip.to) || inner.absent.contains_key(&ip.to) => ip.to,
+            (true, true) => {
+                inner.absent.insert(ip.to, Instant::now());
+                ip.to
+            }
+            (false, true) => GATEWAY,
+            // A real network may use the entries' addresses too.
+            (_, false) => return None,
+        };
+        inner.flows.note(&ip);
+        Some(to)
+    }
+
+    fn is_unused(&self, inner: &Inner) -> bool {
+        !self.has_gateway && inner.jacks.is_empty() && inner.absent.is_empty()
+    }
+
+    /// Notes the connections of a guest that this host may have to take over.
+    pub fn note_replayed(&self, packets: &Packets) {
+        let mut inner = lock(&self.inner);
+        if !self.is_unused(&inner) {
+            packets.iter().for_each(|packet| _ = self.route(&mut inner, packet));
+        }
+    }
+
+    /// Takes packets that have passed the output gate. Returns those that it has taken, and those for the link.
+    pub fn divert(&self, packets: Packets) -> (Packets, Packets) {
+        let mut inner = lock(&self.inner);
+        if self.is_unused(&inner) {
+            return (Packets::new(), packets);
+        }
+        let (mut taken, mut others, mut batches) = (Packets::new(), Packets::new(), BTreeMap::<_, Packets>::new());
+        for packet in packets.iter() {
+            let Some(to) = self.route(&mut inner, packet) else {
+                others.push(packet);
+                continue;
+            };
+            taken.push(packet);
+            batches.entry(to).or_default().push_with(|bytes| {
+                let start = bytes.len() + HEADER;
+                bytes.extend_from_slice(packet);
+                // On a real network, the guest has addressed its router.
+                bytes[start..start + 6].copy_from_slice(&SWITCH_MAC);
+                true
+            });
+        }
+        for (to, mut batch) in batches {
+            if let Some(jack) = inner.jacks.get(&to).and_then(|jacks| jacks.last()) {
+                // A slow entry loses packets, and delays no other.
+                lock(&jack.queue).packets.append(&mut batch, |_| ());
+                jack.has_packets.notify_one();
+            }
+        }
+        (taken, others)
+    }
+
+    /// Passes on those packets for the guest whose source is `allowed`.
+    async fn send(&self, port: &Port, packets: &Packets, allowed: impl Fn(&[u8]) -> bool) {
+        let (mac, trusts) = {
+            let inner = lock(&self.inner);
+            (inner.mac, inner.offloads.guest_csum)
+        };
+        let mut batch = Packets::with_capacity(packets.len(), packets.bytes().len());
+        for packet in packets.iter().filter(|packet| allowed(packet)) {
+            batch.push_with(|bytes| {
+                let start = bytes.len();
+                bytes.extend_from_slice(packet);
+                packet::address_to_guest(&mut bytes[start..], mac, trusts);
+                true
+            });
+        }
+        port.offer(batch).await;
+    }
+
+    /// Waits for a limited time until the guest's packets have left all queues.
+    pub async fn drain(&self) {
+        let is_idle = |jack: &Arc<Jack>| {
+            let queue = lock(&jack.queue);
+            queue.packets.is_empty() && !queue.is_busy
+        };
+        let drained = async {
+            while !lock(&self.inner).jacks.values().flatten().all(is_idle) {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let _ = timeout(DRAIN_TIME, drained).await;
+    }
+
+    /// The next resets for connections whose other end is gone.
+    fn resets(&self, now: Instant) -> Packets {
+        let (inner, mut packets) = (&mut *lock(&self.inner), Packets::new());
+        let State { live: Some(_), address: Some(guest), .. } = *self.state.borrow() else { return packets };
+        let gone: BTreeMap<_, _> = inner.absent.extract_if(.., |_, since| *since + ABSENCE <= now).collect();
+        if !gone.is_empty() {
+            inner.abandoned.append(&mut inner.flows.take(|remote| gone.contains_key(&remote)));
+        }
+        for (flow, next) in std::iter::from_fn(|| inner.abandoned.pop_first()).take(RESETS) {
+            packet::push_reset(&mut packets, guest, flow, next);
+        }
+        packets
+    }
+
+    /// Resets the guest's connections whose other end is gone, for ever.
+    pub async fn reset_abandoned(&self, port: &Port) -> Infallible {
+        let (mut state, mut aged) = (self.state.subscribe(), Instant::now());
+        loop {
+            let resets = self.resets(Instant::now());
+            if !resets.is_empty() {
+                self.send(port, &resets, |_| true).await;
+                sleep(Duration::from_millis(1)).await;
+                continue;
+            }
+            if aged.elapsed() >= FLOW_AGE {
+                lock(&self.inner).flows.age();
+                aged = Instant::now();
+            }
+            let _ = timeout(SWEEP_EVERY, state.changed()).await;
+        }
+    }
+}
+
+/// What a [`Plug`] receives.
+pub enum News {
+    /// The host's state: at first, and when it has changed.
+    State(State),
+    /// Packets of the guest.
+    Packets(Packets),
+}
+
+/// Connects an entry or the gateway with the switch, until it is dropped.
+pub struct Plug {
+    port: Arc<Port>,
+    address: Ipv4Addr,
+    jack: Arc<Jack>,
+}
+
+impl Plug {
+    /// `None`: one with another `token` has this address.
+    pub fn new(port: Arc<Port>, address: Ipv4Addr, token: u64) -> Option<Self> {
+        let jack = Arc::new(Jack { token, queue: Mutex::default(), has_packets: Notify::new() });
+        {
+            let mut inner = lock(&port.switch.inner);
+            let jacks = inner.jacks.entry(address).or_default();
+            if jacks.iter().any(|other| other.token != token) {
+                return None;
+            }
+            jacks.push(jack.clone());
+            inner.absent.remove(&address);
+        }
+        Some(Plug { port, address, jack })
+    }
+
+    /// The states for [`next`](Self::next).
+    pub fn states(&self) -> watch::Receiver<State> {
+        let mut states = self.port.switch.state.subscribe();
+        states.mark_changed();
+        states
+    }
+
+    /// Waits for news. A new state comes before the packets that follow it. Cancellation safe.
+    pub async fn next(&self, states: &mut watch::Receiver<State>) -> News {
+        loop {
+            {
+                // The state is read with the queue locked, so that no later packet can overtake it.
+                let mut queue = lock(&self.jack.queue);
+                if states.has_changed().unwrap_or(false) {
+                    return News::State(states.borrow_and_update().clone());
+                }
+                let packets = queue.packets.take(Packets::MAX_COUNT);
+                queue.is_busy = packets.is_some();
+                if let Some(packets) = packets {
+                    return News::Packets(packets);
+                }
+            }
+            tokio::select! {
+                _ = states.changed() => states.mark_changed(),
+                () = self.jack.has_packets.notified() => {}
+            }
+        }
+    }
+
+    /// Sends packets to the guest, if it runs here. Waits while it has too many.
+    pub async fn send(&self, packets: &Packets) {
+        if let Some(jacks) = lock(&self.port.switch.inner).jacks.get_mut(&self.address) {
+            // The tunnel that the entry uses is certain to work.
+            jacks.sort_by_key(|jack| Arc::ptr_eq(jack, &self.jack));
+        }
+        let allowed =
+            |packet: &[u8]| self.address == GATEWAY || Ip::of(packet).is_some_and(|ip| ip.from == self.address);
+        self.port.switch.send(&self.port, packets, allowed).await;
+    }
+}
+
+impl Drop for Plug {
+    fn drop(&mut self) {
+        let mut inner = lock(&self.port.switch.inner);
+        let Some(jacks) = inner.jacks.get_mut(&self.address) else { return };
+        jacks.retain(|jack| !Arc::ptr_eq(jack, &self.jack));
+        if jacks.is_empty() {
+            inner.jacks.remove(&self.address);
+            inner.absent.insert(self.address, Instant::now());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::spec::{Backend, NetSpec};
+
+    /// A packet in which the guest acknowledges the number 77 to this address.
+    fn acknowledgement(to: Ipv4Addr) -> Packets {
+        let mut packets = Packets::new();
+        packet::push_reset(
+            &mut packets,
+            to,
+            Flow { remote: (std::net::SocketAddrV4::new(GUEST, 80)), guest_port: 4000 },
+            0,
+        );
+        let mut packet = packets.get(0).unwrap().to_vec();
+        (packet[packet::IP_AT + 31], packet[packet::IP_AT + 33]) = (77, 16);
+        packets.clear();
+        packets.push(&packet);
+        packets
+    }
+
+    #[test]
+    fn an_address_has_one_entry_whose_connections_are_reset_after_its_absence() {
+        let port = Port::open(&Backend::User).unwrap();
+        let (switch, net) = (&port.switch, NetSpec::user());
+        switch.configure(net.card("vm"), &net.arguments()).unwrap();
+        let (leaves, stays) = (Ipv4Addr::new(198, 19, 0, 1), Ipv4Addr::new(198, 19, 0, 2));
+        let plugs = [leaves, stays].map(|address| Plug::new(port.clone(), address, 1).unwrap());
+        assert!(Plug::new(port.clone(), leaves, 2).is_none());
+        assert!(Plug::new(port.clone(), leaves, 1).is_some());
+        [leaves, stays].iter().for_each(|address| switch.note_replayed(&acknowledgement(*address)));
+        let [left, _stays] = plugs;
+        drop(left);
+        assert!(switch.resets(Instant::now() + ABSENCE).is_empty(), "only the live host resets");
+        switch.set_live(true);
+        assert!(switch.resets(Instant::now()).is_empty());
+        let resets = switch.resets(Instant::now() + ABSENCE);
+        let reset = resets.get(0).unwrap();
+        assert_eq!((resets.len(), Ip::of(reset).unwrap().from, reset[packet::IP_AT + 27]), (1, leaves, 77));
+    }
+}

@@ -1,0 +1,62 @@
+//! `lockstep forward`: opens ports on this machine that lead to a guest, wherever it runs.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use lockstep_hypervisor::net::user::entry::{self, Entry};
+use lockstep_hypervisor::net::user::publish::{Ports, Scope};
+
+use super::shared::remote::Hosts;
+use crate::process::{Signals, raise_descriptor_limit, runtime};
+
+/// How long the first host may take to answer.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Open ports on this machine that lead to a guest, wherever it runs. Example: `lockstep forward db 5432`
+///
+/// Connections through them survive the loss of any host, as long as this command runs. It needs only to reach the
+/// console ports of the VM's hosts, so routers and NAT may be in between. The VM needs a network card, but need not
+/// publish the ports.
+#[allow(
+    rustdoc::broken_intra_doc_links,
+    reason = "it is the text of `--help`, where brackets mean what may be left out"
+)]
+#[derive(Clone, Debug, clap::Args)]
+#[command(mut_arg("machine", |machine| machine.num_args(1).action(clap::ArgAction::Set)))]
+pub struct ForwardArgs {
+    #[command(flatten)]
+    hosts: Hosts,
+    /// [[IP:]LOCAL_PORT:]PORT[/udp]. By default the local port has the guest's number, and is open only on loopback.
+    /// 0 stands for a free one
+    #[arg(value_name = "PORTS", required = true)]
+    ports: Vec<Ports>,
+}
+
+/// Runs `lockstep forward`.
+pub fn run(args: ForwardArgs) -> anyhow::Result<ExitCode> {
+    raise_descriptor_limit();
+    let mut listeners = Vec::new();
+    for ports in args.ports {
+        listeners.extend(ports.or_same_numbers().open(Scope::Loopback)?);
+    }
+    runtime()?.block_on(async {
+        let vm = args.hosts.named()?.map(|(name, _)| name.to_owned());
+        let entry = Entry::start(entry::Hosts::Consoles { addresses: args.hosts.follow().await?, vm })?;
+        entry.reach(PATIENCE).await.map_err(|reasons| anyhow!("cannot forward: {reasons}"))?;
+        let mut signals = Signals::catch()?;
+        listeners.iter().for_each(|listener| note!("{listener}"));
+        let open = listeners.into_iter().map(|listener| entry.serve(listener)).collect::<Result<Vec<_>, _>>()?;
+        let tell = |host: Option<&str>| match host {
+            Some(host) => note!("the guest runs at {host}"),
+            None => note!("waiting for a host that runs the guest"),
+        };
+        tokio::select! {
+            _ = signals.next() => {}
+            () = entry.watch(tell) => {}
+        }
+        drop(open);
+        entry.finish().await;
+        Ok(ExitCode::SUCCESS)
+    })
+}
