@@ -32,6 +32,7 @@
 //! | [`figures`] | asks the replicas for their status |
 //! | [`versions`] | finds out which version each process runs |
 //! | [`files`] | the port at which an agent serves images, logs and recordings |
+//! | [`ingress`] | opens the published ports of all VMs on a host |
 //! | [`agent`] | the daemon that starts and protects the VMs |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 #![allow(clippy::disallowed_methods, reason = "this module connects lockstep with the host")]
@@ -45,6 +46,7 @@ pub mod files;
 pub mod follow;
 pub mod history;
 pub mod images;
+pub mod ingress;
 pub mod paths;
 pub mod placement;
 pub mod process;

@@ -84,6 +84,13 @@ pub struct Host {
     pub program: String,
     /// Whether the agent connects guests' network cards to a bridge.
     pub bridge: bool,
+    /// Whether the agent moves routed addresses to its host. `None`: it is of a release that has neither those nor
+    /// user-mode networking.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub routes: Option<bool>,
+    /// Why clients do not reach a VM through this host: a port is in use, or the route's command fails. By VM.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unreachable: BTreeMap<String, String>,
     /// Whether the host's uplink to the network of the guests' clients works, as far as the host can see. `None`: the
     /// agent does not check.
     pub uplink: Option<bool>,

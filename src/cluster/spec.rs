@@ -1,8 +1,10 @@
 //! The specification of a VM: what its owner wants, and all that an agent needs to start its replicas on any host.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 use lockstep_hypervisor::keeper;
+use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_image::roots::RootId;
 use lockstep_replication::{Method, ReleaseOn};
 use serde::{Deserialize, Serialize};
@@ -54,6 +56,9 @@ pub struct Spec {
     /// How much its replicas keep of its run (`--keep-last`). `None`: nothing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep: Option<keeper::Limits>,
+    /// The ports that every host opens for it, as `--publish` takes them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub publish: Vec<String>,
     /// The settings for the next boot, if they differ.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_boot: Option<Box<BootSettings>>,
@@ -130,9 +135,40 @@ enum ReleaseOnText {
 #[serde(default)]
 pub struct Card {
     /// The TAP device, which must exist on each host. `None`: the agent creates one and connects it to its bridge.
+    /// Empty: the card has [another link](Card::link), and an agent of an earlier release fails to start the VM.
     pub tap: Option<String>,
     /// The other settings of `--net`, for the host that boots the guest.
     pub settings: String,
+}
+
+/// What a [`Card`] is connected to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Link<'a> {
+    /// The agent's bridge.
+    Bridge,
+    /// This TAP device.
+    Tap(&'a str),
+    /// User-mode networking.
+    User,
+    /// The live host routes this address to it.
+    Routed(Ipv4Addr),
+}
+
+impl Card {
+    /// A card with user-mode networking.
+    pub fn user() -> Self {
+        Card { tap: Some(String::new()), settings: String::new() }
+    }
+
+    /// What it is connected to. Without a device, a card has an address of its own only if that is routed.
+    pub fn link(&self) -> Link<'_> {
+        let address = |setting: &str| setting.strip_prefix("ip=")?.split('/').next()?.parse().ok();
+        match self.tap.as_deref() {
+            None => Link::Bridge,
+            Some("") => self.settings.split(',').find_map(address).map_or(Link::User, Link::Routed),
+            Some(device) => Link::Tap(device),
+        }
+    }
 }
 
 impl Default for Spec {
@@ -155,6 +191,7 @@ impl Default for Spec {
             restart: false,
             allow_other_cpu: false,
             keep: None,
+            publish: Vec::new(),
             next_boot: None,
         }
     }
@@ -196,6 +233,11 @@ impl Spec {
             }
         }
         self
+    }
+
+    /// Its published ports, as far as this program understands them.
+    pub fn ports(&self) -> impl Iterator<Item = Ports> {
+        self.publish.iter().filter_map(|ports| ports.parse().ok())
     }
 
     /// Whether the agents are to boot the VM again by themselves, and know how.

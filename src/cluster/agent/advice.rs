@@ -52,7 +52,14 @@ pub fn advice(view: &View, name: &str) -> Option<String> {
             return Some(format!("no host can be its backup: {reasons}"));
         }
     }
-    placement.note.clone().or_else(|| pending(spec))
+    placement.note.clone().or_else(|| unreachable(view, name)).or_else(|| pending(spec))
+}
+
+/// Why clients do not reach a VM through some hosts.
+fn unreachable(view: &View, name: &str) -> Option<String> {
+    let agents = view.hosts.values().filter_map(|host| host.record.as_ref());
+    let reasons = agents.filter_map(|agent| Some(format!("on {}: {}", agent.name, agent.unreachable.get(name)?)));
+    reasons.reduce(|all, reason| format!("{all}; {reason}"))
 }
 
 /// What waits for the next boot.

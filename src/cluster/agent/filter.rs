@@ -10,7 +10,7 @@ use lockstep_replication::cpus_match;
 use super::times::Times;
 use crate::placement::Why;
 use crate::records::Host;
-use crate::spec::Spec;
+use crate::spec::{Card, Link, Spec};
 use crate::view::{View, Vm};
 
 /// Why a host cannot run a replica of a VM.
@@ -66,6 +66,12 @@ pub enum PlacementError {
     /// The VM has a network card, and the host's agent has no bridge.
     #[error("its agent has no bridge for the network card (--bridge)")]
     NoBridge,
+    /// The VM has a routed address, and the host's agent cannot move it.
+    #[error("its agent cannot move a routed address (--route-command)")]
+    NoRoutes,
+    /// The VM has user-mode networking or published ports, which the host's agent does not know.
+    #[error("its agent is of a release without published ports")]
+    NoPorts,
     /// The VM is to keep the last stretch of its run, and the host's agent does not know that setting.
     #[error("its agent is of a release without --keep-last")]
     NoRecordings,
@@ -202,8 +208,15 @@ impl<'a> Fitting<'a> {
         {
             return Err(PlacementError::Label { key: key.clone(), value: value.clone() });
         }
-        if wanted.spec.net.as_ref().is_some_and(|card| card.tap.is_none()) && !agent.bridge {
+        let link = wanted.spec.net.as_ref().map(Card::link);
+        if link == Some(Link::Bridge) && !agent.bridge {
             return Err(PlacementError::NoBridge);
+        }
+        if matches!(link, Some(Link::Routed(_))) && agent.routes != Some(true) {
+            return Err(PlacementError::NoRoutes);
+        }
+        if (link == Some(Link::User) || !wanted.spec.publish.is_empty()) && agent.routes.is_none() {
+            return Err(PlacementError::NoPorts);
         }
         if wanted.spec.keep.is_some() && agent.control.is_none() {
             return Err(PlacementError::NoRecordings);

@@ -24,6 +24,7 @@
 //! | [`process_table`] | the processes that the agent has started |
 //! | `images` | the root images of this host |
 //! | [`plug`] | TAP devices, the uplink |
+//! | `routes` | moves routed addresses to this host |
 //! | [`run`] | the daemon; `start` builds the command lines of its processes |
 #![allow(
     clippy::disallowed_methods,
@@ -37,6 +38,7 @@ mod images;
 pub mod plug;
 pub mod process_table;
 pub mod reconciler;
+mod routes;
 pub mod run;
 pub mod scheduler;
 mod start;

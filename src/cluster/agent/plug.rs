@@ -1,14 +1,20 @@
-//! Manages the host's network for an agent: creates a TAP device for each guest's card, connects it to the bridge, and
-//! checks the uplink.
+//! Manages the host's network for an agent: creates a TAP device for each guest's card, connects it to the bridge or
+//! routes to it, and checks the uplink.
 //!
 //! The devices are created by `ip` (iproute2), which every host with a bridge has.
 
+use std::net::Ipv4Addr;
 use std::process::Stdio;
 
 use lockstep_hypervisor::net::tap;
 use nix::net::if_::InterfaceFlags;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
+
+/// The router of every guest with a routed address. It has the same addresses on all hosts, so a guest that has moved
+/// need not look for it again.
+pub const ROUTER: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 1);
+const ROUTER_MAC: &str = "52:55:a9:fe:00:01";
 
 /// Why there is no TAP device.
 #[derive(Debug, thiserror::Error)]
@@ -51,6 +57,30 @@ pub async fn plug(device: &str, bridge: &str) -> Result<(), PlugError> {
         }
         Err(error) => Err(PlugError::NoIp(error)),
     }
+}
+
+/// Creates the TAP device of a guest with a routed address.
+pub(super) async fn plug_routed(device: &str) -> anyhow::Result<()> {
+    unplug(device).await;
+    let lines = format!(
+        "tuntap add dev {device} mode tap\nlink set dev {device} addrgenmode none address {ROUTER_MAC}\naddress add \
+         {ROUTER}/32 dev {device} scope link\nlink set dev {device} up\n"
+    );
+    let Some(message) = ip(&lines).await.map_err(PlugError::NoIp)? else { return Ok(()) };
+    unplug(device).await;
+    anyhow::bail!("no TAP device {device}: {message}")
+}
+
+/// Routes an address to a TAP device.
+pub(super) async fn route(device: &str, address: Ipv4Addr) -> anyhow::Result<()> {
+    let failure =
+        ip(&format!("route replace {address}/32 dev {device} proto static\n")).await.map_err(PlugError::NoIp)?;
+    failure.map_or(Ok(()), |message| Err(anyhow::anyhow!("no route to {address}: {message}")))
+}
+
+/// Removes that route if it exists.
+pub(super) async fn unroute(device: &str, address: Ipv4Addr) {
+    let _ = ip(&format!("route delete {address}/32 dev {device}\n")).await;
 }
 
 /// Removes a TAP device if it exists.

@@ -23,12 +23,15 @@ use super::reconciler::{Here, Process as State, Started};
 use super::{environment, plug};
 use crate::process::Process;
 
-/// The files with the process of the host's storage node, and with its output.
+/// The files with the processes of the host's storage node and of its [ingress](crate::ingress). Their output is in
+/// the same with `.log`.
 const NODE: &str = "storage.node";
-const NODE_LOG: &str = "storage.node.log";
+const INGRESS: &str = "ports.ingress";
+/// The file in which the ingress reports the ports that it cannot open.
+const CLOSED_PORTS: &str = "ports.ingress.closed";
 
-/// Time between two starts of the storage node.
-const NODE_PAUSE: Duration = Duration::from_secs(3);
+/// Time between two starts of one of them.
+const DAEMON_PAUSE: Duration = Duration::from_secs(3);
 
 /// The program that this process runs, even if its file was replaced or deleted.
 const OWN_PROGRAM: &str = "/proc/self/exe";
@@ -108,8 +111,8 @@ pub struct Order {
 pub struct ProcessTable {
     directory: PathBuf,
     entries: BTreeMap<String, Entry>,
-    /// The host's storage node, and when it was started.
-    node: (Process, Option<Instant>),
+    /// The processes that belong to no VM, by their files, and when they were started.
+    daemons: BTreeMap<&'static str, (Process, Option<Instant>)>,
     ended: mpsc::UnboundedSender<String>,
     /// While this file is locked, no other agent can use the directory.
     _lock: File,
@@ -161,11 +164,12 @@ impl ProcessTable {
             Err(std::fs::TryLockError::WouldBlock) => return Err(ProcessTableError::Taken(directory)),
             Err(std::fs::TryLockError::Error(source)) => return Err(failed(source)),
         }
-        let node = std::fs::read(directory.join(NODE)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let read =
+            |file| std::fs::read(directory.join(file)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         // Without a record, or with an unreadable one, the node is started. It refuses to share its data.
-        let node = (node.unwrap_or_default(), None);
+        let daemons = [NODE, INGRESS].map(|file| (file, (read(file).unwrap_or_default(), None))).into();
         let mut table =
-            ProcessTable { directory: directory.clone(), entries: BTreeMap::new(), node, ended, _lock: lock };
+            ProcessTable { directory: directory.clone(), entries: BTreeMap::new(), daemons, ended, _lock: lock };
         for file in std::fs::read_dir(&directory).map_err(failed)? {
             let path = file.map_err(failed)?.path();
             let Some(vm) = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".side")) else { continue };
@@ -267,16 +271,38 @@ impl ProcessTable {
 
     /// Starts the host's storage node with these arguments, unless it runs.
     pub fn keep_node(&mut self, arguments: Vec<String>, arbiter: String) -> Result<(), ProcessTableError> {
-        let (process, since) = &self.node;
-        if process.runs_here() || since.is_some_and(|since| since.elapsed() < NODE_PAUSE) {
+        self.keep_daemon(NODE, arguments, arbiter)
+    }
+
+    /// Starts the host's ingress, unless it runs.
+    pub(super) fn keep_ingress(&mut self, arbiter: String) -> Result<(), ProcessTableError> {
+        let report = self.directory.join(CLOSED_PORTS).display().to_string();
+        self.keep_daemon(INGRESS, vec!["forward".into(), "--published".into(), "--report".into(), report], arbiter)
+    }
+
+    /// Why the ingress cannot open ports, by VM.
+    pub(super) fn closed_ports(&self) -> BTreeMap<String, String> {
+        let bytes = std::fs::read(self.directory.join(CLOSED_PORTS)).unwrap_or_default();
+        serde_json::from_slice(&bytes).unwrap_or_default()
+    }
+
+    fn keep_daemon(
+        &mut self,
+        file: &'static str,
+        arguments: Vec<String>,
+        arbiter: String,
+    ) -> Result<(), ProcessTableError> {
+        let (process, since) = self.daemons.entry(file).or_default();
+        if process.runs_here() || since.is_some_and(|since| since.elapsed() < DAEMON_PAUSE) {
             return Ok(());
         }
-        self.node.1 = Some(Instant::now());
+        *since = Some(Instant::now());
         // `processes_of` looks for the directory with a slash at its end.
-        let (log, temporary) = (self.directory.join(NODE_LOG), self.directory.join(""));
-        self.node.0 = self.spawn(String::new(), log, &temporary, arguments, arbiter)?;
-        let path = self.directory.join(NODE);
-        let bytes = serde_json::to_vec(&self.node.0).expect("strings and numbers can be written");
+        let (log, temporary) = (self.directory.join(format!("{file}.log")), self.directory.join(""));
+        let process = self.spawn(String::new(), log, &temporary, arguments, arbiter)?;
+        let bytes = serde_json::to_vec(&process).expect("strings and numbers can be written");
+        self.daemons.entry(file).or_default().0 = process;
+        let path = self.directory.join(file);
         write_atomically(&path, &bytes).map_err(|source| ProcessTableError::Write { path, source })
     }
 

@@ -27,11 +27,13 @@ use super::images::{Images, Root};
 use super::plug;
 use super::process_table::{ProcessTable, ProcessTableError};
 use super::reconciler::{Action, Process, What, host_record, reconcile};
+use super::routes::Routes;
 use super::scheduler::{Act, Place, decide};
 use super::times::Times;
 use crate::ClusterError;
 use crate::follow::{Following, Seen, ViewResult};
 use crate::history;
+use crate::ingress;
 use crate::paths::Paths;
 use crate::placement::Placement;
 use crate::publish::Publication;
@@ -122,10 +124,22 @@ pub async fn run(
     sessions: Arc<Sessions>,
     stop: impl Future<Output = ()>,
 ) -> Result<Vec<String>, AgentError> {
+    run_with_routes(settings, None, sessions, stop).await
+}
+
+/// The same for an agent with a shell command that moves routed addresses to its host.
+pub async fn run_with_routes(
+    mut settings: Settings,
+    route_command: Option<String>,
+    sessions: Arc<Sessions>,
+    stop: impl Future<Output = ()>,
+) -> Result<Vec<String>, AgentError> {
+    settings.host.routes = Some(route_command.is_some());
     let (ended_here, ended) = mpsc::unbounded_channel();
     let processes = ProcessTable::open(&settings.data, ended_here)?;
     let following = Following::start(sessions.clone());
     let mut agent = Agent::new(settings, sessions, processes, following);
+    agent.routes.command = route_command;
     tokio::pin!(stop);
     tokio::select! {
         ended = agent.work(ended) => ended?,
@@ -145,6 +159,7 @@ pub(super) struct Agent {
     writer: Writer,
     pub(super) processes: ProcessTable,
     images: Images,
+    routes: Routes,
     following: Following,
     views: watch::Receiver<ViewResult>,
     /// The host's record. It is published once no other agent uses the host's name.
@@ -186,6 +201,7 @@ impl Agent {
             sessions,
             processes,
             following,
+            routes: Routes::default(),
             publication: None,
             prepared: false,
             times: Times::default(),
@@ -296,6 +312,8 @@ impl Agent {
             return;
         }
         let view = without_ended_replicas(view, self.me());
+        self.routes.follow(&view, &self.settings.host.name, &self.processes.running());
+        self.keep_ingress(&view);
         self.update_record(&view);
         self.images.look(&view);
         // Act only while this agent's own record is the one that the other agents see.
@@ -353,10 +371,20 @@ impl Agent {
         }
     }
 
+    /// Starts the process that opens the published ports, if there are any. It ends by itself when there are none.
+    fn keep_ingress(&mut self, view: &View) {
+        if ingress::published(view).next().is_some()
+            && let Err(error) = self.processes.keep_ingress(self.settings.arbiter.with_password())
+        {
+            self.note_once("published ports", &format!("the published ports: {error}"));
+        }
+    }
+
     /// Updates the host's record.
     fn update_record(&mut self, view: &View) {
         let before = self.record.borrow().clone();
         let mut host = host_record(view, self.me(), &self.processes.here(), &before);
+        host.unreachable = self.processes.closed_ports().into_iter().chain(self.routes.failures()).collect();
         host.uplink = self.settings.uplink.as_deref().map(plug::has_carrier);
         self.record.send_if_modified(|latest| std::mem::replace(latest, host) != *latest);
     }

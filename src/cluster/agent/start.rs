@@ -8,7 +8,7 @@ use super::process_table::Order;
 use super::reconciler::Origin;
 use super::run::Agent;
 use crate::files::Directory;
-use crate::spec::{Card, Spec};
+use crate::spec::{Card, Link, Spec};
 use crate::view::View;
 
 impl Agent {
@@ -40,10 +40,12 @@ impl Agent {
         view: &View,
     ) -> anyhow::Result<Order> {
         let card = spec.net.as_ref();
-        let bridged = card.is_some_and(|card| card.tap.is_none());
-        let tap = bridged.then(|| plug::device_of(self.me(), vm));
-        if let (Some(device), Some(bridge)) = (&tap, &self.settings.bridge) {
-            plug::plug(device, bridge).await?;
+        let link = card.map(Card::link);
+        let tap = matches!(link, Some(Link::Bridge | Link::Routed(_))).then(|| plug::device_of(self.me(), vm));
+        match (&tap, link, &self.settings.bridge) {
+            (Some(device), Some(Link::Routed(_)), _) => plug::plug_routed(device).await?,
+            (Some(device), _, Some(bridge)) => plug::plug(device, bridge).await?,
+            _ => {}
         }
         let [control, channel] = self.ports()?;
         let mut arguments: Vec<String> = Vec::new();
@@ -70,11 +72,12 @@ impl Agent {
             add(&["--disk", disk]);
         }
         if let Some(Card { tap: named, settings }) = card {
-            let device = named.as_ref().or(tap.as_ref()).map(String::as_str).unwrap_or_default();
+            let device = tap.as_deref().or(named.as_deref()).unwrap_or_default();
+            let device = if link == Some(Link::User) { "user".into() } else { format!("tap={device}") };
             // Only the primary that boots the guest takes the other settings.
             let boots = matches!(origin, Origin::Boot { .. }) && !settings.is_empty();
             let settings = if boots { format!(",{settings}") } else { String::new() };
-            add(&["--net", &format!("tap={device}{settings}")]);
+            add(&["--net", &format!("{device}{settings}")]);
         }
         if let Some(root) = spec.guest.as_ref().and_then(|guest| guest.root.as_ref()) {
             add(&["--root", root]);

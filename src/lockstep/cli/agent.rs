@@ -33,8 +33,8 @@ use crate::process::runtime;
 /// Ctrl-C or SIGTERM ends only the agent. Its VMs continue to run, and a restarted agent finds
 /// them. (With systemd, set `KillMode=process`.)
 ///
-/// The agent needs /dev/kvm. For guests with a network card it also needs the right to create TAP
-/// devices (root, or CAP_NET_ADMIN).
+/// The agent needs /dev/kvm. For guests on a bridge or with a routed address it also needs the right
+/// to create TAP devices (root, or CAP_NET_ADMIN).
 #[derive(Clone, Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct AgentArgs {
@@ -57,6 +57,14 @@ pub struct AgentArgs {
     /// guest leaves this host
     #[arg(long, value_name = "NAME")]
     bridge: Option<String>,
+    /// A shell command that moves a routed address (`lockstep protect --net routed=IP`) to this host, through a cloud's
+    /// API or a routing daemon
+    ///
+    /// It runs with LOCKSTEP_ROUTE=up when the VM goes live here, and with LOCKSTEP_ROUTE=down when it has left.
+    /// LOCKSTEP_ADDRESS, LOCKSTEP_VM, LOCKSTEP_HOST and LOCKSTEP_GENERATION tell the rest. It must be idempotent: `up`
+    /// is repeated until it succeeds, and then every minute.
+    #[arg(long, value_name = "COMMAND")]
+    route_command: Option<String>,
     /// The network interface that leads to the guests' clients. If its link is down here but not on a backup's host,
     /// the guest is moved there
     #[arg(long, value_name = "NAME")]
@@ -133,6 +141,11 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
             bail!("there is no network interface `{interface}` ({option})");
         }
     }
+    ensure!(
+        args.route_command.is_none()
+            || std::fs::read("/proc/sys/net/ipv4/ip_forward").is_ok_and(|value| value != b"0\n"),
+        "--route-command needs a host that forwards packets: sysctl net.ipv4.ip_forward=1"
+    );
     let processor = vcpu::host_cpuid()?;
     let cpu = cpuid::CpuKind::of(&cpuid::template(&processor)).to_string();
     let address = args.address.or_else(|| own_ip(&args.cluster.arbiter.servers()));
@@ -183,7 +196,7 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
         settings.host.control = Some(files.address()?.to_string());
         task::spawn(files.serve());
         args.http.serve_agent(name.clone(), sessions.clone()).await?;
-        anyhow::Ok(run::run(settings, sessions, async { _ = stopped.await }).await?)
+        anyhow::Ok(run::run_with_routes(settings, args.route_command, sessions, async { _ = stopped.await }).await?)
     })?;
     match left.as_slice() {
         [] => note!("the agent of {name} ends; nothing runs here"),

@@ -1,12 +1,18 @@
 //! `lockstep forward`: opens ports on this machine that lead to a guest, wherever it runs.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use caps::Capability;
+use lockstep_cluster::ingress;
 use lockstep_hypervisor::net::user::entry::{self, Entry};
 use lockstep_hypervisor::net::user::publish::{Ports, Scope};
 
+use lockstep_machine::os::confinement::{self, ThreadKind};
+
+use super::shared::cluster::ClusterArgs;
 use super::shared::remote::Hosts;
 use crate::process::{Signals, raise_descriptor_limit, runtime};
 
@@ -23,19 +29,30 @@ const PATIENCE: Duration = Duration::from_secs(5);
     reason = "it is the text of `--help`, where brackets mean what may be left out"
 )]
 #[derive(Clone, Debug, clap::Args)]
-#[command(mut_arg("machine", |machine| machine.num_args(1).action(clap::ArgAction::Set)))]
+#[command(mut_arg("machine", |machine| {
+    machine.num_args(1).action(clap::ArgAction::Set).required(false).required_unless_present("published")
+}))]
 pub struct ForwardArgs {
     #[command(flatten)]
     hosts: Hosts,
     /// [[IP:]LOCAL_PORT:]PORT[/udp]. By default the local port has the guest's number, and is open only on loopback.
     /// 0 stands for a free one
-    #[arg(value_name = "PORTS", required = true)]
+    #[arg(value_name = "PORTS", required_unless_present = "published")]
     ports: Vec<Ports>,
+    /// Instead, open the published ports of all VMs of the cluster (`lockstep protect --publish`), as agents do
+    #[arg(long, conflicts_with_all = ["machine", "ports"])]
+    published: bool,
+    /// Write the ports that cannot be opened to this file, and end when no VM publishes any
+    #[arg(long, value_name = "FILE", requires = "published", hide = true)]
+    report: Option<PathBuf>,
 }
 
 /// Runs `lockstep forward`.
 pub fn run(args: ForwardArgs) -> anyhow::Result<ExitCode> {
     raise_descriptor_limit();
+    if args.published {
+        return published(&args);
+    }
     let mut listeners = Vec::new();
     for ports in args.ports {
         listeners.extend(ports.or_same_numbers().open(Scope::Loopback)?);
@@ -57,6 +74,17 @@ pub fn run(args: ForwardArgs) -> anyhow::Result<ExitCode> {
         }
         drop(open);
         entry.finish().await;
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn published(args: &ForwardArgs) -> anyhow::Result<ExitCode> {
+    let sessions = ClusterArgs { arbiter: args.hosts.arbiter()?.clone() }.open()?;
+    runtime()?.block_on(async {
+        let mut signals = Signals::catch()?;
+        // This thread reads the packets of strangers and guests.
+        confinement::confine(ThreadKind::General, &[Capability::CAP_NET_BIND_SERVICE])?;
+        ingress::run(sessions, args.report.as_deref(), async { _ = signals.next().await }).await;
         Ok(ExitCode::SUCCESS)
     })
 }

@@ -2,6 +2,7 @@
 
 mod change;
 mod image;
+mod network;
 
 use std::process::ExitCode;
 
@@ -15,6 +16,7 @@ use lockstep_cluster::spec::{Card, Spec};
 use lockstep_cluster::view::{View, Vm};
 use lockstep_cluster::write::Written;
 use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::status::Role;
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_replication::Method;
@@ -85,9 +87,17 @@ pub struct ProtectArgs {
     /// `gw=10.9.0.1`, `offload=off`)
     ///
     /// By default, each agent creates a TAP device for the card and connects it to its bridge. `tap=NAME`: use this TAP
-    /// device instead, which each host must have.
+    /// device instead, which each host must have. `user`: no device, as in `lockstep run`. `routed=IP`: the guest has this
+    /// address, and the host that runs it is its router (`lockstep agent --route-command`).
     #[arg(long, value_name = "SETTINGS")]
     net: Option<String>,
+    /// Open a port on every host of the cluster that leads to one of the guest: `[IP:]PORT:GUEST_PORT[/udp]`; may be
+    /// given several times
+    ///
+    /// Without --net, this implies `--net user`. The given ports replace the earlier ones at once. A connection
+    /// survives unless the host at which it entered dies (see `lockstep forward`).
+    #[arg(long, short = 'p', value_name = "PORTS")]
+    publish: Vec<Ports>,
     /// Time between two heartbeats of the pair, in milliseconds; by default 20
     #[arg(long, value_name = "MS", value_parser = units::milliseconds)]
     heartbeat: Option<u64>,
@@ -133,8 +143,8 @@ pub struct ProtectArgs {
     /// Remove settings, before the other options take effect
     ///
     /// `program` (then the image's entry point runs), `entrypoint`, `env=NAME`, `env` (all variables), `workdir`,
-    /// `user`, `hostname`, `stop-signal`, `volume`, `strace`, `cpu`, `disk`, `net`, `log-quorum`, `keep-last`,
-    /// `primary`, `backup`, `avoid` or `require`.
+    /// `user`, `hostname`, `stop-signal`, `volume`, `strace`, `cpu`, `disk`, `net`, `publish`, `log-quorum`,
+    /// `keep-last`, `primary`, `backup`, `avoid` or `require`.
     #[arg(long, value_name = "SETTING,…", value_delimiter = ',')]
     unset: Vec<Setting>,
     /// Boot the guest again after it has ended or was lost. You must be sure that none of its hosts still runs it
@@ -166,6 +176,11 @@ impl ProtectArgs {
             bail!("`{}` has a disk: give the image's path on the backup's host with --disk", self.vm);
         }
         let net = status.net.map(|_| Card::default());
+        ensure!(
+            net.is_some() || self.publish.is_empty(),
+            "`{}` runs without a network card, so it has no ports to publish",
+            self.vm
+        );
         Ok(Spec { memory_mib, net, ..Spec::default() })
     }
 }
@@ -223,6 +238,7 @@ async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Result<Written>
     let mut wanted = running.as_ref().map(Spec::at_next_boot).unwrap_or_default();
     let earlier = wanted.guest.clone();
     args.change(&mut wanted)?;
+    network::check_others(&view, name, &wanted)?;
     if args.choose_image(&view, earlier, &mut wanted).await? == image::Took::Long {
         return Ok(Written::Overtaken);
     }

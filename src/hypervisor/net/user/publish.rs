@@ -127,7 +127,12 @@ pub enum Scope {
 impl Ports {
     /// The same, with the guest's numbers if those of the host are not given.
     pub fn or_same_numbers(self) -> Self {
-        Ports { host: self.host.or(Some(self.guest.clone())), ..self }
+        if self.host.is_some() { self } else { self.with_same_numbers() }
+    }
+
+    /// The same, with the guest's numbers for the host.
+    pub fn with_same_numbers(&self) -> Self {
+        Ports { host: Some(self.guest.clone()), ..self.clone() }
     }
 
     /// Whether the host's ports are known before they are opened.

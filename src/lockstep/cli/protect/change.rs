@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use lockstep_cluster::spec::{Card, Guest, Log, Spec};
+use lockstep_cluster::spec::{Guest, Log, Spec};
 use lockstep_hypervisor::disk::spec::DiskSpec;
-use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_replication::{ReleaseOn, Settings};
 
 use super::ProtectArgs;
@@ -33,6 +32,7 @@ pub enum Setting {
     Cpu,
     Disk,
     Net,
+    Publish,
     LogQuorum,
     KeepLast,
     Primary,
@@ -41,7 +41,7 @@ pub enum Setting {
     Require,
 }
 
-const SETTINGS: [(&str, Setting); 18] = [
+const SETTINGS: [(&str, Setting); 19] = [
     ("program", Setting::Program),
     ("entrypoint", Setting::Entrypoint),
     ("hostname", Setting::Hostname),
@@ -54,6 +54,7 @@ const SETTINGS: [(&str, Setting); 18] = [
     ("cpu", Setting::Cpu),
     ("disk", Setting::Disk),
     ("net", Setting::Net),
+    ("publish", Setting::Publish),
     ("log-quorum", Setting::LogQuorum),
     ("keep-last", Setting::KeepLast),
     ("primary", Setting::Primary),
@@ -88,18 +89,6 @@ fn with_value(variable: &str) -> Option<String> {
     Some(format!("{variable}={}", value.ok()?))
 }
 
-/// Parses the `--net` option.
-fn card(text: &str) -> anyhow::Result<Card> {
-    let (taps, settings): (Vec<&str>, Vec<&str>) = text.split(',').partition(|setting| setting.starts_with("tap="));
-    let tap = taps.first().map(|tap| tap["tap=".len()..].to_owned());
-    let settings = settings.join(",");
-    // Checks the settings in the same way as the host that will use them.
-    let device = if taps.is_empty() { "tap=x".into() } else { taps.join(",") };
-    let whole = if settings.is_empty() { device } else { format!("{device},{settings}") };
-    whole.parse::<NetSpec>().context("--net")?;
-    Ok(Card { tap, settings })
-}
-
 fn on_each_host(what: &str, path: &str) -> anyhow::Result<()> {
     ensure!(Path::new(path).is_absolute(), "{what}: `{path}` must be an absolute path, which each host has");
     Ok(())
@@ -126,6 +115,7 @@ fn unset(setting: &Setting, spec: &mut Spec, program: &mut LinuxArgs) {
         Setting::Cpu => spec.guest.iter_mut().for_each(|guest| guest.cpu = None),
         Setting::Disk => spec.disk = None,
         Setting::Net => spec.net = None,
+        Setting::Publish => spec.publish.clear(),
         Setting::LogQuorum => spec.log = None,
         Setting::KeepLast => spec.keep = None,
         Setting::Primary => spec.primary = None,
@@ -249,10 +239,7 @@ impl ProtectArgs {
             spec.disk.is_some() || program.mounts()?.disk.is_empty(),
             "--volume needs a disk: give one with --disk, or remove the volume with --unset volume"
         );
-        if let Some(net) = &self.net {
-            spec.net = Some(card(net)?);
-        }
-        Ok(())
+        self.change_network(spec)
     }
 
     /// The backup, the log, and what happens after the guest's end.

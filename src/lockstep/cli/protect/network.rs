@@ -1,0 +1,89 @@
+//! The options of `lockstep protect` for the network card and the published ports.
+
+use std::net::Ipv4Addr;
+
+use anyhow::{Context, bail, ensure};
+use lockstep_cluster::agent::plug::ROUTER;
+use lockstep_cluster::spec::{Card, Link, Spec};
+use lockstep_cluster::view::View;
+use lockstep_hypervisor::net::spec::NetSpec;
+use lockstep_hypervisor::net::user::publish::Ports;
+
+use super::ProtectArgs;
+use crate::cli::shared::publish_args::PublishArgs;
+use crate::guest;
+
+/// Parses the `--net` option.
+fn card(text: &str) -> anyhow::Result<Card> {
+    let is_link = |setting: &&str| *setting == "user" || setting.starts_with("tap=") || setting.starts_with("routed=");
+    let (links, settings): (Vec<&str>, Vec<&str>) = text.split(',').partition(is_link);
+    let mut card = Card { tap: None, settings: settings.join(",") };
+    match links[..] {
+        [] => {}
+        ["user"] => card.tap = Card::user().tap,
+        [link] if link != "tap=" && link.starts_with("tap=") => card.tap = Some(link["tap=".len()..].into()),
+        [link] if link.starts_with("routed=") => {
+            let address = link["routed=".len()..].parse::<Ipv4Addr>().ok();
+            let address = address.filter(|ip| !matches!(ip.octets(), [0 | 127 | 224.., ..] | [169, 254, ..]));
+            let address = address.context("routed= needs the IPv4 address of a machine (like 10.50.0.5)")?;
+            let has_address = settings.iter().any(|setting| setting.starts_with("ip=") || setting.starts_with("gw="));
+            ensure!(!has_address, "routed= is the guest's address: omit ip= and gw=");
+            let addresses = format!("ip={address}/32,gw={ROUTER}");
+            card = Card { settings: [&[addresses.as_str()][..], &settings].concat().join(","), ..Card::user() };
+        }
+        _ => bail!("at most one of `user`, tap=NAME and routed=IP is possible"),
+    }
+    as_booted(&card, links == ["user"])?;
+    Ok(card)
+}
+
+/// The settings as the host that boots the guest will read them.
+fn as_booted(card: &Card, is_user: bool) -> anyhow::Result<NetSpec> {
+    let link = if is_user { "user" } else { "tap=x" };
+    Ok(if card.settings.is_empty() { link.into() } else { format!("{link},{}", card.settings) }.parse()?)
+}
+
+impl ProtectArgs {
+    /// Applies `--net` and `--publish`.
+    pub(super) fn change_network(&self, spec: &mut Spec) -> anyhow::Result<()> {
+        if let Some(net) = &self.net {
+            spec.net = Some(card(net).context("--net")?);
+        }
+        for (index, ports) in self.publish.iter().enumerate() {
+            ensure!(
+                ports.is_fixed(),
+                "--publish {ports}: all hosts open the same port, so name it, as in --publish {}",
+                ports.with_same_numbers()
+            );
+            let twice = self.publish[..index].iter().any(|other| other.collides_with(ports));
+            ensure!(!twice, "--publish {ports}: this port is given twice");
+        }
+        if !self.publish.is_empty() {
+            spec.publish = self.publish.iter().map(Ports::to_string).collect();
+            spec.net.get_or_insert_with(Card::user);
+        }
+        let Some(card) = &spec.net else {
+            ensure!(spec.publish.is_empty(), "published ports need a network card: remove them with --unset publish");
+            return Ok(());
+        };
+        // Their network stack knows no router outside of its own network.
+        let is_built_in =
+            spec.guest.as_ref().is_some_and(|guest| guest.root.is_none() && guest::find(&guest.name).is_some());
+        ensure!(!is_built_in || !matches!(card.link(), Link::Routed(_)), "a routed address is for a Linux program");
+        PublishArgs { publish: spec.ports().collect() }.check(Some(&as_booted(card, card.link() == Link::User)?))
+    }
+}
+
+/// Refuses ports and a routed address that another VM has.
+pub(super) fn check_others(view: &View, name: &str, spec: &Spec) -> anyhow::Result<()> {
+    let others = view.vms.iter().filter(|(other, _)| *other != name);
+    for (other, theirs) in others.filter_map(|(other, vm)| Some((other, &vm.spec.as_ref()?.is))) {
+        if let Some(ports) = spec.ports().find(|ports| theirs.ports().any(|theirs| theirs.collides_with(ports))) {
+            bail!("--publish {ports}: `{other}` has this port (lockstep protect {other} --unset publish)");
+        }
+        if let link @ Some(Link::Routed(address)) = spec.net.as_ref().map(Card::link) {
+            ensure!(theirs.net.as_ref().map(Card::link) != link, "`{other}` has the address {address}");
+        }
+    }
+    Ok(())
+}
