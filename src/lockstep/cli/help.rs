@@ -12,7 +12,10 @@ pub const GROUPS: [(&str, &[&str]); 7] = [
     ("Commands to protect a VM by hand", &["primary", "backup", "restore", "history"]),
     (
         "Commands to operate a VM",
-        &["console", "exec", "cp", "forward", "status", "events", "switch", "pause", "resume", "reset", "stop", "register"],
+        &[
+            "console", "exec", "cp", "forward", "status", "events", "switch", "pause", "resume", "reset", "stop",
+            "register",
+        ],
     ),
     ("Commands to run a cluster", &["keys", "arbiter", "agent", "store", "volume", "hosts", "vms", "top", "versions"]),
     ("Commands to try and install lockstep", &["doctor", "demo", "bench", "completions", "man"]),
