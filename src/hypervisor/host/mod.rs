@@ -75,7 +75,7 @@ pub enum HostError {
     #[error("{0}: a backup there may diverge (--allow-other-cpu accepts that)")]
     OtherCpu(String),
     /// The guest has a network card, but this host has no network to connect it to.
-    #[error("the guest has a network card: name this host's network device with --net")]
+    #[error("the guest has a network card: name this host's network device with --net, or use `--net user`")]
     NoNetwork,
     /// The guest leaves checksums and segmentation to its network card, but this host's network back end does not
     /// support that.

@@ -44,10 +44,16 @@ fn as_booted(card: &Card, is_user: bool) -> anyhow::Result<NetSpec> {
 }
 
 impl ProtectArgs {
-    /// Applies `--net` and `--publish`.
+    /// Applies `--net` and `--publish`. A container image has a network by default.
     pub(super) fn change_network(&self, spec: &mut Spec) -> anyhow::Result<()> {
         if let Some(net) = &self.net {
             spec.net = Some(card(net).context("--net")?);
+        }
+        if self.image.is_offline() {
+            ensure!(self.publish.is_empty(), "--publish needs a network: omit `--network none`");
+            spec.net = None;
+        } else if self.image.image.is_some() {
+            spec.net.get_or_insert_with(Card::user);
         }
         for (index, ports) in self.publish.iter().enumerate() {
             ensure!(

@@ -184,6 +184,11 @@ impl MachineArgs {
         self.linux.start.read_env_files(&mut self.linux.env)?;
         if let Some((_, root)) = self.image.get()? {
             (self.linux.root, self.linux.start.container) = (Some(root), true);
+            if self.image.is_offline() {
+                ensure!(self.publish.publish.is_empty(), "--publish needs a network: omit `--network none`");
+            } else {
+                self.net.get_or_insert_with(NetSpec::user);
+            }
         }
         self.linux.start.name_after(&self.name);
         Ok(())
