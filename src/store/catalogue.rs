@@ -25,6 +25,8 @@ const ATTEMPTS: usize = 100;
 /// How many deleted volumes and logs are remembered. A node that was away while more were deleted keeps its part of the
 /// others.
 const DELETED: usize = 1000;
+/// See [`Catalogue::allow_growth`]. It is a key of the owner's metadata, which older programs keep as it is.
+const MAY_GROW: &str = "may_grow";
 
 #[doc(hidden)]
 pub use lockstep_arbiter::{SharedValue as Register, SharedValueError as RegisterError};
@@ -155,8 +157,11 @@ pub enum CatalogueError {
         /// The present one.
         old: u64,
     },
-    /// A virtual machine knows the size of its disk from its start on.
-    #[error("a virtual machine has the volume `{0}`: stop it first, or use `lockstep volume release {0}`")]
+    /// A virtual machine has the volume as a disk of a fixed size.
+    #[error(
+        "a virtual machine has the volume `{0}` as its --disk, whose size is fixed: stop it first, or use `lockstep \
+         volume release {0}`"
+    )]
     InUse(String),
     /// There is no such node.
     #[error("there is no storage node {0}")]
@@ -243,11 +248,19 @@ impl Catalogue {
         changed.collect()
     }
 
+    /// Notes that the host which has the volume follows its size. The next host has to say so again.
+    pub fn allow_growth(&mut self, name: &str) -> Result<(), CatalogueError> {
+        if let Some(metadata) = self.volume_mut(name)?.owner.as_mut().and_then(|owner| owner.metadata.as_object_mut()) {
+            metadata.insert(MAY_GROW.into(), true.into());
+        }
+        Ok(())
+    }
+
     /// Makes a volume larger. Its nodes learn this with the next epoch of their chain, so all of them do so before any
     /// record that needs it.
     pub fn resize(&mut self, name: &str, size: u64) -> Result<(), CatalogueError> {
         let volume = self.volume_mut(name)?;
-        if volume.owner.as_ref().is_some_and(|owner| owner.is_live) {
+        if volume.owner.as_ref().is_some_and(|owner| owner.is_live && owner.metadata[MAY_GROW] != true) {
             return Err(CatalogueError::InUse(name.into()));
         }
         if size < volume.size || !size.is_multiple_of(BLOCK_BYTES) {

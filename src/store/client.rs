@@ -7,10 +7,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::catalogue::{CatalogueError, Known};
+use crate::catalogue::{CatalogueError, Known, Numbered};
 use crate::chain::client::{Action, Client};
 use crate::chain::config::NodeId;
 use crate::chain::message::{Consistency, Refusal, Reply, Request, Wish};
@@ -124,6 +124,7 @@ impl ChainVolume {
         generation: u64,
         patience: Duration,
     ) -> io::Result<Self> {
+        let catalogue = known.changes();
         let newest = known.newest();
         let volume = newest.catalogue.volumes.values().find(|volume| volume.number == number);
         let volume = volume
@@ -141,7 +142,8 @@ impl ChainVolume {
         let waiting = BTreeMap::from([(CLAIM, Waiting::new(answer, None))]);
         let (links, connected, end) = (BTreeMap::new(), Arc::default(), Arc::default());
         let (known, own_end) = (known.clone(), Arc::clone(&end));
-        let mut task = Task { local, known, number, client, links, connected, received, waiting, end: own_end };
+        let mut task =
+            Task { local, known, catalogue, number, client, links, connected, received, waiting, end: own_end };
         task.act(actions);
         tokio::spawn(task.run(inbox, answers));
         let window = Arc::new(Semaphore::new(WINDOW));
@@ -261,6 +263,7 @@ impl Volume for ChainVolume {
 struct Task {
     local: Option<LocalNode>,
     known: Known,
+    catalogue: watch::Receiver<Arc<Numbered>>,
     number: u64,
     client: Client,
     links: BTreeMap<NodeId, Link<Request>>,
@@ -282,6 +285,7 @@ impl Task {
             tokio::select! {
                 ask = asks.recv() => match ask {
                     Some(Ask { wish, answer, window }) => {
+                        self.learn_growth(&mut actions);
                         let id = self.client.ask(boot_clock_ns(), wish, &mut actions);
                         self.waiting.insert(id, Waiting::new(answer, Some(window)));
                     }
@@ -302,6 +306,19 @@ impl Task {
                 _ = ticks.tick() => self.client.on_tick(boot_clock_ns(), &mut actions),
             }
             is_open &= self.act(actions);
+        }
+    }
+
+    /// The caller may use the size in the catalogue. A node that has an older one would end this client, unless the
+    /// request has the epoch in which the volume grew.
+    fn learn_growth(&mut self, actions: &mut Vec<Action>) {
+        if !self.catalogue.has_changed().unwrap_or(false) {
+            return;
+        }
+        let newest = self.catalogue.borrow_and_update().clone();
+        let volume = newest.catalogue.volumes.values().find(|volume| volume.number == self.number);
+        if let Some(volume) = volume.filter(|volume| volume.chain.blocks > self.client.config().blocks) {
+            self.client.on_reply(boot_clock_ns(), 0, Reply::Refused(Refusal::Epoch(volume.chain.clone())), actions);
         }
     }
 

@@ -16,6 +16,7 @@ mod linux_files;
 mod linux_memory;
 mod linux_network;
 mod linux_volume;
+mod named_volumes;
 mod processor;
 mod programs;
 mod pull;

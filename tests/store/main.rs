@@ -6,6 +6,7 @@ mod failed_switch;
 mod guest;
 mod logged;
 mod machine_log;
+mod named;
 mod nodes;
 mod outage;
 mod owners;

@@ -256,6 +256,21 @@ pub mod streams {
     }
 }
 
+/// A disk of named volumes. Each volume is at the start of a slot, and can grow in it while the guest runs. Requests
+/// between the end of a volume and its status sector fail.
+pub mod volumes {
+    /// Size of a slot in bytes.
+    pub const SLOT_BYTES: u64 = 1 << 44;
+    /// Offset of the status sector in a slot, and so the largest size of a volume. The host keeps it in memory.
+    pub const STATUS: u64 = SLOT_BYTES - 4096;
+    /// Offset of the volume's size in bytes (u64) in the status sector. Writes do not change it.
+    pub const SIZE: usize = 0;
+    /// Offset of the bytes in use (u64), which the guest writes for the operator. 0 on a host that was not told yet.
+    pub const USED: usize = 8;
+    /// Offset of the bytes that are left for files (u64), likewise.
+    pub const AVAILABLE: usize = 16;
+}
+
 /// A report: a message of the guest's kernel to the operator of the machine, separate from the console output of
 /// programs.
 pub mod report {

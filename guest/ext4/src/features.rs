@@ -13,11 +13,13 @@ pub(crate) mod incompatible {
     pub(crate) const FILETYPE: u32 = 0x2;
     /// The journal has blocks that were not written to their final locations yet.
     pub(crate) const RECOVER: u32 = 0x4;
+    /// Each block of descriptors is among the groups that it describes.
+    pub(crate) const META_BG: u32 = 0x10;
     pub(crate) const EXTENTS: u32 = 0x40;
     pub(crate) const WIDE: u32 = 0x80;
     pub(crate) const FLEX_BG: u32 = 0x200;
     pub(crate) const CSUM_SEED: u32 = 0x2000;
-    pub(crate) const KNOWN: u32 = FILETYPE | RECOVER | EXTENTS | WIDE | FLEX_BG | CSUM_SEED;
+    pub(crate) const KNOWN: u32 = FILETYPE | RECOVER | META_BG | EXTENTS | WIDE | FLEX_BG | CSUM_SEED;
 }
 
 pub(crate) mod read_only_compatible {
@@ -35,10 +37,9 @@ pub(crate) mod read_only_compatible {
 const REMAKE: &str = "make the file system with `mke2fs -t ext4` and its defaults";
 
 /// Features that prevent every mount.
-const INCOMPATIBLE: [(u32, &str, &str); 12] = [
+const INCOMPATIBLE: [(u32, &str, &str); 11] = [
     (0x1, "compression", REMAKE),
     (0x8, "journal_dev", "this is a journal without its file system; use a volume that holds both"),
-    (0x10, "meta_bg", "make it with `mke2fs -t ext4 -O ^meta_bg`"),
     (0x100, "mmp", "`tune2fs -O ^mmp` turns it off"),
     (0x400, "ea_inode", "make it with `mke2fs -t ext4 -O ^ea_inode`"),
     (0x1000, "dirdata", REMAKE),

@@ -1,6 +1,6 @@
 //! Block groups: their descriptors and bitmaps, including those that `mke2fs` has not initialised.
 
-use crate::bytes::{crc16, crc32c, le16, le32, put16};
+use crate::bytes::{crc16, crc32c, le16, le32, put16, put32};
 use crate::error::{Result, corrupt};
 use crate::store::Block;
 use crate::superblock::Layout;
@@ -65,9 +65,43 @@ impl Layout {
 
 impl<D: Device> FileSystem<D> {
     /// The block with a group's descriptor, and the offset there.
-    fn descriptor_place(&self, group: u32) -> (u64, usize) {
-        let offset = group as usize * self.layout.descriptor_bytes;
-        (self.layout.first_block + 1 + (offset / self.layout.block_bytes) as u64, offset % self.layout.block_bytes)
+    pub(crate) fn descriptor_place(&self, group: u32) -> (u64, usize) {
+        (self.layout.descriptor_block(group), group as usize * self.layout.descriptor_bytes % self.layout.block_bytes)
+    }
+
+    /// Describes an empty group of the layout, which has its bitmaps and inodes at its start.
+    pub(crate) fn add_group(&mut self, number: u32) -> Result<()> {
+        let (layout, (block, at)) = (&self.layout, self.descriptor_place(number));
+        let (inodes, first) = (layout.group_inodes, layout.group_start(number) + layout.backup_blocks(number));
+        let end = layout.group_start(number) + u64::from(layout.group_length(number));
+        let mut group = Group {
+            number,
+            block_bitmap: first,
+            inode_bitmap: first + 1,
+            inode_table: first + 2,
+            free_blocks: (end - first - 2 - self.inode_table_blocks()) as u32,
+            free_inodes: inodes,
+            directories: 0,
+            unused_inodes: inodes,
+            flags: INODES_UNINITIALISED | BLOCKS_UNINITIALISED,
+            block_bitmap_checksum: 0,
+            inode_bitmap_checksum: 0,
+        };
+        let bytes = if at == 0 { self.store.fresh_block(block, 0) } else { self.store.block_mut(block)? };
+        let raw = &mut bytes[at..at + layout.descriptor_bytes];
+        raw.fill(0);
+        for ((low, high), value) in [(BLOCK_BITMAP, first), (INODE_BITMAP, first + 1), (INODE_TABLE, first + 2)] {
+            put32(raw, low, value as u32);
+            if raw.len() >= 64 {
+                put32(raw, high, (value >> 32) as u32);
+            }
+        }
+        // `e2fsck` wants the last group to have its bitmap.
+        if number == layout.groups - 1 {
+            self.block_bitmap(&mut group)?;
+        }
+        self.put_group(&group)?;
+        self.count_free(group.free_blocks.into(), inodes as i32)
     }
 
     fn descriptor_checksum(&self, group: u32, raw: &[u8]) -> u16 {

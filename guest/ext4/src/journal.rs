@@ -315,6 +315,20 @@ impl Journal {
     }
 }
 
+/// The first block of an empty journal with `length` blocks.
+pub(crate) fn new_superblock(block_bytes: usize, length: u32, uuid: &[u8; 16]) -> Vec<u8> {
+    let mut raw = vec![0; block_bytes];
+    // The other blocks are not cleared. What an earlier journal has left there has other numbers and checksums.
+    let sequence = be32(uuid, 0) >> 1 | 1;
+    let (first, users) = (1, 1);
+    let sizes = [(0xc, block_bytes as u32), (0x10, length), (0x14, first)];
+    for (at, value) in [(0x0, MAGIC), (0x4, SUPERBLOCK), (0x18, sequence), (0x40, users)].into_iter().chain(sizes) {
+        put_be32(&mut raw, at, value);
+    }
+    raw[0x30..0x40].copy_from_slice(uuid);
+    raw
+}
+
 fn superblock_checksum(raw: &[u8]) -> u32 {
     debug_assert_eq!(le32(raw, 0), MAGIC.swap_bytes());
     let mut copy = raw.to_vec();

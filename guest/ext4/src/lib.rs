@@ -6,6 +6,7 @@
 //! means: write the file's pages back, then commit.
 //!
 //! ```text
+//! format, growth            a new file system, and more space for one
 //! names, data, orphans      operations, which are atomic
 //! directory, index, hash    names in a directory, with and without index
 //! inode, extended, extents  attributes of files, and their blocks
@@ -30,7 +31,9 @@ mod error;
 mod extended;
 mod extents;
 mod features;
+mod format;
 mod groups;
+mod growth;
 mod hash;
 mod index;
 mod inode;
@@ -44,6 +47,7 @@ mod superblock;
 pub use directory::Entry;
 pub use error::{Error, Result};
 pub use extended::Condition;
+pub use format::{LEAST_BYTES, LOST_AND_FOUND, is_blank};
 pub use inode::{Attributes, Changes, FileType};
 pub use names::{New, Node, Removed, RenameMode};
 pub use superblock::Statistics;
@@ -106,9 +110,7 @@ impl<D: Device> FileSystem<D> {
         let mut raw = vec![0; SUPERBLOCK_BYTES];
         device.read(SUPERBLOCK_OFFSET, &mut raw)?;
         let layout = Layout::parse(&raw, device.bytes(), read_only)?;
-        let store = Store::new(device, layout.block_bytes);
-        let (system_blocks, freed) = (Vec::new(), BTreeMap::new());
-        let mut fs = Self { store, layout, journal: None, system_blocks, freed, time: 0, stopped: false };
+        let mut fs = Self::new(Store::new(device, layout.block_bytes), layout);
         // A power failure may have interrupted a write of the superblock. Then the journal has a complete copy.
         let recover = fs.layout.needs_recovery() || !fs.layout.is_whole(&raw);
         let journal = if fs.layout.has_journal() { fs.open_journal(recover, read_only)? } else { None };
@@ -118,21 +120,41 @@ impl<D: Device> FileSystem<D> {
             return error::corrupt("checksum of superblock", 0);
         }
         fs.find_system_blocks()?;
-        if let (Some(mut journal), false) = (journal, read_only) {
-            let format =
-                Format { wide: fs.layout.wide(), checksums: if fs.layout.checksums() { 3 } else { 0 }, seed: 0 };
-            journal.restart(&mut fs.store, journal.first, format)?;
-            fs.mark_recovery(true)?;
-            fs.journal = Some(journal);
+        if let (Some(journal), false) = (journal, read_only) {
+            fs.start_journal(journal)?;
             fs.remove_orphans()?;
         }
         Ok(fs)
+    }
+
+    fn new(store: Store<D>, layout: Layout) -> Self {
+        let (system_blocks, freed) = (Vec::new(), BTreeMap::new());
+        Self { store, layout, journal: None, system_blocks, freed, time: 0, stopped: false }
+    }
+
+    /// Allows changes.
+    fn start_journal(&mut self, mut journal: Journal) -> Result<()> {
+        let format =
+            Format { wide: self.layout.wide(), checksums: if self.layout.checksums() { 3 } else { 0 }, seed: 0 };
+        journal.restart(&mut self.store, journal.first, format)?;
+        self.mark_recovery(true)?;
+        self.journal = Some(journal);
+        Ok(())
+    }
+
+    /// The device. It may only become larger: see [`FileSystem::grow`].
+    pub fn device(&mut self) -> &mut D {
+        &mut self.store.device
     }
 
     /// Opens the journal, and recovers its contents if `recover`.
     fn open_journal(&mut self, recover: bool, read_only: bool) -> Result<Option<Journal>> {
         if read_only && !recover {
             return Ok(None);
+        }
+        if recover && self.layout.can_grow() {
+            // The journal and the descriptors may be of a larger file system than the superblock on the device.
+            self.layout.blocks = self.store.device.bytes() / self.layout.block_bytes as u64;
         }
         let inode = self.inode(self.layout.journal_inode)?;
         let runs = self.extents(&inode)?.iter().map(|extent| (extent.logical, extent.block, extent.length)).collect();

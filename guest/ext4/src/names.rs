@@ -128,15 +128,8 @@ impl<D: Device> FileSystem<D> {
             match new.node {
                 Node::Regular => extents::clear(&mut inode),
                 Node::Directory => {
-                    extents::clear(&mut inode);
                     fs.add_subdirectory(&mut parent)?;
-                    inode.set_links(2);
-                    let (_, block) = fs.grow_directory(&mut inode)?;
-                    let end = fs.records_end();
-                    fs.change_leaf(&inode, block, |bytes| {
-                        put_record(bytes, 0, 12, number, FileType::Directory.in_directory(), b".");
-                        put_record(bytes, 12, end - 12, directory, FileType::Directory.in_directory(), b"..");
-                    })?;
+                    fs.begin_directory(&mut inode, directory)?;
                 }
                 Node::Symlink(target) => fs.write_target(&mut inode, target)?,
                 Node::CharacterDevice(major, minor) | Node::BlockDevice(major, minor) => inode.set_device(major, minor),
@@ -147,6 +140,18 @@ impl<D: Device> FileSystem<D> {
             parent.touch(fs.time);
             fs.put_inode(&mut parent)?;
             Ok(number)
+        })
+    }
+
+    /// Gives a new directory its first block, with `.` and `..`. The caller writes the inode.
+    pub(crate) fn begin_directory(&mut self, inode: &mut Inode, parent: u32) -> Result<()> {
+        extents::clear(inode);
+        inode.set_links(2);
+        let (_, block) = self.grow_directory(inode)?;
+        let end = self.records_end();
+        self.change_leaf(inode, block, |bytes| {
+            put_record(bytes, 0, 12, inode.number, FileType::Directory.in_directory(), b".");
+            put_record(bytes, 12, end - 12, parent, FileType::Directory.in_directory(), b"..");
         })
     }
 

@@ -53,6 +53,8 @@ pub(crate) struct Store<D> {
     /// Metadata blocks that the running transaction has freed. Recovery must not restore their old contents.
     pub(crate) revoked: BTreeSet<u64>,
     pub(crate) copies: BTreeMap<u64, JournalCopy>,
+    /// Block 0 of a file system that is being made: the device does not get it yet.
+    pub(crate) withheld: Option<Vec<u8>>,
     before: BTreeMap<u64, Before>,
     newly_revoked: Vec<u64>,
 }
@@ -67,6 +69,7 @@ impl<D: Device> Store<D> {
             logged: BTreeSet::new(),
             revoked: BTreeSet::new(),
             copies: BTreeMap::new(),
+            withheld: None,
             before: BTreeMap::new(),
             newly_revoked: Vec::new(),
         }
@@ -74,6 +77,11 @@ impl<D: Device> Store<D> {
 
     /// Reads adjacent blocks from the device, without the cache.
     pub(crate) fn read(&mut self, first: u64, to: &mut [u8]) -> core::result::Result<(), DeviceError> {
+        if let (0, Some(withheld)) = (first, &self.withheld) {
+            let (own, rest) = to.split_at_mut(self.block_bytes);
+            own.copy_from_slice(withheld);
+            return self.read(1, rest);
+        }
         if self.copies.is_empty() {
             return self.device.read(first * self.block_bytes as u64, to);
         }
@@ -90,6 +98,11 @@ impl<D: Device> Store<D> {
 
     /// Writes adjacent blocks to the device, without the cache.
     pub(crate) fn write(&mut self, first: u64, from: &[u8]) -> core::result::Result<(), DeviceError> {
+        if let (0, Some(withheld)) = (first, &mut self.withheld) {
+            let (own, rest) = from.split_at(self.block_bytes);
+            withheld.copy_from_slice(own);
+            return self.write(1, rest);
+        }
         self.device.write(first * self.block_bytes as u64, from)
     }
 

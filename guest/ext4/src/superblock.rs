@@ -1,10 +1,11 @@
-//! The superblock: the geometry, which does not change while the file system is mounted, and the counters.
+//! The superblock: the geometry, which changes only when the file system grows, and the counters.
 
-use crate::bytes::{crc32c, le16, le32, le32x2, put32};
+use crate::bytes::{crc32c, le16, le32, le32x2, put16, put32};
 use crate::error::{Error, Result, corrupt};
 use crate::features::{self, compatible, incompatible, read_only_compatible};
 use crate::hash::{HALF_MD4, TEA};
 use crate::{Device, FileSystem};
+use alloc::vec::Vec;
 
 /// Offset of the superblock on the device, and its size in bytes.
 pub(crate) const SUPERBLOCK_OFFSET: u64 = 1024;
@@ -35,6 +36,8 @@ pub(crate) struct Layout {
     pub(crate) descriptor_bytes: usize,
     /// Reserved blocks after the group descriptors.
     pub(crate) reserved_descriptor_blocks: u64,
+    /// With `meta_bg`: the number of descriptor blocks that still follow the superblock.
+    first_meta_group: Option<u32>,
     pub(crate) backup_groups: [u32; 2],
     pub(crate) journal_inode: u32,
     pub(crate) uuid: [u8; 16],
@@ -83,6 +86,7 @@ impl Layout {
             extra_inode_bytes: le16(raw, 0x15e),
             descriptor_bytes: if wide { usize::from(le16(raw, 0xfe)) } else { 32 },
             reserved_descriptor_blocks: u64::from(le16(raw, 0xce)),
+            first_meta_group: (incompatible & incompatible::META_BG != 0).then(|| le32(raw, 0x104)),
             backup_groups: [le32(raw, 0x24c), le32(raw, 0x250)],
             journal_inode: le32(raw, 0xe0),
             uuid,
@@ -134,6 +138,13 @@ impl Layout {
         Ok(layout)
     }
 
+    /// Sets the checksum of a superblock.
+    fn seal(&self, raw: &mut [u8]) {
+        if self.checksums() {
+            put32(raw, CHECKSUM, crc32c(!0, &raw[..CHECKSUM]));
+        }
+    }
+
     /// Whether the checksum of this superblock is correct.
     pub(crate) fn is_whole(&self, raw: &[u8]) -> bool {
         !self.checksums() || crc32c(!0, &raw[..CHECKSUM]) == le32(raw, CHECKSUM)
@@ -180,12 +191,48 @@ impl Layout {
         self.compatible & compatible::HAS_JOURNAL != 0
     }
 
-    pub(crate) fn descriptor_blocks(&self) -> u64 {
-        (u64::from(self.groups) * self.descriptor_bytes as u64).div_ceil(self.block_bytes as u64)
+    /// Whether groups can be added without a change of the others.
+    pub(crate) fn can_grow(&self) -> bool {
+        let has_fixed_copies = self.compatible & compatible::SPARSE_SUPER2 != 0 || self.reserved_descriptor_blocks > 0;
+        self.first_meta_group == Some(0) && self.group_checksums() && !has_fixed_copies
     }
 
-    /// Number of blocks for the copies of the superblock and the group descriptors at the start of this group.
+    /// The same layout with another size.
+    pub(crate) fn with_blocks(&self, blocks: u64) -> Self {
+        let groups = (blocks - self.first_block).div_ceil(self.group_blocks.into()) as u32;
+        Self { blocks, groups, inodes: groups * self.group_inodes, ..self.clone() }
+    }
+
+    pub(crate) fn descriptors_per_block(&self) -> u32 {
+        (self.block_bytes / self.descriptor_bytes) as u32
+    }
+
+    /// The number of descriptor blocks that follow the superblock.
+    pub(crate) fn descriptor_blocks(&self) -> u64 {
+        self.first_meta_group.unwrap_or_else(|| self.groups.div_ceil(self.descriptors_per_block())).into()
+    }
+
+    /// The block with a group's descriptor.
+    pub(crate) fn descriptor_block(&self, group: u32) -> u64 {
+        let index = group / self.descriptors_per_block();
+        if u64::from(index) < self.descriptor_blocks() {
+            return self.first_block + 1 + u64::from(index);
+        }
+        let first = index * self.descriptors_per_block();
+        self.group_start(first) + u64::from(self.has_superblock(first))
+    }
+
+    /// Number of blocks for the superblock and the group descriptors, or their copies, at the start of this group.
     pub(crate) fn backup_blocks(&self, group: u32) -> u64 {
+        let (per_block, superblock) = (self.descriptors_per_block(), u64::from(self.has_superblock(group)));
+        if u64::from(group / per_block) < self.descriptor_blocks() {
+            return superblock * (1 + self.descriptor_blocks() + self.reserved_descriptor_blocks);
+        }
+        superblock + u64::from([0, 1, per_block - 1].contains(&(group % per_block)))
+    }
+
+    /// Whether this group begins with the superblock or a copy.
+    pub(crate) fn has_superblock(&self, group: u32) -> bool {
         let power = |base: u32| {
             let mut power = base;
             while power < group {
@@ -193,7 +240,7 @@ impl Layout {
             }
             power == group
         };
-        let has = if group == 0 {
+        if group == 0 {
             true
         } else if self.compatible & compatible::SPARSE_SUPER2 != 0 {
             self.backup_groups.contains(&group)
@@ -201,8 +248,7 @@ impl Layout {
             group == 1 || power(3) || power(5) || power(7)
         } else {
             true
-        };
-        if has { 1 + self.descriptor_blocks() + self.reserved_descriptor_blocks } else { 0 }
+        }
     }
 
     /// The first block of a group.
@@ -259,16 +305,32 @@ impl<D: Device> FileSystem<D> {
         Ok(read(&bytes[at..at + SUPERBLOCK_BYTES]))
     }
 
-    fn change_superblock(&mut self, change: impl FnOnce(&mut [u8])) -> Result<()> {
+    pub(crate) fn change_superblock(&mut self, change: impl FnOnce(&mut [u8])) -> Result<()> {
         let (block, at) = self.superblock_place();
-        let checksums = self.layout.checksums();
         let bytes = &mut self.store.block_mut(block)?[at..at + SUPERBLOCK_BYTES];
         change(bytes);
-        if checksums {
-            let checksum = crc32c(!0, &bytes[..CHECKSUM]);
-            put32(bytes, CHECKSUM, checksum);
-        }
+        self.layout.seal(bytes);
         Ok(())
+    }
+
+    /// The copy of the superblock for this group.
+    pub(crate) fn superblock_copy(&mut self, group: u32) -> Result<Vec<u8>> {
+        let mut raw = self.superblock(<[u8]>::to_vec)?;
+        put16(&mut raw, 0x5a, group.min(u16::MAX.into()) as u16);
+        put32(&mut raw, INCOMPATIBLE, self.layout.incompatible & !incompatible::RECOVER);
+        put32(&mut raw, LAST_ORPHAN, 0);
+        self.layout.seal(&mut raw);
+        Ok(raw)
+    }
+
+    /// Stores the layout's numbers of blocks and inodes.
+    pub(crate) fn put_size(&mut self) -> Result<()> {
+        let (inodes, blocks) = (self.layout.inodes, self.layout.blocks);
+        self.change_superblock(|raw| {
+            for (at, value) in [(0x0, inodes), (0x4, blocks as u32), (0x150, (blocks >> 32) as u32)] {
+                put32(raw, at, value);
+            }
+        })
     }
 
     pub(crate) fn free_blocks(&mut self) -> Result<u64> {

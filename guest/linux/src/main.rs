@@ -76,7 +76,7 @@ use lockstep_runtime::{Args, app, console, gate, report, time};
 
 use crate::arch::entry;
 use crate::container::Container;
-use crate::errno::{Answer, EINVAL, ENODEV, ENOENT};
+use crate::errno::{Answer, EINVAL, ENODEV, ENOENT, ENOTDIR};
 use crate::exec::load;
 use crate::fs::files::Open;
 use crate::fs::image::Image;
@@ -190,27 +190,47 @@ fn make(parent: &Rc<Dentry>, name: &[u8], kind: u32, device: u64) -> Answer<Rc<D
 }
 
 /// Mounts the file systems on the machine's disk. `volumes`, in their order on the disk: sectors, a colon, a directory.
-/// Must be called from a thread, because it waits for the disk.
+/// A named volume has `rw` or `ro` in place of the sectors. Must be called from a thread, because it waits for the disk.
 fn mount_volumes(root: &Rc<Dentry>, volumes: &[Vec<u8>]) -> Answer<()> {
     if volumes.is_empty() {
         return Ok(());
     }
     let disk = disk::find().ok_or(ENODEV)?;
-    let mut first = 0;
-    for volume in volumes {
-        let colon = volume.iter().position(|&byte| byte == b':').ok_or(EINVAL)?;
-        let sectors = core::str::from_utf8(&volume[..colon]).ok().and_then(|text| text.parse().ok()).ok_or(EINVAL)?;
-        let mut place = root.clone();
-        for name in volume[colon + 1..].split(|&byte| byte == b'/').filter(|name| !name.is_empty()) {
-            place = make(&place, name, mode::DIRECTORY | 0o755, 0)?;
-        }
-        fs::volume::mount(disk.part(first, sectors), &place)?;
-        first += sectors;
-    }
     let context =
         Context { root: RefCell::new(root.clone()), directory: RefCell::new(root.clone()), umask: Cell::new(0) };
+    let (mut first, mut named) = (0, Vec::new());
+    for (slot, volume) in (0..).zip(volumes) {
+        let colon = volume.iter().position(|&byte| byte == b':').ok_or(EINVAL)?;
+        match (core::str::from_utf8(&volume[..colon]).map_err(|_| EINVAL)?, &volume[colon + 1..]) {
+            (access @ ("rw" | "ro"), directory) => named.push((directory, slot, access == "ro")),
+            (sectors, directory) => {
+                let sectors = sectors.parse().map_err(|_| EINVAL)?;
+                fs::volume::mount(disk.part(first, sectors), &mount_point(root, directory)?, false)?;
+                first += sectors;
+            }
+        }
+    }
+    // A volume must not cover one that is below it.
+    named.sort_unstable();
+    for &(directory, slot, read_only) in &named {
+        let mounted = mount_point(root, directory).and_then(|place| fs::named::mount(&disk, slot, &place, read_only));
+        mounted.inspect_err(|_| report!("linux: no volume at {}", user::text(directory)))?;
+    }
+    if !named.is_empty() {
+        thread::Thread::kernel(context.clone(), fs::named::watch);
+    }
     thread::Thread::kernel(context, fs::volume::write_back_regularly);
     Ok(())
+}
+
+/// The directory at this path. Follows symbolic links, and creates what does not exist.
+fn mount_point(root: &Rc<Dentry>, path: &[u8]) -> Answer<Rc<Dentry>> {
+    let mut place = root.clone();
+    for name in path.split(|&byte| byte == b'/').filter(|name| !name.is_empty()) {
+        make(&place, name, mode::DIRECTORY | 0o755, 0)?;
+        place = paths::find(&place, name, true)?;
+    }
+    if place.is_directory() { Ok(place) } else { Err(ENOTDIR) }
 }
 
 /// Builds the file tree: the root image with a writable layer in memory, and the devices.

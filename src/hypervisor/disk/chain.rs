@@ -11,6 +11,7 @@
 //! the same VM, or from the one that had it when this host opened it.
 
 mod calls;
+mod several;
 
 use std::cmp::Ordering;
 use std::io;
@@ -29,12 +30,14 @@ use lockstep_store::volume::Volume as _;
 use lockstep_store::wire::MAX_DATA;
 
 use self::calls::Calls;
+use self::several::{Other, Several};
 use super::DiskError;
 use super::fence::{Fencing, Right, passed_by};
 use super::medium::Medium;
 use super::metadata::{ImageMetadata, MetadataError, hex, random};
 use super::open::{Opened, Owner, with_faults};
-use super::spec::DiskSpec;
+use super::spec::{DiskSpec, Format, chain_volume};
+use super::volumes::{Growing, Volumes};
 use crate::status::VolumeStatus;
 
 /// The time between two looks at the catalogue, which has the addresses of the nodes and the copies of the volume.
@@ -48,6 +51,8 @@ struct Volume {
     path: PathBuf,
     /// The name of this host's VM in the catalogue.
     vm: String,
+    /// Whether the guest follows the volume's size.
+    may_grow: bool,
     /// Reads for whatever host has the volume.
     reader: Mutex<Option<Arc<ChainVolume>>>,
     /// This host's right to change the volume.
@@ -159,6 +164,12 @@ impl Volume {
         }
     }
 
+    /// The size in the newest catalogue that this host knows, in bytes; 0 if the volume was deleted.
+    fn known_size(&self) -> u64 {
+        let newest = self.known.newest();
+        newest.catalogue.volume(&self.name).ok().filter(|volume| volume.number == self.number).map_or(0, |it| it.size)
+    }
+
     fn metadata_error(&self, what: &'static str) -> impl Fn(io::Error) -> MetadataError {
         let path = self.path.clone();
         move |source| MetadataError::File { what, path: path.clone(), source }
@@ -233,7 +244,7 @@ impl Medium for Arc<Volume> {
     }
 
     fn data_from(&self, from: u64) -> io::Result<Option<(u64, u64)>> {
-        let size = self.known.newest().catalogue.volume(&self.name).map_or(0, |volume| volume.size);
+        let size = self.known_size();
         Ok((from < size).then_some((from, size)))
     }
 
@@ -253,6 +264,22 @@ impl Medium for Arc<Volume> {
         let newest = self.known.newest();
         let volume = newest.catalogue.volume(&self.name).ok().filter(|volume| volume.number == self.number)?;
         Some(VolumeStatus { name: self.name.clone(), copies: volume.chain.copies(), wanted: volume.nodes.len() })
+    }
+}
+
+impl Growing for Arc<Volume> {
+    fn size_now(&self, needed: u64) -> io::Result<u64> {
+        if self.known_size() < needed {
+            let known = self.known.clone();
+            // As with silent storage nodes, the guest waits and gets no error.
+            self.calls.wait(async move {
+                while known.renew().await.is_err() {
+                    tokio::time::sleep(CATALOGUE_PAUSE).await;
+                }
+                Ok(())
+            })?;
+        }
+        Ok(self.known_size())
     }
 }
 
@@ -276,8 +303,15 @@ impl Fencing for Arc<Volume> {
         let metadata = ImageMetadata { vm: self.vm.clone(), ..metadata.clone() };
         loop {
             let (known, name, metadata) = (self.known.clone(), self.name.clone(), metadata.clone());
+            let may_grow = self.may_grow;
             let entered = self.calls.wait(async move {
-                let change = known.change(move |new| enter_live(&mut new.catalogue, &name, &metadata, seen));
+                let change = known.change(move |new| {
+                    let entered = enter_live(&mut new.catalogue, &name, &metadata, seen)?;
+                    if may_grow && entered.is_ok() {
+                        new.catalogue.allow_growth(&name)?;
+                    }
+                    Ok(entered)
+                });
                 change.await.map_err(io::Error::other)
             });
             let number = match entered.map_err(self.metadata_error("write"))? {
@@ -297,15 +331,44 @@ impl Fencing for Arc<Volume> {
     }
 }
 
-/// Opens the volume `name`.
+/// Opens the volume `name`, and those that follow it in `spec`.
 pub(super) fn open(spec: &DiskSpec, owner: Owner, name: &str) -> Result<Opened, DiskError> {
     let failed = |source| DiskError::Image { what: "open", path: spec.file.clone(), source };
+    let vm = entered_name(owner).map_err(failed)?;
+    let (first, seen, metadata) = open_volume(spec, &vm, name)?;
+    let mut others = Vec::new();
+    for name in spec.also.iter().filter_map(|image| chain_volume(image)) {
+        let (volume, seen, metadata) = open_volume(spec, &vm, name)?;
+        let metadata = metadata.ok_or_else(|| failed(io::ErrorKind::ReadOnlyFilesystem.into()))?;
+        others.push(Other { volume, metadata, seen: Mutex::new(seen) });
+    }
+    let all = || std::iter::once(&first).chain(others.iter().map(|other| &other.volume));
+    let parts: Vec<u64> = all().map(|volume| volume.known_size() / SECTOR).collect();
+    let image = if first.may_grow {
+        let media = all().map(|volume| (volume.name.clone(), Box::new(volume.clone()) as Box<dyn Growing>));
+        let volumes = Volumes::new(media).map_err(failed)?;
+        let size = volumes.size();
+        with_faults(spec, volumes, size, 1)
+    } else {
+        with_faults(spec, first.clone(), parts[0] * SECTOR, 1)
+    };
+    // The order of the volumes counts too.
+    let identities = metadata.iter().chain(others.iter().map(|other| &other.metadata)).map(ImageMetadata::disk);
+    let contents = identities.fold(0, |all: u128, own| all.rotate_left(1) ^ own);
+    let fences = (!spec.read_only).then(|| Box::new(Several { first, others }) as Box<dyn Fencing>);
+    Ok(Opened { image, parts, locks: Vec::new(), contents, metadata, metadata_path: spec.file.clone(), fences, seen })
+}
+
+/// Opens one volume for the VM that has the name `vm` in the catalogue. Also returns the number of its entry, and its
+/// metadata.
+fn open_volume(spec: &DiskSpec, vm: &str, name: &str) -> Result<(Arc<Volume>, u64, Option<ImageMetadata>), DiskError> {
+    let path = PathBuf::from(format!("chain://{name}"));
+    let failed = |source| DiskError::Image { what: "open", path: path.clone(), source };
     let arbiter = spec.arbiter.as_ref().ok_or_else(|| DiskError::NoArbiter { path: spec.file.clone() })?;
     let register = catalogue::open(arbiter).map_err(io::Error::other).map_err(failed)?;
-    let calls = Calls::start(spec.file.display().to_string()).map_err(failed)?;
+    let calls = Calls::start(path.display().to_string()).map_err(failed)?;
     let (own_name, read_only) = (name.to_owned(), spec.read_only);
-    let vm = entered_name(owner).map_err(failed)?;
-    let new = ImageMetadata::new(&vm, spec.mode).map_err(failed)?;
+    let new = ImageMetadata::new(vm, spec.mode).map_err(failed)?;
     let read = async move {
         let known = Known::read(register).await?;
         // Both hosts of a pair must find the same metadata.
@@ -335,23 +398,15 @@ pub(super) fn open(spec: &DiskSpec, owner: Owner, name: &str) -> Result<Opened, 
         known,
         name: name.into(),
         number: record.number,
-        path: spec.file.clone(),
-        vm,
+        path,
+        vm: vm.into(),
+        may_grow: spec.format == Some(Format::Volumes),
         reader: Mutex::default(),
         writer: Mutex::default(),
         claiming: Mutex::default(),
         calls,
     });
-    Ok(Opened {
-        image: with_faults(spec, volume.clone(), record.size, 1),
-        parts: vec![record.size / SECTOR],
-        locks: Vec::new(),
-        contents: metadata.as_ref().map_or(0, ImageMetadata::disk),
-        metadata,
-        metadata_path: spec.file.clone(),
-        fences: (!read_only).then_some(Box::new(volume)),
-        seen,
-    })
+    Ok((volume, seen, metadata))
 }
 
 #[cfg(test)]

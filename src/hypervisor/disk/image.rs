@@ -11,7 +11,7 @@ use lockstep_machine::machine::blocks::{MAX_REQUEST, Operation, Outcome};
 use lockstep_store::nbd::remote::{Remote, Unreachable};
 
 use super::medium::Medium;
-use crate::status::VolumeStatus;
+use crate::status::{VolumeStatus, VolumeUsage};
 
 /// The largest block size that a medium may require, bytes.
 pub const MAX_ALIGN: u64 = 4096;
@@ -117,6 +117,11 @@ impl Image {
     /// The volume of storage nodes that the image is, if it is one.
     pub fn volume(&self) -> Option<VolumeStatus> {
         self.medium.volume()
+    }
+
+    /// See [`Medium::usage`].
+    pub fn usage(&self) -> Vec<VolumeUsage> {
+        self.medium.usage()
     }
 
     /// The export that the image is, if it is one.

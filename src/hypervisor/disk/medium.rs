@@ -16,7 +16,7 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::libc;
 use nix::unistd::{Whence, lseek};
 
-use crate::status::VolumeStatus;
+use crate::status::{VolumeStatus, VolumeUsage};
 
 /// Storage that is addressed by byte position. Any number of threads may call it at the same time.
 pub trait Medium: Send + Sync {
@@ -65,6 +65,11 @@ pub trait Medium: Send + Sync {
         None
     }
 
+    /// The named volumes that this medium consists of.
+    fn usage(&self) -> Vec<VolumeUsage> {
+        Vec::new()
+    }
+
     /// The export that this medium is, if it is one.
     fn remote(&self) -> Option<&Remote> {
         None
@@ -100,6 +105,11 @@ impl RawFile {
     /// Its length in bytes.
     pub fn size(&self) -> u64 {
         self.size
+    }
+
+    /// Its length now: another process may have changed it.
+    pub(super) fn present_size(&self) -> io::Result<u64> {
+        Ok(lseek(&self.file, 0, Whence::SeekEnd)? as u64)
     }
 
     fn fallocate(&self, mode: FallocateFlags, at: u64, length: u64) -> io::Result<()> {

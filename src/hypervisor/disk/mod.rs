@@ -10,6 +10,7 @@
 //! | [`medium`] | makes the system calls on files and block devices |
 //! | [`open`] | opens and locks the image that the option names |
 //! | `joined` | joins several images into one disk |
+//! | `volumes` | gives each named volume a slot of one disk, in which it can grow |
 //! | `qcow2` | reads and writes qcow2 images |
 //! | `nbd` | uses an export of an NBD server as an image |
 //! | `chain` | uses a volume of storage nodes as an image |
@@ -35,6 +36,7 @@ pub mod port;
 mod qcow2;
 pub mod queue;
 pub mod spec;
+mod volumes;
 
 use std::path::PathBuf;
 

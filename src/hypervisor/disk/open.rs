@@ -15,6 +15,7 @@ use super::lock::{self, Hold, Lock};
 use super::medium::{Medium, RawFile};
 use super::metadata::{ImageMetadata, ImageRole, MetadataError, random};
 use super::spec::{Cache, DiskSpec, Format, Mode, Remote};
+use super::volumes::{Growing, Volumes};
 
 /// Who opens an image.
 #[derive(Clone, Copy, Debug)]
@@ -85,7 +86,7 @@ pub fn open(spec: &DiskSpec, owner: Owner) -> Result<Opened, DiskError> {
     let (image, parts) = match (nbd, spec.format) {
         (Some(address), _) => alone(super::nbd::open(spec, address)?),
         (None, Some(Format::Qcow2)) => alone(super::qcow2::open(spec)?),
-        (None, None | Some(Format::Raw)) => open_raw(spec)?,
+        (None, None | Some(Format::Raw | Format::Volumes)) => open_raw(spec)?,
     };
     let failed = |what| move |source| DiskError::Image { what, path: path.clone(), source };
     let fences = Fences::of(&metadata_path);
@@ -223,6 +224,13 @@ fn open_raw(spec: &DiskSpec) -> Result<(Image, Vec<u64>), DiskError> {
         }
     }
     let sectors: Vec<u64> = images.iter().map(|image| image.size() / SECTOR).collect();
+    if spec.format == Some(Format::Volumes) {
+        let names = files(spec).map(|path| path.file_stem().unwrap_or_default().display().to_string());
+        let volumes = Volumes::new(names.zip(images.into_iter().map(|image| Box::new(image) as Box<dyn Growing>)));
+        let volumes = volumes.map_err(|source| DiskError::Image { what: "open", path: spec.file.clone(), source })?;
+        let size = volumes.size();
+        return Ok((with_faults(spec, volumes, size, align), sectors));
+    }
     let size = sectors.iter().sum::<u64>() * SECTOR;
     Ok((with_faults(spec, Joined::new(images), size, align), sectors))
 }

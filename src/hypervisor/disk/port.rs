@@ -269,6 +269,7 @@ impl DiskPort {
             to_copy_bytes,
             lost_to_generation: state.lost,
             volume: self.shared.image.volume(),
+            volumes: self.shared.image.usage(),
             trouble,
             ..state.counters.clone()
         }

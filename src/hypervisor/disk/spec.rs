@@ -1,6 +1,6 @@
 //! Parses the `--disk FILE|chain://VOLUME|nbd://HOST/EXPORT[,mode=shared|separate]…` option.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use lockstep_arbiter::uri::ArbiterUri;
@@ -36,6 +36,8 @@ pub enum Format {
     Raw,
     /// QEMU's copy-on-write format, version 2 or 3.
     Qcow2,
+    /// Each image is a named volume, which may grow while the guest runs: see [`lockstep_abi::volumes`].
+    Volumes,
 }
 
 /// An image that is reached by the network.
@@ -77,6 +79,25 @@ pub struct DiskSpec {
 }
 
 impl DiskSpec {
+    /// The disk of these named volumes. All of them are files, or all `chain://VOLUME`.
+    pub fn of_volumes(first: PathBuf, also: Vec<PathBuf>) -> Self {
+        let remote = chain_volume(&first).map(|name| Remote::Chain(name.into()));
+        DiskSpec {
+            file: first,
+            cache: if remote.is_some() { Cache::None } else { Cache::Writeback },
+            remote,
+            arbiter: None,
+            also,
+            mode: Mode::Shared,
+            backup_reads: false,
+            read_only: false,
+            format: Some(Format::Volumes),
+            stamp: None,
+            force: false,
+            faults: None,
+        }
+    }
+
     /// The path of the image's metadata file.
     pub(super) fn metadata_path(&self) -> PathBuf {
         self.stamp.clone().unwrap_or_else(|| self.file.with_added_extension("lockstep"))
@@ -86,6 +107,11 @@ impl DiskSpec {
     pub fn written_metadata(&self) -> Option<PathBuf> {
         (!self.read_only && !matches!(self.remote, Some(Remote::Chain(_)))).then(|| self.metadata_path())
     }
+}
+
+/// The name in `chain://VOLUME`.
+pub(super) fn chain_volume(image: &Path) -> Option<&str> {
+    image.to_str()?.strip_prefix("chain://")
 }
 
 /// An invalid `--disk` option.
@@ -137,6 +163,9 @@ pub enum DiskSpecError {
     /// An export without a stamp.
     #[error("an NBD export needs stamp=FILE, on storage that both hosts reach, unless it is read-only (`ro`)")]
     NbdStamp,
+    /// Named volumes with a setting that their sizes would not be in the log with, or of several kinds.
+    #[error("format=volumes takes only files or only chain://VOLUME, and no mode=separate, reads=backup or ro")]
+    Volumes,
     /// Invalid faults.
     #[error(transparent)]
     Faults(#[from] FaultSpecError),
@@ -193,8 +222,8 @@ impl FromStr for DiskSpec {
                     cache = Some(choose("cache", "none or writeback", &caches, value)?);
                 }
                 ("format", Some(value)) => {
-                    let formats = [("raw", Format::Raw), ("qcow2", Format::Qcow2)];
-                    format = Some(choose("format", "raw or qcow2", &formats, value)?);
+                    let formats = [("raw", Format::Raw), ("qcow2", Format::Qcow2), ("volumes", Format::Volumes)];
+                    format = Some(choose("format", "raw, qcow2 or volumes", &formats, value)?);
                 }
                 ("stamp", Some(value)) if !value.is_empty() => stamp = Some(value.into()),
                 ("faults", Some(value)) => faults = Some(value.parse()?),
@@ -215,9 +244,15 @@ impl FromStr for DiskSpec {
                 return Err(DiskSpecError::SharedQcow2);
             }
         }
+        let has_volumes = format == Some(Format::Volumes);
+        let is_mixed = also.iter().any(|image| chain_volume(image).is_some() != remote.is_some());
+        let is_nbd = matches!(remote, Some(Remote::Nbd(_)));
+        if has_volumes && (is_mixed || is_nbd || mode == Mode::Separate || reads == Some(true) || read_only) {
+            return Err(DiskSpecError::Volumes);
+        }
         let is_file = mode == Mode::Separate || cache == Some(Cache::Writeback) || format == Some(Format::Qcow2);
         match &remote {
-            Some(_) if is_file || !also.is_empty() => return Err(DiskSpecError::RemoteFile),
+            Some(_) if is_file || !also.is_empty() && !has_volumes => return Err(DiskSpecError::RemoteFile),
             Some(Remote::Chain(_)) if stamp.is_some() => return Err(DiskSpecError::ChainStamp),
             Some(Remote::Nbd(_)) if stamp.is_none() && !read_only => return Err(DiskSpecError::NbdStamp),
             Some(Remote::Chain(_) | Remote::Nbd(_)) | None => {}
@@ -279,6 +314,11 @@ mod tests {
         let error = |text: &str| text.parse::<DiskSpec>().unwrap_err();
         assert_eq!(error("chain://a,stamp=/b"), DiskSpecError::ChainStamp);
         assert_eq!(error("chain://a,mode=separate"), DiskSpecError::RemoteFile);
+        let both = DiskSpec::of_volumes("chain://a".into(), vec!["chain://b".into()]);
+        assert_eq!("chain://a,also=chain://b,format=volumes".parse(), Ok(both));
+        for setting in ["also=b", "reads=backup", "ro"] {
+            assert_eq!(error(&format!("chain://a,format=volumes,{setting}")), DiskSpecError::Volumes);
+        }
     }
 
     #[test]

@@ -109,8 +109,24 @@ pub struct DiskStatus {
     pub lost_to_generation: Option<u64>,
     /// What requests wait for, if the server of the image has a problem.
     pub trouble: Option<String>,
-    /// The volume of storage nodes that the disk is, if it is one.
+    /// The volume of storage nodes that the disk is, if it is one. Of several, the one that lacks copies.
     pub volume: Option<VolumeStatus>,
+    /// The named volumes that make up the disk.
+    pub volumes: Vec<VolumeUsage>,
+}
+
+/// The space of a named volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeUsage {
+    /// The volume's name.
+    pub name: String,
+    /// Its size.
+    pub size_bytes: u64,
+    /// What its file system uses, as `df` in the guest shows it; `None` until the guest has told this host.
+    pub used_bytes: Option<u64>,
+    /// What is left for files, likewise.
+    pub available_bytes: Option<u64>,
 }
 
 /// The copies of a volume, as the store's catalogue has them.

@@ -13,7 +13,7 @@ pub mod histogram;
 mod log;
 
 pub use arbiter::{ArbiterStatus, RegisterStatus};
-pub use backends::{ConsoleStatus, DiskStatus, LogKindStatus, NetStatus, VolumeStatus};
+pub use backends::{ConsoleStatus, DiskStatus, LogKindStatus, NetStatus, VolumeStatus, VolumeUsage};
 pub use log::{LogNodePart, LogNodeStatus, LogStatus};
 
 /// The role of a host for its machine.

@@ -16,6 +16,7 @@ use super::shared::machine_args::{MachineArgs, TimeArgs, open_disk};
 use super::shared::name_in_use::{RUNS_PATIENCE, has_it, refuse_if_it_runs};
 use super::shared::pair::{PairArgs, channel_runtime, run_side, with_exit_report};
 use super::shared::protection::{self, Quorum, ReleaseArgs, method};
+use super::shared::volumes;
 
 /// Run a guest as the primary of a pair: waits for a backup, then boots the guest. Later, a new backup can join at any
 /// time.
@@ -76,7 +77,13 @@ pub fn run(args: PrimaryArgs) -> anyhow::Result<ExitCode> {
 
 fn primary(mut args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
     args.machine.resolve()?;
+    let creates_volumes = args.machine.use_replicated_volumes()?;
     let keeping = args.pair.begin(args.machine.disk.as_ref(), &args.keep, &args.machine.name)?;
+    if creates_volumes {
+        let named = args.machine.linux.mounts()?.named;
+        crate::process::runtime()?.block_on(volumes::provide_replicated(&args.pair.arbiter, &named))?;
+        note!("a backup needs --disk {}", volumes::replicated_disk(&named).unwrap_or_default());
+    }
     let mut settings = Settings {
         start_alone: args.start_alone,
         method: args.protect,

@@ -30,6 +30,7 @@ use super::shared::managed::{Managed, Until, order};
 use super::shared::protection::{Quorum, ReleaseArgs, method};
 use super::shared::pull::PullArgs;
 use super::shared::units;
+use super::shared::volumes;
 
 /// Let the agents start a VM, protect it, and restore its protection after every loss.
 ///
@@ -143,8 +144,8 @@ pub struct ProtectArgs {
     /// Remove settings, before the other options take effect
     ///
     /// `program` (then the image's entry point runs), `entrypoint`, `env=NAME`, `env` (all variables), `workdir`,
-    /// `user`, `hostname`, `stop-signal`, `volume`, `strace`, `cpu`, `disk`, `net`, `publish`, `log-quorum`,
-    /// `keep-last`, `primary`, `backup`, `avoid` or `require`.
+    /// `user`, `hostname`, `stop-signal`, `volume=DIR`, `volume` (all), `strace`, `cpu`, `disk`, `net`, `publish`,
+    /// `log-quorum`, `keep-last`, `primary`, `backup`, `avoid` or `require`.
     #[arg(long, value_name = "SETTING,…", value_delimiter = ',')]
     unset: Vec<Setting>,
     /// Boot the guest again after it has ended or was lost. You must be sure that none of its hosts still runs it
@@ -286,6 +287,8 @@ async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Result<Written>
         }
     };
     ensure!(spec.to_bytes().len() <= MAX_BYTES, "the specification of `{name}` is longer than {MAX_BYTES} bytes");
+    // Only a volume that is named now is created: an empty one must not take the place of one that was deleted.
+    volumes::provide_replicated(&args.cluster.arbiter, &args.linux.mounts()?.named).await?;
     let booted = booted.as_ref().map(|booted| (booted, placement.map(|placement| placement.version)));
     Ok(managed.writer.specify(name, (&spec, before.map(|before| before.version)), booted).await?)
 }

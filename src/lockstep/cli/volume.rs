@@ -1,20 +1,22 @@
 //! `lockstep volume`: creates, lists and deletes the volumes of the storage nodes, and their snapshots.
 
+mod local;
+
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lockstep_arbiter::catalogue;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_store::catalogue::{Catalogue, Known, NodeRecord, Register, VolumeRecord};
+use lockstep_store::catalogue::{Known, Register, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::chain::node::Standing;
 use lockstep_store::chain::snapshots::Snapshot;
 use lockstep_store::chain::storage::BLOCK_BYTES;
 use lockstep_store::client::ChainVolume;
 use lockstep_store::link;
+use lockstep_store::volume::Volume as _;
 use lockstep_store::wire::{NodeState, VolumeState};
 use serde_json::json;
 use tokio::task::JoinSet;
@@ -22,16 +24,10 @@ use tokio::time::{sleep, timeout};
 
 use super::shared::table::Table;
 use super::shared::units;
+use super::shared::volumes::{CHAIN_PATIENCE, COPIES, POLL_PAUSE, least_used, unreachable, wait_for_chain};
+pub use super::shared::volumes::{NODE_PATIENCE, state_of};
 use crate::process::runtime;
 
-/// The number of copies, if the user does not name the nodes.
-const COPIES: usize = 3;
-/// How long the nodes of a new volume may take to form its chain before this is reported.
-const CHAIN_PATIENCE: Duration = Duration::from_secs(10);
-/// The time between two looks at what the nodes do.
-const POLL_PAUSE: Duration = Duration::from_millis(100);
-/// How long a node may take to tell its state.
-pub const NODE_PATIENCE: Duration = Duration::from_secs(1);
 /// The most snapshots of all volumes. The arbiter holds them in one value with the chains and the logs, and ensembles
 /// take at most 1 MiB: beyond that, no chain could change any more.
 const MAX_LISTED: usize = 2000;
@@ -56,7 +52,30 @@ impl CatalogueArgs {
     }
 }
 
-/// Manage volumes: disks that several storage nodes keep (see `lockstep store`).
+/// Where the volumes are.
+#[derive(Clone, Debug, clap::Args)]
+struct Place {
+    /// The arbiter, which has the list of storage nodes and volumes: DIR, zk://HOST,… or etcd://HOST,…
+    #[arg(long, value_name = "URI", env = "LOCKSTEP_ARBITER", hide_env_values = true)]
+    arbiter: Option<ArbiterUri>,
+    /// The volumes of `run -v` and `record -v` on this host, instead of those of storage nodes
+    #[arg(long)]
+    local: bool,
+}
+
+impl Place {
+    /// `None`: on this host.
+    fn catalogue(self) -> anyhow::Result<Option<CatalogueArgs>> {
+        if self.local {
+            return Ok(None);
+        }
+        let missing =
+            "name the arbiter (--arbiter URI or LOCKSTEP_ARBITER), or use --local for the volumes of `run -v`";
+        Ok(Some(CatalogueArgs { arbiter: self.arbiter.context(missing)? }))
+    }
+}
+
+/// Manage volumes: disks that several storage nodes keep (see `lockstep store`), or with --local, files on this host.
 #[derive(Clone, Debug, clap::Args)]
 pub struct VolumeArgs {
     #[command(subcommand)]
@@ -74,15 +93,15 @@ enum VolumeCommand {
         #[arg(long, value_name = "SIZE", value_parser = units::bytes)]
         size: u64,
         /// Numbers of the storage nodes that shall keep it: N,N,…; by default the three with the fewest volumes
-        #[arg(long, value_name = "NODES", value_delimiter = ',')]
+        #[arg(long, value_name = "NODES", value_delimiter = ',', conflicts_with = "local")]
         chain: Vec<NodeId>,
         #[command(flatten)]
-        catalogue: CatalogueArgs,
+        place: Place,
     },
     /// List the volumes, and their snapshots as NAME@SNAPSHOT
     List {
         #[command(flatten)]
-        catalogue: CatalogueArgs,
+        place: Place,
         /// Print one JSON object per line, for programs
         #[arg(long)]
         json: bool,
@@ -98,7 +117,10 @@ enum VolumeCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Make a volume larger. No virtual machine may have it meanwhile
+    /// Make a volume larger
+    ///
+    /// A program that has it by `-v NAME:DIR` finds the new space within a few seconds, or at its next start. A VM that
+    /// has it as its --disk must be stopped first.
     Resize {
         /// Name of the volume
         #[arg(value_name = "NAME")]
@@ -107,7 +129,7 @@ enum VolumeCommand {
         #[arg(long, value_name = "SIZE", value_parser = units::bytes)]
         size: u64,
         #[command(flatten)]
-        catalogue: CatalogueArgs,
+        place: Place,
     },
     /// Keep the volume as it is now, while it is in use
     ///
@@ -141,7 +163,7 @@ enum VolumeCommand {
         #[arg(value_name = "NAME")]
         name: String,
         #[command(flatten)]
-        catalogue: CatalogueArgs,
+        place: Place,
     },
 }
 
@@ -156,10 +178,17 @@ pub fn shown(bytes: u64) -> String {
 pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(async {
         match args.command {
-            VolumeCommand::Create { name, size, chain, catalogue } => create(&catalogue, name, size, chain).await,
-            VolumeCommand::List { catalogue, json } => list(&catalogue, json).await,
+            VolumeCommand::Create { name, size, chain, place } => match place.catalogue()? {
+                Some(catalogue) => create(&catalogue, name, size, chain).await,
+                None => local::create(&name, size),
+            },
+            VolumeCommand::List { place, json } => match place.catalogue()? {
+                Some(catalogue) => list(&catalogue, json).await,
+                None => local::list(json),
+            },
             VolumeCommand::Status { name, catalogue, json } => status(&catalogue, &name, json).await,
-            VolumeCommand::Resize { name, size, catalogue } => {
+            VolumeCommand::Resize { name, size, place } => {
+                let Some(catalogue) = place.catalogue()? else { return local::resize(&name, size) };
                 let known = catalogue.read().await?;
                 Ok(known.change(move |new| new.catalogue.resize(&name, size)).await?)
             }
@@ -167,9 +196,10 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
             VolumeCommand::Snapshot { name, snapshot, catalogue } => {
                 change_snapshots(&catalogue, &name, &snapshot, true).await
             }
-            VolumeCommand::Delete { name, catalogue } => match name.split_once('@') {
-                Some((name, snapshot)) => change_snapshots(&catalogue, name, snapshot, false).await,
-                None => {
+            VolumeCommand::Delete { name, place } => match (place.catalogue()?, name.split_once('@')) {
+                (None, _) => local::delete(&name),
+                (Some(catalogue), Some((name, snapshot))) => change_snapshots(&catalogue, name, snapshot, false).await,
+                (Some(catalogue), None) => {
                     let known = catalogue.read().await?;
                     Ok(known.change(move |new| new.catalogue.delete(&name)).await?)
                 }
@@ -177,29 +207,6 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
         }
     })?;
     Ok(ExitCode::SUCCESS)
-}
-
-/// The state of a node. `None`: it does not answer.
-pub async fn state_of(node: &NodeRecord) -> Option<NodeState> {
-    timeout(NODE_PATIENCE, link::state_of(node)).await.ok()?
-}
-
-/// The nodes that do not answer.
-async fn unreachable(catalogue: &Catalogue) -> Vec<NodeId> {
-    let mut asked = JoinSet::new();
-    for (node, record) in catalogue.nodes.clone() {
-        asked.spawn(async move { state_of(&record).await.is_none().then_some(node) });
-    }
-    asked.join_all().await.into_iter().flatten().collect()
-}
-
-/// The nodes that keep the fewest volumes. Those that are `unreachable` come last.
-fn least_used(catalogue: &Catalogue, unreachable: &[NodeId]) -> Vec<NodeId> {
-    let uses = |node: &NodeId| catalogue.volumes.values().filter(|volume| volume.nodes.contains(node)).count();
-    let mut nodes: Vec<NodeId> = catalogue.nodes.keys().copied().collect();
-    nodes.sort_by_key(|node| (unreachable.contains(node), uses(node)));
-    nodes.truncate(COPIES);
-    nodes
 }
 
 async fn create(args: &CatalogueArgs, name: String, size: u64, chain: Vec<NodeId>) -> anyhow::Result<()> {
@@ -217,22 +224,7 @@ async fn create(args: &CatalogueArgs, name: String, size: u64, chain: Vec<NodeId
             new.catalogue.create(&created, size, &nodes)
         })
         .await?;
-    let formed = async {
-        loop {
-            let newest = known.newest();
-            let volume = newest.catalogue.volume(&name)?;
-            if volume.chain.copies() == volume.nodes.len() {
-                return anyhow::Ok(());
-            }
-            sleep(POLL_PAUSE).await;
-            known.renew().await?;
-        }
-    };
-    match timeout(CHAIN_PATIENCE, formed).await {
-        Ok(formed) => formed?,
-        Err(_) => note!("some nodes of `{name}` have not joined its chain yet (see lockstep volume status {name})"),
-    }
-    Ok(())
+    wait_for_chain(&known, &name).await
 }
 
 async fn release(args: &CatalogueArgs, name: String) -> anyhow::Result<()> {
@@ -253,7 +245,13 @@ async fn change_snapshots(args: &CatalogueArgs, name: &str, snapshot: &str, is_n
     let volume = ChainVolume::open(known.clone(), number, None).await;
     let volume = volume.context("no storage node of the volume answers")?;
     if is_new {
-        volume.snapshot(snapshot).await?
+        volume.snapshot(snapshot).await?;
+        known.renew().await?;
+        // The snapshot has the size that the volume had before, and its file system may be larger.
+        if known.newest().catalogue.volume(name)?.size != volume.size() {
+            volume.delete_snapshot(snapshot).await?;
+            anyhow::bail!("`{name}` was resized meanwhile: make the snapshot again");
+        }
     } else {
         volume.delete_snapshot(snapshot).await?
     }

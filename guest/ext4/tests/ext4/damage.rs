@@ -123,7 +123,6 @@ fn a_file_system_that_cannot_be_mounted_says_why() {
         (&["-O", "^has_journal"], "no journal"),
         (&["-O", "casefold"], "casefold"),
         (&["-O", "quota"], "quota"),
-        (&["-O", "meta_bg,^resize_inode"], "meta_bg"),
     ] {
         let error = error(make(16 << 10, options)).to_string();
         assert!(error.contains(feature) && error.contains('`'), "{error}");

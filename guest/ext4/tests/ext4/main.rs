@@ -2,6 +2,7 @@
 
 mod damage;
 mod directories;
+mod growth;
 mod operations;
 mod power_failure;
 mod space;

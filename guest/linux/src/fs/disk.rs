@@ -111,6 +111,11 @@ impl Disk {
         Disk { requests: self.requests.clone(), first: self.first + first, sectors, failed: Rc::default() }
     }
 
+    /// Changes the number of this part's sectors.
+    pub fn resize(&mut self, sectors: u64) {
+        self.sectors = sectors;
+    }
+
     /// Where this part notes the files whose data it could not write. It is complete after a flush.
     pub fn failed_inodes(&self) -> FailedInodes {
         self.failed.clone()

@@ -6,6 +6,7 @@ pub mod files;
 pub mod image;
 pub mod locks;
 pub mod memory;
+pub mod named;
 pub mod notify;
 pub mod users;
 pub mod volume;

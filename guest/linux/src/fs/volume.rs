@@ -11,7 +11,7 @@ use core::any::Any;
 use core::cell::{Cell, RefCell};
 use core::ops::Range;
 
-use lockstep_ext4::{Changes, Error, FileSystem, ROOT, RenameMode};
+use lockstep_ext4::{Changes, Error, FileSystem, LOST_AND_FOUND, ROOT, RenameMode};
 use lockstep_runtime::report;
 use lockstep_runtime::single::Single;
 
@@ -32,14 +32,17 @@ const MOST_READ: u64 = 64;
 /// From this number of cached files on, unused ones are occasionally removed from the cache.
 const REMEMBERED: usize = 4096;
 
-type System = FileSystem<Disk>;
+pub(super) type System = FileSystem<Disk>;
 
-struct Volume {
+/// A mounted file system.
+pub struct Volume {
     /// File system number.
     number: u64,
     /// Where it is mounted.
     directory: Vec<u8>,
     read_only: bool,
+    /// Whether listings leave out an empty `lost+found`.
+    hides_lost_and_found: Cell<bool>,
     system: Lock<System>,
     /// The files that were accessed, by inode.
     nodes: RefCell<BTreeMap<u32, Rc<VolumeNode>>>,
@@ -59,7 +62,7 @@ fn volumes() -> Vec<Rc<Volume>> {
     VOLUMES.borrow_mut().clone()
 }
 
-fn errno(error: Error) -> Errno {
+pub(super) fn errno(error: Error) -> Errno {
     if let Error::Corrupt { .. } = error {
         report!("linux: volume: {error}");
     }
@@ -72,8 +75,8 @@ pub fn mounts() -> Vec<(u64, Vec<u8>, bool)> {
 }
 
 /// Mounts a file system.
-pub fn mount(disk: Disk, place: &Rc<Dentry>) -> Answer<()> {
-    let (read_only, failed) = (disk.is_read_only(), disk.failed_inodes());
+pub fn mount(disk: Disk, place: &Rc<Dentry>, read_only: bool) -> Answer<Rc<Volume>> {
+    let (read_only, failed) = (read_only || disk.is_read_only(), disk.failed_inodes());
     let system = FileSystem::mount(disk, read_only).map_err(|error| {
         report!("linux: cannot mount the disk: {error}");
         errno(error)
@@ -83,6 +86,7 @@ pub fn mount(disk: Disk, place: &Rc<Dentry>) -> Answer<()> {
         number: super::system::FIRST_VOLUME + others.len() as u64,
         directory: place.path(),
         read_only,
+        hides_lost_and_found: Cell::new(false),
         system: Lock::new(system),
         nodes: RefCell::default(),
         unlinked: RefCell::default(),
@@ -93,7 +97,7 @@ pub fn mount(disk: Disk, place: &Rc<Dentry>) -> Answer<()> {
     VOLUMES.borrow_mut().push(volume.clone());
     let root = volume.node(&mut volume.system.lock(), ROOT)?;
     place.mount(root);
-    Ok(())
+    Ok(volume)
 }
 
 /// Makes all earlier changes durable.
@@ -158,8 +162,13 @@ pub extern "C" fn write_back_regularly() -> ! {
 }
 
 impl Volume {
+    /// Programs such as `initdb` refuse a directory that is not empty, and `e2fsck` wants this one to exist.
+    pub(super) fn hide_lost_and_found(&self) {
+        self.hides_lost_and_found.set(true);
+    }
+
     /// Locks the file system for the running thread.
-    fn lock(&self) -> Locked<'_, System> {
+    pub(super) fn lock(&self) -> Locked<'_, System> {
         let mut system = self.system.lock();
         system.set_time(clock::wall_ns() as i64);
         self.release_unlinked(&mut system, false);
@@ -269,6 +278,36 @@ impl Volume {
 fn device_number((major, minor): (u32, u32)) -> u64 {
     let (major, minor) = (u64::from(major), u64::from(minor));
     minor & 0xff | (major & 0xfff) << 8 | (minor & !0xff) << 12
+}
+
+/// A new file in the terms of ext4.
+pub(super) fn new_inode(new: &New) -> Answer<lockstep_ext4::New<'_>> {
+    use lockstep_ext4::Node as Kind;
+    let (major, minor) = ((new.device >> 8) as u32 & 0xfff, (new.device & 0xff | new.device >> 12 & 0xfff_ff00) as u32);
+    let node = match new.mode & TYPE {
+        mode::REGULAR => Kind::Regular,
+        mode::DIRECTORY => Kind::Directory,
+        mode::LINK => Kind::Symlink(&new.target),
+        mode::FIFO => Kind::Fifo,
+        mode::SOCKET => Kind::Socket,
+        mode::CHARACTER => Kind::CharacterDevice(major, minor),
+        mode::BLOCK => Kind::BlockDevice(major, minor),
+        _ => return Err(EINVAL),
+    };
+    Ok(lockstep_ext4::New { node, permissions: (new.mode & !TYPE) as u16, uid: new.user, gid: new.group })
+}
+
+/// Whether this is a directory without names.
+fn is_empty_directory(system: &mut System, inode: u32) -> bool {
+    let mut cookie = 0;
+    while let Ok(part) = system.read_directory(inode, cookie) {
+        let Some(last) = part.last() else { return true };
+        if part.iter().any(|entry| entry.name != b"." && entry.name != b"..") {
+            break;
+        }
+        cookie = last.cookie;
+    }
+    false
 }
 
 /// A file of a volume.
@@ -443,20 +482,7 @@ impl Node for VolumeNode {
     }
 
     fn create(&self, name: &[u8], new: New) -> Answer<Rc<dyn Node>> {
-        use lockstep_ext4::Node as Kind;
-        let (major, minor) =
-            ((new.device >> 8) as u32 & 0xfff, (new.device & 0xff | new.device >> 12 & 0xfff_ff00) as u32);
-        let node = match new.mode & TYPE {
-            mode::REGULAR => Kind::Regular,
-            mode::DIRECTORY => Kind::Directory,
-            mode::LINK => Kind::Symlink(&new.target),
-            mode::FIFO => Kind::Fifo,
-            mode::SOCKET => Kind::Socket,
-            mode::CHARACTER => Kind::CharacterDevice(major, minor),
-            mode::BLOCK => Kind::BlockDevice(major, minor),
-            _ => return Err(EINVAL),
-        };
-        let new = lockstep_ext4::New { node, permissions: (new.mode & !TYPE) as u16, uid: new.user, gid: new.group };
+        let new = new_inode(&new)?;
         let mut system = self.volume.lock_to_change();
         let number = system.create(self.number, name, &new).map_err(errno)?;
         self.refresh(&mut system);
@@ -509,10 +535,14 @@ impl Node for VolumeNode {
         let mut system = self.volume.lock();
         let mut all = Vec::new();
         let mut cookie = 0;
+        let hides = self.number == ROOT && self.volume.hides_lost_and_found.get();
         loop {
-            let part = system.read_directory(self.number, cookie).map_err(errno)?;
+            let mut part = system.read_directory(self.number, cookie).map_err(errno)?;
             let Some(last) = part.last() else { return Ok(all) };
             cookie = last.cookie;
+            part.retain(|entry| {
+                !(hides && entry.name == LOST_AND_FOUND && is_empty_directory(&mut system, entry.inode))
+            });
             all.extend(part.into_iter().filter(|entry| entry.name != b"." && entry.name != b"..").map(|entry| Entry {
                 name: entry.name,
                 number: entry.inode.into(),

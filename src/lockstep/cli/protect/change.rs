@@ -10,7 +10,8 @@ use lockstep_replication::{ReleaseOn, Settings};
 
 use super::ProtectArgs;
 use crate::cli::shared::linux_args::{LinuxArgs, check_memory};
-use crate::cli::shared::protection;
+use crate::cli::shared::volume_args::Mount;
+use crate::cli::shared::{protection, volume_args, volumes};
 use crate::guest;
 
 /// The default memory of a Linux program, in MiB.
@@ -28,6 +29,8 @@ pub enum Setting {
     Workdir,
     User,
     Volume,
+    /// What `-v` has put at this directory.
+    Place(String),
     Strace,
     Cpu,
     Disk,
@@ -70,8 +73,12 @@ impl std::str::FromStr for Setting {
         if let Some(name) = text.strip_prefix("env=").filter(|name| !name.is_empty() && !name.contains('=')) {
             return Ok(Setting::Variable(name.into()));
         }
+        if let Some(place) = text.strip_prefix("volume=") {
+            return Ok(Setting::Place(place.trim_end_matches('/').into()));
+        }
         let found = SETTINGS.into_iter().find(|(name, _)| *name == text).map(|(_, setting)| setting);
-        found.ok_or_else(|| format!("use env=NAME, or one of {}", SETTINGS.map(|(name, _)| name).join(", ")))
+        found
+            .ok_or_else(|| format!("use env=NAME, volume=DIR, or one of {}", SETTINGS.map(|(name, _)| name).join(", ")))
     }
 }
 
@@ -111,6 +118,13 @@ fn unset(setting: &Setting, spec: &mut Spec, program: &mut LinuxArgs) {
         Setting::Workdir => program.workdir = None,
         Setting::User => program.user = None,
         Setting::Volume => program.volume.clear(),
+        Setting::Place(place) => {
+            let is_there = |value: &String| value.parse::<Mount>().is_ok_and(|mount| mount.place() == place);
+            if !program.volume.iter().any(is_there) {
+                note!("the program has no volume at {place} (--unset)");
+            }
+            program.volume.retain(|value| !is_there(value));
+        }
         Setting::Strace => program.strace = None,
         Setting::Cpu => spec.guest.iter_mut().for_each(|guest| guest.cpu = None),
         Setting::Disk => spec.disk = None,
@@ -133,9 +147,7 @@ fn set(given: &LinuxArgs, program: &mut LinuxArgs) {
             None => program.env.push(variable),
         }
     }
-    if !given.volume.is_empty() {
-        program.volume.clone_from(&given.volume);
-    }
+    volume_args::merge(&mut program.volume, &given.volume);
     given.start.options().iter().for_each(|word| _ = program.start.take_option(word));
     program.workdir = given.workdir.clone().or(program.workdir.take());
     program.user = given.user.clone().or(program.user.take());
@@ -149,6 +161,10 @@ impl ProtectArgs {
         self.change_image(spec)?;
         spec.guest.iter_mut().for_each(|guest| guest.cpu.clone_from(&cpu));
         let mut program = LinuxArgs::from_options(spec.guest.as_ref().map_or(&[], |guest| &guest.options))?;
+        if !program.mounts()?.named.is_empty() {
+            // It follows from the volumes.
+            spec.disk = None;
+        }
         self.unset.iter().for_each(|setting| unset(setting, spec, &mut program));
         set(&self.given()?, &mut program);
         self.change_form(spec, &mut program)?;
@@ -235,9 +251,16 @@ impl ProtectArgs {
             }
             spec.disk = Some(disk.clone());
         }
+        if let Some(disk) = volumes::replicated_disk(&program.mounts()?.named) {
+            ensure!(
+                spec.disk.replace(disk).is_none(),
+                "--disk and --volume NAME:DIR exclude each other: remove one with --unset disk or --unset volume"
+            );
+        }
         ensure!(
             spec.disk.is_some() || program.mounts()?.disk.is_empty(),
-            "--volume needs a disk: give one with --disk, or remove the volume with --unset volume"
+            "--volume needs a disk: give one with --disk, write NAME:DIR for a replicated volume, or \
+             remove the volume with --unset volume"
         );
         self.change_network(spec)
     }
@@ -337,6 +360,21 @@ mod tests {
         ] {
             assert_eq!(after(&[FULL, update]).unwrap(), after(&[&FULL.replace(old, new)]).unwrap(), "{update}");
         }
+    }
+
+    #[test]
+    fn named_volumes_change_one_by_one_and_are_the_disk() {
+        let first = "--root /v1 -v a:/a -v b:/b";
+        for (update, disk) in [
+            ("-v a:/a", Some("chain://a,also=chain://b,format=volumes")),
+            ("-v c:/c", Some("chain://a,also=chain://b,also=chain://c,format=volumes")),
+            ("-v c:/b", Some("chain://a,also=chain://c,format=volumes")),
+            ("--unset volume=/a", Some("chain://b,format=volumes")),
+            ("--unset volume", None),
+        ] {
+            assert_eq!(after(&[first, update]).unwrap().disk.as_deref(), disk, "{update}");
+        }
+        assert!(after(&[first, "--disk /d"]).is_err() && after(&["--root /v1 --disk /d", "-v a:/a"]).is_err());
     }
 
     #[test]

@@ -13,7 +13,7 @@ use lockstep_image::roots::RootId;
 
 use super::ProtectArgs;
 use crate::cli::shared::container_args::with_host_files;
-use crate::cli::shared::linux_args::{LinuxArgs, mount_point};
+use crate::cli::shared::linux_args::{LinuxArgs, mount_points};
 use crate::cli::shared::pull::{self, Policy};
 use crate::cli::shared::volume_args::Mount;
 
@@ -85,7 +85,7 @@ impl ProtectArgs {
         }
         let disk = spec.disk.as_ref().map(|disk| disk.parse::<DiskSpec>()).transpose().context("--disk")?;
         let images = disk.filter(|_| mounts.named.is_empty()).map_or(0, |disk| 1 + disk.also.len());
-        let disks: Vec<String> = (0..images).map(|index| mount_point(&mounts.disk, index)).collect();
+        let disks = mount_points(&mounts, images);
         if program.start.container || !is_file {
             let (_, files) = lockstep_machine::image::open(&file)?;
             if program.start.container {

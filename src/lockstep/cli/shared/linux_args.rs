@@ -170,12 +170,13 @@ impl LinuxArgs {
         let path = start.environment.iter().find_map(|variable| variable.strip_prefix("PATH="));
         // The disk's contents are unknown here, so paths on it are not checked.
         let mounts = self.mounts()?;
-        ensure!(mounts.named.is_empty(), "volumes with a name are not supported (--volume)");
-        let volumes: Vec<String> = (0..disk.len()).map(|index| mount_point(&mounts.disk, index)).collect();
+        let volumes = mount_points(&mounts, disk.len());
         let is_on_disk = |path: &Path| volumes.iter().any(|volume| path.starts_with(volume));
+        ensure!(mounts.named.len() <= disk.len(), "the guest's disk lacks its volumes (--volume)");
         ensure!(
             mounts.disk.len() <= disk.len(),
-            "there is no file system for --volume {}: the disk has {} of them (--disk FILE,also=FILE)",
+            "there is no file system for --volume {}: the disk has {} of them (--disk FILE,also=FILE). For a \
+             volume, write NAME:DIR",
             mounts.disk[disk.len()..].join(", "),
             disk.len()
         );
@@ -255,8 +256,9 @@ impl LinuxArgs {
         if let Some(calls) = &self.strace {
             line += &format!(" strace={calls}");
         }
-        for (index, sectors) in disk.iter().enumerate() {
-            line += &format!(" volume={sectors}:{}", encode(&mount_point(&mounts.disk, index)));
+        for (index, directory) in mount_points(mounts, disk.len()).iter().enumerate() {
+            let access = mounts.named.get(index).map(|volume| if volume.read_only { "ro" } else { "rw" });
+            line += &format!(" volume={}:{}", access.map_or(disk[index].to_string(), String::from), encode(directory));
         }
         if let Some(user) = &start.user {
             line += &format!(" user={}", encode(user));
@@ -268,10 +270,12 @@ impl LinuxArgs {
     }
 }
 
-/// The mount point of the file system on a disk's image number `index`. `named`: the values of `--volume`.
-pub(in crate::cli) fn mount_point(named: &[String], index: usize) -> String {
-    let usual = || if index == 0 { "/data".into() } else { format!("/data{}", index + 1) };
-    named.get(index).cloned().unwrap_or_else(usual)
+/// The mount points of the file systems on a disk of this many images.
+pub(in crate::cli) fn mount_points(mounts: &Mounts, images: usize) -> Vec<String> {
+    let given = mounts.named.iter().map(|volume| &volume.directory).chain(&mounts.disk).cloned();
+    let given: Vec<String> = given.collect();
+    let usual = |index: usize| if index == 0 { "/data".into() } else { format!("/data{}", index + 1) };
+    (0..images).map(|index| given.get(index).cloned().unwrap_or_else(|| usual(index))).collect()
 }
 
 /// Warns of each `VOLUME` of a root image that is not on the disk, if there is a disk.
@@ -297,7 +301,7 @@ pub fn warn_of_data_in_memory_for(spec: &Spec) -> anyhow::Result<()> {
     let named = options.windows(2).filter(|option| option[0] == "--volume").map(|option| option[1].clone());
     let named: Vec<String> = named.collect();
     let images = 1 + disk.parse::<DiskSpec>().context("--disk")?.also.len();
-    let mount_points: Vec<String> = (0..images).map(|index| mount_point(&named, index)).collect();
+    let mount_points = mount_points(&Mounts::of(&named)?, images);
     match lockstep_machine::image::open(Path::new(root)) {
         Ok((_, files)) => warn_of_data_in_memory(&files, &mount_points)?,
         Err(_) if named.is_empty() => note!(

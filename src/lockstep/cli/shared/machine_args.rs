@@ -10,7 +10,7 @@ use clap::error::ErrorKind;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::port::DiskPort;
-use lockstep_hypervisor::disk::spec::{DiskSpec, Remote};
+use lockstep_hypervisor::disk::spec::{DiskSpec, Format, Remote};
 use lockstep_hypervisor::net::port::Port;
 use lockstep_hypervisor::net::spec::{self, Backend, NetSpec};
 use lockstep_hypervisor::net::user;
@@ -24,6 +24,7 @@ use super::linux_args::{LinuxArgs, check_memory};
 use super::publish_args::PublishArgs;
 use super::pull::PullArgs;
 use super::units;
+use super::volumes::{self, Local};
 use crate::guest;
 
 /// The times of a pair.
@@ -137,7 +138,7 @@ pub struct MachineArgs {
     /// `cache=none`: when the guest is told that a write is done, the write is on the storage. Shared images on two
     /// hosts need this, and it is their default. `cache=writeback`: the write may still be in this host's memory.
     ///
-    /// `format=raw` (the default) or `format=qcow2`.
+    /// `format=raw` (the default) or `format=qcow2`. `format=volumes`: the disk that `-v NAME:DIR` makes.
     ///
     /// `stamp=FILE`: where the image's metadata (stamp) is, by which lockstep finds out whether the image is up to
     /// date; by default FILE.lockstep beside the image.
@@ -197,6 +198,33 @@ impl MachineArgs {
     /// The chosen guest, or the default one.
     fn guest(&self) -> &str {
         self.guest.as_deref().unwrap_or("shell")
+    }
+
+    /// Makes the named volumes of `-v` the guest's disk: files on this host, which are created as needed.
+    pub(crate) fn use_local_volumes(&mut self) -> anyhow::Result<()> {
+        if self.check_volumes()? {
+            self.disk = Local::provide(&self.linux.mounts()?.named)?;
+        }
+        Ok(())
+    }
+
+    /// The same with volumes of storage nodes. Returns whether they may have to be created.
+    pub(crate) fn use_replicated_volumes(&mut self) -> anyhow::Result<bool> {
+        let lacks_disk = self.check_volumes()?;
+        if lacks_disk {
+            self.disk = volumes::replicated_disk(&self.linux.mounts()?.named).map(|disk| disk.parse()).transpose()?;
+        }
+        Ok(lacks_disk)
+    }
+
+    /// Whether there are named volumes and no disk for them. An agent names both, and so creates no volume.
+    fn check_volumes(&self) -> anyhow::Result<bool> {
+        let named = self.linux.mounts()?.named.len();
+        let Some(disk) = &self.disk else { return Ok(named > 0) };
+        let slots = if disk.format == Some(Format::Volumes) { 1 + disk.also.len() } else { 0 };
+        ensure!(slots > 0 || named == 0, "--disk and --volume NAME:DIR exclude each other: the volumes are the disk");
+        ensure!(slots == named, "the disk has {slots} volumes (format=volumes): give --volume NAME:DIR for each");
+        Ok(false)
     }
 
     /// The boot data for these options, on this host's CPU. `disk`: the guest's disk.

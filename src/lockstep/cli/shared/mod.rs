@@ -31,3 +31,4 @@ pub mod solo;
 pub mod table;
 pub mod units;
 pub mod volume_args;
+pub(super) mod volumes;

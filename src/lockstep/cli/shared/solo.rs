@@ -63,6 +63,7 @@ impl SoloArgs {
     /// before it starts a thread.
     pub(in crate::cli) fn begin(&mut self, machine: &mut MachineArgs) -> anyhow::Result<()> {
         machine.resolve()?;
+        machine.use_local_volumes()?;
         machine.linux.start.is_disposable = self.docker.rm;
         if self.docker.detach {
             self.detached = true;

@@ -3,10 +3,13 @@
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 
+use lockstep_store::chain::snapshots::MAX_NAME;
+use lockstep_store::chain::storage::BLOCK_BYTES;
+
 use super::units;
 
-/// The most bytes in the name of a volume.
-const MAX_NAME: usize = 200;
+/// The size of the smallest volume on which a guest makes a file system, in bytes.
+const LEAST_BYTES: u64 = 16 << 20;
 
 /// A value of `-v`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,6 +46,17 @@ pub struct HostFiles {
     pub read_only: bool,
 }
 
+impl Mount {
+    /// Where the program finds it.
+    pub fn place(&self) -> &str {
+        match self {
+            Mount::Disk(place)
+            | Mount::Named(NamedVolume { directory: place, .. })
+            | Mount::Host(HostFiles { target: place, .. }) => place,
+        }
+    }
+}
+
 impl FromStr for Mount {
     type Err = String;
 
@@ -60,7 +74,7 @@ impl FromStr for Mount {
         for option in options.into_iter().flat_map(|options| options.split(',')) {
             let is_twice = match (option, option.strip_prefix("size=")) {
                 ("ro" | "rw", _) => read_only.replace(option == "ro").is_some(),
-                (_, Some(bytes)) if !is_path => size.replace(units::bytes(bytes)?).is_some(),
+                (_, Some(bytes)) if !is_path => size.replace(volume_size(bytes)?).is_some(),
                 _ if is_path => return Err(format!("`{option}` is no option for files of this host: use ro")),
                 _ => return Err(format!("`{option}` is no option of a volume: use ro, rw or size=SIZE")),
             };
@@ -74,6 +88,14 @@ impl FromStr for Mount {
         }
         check_name(source)?;
         Ok(Mount::Named(NamedVolume { name: source.into(), directory: target, read_only, size }))
+    }
+}
+
+/// Parses the size of a named volume, and rounds it up to whole blocks.
+fn volume_size(text: &str) -> Result<u64, String> {
+    match units::bytes(text)? {
+        bytes @ LEAST_BYTES..=lockstep_abi::volumes::STATUS => Ok(bytes.next_multiple_of(BLOCK_BYTES)),
+        _ => Err(format!("a volume cannot have the size {text}: it needs 16M or more, and less than 16T")),
     }
 }
 
@@ -108,6 +130,22 @@ pub fn checked(text: &str) -> Result<String, String> {
     text.parse::<Mount>().map(|_| text.into())
 }
 
+/// Adds the values `given` to those that a VM has. One replaces an earlier value for the same place or volume, and those
+/// for `--disk` replace all of their kind.
+pub fn merge(values: &mut Vec<String>, given: &[String]) {
+    let replaces = |new: &str, old: &str| match (new.parse(), old.parse()) {
+        (Ok(Mount::Disk(_)), Ok(Mount::Disk(_))) => true,
+        (Ok(Mount::Named(new)), Ok(Mount::Named(old))) if new.name == old.name => true,
+        (Ok(new), Ok(old)) => new.place() == old.place(),
+        (Err(_), _) | (_, Err(_)) => false,
+    };
+    // A value that is given again keeps its position, so that nothing changes.
+    let is_for_disk = |value: &str| matches!(value.parse(), Ok(Mount::Disk(_)));
+    values.retain(|old| given.contains(old) && !is_for_disk(old) || !given.iter().any(|new| replaces(new, old)));
+    let new: Vec<String> = given.iter().filter(|new| !values.contains(new)).cloned().collect();
+    values.extend(new);
+}
+
 /// All values of `-v`, by kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mounts {
@@ -136,6 +174,12 @@ impl Mounts {
         let places = mounts.named.iter().map(|volume| &volume.directory);
         if let Some(place) = repeated(places.chain(mounts.host.iter().map(|files| &files.target))) {
             anyhow::bail!("{place} is given twice (--volume)");
+        }
+        if let (Some(directory), Some(volume)) = (mounts.disk.first(), mounts.named.first()) {
+            anyhow::bail!(
+                "--volume {directory} is for --disk, which a guest with the volume `{}` cannot have: use NAME:{directory}",
+                volume.name
+            );
         }
         Ok(mounts)
     }
@@ -180,6 +224,7 @@ mod tests {
             (&["db:/a/../b"], "`..`"),
             (&[":/a"], "name of a volume"),
             (&["a/b:/a"], "`./`"),
+            (&["db:/a:size=1M"], "16M"),
             (&["db:/a:z"], "`z`"),
             (&["db:/a:ro,rw"], "`rw`"),
             (&["/x:/a:size=1G"], "use ro"),

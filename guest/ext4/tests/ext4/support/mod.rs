@@ -46,6 +46,15 @@ impl Disk {
         self.0.borrow().now.clone()
     }
 
+    /// Adds zeros up to this size.
+    pub fn enlarge(&self, bytes: usize) {
+        let state = &mut *self.0.borrow_mut();
+        state.now.resize(bytes, 0);
+        if !state.durable.is_empty() {
+            state.durable.resize(bytes, 0);
+        }
+    }
+
     pub fn has_power(&self) -> bool {
         self.0.borrow().left != Some(0)
     }

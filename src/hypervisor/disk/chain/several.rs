@@ -1,0 +1,57 @@
+//! Fences several volumes as one disk. Each keeps its own entry in the catalogue, so they can be used apart later.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use super::{Volume, lock};
+use crate::disk::fence::{Fencing, Right};
+use crate::disk::metadata::{ImageMetadata, MetadataError};
+
+/// A volume behind the first one.
+pub struct Other {
+    pub volume: Arc<Volume>,
+    /// Its own metadata, which tells it from other volumes.
+    pub metadata: ImageMetadata,
+    /// The number of the entry that this host saw last.
+    pub seen: Mutex<u64>,
+}
+
+/// The volumes of a disk. The first one's entry stands for the disk.
+pub struct Several {
+    pub first: Arc<Volume>,
+    pub others: Vec<Other>,
+}
+
+impl Right for Vec<Arc<dyn Right>> {
+    fn holds(&self) -> io::Result<bool> {
+        self.iter().try_fold(true, |all, right| Ok(all && right.holds()?))
+    }
+}
+
+impl Fencing for Several {
+    fn newest(&self) -> Result<Option<(u64, ImageMetadata)>, MetadataError> {
+        self.first.newest()
+    }
+
+    /// Two hosts that take the volumes at the same time agree on each of them that the later generation wins. The disk
+    /// changes only when this host has all.
+    fn take(&self, metadata: &ImageMetadata, seen: u64) -> Result<Result<(u64, Arc<dyn Right>), u64>, MetadataError> {
+        let (number, right) = match self.first.take(metadata, seen)? {
+            Ok(taken) => taken,
+            Err(generation) => return Ok(Err(generation)),
+        };
+        let mut rights = vec![right];
+        for other in &self.others {
+            let ImageMetadata { disk, contents, .. } = other.metadata.clone();
+            let mut seen = lock(&other.seen);
+            match other.volume.take(&ImageMetadata { disk, contents, ..metadata.clone() }, *seen)? {
+                Ok((number, right)) => {
+                    *seen = number;
+                    rights.push(right);
+                }
+                Err(generation) => return Ok(Err(generation)),
+            }
+        }
+        Ok(Ok((number, Arc::new(rights))))
+    }
+}

@@ -1,0 +1,189 @@
+//! A disk of named volumes (`format=volumes`): each has a slot, in which it can grow. See [`lockstep_abi::volumes`].
+//!
+//! The guest learns of a new size by an ordinary read, whose data are in the log. So growth needs no event of its own,
+//! and a backup or a replay sees it at the same point.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use lockstep_abi::volumes::{AVAILABLE, SIZE, SLOT_BYTES, STATUS, USED};
+
+use super::medium::{Medium, RawFile};
+use crate::status::{VolumeStatus, VolumeUsage};
+
+/// A medium that may become larger while it is open.
+pub(super) trait Growing: Medium {
+    /// Its size in bytes. If that seems to be less than `needed`, the answer is up to date.
+    fn size_now(&self, needed: u64) -> io::Result<u64>;
+}
+
+impl Growing for RawFile {
+    fn size_now(&self, _: u64) -> io::Result<u64> {
+        self.present_size()
+    }
+}
+
+struct Slot {
+    name: String,
+    medium: Box<dyn Growing>,
+    /// The largest size that was seen, in bytes.
+    size: AtomicU64,
+    /// What the guest has told last: bytes used and available.
+    usage: Mutex<Option<[u64; 2]>>,
+}
+
+impl Slot {
+    fn renew_size(&self, needed: u64) -> io::Result<u64> {
+        let size = self.medium.size_now(needed)?.min(STATUS);
+        Ok(self.size.fetch_max(size, SeqCst).max(size))
+    }
+
+    /// The medium, if it has these bytes. The guest may know of a size from another host that this one has not seen.
+    fn holding(&self, at: u64, length: u64) -> io::Result<&dyn Growing> {
+        let end = at + length;
+        if end > self.size.load(SeqCst) && end > self.renew_size(end)? {
+            return Err(io::Error::other(format!("the request is beyond the end of the volume `{}`", self.name)));
+        }
+        Ok(&*self.medium)
+    }
+
+    fn usage(&self) -> MutexGuard<'_, Option<[u64; 2]>> {
+        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// See the module.
+pub(super) struct Volumes(Vec<Slot>);
+
+impl Volumes {
+    /// Gives the first slot to the first of these media, which have names, and so on.
+    pub(super) fn new(media: impl IntoIterator<Item = (String, Box<dyn Growing>)>) -> io::Result<Self> {
+        let slot = |(name, medium)| {
+            let slot = Slot { name, medium, size: AtomicU64::new(0), usage: Mutex::default() };
+            slot.renew_size(0).map(|_| slot)
+        };
+        media.into_iter().map(slot).collect::<io::Result<_>>().map(Volumes)
+    }
+
+    /// The size of the disk, in bytes.
+    pub(super) fn size(&self) -> u64 {
+        self.0.len() as u64 * SLOT_BYTES
+    }
+
+    /// The slot at `at`, and the position in it.
+    fn find(&self, at: u64) -> io::Result<(&Slot, u64)> {
+        Ok((self.0.get((at / SLOT_BYTES) as usize).ok_or(io::ErrorKind::UnexpectedEof)?, at % SLOT_BYTES))
+    }
+}
+
+/// Whether a request begins with a status sector.
+fn is_status(at: u64, bytes: &[u8]) -> bool {
+    at == STATUS && (AVAILABLE + 8..=(SLOT_BYTES - STATUS) as usize).contains(&bytes.len())
+}
+
+impl Medium for Volumes {
+    fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+        let (slot, at) = self.find(at)?;
+        if !is_status(at, buffer) {
+            return slot.holding(at, buffer.len() as u64)?.read_at(buffer, at);
+        }
+        let [used, available] = slot.usage().unwrap_or_default();
+        buffer.fill(0);
+        for (field, value) in [(SIZE, slot.renew_size(0)?), (USED, used), (AVAILABLE, available)] {
+            buffer[field..field + 8].copy_from_slice(&value.to_le_bytes());
+        }
+        Ok(buffer.len())
+    }
+
+    fn try_read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+        let (slot, at) = self.find(at)?;
+        if at + buffer.len() as u64 > slot.size.load(SeqCst) {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        slot.medium.try_read_at(buffer, at)
+    }
+
+    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
+        let (slot, at) = self.find(at)?;
+        if !is_status(at, bytes) {
+            return slot.holding(at, bytes.len() as u64)?.write_at(bytes, at);
+        }
+        let field = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
+        *slot.usage() = Some([field(USED), field(AVAILABLE)]);
+        Ok(bytes.len())
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        // Flush every volume, even if one fails.
+        self.0.iter().map(|slot| slot.medium.sync()).fold(Ok(()), io::Result::and)
+    }
+
+    fn punch(&self, at: u64, length: u64) -> io::Result<()> {
+        let (slot, at) = self.find(at)?;
+        slot.holding(at, length)?.punch(at, length)
+    }
+
+    fn zero(&self, at: u64, length: u64) -> io::Result<()> {
+        let (slot, at) = self.find(at)?;
+        slot.holding(at, length)?.zero(at, length)
+    }
+
+    fn data_from(&self, _: u64) -> io::Result<Option<(u64, u64)>> {
+        // Only separate images are copied.
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn writes_through(&self) -> bool {
+        self.0.iter().all(|slot| slot.medium.writes_through())
+    }
+
+    fn set_timeout(&self, timeout: Option<Duration>) {
+        self.0.iter().for_each(|slot| slot.medium.set_timeout(timeout));
+    }
+
+    fn trouble(&self) -> Option<String> {
+        self.0.iter().find_map(|slot| slot.medium.trouble())
+    }
+
+    fn volume(&self) -> Option<VolumeStatus> {
+        let volumes = self.0.iter().filter_map(|slot| slot.medium.volume());
+        volumes.min_by_key(|volume| (!volume.is_degraded(), volume.copies))
+    }
+
+    fn usage(&self) -> Vec<VolumeUsage> {
+        let usage = |slot: &Slot| {
+            let told = *slot.usage();
+            VolumeUsage {
+                name: slot.name.clone(),
+                size_bytes: slot.size.load(SeqCst),
+                used_bytes: told.map(|[used, _]| used),
+                available_bytes: told.map(|[_, available]| available),
+            }
+        };
+        self.0.iter().map(usage).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_takes_requests_up_to_its_present_size() {
+        let files = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+        let open = |file: &tempfile::NamedTempFile| {
+            file.as_file().set_len(4096).unwrap();
+            ("v".to_owned(), Box::new(RawFile::open(file.path(), false, false).unwrap()) as Box<dyn Growing>)
+        };
+        let disk = Volumes::new(files.iter().map(open)).unwrap();
+        for at in [4096, STATUS - 512, STATUS + 512, SLOT_BYTES + 4096, 2 * SLOT_BYTES] {
+            assert!(disk.write_at(&[7; 512], at).is_err() && disk.read_at(&mut [0; 512], at).is_err(), "{at}");
+        }
+        files[1].as_file().set_len(8192).unwrap();
+        disk.write_at(&[7; 512], SLOT_BYTES + 4096).unwrap();
+        assert_eq!(std::fs::read(files[1].path()).unwrap()[4096..4608], [7; 512]);
+        assert_eq!(std::fs::read(files[0].path()).unwrap(), [0; 4096]);
+    }
+}

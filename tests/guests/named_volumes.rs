@@ -1,0 +1,121 @@
+//! Tests `-v NAME:DIR` on one host: a new volume is as the image has its directory, keeps its data, and grows while the
+//! program runs.
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+
+use tar::{Builder, EntryType, Header};
+
+/// A directory with the root image `root.img`, in which `/var/db` belongs to user 999.
+fn files() -> tempfile::TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    let mut archive = Builder::new(std::fs::File::create(directory.path().join("root.tar")).unwrap());
+    archive.append_path_with_name("/bin/busybox", "bin/busybox").expect("busybox-static is installed");
+    for (path, kind, mode, text) in [
+        ("var/db", EntryType::Directory, 0o700, ""),
+        ("var/db/sub", EntryType::Directory, 0o2750, ""),
+        ("var/db/sub/seed", EntryType::Regular, 0o640, "first\n"),
+        ("var/db/again", EntryType::Link, 0o640, "var/db/sub/seed"),
+        ("var/db/link", EntryType::Symlink, 0o777, "sub/seed"),
+        ("db", EntryType::Symlink, 0o777, "/var/db"),
+    ] {
+        let mut header = Header::new_gnu();
+        header.set_entry_type(kind);
+        header.set_mode(mode);
+        header.set_uid(999);
+        header.set_gid(998);
+        header.set_mtime(1_000_000);
+        header.set_size(if kind.is_file() { text.len() as u64 } else { 0 });
+        match kind {
+            EntryType::Link | EntryType::Symlink => archive.append_link(&mut header, path, text).unwrap(),
+            _ => archive.append_data(&mut header, path, text.as_bytes()).unwrap(),
+        }
+    }
+    archive.finish().unwrap();
+    succeeds(lockstep(directory.path(), "image make root.img root.tar"));
+    directory
+}
+
+fn lockstep(directory: &Path, words: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_lockstep"));
+    command.args(words.split(' ')).current_dir(directory).env("XDG_DATA_HOME", directory).stdin(Stdio::null());
+    command
+}
+
+fn script(directory: &Path, words: &str, script: &str) -> Command {
+    let mut command = lockstep(directory, &format!("{words} --root root.img --memory 300 -- /bin/busybox sh -c"));
+    command.arg(format!("b=/bin/busybox; {script}"));
+    command
+}
+
+fn succeeds(mut command: Command) -> String {
+    let Output { status, stdout, stderr } = command.output().unwrap();
+    let said = String::from_utf8_lossy(&stdout).into_owned();
+    assert!(status.success(), "{command:?}: {said}{}", String::from_utf8_lossy(&stderr));
+    said
+}
+
+fn fails(mut command: Command) -> String {
+    let output = command.output().unwrap();
+    assert!(!output.status.success(), "{command:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+fn e2fsck(directory: &Path, volume: &str, options: &str) -> Command {
+    let mut command = Command::new("/usr/sbin/e2fsck");
+    command.args(options.split(' ')).arg(directory.join(format!("lockstep/volumes/{volume}.img")));
+    command
+}
+
+#[test]
+fn a_new_volume_is_as_the_image_has_its_directory_and_is_made_only_once() {
+    let directory = files();
+    let at = directory.path();
+    let look = "cd /var/db; $b stat -c '%n %a %u %g %h' . sub again; $b stat -c %Y link; $b cat link; $b ls -A . new
+                echo second >again; echo below >new/file";
+    assert_eq!(
+        succeeds(script(at, "run -v inner:/db/new:size=16M -v data:/db", look)),
+        ". 700 999 998 5\nsub 2750 999 998 2\nagain 640 999 998 2\n1000000\nfirst\n.:\nagain\nlink\nnew\nsub\n\nnew:\n"
+    );
+    let again = "$b cat /a/sub/seed /b/file; (echo >/b/file) 2>&1 | $b grep -o Read-only";
+    assert_eq!(succeeds(script(at, "run -v data:/a -v inner:/b:ro", again)), "second\nbelow\nRead-only\n");
+    for volume in ["data", "inner"] {
+        succeeds(e2fsck(at, volume, "-f -n"));
+    }
+
+    // Other contents are no reason to make a file system.
+    let (foreign, bytes) = (at.join("lockstep/volumes/foreign.img"), [vec![0; 8192], vec![7; 16 << 20]].concat());
+    std::fs::write(&foreign, &bytes).unwrap();
+    assert!(fails(script(at, "run -v foreign:/a", "true")).contains("no ext4 file system"));
+    assert!(std::fs::read(&foreign).unwrap() == bytes);
+
+    succeeds(lockstep(at, "volume delete --local data"));
+    let listed = succeeds(lockstep(at, "volume list --local"));
+    assert!(listed.contains("inner") && !listed.contains("data.img"), "{listed}");
+}
+
+#[test]
+fn a_volume_grows_while_its_program_runs() {
+    let directory = files();
+    let at = directory.path();
+    let wait = "echo ready; until $b fallocate -l 200M /a/large 2>/dev/null; do $b rm /a/large; $b sleep 0.2; done
+                $b sync; echo grown; $b sleep 1000";
+    let mut command = script(at, "record --log x.log --digest-interval 100 -v data:/a:size=16M", wait);
+    let mut host = command.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(host.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert_eq!(lines.next().as_deref(), Some("ready"));
+    assert!(fails(script(at, "run -v data:/a", "true")).contains("in use"));
+    assert!(fails(lockstep(at, "volume delete --local data")).contains("a VM has"));
+    succeeds(lockstep(at, "volume resize --local data --size 300M"));
+    assert!(fails(lockstep(at, "volume resize --local data --size 200M")).contains("only grow"));
+    assert_eq!(lines.next().as_deref(), Some("grown"));
+    host.kill().unwrap();
+    host.wait().unwrap();
+
+    assert_eq!(succeeds(script(at, "run -v data:/a", "$b stat -c %s /a/large")), format!("{}\n", 200 << 20));
+    succeeds(e2fsck(at, "data", "-f -n"));
+    let replayed = lockstep(at, "replay --show --root root.img x.log").output().unwrap();
+    let said = String::from_utf8_lossy(&replayed.stdout) + String::from_utf8_lossy(&replayed.stderr);
+    assert!(said.contains("equivalent") && said.contains("ready"), "{said}");
+}
