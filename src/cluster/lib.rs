@@ -33,6 +33,7 @@
 //! | [`versions`] | finds out which version each process runs |
 //! | [`files`] | the port at which an agent serves images, logs and recordings |
 //! | [`ingress`] | opens the published ports of all VMs on a host |
+//! | [`logs`] | merges a VM's output from the files of all agents |
 //! | [`agent`] | the daemon that starts and protects the VMs |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 #![allow(clippy::disallowed_methods, reason = "this module connects lockstep with the host")]
@@ -47,6 +48,7 @@ pub mod follow;
 pub mod history;
 pub mod images;
 pub mod ingress;
+pub mod logs;
 pub mod paths;
 pub mod placement;
 pub mod process;

@@ -42,6 +42,10 @@ pub struct Placement {
     /// How many guests in a row have crashed, or were lost and booted again. If it is not 0, the one that has `ended`
     /// is among them.
     pub crashes: u32,
+    /// The same for guests that have ended with status 0, although nobody had asked them to.
+    pub exits: u32,
+    /// How many times the agents have booted the VM again since an operator last did, or changed its guest.
+    pub restarts: u32,
     /// The last generation that was lost with all its replicas. Each such loss is one event.
     pub lost: Option<u64>,
     /// Why the guest does not boot, when a host has failed at it repeatedly and no other one is left to try.
@@ -102,6 +106,8 @@ impl Default for Placement {
             asked: false,
             ended: None,
             crashes: 0,
+            exits: 0,
+            restarts: 0,
             lost: None,
             boot_error: None,
             note: None,
@@ -124,6 +130,11 @@ impl Placement {
     /// Whether the guest has ended by a crash.
     pub fn has_crashed(&self) -> bool {
         self.ended.is_some() && self.crashes > 0
+    }
+
+    /// How many guests in a row have ended in the same way. The pause before the next boot grows with it.
+    pub fn ends_in_a_row(&self) -> u32 {
+        self.crashes.max(self.exits)
     }
 
     /// Whether the placement uses a host.

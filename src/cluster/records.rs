@@ -128,6 +128,9 @@ pub struct GuestEnd {
     pub text: String,
     /// Whether it failed although nobody had asked it to end.
     pub crashed: bool,
+    /// Whether it ended with status 0 although nobody had asked it to end.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub exited: bool,
 }
 
 /// What is wrong with a record.

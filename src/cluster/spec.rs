@@ -9,6 +9,7 @@ use lockstep_image::roots::RootId;
 use lockstep_replication::{Method, ReleaseOn};
 use serde::{Deserialize, Serialize};
 
+use super::placement::Placement;
 use super::records::{Document, VERSION};
 
 /// A VM that the cluster's agents run and protect.
@@ -50,6 +51,9 @@ pub struct Spec {
     /// Whether the agents boot the VM again after its guest has crashed, and when it is certain that all its hosts have
     /// lost it.
     pub restart: bool,
+    /// How that differs for this VM; only with `restart`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restart_policy: Option<RestartPolicy>,
     /// Whether the hosts of its pair may have different models of one vendor's processors.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allow_other_cpu: bool,
@@ -62,6 +66,16 @@ pub struct Spec {
     /// The settings for the next boot, if they differ.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_boot: Option<Box<BootSettings>>,
+}
+
+/// See [`Spec::restart_policy`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RestartPolicy {
+    /// After this many [restarts](Placement::restarts), a guest that crashes stays down.
+    AtMost(u32),
+    /// A guest that ends with status 0 is booted again too, unless it was stopped.
+    Always,
 }
 
 /// The part of a [`Spec`] that cannot change while a guest lives.
@@ -189,6 +203,7 @@ impl Default for Spec {
             primary: None,
             backup: None,
             restart: false,
+            restart_policy: None,
             allow_other_cpu: false,
             keep: None,
             publish: Vec::new(),
@@ -243,6 +258,28 @@ impl Spec {
     /// Whether the agents are to boot the VM again by themselves, and know how.
     pub fn restarts(&self) -> bool {
         self.restart && self.next_boot.as_ref().map_or(&self.guest, |next| &next.guest).is_some()
+    }
+
+    /// Whether the guest of this placement has ended, and the agents are to boot the next one.
+    pub fn restarts_after(&self, placement: &Placement) -> bool {
+        let is_wanted = match self.restart_policy {
+            None => placement.crashes > 0,
+            Some(RestartPolicy::AtMost(most)) => {
+                placement.crashes > 0 && (placement.restarts < most || self.next_boot.is_some())
+            }
+            Some(RestartPolicy::Always) => placement.ends_in_a_row() > 0,
+        };
+        is_wanted && placement.ended.is_some() && self.restarts()
+    }
+
+    /// The value of `--restart`.
+    pub fn restart_name(&self) -> String {
+        match (self.restart, self.restart_policy) {
+            (false, _) => "no".into(),
+            (true, None) => "on-failure".into(),
+            (true, Some(RestartPolicy::AtMost(most))) => format!("on-failure:{most}"),
+            (true, Some(RestartPolicy::Always)) => "always".into(),
+        }
     }
 
     /// What the next boot changes, for people.

@@ -33,9 +33,13 @@ pub fn advice(view: &View, name: &str) -> Option<String> {
     if let Some(placement) = placement
         && let Some(end) = &placement.ended
     {
+        if spec.restarts_after(placement) {
+            let (kind, ends) = (if placement.has_crashed() { "crash" } else { "end" }, placement.ends_in_a_row());
+            let pause_s = restart_pause_ns(ends) / 1_000_000_000;
+            return Some(format!("{end}; {kind} {ends} in a row, so it is booted again after {pause_s} s"));
+        }
         if placement.has_crashed() && spec.restarts() {
-            let (crashes, pause_s) = (placement.crashes, restart_pause_ns(placement.crashes) / 1_000_000_000);
-            return Some(format!("{end}; crash {crashes} in a row, so it is booted again after {pause_s} s"));
+            return Some(format!("{end}; --restart {} is used up. To boot it again: {anew}", spec.restart_name()));
         }
         return Some(format!("{end}; to boot it again: {anew}"));
     }

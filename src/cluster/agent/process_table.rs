@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lockstep_arbiter::names::{escape, unescape};
+use lockstep_hypervisor::console::stored;
 use lockstep_hypervisor::host::exit_report::{ExitReport, write_atomically};
 use lockstep_machine::os::task;
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 
 use super::reconciler::{Here, Process as State, Started};
 use super::{environment, plug};
+use crate::files::Directory;
 use crate::process::Process;
 
 /// The files with the processes of the host's storage node and of its [ingress](crate::ingress). Their output is in
@@ -238,6 +240,7 @@ impl ProcessTable {
             let state = match &entry.end {
                 None => State::Runs,
                 Some(end) if end.crashed => State::Crashed { text: end.summary() },
+                Some(end) if end.exited => State::Exited { text: end.summary() },
                 Some(end) => State::Ended { guest: end.ended, text: end.summary() },
             };
             let Entry { number, boot, primary, .. } = entry.clone();
@@ -327,6 +330,7 @@ impl ProcessTable {
                 // The agent's port finds the images that its processes use through the cache's index.
                 command.env("XDG_CACHE_HOME", &self.directory);
             }
+            command.env(stored::DIRECTORY_VARIABLE, Directory::Logs(name.clone()).path(&self.directory));
             command
                 .stdin(environment::as_input(variables.as_deref())?)
                 .stdout(output.try_clone()?)

@@ -31,6 +31,11 @@ pub struct Started {
 /// The state of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Process {
+    /// Its guest has ended with status 0, although nobody had asked it to.
+    Exited {
+        /// How it ended, as text.
+        text: String,
+    },
     /// It runs.
     Runs,
     /// It has ended.
@@ -331,11 +336,13 @@ pub fn host_record(view: &View, me: &str, here: &Here, before: &Host) -> Host {
             // Only while it is news: the record's size is limited, and it is for all VMs.
             Some(Started {
                 boot,
-                state: state @ (Process::Ended { guest: true, text } | Process::Crashed { text }),
+                state:
+                    state @ (Process::Ended { guest: true, text } | Process::Crashed { text } | Process::Exited { text }),
                 ..
             }) if *boot == placement.boot && placement.ended.is_none() => {
                 let crashed = matches!(state, Process::Crashed { .. });
-                host.ended.insert(name.clone(), GuestEnd { boot: *boot, text: text.clone(), crashed });
+                let exited = matches!(state, Process::Exited { .. });
+                host.ended.insert(name.clone(), GuestEnd { boot: *boot, text: text.clone(), crashed, exited });
             }
             Some(Started { number, state: Process::Ended { guest: false, text }, .. })
                 if *number == placement.number =>

@@ -289,7 +289,7 @@ impl Agent {
         self.keep_storage_node();
         for vm in self.processes.look().await {
             let text = match self.processes.here().get(&vm).map(|started| started.state.clone()) {
-                Some(Process::Ended { text, .. } | Process::Crashed { text }) => text,
+                Some(Process::Ended { text, .. } | Process::Crashed { text } | Process::Exited { text }) => text,
                 Some(Process::Runs) | None => continue,
             };
             note!("the process of `{vm}` has ended: {text}");

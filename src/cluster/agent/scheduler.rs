@@ -158,7 +158,7 @@ impl<'a> Case<'a> {
         (self.next.ended, self.next.asked, self.next.restore) = (None, false, None);
         self.next.boot_error = None;
         if self.fitting.times.is_stable(self.name, &self.before) {
-            self.next.crashes = 0;
+            (self.next.crashes, self.next.exits) = (0, 0);
         }
         let protector = side.peer.clone().filter(|_| side.role == Role::Primary);
         if self.next.primary.as_ref() != Some(&side.host) {
@@ -356,18 +356,19 @@ impl<'a> Case<'a> {
         if self.vm.sides.iter().any(|side| side.role == Role::Waiting) {
             return;
         }
-        if let Some((text, crashed)) = self.its_end() {
+        if let Some(GuestEnd { text, crashed, exited, .. }) = self.its_end() {
             (self.next.ended, self.next.wish, self.next.leaving) = (Some(text), None, None);
             self.next.crashes = if crashed { self.before.crashes.saturating_add(1) } else { 0 };
+            self.next.exits = if exited { self.before.exits.saturating_add(1) } else { 0 };
         } else if self.vm.placement.is_some() {
             self.it_is_missing(held);
         }
     }
 
-    /// Boots a guest that has crashed again, if its owner wants that.
+    /// Boots a guest that has ended again, if its owner wants that.
     fn it_has_ended(&mut self, held: u64) {
         // A backup may still win a generation, to send the guest's last outputs.
-        if !self.before.has_crashed() || !self.spec.restarts() || is_somewhere(self.vm) {
+        if !self.spec.restarts_after(&self.before) || is_somewhere(self.vm) {
             return;
         }
         if self.spec.next_boot.is_some() || self.fitting.times.may_restart(self.name, &self.before) {
@@ -387,9 +388,12 @@ impl<'a> Case<'a> {
     /// Allows a new guest to boot, with the settings for the next boot. The next decision chooses its hosts.
     fn boot_anew(&mut self, held: u64) {
         self.changes_spec = self.spec.next_boot.is_some();
-        let crashes = if self.changes_spec { 0 } else { self.before.crashes };
         let Placement { number, lost, .. } = self.next;
-        self.next = Placement { number, boot: Some(held), crashes, lost, ..Placement::default() };
+        self.next = Placement { number, boot: Some(held), lost, ..Placement::default() };
+        if !self.changes_spec {
+            (self.next.crashes, self.next.exits) = (self.before.crashes, self.before.exits);
+            self.next.restarts = self.before.restarts.saturating_add(1);
+        }
     }
 
     /// No replica runs the VM, and no agent has reported the end of its guest.
@@ -420,6 +424,7 @@ impl<'a> Case<'a> {
                 return;
             }
             self.next.crashes = self.before.crashes.saturating_add(1);
+            self.next.restarts = self.before.restarts.saturating_add(1);
             (self.next.boot, self.next.primary, self.next.backup) = (Some(held), None, None);
             (self.next.protected, self.next.leaving) = (false, None);
             self.it_is_to_boot(false);
@@ -489,12 +494,13 @@ impl<'a> Case<'a> {
         }
     }
 
-    /// How the guest has ended, if an agent has reported it, and whether all reports call that a crash.
-    fn its_end(&self) -> Option<(String, bool)> {
+    /// How the guest has ended, if an agent has reported it. It has crashed or exited only if all reports say so.
+    fn its_end(&self) -> Option<GuestEnd> {
         let agents = self.fitting.view.hosts.values().filter_map(|host| host.record.as_ref());
         let ends = agents.filter_map(|agent| agent.ended.get(self.name)).filter(|end| end.boot == self.before.boot);
         let ends: Vec<&GuestEnd> = ends.collect();
-        Some((ends.first()?.text.clone(), ends.iter().all(|end| end.crashed)))
+        let (crashed, exited) = (ends.iter().all(|end| end.crashed), ends.iter().all(|end| end.exited));
+        Some(GuestEnd { crashed, exited, ..(*ends.first()?).clone() })
     }
 
     /// Whether no host has a process of the VM. First asks all hosts that may have one. All of them must answer.

@@ -220,7 +220,8 @@ impl Times {
             Some(_) => self.ended.get(&(vm.to_owned(), placement.boot)),
             None => self.lost.get(vm),
         };
-        placement.crashes == 0 || self.long(since, restart_pause_ns(placement.crashes))
+        let ends = placement.ends_in_a_row();
+        ends == 0 || self.long(since, restart_pause_ns(ends))
     }
 
     /// Whether a host's uplink has been down for too long.

@@ -10,10 +10,11 @@
 //! Output that is held back notifies nobody.
 
 use super::exec::relay::Relay;
-use super::history::Scrollback;
+use super::history::{Read, Scrollback};
 use super::input::{InputError, InputTable};
 use super::pacing::Pacing;
 use super::state::{ConsoleState, MAX_OUTPUT};
+use super::stored::Piece;
 use crate::console_port::wire::Ended;
 use crate::status::{ConsoleStatus, Health, Role};
 use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Stream};
@@ -68,6 +69,8 @@ struct Inner {
     pacing: Pacing,
     /// Whether the guest can be told of the end of its input.
     takes_eof: bool,
+    /// See [`Piece::boot`].
+    boot: u64,
     /// Whether the guest serves `exec`.
     takes_exec: bool,
     relay: Relay,
@@ -97,6 +100,7 @@ impl ConsoleBuffer {
                 next_attachment: 0,
                 pacing: Pacing::default(),
                 takes_eof: false,
+                boot: 0,
                 takes_exec: false,
                 relay: Relay::default(),
                 reported_peer: None,
@@ -285,6 +289,26 @@ impl ConsoleBuffer {
         let has = |setting| command_line.split(' ').take_while(|word| *word != "--").any(|word| word == setting);
         let mut inner = self.lock();
         (inner.takes_eof, inner.takes_exec) = (has("eof=1"), has("exec=1"));
+    }
+
+    /// Sets the time at which the guest has booted, which tells its output from that of other boots.
+    pub(crate) fn set_boot(&self, boot_time_ns: u64) {
+        self.lock().boot = boot_time_ns;
+    }
+
+    pub(super) fn is_live(&self) -> bool {
+        self.lock().live.is_some()
+    }
+
+    /// The first released output that is kept after this boot and position. `most` gives its greatest length for its
+    /// position.
+    pub(super) fn released_after(&self, (boot, end): (u64, u64), most: impl Fn(u64) -> usize) -> Option<Piece> {
+        let inner = self.lock();
+        let position = inner.history.tail(u64::MAX).max(if boot == inner.boot { end } else { 0 });
+        let (stream, length) = inner.history.stream_at(position);
+        let mut bytes = Vec::new();
+        let read = inner.history.read(position, most(position).min(length as usize), &mut bytes);
+        matches!(read, Read::Bytes(_)).then_some(Piece { boot: inner.boot, position, stream, bytes })
     }
 
     pub(super) fn takes_eof(&self) -> bool {

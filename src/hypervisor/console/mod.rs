@@ -24,6 +24,7 @@ mod pacing;
 pub mod server;
 pub mod session;
 pub mod state;
+pub mod stored;
 pub mod terminal;
 
 #[doc(hidden)]

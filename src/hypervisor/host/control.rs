@@ -26,7 +26,7 @@ use crate::keeper::{Keeper, Limits, Saved, Tap};
 use crate::migration::{VmHandle, snapshot};
 use crate::net::port::Port;
 use crate::net::user::tunnel;
-use crate::status::{GuestState, Health, Role, Status, VolumeStatus};
+use crate::status::{GuestState, Health, Meter, Role, Status, VolumeStatus};
 
 /// A request of the operator to a host's driver.
 #[derive(Debug)]
@@ -119,6 +119,7 @@ pub struct HostControl {
     vm: Mutex<Option<VmHandle>>,
     network: Mutex<Option<Arc<Port>>>,
     began: Instant,
+    meter: Mutex<Meter>,
     requests: Mutex<VecDeque<Request>>,
     requested: Notify,
     live: AtomicBool,
@@ -145,6 +146,7 @@ impl HostControl {
             vm: Mutex::new(None),
             network: Mutex::new(None),
             began: Instant::now(),
+            meter: Mutex::new(Meter::start()),
             requests: Mutex::default(),
             requested: Notify::new(),
             live: AtomicBool::new(false),
@@ -342,6 +344,7 @@ impl ControlHandler for HostControl {
         status.console = self.console.console_status();
         status.health = self.console.health();
         status.outputs_held = status.console.outputs_held;
+        status.usage = self.meter.lock().unwrap_or_else(PoisonError::into_inner).read();
         status.uptime_ms = self.began.elapsed().as_millis() as u64;
         status.program = lockstep_transport::program_version().into();
         status

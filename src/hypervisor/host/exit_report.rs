@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
+use lockstep_machine::machine::interface::EndReason;
 use lockstep_replication::StopReason;
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,9 @@ pub struct ExitReport {
     /// Whether the guest has failed although nobody had asked it to end.
     #[serde(default)]
     pub crashed: bool,
+    /// Whether it has ended with status 0 although nobody had asked it to end.
+    #[serde(default)]
+    pub exited: bool,
     /// The last lines of a guest that has ended: its console and its kernel's reports.
     #[serde(default)]
     pub output: Vec<String>,
@@ -67,7 +71,7 @@ impl ExitReport {
         if let Outcome::Ended(reason) = outcome {
             report.output = last_lines(&circumstances.output);
             match exit_code(reason) {
-                0 => {}
+                0 => report.exited = !circumstances.was_asked_to_end && *reason != EndReason::Stopped,
                 // Programs end with all kinds of status after SIGTERM.
                 _ if circumstances.was_asked_to_end => report.text += ", after it was asked to stop",
                 _ => report.crashed = true,

@@ -11,10 +11,13 @@ mod arbiter;
 mod backends;
 pub mod histogram;
 mod log;
+mod usage;
 
 pub use arbiter::{ArbiterStatus, RegisterStatus};
 pub use backends::{ConsoleStatus, DiskStatus, LogKindStatus, NetStatus, VolumeStatus, VolumeUsage};
 pub use log::{LogNodePart, LogNodeStatus, LogStatus};
+pub(crate) use usage::Meter;
+pub use usage::Usage;
 
 /// The role of a host for its machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, bincode::Encode, bincode::Decode)]
@@ -181,6 +184,8 @@ pub struct Status {
     pub peer_control: Option<String>,
     /// Memory of the guest, in MiB; `None` until this host knows it.
     pub memory_mib: Option<u64>,
+    /// What this process takes of its host; `None` in answers of older releases.
+    pub usage: Option<Usage>,
     /// How far the backup's execution is behind the primary's, in nanoseconds.
     pub execution_lag_ns: Option<u64>,
     /// How far the backup's execution is behind the primary's, in log entries.

@@ -23,6 +23,7 @@ pub mod image;
 #[cfg(feature = "tls")]
 pub mod keys;
 pub mod log;
+pub mod logs;
 mod man;
 pub mod pause;
 pub mod place;
@@ -47,6 +48,7 @@ pub mod switch;
 #[cfg(feature = "top")]
 pub mod top;
 pub mod unprotect;
+pub mod update;
 pub mod versions;
 pub mod vms;
 pub mod volume;
@@ -118,6 +120,7 @@ enum Command {
     Volume(volume::VolumeArgs),
     Agent(agent::AgentArgs),
     Protect(protect::ProtectArgs),
+    Update(update::UpdateArgs),
     Unprotect(unprotect::UnprotectArgs),
     Forget(forget::ForgetArgs),
     Place(place::PlaceArgs),
@@ -125,6 +128,7 @@ enum Command {
     Exec(exec::ExecArgs),
     Cp(cp::CpArgs),
     Forward(forward::ForwardArgs),
+    Logs(logs::LogsArgs),
     Status(status::StatusArgs),
     Events(events::EventsArgs),
     Hosts(hosts::HostsArgs),
@@ -241,6 +245,8 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         #[cfg(feature = "top")]
         Command::Top(args) => top::run(args),
         Command::Register(args) => register::run(args),
+        Command::Logs(args) => logs::run(args),
+        Command::Update(args) => update::run(args),
         Command::Stop(args) => stop::run(args),
         Command::Pause(args) => pause::run(args),
         Command::Resume(args) => resume::run(args),

@@ -12,7 +12,7 @@ use lockstep_cluster::agent::filter::{Fitting, Wanted};
 use lockstep_cluster::agent::times::Times;
 use lockstep_cluster::placement::Placement;
 use lockstep_cluster::records::{Document, Host, MAX_BYTES};
-use lockstep_cluster::spec::{Card, Spec};
+use lockstep_cluster::spec::{Card, RestartPolicy, Spec};
 use lockstep_cluster::view::{View, Vm};
 use lockstep_cluster::write::Written;
 use lockstep_hypervisor::control::request;
@@ -58,9 +58,9 @@ use super::shared::volumes;
 pub struct ProtectArgs {
     /// Name of the VM
     #[arg(value_name = "VM")]
-    vm: String,
+    pub(super) vm: String,
     #[command(flatten)]
-    cluster: ClusterArgs,
+    pub(super) cluster: ClusterArgs,
     /// The guest: the name of an application in the built-in image (`lockstep run --guest list`), or the path of an ELF
     /// image that each host has
     #[arg(long, value_name = "NAME|FILE")]
@@ -132,13 +132,20 @@ pub struct ProtectArgs {
     /// Use only hosts with this label (`lockstep agent --label`); may be given several times
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
     require: Vec<(String, String)>,
-    /// Boot the VM again automatically after its guest has crashed, or after it was lost
+    /// When to boot the VM again: no, on-failure[:N] (or yes), always, or unless-stopped
     ///
-    /// A crash is any end with a status other than 0 that no `lockstep stop` has asked for. The pause before the next
-    /// boot is 1 s, and doubles with each crash in a row up to 64 s. A lost VM boots when all hosts that may have it
-    /// are back and report that they do not have it.
-    #[arg(long, value_name = "YES|NO", num_args = 0..=1, default_missing_value = "yes", value_parser = ["yes", "no"])]
-    restart: Option<String>,
+    /// `on-failure`: after its guest has crashed, at most N times, or was lost. A crash is any end with a status other
+    /// than 0 that no `lockstep stop` has asked for. `always` and `unless-stopped`: after status 0 too. With each
+    /// policy, a VM stays down after `lockstep stop`.
+    ///
+    /// The pause before the next boot is 1 s, and doubles with each end in a row up to 64 s. A lost VM boots when all
+    /// hosts that may have it are back and report that they do not have it.
+    #[allow(rustdoc::broken_intra_doc_links, reason = "in `--help`, brackets mean what may be left out")]
+    #[arg(long, value_name = "POLICY", num_args = 0..=1, default_missing_value = "yes", value_parser = restart)]
+    restart: Option<(bool, Option<RestartPolicy>)>,
+    /// Whether `lockstep update` boots the VM right after this change.
+    #[arg(skip)]
+    pub(super) is_update: bool,
     #[command(flatten)]
     keep: KeepLimitArgs,
     /// Remove settings, before the other options take effect
@@ -150,14 +157,26 @@ pub struct ProtectArgs {
     unset: Vec<Setting>,
     /// Boot the guest again after it has ended or was lost. You must be sure that none of its hosts still runs it
     #[arg(long)]
-    boot_anew: bool,
+    pub(super) boot_anew: bool,
     /// Do not wait until the VM is protected
     #[arg(long)]
-    no_wait: bool,
+    pub(super) no_wait: bool,
     /// Arguments for the entry point of the IMAGE. With --root, a program of the image and its arguments; by default the image's entry point. With --guest,
     /// arguments for the guest
     #[arg(last = true, value_name = "PROGRAM|ARG")]
     arguments: Vec<String>,
+}
+
+/// Parses `--restart`: the fields `restart` and `restart_policy` of a specification.
+fn restart(text: &str) -> Result<(bool, Option<RestartPolicy>), String> {
+    match (text, text.strip_prefix("on-failure:").map(str::parse)) {
+        ("no", _) => Ok((false, None)),
+        // As in Docker, 0 is no limit.
+        ("yes" | "on-failure", _) | (_, Some(Ok(0))) => Ok((true, None)),
+        (_, Some(Ok(most))) => Ok((true, Some(RestartPolicy::AtMost(most)))),
+        ("always" | "unless-stopped", _) => Ok((true, Some(RestartPolicy::Always))),
+        _ => Err("use no, on-failure, on-failure:N, always or unless-stopped".into()),
+    }
 }
 
 impl ProtectArgs {
@@ -220,7 +239,8 @@ pub fn run(args: ProtectArgs) -> anyhow::Result<ExitCode> {
     order(&args.cluster, &args.vm, until, async |managed| write(&args, managed).await)
 }
 
-async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Result<Written> {
+/// Writes the changed specification.
+pub(super) async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Result<Written> {
     let (view, name) = (managed.view()?, &args.vm);
     ensure!(
         view.hosts.values().any(|host| host.record.is_some()),
@@ -244,6 +264,13 @@ async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Result<Written>
         return Ok(Written::Overtaken);
     }
     warn_of_data_in_memory_for(&wanted)?;
+    // Agents without a port are of releases that know no such policy, and would ignore it.
+    let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());
+    if let Some((_, Some(_))) = args.restart
+        && let Some(old) = agents.find(|agent| agent.control.is_none())
+    {
+        bail!("the agent of {} is too old for --restart {}: upgrade it first", old.name, wanted.restart_name());
+    }
     let placement = vm.placement.as_ref();
     let is_to_boot = vm.runner().is_none()
         && placement
@@ -264,7 +291,7 @@ async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Result<Written>
         }
         ensure!(wanted.guest.is_some(), "there is no VM `{name}` yet: name its image, or use --root or --guest");
     }
-    if running.is_none() || (is_to_boot && !runs) {
+    if running.is_none() || (is_to_boot && !runs) || args.is_update {
         check(&view, name, &wanted)?;
     }
     let spec = match running {
@@ -272,7 +299,7 @@ async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Result<Written>
         Some(mut running) => {
             // Its owner would believe that the VM survives the loss of all its hosts.
             ensure!(
-                is_to_boot || wanted.log == running.at_next_boot().log,
+                is_to_boot || args.is_update || wanted.log == running.at_next_boot().log,
                 "`{name}` gets or loses a log only when it boots: use --log-quorum together with --boot-anew, when it \
                      does not run"
             );

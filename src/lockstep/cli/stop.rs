@@ -33,7 +33,7 @@ pub struct StopArgs {
 pub fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
     if let Some((name, arbiter @ ArbiterUri::ZooKeeper(_))) = args.hosts.named()? {
         let cluster = ClusterArgs { arbiter: arbiter.clone() };
-        return runtime()?.block_on(stop_by_name(name, cluster, &args));
+        return runtime()?.block_on(stop_by_name(name, cluster, &args.hosts, args.grace));
     }
     runtime()?.block_on(async { stop_at(&args.hosts.addresses().await?, args.grace).await })?;
     Ok(ExitCode::SUCCESS)
@@ -57,22 +57,27 @@ async fn stop_at(addresses: &[String], grace: Duration) -> anyhow::Result<()> {
 }
 
 /// Stops a VM that agents may manage. The agents are informed, so that they do not start it again.
-async fn stop_by_name(name: &str, cluster: ClusterArgs, args: &StopArgs) -> anyhow::Result<ExitCode> {
+pub(super) async fn stop_by_name(
+    name: &str,
+    cluster: ClusterArgs,
+    hosts: &Hosts,
+    grace: Duration,
+) -> anyhow::Result<ExitCode> {
     let managed = Managed::open(&cluster).await?;
     loop {
         let Ok((spec, Some(placement))) = managed.specified(name) else {
-            stop_at(&args.hosts.addresses().await?, args.grace).await?;
+            stop_at(&hosts.addresses().await?, grace).await?;
             return Ok(ExitCode::SUCCESS);
         };
         let before = managed.view()?.vms.get(name).cloned().unwrap_or_default();
         let runs = before.runner().map(|runner| runner.generation);
         if runs.is_some() {
             // The agents record how it ended.
-            stop_at(&args.hosts.addresses().await?, args.grace).await?;
+            stop_at(&hosts.addresses().await?, grace).await?;
         } else {
             let ended = Some("stopped by an operator".to_owned());
             let number = placement.is.number + 1;
-            let stopped = Placement { ended, crashes: 0, number, wish: None, asked: false, ..placement.is };
+            let stopped = Placement { ended, crashes: 0, exits: 0, number, wish: None, asked: false, ..placement.is };
             let placing = Placing {
                 vm: name,
                 instead_of: Some(placement.version),

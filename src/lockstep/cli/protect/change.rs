@@ -282,8 +282,8 @@ impl ProtectArgs {
         if let Some(release_on) = self.release.given() {
             spec.log.as_mut().context("--release-on is for a VM with a log (--log-quorum)")?.release_on = release_on;
         }
-        if let Some(restart) = &self.restart {
-            spec.restart = restart == "yes";
+        if let Some(restart) = self.restart {
+            (spec.restart, spec.restart_policy) = restart;
         }
         let disk = spec.disk.as_ref().map(|disk| disk.parse::<DiskSpec>()).transpose().context("--disk")?;
         protection::check(spec.method, spec.log.as_ref().map(|log| log.release_on), disk.as_ref())

@@ -92,10 +92,11 @@ pub(in crate::cli) async fn look_and_ask(args: &ClusterArgs) -> anyhow::Result<(
     Ok((view, figures))
 }
 
-/// Prints both tables.
+/// Prints the tables of `lockstep top`.
 pub fn print_once(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let (view, figures) = runtime()?.block_on(look_and_ask(args))?;
-    crate::cli::print(&format!("{}\n{}{}", hosts_table(&view), vms_table(&view, &figures), advices(&view)))?;
+    let (hosts, vms, usage) = (hosts_table(&view), vms_table(&view, &figures), super::usage::table(&view, &figures));
+    crate::cli::print(&format!("{hosts}\n{vms}\n{usage}{}", advices(&view)))?;
     Ok(ExitCode::SUCCESS)
 }
 

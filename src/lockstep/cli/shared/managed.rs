@@ -213,10 +213,13 @@ fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until) -> anyhow::Result<boo
         // A failure from before the order, or with settings that are replaced since, says nothing about the next boot.
         let is_old = before.placement.as_ref().is_some_and(|before| before.is.number >= placement.number)
             || spec.is.next_boot.is_some();
-        let restarts = placement.has_crashed() && spec.is.restarts();
+        let restarts = spec.is.restarts_after(placement);
         match (&placement.ended, &placement.boot_error) {
             (Some(_), _) if restarts && is_old && until == Until::AsSpecified => return Ok(false),
-            (Some(end), _) if restarts => bail!("`{name}` has crashed: {end}. The agents boot it again (--restart)"),
+            (Some(end), _) if restarts => {
+                let how = if placement.has_crashed() { "crashed" } else { "ended" };
+                bail!("`{name}` has {how}: {end}. The agents boot it again (--restart)")
+            }
             (Some(end), _) => {
                 bail!("`{name}` no longer runs: {end}. To boot it again: lockstep protect {name} --boot-anew")
             }

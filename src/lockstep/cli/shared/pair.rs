@@ -11,6 +11,7 @@ use lockstep_cluster::records::Side;
 use lockstep_cluster::side::{Entry, Listed, reachable};
 use lockstep_hypervisor::console::buffer::ConsoleBuffer;
 use lockstep_hypervisor::console::server;
+use lockstep_hypervisor::console::stored::{self, Storing};
 use lockstep_hypervisor::disk::port::DiskPort;
 use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_hypervisor::host::backends::HostBackends;
@@ -290,7 +291,13 @@ pub(in crate::cli) async fn run_side(
     http.serve_machine(control.local_addr()?.to_string(), Some((vm.clone(), history.clone()))).await?;
     let printing = task::spawn(events::print_events(host_control.events(), vm, advice, history, stop));
     let listed = entry.map(|entry| Listed::start(entry, &host_control));
+    let directory = std::env::var_os(stored::DIRECTORY_VARIABLE);
+    let storing = directory.map(|directory| Storing::start(console.clone(), directory.into())).transpose()?;
     let end = serve(control, console, host_control.clone(), pair::run(config, start)).await;
+    if let Some(storing) = storing {
+        let has_ended = matches!(&end, Ok(Ok(end)) if end.report.ended);
+        tokio::task::spawn_blocking(move || storing.finish(has_ended)).await?;
+    }
     keep_args::finish(&host_control).await;
     drop::<tokio::sync::oneshot::Sender<()>>(over);
     let _ = printing.await;

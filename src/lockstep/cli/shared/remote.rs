@@ -69,6 +69,11 @@ impl Hosts {
         Hosts { machine: vec![address], arbiter: None }
     }
 
+    /// The VM with this name.
+    pub fn of(vm: &str, arbiter: &ArbiterUri) -> Self {
+        Hosts { machine: vec![vm.into()], arbiter: Some(arbiter.clone()) }
+    }
+
     /// The VM's name and its arbiter, if the user has given a name.
     pub fn named(&self) -> anyhow::Result<Option<(&str, &ArbiterUri)>> {
         let Some(name) = self.machine.iter().find(|part| !part.contains(':')) else { return Ok(None) };

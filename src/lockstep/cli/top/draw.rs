@@ -11,9 +11,13 @@ use ratatui::widgets::{Block, Borders, Cell, Paragraph, Row, Table};
 
 use super::screen::{COLUMNS, Column, Focus, Screen};
 use crate::cli::shared::cluster::{Room, backups, lag, memory, runs_on, status_of};
+use crate::cli::shared::usage;
 
 /// Lines of the box with details of the selected VM.
-const DETAIL: u16 = 6;
+const DETAIL: u16 = 7;
+
+/// From this width on, the table of VMs has what each one uses.
+const WIDE: u16 = 130;
 
 /// The style of a VM whose disk lacks copies.
 const DEGRADED: Style = Style::new().fg(Color::Yellow);
@@ -107,7 +111,8 @@ fn draw_vms(frame: &mut Frame, screen: &mut Screen, area: Rect) {
         let style = if vm.is_degraded() { DEGRADED } else { colour(vm.condition()) };
         let status = screen.status(vm);
         let figure = |figure: Option<String>| Cell::from(figure.unwrap_or_else(|| "-".into()));
-        Row::new([
+        let usage = usage::cells(vm, figures).map(figure);
+        let cells = [
             Cell::from((*name).to_owned()),
             Cell::from(Span::styled(vm.state(), style)),
             Cell::from(vm.generation().to_string()),
@@ -116,7 +121,8 @@ fn draw_vms(frame: &mut Frame, screen: &mut Screen, area: Rect) {
             figure(lag(vm, figures).map(duration)),
             figure(status.map(|status| status.outputs_held.to_string())),
             figure(status.map(|status| short(status.log_bytes_per_s))),
-        ])
+        ];
+        Row::new(cells.into_iter().chain(usage))
     };
     let selected = screen.selected_vm().and_then(|(name, _)| vms.iter().position(|(other, _)| *other == name));
     let headings = COLUMNS.map(|column| {
@@ -142,8 +148,11 @@ fn draw_vms(frame: &mut Frame, screen: &mut Screen, area: Rect) {
         Constraint::Length(5),
         Constraint::Length(8),
     ];
+    let more = [6, 9, 8, 9].map(Constraint::Length).into_iter().chain([Constraint::Fill(6)]);
+    let widths = widths.into_iter().chain(more.filter(|_| area.width >= WIDE));
+    let more = usage::HEADINGS.map(|heading| Cell::from(Span::styled(heading, Modifier::BOLD)));
     let table = Table::new(vms.iter().map(row).collect::<Vec<_>>(), widths)
-        .header(Row::new(headings))
+        .header(Row::new(headings.into_iter().chain(more)))
         .block(Block::new().borders(Borders::TOP))
         .row_highlight_style(selection(screen.focus == Focus::Vms));
     screen.states[0].select(selected);
@@ -178,6 +187,10 @@ fn draw_about(frame: &mut Frame, screen: &Screen, area: Rect) {
         let text = format!(" {:<12} {:<11} {state:<12} gen {:<3} ", side.host, side.role, side.generation);
         lines.push(Line::from(vec![Span::raw(text), answer, Span::raw(format!("  {}", side.control))]));
     }
+    let cells = usage::HEADINGS.into_iter().zip(usage::cells(&vm, &screen.figures));
+    let used: Vec<String> =
+        cells.filter_map(|(name, cell)| Some(format!("{} {}", name.to_lowercase(), cell?))).collect();
+    lines.extend((!used.is_empty()).then(|| Line::raw(format!(" {}", used.join(", ")))));
     lines.extend(vm.degraded_volume().map(|volume| Line::styled(format!(" disk: {volume}"), DEGRADED)));
     if let Some(status) = screen.status(&vm) {
         lines.push(Line::raw(format!(

@@ -92,6 +92,13 @@ pub fn of_vm(metrics: &mut Metrics, name: &str, vm: &Vm) {
     ] {
         metrics.gauge(metric, help, &[("vm", name)], value.into());
     }
+    let restarts = placement.map_or(0, |placement| placement.restarts);
+    metrics.counter(
+        "lockstep_vm_restarts",
+        "How often the agents have booted it again",
+        &[("vm", name)],
+        restarts.into(),
+    );
 }
 
 /// Adds what a replica of a VM reports.
@@ -109,6 +116,14 @@ pub fn of_replica(metrics: &mut Metrics, status: &Status) {
     for (name, help, value) in [
         ("lockstep_vm_protected", "Whether the VM would survive the loss of this host", {
             (status.role != Role::Backup).then(|| flag(status.role == Role::Primary))
+        }),
+        (
+            "lockstep_vm_memory_bytes",
+            "The guest's memory",
+            status.memory_mib.map(|mib| mib as f64 * f64::from(1 << 20)),
+        ),
+        ("lockstep_vm_memory_resident_bytes", "Memory that its process has on this host", {
+            status.usage.map(|usage| usage.resident_bytes as f64)
         }),
         ("lockstep_vm_generation", "How many times a host has taken over the VM", Some(status.generation as f64)),
         ("lockstep_vm_uptime_seconds", "Time since this process has the VM", Some(status.uptime_ms as f64 / 1e3)),
@@ -136,6 +151,14 @@ pub fn of_replica(metrics: &mut Metrics, status: &Status) {
         if let Some(value) = value {
             metrics.gauge(name, help, &of, value);
         }
+    }
+    if let Some(usage) = status.usage {
+        let help = "Processor time of its process on this host";
+        metrics.add(MetricType::Counter, "lockstep_vm_cpu_seconds", help, &of, seconds(usage.cpu_ns));
+    }
+    if let Some(state) = status.health.map(|health| health.to_string()) {
+        let help = "1 for the result of its health check: starting, healthy or unhealthy";
+        metrics.gauge("lockstep_vm_health", help, &[of[0], of[1], ("state", &state)], 1.0);
     }
     let delay = &status.console.output_delay_ns;
     for (quantile, ns) in [("0.5", delay.p50), ("0.99", delay.p99), ("1", delay.max)] {
@@ -175,6 +198,18 @@ pub fn of_replica(metrics: &mut Metrics, status: &Status) {
             metrics.counter("lockstep_vm_disk_bytes", "Bytes of these requests", &of, bytes);
         }
         metrics.counter("lockstep_vm_disk_errors", "Disk requests that failed", &of, disk.errors);
+        // A backup has the figures of the time when it last ran the VM.
+        for volume in disk.volumes.iter().filter(|_| status.role != Role::Backup) {
+            for (name, help, bytes) in [
+                ("lockstep_vm_volume_size_bytes", "The size of a named volume", Some(volume.size_bytes)),
+                ("lockstep_vm_volume_used_bytes", "What its file system uses", volume.used_bytes),
+                ("lockstep_vm_volume_available_bytes", "What is left for files", volume.available_bytes),
+            ] {
+                if let Some(bytes) = bytes {
+                    metrics.gauge(name, help, &with("volume", &volume.name), bytes as f64);
+                }
+            }
+        }
         if let Some(volume) = &disk.volume {
             let of = with("volume", &volume.name);
             let (copies, wanted) = (volume.copies as f64, volume.wanted as f64);

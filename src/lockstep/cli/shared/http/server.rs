@@ -41,6 +41,10 @@ const OPENAPI: &str = include_str!("openapi.json");
 const NOT_HERE: &str = "the web page changes VMs only for root and its owner on its own host: use a tunnel (ssh -L), or \
                         `lockstep switch` and `lockstep stop`";
 
+/// Why a stranger sees no output of a VM. It may contain secrets.
+const NO_LOGS: &str = "the web page shows a VM's output only to root and its owner on its own host: use a tunnel (ssh -L), \
+                       or `lockstep logs`";
+
 const JSON: &str = "application/json";
 
 /// What is served.
@@ -122,10 +126,12 @@ impl Content {
     }
 }
 
-/// `may_act`: the client may change something.
+/// `may_act`: the client may change something, and read the VMs' output.
 async fn answer(site: &Content, request: &Request<Incoming>, may_act: bool) -> Answer {
     let answered = match check(request.method(), request.headers(), &site.names) {
-        Ok(()) if may_act || is_read(request.method()) => route(site, request.method(), request.uri().path()).await,
+        Ok(()) if may_act || is_read(request.method()) => {
+            route(site, request.method(), request.uri().path(), may_act).await
+        }
         Ok(()) => Err((StatusCode::FORBIDDEN, NOT_HERE.into())),
         Err(refused) => Err(refused),
     };
@@ -157,7 +163,7 @@ fn check(method: &Method, headers: &HeaderMap, names: &[String]) -> Result<(), R
     Ok(())
 }
 
-async fn route(site: &Content, method: &Method, path: &str) -> Result<Answer, Refused> {
+async fn route(site: &Content, method: &Method, path: &str, may_act: bool) -> Result<Answer, Refused> {
     let parts: Vec<String> = path.split('/').skip(1).map(unescape).collect();
     let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
     let acts = matches!(parts[..], ["api", "vms", _, "switch" | "stop"]);
@@ -179,6 +185,11 @@ async fn route(site: &Content, method: &Method, path: &str) -> Result<Answer, Re
         ["api", "openapi.json"] => answer_with(ok, JSON, OPENAPI),
         ["api", "cluster"] => json_with(ok, &site.data.cluster().await.map_err(unavailable)?),
         ["api", "vms", vm, "events"] => json_with(ok, &site.data.events(vm).await.map_err(unavailable)?),
+        ["api", "vms", _, "logs"] if !may_act => return Err((StatusCode::FORBIDDEN, NO_LOGS.into())),
+        ["api", "vms", vm, "logs"] => match site.data.logs(vm).await {
+            Some(logs) => json_with(ok, &logs.map_err(unavailable)?),
+            None => return Err((StatusCode::NOT_FOUND, format!("there is no VM `{vm}`"))),
+        },
         ["api", "vms", vm, action @ ("switch" | "stop")] => {
             let consoles = site.data.consoles(vm).await.map_err(unavailable)?;
             if consoles.is_empty() {
@@ -229,6 +240,7 @@ mod tests {
         let expected = [
             "/api/cluster",
             "/api/vms/{vm}/events",
+            "/api/vms/{vm}/logs",
             "/api/vms/{vm}/stop",
             "/api/vms/{vm}/switch",
             "/health",

@@ -11,20 +11,29 @@ use lockstep_arbiter::{Claim, SharedValue};
 use lockstep_cluster::figures::{self, Figures};
 use lockstep_cluster::follow::Following;
 use lockstep_cluster::history::RecentEvents;
+use lockstep_cluster::logs::{Listing, Reader};
 use lockstep_cluster::paths::Paths;
 use lockstep_cluster::records::Side;
 use lockstep_cluster::view::{View, Vm};
+use lockstep_hypervisor::console::stored::Piece;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::{RegisterStatus, Role, Status};
+use lockstep_machine::machine::interface::Stream;
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
-use tokio::time::Instant;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, timeout};
 
 use crate::cli::events::event_json;
 use crate::cli::shared::cluster::{ClusterArgs, SIDE_PATIENCE, host_json, vm_json};
+use crate::cli::shared::console_output::ConsoleOutput;
 
 /// An answer is used again for this long.
 const FRESH: Duration = Duration::from_millis(200);
+
+/// How much of a VM's output is shown: lines, and bytes.
+const LOG_LIMITS: (usize, usize) = (200, 64 << 10);
+/// How long its hosts may take to give it.
+const LOG_PATIENCE: Duration = Duration::from_secs(5);
 
 /// The newest answer to a question. Questions are asked one after the other, and an answer serves all who want it at
 /// that time. So the hosts and the arbiter do not notice how many clients there are.
@@ -84,6 +93,7 @@ pub struct Data {
     source: Source,
     overview: Latest<Result<Overview, String>>,
     events: Latest<Result<Value, String>>,
+    logs: Latest<Result<Value, String>>,
 }
 
 impl Source {
@@ -172,7 +182,7 @@ fn register(status: &Status) -> Option<Claim> {
 impl Data {
     /// The data of this source.
     pub fn of(source: Source) -> Self {
-        Data { source, overview: Latest::default(), events: Latest::default() }
+        Data { source, overview: Latest::default(), events: Latest::default(), logs: Latest::default() }
     }
 
     async fn overview(&self) -> Result<Overview, String> {
@@ -196,6 +206,46 @@ impl Data {
             Ok(history.events.iter().map(event_json).collect())
         };
         self.events.get(vm, async { read.await.map_err(|error| format!("{error:#}")) }).await
+    }
+
+    /// The last lines of a VM's output, as parts of one stream each. `None`: there is no such VM.
+    pub async fn logs(&self, name: &str) -> Option<Result<Value, String>> {
+        let view = match self.overview().await {
+            Ok(overview) => overview.view,
+            Err(error) => return Some(Err(error)),
+        };
+        let (vm, (lines, mut room)) = (view.vms.get(name)?, LOG_LIMITS);
+        let read = async {
+            if vm.spec.as_ref().is_some_and(|spec| spec.is.guest.is_some()) {
+                let listing = Listing::of(&view, name).await;
+                if let (0, Some((host, why))) = (listing.answers, listing.failures.first()) {
+                    anyhow::bail!("{host}: {why}");
+                }
+                return Ok(Reader::new(name).tail(&listing, lines, LOG_LIMITS.1).await?);
+            }
+            let consoles: Vec<String> = vm.sides.iter().map(|side| side.control.clone()).collect();
+            anyhow::ensure!(vm.runner().is_some(), "no host runs it");
+            Ok(ConsoleOutput::attach(watch::channel(consoles).1, lines).await?.1)
+        };
+        let parts = async {
+            let read = timeout(LOG_PATIENCE, read).await.unwrap_or_else(|_| Err(anyhow!("its hosts do not answer")));
+            let mut parts: Vec<(Stream, Vec<u8>)> = Vec::new();
+            // A character may reach over two pieces.
+            for Piece { stream, bytes, .. } in read.map_err(|error| format!("{error:#}"))?.iter().rev() {
+                let bytes = &bytes[bytes.len().saturating_sub(room)..];
+                room -= bytes.len();
+                match parts.last_mut() {
+                    Some((later, text)) if later == stream => drop(text.splice(..0, bytes.iter().copied())),
+                    _ => parts.extend((!bytes.is_empty()).then(|| (*stream, bytes.to_vec()))),
+                }
+            }
+            let part = |(stream, text): &(Stream, Vec<u8>)| {
+                let stream = if *stream == Stream::Error { "stderr" } else { "stdout" };
+                json!({ "stream": stream, "text": String::from_utf8_lossy(text) })
+            };
+            Ok(parts.iter().rev().map(part).collect())
+        };
+        Some(self.logs.get(name, parts).await)
     }
 
     /// The console ports of a VM's hosts. The host that runs it comes first.

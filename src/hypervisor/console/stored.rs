@@ -1,0 +1,212 @@
+//! Stores a guest's console output in files, for `lockstep logs`.
+//!
+//! A file is a *segment*: output without a gap, named by the guest's boot time and its first position. It has records as
+//! the [streams](lockstep_abi::streams) have them. All hosts begin new segments at the same positions, so a reader can
+//! merge those of several hosts one [`Segment::group`] at a time.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use lockstep_abi::streams::{ERROR, HEADER_BYTES};
+use lockstep_machine::machine::interface::Stream;
+
+use super::buffer::ConsoleBuffer;
+
+/// The environment variable by which an agent names the directory to a replica.
+pub const DIRECTORY_VARIABLE: &str = "LOCKSTEP_LOGS";
+/// The most output of a segment, in bytes.
+const SEGMENT_BYTES: u64 = 256 << 10;
+/// The size of the largest file: each byte may be a record.
+pub const MAX_FILE_BYTES: u64 = SEGMENT_BYTES * (1 + HEADER_BYTES as u64);
+/// How many segments of a VM a host keeps.
+const KEPT_SEGMENTS: usize = 64;
+/// The time between two looks at the console.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Output of one stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Piece {
+    /// When the guest booted, in nanoseconds since 1970 UTC. Positions count from there.
+    pub boot: u64,
+    /// The position of the first byte.
+    pub position: u64,
+    /// The stream.
+    pub stream: Stream,
+    /// The bytes.
+    pub bytes: Vec<u8>,
+}
+
+impl Piece {
+    /// The position after the last byte.
+    pub fn end(&self) -> u64 {
+        self.position.saturating_add(self.bytes.len() as u64)
+    }
+}
+
+/// A file with output. The order is that of the output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Segment {
+    /// See [`Piece::boot`].
+    pub boot: u64,
+    /// The position of its first byte.
+    pub start: u64,
+}
+
+impl Segment {
+    /// The segment of this file name.
+    pub fn parse(name: &str) -> Option<Self> {
+        let (boot, start) = name.split_once('-')?;
+        let segment =
+            Segment { boot: u64::from_str_radix(boot, 16).ok()?, start: u64::from_str_radix(start, 16).ok()? };
+        (segment.name() == name).then_some(segment)
+    }
+
+    /// Its file name.
+    pub fn name(self) -> String {
+        format!("{:016x}-{:016x}", self.boot, self.start)
+    }
+
+    /// Only segments of one group overlap.
+    pub fn group(self) -> (u64, u64) {
+        (self.boot, self.start / SEGMENT_BYTES)
+    }
+
+    /// The output in its file. The last record may still have been on its way there.
+    pub fn pieces(self, mut file: &[u8]) -> Vec<Piece> {
+        let (mut pieces, mut position) = (Vec::new(), self.start);
+        while let Some((header, rest)) = file.split_first_chunk() {
+            let header = u32::from_le_bytes(*header);
+            let (bytes, stream);
+            (bytes, file) = rest.split_at(rest.len().min((header & !ERROR) as usize));
+            stream = if header & ERROR == 0 { Stream::Output } else { Stream::Error };
+            let piece = Piece { boot: self.boot, position, stream, bytes: bytes.into() };
+            position = piece.end();
+            pieces.push(piece);
+        }
+        pieces
+    }
+}
+
+/// Writes segments.
+struct Writer {
+    directory: PathBuf,
+    /// The newest file, and the boot and position at which it ends.
+    file: Option<File>,
+    end: (u64, u64),
+}
+
+impl Writer {
+    /// Writes the released output that is not in a file yet.
+    fn catch_up(&mut self, console: &ConsoleBuffer) -> io::Result<()> {
+        let room = |position| (SEGMENT_BYTES - position % SEGMENT_BYTES) as usize;
+        while let Some(piece) = console.released_after(self.end, room) {
+            let continues = (piece.boot, piece.position) == self.end && !piece.position.is_multiple_of(SEGMENT_BYTES);
+            // After an error, a new segment follows.
+            let mut file = match self.file.take().filter(|_| continues) {
+                Some(file) => file,
+                None => self.begin(Segment { boot: piece.boot, start: piece.position })?,
+            };
+            let header = piece.bytes.len() as u32 | if piece.stream == Stream::Error { ERROR } else { 0 };
+            file.write_all(&[&header.to_le_bytes()[..], &piece.bytes].concat())?;
+            (self.file, self.end) = (Some(file), (piece.boot, piece.end()));
+        }
+        Ok(())
+    }
+
+    fn begin(&self, segment: Segment) -> io::Result<File> {
+        fs::create_dir_all(&self.directory)?;
+        let names = fs::read_dir(&self.directory)?.flatten().map(|entry| entry.file_name());
+        let mut others: Vec<Segment> = names.filter_map(|name| Segment::parse(name.to_str()?)).collect();
+        others.sort_unstable();
+        for old in others.iter().rev().filter(|other| **other != segment).skip(KEPT_SEGMENTS - 1) {
+            fs::remove_file(self.directory.join(old.name()))?;
+        }
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(self.directory.join(segment.name()))
+    }
+}
+
+/// A thread that stores a console's output while this host runs the guest. The output rule holds for the files too.
+pub struct Storing {
+    finish: mpsc::Sender<bool>,
+    thread: JoinHandle<()>,
+}
+
+impl Storing {
+    /// Starts to write into this directory.
+    pub fn start(console: Arc<ConsoleBuffer>, directory: PathBuf) -> io::Result<Self> {
+        let (finish, finished) = mpsc::channel();
+        let store = move || {
+            let (mut writer, mut has_failed) = (Writer { directory, file: None, end: (0, 0) }, false);
+            let mut was_live = false;
+            loop {
+                let end = finished.recv_timeout(PAUSE);
+                let is_live = console.is_live();
+                if is_live || was_live || end == Ok(true) {
+                    let written = writer.catch_up(&console);
+                    if let (Err(error), false) = (&written, has_failed) {
+                        tracing::warn!(%error, "cannot store the guest's output in {}", writer.directory.display());
+                    }
+                    has_failed = written.is_err();
+                }
+                was_live = is_live;
+                if end != Err(RecvTimeoutError::Timeout) {
+                    return;
+                }
+            }
+        };
+        Ok(Storing { finish, thread: std::thread::Builder::new().name("logs".into()).spawn(store)? })
+    }
+
+    /// Writes the rest. If the guest `has_ended`, a backup stores its output too.
+    pub fn finish(self, has_ended: bool) {
+        // Both fail only after a panic of the thread, which was reported.
+        let _ = self.finish.send(has_ended);
+        let _ = self.thread.join();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_segments_are_kept_with_their_streams() {
+        let directory = tempfile::tempdir().unwrap();
+        let console = ConsoleBuffer::new("vm", "host", 1 << 20);
+        console.set_boot(7);
+        let mut writer = Writer { directory: directory.path().into(), file: None, end: (0, 0) };
+        let streams = [Stream::Output, Stream::Error];
+        for entry in 0..200 {
+            console.write_replayed(entry, streams[entry as usize % 2], &[entry as u8; 100_000]);
+            writer.catch_up(&console).unwrap();
+        }
+        let names = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let mut segments: Vec<Segment> = names.map(|name| Segment::parse(&name).unwrap()).collect();
+        segments.sort();
+        assert_eq!(segments.len(), KEPT_SEGMENTS);
+        let mut position = segments[0].start;
+        for segment in segments {
+            for piece in segment.pieces(&fs::read(directory.path().join(segment.name())).unwrap()) {
+                let entry = position / 100_000;
+                assert_eq!((piece.boot, piece.position, piece.stream), (7, position, streams[entry as usize % 2]));
+                assert_eq!([piece.bytes[0], piece.bytes[piece.bytes.len() - 1]], [entry as u8; 2]);
+                position = piece.end();
+            }
+        }
+        assert_eq!(position, 20_000_000);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn any_file_has_no_more_output_than_bytes(file in proptest::collection::vec(0u8.., 0..200), start: u64) {
+            let pieces = Segment { boot: 0, start }.pieces(&file);
+            assert!(pieces.iter().map(|piece| piece.bytes.len()).sum::<usize>() <= file.len());
+        }
+    }
+}
