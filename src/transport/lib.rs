@@ -36,7 +36,7 @@ use tokio::net::{TcpListener, TcpStream, ToSocketAddrs};
 use tokio::time::timeout;
 
 pub use keys::{KeysError, check_keys, configure, environment, settings};
-pub use local::{Stranger, USERS_VARIABLE, check_peer, trust_users};
+pub use local::{Stranger, USERS_VARIABLE, check_peer, listening_user, trust_users};
 pub use program::program_version;
 pub use socket::keep_alive;
 pub use stream::Stream;

@@ -77,7 +77,12 @@ pub(crate) fn is_of_another_user(server: SocketAddr) -> bool {
     // other IDs are.
     let probe = socket(AddressFamily::Unix, SockType::Stream, SockFlag::SOCK_CLOEXEC, None).ok();
     let user = probe.and_then(|probe| std::fs::File::from(probe).metadata().ok()).map(|found| found.uid());
-    user != Some(0) && owner(server, None).is_some_and(|owner| Some(owner) != user)
+    user != Some(0) && listening_user(server).is_some_and(|owner| Some(owner) != user)
+}
+
+/// The user who listens at this address of this host.
+pub fn listening_user(address: SocketAddr) -> Option<u32> {
+    owner(address, None)
 }
 
 /// A TCP socket of this host.

@@ -112,6 +112,7 @@ fn the_page_changes_nothing_for_another_user_unless_that_is_trusted() {
         let (site, console) = (web::site(&vm), vm.address("console").unwrap());
         eventually("the guest runs", || stranger.does(&format!("status {console}")).contains("running").then_some(()));
         assert_eq!(stranger.runs(&format!("resume {console}")).status.success(), trusts == STRANGER);
+        stranger.is_refused("status vm", "you run no VM of that name here");
         as_stranger(|| web::get(&site, "/metrics"));
         assert_eq!(as_stranger(|| web::ask(&site, "POST /api/vms/vm/switch", "")).0, status);
     }

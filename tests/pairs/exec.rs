@@ -270,8 +270,11 @@ fn a_guest_that_cannot_run_commands_says_so() {
     let files = tempfile::tempdir().unwrap();
     let image = busybox_image(files.path(), "image", &[]);
     for guest in ["--guest idle".into(), format!("--previous-machine --memory 300 --root {image} -- {IDLE}")] {
-        let vm = Process::lockstep("vm", None, words(&format!("run --detached {guest}"))).unwrap();
-        let ended = ends(exec(&vm.address("console").unwrap(), "", "true"), b"");
+        // It is found by its name.
+        let name = format!("old{}", std::process::id());
+        let vm = Process::lockstep("vm", None, words(&format!("run --detached --name {name} {guest}"))).unwrap();
+        vm.address("console").unwrap();
+        let ended = ends(exec(&name, "", "true"), b"");
         assert!(ended.0 == 1 && ended.2.contains("exec and cp need a Linux program"), "{ended:?}");
     }
 }

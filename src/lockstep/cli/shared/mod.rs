@@ -18,6 +18,7 @@ pub(super) mod keep_args;
 pub(super) mod limits;
 pub mod linux_args;
 pub(super) mod listen;
+mod local_vms;
 pub mod machine_args;
 pub(super) mod managed;
 pub(super) mod name_in_use;

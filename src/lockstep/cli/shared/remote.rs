@@ -14,6 +14,7 @@ use lockstep_machine::os::task;
 use tokio::sync::watch;
 
 use super::cluster::{ClusterArgs, look_through};
+use super::local_vms;
 
 /// Time between two reads of a register that does not report its changes.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -34,7 +35,7 @@ fn address_or_vm(text: &str) -> Result<String, String> {
 /// The hosts of a machine.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Hosts {
-    /// Name of the VM (with `--arbiter` or LOCKSTEP_ARBITER); or the console port of its host, or of both hosts:
+    /// Name of the VM (of `run` on this host, or with `--arbiter` or LOCKSTEP_ARBITER); or the console port of its host, or of both hosts:
     /// HOST:PORT or HOST:PORT,HOST:PORT
     #[arg(value_name = "VM|ADDR", required = true, value_delimiter = ',', value_parser = address_or_vm)]
     machine: Vec<String>,
@@ -74,15 +75,17 @@ impl Hosts {
         Hosts { machine: vec![vm.into()], arbiter: Some(arbiter.clone()) }
     }
 
-    /// The VM's name and its arbiter, if the user has given a name.
+    /// The VM's name and its arbiter, if the user has given a name that is not that of a VM of `run`.
     pub fn named(&self) -> anyhow::Result<Option<(&str, &ArbiterUri)>> {
         let Some(name) = self.machine.iter().find(|part| !part.contains(':')) else { return Ok(None) };
         ensure!(self.machine.len() == 1, "one VM's name, or the addresses of its hosts");
         match &self.arbiter {
             Some(arbiter) => Ok(Some((name, arbiter))),
-            None => {
-                bail!("`{name}` is not HOST:PORT; to find a VM by its name, use --arbiter URI (or LOCKSTEP_ARBITER)")
-            }
+            None if local_vms::find(name)?.is_some() => Ok(None),
+            None => bail!(
+                "`{name}` is not HOST:PORT, and you run no VM of that name here; to find a VM by its name, use --arbiter \
+                 URI (or LOCKSTEP_ARBITER)"
+            ),
         }
     }
 
@@ -98,11 +101,19 @@ impl Hosts {
 
     /// The same, updated when the machine moves.
     pub async fn follow(&self) -> anyhow::Result<Consoles> {
-        let Some((name, uri)) = self.named()? else { return Ok(watch::channel(self.machine.clone()).1) };
+        let Some((name, uri)) = self.named()? else {
+            let address = |part: &String| Ok(local_vms::find(part)?.unwrap_or_else(|| part.clone()));
+            return Ok(watch::channel(self.machine.iter().map(address).collect::<anyhow::Result<_>>()?).1);
+        };
         let cluster = ClusterArgs { arbiter: uri.clone() };
         if let ArbiterUri::ZooKeeper(_) = uri {
             let sessions = cluster.open()?;
             let view = look_through(&sessions).await?;
+            if !view.vms.contains_key(name)
+                && let Some(address) = local_vms::find(name)?
+            {
+                return Ok(watch::channel(vec![address]).1);
+            }
             ensure!(view.vms.contains_key(name), "there is no VM `{name}` in {uri} (lockstep vms)");
             let (sender, consoles) = watch::channel(consoles_in(&view, name));
             ensure!(!consoles.borrow().is_empty(), "no host runs `{name}` (lockstep vms)");

@@ -198,6 +198,7 @@ pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
         let signals = Signals::catch()?;
         let listener = listen(&choice.control, "--control", Service::Control).await?;
         let address = listener.local_addr()?.to_string();
+        let _announced = super::local_vms::announce(name, listener.local_addr()?);
         choice.http.serve_machine(address.clone(), None).await?;
         if let Some(pcap) = &args.pcap {
             choice.overwrite.check(pcap)?;
