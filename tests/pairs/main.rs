@@ -19,6 +19,7 @@ mod disk_nbd;
 mod exec;
 mod failover;
 mod fencing;
+mod health;
 mod join_any_time;
 mod join_during_snapshot;
 mod keep_last;

@@ -24,6 +24,7 @@ pub enum Setting {
     Entrypoint,
     Hostname,
     StopSignal,
+    Health,
     Environment,
     Variable(String),
     Workdir,
@@ -44,11 +45,12 @@ pub enum Setting {
     Require,
 }
 
-const SETTINGS: [(&str, Setting); 19] = [
+const SETTINGS: [(&str, Setting); 20] = [
     ("program", Setting::Program),
     ("entrypoint", Setting::Entrypoint),
     ("hostname", Setting::Hostname),
     ("stop-signal", Setting::StopSignal),
+    ("health", Setting::Health),
     ("env", Setting::Environment),
     ("workdir", Setting::Workdir),
     ("user", Setting::User),
@@ -108,6 +110,7 @@ fn unset(setting: &Setting, spec: &mut Spec, program: &mut LinuxArgs) {
         Setting::Entrypoint => program.start.entrypoint = None,
         Setting::Hostname => program.start.hostname = None,
         Setting::StopSignal => program.start.stop_signal = None,
+        Setting::Health => program.start.health = Default::default(),
         Setting::Environment => program.env.clear(),
         Setting::Variable(name) => {
             if !program.env.iter().any(|variable| name_of(variable) == name) {

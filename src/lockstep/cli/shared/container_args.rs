@@ -9,6 +9,7 @@ use lockstep_image::{bind, cache};
 use nix::sys::signal::Signal;
 
 use super::files;
+use super::health_args::HealthArgs;
 use super::volume_args::{HostFiles, Mounts};
 
 /// The largest file with variables, bytes. The kernel's command line has no room for more.
@@ -33,6 +34,9 @@ pub struct ContainerArgs {
     /// The guest's host name; by default the VM's name for an IMAGE, and otherwise that in /etc/hostname
     #[arg(long, value_name = "NAME", value_parser = host_name)]
     pub hostname: Option<String>,
+    #[command(flatten)]
+    #[allow(missing_docs, reason = "clap would take it for the help of the whole command")]
+    pub health: HealthArgs,
     /// Start the program of --root as that of an IMAGE: as the image's user, with the arguments after its entry point
     #[arg(long, requires = "root")]
     pub container: bool,
@@ -107,7 +111,13 @@ impl ContainerArgs {
             [("entrypoint", &self.entrypoint), ("stop-signal", &self.stop_signal), ("hostname", &self.hostname)];
         let values = values.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value.as_ref()?)));
         let flags = [("--container", self.container), ("--host-files-in-root", self.host_files_in_root)];
-        flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned()).chain(values).collect()
+        flags
+            .into_iter()
+            .filter(|(_, is_set)| *is_set)
+            .map(|(flag, _)| flag.to_owned())
+            .chain(values)
+            .chain(self.health.options())
+            .collect()
     }
 
     /// Takes one word of [`options`](Self::options). Returns whether it is one.
@@ -118,7 +128,7 @@ impl ContainerArgs {
             ("--entrypoint", value) => self.entrypoint = value,
             ("--stop-signal", value) => self.stop_signal = value,
             ("--hostname", value) => self.hostname = value,
-            _ => return false,
+            _ => return self.health.take_option(word),
         }
         true
     }
@@ -139,7 +149,7 @@ impl ContainerArgs {
         named(given).or_else(|| self.container.then(|| named(&config.user).unwrap_or_else(|| "0".into())))
     }
 
-    /// The settings for the kernel's `container` module. `directory`: the program's working directory.
+    /// The settings for the kernel's `container` module and its health check. `directory`: the program's working directory.
     pub fn settings(
         &self,
         image: &Tree,
@@ -153,6 +163,7 @@ impl ContainerArgs {
             let number = signal_number(&signal).map_err(|error| anyhow::anyhow!("the image's STOPSIGNAL: {error}"))?;
             settings.push(("stop", number.to_string()));
         }
+        settings.extend(self.health.settings(&Config::of(image)?, self.container)?);
         settings.extend(mounts.host.iter().map(|files| ("readonly", files.target.clone())));
         if self.container {
             settings

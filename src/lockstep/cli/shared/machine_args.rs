@@ -254,6 +254,9 @@ impl MachineArgs {
                 // Other kernels, and the previous machine, may have no streams, and take Ctrl-D as the end of the input.
                 let has_streams = app.is_some() && !self.previous_machine;
                 let eof = if has_streams && !std::io::stdin().is_terminal() { " eof=1" } else { "" };
+                if !has_streams && linux.command_line.split(' ').any(|word| word.starts_with("health_times=")) {
+                    note!("warning: another kernel or the previous machine does not report the health check");
+                }
                 let exec = if has_streams { " exec=1" } else { "" };
                 (kernel, format!("hz=100{addresses}{eof}{exec} {}", linux.command_line))
             }

@@ -8,6 +8,7 @@ pub(super) mod console_output;
 pub mod container_args;
 pub(super) mod docker_habits;
 pub(super) mod files;
+pub mod health_args;
 #[cfg(feature = "http")]
 pub mod http;
 #[cfg(not(feature = "http"))]
