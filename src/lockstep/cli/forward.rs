@@ -30,14 +30,14 @@ const PATIENCE: Duration = Duration::from_secs(5);
 )]
 #[derive(Clone, Debug, clap::Args)]
 #[command(mut_arg("machine", |machine| {
-    machine.num_args(1).action(clap::ArgAction::Set).required(false).required_unless_present("published")
+    machine.index(1).num_args(1).action(clap::ArgAction::Set).required(false).required_unless_present("published")
 }))]
 pub struct ForwardArgs {
     #[command(flatten)]
     hosts: Hosts,
     /// [[IP:]LOCAL_PORT:]PORT[/udp]. By default the local port has the guest's number, and is open only on loopback.
     /// 0 stands for a free one
-    #[arg(value_name = "PORTS", required_unless_present = "published")]
+    #[arg(index = 2, value_name = "PORTS", required_unless_present = "published")]
     ports: Vec<Ports>,
     /// Instead, open the published ports of all VMs of the cluster (`lockstep protect --publish`), as agents do
     #[arg(long, conflicts_with_all = ["machine", "ports"])]
