@@ -234,3 +234,12 @@ after ()
 (gdb) delete";
     Recorded::new(SPINS_IN_GENERATED_CODE, "-static", 0).replay(session);
 }
+
+/// Two exits for each call would take a quarter of an hour.
+#[test]
+fn strace_stops_only_for_the_named_calls() {
+    let code = "#include <unistd.h>\nint main(void) { for (int i = 0; i < 20000000; i++) getppid(); return getpid(); }";
+    let recorded = Recorded::new(code, "-static", 1);
+    let said = text(&lockstep(&["replay", "--strace=getpid", path(&recorded.log)]));
+    assert!(said.contains("equivalent") && said.contains("[1] getpid() = 1") && !said.contains("getppid"), "{said}");
+}

@@ -88,11 +88,16 @@ fn debug(args: &DebugArgs) -> anyhow::Result<ExitCode> {
     let mut gdb = Command::new(&args.gdb);
     // The guest's files may have scripts for gdb, and gdb must wait for answers as long as a busy host needs.
     gdb.args(["-q", "-iex", "set auto-load off", "-iex", "set sysroot target:", "-iex", "set remotetimeout 600"]);
-    gdb.arg("-ex").arg(format!("target remote {}", socket.display())).args(&args.arguments);
+    // Without the filter, gdb names each file that it reads, and advises against reading them this way.
+    let connect = format!("pipe target remote {} | grep -v ' from remote target'", socket.display());
+    gdb.args(["-ex", &connect]).args(&args.arguments);
     let mut gdb = gdb.spawn().with_context(cannot_start)?;
     let connection = accept(&listener, &mut gdb);
     drop((listener, directory));
     let served = connection.and_then(|it| it.map(|connection| server.attend(connection.into(), false)).transpose());
+    if served.is_err() {
+        note!("the replay cannot go on: quit gdb to see why");
+    }
     let status = gdb.wait().context("cannot wait for gdb")?;
     served?;
     Ok(ExitCode::from(

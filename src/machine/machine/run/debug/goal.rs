@@ -1,7 +1,7 @@
 //! Runs the guest to what a debugger waits for.
 //!
 //! The machine's own loop returns whenever something [happens](Happened), and the loop here decides how it goes on.
-//! Breakpoints are in memory only while the kernel cannot notice them: it shows when it switches threads or is about to
+//! Breakpoints are in memory only while the kernel cannot notice them: it shows when it switches processes or is about to
 //! read code, and then they are taken out until it returns to a program. So most system calls cost nothing.
 
 use std::ops::Range;
@@ -240,8 +240,13 @@ impl Machine {
                 }
                 Happened::Shown(value) => {
                     compares |= is_exact && value == TOUCHES_PAGE;
+                    let (was_armed, process) = (progress.is_armed, ours.map(|task| task.process));
                     self.follow(value, &mut progress);
                     ours = self.running_in_scope();
+                    if value & 15 == RUNS && self.has_inquiries() && ours.map(|task| task.process) == process {
+                        // Another thread of the same process has the same breakpoints.
+                        progress.is_armed = was_armed;
+                    }
                 }
                 Happened::Trap(exception) => {
                     let at = self.vcpu.instruction_pointer();
