@@ -85,6 +85,7 @@ fn another_user_reads_the_status_and_needs_keys_for_more() {
     for command in ["console", "pause", "reset", "switch", "stop"] {
         stranger.is_refused(&format!("{command} {console}"), "permission denied for user 61234");
     }
+    stranger.is_refused(&format!("forward {console} 0:80"), "permission denied for user 61234");
     stranger.is_refused(&format!("exec {console} true"), "permission denied for user 61234");
     stranger.is_refused(&format!("protect other --guest idle --memory 16 {arbiter}"), "not authorized");
     assert!(!stranger.does(&format!("vms --json {arbiter}")).contains("heartbeat_ms"), "it reads the specification");

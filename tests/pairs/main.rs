@@ -35,6 +35,7 @@ mod net_failover;
 mod net_guest;
 mod net_harness;
 mod net_partition;
+mod net_ports;
 mod net_replay;
 mod one_lives;
 mod output_rule;

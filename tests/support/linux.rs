@@ -45,7 +45,8 @@ pub fn image_with_volume(directory: &Path, volume: &str) -> String {
 
 /// The root image of an interpreter, with a source file at its path on this host.
 pub fn image_with(interpreter: &str, source: &str) -> String {
-    image_of(&process::program(), interpreter, interpreter, &[source])
+    let name = interpreter.rsplit('/').next().unwrap_or(interpreter);
+    image_of(&process::program(), name, interpreter, &[source])
 }
 
 /// The root image of Debian's redis-server.

@@ -72,8 +72,8 @@ impl Routes {
             });
         }
         for ((name, _), mover) in &self.movers {
-            // The records of a replica that still runs may be missing for a while.
-            if let Some(runner) = view.vms.get(name).and_then(Vm::runner) {
+            // The records of a replica that still runs may be missing for a while. Generation 0 is before the boot.
+            if let Some(runner) = view.vms.get(name).and_then(Vm::runner).filter(|runner| runner.generation > 0) {
                 let live = (runner.host == me).then_some(runner.generation);
                 mover.live.send_if_modified(|before| std::mem::replace(before, live) != live);
             }

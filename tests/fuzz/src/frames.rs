@@ -5,6 +5,9 @@ use lockstep_hypervisor::console::wire::{Reader, ServerMessage};
 use lockstep_hypervisor::host::channel;
 use lockstep_hypervisor::migration::chunk::{ChunkError, Unpacker};
 use lockstep_hypervisor::migration::state::GuestState;
+use lockstep_hypervisor::net::port::Port;
+use lockstep_hypervisor::net::spec::Backend;
+use lockstep_hypervisor::net::user::tunnel;
 use lockstep_machine::log::boot::decode_boot;
 use lockstep_machine::log::file::{LogReader, StateFrame};
 use lockstep_machine::log::frame::{self, FrameKind, HEADER_BYTES};
@@ -89,6 +92,12 @@ pub fn console_client(bytes: &[u8]) {
     let bytes = with_checksums(bytes);
     let mut reader = Reader::new(&bytes[..]);
     while let Ok(Some(_)) = wait(reader.client_message()) {}
+}
+
+/// What an entry sends into its tunnel.
+pub fn tunnel(bytes: &[u8]) {
+    let (bytes, port) = (with_checksums(bytes), Port::open(&Backend::User).expect("it has no link to open"));
+    wait(tunnel::serve(port, Reader::new(&bytes[..]), tokio::io::sink()));
 }
 
 /// What a host's console port answers.

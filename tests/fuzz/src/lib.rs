@@ -21,7 +21,7 @@ use tokio::runtime::{Builder, Runtime};
 pub type Target = fn(&[u8]);
 
 /// All of them, by name.
-pub const TARGETS: [(&str, Target); 17] = [
+pub const TARGETS: [(&str, Target); 18] = [
     ("arbiter-peer", arbiters::peer),
     ("channel", frames::channel),
     ("console-client", frames::console_client),
@@ -36,6 +36,7 @@ pub const TARGETS: [(&str, Target); 17] = [
     ("register", arbiters::register),
     ("snapshot", frames::snapshot),
     ("tar", images::tar),
+    ("tunnel", frames::tunnel),
     ("virtio-blk", devices::disk),
     ("virtio-net", devices::network_card),
     ("zookeeper-server", arbiters::zookeeper_server),

@@ -14,7 +14,7 @@
 //! | [`publish`] | the `--publish` option, and its sockets |
 //! | [`entry`] | accepts clients, and follows the guest from host to host |
 //! | `datagrams` | the UDP clients of an entry |
-//! | `tunnel` | the messages between an entry and a host, and the host's end |
+//! | [`tunnel`] | the messages between an entry and a host, and the host's end |
 //! | `switch` | takes the guest's packets to entries and the gateway, and theirs to the guest |
 //! | `flows` | the guest's connections, to reset those whose other end is gone |
 //! | `gateway` | outgoing connections and DNS |
@@ -32,7 +32,7 @@ pub mod publish;
 mod relay;
 pub(super) mod service;
 pub(super) mod switch;
-pub(crate) mod tunnel;
+pub mod tunnel;
 
 use std::net::Ipv4Addr;
 

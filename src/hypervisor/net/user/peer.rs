@@ -193,9 +193,12 @@ impl Socket {
         })
     }
 
-    /// Closes it in order: the guest still gets what was sent.
+    /// Closes it in order: the guest still gets what was sent. After the peer's [end](Peer::end), that may be only a
+    /// part of the stream, so the reset stays.
     pub fn close(self) {
-        self.peer.with(|inner| inner.stack.set_options(self.id, |options| options.reset_on_close = false));
+        self.peer.with(|Inner { stack, has_ended, .. }| {
+            stack.set_options(self.id, |options| options.reset_on_close = *has_ended)
+        });
     }
 
     /// Sends a datagram, or loses it.

@@ -83,7 +83,7 @@ impl Message {
 }
 
 /// Serves an entry until it leaves.
-pub(crate) async fn serve(port: Arc<Port>, reader: Reader<impl AsyncRead + Unpin>, writer: impl AsyncWrite + Unpin) {
+pub async fn serve(port: Arc<Port>, reader: Reader<impl AsyncRead + Unpin>, writer: impl AsyncWrite + Unpin) {
     if let Err(error) = exchange(port, reader, writer).await {
         tracing::debug!(%error, "a tunnel is closed");
     }

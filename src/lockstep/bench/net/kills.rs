@@ -1,6 +1,7 @@
 //! Measures a take-over as clients on the network see it: eight clients increment counters, and the primary is killed.
 //! A client's pause is its longest time between two answers.
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -12,6 +13,7 @@ use crate::bench::statistics::{largest, median, quantile};
 use crate::bench::{Bench, pause, soon};
 use crate::testbed::load::counting::{Account, Counting, check};
 use crate::testbed::pair::{Pair, Vm, hear};
+use crate::testbed::process::Process;
 use crate::testbed::site::{SERVER, Site, Visit};
 
 pub const NAME: &str = "net-kill";
@@ -29,12 +31,13 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
 /// Runs the measurement on an existing site.
 pub fn at(bench: &Bench, site: &Site) -> anyhow::Result<Vec<Row>> {
     let kills = bench.kills.unwrap_or(bench.size(5, 20));
-    let (mut pauses, mut worst) = (Vec::new(), Vec::new());
+    let (mut pauses, mut worst, mut forwarded) = (Vec::new(), Vec::new(), Vec::new());
     for kill in 1..=kills {
         bench.say(format!("{NAME}: kill {kill} of {kills}"));
-        let seen = bench.block_on(one(site)).with_context(|| format!("kill {kill}"))?;
+        let seen = bench.block_on(one(site, false)).with_context(|| format!("kill {kill}"))?;
         worst.push(largest(&seen));
         pauses.extend(seen);
+        forwarded.extend(bench.block_on(one(site, true)).with_context(|| format!("kill {kill}, forwarded"))?);
     }
     let note = format!(
         "{kills} kills, {CLIENTS} clients each; longest {:.0} ms; of the worst client of each kill: median {:.0} ms",
@@ -50,19 +53,30 @@ pub fn at(bench: &Bench, site: &Site) -> anyhow::Result<Vec<Row>> {
             "{retransmitted} of {} clients waited for their own TCP's retransmission (200 ms and more)",
             pauses.len()
         )),
+        Row::new(NAME, "  through `lockstep forward`: median", median(&forwarded), "ms")
+            .target(Target::AtMost(30.0))
+            .note(format!("longest {:.0} ms", largest(&forwarded))),
     ])
 }
 
 /// The clients' pauses at one kill, in milliseconds. Fails if a client lost its connection or an increment.
-async fn one(site: &Site) -> anyhow::Result<Vec<f64>> {
+async fn one(site: &Site, is_forwarded: bool) -> anyhow::Result<Vec<f64>> {
     let pair = Vm::on(site, REDIS)?.pair()?;
     hear(&mut pair.console().await?, READY).await?;
     pair.primary.protected().await?;
-    pauses(&pair).await.with_context(|| pair.said())
+    let consoles = format!("{},{}", pair.primary.control()?, pair.backup.control()?);
+    let start =
+        || Process::lockstep("forward", Some(&site.client()), ["forward", &consoles, &SERVER.port().to_string()]);
+    let forward = is_forwarded.then(start).transpose()?;
+    let server = match &forward {
+        Some(forward) => forward.address("is at")?.parse()?,
+        None => SERVER,
+    };
+    pauses(&pair, server).await.with_context(|| pair.said())
 }
 
-async fn pauses(pair: &Pair) -> anyhow::Result<Vec<f64>> {
-    let mut counting = Counting::begin(SERVER, CLIENTS);
+async fn pauses(pair: &Pair, server: SocketAddr) -> anyhow::Result<Vec<f64>> {
+    let mut counting = Counting::begin(server, CLIENTS);
     ensure!(soon("answers before the kill", counting.wait_for(ANSWERS)).await?, "all clients gave up before the kill");
     // A random phase between ticks, heartbeats and digests.
     pause(Duration::from_micros(getrandom::u64()? % 40_000)).await;

@@ -1,0 +1,315 @@
+//! Tests published ports, outgoing connections, `lockstep forward` and routed addresses: on one host, in a pair and in a
+//! cluster. Every server and client is in a namespace of the test.
+
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::process::Command;
+use std::sync::OnceLock;
+
+use lockstep::testbed::PATIENCE;
+use lockstep::testbed::agents::Agents;
+use lockstep::testbed::load::redis::{Connection, Reply};
+use lockstep::testbed::pair::words;
+use lockstep::testbed::process::{self, Process, run};
+use lockstep::testbed::site::{CLIENT, Machine, NAMES, Site, Visit, arbiter_address, guests_address};
+use nix::sys::signal::Signal;
+use support::linux::{image_with, redis_image};
+use support::net::crowd::Crowd;
+use support::pair::{Pair, Setup, lost, turn};
+use support::{Random, count_from, eventually, seed};
+
+/// A guest that runs `servers/ports.py`.
+fn servers() -> Setup {
+    static IMAGE: OnceLock<String> = OnceLock::new();
+    let (python, source) = ("/usr/bin/python3", format!("{}/tests/pairs/servers/ports.py", env!("CARGO_MANIFEST_DIR")));
+    Setup::program(IMAGE.get_or_init(|| image_with(python, &source)).clone(), vec![python.into(), source])
+}
+
+fn on_host(host: usize, port: u16) -> SocketAddr {
+    SocketAddr::new(guests_address(host).parse().unwrap(), port)
+}
+
+fn connect(address: SocketAddr) -> TcpStream {
+    let stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream
+}
+
+fn udp(address: (&str, u16)) -> UdpSocket {
+    let socket = UdpSocket::bind(address).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket
+}
+
+/// A connection to the guest's server that evaluates Python.
+struct Orders(BufReader<TcpStream>);
+
+impl Orders {
+    /// Waits until the guest listens.
+    fn at(address: SocketAddr) -> Self {
+        eventually("the guest listens", || {
+            let mut orders = Orders(BufReader::new(TcpStream::connect(address).ok()?));
+            orders.0.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
+            orders.0.get_mut().write_all(b"1\n").ok()?;
+            (orders.0.read_line(&mut String::new()).ok()? > 0).then_some(orders)
+        })
+    }
+
+    fn give(&mut self, expression: &str) {
+        self.0.get_mut().write_all(format!("{expression}\n").as_bytes()).unwrap();
+    }
+
+    fn answer(&mut self) -> String {
+        let mut line = String::new();
+        self.0.read_line(&mut line).unwrap();
+        line.trim_end().into()
+    }
+
+    fn ask(&mut self, expression: &str) -> String {
+        self.give(expression);
+        self.answer()
+    }
+}
+
+/// Starts `lockstep forward` on the client's machine. Returns it with its first local address.
+fn forward(site: &Site, arguments: &str) -> (Process, SocketAddr) {
+    let process = Process::lockstep("forward", Some(&site.client()), words(&format!("forward {arguments}"))).unwrap();
+    let address = process.address("is at").unwrap().parse().unwrap();
+    (process, address)
+}
+
+/// Answers every question for an IPv4 address with that of the client's machine.
+fn serve_names(socket: UdpSocket) {
+    let mut question = [0; 512];
+    while let Ok((length, from)) = socket.recv_from(&mut question) {
+        let mut answer = [&question[..2], &[0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0], &question[12..length]].concat();
+        answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 10, 9, 0, 1]);
+        socket.send_to(&answer, from).unwrap();
+    }
+}
+
+#[test]
+fn a_guest_alone_has_ports_connections_and_names() {
+    let (_turn, site, directory) = (turn(), Site::new(1, 0).unwrap(), tempfile::tempdir().unwrap());
+    let _visit = Visit::to(&site.client()).unwrap();
+    let (names, _private) =
+        site.host(0).within(|| (udp(("127.0.0.53", 53)), TcpListener::bind("0.0.0.0:81").unwrap())).unwrap();
+    std::thread::spawn(move || serve_names(names));
+    let resolv_conf = directory.path().join("resolv.conf");
+    std::fs::write(&resolv_conf, "nameserver 127.0.0.53\n").unwrap();
+    // Answers to this address must not come from the host's first one.
+    run(&format!("ip -n {} address add 10.9.0.99/24 dev bridge", site.host(0))).unwrap();
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\""]).arg(&resolv_conf);
+    command.arg(process::program()).args(words("run --memory 512 -p 7007-7009:7-9 -p 7007:7/udp -p 7010:10"));
+    command.args(servers().boots());
+    let vm = Process::start("guest", command, Some(&site.host(0))).unwrap();
+    let mut orders = Orders::at(on_host(0, 7009));
+
+    let second = Process::lockstep("second", Some(&site.host(0)), words("run -p 7008:1")).unwrap().output().unwrap();
+    let said = String::from_utf8_lossy(&second.stderr);
+    assert!(!second.status.success() && said.contains("0.0.0.0:7008/tcp: another program uses this port"), "{said}");
+
+    // More than all buffers hold, in both directions at once, and then a half-close.
+    let mut random = Random::new(seed());
+    let block: Vec<u8> = (0..99_991).map(|_| random.below(256) as u8).collect();
+    let (sent, stream, mut received) = (block.repeat(200), connect(on_host(0, 7007)), Vec::new());
+    std::thread::scope(|scope| {
+        scope.spawn(|| (&stream).write_all(&sent).and_then(|()| stream.shutdown(Shutdown::Write)).unwrap());
+        (&stream).read_to_end(&mut received).unwrap();
+    });
+    assert!(received.starts_with(&sent) && received[sent.len()..].starts_with(b"198.19."));
+
+    for port in [7008, 7010] {
+        let mut stream = connect(on_host(0, port));
+        let read = stream.write_all(b"x").and_then(|()| stream.read(&mut [0]));
+        assert_eq!(read.unwrap_err().kind(), ErrorKind::ConnectionReset, "{port}");
+    }
+    let clients = [1, 40_000].map(|length| (udp((CLIENT, 0)), &block[..length]));
+    for (client, datagram) in &clients {
+        client.connect("10.9.0.99:7007").and_then(|()| client.send(datagram)).unwrap();
+    }
+    for (client, datagram) in &clients {
+        let length = client.recv(&mut received).unwrap();
+        assert!(received[..length] == **datagram);
+    }
+
+    let (server, datagrams) = (TcpListener::bind((CLIENT, 80)).unwrap(), udp((CLIENT, 80)));
+    orders.give("call('server.test', 80)");
+    let mut caller = server.accept().unwrap().0;
+    caller.read_exact(&mut received[..5]).and_then(|()| caller.write_all(b"by TCP")).unwrap();
+    assert_eq!((orders.answer().as_str(), &received[..5]), ("by TCP", &b"hello"[..]));
+    assert_eq!(caller.read(&mut received).unwrap(), 0);
+    orders.give(&format!("call('{CLIENT}', 80, socket.SOCK_DGRAM)"));
+    datagrams.send_to(b"by UDP", datagrams.recv_from(&mut received).unwrap().1).unwrap();
+    assert_eq!(orders.answer(), "by UDP");
+    for refused in ["'10.9.0.1', 81", "'10.9.0.1', 81, socket.SOCK_DGRAM", "'198.18.0.1', 81", "'198.18.1.1', 81"] {
+        assert_eq!(orders.ask(&format!("call({refused})")), "ConnectionRefusedError", "{refused}");
+    }
+
+    // The guest ends while its last data are still on their way.
+    orders.give("client.sendall(bytes(1000000)), os._exit(0)");
+    received.clear();
+    orders.0.read_to_end(&mut received).unwrap();
+    assert_eq!(received.len(), 1_000_000);
+    vm.succeeds().unwrap();
+}
+
+#[test]
+fn the_output_rule_and_the_lease_hold_for_clients_and_servers() {
+    let site = Site::new(2, 0).unwrap();
+    let _visit = Visit::to(&site.client()).unwrap();
+    let mut pair = Pair::on(&site, &Setup { options: words("-p 7009:9"), ..servers() });
+    let (_forward, forwarded) = forward(&site, &format!("{} 0:9", pair.consoles[0]));
+    let [mut at_primary, mut at_backup, mut far] = [on_host(0, 7009), on_host(1, 7009), forwarded].map(Orders::at);
+    let (server, datagrams) = (TcpListener::bind((CLIENT, 80)).unwrap(), udp((CLIENT, 80)));
+    let mut waiting = Orders::at(forwarded);
+    waiting.give(&format!("call('{CLIENT}', 80)"));
+    let mut silent = server.accept().unwrap().0;
+    silent.read_exact(&mut [0; 5]).unwrap();
+
+    pair.relay().rule(|rules| rules.withhold_acks = true);
+    let console = pair.console();
+    let order =
+        format!("socket.socket(type=socket.SOCK_DGRAM).sendto(b'x', ('{CLIENT}', 80)), print('done', flush=True)");
+    let before = pair.status(0).unwrap().console.produced_bytes;
+    for (orders, count) in [&mut at_primary, &mut at_backup, &mut far].into_iter().zip(1..) {
+        orders.give(&order);
+        pair.says(0, "the guest has obeyed", |status| {
+            (status.console.produced_bytes >= before + 5 * count).then_some(())
+        });
+    }
+    pair.says(0, "packets are held", |status| (status.net.as_ref()?.tx_held >= 4).then_some(()));
+    datagrams.set_nonblocking(true).unwrap();
+    assert_eq!(datagrams.recv(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
+    for orders in [&at_primary, &at_backup, &far] {
+        let stream = orders.0.get_ref();
+        let peeked = stream.set_nonblocking(true).and_then(|()| stream.peek(&mut [0]));
+        assert_eq!(peeked.unwrap_err().kind(), ErrorKind::WouldBlock);
+        stream.set_nonblocking(false).unwrap();
+    }
+
+    // The primary finds the acknowledgements when it wakes up, long after its lease has ended.
+    pair.signal(0, Signal::SIGSTOP);
+    pair.relay().rule(|rules| rules.withhold_acks = false);
+    pair.waits_for(1, "unprotected");
+    console.shows("done");
+    assert_eq!([at_backup.answer(), far.answer()], ["(1, None)"; 2]);
+    assert_eq!(waiting.answer(), "ConnectionResetError", "an outgoing connection has ended with its host");
+    pair.signal(0, Signal::SIGCONT);
+    lost(pair.side_mut(0));
+    let senders: Vec<_> = std::iter::from_fn(|| Some(datagrams.recv_from(&mut [0]).ok()?.1.ip())).collect();
+    assert_eq!(senders, [on_host(1, 0).ip(); 3]);
+    pair.runs(1);
+}
+
+#[test]
+fn forwarded_connections_to_a_guest_on_a_bridge_survive_a_switch_and_a_kill() {
+    let site = Site::new(2, 0).unwrap();
+    let _visit = Visit::to(&site.client()).unwrap();
+    let mut pair = Pair::on(&site, &Setup { options: words("-p 7000:6379"), ..Setup::redis() });
+    pair.console().shows("Ready to accept");
+    let (mut forward, address) = forward(&site, &format!("{} 6379", pair.consoles.join(",")));
+    let crowd = Crowd::gather(address, &site.client(), 4, &mut Random::new(seed()));
+    let open = |address| Connection::open(address).unwrap();
+    let mut others = vec![open(lockstep::testbed::site::SERVER), open(on_host(0, 7000))];
+    others.extend((0..count_from("LOCKSTEP_CLIENTS", 100)).map(|_| open(address)));
+    let mut all_go_on = |round: i64| {
+        crowd.goes_on(20);
+        for (index, other) in others.iter_mut().enumerate() {
+            other.expect(&["INCR", &format!("other{index}")], &Reply::Integer(round)).unwrap();
+        }
+    };
+    all_go_on(1);
+    pair.operates("switch");
+    pair.protected(1);
+    all_go_on(2);
+    pair.kill(1);
+    all_go_on(3);
+    crowd.finish().is_linearizable();
+
+    // An entry that ends leaves the guest no connections.
+    forward.signal(Signal::SIGTERM);
+    assert!(forward.ends().unwrap().success());
+    eventually("two clients are left", || {
+        let Reply::Bulk(Some(list)) = others[0].ask(&["CLIENT", "LIST"]).unwrap() else { panic!("no list") };
+        (list.iter().filter(|byte| **byte == b'\n').count() == 2).then_some(())
+    });
+    pair.runs(0);
+}
+
+/// The site's client is the router. The routed address is used from a machine behind it.
+#[test]
+fn a_cluster_opens_ports_on_every_host_and_moves_a_routed_address() {
+    let (_turn, site, directory) = (turn(), Site::new(3, 2).unwrap(), tempfile::tempdir().unwrap());
+    let (router, behind) = (site.client(), site.namespace(Machine::Arbiter(1)));
+    for line in [
+        format!("link add inner netns {router} type veth peer name outer netns {behind}"),
+        format!("-n {router} address add 10.8.0.1/24 dev inner"),
+        format!("-n {router} link set inner up"),
+        format!("-n {behind} address add 10.8.0.2/24 dev outer"),
+        format!("-n {behind} link set outer up"),
+        format!("-n {behind} route add default via 10.8.0.1"),
+    ] {
+        run(&format!("ip {line}")).unwrap();
+    }
+    for namespace in [router.clone(), site.host(0), site.host(1), site.host(2)] {
+        namespace.within(|| std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")).unwrap().unwrap();
+    }
+    let (path, arbiter) = (|name: &str| directory.path().join(name).display().to_string(), arbiter_address(0));
+    let options = format!("arbiter --id 1 --peers 1={arbiter}:7710 --data {}", path("arbiter"));
+    let _arbiter = Process::lockstep("arbiter", Some(&site.namespace(Machine::Arbiter(0))), words(&options)).unwrap();
+    let mut agents = Agents::follow(&format!("zk://{arbiter}"), Some(site.switch())).unwrap();
+    for (host, name) in NAMES.into_iter().enumerate() {
+        run(&format!("ip -n {} route add default via {CLIENT}", site.host(host))).unwrap();
+        let script = format!(
+            "echo $LOCKSTEP_HOST $LOCKSTEP_VM $LOCKSTEP_ROUTE >>{}; [ $LOCKSTEP_ROUTE = down ] || ip -n {router} route \
+             replace $LOCKSTEP_ADDRESS via {}",
+            path("calls"),
+            guests_address(host)
+        );
+        std::fs::write(path(name), format!("route-command = '{script}'\ncapacity = 1024\n")).unwrap();
+        agents.boot(name, Some(&site.host(host)), &format!("--config {}", path(name))).unwrap();
+    }
+    agents.sees("three hosts", |view| (view.hosts.len() == 3).then_some(())).unwrap();
+    let taken = site.host(2).within(|| TcpListener::bind("0.0.0.0:7000").unwrap()).unwrap();
+    let guest = format!("--root {} --memory 300 --timeout 1000 --primary a --backup b", redis_image());
+    let redis = "-- redis-server --protected-mode no";
+    agents.does(&format!("protect db -p 7000:6379 --net routed=10.50.0.5 {guest} {redis}")).unwrap();
+    let says = |agents: &Agents, words: &str| agents.does("vms").unwrap().contains(words);
+    eventually("the port in use is reported", || says(&agents, "on c: cannot open 0.0.0.0:7000/tcp").then_some(()));
+    drop(taken);
+    eventually("the port is open", || (!says(&agents, "cannot open")).then_some(()));
+    for (options, reason) in [("-p 7000:1", "`db` has this port"), ("-p 80", "--publish 80:80/tcp")] {
+        let said = agents.lockstep(&format!("protect other --guest idle {options}")).unwrap().stderr;
+        assert!(String::from_utf8_lossy(&said).contains(reason), "{}", String::from_utf8_lossy(&said));
+    }
+
+    let _visit = Visit::to(&behind).unwrap();
+    let routed: SocketAddr = "10.50.0.5:6379".parse().unwrap();
+    eventually("the routed address answers", || Connection::open(routed).ok()?.ask(&["PING"]).ok());
+    let crowd = Crowd::gather(routed, &behind, 4, &mut Random::new(seed()));
+    let mut entered = [0, 1, 2].map(|host| Connection::open(on_host(host, 7000)).unwrap());
+    let go_on = |entered: &mut [Connection], round: i64| {
+        crowd.goes_on(20);
+        for (index, client) in entered.iter_mut().enumerate() {
+            client.expect(&["INCR", &format!("entered{index}")], &Reply::Integer(round)).unwrap();
+        }
+    };
+    go_on(&mut entered, 1);
+    agents.agent("c").restart().unwrap();
+    agents.does("switch db").unwrap();
+    go_on(&mut entered, 2);
+    let calls = || std::fs::read_to_string(path("calls")).unwrap();
+    eventually("the first host withdraws the address", || calls().contains("a db down").then_some(()));
+    agents.sees("the switch", |view| agents.hosts_of(&view.vms["db"]).filter(|hosts| *hosts == ["b", "a"])).unwrap();
+    agents.kill("b");
+    entered.swap(1, 2);
+    crowd.goes_on(20);
+    for (client, key) in entered.iter_mut().zip(["entered0", "entered2"]) {
+        client.expect(&["INCR", key], &Reply::Integer(3)).unwrap();
+    }
+    assert!(entered[2].ask(&["PING"]).is_err(), "it has entered at the host that is lost");
+    crowd.finish().is_linearizable();
+    assert!(!calls().contains("c db"), "{}", calls());
+}
