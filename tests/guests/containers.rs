@@ -1,11 +1,16 @@
 //! Tests that container images run as they do in Docker, and that hosts get them from each other.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::process::Output;
+use std::process::{Command, Output, Stdio};
 
 use lockstep::testbed::agents::Agents;
-use lockstep::testbed::process::Process;
+use lockstep::testbed::process::{self, Process};
+use lockstep_cluster::view::View;
+use nix::sys::signal::Signal;
 use serde_json::json;
 use support::eventually;
 use support::registry::{Image, Layer, Registry};
@@ -89,7 +94,7 @@ fn an_image_starts_as_in_docker() {
     let (printed, said) = user.gets(&format!("record --log log {options} app"));
     assert_eq!(printed, expected);
     assert!(!said.contains("layers") && !said.contains("VOLUME"), "{said}");
-    assert_eq!(user.gets("replay log").0, expected);
+    assert!(user.gets("replay log").0.starts_with("equivalent"));
 
     assert_eq!(user.gets("run app --name x -e").0, "options --name x -e\n");
     assert_eq!(user.gets("run -u root --entrypoint sh app -c | echo $HOME").0, "/root\n");
@@ -116,13 +121,16 @@ fn files_of_the_host_are_read_only() {
     let user = User::with("app:latest", &app());
     user.write("settings/a", "one\n");
     user.write("b", "two\n");
+    let cache = user.home.path().join(".cache/lockstep/images");
+    fs::create_dir_all(&cache).unwrap();
     let script = "cat /etc/app/* /run/b; for change in 'touch /etc/app/c' 'chmod 777 /run/b' 'tee /run/b' 'rm /run/b'; \
                   do $change 2>/dev/null && echo $change works; done; touch /run/c";
     let mounts = "-v ./settings:/etc/app:ro -v ./b:/var/run/b:ro";
     assert_eq!(user.gets(&format!("record --log log -u 0 {mounts} app sh -c | {script}")).0, "one\ntwo\n");
     user.write("b", "new\n");
     assert_eq!(user.gets(&format!("run {mounts} app cat /run/b")).0, "new\n");
-    assert_eq!(user.gets("replay log").0, "one\ntwo\n");
+    assert!(user.gets("replay log").0.starts_with("equivalent"));
+    assert_eq!(cache.metadata().unwrap().mode() & 0o777, 0o700, "the files may be secrets");
     user.is_refused("run -v ./b:/b app", "Add `:ro`");
     user.is_refused("run -v ./c:/c:ro app", "No such file");
     user.is_refused("run -v ./b:/etc:ro app", "is a directory in the image");
@@ -134,12 +142,40 @@ fn a_vm_in_the_background_is_stopped_with_its_images_signal() {
     let home = [("TMPDIR", user.home.path().to_str().unwrap())];
     let script = "trap 'echo USR1; exit' USR1; echo ready; while :; do usleep 20000; done";
     let (address, _) = succeeded(user.run(&format!("record -d --log log app sh -c | {script}"), &home));
-    let console = Process::lockstep("console", None, ["console", address.trim()]).unwrap();
-    let ready = console.hears("ready", |line| line.contains("ready").then_some(()));
+    let mut console = process::lockstep(["console", address.trim()]);
+    let mut console = console.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(console.stdout.take().unwrap()).lines().map_while(Result::ok);
+    let first = lines.next();
     user.gets(&format!("stop {}", address.trim()));
-    ready.unwrap();
-    assert_eq!(console.succeeds().unwrap(), "ready\nUSR1\n");
+    assert_eq!(Vec::from_iter(first.into_iter().chain(lines)), ["ready", "USR1"]);
+    assert!(console.wait().unwrap().success());
     failed(user.run("run -d --entrypoint absent app", &home), "no program `absent`");
+}
+
+#[test]
+fn a_broker_is_reached_at_its_port_without_root_and_without_set_up() {
+    let (registry, home) = (Registry::start(), tempfile::tempdir().unwrap());
+    registry.push("eclipse-mosquitto:latest", &Image::mosquitto());
+    // In this command's own view of the file system, the user `nobody` may use KVM and reaches the program.
+    let script = r#"cp -a /dev/kvm kvm && chmod 666 kvm && mount --bind kvm /dev/kvm
+        touch lockstep && mount --bind "$0" lockstep && chown 65534 .
+        exec setpriv --reuid 65534 --regid 65534 --clear-groups --pdeathsig KILL ./lockstep "$@""#;
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-ec", script]).arg(process::program()).current_dir(&home);
+    command.args(["run", "-p", "127.0.0.1::1883", "eclipse-mosquitto"]).env_clear();
+    command.env("PATH", "/usr/bin:/bin").env("HOME", home.path()).env("LOCKSTEP_REGISTRY_MIRROR", registry.url());
+    let broker = Process::start("broker", command, None).unwrap();
+    broker.hears("that it runs", |line| line.ends_with(" running").then_some(())).unwrap();
+    let mut client = TcpStream::connect(broker.address("is at").unwrap()).unwrap();
+    client.set_read_timeout(Some(support::PATIENCE)).unwrap();
+    // CONNECT of MQTT 3.1.1, and the CONNACK that accepts it.
+    client.write_all(b"\x10\x0d\0\x04MQTT\x04\x02\0\x3c\0\x01c").unwrap();
+    let mut answer = [0; 4];
+    client.read_exact(&mut answer).unwrap();
+    assert_eq!(answer, [0x20, 2, 0, 0]);
+    broker.signal(Signal::SIGTERM);
+    drop(client);
+    broker.succeeds().unwrap();
 }
 
 fn images_of(data: &Path) -> Vec<Vec<u8>> {
@@ -152,11 +188,18 @@ fn hosts_get_images_from_each_other() {
     let user = User::with("app:1", &app());
     user.write("greeting", "hello\n");
     let mut cluster = Agents::start(1, &["a", "b"], 4096).unwrap();
-    let arbiter = format!("--arbiter {} --timeout 2s --memory 300", cluster.arbiter());
+    let node = tempfile::tempdir_in(support::scratch()).unwrap();
+    let store = format!("store --arbiter {} --id 1 --data . --snapshot-every 1", cluster.arbiter());
+    let mut store = process::lockstep(store.split(' ').chain(["--listen=127.0.0.1:0", "--nbd=127.0.0.1:0"]));
+    store.current_dir(&node).env("XDG_CACHE_HOME", node.path());
+    let store = Process::start("storage node", store, None).unwrap();
+    eventually("the node is listed", || {
+        let versions = cluster.lockstep("versions").unwrap().stdout;
+        String::from_utf8_lossy(&versions).contains("store").then_some(())
+    });
+    let options = format!("--arbiter {} --timeout 2s -m 300 --log-quorum 1/1 --network none", cluster.arbiter());
     let script = "while :; do cat /greeting; sleep 1; done";
-    user.gets(&format!(
-        "protect vm {arbiter} --primary a --network none -v ./greeting:/greeting:ro app:1 sh -c | {script}"
-    ));
+    user.gets(&format!("protect vm {options} -v ./greeting:/greeting:ro app:1 sh -c | {script}"));
     let image = images_of(&cluster.data("a"));
     assert_eq!(image.len(), 1);
 
@@ -166,7 +209,13 @@ fn hosts_get_images_from_each_other() {
     assert!(
         eventually("c has the image", || Some(images_of(&cluster.data("c"))).filter(|all| !all.is_empty())) == image
     );
+    eventually("the node has made a snapshot", || {
+        (cluster.lockstep("history vm --json").unwrap().stdout.lines().count() > 1).then_some(())
+    });
+    assert!(images_of(node.path()) == image, "{:?}", store.said());
+
     cluster.kill("a");
-    let is_protected = |vm: &lockstep_cluster::view::Vm| vm.sides.iter().any(|side| side.host == "c" && side.protected);
-    cluster.sees("c protects the VM", |view| is_protected(view.vms.get("vm")?).then_some(())).unwrap();
+    cluster.kill("b");
+    let runs = |view: &View| Some(view.vms.get("vm")?.runner()?.host.clone()).filter(|host| host == "c");
+    cluster.sees("c has restored the VM", runs).unwrap();
 }

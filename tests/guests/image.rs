@@ -259,12 +259,14 @@ fn bad_input_is_refused_with_its_fault() {
     let directory = tempfile::tempdir().unwrap();
     let lacking = br#"[{"Config":"c.json","Layers":["gone.tar"]}]"#;
     let whole = archive(&[("a", b"1"), ("b", &[7; 3000])]);
-    let bytes: [(&str, &[u8], &str); 10] = [
+    let bytes: [(&str, &[u8], &str); 12] = [
         ("text", b"no archive at all, but a text", "neither a tar archive"),
         ("empty", b"", "neither a tar archive"),
         ("short", &whole[..2500], "ends within b"),
         ("damaged", &[&whole[..1024], &[1; 1024][..]].concat(), "damaged behind a"),
-        ("zstd", &[0x28, 0xb5, 0x2f, 0xfd, 0, 0], "zstd"),
+        ("zstd", &[0x28, 0xb5, 0x2f, 0xfd, 0, 0], "invalid zstd data"),
+        ("name", &archive(&[(&"n".repeat(4090), b"")]), "no such name of a file"),
+        ("xz", b"\xfd7zXZ\0", "compressed with xz"),
         ("gzip", &gzip(&whole)[..40], "cannot read the archive"),
         ("outside", &archive(&[("../../etc/passwd", b"x")]), "leads out of the image"),
         ("link", &archive(&[("x => nowhere", b"")]), "hard link to nowhere"),

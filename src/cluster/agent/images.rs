@@ -19,8 +19,10 @@ use crate::images;
 use crate::spec::{Guest, Spec};
 use crate::view::{View, Vm};
 
-/// The pause before an image is looked for again.
-const RETRY_AFTER: Duration = Duration::from_secs(2);
+/// The pause before an image that no host could send is looked for again,
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// and the pause if a replica waits for it.
+const RETRY_FOR_REPLICA_AFTER: Duration = Duration::from_secs(1);
 
 /// An image, and the file of this host that may be it. A file that has changed is another need.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -141,7 +143,12 @@ impl Images {
             Origin::Boot { .. } | Origin::Log { .. } => specified.filter(|_| file.is_none()),
         };
         let Some(id) = id else { return Root::Ready(guest.and_then(|guest| guest.root.as_ref()).map(PathBuf::from)) };
-        match self.search(view, Need::of_replica(id, guest)).get() {
+        let need = Need::of_replica(id, guest);
+        let last = self.searches.get(&need).and_then(|search| search.get());
+        if matches!(last, Some(Err((_, at))) if at.elapsed() > RETRY_FOR_REPLICA_AFTER) {
+            self.searches.remove(&need);
+        }
+        match self.search(view, need).get() {
             None => Root::Coming,
             Some(Ok(path)) => Root::Ready(Some(path.clone())),
             Some(Err((why, _))) => Root::Missing(why.clone()),

@@ -179,10 +179,14 @@ fn open_from(directory: &Path, name: &str, from: u64) -> io::Result<(File, u64)>
 }
 
 /// Opens an image that a VM of this host has used although it is not in [`Directory::Images`]: one that was named with
-/// `--root`. Its file may have been replaced since, which the receiver finds out.
+/// `--root`. Its file may have been replaced since.
 fn open_used_image(data: &Path, name: &str, from: u64) -> io::Result<(File, u64)> {
     let index = cache::directory().unwrap_or_else(|| data.join(cache::BELOW_CACHE_HOME)).join(cache::INDEX);
-    let path = fs::read_link(index.join(name.strip_suffix(".img").ok_or(ErrorKind::NotFound)?))?;
+    let digest = name.strip_suffix(".img").ok_or(ErrorKind::NotFound)?;
+    let path = fs::read_link(index.join(digest))?;
+    if !path.is_file() || RootId::of(&path)?.to_string() != digest {
+        return Err(ErrorKind::NotFound.into());
+    }
     let (directory, name) =
         path.parent().zip(path.file_name().and_then(|name| name.to_str())).ok_or(ErrorKind::NotFound)?;
     open_from(directory, name, from)

@@ -7,6 +7,9 @@ use std::sync::Arc;
 
 use lockstep_hypervisor::disk::image::Buffer;
 use lockstep_hypervisor::disk::open::{Owner, open};
+use lockstep_image::oci::Manifest;
+use lockstep_image::reference::Reference;
+use lockstep_image::registry::Challenge;
 use lockstep_machine::image::container::Config;
 use lockstep_machine::image::program::check;
 use lockstep_machine::image::tree::{Data, Tree};
@@ -34,6 +37,16 @@ pub fn tar(bytes: &[u8]) {
     if archive::unpack(&mut files, &data, false, scratch).is_ok() {
         let _ = container::unpack(&files, scratch);
         look_at(&files);
+    }
+}
+
+/// What a registry sends besides layers, and the name of an image.
+pub fn registry(bytes: &[u8]) {
+    let _ = serde_json::from_slice(bytes).map(Manifest::content);
+    let text = String::from_utf8_lossy(bytes);
+    let _ = Challenge::parse(&text);
+    if let Ok(name) = text.parse::<Reference>() {
+        assert_eq!(name.to_string().parse(), Ok(name));
     }
 }
 

@@ -34,6 +34,7 @@ pub const TARGETS: [(&str, Target); 18] = [
     ("node", storage::node),
     ("qcow2", images::qcow2),
     ("register", arbiters::register),
+    ("registry", images::registry),
     ("snapshot", frames::snapshot),
     ("tar", images::tar),
     ("tunnel", frames::tunnel),

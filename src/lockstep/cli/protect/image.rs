@@ -78,7 +78,7 @@ impl ProtectArgs {
         }
         let (mut file, origin) = self.base(guest)?;
         let is_file = origin.is_none() && mounts.host.is_empty();
-        if is_file && std::fs::File::open(&file).is_err() {
+        if is_file && !(file.is_file() && std::fs::File::open(&file).is_ok()) {
             // Only the hosts have it.
             guest.image = None;
             return Ok(Took::NoTime);

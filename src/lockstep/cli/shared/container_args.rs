@@ -1,5 +1,7 @@
 //! How the program of a root image is started: the options that Docker has for it, and the image's own settings.
 
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
@@ -206,6 +208,10 @@ pub fn with_host_files(mut image: Tree, mounts: &Mounts, disks: &[String]) -> an
             anyhow::bail!("{option}: the volume at {volume} would hide it");
         }
         bind::add(&mut image, source, Path::new(target)).context(option)?;
+    }
+    // The files may be secrets, and the index of used images creates the cache with the usual permissions.
+    if let Some(cache) = cache::directory().filter(|cache| cache.exists()) {
+        fs::set_permissions(&cache, fs::Permissions::from_mode(0o700)).with_context(|| cache.display().to_string())?;
     }
     Ok(cache::image(&image)?.0)
 }
