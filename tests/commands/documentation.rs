@@ -152,7 +152,9 @@ fn is_understood(command: &str, arbiter: Option<&str>) -> bool {
     let accepts = |whole: &str| lockstep::cli::parse(whole.split_whitespace().map(OsString::from)).is_ok();
     let left_out = ["", "x", "--name x", "--name x --arbiter /x", "--name x --arbiter /x --primary 10.0.0.1:7700"];
     left_out.iter().map(|words| command.replace('…', words)).any(|whole| {
-        let (options, program) = whole.split_at(whole.find(" -- ").unwrap_or(whole.len()));
+        // All words after the name of an image are its arguments.
+        let end = whole.find(" -- ").or_else(|| whole.find(" -e ")).unwrap_or(whole.len());
+        let (options, program) = whole.split_at(end);
         arbiter.is_some_and(|uri| accepts(&format!("{options} --arbiter {uri}{program}"))) || accepts(&whole)
     })
 }
