@@ -86,8 +86,8 @@ impl Reader {
                 continue;
             }
             let pieces = merge(self.fetch(copies).await?, &mut self.end);
+            self.last.clone_from(copies);
             if !pieces.is_empty() {
-                self.last.clone_from(copies);
                 return Ok(Some(pieces));
             }
         }

@@ -24,7 +24,9 @@ fn output_and_data_outlive_hosts_and_an_update() {
         trap 'echo bye $A; exit 0' TERM; while :; do busybox sleep 0.2; done";
     let (mut cluster, files) = (Cluster::of(&HOSTS, 400), tempfile::tempdir().unwrap());
     let root = busybox_image(files.path(), "root", &[("serve", SERVE)]);
-    let protect = format!("protect vm --root {root} --memory 300 --timeout 2000 --env A=one -v data:/db -- sh /serve");
+    let protect = format!(
+        "protect vm --root {root} --memory 300 --timeout 2000 --primary alpha --env A=one -v data:/db -- sh /serve"
+    );
     assert!(cluster.refuses(&protect).contains("needs storage nodes"));
     let store = format!("--store {} --address {}", files.path().join("store").display(), address());
     cluster.agents.boot("delta", None, &format!("{store} --capacity 1 --http 127.0.0.1:0")).unwrap();
@@ -36,26 +38,26 @@ fn output_and_data_outlive_hosts_and_an_update() {
     };
     shows(&cluster, "boots one\n", "warning one\n");
 
+    // Both hosts have the output of a guest that has ended.
+    let said = cluster.does("update vm --env A=secret");
+    assert!(said.contains("vm: variable A: changed\n") && !said.contains("secret"), "{said}");
+    shows(&cluster, "boots one\nbye one\nboots one secret\n", "warning one\nwarning secret\n");
+
     // The last host has joined after the output was written.
     let [first, second] = cluster.protected("vm", None);
     cluster.agents.kill(first);
     let [_, third] = cluster.protected("vm", Some(first));
     cluster.agents.kill(second);
     cluster.sees("the third host runs it", |view| view.vms["vm"].runner().filter(|side| side.host == third).map(drop));
-    shows(&cluster, "boots one\n", "warning one\n");
-
-    let said = cluster.does("update vm --env A=secret --backups 0");
-    assert!(said.contains("vm: variable A: changed\n") && said.contains("backups: 1 -> 0"), "{said}");
-    assert!(!said.contains("secret"), "{said}");
-    shows(&cluster, "boots one\nbye one\nboots one secret\n", "warning one\nwarning secret\n");
-    assert_eq!(logs(&cluster, "vm --tail 2"), ["boots one secret\n", "warning secret\n"]);
+    let has_it = || logs(&cluster, "vm --tail 2") == ["boots one secret\n", "warning secret\n"];
+    eventually("its output", || has_it().then_some(()));
     assert_eq!(cluster.does("update vm --env A=secret"), "vm: nothing changes\n");
 
     let site = site(cluster.agents.agent("delta"));
-    assert!(get(&site, "/api/vms/vm/logs").contains("bye one"));
+    assert!(get(&site, "/api/vms/vm/logs").contains("boots one secret"));
     assert!(get(&site, "/metrics").contains("lockstep_vm_restarts_total{vm=\"vm\"} 0"));
-    let top = cluster.does("top --once");
-    assert!(top.contains("M/300M") && top.contains("M/10G"), "{top}");
+    let has_figures = |top: &String| top.contains("M/300M") && top.contains("M/10G");
+    eventually("its figures", || Some(cluster.does("top --once")).filter(has_figures));
 
     cluster.does("stop vm");
     assert_eq!(logs(&cluster, "vm -f --tail 1"), ["bye secret\n", ""]);

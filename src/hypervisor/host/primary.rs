@@ -166,6 +166,7 @@ impl<'a> Driver<'a> {
     fn set_boot_time(&mut self) {
         let Some(machine) = &mut self.role.unstarted else { return };
         machine.set_boot_time(wall_clock_ns());
+        self.host.backends.console.set_boot(machine.boot().boot_time_ns);
         self.role.recording.events.start_clock();
         self.host.copy_log(machine.boot(), log_copy::Start::Boot);
     }

@@ -291,8 +291,11 @@ pub(super) async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Resu
         }
         ensure!(wanted.guest.is_some(), "there is no VM `{name}` yet: name its image, or use --root or --guest");
     }
-    if running.is_none() || (is_to_boot && !runs) || args.is_update {
+    if running.is_none() || (is_to_boot && !runs) {
         check(&view, name, &wanted)?;
+    } else if args.is_update {
+        // The program must not be stopped for a boot that cannot be. The hosts that its first boot preferred may be gone.
+        check(&view, name, &Spec { primary: args.primary.clone(), backup: args.backup.clone(), ..wanted.clone() })?;
     }
     let spec = match running {
         None => wanted,

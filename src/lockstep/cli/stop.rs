@@ -33,7 +33,8 @@ pub struct StopArgs {
 pub fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
     if let Some((name, arbiter @ ArbiterUri::ZooKeeper(_))) = args.hosts.named()? {
         let cluster = ClusterArgs { arbiter: arbiter.clone() };
-        return runtime()?.block_on(stop_by_name(name, cluster, &args.hosts, args.grace));
+        let stop = async { stop_by_name(name, &Managed::open(&cluster).await?, &args.hosts, args.grace).await };
+        return runtime()?.block_on(stop);
     }
     runtime()?.block_on(async { stop_at(&args.hosts.addresses().await?, args.grace).await })?;
     Ok(ExitCode::SUCCESS)
@@ -59,11 +60,10 @@ async fn stop_at(addresses: &[String], grace: Duration) -> anyhow::Result<()> {
 /// Stops a VM that agents may manage. The agents are informed, so that they do not start it again.
 pub(super) async fn stop_by_name(
     name: &str,
-    cluster: ClusterArgs,
+    managed: &Managed,
     hosts: &Hosts,
     grace: Duration,
 ) -> anyhow::Result<ExitCode> {
-    let managed = Managed::open(&cluster).await?;
     loop {
         let Ok((spec, Some(placement))) = managed.specified(name) else {
             stop_at(&hosts.addresses().await?, grace).await?;

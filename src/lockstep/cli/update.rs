@@ -41,7 +41,7 @@ pub fn run(args: UpdateArgs) -> anyhow::Result<ExitCode> {
 async fn update(UpdateArgs { mut change, grace }: UpdateArgs) -> anyhow::Result<ExitCode> {
     ensure!(!change.boot_anew, "--boot-anew is an option of `lockstep protect`");
     change.is_update = true;
-    let (managed, name) = (Managed::open(&change.cluster).await?, change.vm.as_str());
+    let (mut managed, name) = (Managed::open(&change.cluster).await?, change.vm.as_str());
     let old = managed.specified(name)?.0.is;
     ensure!(old.at_next_boot().guest.is_some(), "`{name}` was booted by hand, so the agents cannot boot it again");
     let before = managed.vm(&*managed.view()?, name)?.clone();
@@ -60,7 +60,10 @@ async fn update(UpdateArgs { mut change, grace }: UpdateArgs) -> anyhow::Result<
     let stops = new.next_boot.is_some() && vm.runner().is_some();
     if stops {
         let hosts = Hosts::of(name, &change.cluster.arbiter);
-        let status = stop::stop_by_name(name, change.cluster.clone(), &hosts, grace).await?;
+        // The advice for a VM that is down would mislead.
+        managed.is_quiet = true;
+        let status = stop::stop_by_name(name, &managed, &hosts, grace).await?;
+        managed.is_quiet = false;
         if status != ExitCode::SUCCESS {
             note!("`{name}` does not boot again before `lockstep update {name}`");
             return Ok(status);

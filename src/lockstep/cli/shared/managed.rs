@@ -35,6 +35,8 @@ pub struct Managed {
     location: String,
     /// Writes orders for the agents.
     pub writer: Writer,
+    /// Whether [`wait`](Self::wait) prints nothing.
+    pub is_quiet: bool,
 }
 
 /// What to wait for.
@@ -74,8 +76,12 @@ impl Managed {
         let session = super::cluster::session(&sessions).await?;
         super::cluster::read(&sessions, &session).await?;
         let location = sessions.location().to_owned();
-        let managed =
-            Managed { following: Following::start(sessions.clone()), location, writer: Writer::new(sessions) };
+        let managed = Managed {
+            following: Following::start(sessions.clone()),
+            location,
+            writer: Writer::new(sessions),
+            is_quiet: false,
+        };
         let mut views = managed.following.views();
         let ready = async { while views.borrow_and_update().is_err() && views.changed().await.is_ok() {} };
         timeout(PATIENCE, ready).await.with_context(|| format!("no answer from {}", managed.location))?;
@@ -170,7 +176,7 @@ impl Managed {
                         Some((runner, at)) => at.elapsed() < STARTED_AFTER || has_ended(runner).await,
                         None => false,
                     };
-                    if line != reported && is_sure && !is_young {
+                    if line != reported && !self.is_quiet && is_sure && !is_young {
                         crate::cli::print(&format!("{line}\n"))?;
                         reported = line;
                     }
