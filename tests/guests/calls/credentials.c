@@ -6,9 +6,11 @@
 #include <pthread.h>
 #include <sched.h>
 #include <sys/fsuid.h>
+#include <sys/personality.h>
 #include <sys/prctl.h>
 #include <sys/resource.h>
 #include <sys/uio.h>
+#include <time.h>
 
 // A user who has no other processes on the host.
 #define USER 54321
@@ -66,6 +68,11 @@ void credentials(void) {
           CASE(sched_setscheduler(0, SCHED_FIFO, &(struct sched_param){1})));
     CHILD(signal(SIGXCPU, _exit); limit(RLIMIT_CPU, 0, 5); for (;;) getppid());
     CHILD(limit(RLIMIT_CPU, 0, 0); for (;;) getppid());
+    CHILD(signal(SIGXCPU, _exit); limit(RLIMIT_RTTIME, 20000, 5000000);
+          CASE(sched_setscheduler(0, SCHED_RR, &(struct sched_param){1})); fflush(stdout);
+          for (clock_t end = clock() + 2 * CLOCKS_PER_SEC; clock() < end;));
+    CHILD(struct timeval rest = {0, 1000}; personality(STICKY_TIMEOUTS);
+          syscall(SYS_select, 0, 0, 0, 0, &rest); CASE(rest.tv_usec));
     CHILD(CASE(sched_setscheduler(0, SCHED_BATCH | SCHED_RESET_ON_FORK, &(struct sched_param){0}));
           CASE(sched_getscheduler(0)); CHILD(CASE(sched_getscheduler(0))));
 }

@@ -21,11 +21,10 @@ use crate::fs::{Dentry, EXECUTE, TYPE, mode};
 use crate::memory::frames::PAGE;
 use crate::memory::{Area, Memory, Protection, Traits, user};
 use crate::paths::{self, permission};
+use crate::process::personality::ADDR_NO_RANDOMIZE;
 use crate::process::{Process, Program, thread};
 use crate::random;
 
-/// A bit of `personality`.
-const ADDR_NO_RANDOMIZE: u32 = 0x4_0000;
 /// Bytes of a new stack below the arguments.
 const STACK: u64 = 128 << 10;
 

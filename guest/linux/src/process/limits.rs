@@ -69,9 +69,10 @@ impl Limits {
         self.0[resource as usize].get().hard
     }
 
-    /// Adds one to a limit that is below the hard one.
-    pub(super) fn raise_soft(&self, resource: u32) {
-        self.0[resource as usize].update(|limit| Limit { soft: limit.soft + 1, ..limit });
+    /// Raises the limit in force, at most to the hard one.
+    pub(super) fn raise_soft(&self, resource: u32, by: u64) {
+        self.0[resource as usize]
+            .update(|limit| Limit { soft: limit.soft.saturating_add(by).min(limit.hard), ..limit });
     }
 
     /// Both limits of a resource that a program names.

@@ -7,6 +7,7 @@ pub mod futex;
 pub mod ids;
 pub mod incident;
 pub mod limits;
+pub mod personality;
 pub mod resume;
 pub mod scheduling;
 pub mod thread;

@@ -348,12 +348,15 @@ impl Task for Thread {
     fn charge(&self, ns: u64) {
         let (user_ns, system_ns) = if self.was_in_kernel.get() { (0, ns) } else { (ns, 0) };
         usage::add(self, Used { user_ns, system_ns, ..Used::default() });
+        if self.scheduling.get().is_real_time() {
+            self.waits.real_time_ns.update(|used| used + ns);
+        }
     }
 
     fn end_slice(&self) {
         self.was_in_kernel.set(!self.is_preempted.take());
         self.process.timers.check_cpu();
-        usage::enforce_limit(&self.process);
+        usage::enforce_limits(&self.process, self.waits.real_time_ns.get());
     }
 
     fn save(&self) -> *mut u64 {

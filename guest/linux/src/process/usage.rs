@@ -4,7 +4,9 @@ use alloc::rc::{Rc, Weak};
 use core::cell::Cell;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use linux_raw_sys::general::{CLOCK_PROCESS_CPUTIME_ID, CLOCK_THREAD_CPUTIME_ID, RLIMIT_CPU, SIGKILL, SIGXCPU};
+use linux_raw_sys::general::{
+    CLOCK_PROCESS_CPUTIME_ID, CLOCK_THREAD_CPUTIME_ID, RLIMIT_CPU, RLIMIT_RTTIME, SIGKILL, SIGXCPU,
+};
 
 use crate::errno::{Answer, EINVAL};
 use crate::process::thread::{self, Thread};
@@ -81,14 +83,21 @@ impl Usage {
     }
 }
 
-/// Enforces the limit of processor time. Above the soft limit, the process is warned once a second.
-pub fn enforce_limit(process: &Rc<Process>) {
-    let (used_s, limits) = (process.usage.own.get().ns() / 1_000_000_000, &process.limits);
-    if used_s >= limits.hard(RLIMIT_CPU) {
-        process.end(SIGKILL);
-    } else if used_s >= limits.soft(RLIMIT_CPU) {
-        limits.raise_soft(RLIMIT_CPU);
-        signal::send_to_process(process, Sent::by_kernel(SIGXCPU));
+/// Enforces the limits of processor time: of the process, and of a real-time thread that has run for `real_time_ns`
+/// without a wait. Above a soft limit, the process is warned once a second.
+pub(super) fn enforce_limits(process: &Rc<Process>, real_time_ns: u64) {
+    let limits = &process.limits;
+    let enforce = |resource: u32, used: u64, second: u64| {
+        if used >= limits.hard(resource) {
+            process.end(SIGKILL);
+        } else if used >= limits.soft(resource) {
+            limits.raise_soft(resource, second);
+            signal::send_to_process(process, Sent::by_kernel(SIGXCPU));
+        }
+    };
+    enforce(RLIMIT_CPU, process.usage.own.get().ns() / 1_000_000_000, 1);
+    if real_time_ns > 0 {
+        enforce(RLIMIT_RTTIME, real_time_ns / 1000, 1_000_000);
     }
 }
 

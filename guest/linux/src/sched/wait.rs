@@ -163,6 +163,8 @@ pub struct Waits {
     number: Cell<u64>,
     waiting: Cell<bool>,
     reason: Cell<Reason>,
+    /// The processor time that the thread has used with a real-time policy since its last wait.
+    pub real_time_ns: Cell<u64>,
     /// The number of [locks](super::Lock) that the thread holds or waits for.
     pub(super) locks: Cell<u32>,
 }
@@ -172,6 +174,7 @@ impl Waits {
     fn begin(&self) -> u64 {
         self.number.set(self.number.get() + 1);
         self.waiting.set(true);
+        self.real_time_ns.set(0);
         self.number.get()
     }
 

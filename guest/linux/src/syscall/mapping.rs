@@ -18,7 +18,7 @@ use crate::fs::{TYPE, mode};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::{Pages, Source};
 use crate::memory::{self, Area, Backing, Memory, Protection, fault, user};
-use crate::process::{self, descriptors::Files};
+use crate::process::{descriptors::Files, personality};
 
 /// More than the stubs of any library need.
 const MOST_STUBS: u64 = 64 << 20;
@@ -41,10 +41,8 @@ type Library = (Elf, u64);
 
 /// The protection for the bits of `mmap` and `mprotect`.
 pub fn protection_of(bits: u64) -> Protection {
-    /// A bit of `personality`.
-    const READ_IMPLIES_EXEC: u32 = 0x40_0000;
     let protection = Protection::of(bits);
-    let is_implied = protection.read && process::current().personality.get() & READ_IMPLIES_EXEC != 0;
+    let is_implied = protection.read && personality::has(personality::READ_IMPLIES_EXEC);
     Protection { execute: protection.execute || is_implied, ..protection }
 }
 

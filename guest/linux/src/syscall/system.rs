@@ -12,7 +12,7 @@ use crate::memory::user;
 use crate::net::names;
 use crate::process::credentials::{self, may};
 use crate::process::usage::Used;
-use crate::process::{self, thread};
+use crate::process::{self, personality, thread};
 use crate::{clock, random, sched};
 
 fn set_name(name: &names::Name, r: &Registers) -> Answer {
@@ -42,14 +42,10 @@ pub fn uname(r: &mut Registers) -> Answer {
     };
     set(&mut name.sysname, b"Linux");
     set(&mut name.nodename, &names::HOST.get());
-    /// Personalities for old programs that choke on a version from 3 on, and for builds for 32 bits.
-    const UNAME26: u32 = 0x2_0000;
-    const LINUX32: u32 = 8;
-    let personality = process::current().personality.get();
-    let release = if personality & UNAME26 == 0 { crate::procfs::RELEASE } else { "2.6.76-lockstep" };
+    let release = if personality::has(personality::UNAME26) { "2.6.76-lockstep" } else { crate::procfs::RELEASE };
     set(&mut name.release, release.as_bytes());
     set(&mut name.version, b"#1");
-    set(&mut name.machine, if personality & 0xff == LINUX32 { b"i686" } else { b"x86_64" });
+    set(&mut name.machine, if personality::is_linux32() { b"i686" } else { b"x86_64" });
     set(&mut name.domainname, &names::DOMAIN.get());
     user::put(r.rdi, name).map(|()| 0)
 }
@@ -138,8 +134,7 @@ pub fn times(r: &mut Registers) -> Answer {
 }
 
 pub fn personality(r: &mut Registers) -> Answer {
-    let personality = &process::current().personality;
-    Ok(if r.rdi as u32 == u32::MAX { personality.get() } else { personality.replace(r.rdi as u32) }.into())
+    personality::replace(r.rdi as u32).map(u64::from)
 }
 
 /// With one processor, every switch between threads is a barrier. So this only checks the command.

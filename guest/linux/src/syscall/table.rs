@@ -133,7 +133,7 @@ system_calls! {
     131 sigaltstack(new old) signals::sigaltstack;
     132 utime(path times) attributes::utime;
     133 mknod(path mode device) directory::mknod;
-    135 personality(personality) system::personality;
+    135 personality(personality) system::personality, "no `MMAP_PAGE_ZERO` and `ADDR_COMPAT_LAYOUT`";
     136 ustat(device result) space::ustat;
     137 statfs(path result) space::statfs;
     138 fstatfs(descriptor result) space::fstatfs;
@@ -207,7 +207,7 @@ system_calls! {
     244 mq_notify(descriptor event) ipc::mq_notify;
     245 mq_getsetattr(descriptor new old) ipc::mq_getsetattr;
     247 waitid(kind id info options usage) process::waitid;
-    251 ioprio_set(which who priority) schedule::ioprio_set, "the disk serves requests in their order";
+    251 ioprio_set(which who priority) schedule::ioprio_set, "the disk serves requests in their order, as with Linux's scheduler `none`";
     252 ioprio_get(which who) schedule::ioprio_get;
     253 inotify_init() wait::inotify_init;
     254 inotify_add_watch(descriptor path mask) wait::inotify_add_watch;

@@ -19,6 +19,7 @@ use crate::fs::files::Open;
 use crate::memory::user;
 use crate::paths::{self, HERE, permission};
 use crate::process::descriptors::Files;
+use crate::process::personality;
 use crate::{clock, signal};
 
 /// The clock's time after this many milliseconds, or `None` (no time-out) for a negative number.
@@ -37,7 +38,7 @@ fn mask(at: u64, bytes: u64) -> Answer<Option<u64>> {
 
 /// Stores the time until `end` as seconds and parts of `unit_ns`. Programs wait again with it after a signal.
 fn put_rest(at: u64, end: Option<u64>, unit_ns: u64) {
-    let Some(end) = end else { return };
+    let Some(end) = end.filter(|_| !personality::has(personality::STICKY_TIMEOUTS)) else { return };
     let [s, ns] = clock::timespec(end.saturating_sub(clock::now_ns()));
     // The time-out may be in read-only memory.
     let _ = user::put(at, [s, ns / unit_ns]);
