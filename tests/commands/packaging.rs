@@ -45,6 +45,36 @@ fn an_installation_is_whole() {
     }
 }
 
+#[test]
+fn the_debian_package_works_outside_the_checkout() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (root, home) = (directory.path().join("root"), directory.path().join("home"));
+    [&root, &home].into_iter().for_each(|path| fs::create_dir(path).expect("a directory"));
+    let succeed = |command: &mut Command| {
+        let output = command.current_dir(&home).output().expect("it runs");
+        assert!(output.status.success(), "{command:?}: {output:?}");
+        String::from_utf8(output.stdout).expect("UTF-8")
+    };
+    let mut build = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/debian"));
+    let package = succeed(build.arg(directory.path()).env("PROGRAM", LOCKSTEP).env("DPKG_DEB_COMPRESSOR_TYPE", "none"));
+    let install = || {
+        let mut dpkg = Command::new("dpkg");
+        dpkg.arg("--root").arg(&root).args(["--log=/dev/null", "--force-depends", "--force-script-chrootless"]);
+        succeed(dpkg.args(["--install", package.trim_end()]))
+    };
+    install();
+    let settings = root.join("etc/lockstep/agent.toml");
+    fs::write(&settings, "# mine\n").expect("a file");
+    install();
+    assert_eq!(fs::read_to_string(&settings).expect("the settings"), "# mine\n");
+
+    let installed = |words: &[&str]| {
+        succeed(Command::new(root.join("usr/bin/lockstep")).args(words).env_clear().env("HOME", &home))
+    };
+    assert!(installed(&["demo", "--count", "10", "--pace", "20ms"]).contains("every number once"));
+    assert_eq!(installed(&["run", "--", "/bin/busybox", "echo", "hello"]), "hello\n");
+}
+
 /// At each start, systemd gives a unit's `StateDirectory` to the unit's user, with everything in it.
 #[test]
 fn no_unit_takes_the_directory_of_another_one() {
