@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use lockstep::console::status::Status;
 use lockstep::guest::write_stress_image;
+use lockstep::log::file::LogReader;
 use lockstep::testbed::pair::{Host, words};
 use lockstep::testbed::process::Process;
 use lockstep::testbed::site::{SERVER, Site};
@@ -26,13 +27,13 @@ fn recordings(directory: &Path) -> Vec<PathBuf> {
 fn replays(recording: &Path) -> String {
     let output = lockstep(&["replay", path(recording)]);
     let said = text(&output);
-    assert!(output.status.success() && said.contains("equivalent") && said.contains("from the snapshot"), "{said}");
-    assert!(!said.contains("incomplete"), "{said}");
+    assert!(output.status.success() && said.contains("equivalent") && !said.contains("incomplete"), "{said}");
+    assert!(LogReader::open(recording).unwrap().from_snapshot());
     text(&lockstep(&["log", path(recording), "--summary"]))
 }
 
 fn after_the_boot(status: &Status) -> Option<()> {
-    status.stretch.filter(|stretch| stretch.since_ns > 0).map(drop)
+    status.stretch.filter(|stretch| stretch.since_ns > 0 && stretch.length_ms >= 500).map(drop)
 }
 
 /// Has a replica save its stretch as soon as that begins with a snapshot. Returns the recording.
@@ -60,10 +61,10 @@ fn crashes_are_saved_and_other_deaths_and_loops_are_not() {
     assert_eq!(output.status.code(), Some(134), "{}", text(&output));
     let saved = recordings(&directory);
     let causes: Vec<&str> = saved.iter().map(|file| path(file).rsplit_once("s-").unwrap().1).collect();
-    let expected = ["sh-SIGSEGV.log", "sh-SIGSEGV.log", "sh-SIGSEGV.log", "busybox-memory.log", "sh-SIGABRT.log"];
+    let expected = ["SIGSEGV", "SIGSEGV", "SIGSEGV", "memory", "SIGABRT"].map(|cause| format!("busybox-{cause}.log"));
     assert_eq!(causes, expected, "{}", text(&output));
     let last = saved.last().unwrap();
-    let hint = format!("sh[1] died of SIGABRT; to see how it came to that: lockstep debug {}", path(last));
+    let hint = format!("saved a recording (busybox[1] died of SIGABRT): lockstep debug {}", path(last));
     assert!(text(&output).contains(&hint), "{}", text(&output));
     let modes = [&directory, last].map(|path| path.metadata().unwrap().permissions().mode() & 0o777);
     assert_eq!(modes, [0o700, 0o600]);

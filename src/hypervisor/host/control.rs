@@ -159,7 +159,7 @@ impl HostControl {
     pub fn keep_last(self: &Arc<Self>, limits: Limits, directory: PathBuf) {
         let (control, place) = (Arc::downgrade(self), directory.clone());
         let on_saved = move |Saved { name, reason }| {
-            note!("{reason}; to see how it came to that: lockstep debug {}", place.join(&name).display());
+            note!("saved a recording ({reason}): lockstep debug {}", place.join(&name).display());
             let (recording, reason) = (Some(name), Some(reason));
             if let Some(control) = control.upgrade() {
                 control.report(Event { what: What::Recorded, recording, reason, ..Event::default() });
