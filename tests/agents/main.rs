@@ -4,4 +4,5 @@
 mod agent_port;
 mod agent_simulator;
 mod agents;
+mod saving;
 mod switching;

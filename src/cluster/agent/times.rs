@@ -115,6 +115,12 @@ pub fn is_somewhere(vm: &Vm) -> bool {
     })
 }
 
+/// Whether a replica may be saving a recording. Its agent learns how the guest has ended only after that.
+fn may_be_saving(vm: &Vm) -> bool {
+    vm.spec.as_ref().is_some_and(|spec| spec.is.keep.is_some())
+        && vm.sides.iter().any(|side| side.role == Role::Retired)
+}
+
 fn stage(vm: &Vm) -> Stage {
     let backup = vm.placement.as_ref().and_then(|placement| placement.is.backup.as_ref());
     let protector = || vm.runner().and_then(|side| side.peer.as_ref());
@@ -167,7 +173,8 @@ impl Times {
         let generations: BTreeMap<_, _> = view.vms.iter().map(|(name, vm)| (name.clone(), vm.generation())).collect();
         self.lost.retain(|vm, _| self.generations.get(vm) == generations.get(vm));
         self.generations = generations;
-        let lost = view.vms.iter().filter(|(_, vm)| !is_somewhere(vm)).map(|(name, _)| name.clone());
+        let lost =
+            view.vms.iter().filter(|(_, vm)| !is_somewhere(vm) && !may_be_saving(vm)).map(|(name, _)| name.clone());
         self.lost = kept(&self.lost, lost.collect(), now_ns);
         let cut_off = view.hosts.keys().filter(|host| agent(host).is_some_and(|agent| agent.uplink == Some(false)));
         self.cut_off = kept(&self.cut_off, cut_off.cloned().collect(), now_ns);
