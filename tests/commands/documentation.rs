@@ -180,6 +180,8 @@ fn commands_are_understood() {
                 "cd" | "cargo" | "qemu-system-x86_64" => {}
                 // `tests/machine/gdb.rs` runs these.
                 "gcc" | "gdb" => {}
+                // `tests/pairs/crash_story.rs` runs these.
+                "echo" if page.path.ends_with("debugging.md") => {}
                 // The next test runs these.
                 "ip" => {}
                 "export" | "passt" => {}

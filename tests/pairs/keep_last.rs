@@ -7,8 +7,8 @@ use lockstep::console::status::Status;
 use lockstep::guest::write_stress_image;
 use lockstep::log::file::LogReader;
 use lockstep::testbed::pair::{Host, words};
-use lockstep::testbed::process::Process;
-use lockstep::testbed::site::{SERVER, Site};
+use lockstep::testbed::process::{self, Process};
+use lockstep::testbed::site::{SERVER, Site, guests_address};
 use lockstep_hypervisor::keeper::directory;
 use support::console::reports;
 use support::disk_pair::{DiskPair, Disks, image};
@@ -141,4 +141,27 @@ fn the_backup_keeps_a_server_with_a_disk_and_a_network_and_goes_on_after_a_failo
     for kind in ["digest", "packets", "disk"] {
         assert!(summaries.contains(kind), "no {kind}: {summaries}");
     }
+}
+
+#[test]
+fn an_agent_gives_recordings_only_to_operators() {
+    let (site, files) = (Site::new(1, 0).unwrap(), tempfile::tempdir().unwrap());
+    let start = |line: &str| {
+        let mut command = process::lockstep(line.split(' '));
+        command.current_dir(files.path()).env("LOCKSTEP_ARBITER", "zk://127.0.0.1");
+        Process::start(line, command, Some(&site.host(0))).unwrap()
+    };
+    for line in ["keys init", "keys issue host", "keys issue --role operator operator"] {
+        start(line).succeeds().unwrap();
+    }
+    let (directory, name) = (files.path().join("agent/vm.files/recordings"), "20260101T000000.000Z-1s-request.log");
+    std::fs::create_dir_all(&directory).and_then(|()| std::fs::write(directory.join(name), "secret")).unwrap();
+    let _arbiter = start("arbiter --id 1 --peers 1=127.0.0.1:7710 --client 127.0.0.1:2181 --data arbiter");
+    // Connections to this address need keys.
+    let _agent = start(&format!("agent --keys lockstep-keys/host.pem --data agent --address {}", guests_address(0)));
+    let fetches = |who| start(&format!("debug vm --keys lockstep-keys/{who}.pem --save {who}")).output().unwrap();
+    eventually("an operator gets it", || fetches("operator").status.success().then_some(()));
+    assert_eq!(std::fs::read(files.path().join("operator")).unwrap(), b"secret");
+    let refused = fetches("host");
+    assert!(!refused.status.success() && text(&refused).contains("need an operator's keys"), "{}", text(&refused));
 }

@@ -12,6 +12,7 @@ mod asked_during_switch;
 mod checkpoints;
 mod cluster;
 mod cluster_matrix;
+mod crash_story;
 mod demo_net;
 mod disk_failover;
 mod disk_faults_pair;

@@ -39,6 +39,11 @@ impl Name {
         Name { time: time.replace(['-', ':'], ""), seconds: length_ns / 1_000_000_000, cause }
     }
 
+    /// When the recording ends, as the name has it.
+    pub fn time(&self) -> &str {
+        &self.time
+    }
+
     /// Reads a file's name. `None`: it is not that of a recording.
     pub fn parse(name: &str) -> Option<Self> {
         let (time, rest) = name.strip_suffix(".log")?.split_once('-')?;

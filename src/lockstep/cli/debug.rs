@@ -16,6 +16,8 @@ use lockstep_machine::machine::root_image;
 use lockstep_machine::os::confinement::allow_all_calls;
 use nix::sys::signal::{SIGINT, SIGQUIT, SaFlags, SigAction, SigHandler, SigSet, sigaction};
 
+use super::shared::recordings::RecordingArgs;
+
 /// How often lockstep looks whether gdb has ended without connecting, in milliseconds.
 const LOOK_MS: u16 = 20;
 
@@ -27,8 +29,11 @@ const LOOK_MS: u16 = 20;
 #[derive(Clone, Debug, clap::Args)]
 #[non_exhaustive]
 pub struct DebugArgs {
-    /// The recording
+    /// A recording, or the name of a VM that has saved one (`--keep-last`)
+    #[arg(value_name = "FILE|VM")]
     pub file: PathBuf,
+    #[command(flatten)]
+    recordings: RecordingArgs,
     /// Debug the process with this number or name, instead of the last one that crashed
     #[arg(long, value_name = "PROCESS")]
     pub process: Option<String>,
@@ -50,8 +55,17 @@ pub struct DebugArgs {
 }
 
 /// `lockstep debug`.
-pub fn run(args: DebugArgs) -> anyhow::Result<ExitCode> {
+pub fn run(mut args: DebugArgs) -> anyhow::Result<ExitCode> {
+    if args.recordings.list {
+        super::print(&args.recordings.table(&args.file)?)?;
+        return Ok(ExitCode::SUCCESS);
+    }
     args.root.as_deref().map(root_image::open).transpose()?;
+    let recording = args.recordings.open(&args.file)?;
+    if let Some(file) = &args.recordings.save {
+        return recording.save(file).map(|()| ExitCode::SUCCESS);
+    }
+    args.file.clone_from(&recording.path);
     // The debugger makes its machine on the vCPU's thread.
     allow_all_calls();
     match if args.processes { list(&args.file) } else { debug(&args) } {

@@ -28,6 +28,7 @@ pub mod pair;
 pub mod protection;
 pub mod publish_args;
 pub mod pull;
+pub(super) mod recordings;
 pub mod remote;
 pub mod secrets;
 pub mod solo;
