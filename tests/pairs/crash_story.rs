@@ -42,7 +42,7 @@ fn image(directory: &Path, source: &str) -> Image {
     let files = Layer::default()
         .programs(&["/usr/bin/true"])
         .file("usr/local/bin/greeter", std::fs::read(directory.join("greeter")).unwrap())
-        .file("entry.sh", "#!/bin/sh\nset -e\nmkdir -p /run/greeter\nexec \"$@\"\n");
+        .file("entry.sh", "#!/bin/sh\nset -e\nmkdir -p /tmp/greeter\nexec \"$@\"\n");
     let config = json!({ "Entrypoint": ["/entry.sh"], "Cmd": ["/usr/local/bin/greeter"], "User": "app" });
     Image::busybox(config).with(files.gzip())
 }
@@ -69,6 +69,7 @@ impl Reader<'_> {
         let mut home = "home";
         match words[..] {
             ["echo", request, "|", "nc", "localhost", "7000"] => return self.asks(request).unwrap_or_default(),
+            ["export", _] => return String::new(),
             ["lockstep", "forward", vm, "7000"] => {
                 let forward = self.start(home, &["forward", vm, "0:7000"]);
                 let address =

@@ -55,12 +55,14 @@ busybox kill -ABRT $$";
 fn crashes_are_saved_and_other_deaths_and_loops_are_not() {
     let (_turn, files) = (turn(), tempfile::tempdir().unwrap());
     let (root, directory) = (busybox_image(files.path(), "root", &[("crashes", CRASHES)]), files.path().join("saved"));
-    let line =
-        format!("run --keep-last 1s --recordings {} --memory 272 --root {root} -- sh /crashes", path(&directory));
+    let keep = format!("--keep-last 1s --recordings {}", path(&directory));
+    let health = "--health-cmd false --health-interval 500ms --health-retries 1";
+    let line = format!("run {keep} {health} --memory 272 --root {root} -- sh /crashes");
     let output = lockstep(&line.split(' ').collect::<Vec<_>>());
     assert_eq!(output.status.code(), Some(134), "{}", text(&output));
     let saved = recordings(&directory);
-    let causes: Vec<&str> = saved.iter().map(|file| path(file).rsplit_once("s-").unwrap().1).collect();
+    let mut causes: Vec<&str> = saved.iter().map(|file| path(file).rsplit_once("s-").unwrap().1).collect();
+    causes.remove(causes.iter().position(|cause| *cause == "health.log").expect("a recording of the health check"));
     let expected = ["SIGSEGV", "SIGSEGV", "SIGSEGV", "memory", "SIGABRT"].map(|cause| format!("busybox-{cause}.log"));
     assert_eq!(causes, expected, "{}", text(&output));
     let last = saved.last().unwrap();
