@@ -113,7 +113,7 @@ fn a_guest_that_is_preempted_is_kept_through_a_switch_and_saved_in_a_pause() {
     reports(pair.side(0), "a stretch after the boot", after_the_boot);
     pair.operates("pause");
     let summary = replays(&saves(pair.side(0)));
-    assert!(summary.contains("preemption"), "{summary}");
+    assert!(summary.contains("\npreempt "), "{summary}");
     pair.nothing_is_wrong();
 }
 

@@ -1,6 +1,7 @@
 //! Finds the recordings that a VM has saved (`--keep-last`): at the agents of its cluster, or on this computer.
 
 use std::fs::{self, File};
+use std::io::Read;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use lockstep_cluster::images;
 use lockstep_cluster::view::View;
 use lockstep_hypervisor::keeper::directory::{self, Name};
 use lockstep_machine::log::file::LogReader;
+use lockstep_machine::log::frame;
 use lockstep_machine::os::task;
 
 use super::cluster::{ClusterArgs, look};
@@ -78,7 +80,7 @@ impl RecordingArgs {
     /// The file with this path, or else a recording of the VM with this name. Its root image is fetched too.
     pub fn open(&self, what: &Path) -> anyhow::Result<Recording> {
         runtime()?.block_on(async {
-            let is_file = self.recording.is_none() && self.save.is_none() && what.exists() && !what.is_dir();
+            let is_file = self.recording.is_none() && self.save.is_none() && means_file(what);
             let recording = match is_file {
                 true => Recording { path: what.into(), _copy: None },
                 false => self.fetch(name_of(what)?).await?,
@@ -109,7 +111,7 @@ impl RecordingArgs {
         match spec.filter(|_| found.is_empty()).map(|spec| spec.is.keep) {
             Some(Some(_)) => bail!("no host has a recording of `{vm}`: `lockstep save {vm}` makes one"),
             Some(None) => bail!("`{vm}` saves no recordings: it needs --keep-last"),
-            None => ensure!(!found.is_empty(), "`{vm}` is no file, and no VM with recordings (--keep-last, --arbiter)"),
+            None => ensure!(!found.is_empty(), "`{vm}` is no log, and no VM with recordings (--keep-last, --arbiter)"),
         }
         found.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(found)
@@ -152,9 +154,16 @@ impl Recording {
     }
 }
 
+/// A name without a `/` means a file only if that is a log. The program, or its directory, often has the VM's name.
+fn means_file(what: &Path) -> bool {
+    let mut first = [0; frame::MAGIC.len()];
+    let is_log = File::open(what).and_then(|mut file| file.read_exact(&mut first)).is_ok() && first == frame::MAGIC;
+    is_log || name_of(what).is_err()
+}
+
 fn name_of(vm: &Path) -> anyhow::Result<&str> {
     let name = vm.to_str().filter(|name| !name.contains('/'));
-    name.with_context(|| format!("{} is no file, and no name of a VM", vm.display()))
+    name.with_context(|| format!("{} is no name of a VM", vm.display()))
 }
 
 /// Asks all agents at once, because any of them may have had the VM.
