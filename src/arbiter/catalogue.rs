@@ -20,12 +20,14 @@ const KEPT: u64 = 3;
 pub fn open(uri: &ArbiterUri) -> Result<Arc<dyn SharedValue>, ArbiterError> {
     Ok(match uri {
         ArbiterUri::File(directory) => Arc::new(ValueFile::open(directory, "store", "catalogue")?),
-        ArbiterUri::ZooKeeper(ensemble) => {
-            let sessions = zookeeper::Sessions::open(ensemble)?;
-            Arc::new(zookeeper::value::Value::at(format!("{}/store", sessions.root()), sessions))
-        }
+        ArbiterUri::ZooKeeper(ensemble) => over(zookeeper::Sessions::open(ensemble)?),
         ArbiterUri::Etcd(ensemble) => Arc::new(etcd::Etcd::open(ensemble)?.catalogue()),
     })
+}
+
+/// The same over existing sessions.
+pub fn over(sessions: Arc<zookeeper::Sessions>) -> Arc<dyn SharedValue> {
+    Arc::new(zookeeper::value::Value::at(format!("{}/store", sessions.root()), sessions))
 }
 
 /// A value in files.

@@ -157,7 +157,9 @@ impl Drop for Io {
 
 /// The servers of an ensemble.
 pub struct Ensemble<S> {
-    servers: Vec<Arc<S>>,
+    /// Those with which it was made.
+    named: Vec<Arc<S>>,
+    servers: watch::Sender<Vec<Arc<S>>>,
     /// Index of the server that answered last.
     preferred: Arc<AtomicUsize>,
     location: String,
@@ -168,13 +170,28 @@ pub struct Ensemble<S> {
 impl<S: Server> Ensemble<S> {
     /// An ensemble of `servers`, whose tasks run on `io`. `location` describes it for people.
     pub fn new(io: Io, servers: Vec<Arc<S>>, location: String) -> Self {
-        Ensemble { servers, preferred: Arc::default(), location, io }
+        Ensemble {
+            servers: watch::Sender::new(servers.clone()),
+            named: servers,
+            preferred: Arc::default(),
+            location,
+            io,
+        }
     }
 
     /// Warns from now on while none of its servers can be reached.
     pub fn warn_of_loss(&self) {
-        let health = self.servers.iter().map(|server| server.health()).collect();
-        self.io.handle().spawn(task::any(report_when_unreachable(self.location.clone(), health)));
+        let (mut servers, location) = (self.servers.subscribe(), self.location.clone());
+        self.io.handle().spawn(task::any(async move {
+            loop {
+                let health = servers.borrow_and_update().iter().map(|server| server.health()).collect();
+                tokio::select! {
+                    biased;
+                    changed = servers.changed() => if changed.is_err() { return },
+                    () = report_when_unreachable(location.clone(), health) => return,
+                }
+            }
+        }));
     }
 
     /// The address of the ensemble, for people.
@@ -182,8 +199,13 @@ impl<S: Server> Ensemble<S> {
         &self.location
     }
 
-    /// The servers.
+    /// The servers with which it was made.
     pub fn servers(&self) -> &[Arc<S>] {
+        &self.named
+    }
+
+    /// The servers that it asks. They can be replaced.
+    pub(crate) fn present(&self) -> &watch::Sender<Vec<Arc<S>>> {
         &self.servers
     }
 
@@ -199,7 +221,8 @@ impl<S: Server> Ensemble<S> {
         T: Send + 'static,
         F: Future<Output = Result<T, Trouble>> + Send + 'static,
     {
-        let (servers, preferred, location) = (self.servers.clone(), self.preferred.clone(), self.location.clone());
+        let (servers, preferred, location) =
+            (self.servers.borrow().clone(), self.preferred.clone(), self.location.clone());
         let (sender, receiver) = mpsc::sync_channel(1);
         self.io.handle.spawn(task::any(async move {
             // The caller below waits for this, so the receiver exists.
@@ -210,7 +233,7 @@ impl<S: Server> Ensemble<S> {
 
     /// The error for "no answer", with the last error of each server.
     pub fn no_answer(&self, heard: impl Fn(usize) -> Option<Silence>) -> ArbiterError {
-        no_answer(&self.servers, self.location.clone(), heard)
+        no_answer(&self.servers.borrow(), self.location.clone(), heard)
     }
 }
 

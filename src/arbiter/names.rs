@@ -35,6 +35,11 @@ pub fn events_path(root: &str, vm: &str) -> String {
     format!("{}/events", vm_path(root, vm))
 }
 
+/// The path of a cluster's roster below `root`.
+pub fn roster_path(root: &str) -> String {
+    format!("{root}/roster")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

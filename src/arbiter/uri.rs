@@ -5,6 +5,7 @@
 //! | `DIR`, `file:///DIR` | register files in a directory on storage that both hosts reach |
 //! | `zk://[USER:PASSWORD@]HOST[:2181],…[/PATH]` | an ensemble that speaks ZooKeeper's protocol |
 //! | `etcd://[USER:PASSWORD@]HOST[:2379],…[/PREFIX]` | an etcd cluster |
+//! | `zk://cluster.lockstep` | the present arbiters of the cluster that this computer has joined |
 //!
 //! Characters that a directory, user or password cannot contain literally are percent-escaped.
 
@@ -16,6 +17,9 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode
 
 /// The path below which lockstep's data is in an ensemble, if the URI names none.
 pub const DEFAULT_ROOT: &str = "/lockstep";
+
+/// The arbiters in this computer's [roster](lockstep_transport::roster), whichever they are at the time.
+pub const OWN_CLUSTER: &str = "zk://cluster.lockstep";
 
 /// The most servers that a URI may name. No real ensemble has more.
 pub const MAX_SERVERS: usize = 15;
@@ -299,10 +303,18 @@ impl fmt::Display for ArbiterUri {
 }
 
 impl ArbiterUri {
+    /// Whether this is [`OWN_CLUSTER`].
+    pub fn is_own_cluster(&self) -> bool {
+        matches!(self, ArbiterUri::ZooKeeper(ensemble) if ensemble.is_own_cluster())
+    }
+
     /// The servers, as `HOST:PORT`. A directory has none.
     pub fn servers(&self) -> Vec<String> {
         match self {
             ArbiterUri::File(_) => Vec::new(),
+            ArbiterUri::ZooKeeper(ensemble) if ensemble.is_own_cluster() => {
+                lockstep_transport::roster::current().map_or_else(Vec::new, |roster| roster.arbiters())
+            }
             ArbiterUri::ZooKeeper(ensemble) | ArbiterUri::Etcd(ensemble) => {
                 ensemble.servers.iter().map(Address::to_string).collect()
             }
@@ -326,8 +338,18 @@ impl ArbiterUri {
     }
 }
 
+impl EnsembleUri {
+    /// Whether it names the servers of [`OWN_CLUSTER`].
+    pub fn is_own_cluster(&self) -> bool {
+        matches!(&self.servers[..], [server] if OWN_CLUSTER.strip_prefix("zk://") == Some(&server.host))
+    }
+}
+
 impl fmt::Display for EnsembleUri {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_own_cluster() && self.root == DEFAULT_ROOT {
+            return f.write_str(&self.servers[0].host);
+        }
         for (index, server) in self.servers.iter().enumerate() {
             write!(f, "{}{server}", if index > 0 { "," } else { "" })?;
         }

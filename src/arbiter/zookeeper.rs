@@ -13,6 +13,7 @@
 //!
 //! The first read of a claim needs no barrier: if it is old, the conditional write fails.
 
+mod own_cluster;
 mod tunnel;
 pub mod value;
 
@@ -30,7 +31,7 @@ use zookeeper_client as zk;
 use super::ensemble::{Ensemble, Health, Io, Server, Silence, Trouble};
 use super::register::{from_text, to_text};
 use super::standing::{Standing, check_claim, check_vm, gone};
-use super::uri::{Address, ArbiterUri, Credentials, EnsembleUri};
+use super::uri::{ArbiterUri, Credentials, EnsembleUri};
 use super::{Arbiter, ArbiterError, Claim, SharedValue, Verdict, names};
 
 /// The session time-out that lockstep asks for. Its own arbiters grant it; ZooKeeper grants no less than twice its tick
@@ -95,11 +96,10 @@ pub struct Link {
 
 impl Link {
     /// Keeps a session through the server at `address` open, with a task on `io`, until the link is dropped.
-    fn keep(io: &Handle, address: &Address, credentials: Option<Credentials>, changes: watch::Sender<()>) -> Arc<Self> {
+    fn keep(io: &Handle, address: String, uri: &EnsembleUri, changes: watch::Sender<()>) -> Arc<Self> {
         let (session_here, session) = watch::channel(None);
         let (health_here, health) = watch::channel(Err(Silence::Connecting));
-        let address = address.to_string();
-        io.spawn(task::any(keep(address.clone(), credentials, session_here, health_here, changes)));
+        io.spawn(task::any(keep(address.clone(), uri.clone(), session_here, health_here, changes)));
         Arc::new(Link { address, session, health })
     }
 
@@ -139,7 +139,7 @@ impl Server for Link {
 
 async fn keep(
     address: String,
-    credentials: Option<Credentials>,
+    uri: EnsembleUri,
     session_here: watch::Sender<Option<Session>>,
     health_here: watch::Sender<Health>,
     changes: watch::Sender<()>,
@@ -148,14 +148,22 @@ async fn keep(
     let mut pause = first;
     let opening = async {
         loop {
-            match connect(&address, credentials.as_ref()).await {
-                Ok(session) => {
+            let opened = async {
+                let session = connect(&address, uri.credentials.as_ref()).await?;
+                // A command must know the newest members before it hears of their work.
+                Ok::<_, Silence>((own_cluster::RosterWatch::set(&session, &uri).await?, session))
+            };
+            match opened.await {
+                Ok((roster, session)) => {
                     tracing::debug!(server = address, session = %session.client.session_id(), "a session is open");
                     pause = first;
                     let _ = session_here.send(Some(session.clone()));
                     let _ = health_here.send(Ok(()));
                     changes.send_replace(());
-                    session.gone().await;
+                    tokio::select! {
+                        () = session.gone() => {}
+                        () = roster.follow(&session, &uri) => {}
+                    }
                     let state = session.client.state();
                     tracing::debug!(server = address, %state, "the session is of no use any more");
                     let _ = session_here.send(None);
@@ -227,10 +235,15 @@ impl Sessions {
     pub fn open(uri: &EnsembleUri) -> Result<Arc<Self>, ArbiterError> {
         let io = Io::start().map_err(ArbiterError::Thread)?;
         let (changes, opened) = watch::channel(());
-        let link = |server| Link::keep(io.handle(), server, uri.credentials.clone(), changes.clone());
-        let links = uri.servers.iter().map(link).collect();
-        let location = ArbiterUri::ZooKeeper(uri.clone()).to_string();
-        Ok(Arc::new(Sessions { ensemble: Ensemble::new(io, links, location), root: uri.root.clone(), opened }))
+        let (handle, linked) = (io.handle().clone(), uri.clone());
+        let link = move |server| Link::keep(&handle, server, &linked, changes.clone());
+        let named = uri.servers.iter().filter(|_| !uri.is_own_cluster());
+        let links = named.map(|server| link(server.to_string())).collect();
+        let ensemble = Ensemble::new(io, links, ArbiterUri::ZooKeeper(uri.clone()).to_string());
+        if uri.is_own_cluster() {
+            own_cluster::follow_arbiters(&ensemble, link)?;
+        }
+        Ok(Arc::new(Sessions { ensemble, root: uri.root.clone(), opened }))
     }
 
     /// Returns any open session; waits if there is none. Uses the server `but` only if there is no other.
@@ -239,7 +252,7 @@ impl Sessions {
         loop {
             opened.borrow_and_update();
             let open = |link: &Arc<Link>| link.session.borrow().clone().map(|session| (link.clone(), session));
-            let mut all: Vec<_> = self.links().iter().filter_map(open).collect();
+            let mut all: Vec<_> = self.ensemble.present().borrow().iter().filter_map(open).collect();
             all.sort_by_key(|(link, _)| Some(link.address()) == but);
             match all.into_iter().next() {
                 Some(found) => return found,
@@ -269,7 +282,7 @@ impl Sessions {
         self.ensemble.io().handle()
     }
 
-    /// One link for each server.
+    /// One link for each server that the URI names.
     pub fn links(&self) -> &[Arc<Link>] {
         self.ensemble.servers()
     }

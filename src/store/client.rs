@@ -303,7 +303,10 @@ impl Task {
                     }
                 },
                 () = self.connected.notified() => self.client.on_connection(),
-                _ = ticks.tick() => self.client.on_tick(boot_clock_ns(), &mut actions),
+                _ = ticks.tick() => {
+                    self.follow_nodes();
+                    self.client.on_tick(boot_clock_ns(), &mut actions);
+                }
             }
             is_open &= self.act(actions);
         }
@@ -319,6 +322,15 @@ impl Task {
         let volume = newest.catalogue.volumes.values().find(|volume| volume.number == self.number);
         if let Some(volume) = volume.filter(|volume| volume.chain.blocks > self.client.config().blocks) {
             self.client.on_reply(boot_clock_ns(), 0, Reply::Refused(Refusal::Epoch(volume.chain.clone())), actions);
+        }
+    }
+
+    /// A volume can move to other nodes, until none is left of those that the client began with.
+    fn follow_nodes(&mut self) {
+        let newest = self.known.newest();
+        if let Some(volume) = newest.catalogue.volumes.values().find(|volume| volume.number == self.number) {
+            self.client.set_nodes(&volume.nodes);
+            self.links.retain(|node, _| newest.catalogue.nodes.contains_key(node));
         }
     }
 

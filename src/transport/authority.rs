@@ -48,6 +48,11 @@ impl Authority {
         Ok(Self::with_key(KeyPair::from_pem(pem)?))
     }
 
+    /// The same in PKCS #8.
+    pub(crate) fn from_der(key: &[u8]) -> Result<Self, IssueError> {
+        Ok(Self::with_key(KeyPair::try_from(key)?))
+    }
+
     fn with_key(key: KeyPair) -> Self {
         // The name comes from the key. So two authorities have different names, and a certificate of the wrong one is
         // named as such.
@@ -66,9 +71,13 @@ impl Authority {
 
     /// Its certificate, in PEM, for everybody who trusts it.
     pub fn certificate(&self, now: SystemTime) -> Result<String, IssueError> {
+        self.certificate_for(now..now + AUTHORITY_TIME)
+    }
+
+    pub(crate) fn certificate_for(&self, valid: Range<SystemTime>) -> Result<String, IssueError> {
         let mut parameters = self.parameters.clone();
-        parameters.not_before = (now - CLOCK_DIFFERENCE).into();
-        parameters.not_after = (now + AUTHORITY_TIME).into();
+        parameters.not_before = (valid.start - CLOCK_DIFFERENCE).into();
+        parameters.not_after = valid.end.into();
         Ok(parameters.self_signed(self.issuer.key())?.pem())
     }
 

@@ -62,9 +62,9 @@ pub fn environment() -> Vec<(&'static str, OsString)> {
 }
 
 /// The file with this process's keys.
-fn path() -> PathBuf {
+pub fn path() -> PathBuf {
     let own = || std::env::home_dir().map(|home| home.join(".config/lockstep/keys.pem")).filter(|keys| keys.exists());
-    settings().keys.or_else(own).unwrap_or_else(|| "/etc/lockstep/keys.pem".into())
+    settings().keys.or_else(own).unwrap_or_else(|| crate::roster::HOST_KEYS.into())
 }
 
 /// Checks the keys that a connection to another host would use, and returns their file.
@@ -74,9 +74,9 @@ pub fn check_keys() -> Result<PathBuf, KeysError> {
 }
 
 /// A version of the file: a new one has another inode or time.
-type Version = (u64, i64, i64);
+pub type Version = (u64, i64, i64);
 
-fn version(file: &Metadata) -> Version {
+pub fn version(file: &Metadata) -> Version {
     (file.ino(), file.mtime(), file.mtime_nsec())
 }
 
@@ -109,6 +109,11 @@ pub fn identity() -> io::Result<Arc<Identity>> {
                 tracing::warn!(error = &error as &dyn std::error::Error, "continuing with the old keys");
             }
         }
+    }
+    if let Some((_, identity)) = &mut *loaded
+        && let Some(renewed) = identity.with_newer_roster()
+    {
+        *identity = Arc::new(renewed);
     }
     loaded.as_ref().map(|(_, identity)| identity.clone()).ok_or_else(|| io::ErrorKind::NotFound.into())
 }

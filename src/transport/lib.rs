@@ -6,11 +6,15 @@
 //! client's user is, and a [`Stranger`] needs keys too.
 //!
 //! A process has one identity, because it has one set of keys: a file with its private key, its certificate and the
-//! certificate of the site's authority. A new version of the file is used for the next connection.
+//! certificate of the site's authority. A new version of the file is used for the next connection. The members of a
+//! [`roster`] trust each other instead of a common authority.
 
 pub mod accept;
 #[cfg(feature = "tls")]
 pub mod authority;
+#[cfg(feature = "tls")]
+pub mod enrolment;
+pub mod roster;
 #[cfg(not(feature = "tls"))]
 #[path = "no_tls.rs"]
 mod tls;
@@ -35,7 +39,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, ToSocketAddrs};
 use tokio::time::timeout;
 
-pub use keys::{KeysError, check_keys, configure, environment, settings};
+pub use keys::{KeysError, check_keys, configure, environment, path as keys_path, settings};
 pub use local::{Stranger, USERS_VARIABLE, check_peer, listening_user, trust_users};
 pub use program::program_version;
 pub use socket::keep_alive;
@@ -154,7 +158,7 @@ pub enum Flaw {
     #[error("is missing")]
     Missing,
     /// It is not signed by the site's authority.
-    #[error("is from the authority of another site")]
+    #[error("is from the authority of another site, or of no member of this cluster")]
     OtherSite,
     /// It is used at the wrong time.
     #[error("has expired, or is not valid yet")]

@@ -33,6 +33,10 @@ impl Identity {
         match self.0 {}
     }
 
+    pub fn with_newer_roster(&self) -> Option<Self> {
+        match self.0 {}
+    }
+
     pub async fn connect(&self, _: TcpStream, _: Service) -> io::Result<Stream> {
         match self.0 {}
     }

@@ -25,6 +25,7 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::server::FallibleAccept;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use crate::roster::{self, Roster};
 use crate::{Flaw, Role, Service, Stream, TrustError};
 
 /// rustls asks the socket for 4 KiB at a time. This buffer makes that fewer system calls.
@@ -61,6 +62,21 @@ pub struct Identity {
     /// In the order of [`Service::ALL`].
     servers: Vec<TlsAcceptor>,
     roles: Vec<Role>,
+    /// For a member of a roster: the file of its keys, and the [`roster::change_count`] of those whom it trusts.
+    member: Option<(Vec<u8>, u64)>,
+}
+
+/// The authorities in these texts. What is no certificate is left out: one member's entry must not cut off all.
+pub fn roots_of<'a>(texts: impl IntoIterator<Item = &'a str>) -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(
+        texts.into_iter().flat_map(|text| CertificateDer::pem_slice_iter(text.as_bytes())).flatten(),
+    );
+    roots
+}
+
+fn members_of(roster: Option<Arc<Roster>>) -> RootCertStore {
+    roots_of(roster.iter().flat_map(|roster| roster.members.values()).map(|member| member.authority.as_str()))
 }
 
 impl Identity {
@@ -74,8 +90,25 @@ impl Identity {
             let added = authority.map_err(|error| error.to_string()).map(|authority| roots.add(authority));
             added?.map_err(|error| format!("an authority: {error}"))?;
         }
-        let made = Self::from_parts(key, own, roots.into());
-        made.map_err(|error| error.to_string())
+        let member = pem.starts_with(roster::KEYS_HEADING.as_bytes()).then(|| {
+            roster::current();
+            let changes = roster::change_count();
+            roots.extend(members_of(roster::known()).roots);
+            (pem.to_owned(), changes)
+        });
+        let made = Self::from_parts(key, own, roots.into()).map_err(|error| error.to_string())?;
+        Ok(Identity { member, ..made })
+    }
+
+    /// The same keys, if they are a member's and the roster has changed.
+    pub fn with_newer_roster(&self) -> Option<Self> {
+        let (pem, changes) = self.member.as_ref()?;
+        roster::current();
+        (*changes != roster::change_count()).then(|| Self::new(pem).ok())?
+    }
+
+    fn roster_changes(&self) -> Option<u64> {
+        self.member.as_ref().map(|(_, changes)| *changes)
     }
 
     fn from_parts(
@@ -110,7 +143,7 @@ impl Identity {
         let servers = Service::ALL.into_iter().map(server).collect::<Result<_, _>>()?;
         let parsed = ParsedCertificate::try_from(&own)?;
         let roles = Role::ALL.into_iter().filter(|role| verify_server_name(&parsed, &server_name(*role)).is_ok());
-        Ok(Identity { client: Arc::new(client).into(), servers, roles: roles.collect() })
+        Ok(Identity { client: Arc::new(client).into(), servers, roles: roles.collect(), member: None })
     }
 
     /// Whether it has a role that a client of this service needs.
@@ -122,7 +155,9 @@ impl Identity {
     pub async fn connect(&self, socket: TcpStream, service: Service) -> io::Result<Stream> {
         let connecting = self.client.connect(server_name(service.server()), buffered(socket, service));
         match connecting.into_fallible().await {
-            Ok(stream) => Ok(Stream::encrypted(TlsStream { stream: stream.into(), taken: 0 })),
+            Ok(stream) => {
+                Ok(Stream::encrypted(TlsStream { stream: stream.into(), taken: 0, checked: self.roster_changes() }))
+            }
             Err((error, _)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 Err(io::Error::new(error.kind(), TrustError::Closed))
             }
@@ -133,7 +168,8 @@ impl Identity {
     /// The same for a client that has connected.
     pub fn accept(&self, socket: TcpStream, service: Service) -> Stream {
         let place = Service::ALL.iter().position(|known| *known == service).expect("all services are there");
-        Stream::accepted(Handshake(self.servers[place].accept(buffered(socket, service)).into_fallible()))
+        let accepting = self.servers[place].accept(buffered(socket, service)).into_fallible();
+        Stream::accepted(Handshake(accepting, self.roster_changes()))
     }
 }
 
@@ -271,15 +307,15 @@ pub fn is_time_to_report() -> bool {
     is_time
 }
 
-/// A client whose certificate is not checked yet.
-pub struct Handshake(FallibleAccept<Socket>);
+/// A client whose certificate is not checked yet, and the future [`TlsStream::checked`].
+pub struct Handshake(FallibleAccept<Socket>, Option<u64>);
 
 impl Handshake {
     /// Goes on with the check.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<TlsStream>> {
         let checked = ready!(Pin::new(&mut self.0).poll(context));
         Poll::Ready(match checked {
-            Ok(stream) => Ok(TlsStream { stream: stream.into(), taken: 0 }),
+            Ok(stream) => Ok(TlsStream { stream: stream.into(), taken: 0, checked: self.1 }),
             Err((error, socket)) => Err(refused(error, socket)),
         })
     }
@@ -290,6 +326,8 @@ pub struct TlsStream {
     stream: tokio_rustls::TlsStream<Socket>,
     /// Bytes that were encrypted for a write that still waits for the socket. See [`TlsStream::poll_sent`].
     taken: usize,
+    /// Between the members of a roster: the [`roster::change_count`] at which the peer was last found there.
+    checked: Option<u64>,
 }
 
 /// The socket of a connection.
@@ -305,6 +343,24 @@ pub fn peer_has(connection: &TlsStream, role: Role) -> bool {
 }
 
 impl TlsStream {
+    /// Fails if the peer was removed from the roster. Nothing is read from it or written to it after that.
+    fn check_peer(&mut self) -> io::Result<()> {
+        let changes = roster::change_count();
+        if self.checked.is_none_or(|checked| checked == changes) {
+            return Ok(());
+        }
+        let members = WebPkiClientVerifier::builder_with_provider(members_of(roster::known()).into(), provider());
+        let peer = self.stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let is_member = |(members, peer): (Arc<dyn ClientCertVerifier>, _)| {
+            members.verify_client_cert(peer, &[], UnixTime::now()).is_ok()
+        };
+        if !members.build().ok().zip(peer).is_some_and(is_member) {
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, TrustError::Theirs(Flaw::OtherSite)));
+        }
+        self.checked = Some(changes);
+        Ok(())
+    }
+
     /// Completes a write when the socket has all of it, as for a socket itself. Otherwise the end of a message would
     /// stay here until the next one, because the writers do not flush. While a write waits, its writer must offer the
     /// same bytes again, perhaps with others after them: every writer that loses nothing does so.
@@ -313,6 +369,7 @@ impl TlsStream {
         context: &mut Context<'_>,
         write: impl FnOnce(Pin<&mut tokio_rustls::TlsStream<Socket>>, &mut Context<'_>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
+        self.check_peer()?;
         if self.taken == 0 {
             self.taken = ready!(write(Pin::new(&mut self.stream), context))?;
         }
@@ -323,7 +380,9 @@ impl TlsStream {
 
 impl AsyncRead for TlsStream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let stream = &mut self.get_mut().stream;
+        let this = self.get_mut();
+        this.check_peer()?;
+        let stream = &mut this.stream;
         Poll::Ready(match ready!(Pin::new(&mut *stream).poll_read(context, buffer)) {
             // The peer's process was killed. Our messages have lengths, so a cut one is noticed.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),

@@ -1,17 +1,13 @@
 //! Follows the guides for several computers: runs each command where its prompt says, and compares its output with the
 //! lines below it, in which `…` stands for any text.
-//!
-//! The computers are namespaces (`guides/site`), on which scripts stand in for ssh and systemd.
 
-use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Write};
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::net::{TcpListener, TcpStream};
 
-use lockstep::testbed::process::program;
+use support::computers::{self, Computers, Layout};
 use support::eventually;
+use support::registry::{Image, Registry};
 
-use crate::manual::{Page, Step, root};
+use crate::manual::{Page, Step};
 
 /// The pages whose commands these tests run.
 pub const FOLLOWED: [&str; 5] = ["keys", "pairs", "postgresql", "cluster", "upgrading"];
@@ -19,44 +15,49 @@ pub const FOLLOWED: [&str; 5] = ["keys", "pairs", "postgresql", "cluster", "upgr
 /// This machine has the program and the packages already.
 const DONE: [&str; 2] = ["cargo build ", "sudo apt-get "];
 /// A reader repeats these until they show what the page does.
-const REPEATED: [&str; 6] =
-    ["lockstep hosts", "lockstep vms", "lockstep status", "lockstep versions", "pg_isready", "redis-cli"];
+const REPEATED: [&str; 7] = [
+    "lockstep cluster status",
+    "lockstep hosts",
+    "lockstep vms",
+    "lockstep status",
+    "lockstep versions",
+    "pg_isready",
+    "redis-cli",
+];
 /// These keep running in a terminal of their own.
-const LASTING: [&str; 4] = ["lockstep primary", "lockstep backup", "psql", "scripts/count"];
+const LASTING: [&str; 5] = ["lockstep primary", "lockstep backup", "lockstep forward", "psql", "scripts/count"];
 const PASSWORD: &str = "secret";
+const HOSTS: [&str; 3] = ["host-a", "host-b", "host-c"];
 
 /// The computers, and a reader's terminals on them.
 struct Site {
-    init: Child,
-    /// Has the computers' files and logs. It stays if the test fails.
-    directory: PathBuf,
+    computers: Computers,
     /// The `export` commands so far.
     exports: String,
+    /// What `cluster init` has printed in the place of `TOKEN`.
+    token: String,
     lasting: Vec<Terminal>,
-    terminals: usize,
 }
 
-/// A command that was started.
+/// A command of a page that was started.
 struct Terminal {
     command: String,
     shown: Vec<String>,
-    process: Child,
-    output: PathBuf,
+    running: computers::Terminal,
 }
 
 impl Terminal {
     fn output(&self) -> String {
-        String::from_utf8_lossy(&fs::read(&self.output).expect("its output")).into_owned()
+        self.running.output()
     }
 
     /// Waits for the end. The error has the output, if the command failed or did not print what the page shows.
-    fn ends(mut self) -> Result<(), String> {
-        let status = self.process.wait().expect("a status");
-        let output = self.output();
-        if status.success() && self.shown.iter().all(|shown| output.lines().any(|line| matches(shown, line))) {
+    fn ends(self) -> Result<(), String> {
+        let output = self.running.ends()?;
+        if self.shown.iter().all(|shown| output.lines().any(|line| matches(shown, line))) {
             return Ok(());
         }
-        Err(format!("`{}`: {status}\n{output}", self.command))
+        Err(format!("`{}` does not print {:?}:\n{output}", self.command, self.shown))
     }
 }
 
@@ -78,49 +79,44 @@ fn begins_with(command: &str, beginnings: &[&str]) -> bool {
 }
 
 impl Site {
+    /// The computers of the guides for hosts that are set up by hand.
     fn up() -> Site {
-        assert!(nix::unistd::geteuid().is_root(), "this test makes namespaces and needs root");
-        let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory").keep();
-        println!("the computers' files and logs are in {}", directory.display());
-        let mut init = Command::new("unshare");
-        init.args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
-        init.args(["tests/commands/guides/site", "up"]).arg(&directory).arg(program()).current_dir(root());
-        let mut init = init.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("there is `unshare`");
-        let mut said = String::new();
-        BufReader::new(init.stdout.take().expect("a pipe")).read_line(&mut said).expect("a line");
-        assert_eq!(said, "ready\n");
-        Site { init, directory, exports: String::new(), lasting: Vec::new(), terminals: 0 }
+        Site::of(Computers::up(Layout::Switched, &["you", "a", "b"]))
     }
 
-    /// A command of `guides/site`. `offline`: it reaches only the site's networks.
-    fn script(&self, offline: bool) -> Command {
-        let namespaces = format!("/proc/{}/ns", self.init.id());
-        let mut command = Command::new("nsenter");
-        command.args([format!("--mount={namespaces}/mnt"), format!("--pid={namespaces}/pid_for_children")]);
-        command.args(offline.then(|| format!("--net={namespaces}/net")));
-        for (name, _) in std::env::vars().filter(|(name, _)| begins_with(name, &["LOCKSTEP_", "XDG_", "TMPDIR"])) {
-            command.env_remove(name);
-        }
-        command.env("PGPASSWORD", PASSWORD).args(["timeout", "900", "/mnt/bin/site"]);
-        command
+    /// Those of the guides for a cluster. `host-a` reaches the registry at its own loopback address.
+    fn routed(registry: &Registry) -> Site {
+        let mut computers = Computers::up(Layout::RoutedWithSystemd, &[&HOSTS[..], &["you"]].concat());
+        let listener = computers.within(HOSTS[0], || TcpListener::bind("127.0.0.1:5000")).expect("a free port");
+        let registry = registry.address().to_owned();
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let server = TcpStream::connect(&registry).expect("the registry runs");
+                let clone = |socket: &TcpStream| socket.try_clone().expect("a descriptor");
+                for (mut from, mut to) in [(clone(&client), clone(&server)), (server, client)] {
+                    std::thread::spawn(move || drop(std::io::copy(&mut from, &mut to)));
+                }
+            }
+        });
+        computers.variables.push(("LOCKSTEP_REGISTRY_MIRROR".into(), "http://127.0.0.1:5000".into()));
+        computers.variables.push(("NO_PROXY".into(), "*".into()));
+        Site::of(computers)
+    }
+
+    fn of(mut computers: Computers) -> Site {
+        computers.variables.push(("PGPASSWORD".into(), PASSWORD.into()));
+        Site { computers, exports: String::new(), token: String::new(), lasting: Vec::new() }
     }
 
     fn start(&mut self, computer: &str, step: &Step) -> Terminal {
         // Lines at psql's prompt are typed.
         let (typed, shown): (Vec<_>, Vec<_>) = step.shown.iter().cloned().partition(|line| line.contains("=# "));
-        let mut typed: String = typed.iter().map(|line| format!("{}\n", line.replace("postgres=# ", ""))).collect();
-        if step.command.contains("--pwprompt") {
-            typed = format!("{PASSWORD}\n{PASSWORD}\n");
-        }
-        self.terminals += 1;
-        let output = self.directory.join(format!("terminal-{}.log", self.terminals));
-        let file = File::create(&output).expect("a file");
-        let mut script = self.script(!step.command.starts_with("scripts/debian-image"));
-        script.args(["on", computer, &format!("{}{}", self.exports, step.command.trim_start_matches("sudo "))]);
-        script.stdin(Stdio::piped()).stdout(file.try_clone().expect("a descriptor")).stderr(file);
-        let mut process = script.spawn().expect("there is `nsenter`");
-        process.stdin.take().expect("a pipe").write_all(typed.as_bytes()).expect("room in the pipe");
-        Terminal { command: step.command.clone(), shown, process, output }
+        let typed: String = typed.iter().map(|line| format!("{}\n", line.replace("postgres=# ", ""))).collect();
+        let command =
+            format!("{}{}", self.exports, step.command.trim_start_matches("sudo ").replace("TOKEN", &self.token));
+        let offline = !step.command.starts_with("scripts/debian-image");
+        let running = self.computers.start_typing(computer, &command, &typed, offline);
+        Terminal { command: step.command.clone(), shown, running }
     }
 
     fn take(&mut self, computer: &str, step: &Step) {
@@ -130,7 +126,12 @@ impl Site {
         } else if command.starts_with("export ") {
             self.exports += &format!("{command}; ");
         } else if command == "reboot -f" {
-            assert!(self.script(true).args(["crash", computer]).status().expect("a status").success());
+            self.computers.crash(computer);
+        } else if command == "lockstep cluster init" {
+            let mut init = self.start(computer, step);
+            let join = init.running.line_with("lockstep cluster join");
+            self.token = join.rsplit(' ').next().expect("a token").into();
+            init.ends().unwrap();
         } else if begins_with(command, &LASTING) {
             let terminal = self.start(computer, step);
             self.lasting.push(terminal);
@@ -169,7 +170,6 @@ impl Site {
             let computers = match step.computer.as_str() {
                 "" => vec!["you"],
                 "both" => vec!["a", "b"],
-                "each" => vec!["a", "b", "c"],
                 one => vec![one],
             };
             if step.command.starts_with("lockstep stop") {
@@ -184,16 +184,6 @@ impl Site {
     fn lasting(&mut self, command: &str) -> Option<Terminal> {
         let index = self.lasting.iter().position(|terminal| terminal.command.starts_with(command))?;
         Some(self.lasting.remove(index))
-    }
-}
-
-impl Drop for Site {
-    fn drop(&mut self) {
-        // This closes its input, and all processes of the site end with it.
-        let _ = self.init.wait();
-        if !std::thread::panicking() {
-            fs::remove_dir_all(&self.directory).expect("the site's files are removed");
-        }
     }
 }
 
@@ -234,15 +224,60 @@ fn a_pair_is_started_by_hand() {
     }
 }
 
-#[test]
-#[ignore = "downloads Debian's packages: scripts/campaign guides"]
-fn postgresql_is_protected_on_three_hosts() {
-    let mut site = Site::up();
+/// Follows the PostgreSQL guide, and returns its session too.
+fn with_postgresql() -> (Site, Terminal) {
+    let registry = Registry::start();
+    registry.push("postgres:17", &Image::postgres());
+    let mut site = Site::routed(&registry);
     site.follows("postgresql");
     let session = site.lasting("psql").expect("the guide opens a session");
-    let before = beats(&session).len();
-    let beats = eventually("the session continues", || Some(beats(&session)).filter(|beats| beats.len() > before));
+    (site, session)
+}
+
+/// Waits for the session's next commit. It must have got each number once, from one server process.
+fn commits(session: &Terminal) -> usize {
+    let before = beats(session).len();
+    let beats = eventually("the session continues", || {
+        assert!(!session.output().contains("connection"), "{}", session.output());
+        Some(beats(session)).filter(|beats| beats.len() > before)
+    });
     assert!(beats.iter().copied().eq((1..=beats.len()).map(|number| (number, beats[0].1))), "{beats:?}");
+    beats.len()
+}
+
+#[test]
+fn the_readme_leads_with_the_commands_of_the_guide() {
+    let on_hosts = |page: &str| -> Vec<(String, String)> {
+        let steps = Page::read(page).steps().into_iter().filter(|step| HOSTS.contains(&step.computer.as_str()));
+        steps.take(4).map(|step| (step.computer, step.command.replace('…', PASSWORD))).collect()
+    };
+    assert_eq!(on_hosts("README.md"), on_hosts("docs/guide/postgresql.md"));
+}
+
+#[test]
+fn postgresql_keeps_its_session_and_its_commits_while_each_host_is_killed() {
+    // The guide has killed the first one.
+    let (mut site, session) = with_postgresql();
+    for host in &HOSTS[1..] {
+        commits(&session);
+        site.runs("lockstep cluster status", &["The cluster survives the loss of any one host."]);
+        site.computers.crash(host);
+        // The first number may have been on its way.
+        commits(&session);
+        commits(&session);
+        site.computers.run(host, "lockstep cluster start");
+    }
+    let seen = commits(&session);
+    let stored = format!("psql -h host-a -U postgres -Atc 'select count(*) from beats where n <= {seen}'");
+    assert_eq!(site.computers.run("you", &stored).trim(), seen.to_string());
+    assert!(site.computers.run("you", "lockstep events db").contains("took over from"));
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/campaign guides"]
+fn a_cluster_is_operated_and_upgraded() {
+    let (mut site, session) = with_postgresql();
+    commits(&session);
     site.follows("cluster");
     site.follows("upgrading");
 }

@@ -83,7 +83,7 @@ impl Block {
         let (mut lines, mut steps) = (whole.lines(), Vec::<Step>::new());
         while let Some(line) = lines.next() {
             let prompted = line.split_once(['$', '#']).filter(|(computer, command)| {
-                computer.chars().all(|letter| letter.is_ascii_lowercase()) && command.starts_with(' ')
+                computer.chars().all(|letter| letter.is_ascii_lowercase() || letter == '-') && command.starts_with(' ')
             });
             let Some((computer, command)) = prompted.or((self.language == "sh").then_some(("", line))) else {
                 steps.last_mut().into_iter().for_each(|step| step.shown.push(line.into()));

@@ -11,7 +11,7 @@ use lockstep::cli;
 use crate::documentation::pages_named_in;
 
 const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
-const UNITS: [&str; 3] = ["arbiter", "arbiter-data", "agent"];
+const UNITS: [&str; 4] = ["arbiter", "arbiter-data", "agent", "cluster"];
 
 #[test]
 fn an_installation_is_whole() {

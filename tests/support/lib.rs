@@ -8,6 +8,7 @@
 //! | [`console`], [`load`], [`checker`] | a console client, work for a guest, and checks of its output |
 //! | [`net`] | clients of a guest on a network, and checks of what they saw |
 //! | [`recording`] | recording and replay of machines in this process |
+//! | [`computers`] | whole computers as namespaces, with a router between them |
 //! | [`linux`] | root images of this host's programs |
 //! | [`registry`] | a registry, and container images like the official ones |
 //! | [`etcd`], [`qemu`], [`web`] | other programs that tests need |
@@ -15,6 +16,7 @@
 
 pub mod account;
 pub mod checker;
+pub mod computers;
 pub mod console;
 pub mod disk_pair;
 pub mod etcd;

@@ -139,7 +139,7 @@ pub fn processes_of(directory: &Path) -> io::Result<Vec<u32>> {
 
 /// The path by which this process was started. After an upgrade it leads to the new version, whether the file was
 /// replaced or a symbolic link was changed. (`current_exe` follows the old file instead.)
-fn installed_program() -> PathBuf {
+pub fn installed_program() -> PathBuf {
     // SAFETY: the kernel's entry is null, or a C string that lasts as long as the process.
     let path = unsafe {
         let path = nix::libc::getauxval(nix::libc::AT_EXECFN) as *const nix::libc::c_char;

@@ -1,5 +1,7 @@
 //! Starts a replica on this host, with a command line built from the VM's placement and specification.
 
+use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
+
 use anyhow::Context;
 
 use super::filter::shared_cpu;
@@ -121,9 +123,15 @@ impl Agent {
         let address = |port: u16| self.settings.at(port);
         let Some((first, last)) = self.settings.ports else { return Ok([address(0), address(0)]) };
         let free = |port: &u16| std::net::TcpListener::bind(address(*port)).is_ok();
-        let mut ports = (first..=last).filter(free);
+        // The replica that was started last may not listen yet, so the search begins after its ports.
+        static TAKEN_LAST: AtomicU16 = AtomicU16::new(0);
+        let (earlier, later): (Vec<u16>, Vec<u16>) = (first..=last).partition(|port| *port <= TAKEN_LAST.load(Relaxed));
+        let mut ports = later.into_iter().chain(earlier).filter(free);
         match (ports.next(), ports.next()) {
-            (Some(control), Some(channel)) => Ok([address(control), address(channel)]),
+            (Some(control), Some(channel)) => {
+                TAKEN_LAST.store(channel, Relaxed);
+                Ok([address(control), address(channel)])
+            }
             _ => anyhow::bail!("there are no two free ports from {first} to {last} on {}", self.settings.address),
         }
     }

@@ -238,6 +238,7 @@ fn serve(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
         let (wait, waits_for) = watch::channel(None);
         task::spawn(wait::print_waits(waits_for));
         task::spawn(look_for(others, member.core(), wait));
+        task::spawn(follow_roster());
         let stopped = crate::process::signalled();
         let end = member.run_on_tcp(Box::pin(async { _ = stopped.await })).await;
         printing.abort();
@@ -249,6 +250,14 @@ fn serve(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
             }
         }
     })
+}
+
+/// In a cluster with a roster, notices each new one, which ends the connections of removed members. Other processes
+/// hear of it from the arbiters.
+async fn follow_roster() {
+    while lockstep_transport::roster::current().is_some() {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// Whether this arbiter can decide, and its metrics.

@@ -17,7 +17,10 @@ pub const GROUPS: [(&str, &[&str]); 7] = [
             "stop", "register",
         ],
     ),
-    ("Commands to run a cluster", &["keys", "arbiter", "agent", "store", "volume", "hosts", "vms", "top", "versions"]),
+    (
+        "Commands to run a cluster",
+        &["cluster", "keys", "arbiter", "agent", "store", "volume", "hosts", "vms", "top", "versions"],
+    ),
     ("Commands to try and install lockstep", &["doctor", "demo", "bench", "completions", "man"]),
 ];
 

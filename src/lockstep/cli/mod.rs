@@ -25,6 +25,8 @@ pub mod keys;
 pub mod log;
 pub mod logs;
 mod man;
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+pub mod membership;
 pub mod pause;
 pub mod place;
 pub mod primary;
@@ -118,6 +120,8 @@ enum Command {
     #[cfg(feature = "store")]
     Store(store::StoreArgs),
     Volume(volume::VolumeArgs),
+    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    Cluster(membership::ClusterCommandArgs),
     Agent(agent::AgentArgs),
     Protect(protect::ProtectArgs),
     Update(update::UpdateArgs),
@@ -170,7 +174,8 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitC
         note!("{error:#}");
         ExitCode::from(USAGE)
     })?;
-    let matches = help::grouped(Cli::command()).try_get_matches_from(&arguments);
+    let matches =
+        shared::own_cluster::with_default_arbiter(help::grouped(Cli::command())).try_get_matches_from(&arguments);
     matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|error| {
         if !error.use_stderr() {
             return match error.print() {
@@ -228,6 +233,8 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         #[cfg(feature = "store")]
         Command::Store(args) => store::run(args),
         Command::Volume(args) => volume::run(args),
+        #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+        Command::Cluster(args) => membership::run(args),
         Command::Agent(args) => agent::run(args),
         Command::Protect(args) => protect::run(args),
         Command::Unprotect(args) => unprotect::run(args),

@@ -1,6 +1,7 @@
 //! `lockstep protect`: lets the cluster's agents manage a VM, or changes its specification.
 
 mod change;
+mod defaults;
 mod image;
 mod network;
 
@@ -102,7 +103,8 @@ pub struct ProtectArgs {
     /// Time between two heartbeats of the pair, in milliseconds; by default 20
     #[arg(long, value_name = "MS", value_parser = units::milliseconds)]
     heartbeat: Option<u64>,
-    /// Silence after which a host is suspected to have failed, in milliseconds; by default 200
+    /// Silence after which a host is suspected to have failed, in milliseconds; by default 200, or 1000 in a cluster
+    /// that `lockstep cluster init` has made
     #[arg(long, value_name = "MS", value_parser = units::milliseconds)]
     timeout: Option<u64>,
     /// Number of backups: 1, or 0 for a VM that the agents only start
@@ -115,7 +117,8 @@ pub struct ProtectArgs {
     /// Let storage nodes (`lockstep store`, with the same arbiter) keep the VM's log, beside a backup or instead of
     /// one: W/N, such as 2/3, 3/5, or 4/6 over three sites. Only for a VM that is to boot
     ///
-    /// An entry of the log is durable when W of N nodes have it.
+    /// An entry of the log is durable when W of N nodes have it. In a cluster that `lockstep cluster init` has made,
+    /// the default is 2/3 on three or four hosts, and 3/5 on more; `--unset log-quorum` does without.
     #[arg(long, value_name = "W/N")]
     log_quorum: Option<Quorum>,
     #[command(flatten)]
@@ -256,7 +259,7 @@ pub(super) async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Resu
         None if runs => Some(args.as_it_runs(vm).await?),
         None => None,
     };
-    let mut wanted = running.as_ref().map(Spec::at_next_boot).unwrap_or_default();
+    let mut wanted = running.as_ref().map_or_else(|| args.defaults(&view), Spec::at_next_boot);
     let earlier = wanted.guest.clone();
     args.change(&mut wanted)?;
     network::check_others(&view, name, &wanted)?;

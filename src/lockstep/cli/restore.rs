@@ -139,6 +139,12 @@ fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitR
                 return Ok((ExitReport { ended: true, text, ..ExitReport::default() }, ExitCode::from(super::FAILED)));
             }
             Some(_) => {}
+            // The agents would try host after host for ever.
+            None if args.only_after.is_some() => {
+                let text = "its hosts were lost before its log began, or the log was deleted".into();
+                note!("`{name}` cannot be restored: {text}");
+                return Ok((ExitReport { ended: true, text, ..ExitReport::default() }, ExitCode::from(super::FAILED)));
+            }
             None => bail!("the storage nodes have no log of a VM `{name}` (lockstep primary --log-quorum)"),
         }
         // An agent has named the image already.

@@ -103,6 +103,11 @@ impl Client {
         self.near = Some(near);
     }
 
+    /// Other nodes keep the volume now.
+    pub fn set_nodes(&mut self, nodes: &[NodeId]) {
+        nodes.clone_into(&mut self.nodes);
+    }
+
     /// The chain as this client knows it.
     pub fn config(&self) -> &Config {
         &self.config

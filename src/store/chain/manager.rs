@@ -66,6 +66,11 @@ impl Manager {
         Manager { me: Some(me), ..Self::new(now, nodes, patience_ns) }
     }
 
+    /// Other nodes shall keep the volume now. Whoever takes one away also takes it out of the chain.
+    pub fn set_nodes(&mut self, nodes: &[NodeId]) {
+        nodes.clone_into(&mut self.nodes);
+    }
+
     /// A node has reported.
     pub fn on_status(&mut self, now: u64, node: NodeId, status: Status) {
         self.reports.on_direct(now, node, status);

@@ -8,7 +8,7 @@ pub(super) struct ChainLogger {
     /// The name of the volume.
     name: String,
     /// How many copies it shall have.
-    wanted: usize,
+    pub wanted: usize,
     /// The newest epoch that is in the log, or that was there before this process.
     epoch: u64,
     /// The last proposal of this node's manager.

@@ -44,6 +44,8 @@ pub enum Event {
     Storage(storage::Event),
     /// The arbiter's register holds this chain.
     Chain(Config),
+    /// These nodes shall keep the volume.
+    Nodes(Vec<NodeId>),
     /// An attempt to change the catalogue has ended. If the arbiter has answered, this is the chain now.
     Managed(Option<Config>),
     /// Another node's report.
@@ -147,6 +149,10 @@ impl Member {
                 Some(Event::Request(asked)) => self.on_request(asked),
                 Some(Event::Storage(event)) => self.on(Input::Storage(event), None),
                 Some(Event::Chain(chain)) => self.on(Input::Config(chain), None),
+                Some(Event::Nodes(nodes)) => {
+                    self.manager.set_nodes(&nodes);
+                    (self.history.wanted, self.nodes) = (nodes.len(), nodes);
+                }
                 Some(Event::Managed(chain)) => {
                     self.is_managing = false;
                     if let Some(chain) = chain {

@@ -334,6 +334,7 @@ impl Shared {
             if !self.volumes().contains_key(&volume.number) {
                 self.start(volume).await?;
             }
+            self.tell(volume.number, Event::Nodes(volume.nodes.clone()));
             self.tell(volume.number, Event::Chain(volume.chain.clone()));
         }
         self.end_volumes(|number| wanted.contains_key(&number)).await;

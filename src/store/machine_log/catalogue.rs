@@ -100,6 +100,7 @@ impl LogAccess {
     /// an entry before it is durable. The nodes are at as many sites as possible.
     ///
     /// The log `replaces` the one with this number, which is deleted with its snapshots. `None`: there must be none.
+    /// Only a first log needs all its nodes at once: one lost host must not keep a machine from booting again.
     pub async fn create(
         known: &Known,
         vm: &str,
@@ -111,11 +112,15 @@ impl LogAccess {
         known.renew().await?;
         let newest = known.newest();
         let (usable, problems) = usable(&newest.catalogue).await;
-        if usable.len() < nodes {
+        let needed = if replaces.is_some() { write_quorum } else { nodes };
+        if usable.len() < needed || newest.catalogue.nodes.len() < nodes {
             let (usable, all) = (usable.len(), newest.catalogue.nodes.len());
             return Err(CreateError::TooFew { usable, nodes: all, wanted: nodes, problems });
         }
         let members = choose(Vec::new(), usable, |node| logs(&newest.catalogue, node), nodes);
+        let all = newest.catalogue.nodes.values().map(|node| Member { node: node.log_node, site: node.site.clone() });
+        let absent = all.filter(|other| members.iter().all(|member| member.node != other.node)).collect();
+        let members = choose(members, absent, |node| logs(&newest.catalogue, node), nodes);
         let first = Configuration::first(Replicas::new(members, write_quorum)?);
         let name = vm.to_owned();
         let begin = known.change(move |new| {

@@ -343,7 +343,8 @@ pub fn volume_arbiter(disk: &DiskSpec, of_pair: Option<&ArbiterUri>) -> anyhow::
     match (&disk.remote, of_pair, std::env::var("LOCKSTEP_ARBITER")) {
         (Some(Remote::Chain(_)), Some(arbiter), _) => Ok(Some(arbiter.clone())),
         (Some(Remote::Chain(_)), None, Ok(uri)) => Ok(Some(uri.parse().context("LOCKSTEP_ARBITER")?)),
-        (Some(Remote::Chain(_)), None, Err(_)) | (Some(Remote::Nbd(_)) | None, ..) => Ok(None),
+        (Some(Remote::Chain(_)), None, Err(_)) => Ok(super::own_cluster::default_arbiter()),
+        (Some(Remote::Nbd(_)) | None, ..) => Ok(None),
     }
 }
 

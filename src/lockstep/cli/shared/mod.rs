@@ -24,6 +24,7 @@ pub mod machine_args;
 pub(super) mod managed;
 pub(super) mod name_in_use;
 pub mod operate;
+pub(super) mod own_cluster;
 pub mod pair;
 pub mod protection;
 pub mod publish_args;

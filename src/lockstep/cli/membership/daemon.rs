@@ -1,0 +1,291 @@
+//! The daemon of a host or witness. It keeps the roster's file up to date, runs the arbiter and the agent that the
+//! roster asks for, and serves the [port](super::port).
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::Context;
+use lockstep_arbiter::uri::OWN_CLUSTER;
+use lockstep_cluster::agent::process_table::{installed_program, processes_of};
+use lockstep_hypervisor::output::wait::{self, Wait};
+use lockstep_machine::os::task;
+use lockstep_transport::roster::{self, Kind, Member, Roster, SeatState};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::net::TcpListener;
+use tokio::process::{Child, Command};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::local::{self, AGENT_OPTIONS, DATA, MEMBER_PORT, Membership, PEER_PORT, VM_PORTS};
+use super::port::{self, News};
+use super::record::Arbiters;
+use super::{copies, seats};
+
+/// Time between two looks at the processes, and at a group of arbiters that is changing.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Time between two looks at a cluster in which nothing changes.
+const IDLE_PAUSE: Duration = Duration::from_secs(2);
+/// The shortest time between two starts of a process.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// These arbiters share their processors and disks with VMs, and may be far apart. With the default times, a busy
+/// moment would cost them their leader.
+const ARBITER_TIMES: &str = "--heartbeat 200 --election-timeout 750";
+/// This file in [`DATA`] says that the host's storage node has got its first volumes.
+const HAS_COPIES: &str = "has-copies";
+
+/// Why the daemon has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum End {
+    /// By a signal.
+    Stopped,
+    /// The host was removed from the cluster.
+    Removed,
+}
+
+/// Runs the daemon. `announce` runs beside it, once the host knows that it is still a member.
+pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyhow::Result<End> {
+    let stopped = crate::process::signalled();
+    let address = me.roster.members[&me.name].address.context("an operator's computer has no processes to start")?;
+    // The data of the arbiter and the agent contain the VMs' secrets.
+    let made = std::fs::DirBuilder::new().recursive(true).mode(0o711).create(DATA);
+    made.with_context(|| format!("cannot make {DATA}"))?;
+    let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let listener = TcpListener::bind((any, MEMBER_PORT)).await;
+    let listener = listener.with_context(|| format!("cannot listen on TCP port {MEMBER_PORT}"))?;
+    let for_newcomers = Arc::new(OnceLock::new());
+    task::spawn(port::serve(listener, for_newcomers.clone()));
+    let mut processes = Processes::default();
+    let work = async {
+        if !catch_up(&me.id).await {
+            return anyhow::Ok(End::Removed);
+        }
+        let arbiters = Arbiters::open()?;
+        let _ = for_newcomers.set(arbiters.clone());
+        let announced = async {
+            announce(arbiters.clone()).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = processes.keep(&me.id) => {}
+            () = tend(&arbiters, &me.id) => {}
+            () = announced => {}
+        }
+        Ok(End::Removed)
+    };
+    let end = tokio::select! {
+        end = work => end,
+        _ = stopped => Ok(End::Stopped),
+    };
+    // The agent needs the arbiters to take its record away.
+    processes.agent.stop().await;
+    processes.arbiter.stop().await;
+    if matches!(end, Ok(End::Removed)) {
+        // The storage node, the published ports, and replicas that were cut off. They can reach nobody any more.
+        for pid in processes_of(&Path::new(DATA).join("agent"))? {
+            let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM);
+        }
+        local::forget_cluster()?;
+    }
+    end
+}
+
+/// Learns the changes that this host has missed, before any of its processes trusts the roster. A majority of the
+/// arbiters' machines must have answered, since one of them took part in each change. `false`: the host was removed.
+async fn catch_up(id: &str) -> bool {
+    let (wait, waits_for) = watch::channel(None);
+    task::spawn(wait::print_waits(waits_for));
+    loop {
+        let roster = roster::current().unwrap_or_default();
+        let answers = port::ask_all(&roster, id).await;
+        let is_voter = |member: &Member| member.seat.is_some_and(|seat| seat.state == SeatState::Voting);
+        let voters = roster.machines().filter(|(_, member, _)| is_voter(member));
+        let (heard, silent): (Vec<_>, Vec<_>) =
+            voters.map(|(name, ..)| name).partition(|name| answers.contains_key(*name));
+        wait.send_replace(Some(match port::news(&roster, &answers) {
+            _ if roster.with_id(id).is_none() => return false,
+            News::Removed => return false,
+            News::Roster(newer) => {
+                roster::adopt(newer);
+                continue;
+            }
+            News::None if heard.len() > silent.len() || silent.is_empty() => return true,
+            News::None => format!(
+                "a majority of the arbiters' hosts: no answer from {} at TCP port {MEMBER_PORT}",
+                silent.into_iter().cloned().collect::<Vec<_>>().join(", ")
+            ),
+            News::Dispute(names) => format!("{} to agree on who was removed: shut that host down", names.join(", ")),
+        }));
+        sleep(PAUSE).await;
+    }
+}
+
+/// Does this host's share of the cluster's upkeep. Ends when the other hosts say that it was removed.
+async fn tend(arbiters: &Arbiters, id: &str) {
+    let (mut changes, mut removals) = (roster::changes(), 0);
+    loop {
+        let roster = changes.borrow_and_update().clone().unwrap_or_default();
+        let step = async {
+            arbiters.read().await?;
+            let has_copies = take_copies(arbiters, &roster, id).await?;
+            if removals != roster.removed.len() {
+                copies::unlist_removed(arbiters).await?;
+                removals = roster.removed.len();
+            }
+            let is_changing = |member: &Member| member.seat.is_some_and(|seat| seat.state != SeatState::Voting);
+            let has_stepped = seats::tend(arbiters, &roster, id).await?;
+            anyhow::Ok(has_stepped || !has_copies || roster.members.values().any(is_changing))
+        };
+        let is_busy = match step.await {
+            Ok(is_busy) => is_busy,
+            Err(error) => {
+                tracing::info!("the cluster cannot be tended now: {error:#}");
+                match port::news(&roster, &port::ask_all(&roster, id).await) {
+                    News::Removed => return,
+                    News::Roster(newer) => roster::adopt(newer),
+                    News::None | News::Dispute(_) => {}
+                }
+                true
+            }
+        };
+        let _ = timeout(if is_busy { PAUSE } else { IDLE_PAUSE }, changes.changed()).await;
+    }
+}
+
+/// Gives the storage node of a new host its first volumes. Returns whether that is done.
+async fn take_copies(arbiters: &Arbiters, roster: &Roster, id: &str) -> anyhow::Result<bool> {
+    let mark = Path::new(DATA).join(HAS_COPIES);
+    let host = roster.with_id(id).map(|(_, me)| me).filter(|me| me.kind == Kind::Host && !me.is_leaving);
+    let Some(address) = host.and_then(|me| me.address).filter(|_| !mark.exists()) else { return Ok(true) };
+    let known = arbiters.catalogue().await?;
+    let Some(node) = copies::node_at(&known.newest().catalogue, address) else { return Ok(false) };
+    let add = known.change(move |new| {
+        copies::add_node(&mut new.catalogue, node);
+        Ok(())
+    });
+    add.await?;
+    std::fs::write(mark, "")?;
+    Ok(true)
+}
+
+/// The daemon's children.
+#[derive(Default)]
+struct Processes {
+    arbiter: Process,
+    agent: Process,
+}
+
+impl Processes {
+    /// Keeps them, and the roster's file, in line with the roster. Ends when the host is not in it.
+    async fn keep(&mut self, id: &str) {
+        let (mut changes, mut stored, mut wait) = (roster::changes(), 0, Wait::default());
+        loop {
+            let roster = roster::current().unwrap_or_default();
+            if stored != roster.version {
+                let result = roster::store(&roster);
+                stored = if result.is_ok() { roster.version } else { stored };
+                wait.set(result.err().map(|error| format!("{} to be written: {error}", roster::path().display())));
+            }
+            let Some((name, me)) = roster.with_id(id) else { return };
+            let Some(address) = me.address else { return };
+            // The others count on an arbiter until it has left their group, whatever the roster says.
+            let seat = me.seat.map(|seat| seat.number.to_string());
+            if self.arbiter.runs() && self.arbiter.purpose != seat && !votes(address).await {
+                self.arbiter.stop().await;
+            }
+            self.arbiter.start(seat, || arbiter_arguments(&roster, me, address));
+            let purpose = (me.kind == Kind::Host).then(|| me.is_leaving.to_string());
+            if self.agent.purpose != purpose {
+                self.agent.stop().await;
+            }
+            self.agent.start(purpose, || agent_arguments(name, me, address));
+            tokio::select! {
+                _ = timeout(PAUSE, changes.changed()) => {}
+                notice = wait.notice() => note!("{notice}"),
+            }
+        }
+    }
+}
+
+/// Whether this host's arbiter may be a voter of a group that works.
+async fn votes(address: IpAddr) -> bool {
+    let Some(who) = seats::who(address).await else { return true };
+    who.group.is_some_and(|group| group.voters.contains(&who.me))
+}
+
+fn words(text: &str) -> Vec<String> {
+    text.split(' ').map(str::to_owned).collect()
+}
+
+fn arbiter_arguments(roster: &Roster, me: &Member, address: IpAddr) -> Vec<String> {
+    let peers = roster.machines().filter_map(|(_, member, address)| {
+        Some(format!("{}={}", member.seat?.number, SocketAddr::new(address, PEER_PORT)))
+    });
+    let (number, peers) = (me.seat.map_or(0, |seat| seat.number), peers.collect::<Vec<_>>().join(","));
+    let client = SocketAddr::new(address, roster::ARBITER_PORT);
+    let data = format!("{DATA}/arbiter-{number}");
+    // It has the VMs' secrets, and the tokens. If this fails, the arbiter says why.
+    let _ = std::fs::DirBuilder::new().mode(0o700).create(&data);
+    let mut arguments = words(&format!("arbiter --id {number} --peers {peers} --client {client} --data {data}"));
+    arguments.extend(words(ARBITER_TIMES));
+    arguments.extend(me.seat.filter(|seat| seat.state == SeatState::Joining).map(|_| "--join".into()));
+    arguments
+}
+
+fn agent_arguments(name: &str, me: &Member, address: IpAddr) -> Vec<String> {
+    let mut arguments =
+        words(&format!("agent --arbiter {OWN_CLUSTER} --address {address} --data {DATA}/agent --store {DATA}/store"));
+    arguments.push(format!("--host={name}"));
+    arguments.extend(Path::new(AGENT_OPTIONS).exists().then(|| format!("--config={AGENT_OPTIONS}")));
+    arguments.extend((!local::has_own_vm_ports()).then(|| format!("--ports={}-{}", VM_PORTS.0, VM_PORTS.1)));
+    arguments.extend(me.is_leaving.then(|| "--capacity=0".into()));
+    arguments
+}
+
+/// A child that is started again when it ends, and ends with the daemon.
+#[derive(Default)]
+struct Process {
+    child: Option<Child>,
+    /// What it was started for.
+    purpose: Option<String>,
+    started: Option<Instant>,
+}
+
+impl Process {
+    fn runs(&mut self) -> bool {
+        self.child.take_if(|child| !matches!(child.try_wait(), Ok(None)));
+        self.child.is_some()
+    }
+
+    /// Starts it, if there is a purpose for it and it does not run.
+    fn start(&mut self, purpose: Option<String>, arguments: impl FnOnce() -> Vec<String>) {
+        let must_pause = self.purpose == purpose && self.started.is_some_and(|at| at.elapsed() < RESTART_PAUSE);
+        if purpose.is_none() || self.runs() || must_pause {
+            return;
+        }
+        let mut command = Command::new(installed_program());
+        command.args(arguments()).envs(lockstep_transport::environment()).env_remove("LOCKSTEP_ARBITER");
+        // Ctrl-C is for the daemon, which ends its children in order.
+        command.current_dir("/").stdin(Stdio::null()).process_group(0);
+        // SAFETY: between fork and exec, the closure makes one system call, which does not touch the parent's memory.
+        unsafe { command.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?)) };
+        let started =
+            command.spawn().inspect_err(|error| note!("cannot start {}: {error}", installed_program().display()));
+        (self.child, self.purpose, self.started) = (started.ok(), purpose, Some(Instant::now()));
+    }
+
+    async fn stop(&mut self) {
+        if let Some(child) = &mut self.child {
+            if let Some(pid) = child.id() {
+                let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM);
+            }
+            // It ends by itself within `process::DEADLINE`.
+            let _ = child.wait().await;
+        }
+        self.child = None;
+    }
+}

@@ -1,0 +1,150 @@
+//! This computer's part of a cluster: its files, its keys and its ports.
+
+use std::fs::{File, TryLockError};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context, ensure};
+use lockstep_transport::Settings;
+use lockstep_transport::enrolment::MemberKeys;
+use lockstep_transport::roster::{self, HOST_KEYS, Roster};
+
+/// The port of an arbiter, for the other arbiters.
+pub const PEER_PORT: u16 = 7710;
+/// The port of a storage node, as its agent starts it.
+pub const STORE_PORT: u16 = 7720;
+/// The port of an agent.
+pub const AGENT_PORT: u16 = 7730;
+/// The daemon's own [port](super::port).
+pub const MEMBER_PORT: u16 = 7740;
+/// The ports of the VMs, unless [`AGENT_OPTIONS`] has others.
+pub const VM_PORTS: (u16, u16) = (7800, 7999);
+
+/// The parent of the directories of the agent, the storage node and the arbiter.
+pub const DATA: &str = "/var/lib/lockstep/cluster";
+/// The administrator's options for the agent.
+pub const AGENT_OPTIONS: &str = "/etc/lockstep/agent.toml";
+/// The daemon locks this file.
+const DAEMON_LOCK: &str = "/var/lib/lockstep/cluster.lock";
+
+/// Seconds since 1970, by this computer's clock.
+pub fn now_s() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
+
+/// Makes this process use these keys, and the roster beside them.
+pub fn use_keys(path: &Path) {
+    lockstep_transport::configure(Settings { keys: Some(path.into()), ..lockstep_transport::settings() });
+}
+
+/// The same for the host's keys, even if root has others in its home directory.
+pub fn act_as_host() -> anyhow::Result<()> {
+    ensure!(nix::unistd::geteuid().is_root(), "a host's keys and data belong to root: run this command as root");
+    ensure!(
+        lockstep_transport::settings().keys.is_none_or(|keys| keys == Path::new(HOST_KEYS)),
+        "a host of a cluster has its keys in {HOST_KEYS}: use this command without --keys or LOCKSTEP_KEYS"
+    );
+    use_keys(Path::new(HOST_KEYS));
+    Ok(())
+}
+
+/// The file of this process's keys.
+pub fn keys_path() -> PathBuf {
+    lockstep_transport::keys_path()
+}
+
+/// This process's keys. `None`: there are none yet.
+pub fn keys() -> anyhow::Result<Option<MemberKeys>> {
+    let path = keys_path();
+    match std::fs::read_to_string(&path) {
+        Ok(pem) => MemberKeys::from_pem(pem).map(Some).with_context(|| {
+            format!(
+                "{} has keys of a site that was set up by hand (lockstep keys): if nothing uses them any more, move \
+                 that file away",
+                path.display()
+            )
+        }),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).with_context(|| {
+            format!("cannot read {}: use root, or get keys of your own (lockstep cluster login)", path.display())
+        }),
+    }
+}
+
+/// This computer as a member of its cluster, as far as it knows.
+pub struct Membership {
+    /// The ID of its keys.
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// Its copy of the roster.
+    pub roster: Arc<Roster>,
+}
+
+impl Membership {
+    /// `None`: it is in no cluster.
+    pub fn find() -> anyhow::Result<Option<Self>> {
+        let Some((keys, roster)) = keys()?.zip(roster::current()) else { return Ok(None) };
+        let name = roster.with_id(keys.id()).map(|(name, _)| name.clone());
+        Ok(name.map(|name| Membership { id: keys.id().into(), name, roster }))
+    }
+
+    /// The same, or an error that says how to get into one.
+    pub fn required() -> anyhow::Result<Self> {
+        Self::find()?.context(
+            "this computer is in no cluster: `lockstep cluster init` makes one, `join` adds a host, and `login` an \
+             operator",
+        )
+    }
+}
+
+/// Deletes this computer's keys and its copy of the roster.
+pub fn forget_cluster() -> anyhow::Result<()> {
+    for path in [roster::path(), keys_path()] {
+        match std::fs::remove_file(&path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                return Err(error).with_context(|| format!("cannot delete {}", path.display()));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Waits until no other command changes this computer's keys. None does until the result is dropped.
+pub fn lock_keys() -> anyhow::Result<File> {
+    let path = keys_path();
+    let directory = path.parent().context("the keys have no directory")?;
+    let lock = || {
+        std::fs::create_dir_all(directory)?;
+        let directory = File::open(directory)?;
+        directory.lock().map(|()| directory)
+    };
+    lock().with_context(|| format!("cannot use {}", directory.display()))
+}
+
+/// The right to be this host's daemon. `None`: another process has had it for all of `patience`.
+pub fn lock_daemon(patience: Duration) -> anyhow::Result<Option<File>> {
+    let lock = || {
+        Path::new(DAEMON_LOCK).parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        let file = File::create(DAEMON_LOCK)?;
+        let began = Instant::now();
+        loop {
+            match file.try_lock() {
+                Ok(()) => return Ok(Some(file)),
+                Err(TryLockError::WouldBlock) if began.elapsed() >= patience => return Ok(None),
+                Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(50)),
+                Err(TryLockError::Error(error)) => return Err(error),
+            }
+        }
+    };
+    lock().with_context(|| format!("cannot lock {DAEMON_LOCK}"))
+}
+
+/// Whether the administrator has chosen the agent's ports.
+pub fn has_own_vm_ports() -> bool {
+    let options = std::fs::read_to_string(AGENT_OPTIONS).ok().and_then(|text| text.parse::<toml::Table>().ok());
+    options.is_some_and(|options| options.contains_key("ports"))
+}

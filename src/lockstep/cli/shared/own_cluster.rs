@@ -1,0 +1,21 @@
+//! Makes the cluster that this computer has joined the default of `--arbiter`.
+
+use lockstep_arbiter::uri::{ArbiterUri, OWN_CLUSTER};
+use lockstep_transport::roster;
+
+/// The arbiter of a command that names none. `None`: this computer is in no cluster.
+pub fn default_arbiter() -> Option<ArbiterUri> {
+    roster::path().exists().then(|| OWN_CLUSTER.parse().ok())?
+}
+
+/// Sets that default in all commands.
+pub fn with_default_arbiter(program: clap::Command) -> clap::Command {
+    fn set(command: clap::Command) -> clap::Command {
+        let default = |option: clap::Arg| match option.get_env().is_some_and(|name| name == "LOCKSTEP_ARBITER") {
+            true => option.default_value(OWN_CLUSTER).required(false),
+            false => option,
+        };
+        command.mut_args(default).mut_subcommands(set)
+    }
+    if default_arbiter().is_some() { set(program) } else { program }
+}
