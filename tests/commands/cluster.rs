@@ -118,7 +118,7 @@ fn hosts_are_replaced_under_running_vms_and_their_keys_stop_working() {
     computers.refuses("a", "lockstep cluster remove a", "give its data up: lockstep volume delete disk");
     ["b", "c"].map(|host| computers.start(host, &join)).into_iter().for_each(|host| drop(host.ends().unwrap()));
     computers.run("you", &join.replace(" join ", " login "));
-    let protect = |options| computers.start("you", &format!("lockstep protect --guest ticker {options}"));
+    let protect = |options| computers.start("you", &format!("lockstep protect --guest ticker {options} -- 50"));
     let vms = [protect("one --primary a --backup b"), protect("two --primary c --backup a")];
     vms.into_iter().for_each(|vm| drop(vm.ends().unwrap()));
     let spec = &vm(&computers, "one")["spec"];

@@ -14,6 +14,7 @@ use lockstep_cluster::agent::process_table::{installed_program, processes_of};
 use lockstep_hypervisor::output::wait::{self, Wait};
 use lockstep_machine::os::task;
 use lockstep_transport::roster::{self, Kind, Member, Roster, SeatState};
+use nix::libc;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::net::TcpListener;
@@ -59,7 +60,8 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
     let listener = listener.with_context(|| format!("cannot listen on TCP port {MEMBER_PORT}"))?;
     let for_newcomers = Arc::new(OnceLock::new());
     task::spawn(port::serve(listener, for_newcomers.clone()));
-    let mut processes = Processes::default();
+    let arbiter = Process { is_realtime: true, ..Process::default() };
+    let mut processes = Processes { arbiter, agent: Process::default() };
     let work = async {
         if !catch_up(&me.id).await {
             return anyhow::Ok(End::Removed);
@@ -149,7 +151,7 @@ async fn tend(arbiters: &Arbiters, id: &str) {
                     News::Roster(newer) => roster::adopt(newer),
                     News::None | News::Dispute(_) => {}
                 }
-                true
+                false
             }
         };
         let _ = timeout(if is_busy { PAUSE } else { IDLE_PAUSE }, changes.changed()).await;
@@ -173,7 +175,6 @@ async fn take_copies(arbiters: &Arbiters, roster: &Roster, id: &str) -> anyhow::
 }
 
 /// The daemon's children.
-#[derive(Default)]
 struct Processes {
     arbiter: Process,
     agent: Process,
@@ -232,6 +233,8 @@ fn arbiter_arguments(roster: &Roster, me: &Member, address: IpAddr) -> Vec<Strin
     let _ = std::fs::DirBuilder::new().mode(0o700).create(&data);
     let mut arguments = words(&format!("arbiter --id {number} --peers {peers} --client {client} --data {data}"));
     arguments.extend(words(ARBITER_TIMES));
+    // It has a real-time priority, and must not take all processors.
+    arguments.push("--threads=1".into());
     arguments.extend(me.seat.filter(|seat| seat.state == SeatState::Joining).map(|_| "--join".into()));
     arguments
 }
@@ -253,6 +256,8 @@ struct Process {
     /// What it was started for.
     purpose: Option<String>,
     started: Option<Instant>,
+    /// It gets the priority of the replicas' I/O threads. They would keep an arbiter from answering them otherwise.
+    is_realtime: bool,
 }
 
 impl Process {
@@ -271,8 +276,17 @@ impl Process {
         command.args(arguments()).envs(lockstep_transport::environment()).env_remove("LOCKSTEP_ARBITER");
         // Ctrl-C is for the daemon, which ends its children in order.
         command.current_dir("/").stdin(Stdio::null()).process_group(0);
-        // SAFETY: between fork and exec, the closure makes one system call, which does not touch the parent's memory.
-        unsafe { command.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?)) };
+        let is_realtime = self.is_realtime;
+        // SAFETY: between fork and exec, the closure only makes system calls, which do not touch the parent's memory.
+        unsafe {
+            command.pre_exec(move || {
+                if is_realtime {
+                    // Without the permission, the replicas have no priority either.
+                    libc::sched_setscheduler(0, libc::SCHED_RR, &libc::sched_param { sched_priority: 1 });
+                }
+                Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?)
+            })
+        };
         let started =
             command.spawn().inspect_err(|error| note!("cannot start {}: {error}", installed_program().display()));
         (self.child, self.purpose, self.started) = (started.ok(), purpose, Some(Instant::now()));

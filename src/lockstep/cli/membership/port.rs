@@ -112,7 +112,7 @@ async fn answer(mut socket: TcpStream, arbiters: Option<Arbiters>) -> anyhow::Re
             send(&mut enrolment::accept_member(socket)?, &Ok(Greeting { roster, time_s: now_s() })).await
         }
         Some((&BY_TOKEN, id)) => {
-            let read = async { Some((arbiters.clone()?, arbiters?.read().await.ok()?)) };
+            let read = async { Some((arbiters.clone()?, arbiters?.read_patiently().await.ok()?)) };
             let Some((arbiters, record)) = read.await else { return Ok(socket.write_u8(Hint::NO_MAJORITY).await?) };
             let Some((token, _)) = record.token(str::from_utf8(id)?) else {
                 return Ok(socket.write_u8(Hint::UNKNOWN_TOKEN).await?);

@@ -15,6 +15,7 @@ use lockstep_transport::roster::{self, Roster};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
 
 use super::local::now_s;
 use crate::cli::shared::cluster::ClusterArgs;
@@ -23,6 +24,9 @@ use crate::cli::shared::cluster::ClusterArgs;
 const TOKENS: usize = 64;
 /// The most requests to the arbiters at a time. Each takes a thread, and strangers can cause them.
 const REQUESTS: usize = 8;
+
+/// How long the arbiters may be silent although they have a majority.
+const ELECTION_TIME: Duration = Duration::from_secs(5);
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +99,17 @@ impl Arbiters {
     /// Reads the record through a majority.
     pub async fn read(&self) -> anyhow::Result<Record> {
         self.change(|record| Ok(record.clone())).await
+    }
+
+    /// The same, but it waits while the arbiters elect a leader or change their group.
+    pub async fn read_patiently(&self) -> anyhow::Result<Record> {
+        let began = Instant::now();
+        loop {
+            match self.read().await {
+                Err(_) if began.elapsed() < ELECTION_TIME => sleep(Duration::from_millis(100)).await,
+                result => return result,
+            }
+        }
     }
 
     /// Changes the record. `change` is called again if somebody else was faster, or an answer was lost.

@@ -49,7 +49,7 @@ impl Survey {
     /// Asks all of them, as the member with this ID.
     pub async fn take(arbiters: &Arbiters, id: &str) -> anyhow::Result<Survey> {
         let records = async {
-            arbiters.read().await?;
+            arbiters.read_patiently().await?;
             let catalogue = arbiters.catalogue().await?.newest().catalogue.clone();
             anyhow::Ok((look_through(&arbiters.sessions).await?, catalogue))
         };
