@@ -21,7 +21,7 @@ use tokio::runtime::{Builder, Runtime};
 pub type Target = fn(&[u8]);
 
 /// All of them, by name.
-pub const TARGETS: [(&str, Target); 18] = [
+pub const TARGETS: [(&str, Target); 19] = [
     ("arbiter-peer", arbiters::peer),
     ("channel", frames::channel),
     ("console-client", frames::console_client),
