@@ -149,7 +149,9 @@ fn rust_is_part_of_a_guest_that_is_built() {
 /// Whether lockstep's command line accepts a command, with valid text in the place of each `…`, and if necessary with
 /// the arbiter that its page exports.
 fn is_understood(command: &str, arbiter: Option<&str>) -> bool {
-    let accepts = |whole: &str| lockstep::cli::parse(whole.split_whitespace().map(OsString::from)).is_ok();
+    let is_argument = |word: &&str| !word.starts_with(['<', '>']);
+    let accepts =
+        |whole: &str| lockstep::cli::parse(whole.split_whitespace().filter(is_argument).map(OsString::from)).is_ok();
     let left_out = ["", "x", "--name x", "--name x --arbiter /x", "--name x --arbiter /x --primary 10.0.0.1:7700"];
     left_out.iter().map(|words| command.replace('…', words)).any(|whole| {
         // All words after the name of an image are its arguments.
