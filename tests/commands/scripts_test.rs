@@ -11,7 +11,11 @@ use std::process::Command;
 const MACHINE: [&str; 14] =
     ["bash", "dirname", "env", "mktemp", "tee", "awk", "rm", "cat", "gcc", "unshare", "ip", "true", "sort", "wc"];
 /// Commands that are already installed. They do nothing here.
-const INSTALLED: [&str; 27] = [
+const INSTALLED: [&str; 31] = [
+    "docker-registry",
+    "dpkg-shlibdeps",
+    "skopeo",
+    "zstd",
     "chrt",
     "bochs-bin",
     "xorriso",
@@ -41,11 +45,11 @@ const INSTALLED: [&str; 27] = [
     "gdb",
 ];
 
-const TIERS: &str = "pairs * kvm\npairs short:: kvm quick\npairs pure:: quick\n";
+const TIERS: &str = "pairs * kvm\npairs short:: kvm quick\npairs pure:: quick\npairs slow:: long\n";
 
-/// A `cargo` whose suite `pairs` has four tests, which pass.
+/// A `cargo` whose suite `pairs` has four tests and a long one, which pass.
 const FOUR_TESTS: &str = r#"case "$*" in
-    *pairs*--list*) printf '%s: test\n' long::a long::pure::b pure::c short::d ;;
+    *pairs*--list*) printf '%s: test\n' long::a long::pure::b pure::c short::d slow::e ;;
     *pairs*--exact*) all=$*; set -- ${all#*--exact}; echo "ran: $*"; echo "test result: ok. $# passed; 0 failed" ;;
     esac"#;
 
@@ -161,6 +165,14 @@ fn the_quick_tests_install_nothing() {
 }
 
 #[test]
+fn the_long_tests_run_only_on_request() {
+    let (said, _) = run(FOUR_TESTS);
+    assert!(said.contains("ran: long::a long::pure::b pure::c short::d\n"), "{said}");
+    let (said, status) = run_after("true", "test --long", FOUR_TESTS);
+    assert!(said.contains("ran: slow::e\n") && said.ends_with("\n1 passed, 0 failed\n"), "{status:?}: {said}");
+}
+
+#[test]
 fn without_kvm_the_tests_that_need_it_are_named() {
     let (said, status) = run_after(WITHOUT_KVM, "test", FOUR_TESTS);
     let left = "left out, because there is no /dev/kvm: pairs";
@@ -188,7 +200,7 @@ fn tiers_name_suites_and_modules_that_exist() {
     for row in tiers.lines().filter(|row| !row.is_empty() && !row.starts_with('#')) {
         let words: Vec<&str> = row.split_whitespace().collect();
         assert!(suites.iter().any(|suite| suite == words[0]), "{row}");
-        assert!(words[2..].iter().all(|word| ["kvm", "quick"].contains(word)), "{row}");
+        assert!(words[2..].iter().all(|word| ["kvm", "quick", "long"].contains(word)), "{row}");
         // The suites of other crates are not in this directory.
         if let Ok(main) = std::fs::read_to_string(root().join("tests").join(words[0]).join("main.rs")) {
             assert!(words[1] == "*" || main.contains(&format!("mod {}", words[1].split(':').next().unwrap())), "{row}");
