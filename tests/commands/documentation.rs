@@ -147,7 +147,7 @@ fn rust_is_part_of_a_guest_that_is_built() {
 }
 
 /// Whether lockstep's command line accepts a command, with valid text in the place of each `…`, and if necessary with
-/// the arbiter that its page exports.
+/// an arbiter.
 fn is_understood(command: &str, arbiter: Option<&str>) -> bool {
     let is_argument = |word: &&str| !word.starts_with(['<', '>']);
     let accepts =
@@ -168,6 +168,8 @@ fn commands_are_understood() {
         let (steps, place) = (page.steps(), page.path.display());
         let is_followed = FOLLOWED.iter().any(|guide| page.path == Path::new(&format!("docs/guide/{guide}.md")));
         let arbiter = steps.iter().find_map(|step| step.command.strip_prefix("export LOCKSTEP_ARBITER="));
+        // The members of a cluster have this default.
+        let arbiter = arbiter.or(Some(lockstep::arbiter::uri::OWN_CLUSTER));
         for command in steps.iter().flat_map(|step| step.command.split(" && ")) {
             match command.split(' ').next().unwrap_or_default() {
                 "lockstep" => {

@@ -36,9 +36,6 @@ struct Site {
     exports: String,
     /// What `cluster init` has printed in the place of `TOKEN`.
     token: String,
-    /// The guide's volume exists already, with this size. An unoptimized storage node takes most of a minute for each
-    /// copy of one with the default size.
-    volume_size: Option<&'static str>,
     lasting: Vec<Terminal>,
 }
 
@@ -108,7 +105,7 @@ impl Site {
 
     fn of(mut computers: Computers) -> Site {
         computers.variables.push(("PGPASSWORD".into(), PASSWORD.into()));
-        Site { computers, exports: String::new(), token: String::new(), volume_size: None, lasting: Vec::new() }
+        Site { computers, exports: String::new(), token: String::new(), lasting: Vec::new() }
     }
 
     fn start(&mut self, computer: &str, step: &Step) -> Terminal {
@@ -124,8 +121,9 @@ impl Site {
 
     fn take(&mut self, computer: &str, step: &Step) {
         let command = step.command.as_str();
-        if let Some(size) = self.volume_size.filter(|_| command.contains(" -v data:")) {
-            self.computers.run(computer, &format!("lockstep volume create data --size {size}"));
+        if command.contains(" -v data:") {
+            // An unoptimized storage node takes a minute or more for each copy of a volume with the default size.
+            self.computers.run(computer, "lockstep volume create data --size 256M");
         }
         println!("{computer}: {command}");
         if begins_with(command, &DONE) {
@@ -231,11 +229,10 @@ fn a_pair_is_started_by_hand() {
 }
 
 /// Follows the PostgreSQL guide, and returns its session too.
-fn with_postgresql(volume_size: Option<&'static str>) -> (Site, Terminal) {
+fn with_postgresql() -> (Site, Terminal) {
     let registry = Registry::start();
     registry.push("postgres:17", &Image::postgres());
     let mut site = Site::routed(&registry);
-    site.volume_size = volume_size;
     site.follows("postgresql");
     let session = site.lasting("psql").expect("the guide opens a session");
     (site, session)
@@ -264,7 +261,7 @@ fn the_readme_leads_with_the_commands_of_the_guide() {
 #[test]
 fn postgresql_keeps_its_session_and_its_commits_while_each_host_is_killed() {
     // The guide has killed the first one.
-    let (mut site, session) = with_postgresql(Some("256M"));
+    let (mut site, session) = with_postgresql();
     for host in &HOSTS[1..] {
         commits(&session);
         site.runs("lockstep cluster status", &["The cluster survives the loss of any one host."]);
@@ -283,7 +280,7 @@ fn postgresql_keeps_its_session_and_its_commits_while_each_host_is_killed() {
 #[test]
 #[ignore = "takes minutes: scripts/campaign guides"]
 fn a_cluster_is_operated_and_upgraded() {
-    let (mut site, session) = with_postgresql(None);
+    let (mut site, session) = with_postgresql();
     commits(&session);
     site.follows("cluster");
     site.follows("upgrading");
