@@ -22,13 +22,19 @@ use crate::nodes;
 fn a_vm_without_a_backup_survives_the_loss_of_its_host() {
     let (_turn, mut store) = nodes::start(None, "16M");
     let mut random = Random::new(seed());
-    for work in [Job::Typing, Job::Computing] {
-        // The guest boots when all nodes of its log are there.
+    for (work, is_first) in [(Job::Typing, true), (Job::Computing, false)] {
+        // A first log needs all its nodes, and one that replaces it only a quorum.
         store.nodes[0].process.kill();
         let mut vm = Logged::start(&store, work.setup(), "");
-        vm.hosts[0].1.hears("what it waits for", |line| line.contains("waits for its log").then_some(())).unwrap();
-        store.nodes[0].process.restart().unwrap();
+        if is_first {
+            vm.hosts[0].1.hears("what it waits for", |line| line.contains("waits for its log").then_some(())).unwrap();
+            store.nodes[0].process.restart().unwrap();
+        }
         let mut load = Load::begin(work, vm.console(), &mut random);
+        if !is_first {
+            load.work_for(Duration::from_millis(100), &mut random);
+            store.nodes[0].process.restart().unwrap();
+        }
         for _ in 0..kills(3) {
             load.work_for(Duration::from_millis(random.below(500)), &mut random);
             let node = random.below(3) as usize;

@@ -74,7 +74,7 @@ fn errors_are_named() {
     says(&["volume", "create", "v", "--size", "5G", "--chain", "1"], true, "no storage node 1");
     says(&["volume", "create", "v", "--size", "5000", "--chain", "1"], true, "multiple of 4096");
     says(&["volume", "create", "a/b", "--size", "5G", "--chain", "1"], true, "a/b");
-    says(&["volume", "create", "v", "--size", "5GB"], true, "512M");
+    says(&["volume", "create", "v", "--size", "5GX"], true, "512M");
     says(&["volume", "create", "v", "--size", "5G"], true, "--chain");
     says(&["run", "--detached", "--disk", "chain://v"], false, "LOCKSTEP_ARBITER");
     says(&["run", "--detached", "--disk", "chain://v"], true, "no volume `v`");

@@ -75,7 +75,7 @@ impl Place {
     }
 }
 
-/// Manage volumes: disks that several storage nodes keep (see `lockstep store`), or with --local, files on this host.
+/// Manage volumes: disks that several storage nodes keep, or with --local, files on this host.
 #[derive(Clone, Debug, clap::Args)]
 pub struct VolumeArgs {
     #[command(subcommand)]

@@ -28,6 +28,9 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 
 /// Parses a time of whole milliseconds. A bare number counts them.
 pub fn milliseconds(text: &str) -> Result<u64, String> {
+    if let Ok(number) = text.parse() {
+        return Ok(number);
+    }
     let time = time(text, "ms").ok_or("write it as a number of milliseconds, or like 500ms or 2s")?;
     let whole = u64::try_from(time.as_millis()).ok().filter(|&whole| Duration::from_millis(whole) == time);
     whole.ok_or_else(|| "it must be a whole number of milliseconds".into())
