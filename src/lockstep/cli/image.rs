@@ -13,7 +13,7 @@ use lockstep_image::tree::{Data, Kind, Tree};
 use super::shared::pull::{self, Policy};
 use super::shared::table::Table;
 
-/// Pull container images, and create and inspect root images: the files that a Linux program finds in its guest.
+/// Pull container images, and create and inspect root images: the files of a Linux guest.
 #[derive(Debug, clap::Args)]
 pub struct ImageArgs {
     #[command(subcommand)]
