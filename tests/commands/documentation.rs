@@ -154,16 +154,15 @@ fn is_understood(command: &str, arbiter: Option<&str>) -> bool {
         |whole: &str| lockstep::cli::parse(whole.split_whitespace().filter(is_argument).map(OsString::from)).is_ok();
     let left_out = ["", "x", "--name x", "--name x --arbiter /x", "--name x --arbiter /x --primary 10.0.0.1:7700"];
     left_out.iter().map(|words| command.replace('…', words)).any(|whole| {
-        // All words after the name of an image are its arguments.
-        let end = whole.find(" -- ").or_else(|| whole.find(" -e ")).unwrap_or(whole.len());
-        let (options, program) = whole.split_at(end);
-        arbiter.is_some_and(|uri| accepts(&format!("{options} --arbiter {uri}{program}"))) || accepts(&whole)
+        // All words after `--` or after the name of an image are arguments of the guest.
+        let (options, rest) = whole.split_at(whole.find(" -").unwrap_or(whole.len()));
+        arbiter.is_some_and(|uri| accepts(&format!("{options} --arbiter {uri}{rest}"))) || accepts(&whole)
     })
 }
 
 #[test]
 fn commands_are_understood() {
-    let mut understood = 0;
+    let (mut understood, mut refused) = (0, Vec::new());
     for page in pages() {
         let (steps, place) = (page.steps(), page.path.display());
         let is_followed = FOLLOWED.iter().any(|guide| page.path == Path::new(&format!("docs/guide/{guide}.md")));
@@ -172,10 +171,8 @@ fn commands_are_understood() {
         let arbiter = arbiter.or(Some(lockstep::arbiter::uri::OWN_CLUSTER));
         for command in steps.iter().flat_map(|step| step.command.split(" && ")) {
             match command.split(' ').next().unwrap_or_default() {
-                "lockstep" => {
-                    assert!(is_understood(command, arbiter), "{place}: {command}");
-                    understood += 1;
-                }
+                "lockstep" if is_understood(command, arbiter) => understood += 1,
+                "lockstep" => refused.push(format!("{place}: {command}")),
                 script if script.starts_with("scripts/") || script.starts_with(".ci/") => {
                     assert!(root().join(script).exists(), "{place}: {command}")
                 }
@@ -189,10 +186,11 @@ fn commands_are_understood() {
                 // The next test runs these.
                 "ip" => {}
                 "export" | "passt" => {}
-                _ => panic!("{place}: no test runs `{command}`"),
+                _ => refused.push(format!("{place}: no test runs `{command}`")),
             }
         }
     }
+    assert!(refused.is_empty(), "{refused:#?}");
     assert!(understood > 20, "only {understood} commands of lockstep");
 }
 
