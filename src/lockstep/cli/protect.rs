@@ -143,6 +143,8 @@ pub struct ProtectArgs {
     ///
     /// The pause before the next boot is 1 s, and doubles with each end in a row up to 64 s. A lost VM boots when all
     /// hosts that may have it are back and report that they do not have it.
+    ///
+    /// [possible values: no, yes, on-failure, on-failure:N, always, unless-stopped]
     #[allow(rustdoc::broken_intra_doc_links, reason = "in `--help`, brackets mean what may be left out")]
     #[arg(long, value_name = "POLICY", num_args = 0..=1, default_missing_value = "yes", value_parser = restart)]
     restart: Option<(bool, Option<RestartPolicy>)>,
