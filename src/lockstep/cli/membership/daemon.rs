@@ -195,7 +195,7 @@ impl Processes {
             let Some(address) = me.address else { return };
             // The others count on an arbiter until it has left their group, whatever the roster says.
             let seat = me.seat.map(|seat| seat.number.to_string());
-            if self.arbiter.runs() && self.arbiter.purpose != seat && !votes(address).await {
+            if self.arbiter.runs() && self.arbiter.purpose != seat && !votes(&roster, address).await {
                 self.arbiter.stop().await;
             }
             self.arbiter.start(seat, || arbiter_arguments(&roster, me, address));
@@ -213,9 +213,17 @@ impl Processes {
 }
 
 /// Whether this host's arbiter may be a voter of a group that works.
-async fn votes(address: IpAddr) -> bool {
+async fn votes(roster: &Roster, address: IpAddr) -> bool {
     let Some(who) = seats::who(address).await else { return true };
-    who.group.is_some_and(|group| group.voters.contains(&who.me))
+    let Some(own) = who.group.filter(|group| group.voters.contains(&who.me)) else { return false };
+    // An arbiter need not hear of its own removal, so the leader has the last word.
+    for (.., other) in roster.machines().filter(|(_, member, _)| member.seat.is_some()) {
+        let leaders = seats::who(other).await.and_then(|other| other.group.filter(|it| it.leader == Some(other.me)));
+        if leaders.is_some_and(|group| group.term >= own.term && !group.voters.contains(&who.me)) {
+            return false;
+        }
+    }
+    true
 }
 
 fn words(text: &str) -> Vec<String> {
