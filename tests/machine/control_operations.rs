@@ -42,7 +42,8 @@ impl Guest {
         let world = HostEvents::new(safepoints.clone(), 0, 0);
         let terminal = Arc::new(Terminal::default());
         let log = FileLog::new(LogWriter::create(&file, &boot).expect("a log file"));
-        let mut door = Recorder::new(world.clone(), Backends::console(terminal.clone()), log, 2_000_000);
+        // After a digest the guest faults on each page again. With more digests it would do little else.
+        let mut door = Recorder::new(world.clone(), Backends::console(terminal.clone()), log, 20_000_000);
         let thread = VcpuThread::spawn(move || {
             let end = machine.run(&mut door).expect("it ends by itself");
             door.into_log().close().expect("the log closes");
