@@ -173,7 +173,7 @@ fn commands_are_understood() {
             match command.split(' ').next().unwrap_or_default() {
                 "lockstep" if is_understood(command, arbiter) => understood += 1,
                 "lockstep" => refused.push(format!("{place}: {command}")),
-                script if script.starts_with("scripts/") || script.starts_with(".ci/") => {
+                script if ["scripts/", ".ci/", "packaging/"].iter().any(|top| script.starts_with(top)) => {
                     assert!(root().join(script).exists(), "{place}: {command}")
                 }
                 _ if is_followed => {}
