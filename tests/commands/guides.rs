@@ -278,7 +278,6 @@ fn postgresql_keeps_its_session_and_its_commits_while_each_host_is_killed() {
 }
 
 #[test]
-#[ignore = "takes minutes: scripts/campaign guides"]
 fn a_cluster_is_operated_and_upgraded() {
     let (mut site, session) = with_postgresql();
     commits(&session);
