@@ -21,6 +21,10 @@ use super::records::{Document, VERSION};
 pub struct Spec {
     /// Version of the record.
     pub version: u32,
+    /// A random number that tells the VM from earlier ones of its name. `None`: it was started by hand, or by a release
+    /// without it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<u32>,
     /// The guest. `None`: it was booted by hand, and the agents can only protect it.
     pub guest: Option<Guest>,
     /// The VM's memory, in MiB.
@@ -189,6 +193,7 @@ impl Default for Spec {
     fn default() -> Self {
         Spec {
             version: VERSION,
+            id: None,
             guest: None,
             memory_mib: 64,
             disk: None,

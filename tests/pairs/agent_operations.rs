@@ -1,6 +1,9 @@
 //! Tests the second day of a managed VM: its volume, `logs`, `update`, restart policies, and what the page and the
 //! metrics show.
 
+use std::process::Command;
+
+use lockstep::testbed::process::{Process, lockstep, program};
 use lockstep::testbed::store::address;
 use serde_json::Value;
 use support::eventually;
@@ -39,7 +42,12 @@ fn output_and_data_outlive_hosts_and_an_update() {
     shows(&cluster, "boots one\n", "warning one\n");
 
     // Both hosts have the output of a guest that has ended.
+    let follow = lockstep(["logs", "vm", "-f", "--arbiter", cluster.agents.arbiter()]);
+    let follower = Process::start("logs -f", follow, None).unwrap();
+    let follows = |line: &str| follower.hears(line, |said| (said == line).then_some(())).unwrap();
+    follows("warning one");
     let said = cluster.does("update vm --env A=secret");
+    follows("warning secret");
     assert!(said.contains("vm: variable A: changed\n") && !said.contains("secret"), "{said}");
     shows(&cluster, "boots one\nbye one\nboots one secret\n", "warning one\nwarning secret\n");
 
@@ -81,4 +89,35 @@ fn restart_policies_are_those_of_docker() {
     logs(&cluster, "vm -f");
     let vm: Value = serde_json::from_str(&cluster.does("vms --json")).unwrap();
     assert!(vm["placement"]["ended"].is_string() && vm["condition"] == "down", "{vm}");
+
+    cluster.does("forget vm");
+    cluster.does(&format!("protect vm --root {root} {options} --env CODE=0 -- sh /run"));
+    cluster.sees("its end", |view| view.vms.get("vm")?.placement.as_ref()?.is.ended.clone());
+    assert_eq!(logs(&cluster, "vm")[0], "ran\n");
+}
+
+#[test]
+fn a_stop_reaches_a_primary_that_is_still_starting() {
+    let (mut cluster, files) = (Cluster::of(&[], 400), tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap());
+    let [installed, script, waits, go] = ["lockstep", "script", "waits", "go"].map(|name| files.path().join(name));
+    std::fs::hard_link(program(), &installed).unwrap();
+    cluster.agents.boot_at(&installed, "alpha", None, "--capacity 400").unwrap();
+    cluster.lists("alpha");
+    let slow =
+        format!("#!/bin/sh\ntouch {waits:?}\nuntil [ -e {go:?} ]; do sleep 0.02; done\nexec {:?} \"$@\"\n", program());
+    std::fs::write(&script, slow).unwrap();
+    // Another process writes the file: a thread of this one that forks could keep it open, and so busy.
+    assert!(Command::new("install").args([&script, &installed]).status().unwrap().success());
+
+    cluster.does("protect vm --guest idle --backups 0 --restart always --no-wait");
+    eventually("the primary is started", || waits.exists().then_some(()));
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.does("stop vm --grace 0"));
+        cluster.sees("the order", |view| view.vms["vm"].placement.as_ref()?.is.ended.clone());
+        std::fs::write(&go, "").unwrap();
+    });
+    cluster.sees("it has run, and is down", |view| {
+        let vm = &view.vms["vm"];
+        (vm.generation() > 0 && vm.sides.is_empty() && vm.placement.as_ref()?.is.ended.is_some()).then_some(())
+    });
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::ffi::{CStr, OsStr};
 use std::fs::{DirBuilder, File, OpenOptions};
-use std::io;
+use std::io::{self, ErrorKind::NotFound};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, chown};
 use std::path::{Path, PathBuf};
@@ -113,6 +113,8 @@ pub struct Order {
 pub struct ProcessTable {
     directory: PathBuf,
     entries: BTreeMap<String, Entry>,
+    /// The ids of the VMs that were [identified](Self::identify).
+    ids: BTreeMap<String, u32>,
     /// The processes that belong to no VM, by their files, and when they were started.
     daemons: BTreeMap<&'static str, (Process, Option<Instant>)>,
     ended: mpsc::UnboundedSender<String>,
@@ -170,8 +172,14 @@ impl ProcessTable {
             |file| std::fs::read(directory.join(file)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         // Without a record, or with an unreadable one, the node is started. It refuses to share its data.
         let daemons = [NODE, INGRESS].map(|file| (file, (read(file).unwrap_or_default(), None))).into();
-        let mut table =
-            ProcessTable { directory: directory.clone(), entries: BTreeMap::new(), daemons, ended, _lock: lock };
+        let mut table = ProcessTable {
+            directory: directory.clone(),
+            entries: BTreeMap::new(),
+            ids: BTreeMap::new(),
+            daemons,
+            ended,
+            _lock: lock,
+        };
         for file in std::fs::read_dir(&directory).map_err(failed)? {
             let path = file.map_err(failed)?.path();
             let Some(vm) = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".side")) else { continue };
@@ -206,6 +214,27 @@ impl ProcessTable {
         let path = self.file(&entry.vm, "side");
         let bytes = serde_json::to_vec(entry).expect("strings and numbers can be written");
         write_atomically(&path, &bytes).map_err(|source| ProcessTableError::Write { path, source })
+    }
+
+    /// Notes that a name belongs to the VM with this [id](crate::spec::Spec::id). Deletes what an earlier VM of that
+    /// name has left here.
+    pub(super) fn identify(&mut self, vm: &str, id: u32) -> io::Result<()> {
+        if self.ids.insert(vm.into(), id) == Some(id) {
+            return Ok(());
+        }
+        let (path, id) = (self.file(vm, "id"), id.to_string());
+        let unless_missing = |error: io::Error| if error.kind() == NotFound { Ok(()) } else { Err(error) };
+        match std::fs::read_to_string(&path) {
+            Ok(known) if known == id => return Ok(()),
+            Ok(_) => {}
+            Err(error) => unless_missing(error)?,
+        }
+        if self.entries.get(vm).is_none_or(|entry| entry.end.is_some()) {
+            self.entries.remove(vm);
+            std::fs::remove_file(self.file(vm, "side")).or_else(unless_missing)?;
+            std::fs::remove_dir_all(self.own_directory(vm)).or_else(unless_missing)?;
+        }
+        write_atomically(&path, id.as_bytes())
     }
 
     /// Checks which processes run. Returns the VMs whose processes have ended since the last call.

@@ -312,6 +312,11 @@ impl Agent {
             return;
         }
         let view = without_ended_replicas(view, self.me());
+        for (vm, id) in view.vms.iter().filter_map(|(name, vm)| Some((name, vm.spec.as_ref()?.is.id?))) {
+            if let Err(error) = self.processes.identify(vm, id) {
+                note!("cannot delete the files of an earlier VM `{vm}`: {error}");
+            }
+        }
         self.routes.follow(&view, &self.settings.host.name, &self.processes.running());
         self.keep_ingress(&view);
         self.update_record(&view);

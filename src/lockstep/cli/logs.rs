@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use lockstep_arbiter::uri::ArbiterUri;
@@ -20,6 +20,8 @@ use crate::process::runtime;
 
 /// The time between two questions to the agents.
 const PAUSE: Duration = Duration::from_millis(250);
+/// How long after the end of a guest `lockstep update` may take to let the next one boot.
+const UPDATE_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Print a VM's output, from all its hosts and boots.
 ///
@@ -29,7 +31,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 pub struct LogsArgs {
     #[command(flatten)]
     hosts: Hosts,
-    /// Go on with new output, across failovers and restarts, until the guest has ended and is not to boot again
+    /// Go on with new output, across failovers, restarts and updates, until the guest has ended and is not to boot again
     #[arg(long, short)]
     follow: bool,
     /// Begin with the last N lines
@@ -103,14 +105,20 @@ async fn from_agents(managed: &Managed, name: &str, args: &LogsArgs) -> anyhow::
     if args.tail < usize::MAX {
         printer.print(reader.tail(&listing, args.tail, usize::MAX).await?)?;
     }
+    let mut has_run = None;
     loop {
+        if !is_over(&view, name) {
+            has_run = Some(Instant::now());
+        }
+        let is_updated = has_changes(&view, name) && has_run.is_some_and(|at| at.elapsed() < UPDATE_PATIENCE);
+        let follows = args.follow && (is_updated || !is_over(&view, name));
         match reader.next(&listing).await {
             Ok(Some(pieces)) => {
                 printer.print(pieces)?;
                 continue;
             }
-            Ok(None) if !args.follow || is_over(&view, name) => return Ok(()),
-            Err(error) if !args.follow || is_over(&view, name) => return Err(error.into()),
+            Ok(None) if !follows => return Ok(()),
+            Err(error) if !follows => return Err(error.into()),
             // A host may just have died.
             Ok(None) | Err(_) => {}
         }
@@ -119,6 +127,11 @@ async fn from_agents(managed: &Managed, name: &str, args: &LogsArgs) -> anyhow::
         view = managed.view().unwrap_or(view);
         listing = Listing::of(&view, name).await;
     }
+}
+
+/// Whether changes wait for the VM's next boot.
+fn has_changes(view: &View, name: &str) -> bool {
+    view.vms.get(name).and_then(|vm| vm.spec.as_ref()).is_some_and(|spec| spec.is.next_boot.is_some())
 }
 
 /// Whether the guest has ended, and is not to boot again. Its hosts have stored all its output by then.

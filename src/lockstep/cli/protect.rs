@@ -262,6 +262,9 @@ pub(super) async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Resu
         None => None,
     };
     let mut wanted = running.as_ref().map_or_else(|| args.defaults(&view), Spec::at_next_boot);
+    if running.is_none() {
+        wanted.id = Some(getrandom::u32()?);
+    }
     let earlier = wanted.guest.clone();
     args.change(&mut wanted)?;
     network::check_others(&view, name, &wanted)?;

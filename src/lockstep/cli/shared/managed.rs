@@ -16,6 +16,7 @@ use lockstep_cluster::spec::Spec;
 use lockstep_cluster::view::{Condition, Versioned, View, Vm};
 use lockstep_cluster::write::{Writer, Written};
 use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::status::{GuestState, Role};
 use tokio::time::{Instant, timeout};
 
@@ -104,6 +105,23 @@ impl Managed {
         let renewed = views.wait_for(|latest| latest.as_ref().is_ok_and(|seen| seen.read_at_ns >= now_ns));
         timeout(PATIENCE, renewed).await.with_context(|| format!("no answer from {}", self.location))??;
         Ok(())
+    }
+
+    /// Waits until `look` finds something in the state. `what`: what that is, for messages.
+    pub async fn until<T>(&self, what: &str, look: impl Fn(&View) -> Option<T>) -> anyhow::Result<T> {
+        let (mut views, mut wait) = (self.following.views(), Wait::default());
+        wait.set(Some(what.into()));
+        let mut interrupted = std::pin::pin!(crate::process::signalled());
+        loop {
+            if let Some(found) = views.borrow_and_update().as_ref().ok().and_then(|seen| look(&seen.view)) {
+                return Ok(found);
+            }
+            tokio::select! {
+                changed = views.changed() => changed.context("the connection to the cluster was closed")?,
+                word = wait.notice() => note!("{word}"),
+                _ = &mut interrupted => bail!("stopped waiting for {what}"),
+            }
+        }
     }
 
     /// Writes an order that is based on the current state. Tries again if another writer was faster.
