@@ -121,10 +121,6 @@ impl Site {
 
     fn take(&mut self, computer: &str, step: &Step) {
         let command = step.command.as_str();
-        if command.contains(" -v data:") {
-            // An unoptimized storage node takes a minute or more for each copy of a volume with the default size.
-            self.computers.run(computer, "lockstep volume create data --size 256M");
-        }
         println!("{computer}: {command}");
         if begins_with(command, &DONE) {
         } else if command.starts_with("export ") {

@@ -213,7 +213,15 @@ impl StoredVolume {
         if let Some(wrong) = blocks.iter().find(is_wrong) {
             return Err(StoreError::Range { at: wrong.number.saturating_mul(BLOCK_BYTES), length: BLOCK_BYTES });
         }
-        for blocks in blocks.chunks(self.store.max_blocks() as usize) {
+        // A node of release 5b437f14 answers each gap with a block. If that is unwritten, it gets no entry in the map.
+        let mut changes = Vec::with_capacity(blocks.len());
+        for block in blocks {
+            let old = || self.versions_in(block.number..block.number + 1, View::Newest);
+            if block.version != Version::ZERO || block.data.is_some() || old()? != [Version::ZERO] {
+                changes.push(block);
+            }
+        }
+        for blocks in changes.chunks(self.store.max_blocks() as usize) {
             let data: Vec<&[u8]> = blocks.iter().filter_map(|block| block.data.as_deref()).collect();
             let mut stored = self.store.store(self.number, blocks[0].number, &data.concat())?.into_iter();
             let installed = blocks.iter().map(|Block { number, version, data }| {
@@ -294,6 +302,10 @@ impl Storage for StoredVolume {
             }));
         }
         Ok(blocks)
+    }
+
+    fn unwritten(&self, first: u64, view: View) -> Result<u64, StoreError> {
+        self.store.reading()?.state.unwritten(self.number, first, view)
     }
 }
 

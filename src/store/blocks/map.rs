@@ -100,6 +100,15 @@ impl Map {
         Ok(found)
     }
 
+    /// The number of the first row from `row` on that has entries, in any generation.
+    pub fn next_row(&self, volume: u64, row: u64) -> Result<Option<u64>, StoreError> {
+        let range = (volume, row, 0)..=(volume, u64::MAX, u32::MAX);
+        let stored = self.stored.range(range.clone()).map_err(index)?.next().transpose().map_err(index)?;
+        let layers = [Some(&self.recent), self.frozen.as_deref()].into_iter().flatten();
+        let changed = layers.filter_map(|layer| layer.rows.range(range.clone()).next()).map(|((_, row, _), _)| *row);
+        Ok(changed.chain(stored.map(|(key, _)| key.value().1)).min())
+    }
+
     /// Changes the entries of a row.
     pub fn put(&mut self, volume: u64, number: u64, generation: u32, changes: &Row) {
         let row = self.recent.rows.entry((volume, number, generation)).or_default();

@@ -82,6 +82,21 @@ impl State {
         Ok(found)
     }
 
+    /// See [`Storage::unwritten`](crate::chain::storage::Storage::unwritten). It reads one row at most.
+    pub fn unwritten(&self, number: u64, first: u64, view: View) -> Result<u64, StoreError> {
+        let volume = self.volume(number)?;
+        let committed = self.map.next_row(number, first / ROW)?.map(|row| row * ROW);
+        let pieces = volume.uncommitted.values().flat_map(|record| &record.pieces);
+        let uncommitted = pieces.filter(|piece| !piece.stored.is_empty() && piece.blocks().end > first);
+        let next = uncommitted.map(|piece| piece.first).chain(committed).fold(volume.blocks, u64::min).max(first);
+        if next >= volume.blocks {
+            return Ok(next - first);
+        }
+        let entries = self.entries(number, next..(next + 1).next_multiple_of(ROW).min(volume.blocks), view)?;
+        let unwritten = entries.iter().take_while(|entry| entry.is_none_or(|entry| entry.version == Version::ZERO));
+        Ok(next - first + unwritten.count() as u64)
+    }
+
     /// All contents of the blocks in a row, also those that only snapshots see.
     pub fn contents(&self, number: u64, row: u64) -> Result<Vec<(u64, Entry)>, StoreError> {
         let blocks = row * ROW..(row + 1) * ROW;

@@ -80,7 +80,8 @@ pub enum Message {
         snapshot: Option<Version>,
         /// The number of the first block.
         first: u64,
-        /// The versions that the sender has, of this block and those after it.
+        /// The versions that the sender has, of this block and those after it. The last one may be a
+        /// [gap](super::pieces).
         versions: Vec<Version>,
     },
     /// Down: the blocks that differ.

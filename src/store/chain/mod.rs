@@ -12,6 +12,7 @@
 //! | [`manager`] | changes the chain at the arbiter when nodes fail or return |
 //! | [`config`] | the record of the chain |
 //! | [`message`] | what nodes and clients say to each other |
+//! | [`pieces`] | makes the messages of a copy |
 //! | [`lease`] | keeps a node that was cut off from answering |
 //! | [`clients`] | what the records say about clients, so that a retry takes effect once |
 //! | [`snapshots`] | what the records say about snapshots |
@@ -24,5 +25,6 @@ pub mod lease;
 pub mod manager;
 pub mod message;
 pub mod node;
+pub mod pieces;
 pub mod snapshots;
 pub mod storage;

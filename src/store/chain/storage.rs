@@ -236,4 +236,9 @@ pub trait Storage {
 
     /// The blocks from number `first` on whose versions differ from `versions`, for another node.
     fn differing(&self, first: u64, versions: &[Version], view: View) -> Result<Vec<Block>, Self::Error>;
+
+    /// How many adjacent blocks of the volume, from number `first` on, were never written. It may say fewer.
+    fn unwritten(&self, _first: u64, _view: View) -> Result<u64, Self::Error> {
+        Ok(0)
+    }
 }

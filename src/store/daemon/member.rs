@@ -20,6 +20,7 @@ use crate::chain::config::{Config, NodeId};
 use crate::chain::manager::{Manager, PATIENCE_NS};
 use crate::chain::message::{Envelope, Message, Refusal, Reply, Request, Wish};
 use crate::chain::node::{Action, Input, Node, Settings, Status};
+use crate::chain::pieces;
 use crate::chain::snapshots::Snapshots;
 use crate::chain::storage::{self, BLOCK_BYTES, Command, Storage, View};
 use crate::clock::boot_clock_ns;
@@ -30,9 +31,6 @@ use crate::wire::{Answer, Answered, Content, NodeFrame, VolumeState};
 const TICK: Duration = Duration::from_millis(50);
 /// The time between two reports to the managers, ns. Changes are reported at once.
 const REPORT_NS: u64 = 200_000_000;
-
-/// The most blocks that one message of a copy has. The pings and acknowledgements of all volumes wait behind it.
-const COPIED_BLOCKS: usize = 16;
 
 /// What a volume's task gets.
 pub enum Event {
@@ -203,22 +201,15 @@ impl Member {
                 Action::Reply { client, id, reply } => self.answer(client, id, Answered::Reply(reply)),
                 Action::Read { client, id, at, length, view } => self.read(client, id, (at, length), view),
                 Action::Fetch { to, epoch, snapshot, blocks } => {
-                    let first = blocks.start;
                     self.send_later(to, epoch, move |storage| {
-                        Ok(Message::Fetch { snapshot, first, versions: storage.versions(blocks)? })
+                        let unwritten = |first| storage.unwritten(first, View::Newest);
+                        pieces::fetch(snapshot, blocks.start, storage.versions(blocks)?, unwritten)
                     });
                 }
                 Action::Copy { to, epoch, snapshot, first, versions } => self.send_later(to, epoch, move |storage| {
                     let view = snapshot.map_or(View::Newest, View::Snapshot);
-                    let (mut count, mut blocks) = (0, Vec::new());
-                    for part in versions.chunks(COPIED_BLOCKS) {
-                        blocks = storage.differing(first + count, part, view)?;
-                        count += part.len() as u64;
-                        if !blocks.is_empty() {
-                            break;
-                        }
-                    }
-                    Ok(Message::Piece { snapshot, first, count, blocks })
+                    let differing = |first, versions: &[_]| storage.differing(first, versions, view);
+                    pieces::piece(snapshot, first, versions, differing, |first| storage.unwritten(first, view))
                 }),
             }
         }

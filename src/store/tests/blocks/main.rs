@@ -1,5 +1,6 @@
 //! Tests of the storage engine, on files and on a simulated disk that loses and tears what was not flushed.
 
+mod copies;
 mod crashes;
 mod damage;
 mod disk;

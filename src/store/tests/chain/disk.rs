@@ -230,6 +230,17 @@ impl Disk {
         blocks.map(|block| self.live.blocks[block as usize].last().unwrap().0).collect()
     }
 
+    /// `None`: there is no such snapshot.
+    pub fn unwritten(&self, first: u64, view: View) -> Option<u64> {
+        let blocks = match view {
+            View::Snapshot(version) => self.live.snapshots.find(version)?.blocks,
+            View::Committed | View::Newest => self.live.blocks.len() as u64,
+        };
+        let is_unwritten =
+            |block: &u64| self.live.block(*block, view).is_some_and(|(version, _)| version == Version::ZERO);
+        Some((first..blocks).take_while(is_unwritten).count() as u64)
+    }
+
     /// The blocks whose versions differ. With `only_newer`, those of which the other node has a newer version are left
     /// out, which is a bug. `None`: there is no such snapshot.
     pub fn differing(&self, first: u64, versions: &[Version], view: View, only_newer: bool) -> Option<Vec<Block>> {

@@ -61,6 +61,7 @@ fn a_chain_behaves_like_one_disk() {
         "a tail is removed",
         "another node is removed",
         "a node has copied the volume",
+        "a copy skips unwritten blocks",
         "the volume starts from a disk",
         "a client learns that its changes are lost",
         "a new generation opens the volume",
@@ -117,6 +118,11 @@ fn a_node_that_was_cut_off_goes_on_answering() {
 fn a_write_spans_blocks_that_are_copied_and_blocks_that_are_not() {
     finds(Bug::UncutRecord, &[Broken::NotLinearizable, Broken::Diverged]);
     finds(Bug::PieceReadEarly, &[Broken::NotLinearizable, Broken::Diverged]);
+}
+
+#[test]
+fn the_checks_find_a_copy_that_skips_written_blocks() {
+    finds(Bug::GapOfOneSide, &[Broken::NotLinearizable, Broken::Diverged, Broken::FlushedAndLost]);
 }
 
 #[test]

@@ -117,6 +117,10 @@ impl Disk {
         self.volume().versions(blocks).unwrap()
     }
 
+    pub fn unwritten(&self, first: u64, view: View) -> Option<u64> {
+        found(self.volume().unwritten(first, view))
+    }
+
     pub fn differing(&self, first: u64, versions: &[Version], view: View, _only_newer: bool) -> Option<Vec<Block>> {
         found(self.volume().differing(first, versions, view))
     }

@@ -38,7 +38,8 @@ async fn a_volume_survives_the_loss_of_any_node_and_a_wiped_one_gets_a_new_copy(
     let mut store = tokio::task::spawn_blocking(Store::start).await.unwrap();
     let known = store.known().await;
     until(&known, "three nodes", |catalogue| catalogue.nodes.len() == 3).await;
-    known.change(|new| new.catalogue.create("v", 1 << 20, &[1, 2, 3])).await.unwrap();
+    // No copy would end if it compared each block.
+    known.change(|new| new.catalogue.create("v", 1 << 40, &[1, 2, 3])).await.unwrap();
     let number = known.newest().catalogue.volumes["v"].number;
     let volume = Arc::new(ChainVolume::open(known.clone(), number, None).await.unwrap());
     volume.write(0, block(1), true).await.unwrap();

@@ -12,6 +12,7 @@ use lockstep_kernels::random::Random;
 use lockstep_store::chain::config::{Config, NodeId};
 use lockstep_store::chain::message::{Envelope, Message};
 use lockstep_store::chain::node::{Action, Input, Node};
+use lockstep_store::chain::pieces;
 use lockstep_store::chain::snapshots::{Snapshot, Snapshots};
 use lockstep_store::chain::storage::{BLOCK_BYTES, Change, Command, Event, Record, Uncommitted, Version, View};
 
@@ -37,6 +38,8 @@ pub enum Bug {
     UncutRecord,
     /// A record overtakes the piece of a copy that was read before it.
     PieceReadEarly,
+    /// A copy skips blocks that only the new node has never written.
+    GapOfOneSide,
     /// A flush is answered at once if its own client has written nothing.
     FlushOfOneClient,
     /// A record counts as committed when it has been sent.
@@ -528,16 +531,37 @@ impl World {
                 self.later(0, 3 * MS, What::Read { node: id, reads, action });
             }
             Action::Fetch { to, epoch, snapshot, blocks } => {
-                let versions = self.nodes[&id].disk.versions(blocks.clone());
-                let message = Message::Fetch { snapshot, first: blocks.start, versions };
+                let SimulatedNode { disk, is_released, .. } = &self.nodes[&id];
+                let (first, versions) = (blocks.start, disk.versions(blocks));
+                let unwritten = |first| disk.unwritten(first, View::Newest).ok_or(());
+                let message = match is_released {
+                    true => Message::Fetch { snapshot, first, versions },
+                    false => pieces::fetch(snapshot, first, versions, unwritten).unwrap(),
+                };
                 self.send(id, to, Packet::Chain(Envelope { from: id, epoch, message }));
             }
             Action::Copy { to, epoch, snapshot, first, versions } => {
                 let only_newer = self.bug == Bug::NewerIsBetter;
                 let view = snapshot.map_or(View::Newest, View::Snapshot);
-                let blocks = self.nodes[&id].disk.differing(first, &versions, view, only_newer);
-                let Some(blocks) = blocks else { return };
-                let message = Message::Piece { snapshot, first, count: versions.len() as u64, blocks };
+                let (SimulatedNode { disk, is_released, .. }, asked) = (&self.nodes[&id], versions.len() as u64);
+                let differing = |first, versions: &[_]| disk.differing(first, versions, view, only_newer).ok_or(());
+                let unwritten = |first| match self.bug {
+                    Bug::GapOfOneSide => Ok(disk.newest().len() as u64 - first),
+                    _ => disk.unwritten(first, view).ok_or(()),
+                };
+                let message = match is_released {
+                    true => differing(first, &versions).map(|blocks| Message::Piece {
+                        snapshot,
+                        first,
+                        count: asked,
+                        blocks,
+                    }),
+                    false => pieces::piece(snapshot, first, versions, differing, unwritten),
+                };
+                let Ok(message) = message else { return };
+                if matches!(message, Message::Piece { count, .. } if count > asked) {
+                    self.fact("a copy skips unwritten blocks");
+                }
                 let packet = Packet::Chain(Envelope { from: id, epoch, message });
                 if self.bug == Bug::PieceReadEarly {
                     let connection = self.network.send(self.now, id, to, &mut self.random);

@@ -1,0 +1,55 @@
+//! Makes the two messages of a step of a copy, from what the storage has.
+//!
+//! A copy skips the blocks that neither node has ever written. If the last block of a [`Message::Fetch`] is such a
+//! block, its version is replaced by a *gap*: a version that no record has, and that says how many unwritten blocks
+//! begin there. The [`Message::Piece`] counts as many of them as compared as are unwritten on its own node too.
+//!
+//! A node of release 5b437f14 sends no gaps. It takes one for a version that differs, and sends that block.
+
+use super::message::Message;
+use super::storage::{Block, Version};
+
+/// The most blocks that a piece has. The pings and acknowledgements of all volumes wait behind it.
+const PIECE_BLOCKS: usize = 16;
+
+/// The epoch of a gap. Its number is its length, in blocks.
+const GAP: u64 = u64::MAX;
+
+/// The question of a node that has these versions, from block `first` on. `unwritten` is
+/// [`Storage::unwritten`](super::storage::Storage::unwritten).
+pub fn fetch<E>(
+    snapshot: Option<Version>,
+    first: u64,
+    mut versions: Vec<Version>,
+    unwritten: impl FnOnce(u64) -> Result<u64, E>,
+) -> Result<Message, E> {
+    let end = first + versions.len() as u64;
+    if let Some(last) = versions.last_mut().filter(|last| **last == Version::ZERO) {
+        *last = Version { epoch: GAP, number: 1 + unwritten(end)? };
+    }
+    Ok(Message::Fetch { snapshot, first, versions })
+}
+
+/// The answer to that question. `differing` and `unwritten` are those of [`Storage`](super::storage::Storage), for the
+/// state that is copied.
+pub fn piece<E>(
+    snapshot: Option<Version>,
+    first: u64,
+    mut versions: Vec<Version>,
+    differing: impl Fn(u64, &[Version]) -> Result<Vec<Block>, E>,
+    unwritten: impl FnOnce(u64) -> Result<u64, E>,
+) -> Result<Message, E> {
+    let gap = versions.last_mut().filter(|last| last.epoch == GAP).map(std::mem::take);
+    let (mut count, mut blocks) = (0, Vec::new());
+    for part in versions.chunks(PIECE_BLOCKS) {
+        if !blocks.is_empty() {
+            return Ok(Message::Piece { snapshot, first, count, blocks });
+        }
+        blocks = differing(first + count, part)?;
+        count += part.len() as u64;
+    }
+    if let Some(gap) = gap {
+        count += unwritten(first + count)?.min(gap.number.saturating_sub(1));
+    }
+    Ok(Message::Piece { snapshot, first, count, blocks })
+}
