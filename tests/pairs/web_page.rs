@@ -1,6 +1,8 @@
 //! Tests that `--http` shows a pair in a real browser, and that the survivor of a failover still tells what happened.
 //! Every other daemon tells there how it is.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
 
 use lockstep::cluster::view::View;
@@ -56,6 +58,25 @@ fn a_browser_shows_what_happened_to_a_vm_also_after_its_host_has_died() {
     let (status, answer) = ask(&sites[1], "POST /api/vms/vm/stop", "");
     assert_eq!(status, 200, "{answer}");
     assert_eq!(pair.side_mut(0).ends().unwrap().code(), Some(0));
+}
+
+#[test]
+fn a_process_that_is_stopped_answers_the_requests_that_have_begun() {
+    needs_kvm();
+    let words = "run --name vm --http 0 --control 127.0.0.1:0 --detached --guest transcript -- tick";
+    let mut vm = Process::lockstep("vm", None, words.split(' ')).unwrap();
+    let site = site(&vm);
+    let mut slow = TcpStream::connect(&site).unwrap();
+    write!(slow, "GET /api/openapi.json HTTP/1.1\r\nHost: {site}\r\n").unwrap();
+    eventually("it runs", || (ask(&site, "GET /health", "").0 == 200).then_some(()));
+    let (status, answer) = ask(&site, "POST /api/vms/vm/stop", "");
+    assert_eq!(status, 200, "{answer}");
+
+    eventually("the port is closed", || TcpStream::connect(&site).err());
+    let mut answer = String::new();
+    slow.write_all(b"\r\n").and_then(|()| slow.read_to_string(&mut answer)).unwrap();
+    assert!(answer.starts_with("HTTP/1.1 200") && answer.trim_end().ends_with('}'), "{answer}");
+    assert_eq!(vm.ends().unwrap().code(), Some(0));
 }
 
 #[test]

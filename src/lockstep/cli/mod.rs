@@ -218,7 +218,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     if let Some(images) = cache::directory() {
         root_image::keep_index(images.join(cache::INDEX));
     }
-    match cli.command {
+    let end = match cli.command {
         Command::Run(args) => run::run(args),
         Command::Record(args) => record::record(args),
         Command::Replay(args) => replay::run(args),
@@ -269,7 +269,9 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Demo(args) => demo::run(args),
         Command::Completions(args) => completions::run(args),
         Command::Man(args) => man::run(args),
-    }
+    };
+    shared::http::finish();
+    end
 }
 
 /// The exit status for the guest's end.

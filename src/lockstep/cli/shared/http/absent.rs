@@ -5,6 +5,9 @@ use std::sync::Arc;
 use lockstep_arbiter::SharedValue;
 use lockstep_arbiter::zookeeper::Sessions;
 
+/// Has nothing to wait for.
+pub fn finish() {}
+
 /// No options.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct HttpArgs {}

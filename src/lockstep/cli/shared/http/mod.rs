@@ -12,11 +12,13 @@ mod metrics;
 mod server;
 mod source;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::time::Duration;
 
 use anyhow::Context;
 use hyper::http::uri::Authority;
 use tokio::net::TcpListener;
+use tokio::sync::oneshot;
 
 pub use self::metrics::Metrics;
 use self::server::Content;
@@ -35,6 +37,21 @@ use lockstep_hypervisor::status::{Role, Status};
 use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
 use lockstep_machine::os::task::AnyFuture;
 use lockstep_replication::phase::Phase;
+
+/// How long a process that ends waits for the requests that have begun.
+const LAST_ANSWERS: Duration = Duration::from_secs(2);
+
+/// The server of this process: it takes no more requests when the first is dropped, and closes the second when it has
+/// answered the others.
+static SERVER: Mutex<Option<(oneshot::Sender<()>, mpsc::Receiver<()>)>> = Mutex::new(None);
+
+/// Answers the requests that have begun, before the process ends. One of them may be what has stopped its VM.
+pub fn finish() {
+    if let Some((close, answered)) = SERVER.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        drop(close);
+        let _ = answered.recv_timeout(LAST_ANSWERS);
+    }
+}
 
 /// The option of every daemon.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -107,15 +124,18 @@ impl HttpArgs {
         note!("web page at http://{}/", listener.local_addr()?);
         let site = Arc::new(Content { data: Data::of(source()), report, reported: Latest::default(), names });
         let runtime = runtime()?;
+        let ((close, closing), (answering, answered)) = (oneshot::channel(), mpsc::channel());
+        *SERVER.lock().unwrap_or_else(PoisonError::into_inner) = Some((close, answered));
         let serve = move || {
             // `run` and `record` start this thread before the process as a whole has limits.
             confine_thread(ThreadKind::General);
             runtime.block_on(async {
                 match TcpListener::from_std(listener) {
-                    Ok(listener) => server::serve(listener, site).await,
+                    Ok(listener) => server::serve(listener, site, closing).await,
                     Err(error) => tracing::error!(%error, "the web page cannot be served"),
                 }
             });
+            drop(answering);
         };
         std::thread::Builder::new().name("http".into()).spawn(serve).context("cannot start the web page's thread")?;
         Ok(())

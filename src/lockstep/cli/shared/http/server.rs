@@ -20,7 +20,7 @@ use lockstep_machine::os::task;
 use lockstep_transport::accept::Acceptor;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
 use super::source::{Data, Latest};
@@ -61,15 +61,18 @@ pub struct Content {
 
 type Answer = Response<Full<Bytes>>;
 
-/// Serves until the process ends.
-pub async fn serve(listener: TcpListener, site: Arc<Content>) {
+/// Serves until `closing` completes, and then answers the requests that have begun.
+pub async fn serve(listener: TcpListener, site: Arc<Content>, mut closing: oneshot::Receiver<()>) {
     let places = Arc::new(Semaphore::new(REQUESTS));
     let mut acceptor = Acceptor::new("the web page");
     loop {
         // A connection takes a place only when its client has sent something.
         let stream = acceptor
             .next(|| listener.accept(), |stream, _| async move { stream.readable().await.ok().map(|()| stream) });
-        let stream: TcpStream = stream.await;
+        let stream: TcpStream = tokio::select! {
+            stream = stream => stream,
+            _ = &mut closing => break,
+        };
         // A browser shows no keys.
         let may_act = lockstep_transport::check_peer(&stream).is_ok();
         // Without a place, this closes the connection.
@@ -87,6 +90,8 @@ pub async fn serve(listener: TcpListener, site: Arc<Content>) {
             drop(place);
         });
     }
+    drop(listener);
+    let _ = places.acquire_many(REQUESTS as u32).await;
 }
 
 /// Why a request is refused.
