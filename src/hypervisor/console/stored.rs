@@ -64,7 +64,8 @@ impl Segment {
         let (boot, start) = name.split_once('-')?;
         let segment =
             Segment { boot: u64::from_str_radix(boot, 16).ok()?, start: u64::from_str_radix(start, 16).ok()? };
-        (segment.name() == name).then_some(segment)
+        // The positions of its bytes must not overflow.
+        (segment.name() == name && segment.start <= u64::MAX - MAX_FILE_BYTES).then_some(segment)
     }
 
     /// Its file name.

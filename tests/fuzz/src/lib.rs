@@ -6,6 +6,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "servers and their clients need the host's clock")]
 
+mod agents;
 mod arbiters;
 mod devices;
 mod frames;
@@ -21,7 +22,9 @@ use tokio::runtime::{Builder, Runtime};
 pub type Target = fn(&[u8]);
 
 /// All of them, by name.
-pub const TARGETS: [(&str, Target); 19] = [
+pub const TARGETS: [(&str, Target); 22] = [
+    ("agent-client", agents::client),
+    ("agent-server", agents::server),
     ("arbiter-peer", arbiters::peer),
     ("channel", frames::channel),
     ("console-client", frames::console_client),
@@ -36,6 +39,7 @@ pub const TARGETS: [(&str, Target); 19] = [
     ("register", arbiters::register),
     ("registry", images::registry),
     ("snapshot", frames::snapshot),
+    ("stored-output", agents::stored_output),
     ("tar", images::tar),
     ("tunnel", frames::tunnel),
     ("virtio-blk", devices::disk),

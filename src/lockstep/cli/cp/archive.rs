@@ -140,3 +140,78 @@ impl<R: Read> Read for Whole<R> {
         if length == 0 && self.left > 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(length) }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::cli::shared::damage::{cases, damaged};
+
+    /// An archive with each kind of file, and a long name.
+    fn archive() -> Vec<u8> {
+        let (mut archive, long) = (Builder::new(Vec::new()), "long/".repeat(30));
+        for (kind, path, contents) in [
+            (EntryType::Directory, "a", ""),
+            (EntryType::Regular, "a/b/c", "text"),
+            (EntryType::Symlink, "a/link", ""),
+            (EntryType::XHeader, "pax", "14 path=other\n"),
+            (EntryType::Fifo, "pipe", ""),
+            (EntryType::Regular, &(long + "name"), ""),
+        ] {
+            let mut header = Header::new_gnu();
+            header.set_entry_type(kind);
+            header.set_size(contents.len() as u64);
+            header.set_mode(0o755);
+            header.set_uid(1);
+            header.set_gid(2);
+            if kind == EntryType::Symlink {
+                header.set_link_name("b/c").unwrap();
+            }
+            archive.append_data(&mut header, path, contents.as_bytes()).unwrap();
+        }
+        archive.into_inner().unwrap()
+    }
+
+    /// Converts an archive. The tree must be whole, and have only names that stay in its destination.
+    fn is_accepted(archive: &[u8]) -> bool {
+        // A sparse file may have any size.
+        let mut tree = io::Cursor::new(vec![0; 1 << 16].into_boxed_slice());
+        if to_tree(archive, true, &mut tree).is_err() {
+            return false;
+        }
+        let mut tree = &tree.get_ref()[..tree.position() as usize];
+        let (first, mut depth) = (Entry::read_first(&mut tree, Vec::new()).unwrap(), 1);
+        assert!(first.is_directory());
+        while depth > 0 {
+            match Entry::read_next(&mut tree, depth - 1).unwrap() {
+                None => depth -= 1,
+                Some(entry) if entry.is_directory() => depth += 1,
+                Some(entry) if entry.kind() == SFlag::S_IFREG => stream::read_contents(&mut tree, io::sink()).unwrap(),
+                Some(_) => {}
+            }
+        }
+        assert!(tree.is_empty());
+        true
+    }
+
+    #[test]
+    fn an_archive_with_each_kind_of_file_is_accepted() {
+        assert!(is_accepted(&archive()));
+    }
+
+    proptest! {
+        #![proptest_config(cases(2000))]
+
+        #[test]
+        fn a_damaged_archive_is_refused_or_becomes_a_valid_tree(mut bytes in damaged(archive())) {
+            // Otherwise the checksums would catch nearly all damage.
+            for block in bytes.as_chunks_mut::<512>().0.iter_mut().filter(|block| block[257..].starts_with(b"ustar")) {
+                let mut header = Header::from_byte_slice(block).clone();
+                header.set_cksum();
+                *block = *header.as_bytes();
+            }
+            is_accepted(&bytes);
+        }
+    }
+}

@@ -23,7 +23,7 @@ use lockstep_transport::roster::{self, Kind, Member, Roster};
 use lockstep_transport::{Flaw, Stream, TrustError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, ToSocketAddrs};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -77,7 +77,7 @@ async fn send<T: Serialize>(stream: &mut Stream, message: &Result<T, String>) ->
     Ok(stream.write_all(&[&(bytes.len() as u32).to_be_bytes()[..], &bytes].concat()).await?)
 }
 
-async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> anyhow::Result<T> {
+async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> anyhow::Result<T> {
     let length = stream.read_u32().await? as usize;
     ensure!(length <= 2 * roster::MAX_BYTES, "its message is too long");
     let mut bytes = vec![0; length];
@@ -136,10 +136,9 @@ fn check_token(record: &Record, token: &Token) -> anyhow::Result<()> {
     bail!("the token has expired {ago} ago, by that host's clock: `lockstep cluster token` there prints a new one")
 }
 
-async fn admit(arbiters: &Arbiters, token: &Token, application: Application) -> anyhow::Result<Roster> {
-    let Application { name, member, ports } = application;
+fn check_application(Application { name, member, ports }: &Application) -> anyhow::Result<()> {
     let is_machine = member.kind != Kind::Operator;
-    ensure!(lockstep_arbiter::is_name(&name), "the name must have 1 to {} bytes", lockstep_arbiter::MAX_NAME);
+    ensure!(lockstep_arbiter::is_name(name), "the name must have 1 to {} bytes", lockstep_arbiter::MAX_NAME);
     ensure!(
         member.id.len() == ID_LETTERS
             && member.authority.len() <= 4096
@@ -150,6 +149,12 @@ async fn admit(arbiters: &Arbiters, token: &Token, application: Application) -> 
             && ports.len() <= PROBES,
         "the application is invalid"
     );
+    Ok(())
+}
+
+async fn admit(arbiters: &Arbiters, token: &Token, application: Application) -> anyhow::Result<Roster> {
+    check_application(&application)?;
+    let Application { name, member, ports } = application;
     if let Some(address) = member.address {
         let closed = closed_ports(ports.iter().map(|port| SocketAddr::new(address, *port))).await;
         let closed: Vec<String> = closed.keys().map(|at| at.port().to_string()).collect();
@@ -328,8 +333,84 @@ pub fn news(known: &Roster, answers: &BTreeMap<String, Answer>) -> News {
 
 #[cfg(test)]
 mod tests {
+    use lockstep_transport::enrolment::MemberKeys;
+    use proptest::prelude::*;
+
     use super::super::seats::tests::roster;
     use super::*;
+    use crate::cli::shared::damage::{cases, damaged};
+
+    fn json<T: Serialize>(message: T) -> Vec<u8> {
+        serde_json::to_vec(&Ok::<_, String>(message)).unwrap()
+    }
+
+    fn received<T: DeserializeOwned>(json: &[u8]) -> Option<T> {
+        let bytes = [&(json.len() as u32).to_be_bytes()[..], json].concat();
+        crate::process::runtime().unwrap().block_on(receive(&mut &bytes[..])).ok()
+    }
+
+    fn application() -> Application {
+        let keys = MemberKeys::new(Kind::Host).unwrap();
+        let member = roster("d").members.remove("d").unwrap();
+        let member = Member { id: keys.id().into(), authority: keys.authority().into(), ..member };
+        let application = Application { name: "d".into(), member, ports: vec![PROBES as u16] };
+        check_application(&application).unwrap();
+        application
+    }
+
+    fn greeting() -> Greeting {
+        Greeting { roster: Roster { version: 2, ..roster("a1 b2 c3 w") }, time_s: 1 }
+    }
+
+    proptest! {
+        #![proptest_config(cases(500))]
+
+        #[test]
+        fn no_opening_is_served_without_keys(
+            opening in damaged([&MAGIC[..], &[BY_TOKEN], &[b'0'; ID_LETTERS]].concat()),
+        ) {
+            let answered = crate::process::runtime().unwrap().block_on(async {
+                let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+                let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+                client.write_all(&opening).await.unwrap();
+                client.shutdown().await.unwrap();
+                let _ = answer(listener.accept().await.unwrap().0, None).await;
+                let mut answered = Vec::new();
+                let _ = client.read_to_end(&mut answered).await;
+                answered
+            });
+            prop_assert!(matches!(answered[..], [] | [Hint::NO_MAJORITY]), "{answered:?}");
+        }
+
+        #[test]
+        fn no_application_changes_another_member(bytes in damaged(json(application()))) {
+            let before = roster("a1 b2 c3");
+            let mut after = before.clone();
+            if let Some(application) = received(&bytes).filter(|application| check_application(application).is_ok())
+                && add(&mut after, &application.name, &application.member).is_ok()
+            {
+                prop_assert_eq!(after.members.remove(&application.name).map(|member| member.seat), Some(None));
+            }
+            prop_assert_eq!(after, before);
+        }
+
+        #[test]
+        fn no_greeting_brings_an_older_or_a_foreign_roster(bytes in damaged(json(greeting()))) {
+            let known = roster("a1 b2 c3");
+            if let Some(greeting) = received(&bytes)
+                && let News::Roster(newer) = news(&known, &[("a".into(), Answer::Greeting(greeting))].into())
+            {
+                prop_assert!(newer.version > known.version && newer.cluster == known.cluster);
+                super::super::seats::is_settled(&newer);
+            }
+        }
+    }
+
+    #[test]
+    fn a_length_is_checked_before_its_message_is_read() {
+        let error = crate::process::runtime().unwrap().block_on(receive::<Application>(&mut &[0xff; 4][..]));
+        assert_eq!(error.unwrap_err().to_string(), "its message is too long");
+    }
 
     #[test]
     fn a_removed_host_does_not_mislead_one_that_was_down() {

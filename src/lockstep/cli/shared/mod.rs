@@ -6,6 +6,8 @@ pub mod cluster_images;
 pub(super) mod config;
 pub(super) mod console_output;
 pub mod container_args;
+#[cfg(test)]
+pub(super) mod damage;
 pub(super) mod docker_habits;
 pub(super) mod files;
 pub mod health_args;
