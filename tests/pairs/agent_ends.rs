@@ -63,3 +63,19 @@ fn a_vm_that_is_lost_with_its_process_has_an_event() {
     let placement = cluster.sees("its end", |view| view.vms["vm"].placement.clone().filter(|it| it.is.ended.is_some()));
     assert!(!placement.is.has_crashed());
 }
+
+#[test]
+fn a_host_that_shuts_down_does_not_end_its_vm() {
+    let mut cluster = Cluster::of(&["alpha", "beta"], 64);
+    cluster.does("protect vm --memory 32 --timeout 2000 --primary alpha --guest idle");
+    // As systemd does: first the units, and at last all other processes.
+    cluster.agents.agent("alpha").signal(Signal::SIGTERM);
+    cluster.agents.agent("alpha").ends().unwrap();
+    cluster.agents.signal_replicas("alpha", Signal::SIGTERM);
+    let has_ended = cluster.sees("a takeover or an end", |view| {
+        let vm = &view.vms["vm"];
+        let has_ended = vm.placement.as_ref()?.is.ended.is_some();
+        (has_ended || vm.runner()?.host == "beta").then_some(has_ended)
+    });
+    assert!(!has_ended);
+}

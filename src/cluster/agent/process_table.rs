@@ -25,6 +25,9 @@ use super::{environment, plug};
 use crate::files::Directory;
 use crate::process::Process;
 
+/// The environment variable by which a process knows that an agent has started it.
+pub const MANAGED_VARIABLE: &str = "LOCKSTEP_MANAGED";
+
 /// The files with the processes of the host's storage node and of its [ingress](crate::ingress). Their output is in
 /// the same with `.log`.
 const NODE: &str = "storage.node";
@@ -359,6 +362,7 @@ impl ProcessTable {
                 // The agent's port finds the images that its processes use through the cache's index.
                 command.env("XDG_CACHE_HOME", &self.directory);
             }
+            command.env(MANAGED_VARIABLE, "1");
             command.env(stored::DIRECTORY_VARIABLE, Directory::Logs(name.clone()).path(&self.directory));
             command
                 .stdin(environment::as_input(variables.as_deref())?)

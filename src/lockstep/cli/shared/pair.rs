@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use lockstep_arbiter::{Opened, uri::ArbiterUri};
+use lockstep_cluster::agent::process_table::MANAGED_VARIABLE;
 use lockstep_cluster::process::Process;
 use lockstep_cluster::records::Side;
 use lockstep_cluster::side::{Entry, Listed, reachable};
@@ -35,7 +36,7 @@ use super::limits::{LimitArgs, Writes};
 use super::listen::listen;
 use super::units;
 use crate::cli::events;
-use crate::process::{Signals, stop_on_signal};
+use crate::process::{Signals, leave_on_signal, stop_on_signal};
 
 /// Where a host serves the console, if its user does not say.
 pub(in crate::cli) const DEFAULT_CONTROL: &str = "127.0.0.1:7701";
@@ -236,7 +237,10 @@ async fn serve<T: Send + 'static>(
         let _ = stop.await;
     }));
     let waits = task::spawn(wait::print_waits(host_control.waits_for()));
-    let interrupts = task::spawn(stop_on_signal(signals, host_control));
+    let interrupts = match std::env::var_os(MANAGED_VARIABLE) {
+        Some(_) => task::spawn(leave_on_signal(signals, host_control)),
+        None => task::spawn(stop_on_signal(signals, host_control)),
+    };
     let result = task::spawn(machine).await.context("the driver of the pair panicked");
     waits.abort();
     interrupts.abort();
