@@ -1,8 +1,9 @@
 //! Tests of `lockstep cluster`, on computers with only a router between them. `guides.rs` runs PostgreSQL there.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use support::computers::{Computers, Layout};
 use support::eventually;
+use support::registry::{Image, Registry};
 
 fn status(computers: &Computers, on: &str) -> Option<Value> {
     let output = computers.start(on, "lockstep cluster status --json 2>/dev/null").ends().ok()?;
@@ -72,7 +73,7 @@ fn hosts_join_in_the_foreground_and_are_told_what_is_wrong() {
     twice.iter_mut().for_each(|b| drop(b.line_with("b is in the cluster, at 10.0.2.1: 2 machines, 1 arbiter")));
     assert!(!computers.run("b", "cat /proc/[0-9]*/cmdline || true").contains(&join[join.len() - 32..]));
     let two = becomes(&computers, "b", "a* up, b up", 0);
-    assert_eq!(two["machines"][0]["if_lost"], serde_json::json!(["the arbiters have no majority"]));
+    assert_eq!(two["machines"][0]["if_lost"], json!(["the arbiters have no majority"]));
     computers.start("w", &format!("{join} --witness")).line_with("3 machines, 3 arbiters");
     computers.run("you", &join.replace(" join ", " login "));
     assert!(computers.run("you", "lockstep protect vm --guest idle --primary a").contains("runs on a, protected by b"));
@@ -158,4 +159,103 @@ fn hosts_are_replaced_under_running_vms_and_their_keys_stop_working() {
 
     computers.run("c", "lockstep cluster remove root@you");
     computers.refuses("you", "lockstep vms", REFUSED);
+}
+
+/// Counts its boots in `/data/count`.
+fn service(version: u32) -> Image {
+    let script = format!(
+        "n=$(cat /data/count 2>/dev/null || echo 0); echo version {version} finds $n; trap 'exit 0' TERM
+        echo $((n + 1)) >/data/count; sync; while :; do sleep 0.2; done"
+    );
+    Image::busybox(json!({ "Cmd": ["/bin/sh", "-c", script] }))
+}
+
+/// Computers with systemd, of which `a` reaches a registry with `service:1` and `service:2`.
+fn with_services(names: &[&str]) -> (Computers, Registry) {
+    let registry = Registry::start();
+    (1..=2).for_each(|version| registry.push(&format!("service:{version}"), &service(version)));
+    let mut computers = Computers::up(Layout::RoutedWithSystemd, names);
+    computers.reach_registry("a", &registry);
+    (computers, registry)
+}
+
+/// Repeats a command until it succeeds and prints this text.
+#[track_caller]
+fn prints(computers: &Computers, on: &str, command: &str, text: &str) {
+    println!("{on}# {command}");
+    eventually(text, || computers.start(on, command).ends().ok().filter(|output| output.contains(text)));
+}
+
+#[test]
+fn a_service_survives_a_loss_at_once_and_gets_a_new_image_and_a_larger_volume() {
+    let (mut computers, registry) = with_services(&["a", "b", "c"]);
+    let join = computers.start("a", "lockstep cluster init").line_with("lockstep cluster join");
+    ["b", "c"].into_iter().for_each(|host| drop(computers.run(host, &join)));
+    // `a` runs the VM, is the first node of its volume, and has pulled its image.
+    computers.run("a", "lockstep protect vm -m 300 --primary a -v data:/data service:1");
+    computers.crash("a");
+    prints(&computers, "b", "lockstep exec vm -- grep -H . /data/count", "count:1");
+    computers.run("a", "lockstep cluster start");
+    computers.reach_registry("a", &registry);
+    becomes(&computers, "b", "a* up, b* up, c* up", 1);
+
+    assert!(computers.run("a", "lockstep update vm service:2").contains("service:1 -> service:2"));
+    prints(&computers, "b", "lockstep logs vm", "version 1 finds 0\nversion 2 finds 1\n");
+
+    let size_gib = "lockstep exec vm -- df -m /data | awk '/data/ { print \"size\", int($2 / 10000) }'";
+    prints(&computers, "b", size_gib, "size 1");
+    computers.run("c", "lockstep volume resize data --size 20G");
+    prints(&computers, "b", size_gib, "size 2");
+    computers.run("b", "lockstep exec vm -- sh -c 'seq 300000 >/data/numbers; sync'");
+    becomes(&computers, "b", "a* up, b* up, c* up", 1);
+    let runner = computers.run("b", "lockstep vms --json 2>/dev/null");
+    let runner = serde_json::from_str::<Value>(&runner).unwrap()["runs_on"].as_str().unwrap().to_owned();
+    computers.crash(&runner);
+    let other = if runner == "b" { "c" } else { "b" };
+    // After a boot, nothing comes from the guest's cache.
+    prints(&computers, other, "lockstep vms", "degraded");
+    computers.run(other, "lockstep update vm -e A=1");
+    prints(&computers, other, size_gib, "size 2");
+    prints(&computers, other, "lockstep exec vm -- sh -c 'seq 300000 | cmp - /data/numbers && echo same'", "same");
+}
+
+#[test]
+fn a_cluster_grows_to_five_hosts_under_a_vm_and_a_removal_is_cancelled() {
+    let (computers, _registry) = with_services(&["a", "b", "c", "d", "e", "you"]);
+    let join = computers.start("a", "lockstep cluster init").line_with("lockstep cluster join");
+    computers.run("b", &join);
+    computers.run("you", &join.replace(" join ", " login "));
+    computers.run("a", "lockstep protect vm -m 300 --primary a -v data:/data service:1");
+    assert_eq!(status(&computers, "you").unwrap()["advice"], json!([]));
+    let follows_advice = |machines, quorum: &str, survives| {
+        let command = format!("lockstep update vm --log-quorum {quorum}");
+        assert_eq!(becomes(&computers, "you", machines, 1)["advice"], json!([command]));
+        assert!(computers.run("you", "lockstep cluster status").ends_with(&format!("  {command}\n")));
+        computers.run("you", &command);
+        assert_eq!(becomes(&computers, "you", machines, survives)["advice"], json!([]));
+    };
+    computers.run("c", &join);
+    follows_advice("a* up, b* up, c* up", "2/3", 1);
+    prints(&computers, "you", "lockstep volume list --json | grep -o '\"complete\":true' | grep -n .", "3:");
+    ["d", "e"].map(|host| computers.start(host, &join)).into_iter().for_each(|host| drop(host.ends().unwrap()));
+    let five = "a* up, b* up, c* up, d* up, e* up";
+    follows_advice(five, "3/5", 2);
+
+    let hosts = || {
+        let vm = vm(&computers, "vm");
+        [&vm["runs_on"], &vm["backups"][0]].map(|host| host.as_str().unwrap().to_owned())
+    };
+    let [runner, _] = hosts();
+    let cancel = format!("lockstep cluster remove {runner} --cancel");
+    computers.refuses("you", &cancel, "is not being removed");
+    // The removal is held at its first step.
+    let held = "while ! grep -qs moving said; do sleep 0.01; done; kill -STOP $!";
+    let removal =
+        format!("lockstep cluster remove {runner} 2>said & {held}; {cancel}; kill -CONT $!; wait $! || cat said");
+    assert!(computers.run("you", &removal).contains("cancelled the removal"));
+    becomes(&computers, "you", five, 2);
+
+    prints(&computers, "you", "lockstep vms", " protected ");
+    hosts().iter().for_each(|host| computers.crash(host));
+    prints(&computers, "you", "lockstep exec vm -- grep -H . /data/count", "count:3");
 }

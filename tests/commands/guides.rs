@@ -1,8 +1,6 @@
 //! Follows the guides for several computers: runs each command where its prompt says, and compares its output with the
 //! lines below it, in which `…` stands for any text.
 
-use std::net::{TcpListener, TcpStream};
-
 use support::computers::{self, Computers, Layout};
 use support::eventually;
 use support::registry::{Image, Registry};
@@ -84,22 +82,10 @@ impl Site {
         Site::of(Computers::up(Layout::Switched, &["you", "a", "b"]))
     }
 
-    /// Those of the guides for a cluster. `host-a` reaches the registry at its own loopback address.
+    /// Those of the guides for a cluster.
     fn routed(registry: &Registry) -> Site {
         let mut computers = Computers::up(Layout::RoutedWithSystemd, &[&HOSTS[..], &["you"]].concat());
-        let listener = computers.within(HOSTS[0], || TcpListener::bind("127.0.0.1:5000")).expect("a free port");
-        let registry = registry.address().to_owned();
-        std::thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let server = TcpStream::connect(&registry).expect("the registry runs");
-                let clone = |socket: &TcpStream| socket.try_clone().expect("a descriptor");
-                for (mut from, mut to) in [(clone(&client), clone(&server)), (server, client)] {
-                    std::thread::spawn(move || drop(std::io::copy(&mut from, &mut to)));
-                }
-            }
-        });
-        computers.variables.push(("LOCKSTEP_REGISTRY_MIRROR".into(), "http://127.0.0.1:5000".into()));
-        computers.variables.push(("NO_PROXY".into(), "*".into()));
+        computers.reach_registry(HOSTS[0], registry);
         Site::of(computers)
     }
 

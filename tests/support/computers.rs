@@ -5,12 +5,14 @@
 use std::cell::Cell;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use lockstep::testbed::process::program;
 use nix::sched::{CloneFlags, setns};
 
+use crate::registry::Registry;
 use crate::{eventually, scratch};
 
 /// How the computers are connected.
@@ -104,6 +106,24 @@ impl Computers {
             computers.run(name, &if index < hosts { join.clone() } else { join.replace(" join ", " login ") });
         }
         computers
+    }
+
+    /// Lets a registry take Docker Hub's place. Only this computer reaches it, at its own loopback address, and only
+    /// until it crashes.
+    pub fn reach_registry(&mut self, computer: &str, registry: &Registry) {
+        let listener = self.within(computer, || TcpListener::bind("127.0.0.1:5000")).expect("a free port");
+        let registry = registry.address().to_owned();
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let server = TcpStream::connect(&registry).expect("the registry runs");
+                let clone = |socket: &TcpStream| socket.try_clone().expect("a descriptor");
+                for (mut from, mut to) in [(clone(&client), clone(&server)), (server, client)] {
+                    std::thread::spawn(move || drop(std::io::copy(&mut from, &mut to)));
+                }
+            }
+        });
+        self.variables.push(("LOCKSTEP_REGISTRY_MIRROR".into(), "http://127.0.0.1:5000".into()));
+        self.variables.push(("NO_PROXY".into(), "*".into()));
     }
 
     /// A command beside the computers. `offline`: it has their switch's or router's network instead of this machine's.

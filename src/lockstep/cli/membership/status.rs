@@ -20,6 +20,7 @@ use super::record::Arbiters;
 use super::survival::{Dependencies, Quorum, Replicas};
 use super::{copies, seats};
 use crate::cli::shared::cluster::look_through;
+use crate::cli::shared::protection::{self, default_quorum};
 use crate::cli::shared::table::Table;
 use crate::cli::{FAILED, print};
 use crate::process::runtime;
@@ -205,6 +206,19 @@ impl Survey {
         down.map(|(name, _)| format!("VM {name} does not run (lockstep vms)")).chain(dependencies.harm(&[])).collect()
     }
 
+    /// The commands that give VMs the logs that they would get if they were new. Only a boot begins a log.
+    fn advice(&self, dependencies: &Dependencies) -> Vec<String> {
+        let advise = |(name, vm): (&String, &Vm)| {
+            let spec = &vm.spec.as_ref().filter(|_| vm.runner().is_some())?.is;
+            let next = spec.at_next_boot();
+            let quorum = default_quorum(dependencies.agents.len(), next.method, next.disk.as_deref())?;
+            let nodes = |quorum: &str| quorum.parse().ok().map(|quorum: protection::Quorum| quorum.nodes);
+            let has_fewer = spec.log.as_ref().and_then(|log| nodes(&log.quorum)) < nodes(quorum);
+            (has_fewer && next.guest.is_some()).then(|| format!("lockstep update {name} --log-quorum {quorum}"))
+        };
+        self.view.vms.iter().filter_map(advise).collect()
+    }
+
     fn tolerance(&self, dependencies: &Dependencies) -> usize {
         if self.error.is_some() { 0 } else { dependencies.tolerance() }
     }
@@ -243,6 +257,11 @@ impl Survey {
             let _ =
                 writeln!(below, "A power failure of all hosts ends the VMs without a log: {}.", without_log.join(", "));
         }
+        let advice = self.advice(&dependencies);
+        if !advice.is_empty() {
+            below += "With these hosts, VMs can have a log that survives more. This boots them again:\n";
+            below.extend(advice.iter().map(|command| format!("  {command}\n")));
+        }
         format!("{table}{below}")
     }
 
@@ -263,6 +282,7 @@ impl Survey {
             "machines": machines.collect::<Vec<_>>(),
             "operators": self.operators(),
             "trouble": self.trouble(&dependencies),
+            "advice": self.advice(&dependencies),
             "survives": self.tolerance(&dependencies),
         })
     }

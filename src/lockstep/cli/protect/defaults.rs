@@ -20,17 +20,11 @@ impl ProtectArgs {
         };
         let hosts = || roster.members.iter().filter(|(_, member)| member.kind == Kind::Host && !member.is_leaving);
         let living = hosts().filter(|(name, _)| view.hosts.get(*name).is_some_and(|host| host.record.is_some()));
-        let quorum = match living.count() {
-            0..3 => None,
-            3..5 => Some("2/3"),
-            5.. => Some("3/5"),
-        };
-        if quorum.is_none() && hosts().count() >= 3 && self.log_quorum.is_none() {
+        let living = living.count();
+        if living < 3 && hosts().count() >= 3 && self.log_quorum.is_none() {
             note!("fewer than three hosts run, so `{}` gets no log: it ends if both its hosts are lost", self.vm);
         }
-        let (method, disk) =
-            (self.protect.unwrap_or(Method::Replay), self.disk.as_ref().and_then(|disk| disk.parse().ok()));
-        let quorum = quorum.filter(|_| protection::check(method, Some(ReleaseOn::Both), disk.as_ref()).is_ok());
+        let quorum = protection::default_quorum(living, self.protect.unwrap_or(Method::Replay), self.disk.as_deref());
         let log = quorum.map(|quorum| Log { quorum: quorum.into(), release_on: ReleaseOn::Both });
         Spec { timeout_ms: TIMEOUT_MS, log, ..Spec::default() }
     }

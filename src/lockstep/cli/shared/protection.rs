@@ -36,7 +36,7 @@ impl ReleaseArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quorum {
     write: usize,
-    nodes: usize,
+    pub(in crate::cli) nodes: usize,
 }
 
 impl std::str::FromStr for Quorum {
@@ -82,6 +82,18 @@ impl Quorum {
             );
         }
         Ok(NewLog { write_quorum: self.write, nodes: self.nodes, replaces: held.map(|log| log.number) })
+    }
+}
+
+/// The `--log-quorum` for a VM in a cluster of so many hosts, each with a storage node. `None`: a log would not survive
+/// the loss of a host, or the VM cannot have one.
+pub fn default_quorum(hosts: usize, method: Method, disk: Option<&str>) -> Option<&'static str> {
+    let disk = disk.and_then(|disk| disk.parse().ok());
+    check(method, Some(ReleaseOn::Both), disk.as_ref()).ok()?;
+    match hosts {
+        0..3 => None,
+        3..5 => Some("2/3"),
+        5.. => Some("3/5"),
     }
 }
 

@@ -117,6 +117,12 @@ pub async fn provide_replicated(arbiter: &ArbiterUri, volumes: &[NamedVolume]) -
         }
         wait_for_chain(&known, &name).await?;
     }
+    // Hosts may just have joined. Until one of them has a copy, the VM would not survive the loss of the first.
+    for NamedVolume { name, .. } in volumes {
+        if catalogue.volumes.get(name).is_some_and(|volume| volume.chain.copies() < volume.nodes.len().min(2)) {
+            wait_for_chain(&known, name).await?;
+        }
+    }
     Ok(())
 }
 
