@@ -111,9 +111,9 @@ const DEVICES: sched::Devices = sched::Devices {
             process::ask_to_end();
         }
     },
-    before_run: || {
+    before_run: |is_brief| {
         disk::before_run();
-        net::before_run();
+        net::before_run(is_brief);
     },
     sleep: |seen| {
         // If a disk request has completed meanwhile, no interrupt will report it: check again instead of sleeping.

@@ -23,6 +23,11 @@ use crate::sched::{self, Timer, WaitQueue};
 const BATCH: usize = 256;
 /// After this many received frames, the card is told of their free buffers even if nothing was sent.
 const RETURNED: usize = 32;
+/// Sent frames wait for at most this many short turns of other threads, which may add theirs. Each notification of the
+/// card costs an exit, and a protected guest also a round trip of its host's threads.
+const HELD_TURNS: usize = 3;
+/// They wait at most this long, if a turn is not short after all.
+const HELD_NS: u64 = 1_000_000;
 /// The stack's timers run at every poll. The processor wakes for them at most this often.
 const GRAIN_NS: u64 = 10_000_000;
 
@@ -31,6 +36,16 @@ struct Nic {
     /// Frames that were sent and received since the card was last notified.
     sent: usize,
     received: usize,
+    /// The turns of threads for which the sent frames have waited, and the key of the timer that ends their wait.
+    held: Option<(usize, (u64, u64))>,
+}
+
+impl Nic {
+    /// Notes that the card is about to be notified.
+    fn release(&mut self) {
+        (self.sent, self.received) = (0, 0);
+        self.held.take().into_iter().for_each(|(_, timer)| sched::cancel(timer));
+    }
 }
 
 impl Link for Nic {
@@ -73,7 +88,7 @@ pub fn init() {
     random::fill(&mut key);
     *NETWORK.borrow_mut() = Some(Network {
         stack: Stack::new(card, (frames::usage().1 * PAGE / 4) as usize, &key),
-        nic: frames.map(|frames| Nic { frames, sent: 0, received: 0 }),
+        nic: frames.map(|frames| Nic { frames, sent: 0, received: 0, held: None }),
         sockets: Vec::new(),
         addresses: Vec::new(),
         readdressed: Rc::default(),
@@ -177,7 +192,7 @@ pub(super) fn readdressed() -> Rc<WaitQueue> {
 /// Puts waiting packets into the card's queue, and notifies it.
 pub(super) fn flush() {
     with(Network::transmit);
-    before_run();
+    before_run(false);
 }
 
 /// Processes received packets and expired timers, sends packets, and wakes the sockets that have changed.
@@ -210,12 +225,21 @@ pub fn poll() {
 }
 
 /// Called before a thread continues. Notifies the card of new packets, so that they are sent now and not only when the
-/// processor sleeps.
-pub fn before_run() {
+/// processor sleeps. They wait a little if the thread's turn `is_brief`.
+pub fn before_run(is_brief: bool) {
     with(|network| {
-        if let Some(nic) = network.nic.as_mut().filter(|nic| nic.sent > 0 || nic.received >= RETURNED) {
-            (nic.sent, nic.received) = (0, 0);
-            nic.frames.sync();
+        let Some(nic) = network.nic.as_mut().filter(|nic| nic.sent > 0 || nic.received >= RETURNED) else { return };
+        let may_wait = is_brief && nic.sent.max(nic.received) < RETURNED;
+        match &mut nic.held {
+            Some((turns, _)) if may_wait && *turns < HELD_TURNS => *turns += 1,
+            None if may_wait => {
+                let expired = Timer::Call(Rc::new(|| before_run(false)));
+                nic.held = Some((1, sched::at(time::recent_clock_ns() + HELD_NS, expired)));
+            }
+            _ => {
+                nic.release();
+                nic.frames.sync();
+            }
         }
     });
 }
@@ -227,7 +251,7 @@ pub fn sleep(seen: u64) {
         network.transmit();
         match &mut network.nic {
             Some(nic) => {
-                (nic.sent, nic.received) = (0, 0);
+                nic.release();
                 nic.frames.sleep(seen);
             }
             None if pv::present() => gate::wait(seen),

@@ -38,7 +38,7 @@ pub fn shut_down() {
     // These peers must learn that something was lost, and not wait for ever.
     for_all(Stack::give_up);
     wait_while(RESET_NS, |stack| stack.has_output());
-    network::before_run();
+    network::before_run(false);
 }
 
 fn for_all(act: fn(&mut Stack, Id)) {

@@ -55,8 +55,9 @@ pub trait Task {
 pub struct Devices {
     /// Handles their events.
     pub poll: fn(),
-    /// Notifies them of new requests before a thread from the run queue continues.
-    pub before_run: fn(),
+    /// Notifies them of new requests before a thread continues. The argument says whether its turn will probably be
+    /// short.
+    pub before_run: fn(bool),
     /// Sleeps until an event. Returns at once if there was one since the number of interrupts was the argument.
     pub sleep: fn(u64),
 }
@@ -153,7 +154,7 @@ pub fn yield_now() {
     console::flush();
     poll_devices();
     if SCHEDULER.borrow_mut().is_empty() {
-        before_run();
+        before_run(false);
     } else {
         thread.share().has_computed.set(true);
         thread.share().was_preempted.set(true);
@@ -183,6 +184,7 @@ pub fn end_thread() -> ! {
 /// Switches to the next thread that is ready. Returns when this thread runs again.
 fn switch() {
     account();
+    current().share().end_turn(is_slice_over());
     let next = next();
     // The time between two threads is charged to neither.
     ACCOUNTED_NS.store(clock::coarse_ns(), Relaxed);
@@ -217,7 +219,7 @@ fn next() -> Rc<dyn Task> {
         poll_devices();
         let ready = SCHEDULER.borrow_mut().take_next();
         if let Some(next) = ready {
-            before_run();
+            before_run(next.share().is_brief());
             return next;
         }
         console::flush();
@@ -232,8 +234,8 @@ fn poll_devices() {
     timers::run_expired();
 }
 
-fn before_run() {
-    (devices().before_run)();
+fn before_run(is_brief: bool) {
+    (devices().before_run)(is_brief);
     timers::set_alarm_for_thread();
 }
 

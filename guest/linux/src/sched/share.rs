@@ -14,6 +14,19 @@ pub struct Share {
     /// Whether it has lost the processor without waiting, since it last [gave way](super::give_way).
     pub(super) was_preempted: Cell<bool>,
     credit: Cell<u32>,
+    /// How many turns in a row it has ended before a tick.
+    brief_turns: Cell<u8>,
+}
+
+impl Share {
+    pub(super) fn end_turn(&self, saw_tick: bool) {
+        self.brief_turns.update(|turns| if saw_tick { 0 } else { turns.saturating_add(1) });
+    }
+
+    /// Whether its next turn will probably be short.
+    pub(super) fn is_brief(&self) -> bool {
+        self.brief_turns.get() >= 2
+    }
 }
 
 /// Takes the next thread from the run queue. Each round earns a thread its weight, and a turn costs the highest one.
