@@ -31,10 +31,15 @@ pub fn directory() -> Option<PathBuf> {
     Some(cache.join(BELOW_CACHE_HOME))
 }
 
+/// Creates a directory of the cache, which only its user may read.
+pub(crate) fn create(directory: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(|error| naming(directory, error))
+}
+
 /// The image of these files. Makes it if it is not in the cache, and returns whether it did.
 pub fn image(tree: &Tree) -> anyhow::Result<(PathBuf, bool)> {
     let directory = directory().context("nowhere to keep an image: neither XDG_CACHE_HOME nor HOME is set")?;
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory).map_err(|error| naming(&directory, error))?;
+    create(&directory)?;
     let path = directory.join(format!("{:032x}.img", key(tree)?));
     // The modification time is the time of the last use.
     let now = TimeSpec::UTIME_NOW;

@@ -1,15 +1,15 @@
 //! Collects the files that a program of this host needs: the program, files named in its arguments, and its libraries.
 //! On Debian it adds the packages that these belong to, with their dependencies.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
-use std::process::{Command, Stdio};
 
+use super::dpkg;
 use super::program::{self, Program, ProgramError};
 use super::tree::{Data, Kind, Node, Tree, naming};
 
@@ -87,7 +87,7 @@ pub fn gather(
     };
     let more: Vec<PathBuf> = more.iter().map(named).collect();
     more.iter().filter(|file| file.is_file()).for_each(|file| drop(host.add_program(file)));
-    host.add_packages()?;
+    host.add_packages();
     for file in SETTINGS {
         host.add_below(Path::new(file));
     }
@@ -203,12 +203,13 @@ impl Host<'_> {
         if !real.is_file() || !is_readable(&real) {
             return Err(ProgramError::NotExecutable(path.into()));
         }
+        if self.programs.contains(&real) {
+            return self.add(path).map_err(cannot);
+        }
         let bytes = program::program_bytes(&Data::File(real.clone())).map_err(cannot)?;
         let program = Program::read(&bytes).map_err(|why| ProgramError::Unfit { path: path.into(), why })?;
         self.add(path).map_err(cannot)?;
-        if !self.programs.insert(real.clone()) {
-            return Ok(());
-        }
+        self.programs.insert(real.clone());
         match program {
             Program::Script(words) => {
                 self.add_program(&self.directory.join(&words[0]))?;
@@ -237,32 +238,9 @@ impl Host<'_> {
         Ok(())
     }
 
-    /// Adds the packages of all collected programs and libraries, the packages that those recommend, their
-    /// dependencies, and all essential packages, which no package has to depend on. Does nothing on systems without
-    /// `dpkg`.
-    fn add_packages(&mut self) -> anyhow::Result<()> {
-        let Some(packages) = packages() else { return Ok(()) };
-        // A package may list its file under `/bin` although that is now a link to `/usr/bin`.
-        let paths =
-            self.programs.iter().filter_map(|path| path.to_str()).filter(|path| !path.contains(['*', '?', '[', '\\']));
-        let paths: Vec<&str> = paths.flat_map(|path| [Some(path), path.strip_prefix("/usr")]).flatten().collect();
-        let owners = query(&[&["--search"][..], paths.as_slice()].concat()).unwrap_or_default();
-        let owners = owners.lines().filter_map(|line| line.split_once(": ")).flat_map(|(names, _)| names.split(", "));
-        let essential = packages.iter().filter(|(_, package)| package.essential).map(|(name, _)| name.as_str());
-        let owners: Vec<&str> = owners.map(|name| name.split(':').next().unwrap_or(name)).collect();
-        let recommended = owners.iter().filter_map(|name| packages.get(*name)).flat_map(|owner| &owner.recommends);
-        let mut ahead: Vec<&str> =
-            owners.iter().copied().chain(recommended.map(String::as_str)).chain(essential).collect();
-        let mut wanted = BTreeSet::new();
-        while let Some(name) = ahead.pop() {
-            if let Some(package) = packages.get(name)
-                && wanted.insert(&package.name)
-            {
-                ahead.extend(package.needs.iter().map(String::as_str));
-            }
-        }
-        let wanted: Vec<&str> = wanted.into_iter().map(String::as_str).collect();
-        let listed = query(&[&["--listfiles"][..], wanted.as_slice()].concat()).unwrap_or_default();
+    /// Adds the files of the packages that the collected programs and libraries need.
+    fn add_packages(&mut self) {
+        let listed = dpkg::files_for(&self.programs);
         for path in listed.lines().filter(|line| line.starts_with('/') && *line != "/.").map(Path::new) {
             if DOCUMENTATION.iter().any(|documentation| path.starts_with(documentation)) {
                 continue;
@@ -275,7 +253,6 @@ impl Host<'_> {
                 self.add_below(&path.join("__pycache__"));
             }
         }
-        Ok(())
     }
 
     /// Adds the names of Debian alternatives, for example `awk` or `libblas.so.3`, if the file that they link to was
@@ -338,56 +315,4 @@ fn system_libraries() -> Vec<PathBuf> {
         .map(PathBuf::from)
         .filter(|place| place.is_dir())
         .collect()
-}
-
-/// An installed package.
-struct Package {
-    name: String,
-    essential: bool,
-    /// The names of packages that it depends on, or names that other packages provide.
-    needs: Vec<String>,
-    /// The same for recommended packages. Python's library, for example, is only recommended by Python.
-    recommends: Vec<String>,
-}
-
-/// All installed packages, by name and by the names that they provide. `None`: `dpkg` is not available.
-fn packages() -> Option<BTreeMap<String, std::rc::Rc<Package>>> {
-    let format = "${db:Status-Status}\t${Architecture}\t${binary:Package}\t${Essential}\t${Provides}\t\
-                  ${Pre-Depends}, ${Depends}\t${Recommends}\n";
-    let listed = query(&["--show", "--showformat", format])?;
-    // "libc6 (>= 2.34) | musl:any, awk": ignore versions and architectures.
-    let names = |text: &str| -> Vec<String> {
-        let names = text.split([',', '|']).filter_map(|name| name.split_whitespace().next());
-        names.map(|name| name.split(':').next().unwrap_or(name).to_owned()).collect()
-    };
-    let mut packages = BTreeMap::new();
-    for line in listed.lines() {
-        let mut fields = line.split('\t');
-        let mut field = || fields.next().unwrap_or_default();
-        let (status, architecture, name) = (field(), field(), field());
-        let (essential, provides, needs, recommends) = (field(), field(), field(), field());
-        if status != "installed" || !matches!(architecture, "amd64" | "all") {
-            continue;
-        }
-        let package = Package {
-            name: name.into(),
-            essential: essential == "yes",
-            needs: names(needs),
-            recommends: names(recommends),
-        };
-        let package = std::rc::Rc::new(package);
-        let own = name.split(':').next().unwrap_or(name).to_owned();
-        for provided in names(provides) {
-            packages.entry(provided).or_insert_with(|| package.clone());
-        }
-        packages.insert(own, package);
-    }
-    Some(packages)
-}
-
-/// The output of `dpkg-query`. The exit status is ignored, because some of the names may be unknown.
-fn query(arguments: &[&str]) -> Option<String> {
-    let mut command = Command::new("dpkg-query");
-    command.args(arguments).env("LC_ALL", "C").stdin(Stdio::null()).stderr(Stdio::null());
-    Some(String::from_utf8_lossy(&command.output().ok()?.stdout).into_owned())
 }

@@ -11,6 +11,7 @@ pub mod bind;
 pub mod cache;
 mod compression;
 pub mod container;
+mod dpkg;
 pub mod erofs;
 mod extended;
 pub mod host;

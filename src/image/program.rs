@@ -202,10 +202,11 @@ fn read(image: &Tree, path: &Path) -> Result<Program, ProgramError> {
 
 /// The bytes of a program. For any other file, only the first bytes, which show the format.
 pub(super) fn program_bytes(data: &Data) -> io::Result<Vec<u8>> {
-    let (_, mut reader) = data.open()?;
+    let (length, mut reader) = data.open()?;
     let mut bytes = Vec::new();
     reader.by_ref().take(4096).read_to_end(&mut bytes)?;
     if bytes.starts_with(b"\x7fELF") {
+        bytes.reserve(length.min(LARGEST) as usize);
         reader.take(LARGEST).read_to_end(&mut bytes)?;
     }
     Ok(bytes)
