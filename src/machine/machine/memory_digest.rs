@@ -14,18 +14,20 @@ use super::safepoint::PAGE;
 pub struct MemoryDigest {
     pages: Vec<u128>,
     total: u128,
+    changed: usize,
 }
 
 impl MemoryDigest {
     /// The digest of `pages` pages of zeros.
     pub fn new(pages: usize) -> Self {
-        MemoryDigest { pages: vec![0; pages], total: 0 }
+        MemoryDigest { pages: vec![0; pages], total: 0, changed: 0 }
     }
 
     /// Updates the digest for the pages in `dirty` (one bit per page). `read` returns a page's contents, or `None` if
     /// digests exclude it. Returns the pages that changed, ascending, at most [`Digest::MAX_PAGES`].
     pub fn update<'a>(&mut self, dirty: &[u64], read: impl Fn(usize) -> Option<&'a [u8]>) -> Vec<PageCheck> {
         let mut changed = Vec::new();
+        self.changed = 0;
         for (index, &word) in dirty.iter().enumerate() {
             let mut bits = word;
             while bits != 0 {
@@ -36,6 +38,7 @@ impl MemoryDigest {
                 if hash != *known {
                     self.total = self.total.wrapping_sub(*known).wrapping_add(hash);
                     *known = hash;
+                    self.changed += 1;
                     if changed.len() < Digest::MAX_PAGES {
                         changed.push(PageCheck { page: page as u32, check: hash as u16 });
                     }
@@ -51,6 +54,11 @@ impl MemoryDigest {
         let hash = bytes.map_or(0, |bytes| contribution(page, bytes));
         self.total = self.total.wrapping_sub(*known).wrapping_add(hash);
         *known = hash;
+    }
+
+    /// How many pages the last [`update`](Self::update) has found changed.
+    pub(super) fn changed(&self) -> usize {
+        self.changed
     }
 
     /// The digest of all pages.

@@ -4,6 +4,9 @@
 //! `vm-memory` records. Reading either record clears it. So a single collector, behind a lock, reads both and copies
 //! the result to several bitmaps: one for the digests, one for preemptions, and one for each copier of the memory. That
 //! way a joining backup and a snapshot do not take pages from each other.
+//!
+//! KVM's log costs a fault for each page that is written, in each process that maps it. So it is turned off while only
+//! digests need it, and the guest changes much of its memory anyway. A digest then reads all pages in use.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,6 +18,12 @@ use super::memory;
 use super::ram::Ram;
 use super::safepoint::{PAGE, Safepoints};
 use super::vcpu::{KvmError, Vm};
+
+/// KVM's log is turned off if a digest would read at most this many pages for each one that has changed. It is turned on
+/// again at twice as many.
+const READ_FOR_EACH_CHANGE: usize = 4;
+/// The most pages that a digest reads without KVM's log, 256 MiB. The guest stands still meanwhile.
+const MOST_READ: usize = 64 << 10;
 
 /// Handle to a guest's pages. All threads may use it while the guest runs.
 #[derive(Clone)]
@@ -45,6 +54,10 @@ impl Bitmap {
         self.0[page / 64] |= 1 << (page % 64);
     }
 
+    fn count(&self) -> usize {
+        self.0.iter().map(|word| word.count_ones() as usize).sum()
+    }
+
     fn remove(&mut self, page: usize) {
         self.0.get_mut(page / 64).into_iter().for_each(|word| *word &= !(1 << (page % 64)));
     }
@@ -69,9 +82,10 @@ struct Collector {
     digest: Option<Bitmap>,
     /// Pages written since an execution point, for the next preemption. `None`: KVM has not logged all of them.
     stretch: Option<Bitmap>,
-    /// Pages that may not be zero, for a machine that takes digests: KVM has logged from its start.
+    /// Pages that may not be zero, for a machine that takes digests. `None`: KVM has not logged all writes since the last
+    /// digest.
     used: Option<Bitmap>,
-    /// The guest has been preempted for a log, so KVM goes on logging for the next time.
+    /// The guest has been preempted in a log, so KVM goes on logging for the next time.
     was_preempted: bool,
     /// Pages written since the last [`DirtyLog::take`], by the number of the log.
     copiers: BTreeMap<u64, Bitmap>,
@@ -166,8 +180,7 @@ impl Pages {
     /// The pages that may not be zero, apart from writes that are not collected yet.
     fn used(&self) -> Bitmap {
         let known = self.collector().used.clone();
-        let all = |_| vec![u64::MAX; self.inner.count.div_ceil(64)];
-        known.unwrap_or_else(|| Bitmap(self.inner.ram.allocated().unwrap_or_else(all)))
+        known.unwrap_or_else(|| self.inner.allocated())
     }
 
     /// The RAM that has the pages.
@@ -218,12 +231,41 @@ impl Pages {
         from.read_slice(bytes, 0).expect("it has the size of a page");
     }
 
-    /// vCPU thread: the pages written since the last digest.
+    /// vCPU thread: the pages written since the last digest, and maybe others.
     pub(super) fn take_for_digest(&self) -> Result<Vec<u64>, KvmError> {
         let mut collector = self.collector();
         self.inner.collect(&mut collector)?;
         collector.stretch = collector.logging.then(Bitmap::default);
-        Ok(collector.digest.as_mut().map(std::mem::take).unwrap_or_default().0)
+        let Some(mut written) = collector.digest.as_mut().map(std::mem::take) else { return Ok(Vec::new()) };
+        if collector.used.is_none() {
+            let allocated = self.inner.allocated();
+            written.add(&allocated.0);
+            collector.used = collector.logging.then_some(allocated);
+        }
+        Ok(written.0)
+    }
+
+    /// vCPU thread, after a digest that has read these pages and found that so many have changed: chooses whether KVM
+    /// logs the writes until the next one.
+    pub(super) fn choose_logging(&self, read: Vec<u64>, changed: usize) -> Result<(), KvmError> {
+        let mut collector = self.collector();
+        let used = collector.used.as_ref().map_or_else(|| Bitmap(read).count(), Bitmap::count);
+        // The search for the pages in use costs about as much for 64 pages as a digest of one.
+        let cost = used + self.inner.count / 64;
+        let margin = if collector.logging { 1 } else { 2 };
+        let is_cheaper = cost <= (changed * READ_FOR_EACH_CHANGE * margin).min(MOST_READ);
+        let is_needed = collector.was_preempted || !collector.copiers.is_empty();
+        let logs = is_needed || !is_cheaper || (collector.logging && self.inner.ram.allocated().is_err());
+        if logs != collector.logging {
+            self.inner.vm.log_written_pages(logs)?;
+            (collector.logging, collector.used, collector.stretch) = (logs, None, logs.then(Bitmap::default));
+        }
+        Ok(())
+    }
+
+    /// vCPU thread: the replayed guest was preempted. It will be again when this host takes over.
+    pub(super) fn expect_preemptions(&self) {
+        self.collector().was_preempted = true;
     }
 
     /// vCPU thread, at an execution point: the next preemption needs no page that was collected so far.
@@ -269,6 +311,11 @@ impl Collector {
 }
 
 impl Inner {
+    /// The pages for which the host has memory; all, if that is not known.
+    fn allocated(&self) -> Bitmap {
+        Bitmap(self.ram.allocated().unwrap_or_else(|_| vec![u64::MAX; self.count.div_ceil(64)]))
+    }
+
     /// Reads both records of written pages, and adds them to all bitmaps.
     fn collect(&self, collector: &mut Collector) -> Result<(), KvmError> {
         let mut written = Bitmap(if collector.logging { self.vm.take_written_pages()? } else { Vec::new() });

@@ -64,6 +64,7 @@ impl Machine {
             }
         }
         self.vcpu.vm().forget_translations().map_err(failed("skip to a preemption"))?;
+        self.pages.expect_preemptions();
         self.debugger_skips();
         self.arrive_preempted();
         Ok(())

@@ -86,6 +86,7 @@ impl Machine {
                 let pages = digest.update(&dirty, |page| {
                     if Some(page) == safepoint_page { None } else { self.pages.ram().page(page) }
                 });
+                self.pages.choose_logging(dirty, digest.changed())?;
                 (digest.total(), pages)
             }
         };
