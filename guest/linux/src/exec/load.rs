@@ -92,6 +92,7 @@ pub fn execute(
         base = elf.map(&mut memory, None, &mut zero)?;
         start = elf.entry.wrapping_add(base);
     }
+    memory.map_starts();
     let clock = vdso::map(&mut memory)?;
     let stack = Area {
         name: Rc::from(*b"[stack]"),

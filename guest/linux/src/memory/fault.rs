@@ -16,7 +16,7 @@ use crate::memory::pages::{Pages, Waiting};
 /// Pages of a file that are mapped together, if they are in memory.
 const AROUND: u64 = 64;
 /// The most pages of a private, writable part of a file that are copied together: a program's or a library's data.
-const SMALL_DATA: u64 = 16;
+pub(super) const SMALL_DATA: u64 = 16;
 /// Pages of a file that are read from the disk together.
 const READ_AROUND: u64 = 16;
 /// The fewest and the most anonymous pages that are mapped together.
@@ -120,6 +120,18 @@ impl Memory {
             (Some(old), _) => self.fault_in_mapped(start, area, page, old.frame, write),
             (None, Backing::Zero) => self.fault_in_anonymous(start, area, page, write),
             (None, Backing::Pages(pages, first)) => self.fault_in_file(start, area, page, (pages, *first), write),
+        }
+    }
+
+    /// Maps the start of each file in a new address space, which saves its program a fault for each.
+    pub fn map_starts(&self) {
+        for (start, area) in self.areas().filter(|(_, area)| area.protection.read && !frames::is_short()) {
+            if let Backing::Pages(pages, first) = &area.backing
+                && self.map.get(start).is_none()
+            {
+                // The program gets the error if it ever needs this page.
+                let _ = self.fault_in_file(start, area, start, (pages, *first), area.protection.write);
+            }
         }
     }
 

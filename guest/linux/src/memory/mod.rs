@@ -533,8 +533,13 @@ impl Memory {
         self.map(Some((range.start, true)), range.end - range.start, area).map(|_| 0)
     }
 
-    /// Copies the address space for a new process. The pages are shared until either process writes them.
+    /// Copies the address space for a new process. Most pages are shared until either process writes them.
     pub fn fork(&self) -> Answer<Self> {
+        // Both write to the top of the stack and to small data at once. A copy costs less than their two faults.
+        let is_written_soon = |start: u64, area: &Area, at: u64| {
+            area.end - if area.traits.grows_down { at } else { start } <= fault::SMALL_DATA * PAGE
+        };
+        let mut copies_left = 4 * fault::SMALL_DATA;
         let mut new = Memory::new(self.top)?;
         (new.brk, new.anonymous) = (self.brk.clone(), self.anonymous.clone());
         let (mut result, mut changed) = (Ok(()), false);
@@ -549,6 +554,15 @@ impl Memory {
                 continue;
             }
             changed |= self.map.change(start..area.end, |at, old| {
+                if old.access == Access::Write
+                    && copies_left > 0
+                    && is_written_soon(start, area, at)
+                    && let Some(frame) = frames::Frame::copy_of(old.frame)
+                {
+                    copies_left -= 1;
+                    result = new.map.set(at, Mapping { frame, ..old }).and(result);
+                    return Some(old);
+                }
                 let both = Mapping { access: old.access.min(Access::Read), ..old };
                 result = result.and_then(|()| new.map.set(at, Mapping { frame: old.frame.share(), ..both }));
                 Some(both)
