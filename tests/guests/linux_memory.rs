@@ -69,6 +69,18 @@ fn addresses_are_random_unless_a_program_asks_for_fixed_ones() {
     assert_eq!(first[3..], second[3..]);
 }
 
+/// The replays turn KVM's dirty log off and on. So does the first recording, but not the one that keeps snapshots.
+#[test]
+fn digests_and_preemptions_are_the_same_without_the_dirty_log() {
+    let directory = files();
+    for keep in ["", "--keep-last 5s --recordings kept "] {
+        let record = "record --overwrite --log log --digest-interval 100 --root root.img --memory 272";
+        assert_eq!(run(&directory, LOCKSTEP, &format!("{record} {keep}-- /memory churn"))[0], "90 1\n");
+        let [result, _] = run(&directory, LOCKSTEP, "replay log --root root.img");
+        assert!(result.starts_with("equivalent"), "{result}");
+    }
+}
+
 fn resident_mib(process: &Process) -> u64 {
     let pages = fs::read_to_string(format!("/proc/{}/statm", process.pid())).unwrap();
     words(&pages)[1].parse::<u64>().unwrap() >> 8

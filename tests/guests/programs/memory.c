@@ -13,6 +13,8 @@
 #include <unistd.h>
 
 static const long PAGE = 4096, MIB = 1 << 20;
+// 1: incq 16(%rdi); dec %rsi; jnz 1b; ret. It passes no safepoints.
+static const char counts[] = "\x48\xff\x47\x10\x48\xff\xce\x75\xf7\xc3";
 
 // New memory in which each page begins with its own address.
 static char *use(long bytes) {
@@ -82,8 +84,6 @@ static void addresses(char **words) {
 
 // Each line of input begins a step. The first uses more than the RAM below the kernel, and frees most of it.
 static void large(void) {
-    // 1: incq 16(%rdi); dec %rsi; jnz 1b; ret. It passes no safepoints.
-    static const char counts[] = "\x48\xff\x47\x10\x48\xff\xce\x75\xf7\xc3";
     printf("%ld GiB\n", (free_mib() + 512) / 1024);
     getchar();
     char *freed = use(300 * MIB), *kept = use(4 * MIB), *code = use(PAGE);
@@ -100,6 +100,20 @@ static void large(void) {
     }
 }
 
+// Changes most of its memory, then little of it, then most again, and is preempted.
+static void churn(void) {
+    char *at = use(40 * MIB), *code = use(PAGE);
+    memcpy(code, counts, sizeof counts);
+    mprotect(code, PAGE, PROT_READ | PROT_EXEC);
+    for (long round = 1; round <= 90; round++) {
+        for (long page = 0; page < (round / 30 == 1 ? 1 : 40 * MIB / PAGE); page++) at[page * PAGE + 32] = round;
+        munmap(use(MIB), MIB);
+        usleep(10000);
+    }
+    ((void (*)(char *, long))code)(at, 1 << 28);
+    printf("%d %ld\n", at[40 * MIB - PAGE + 32], ((long *)at)[2] >> 28);
+}
+
 // Prints the word that `volume` has changed.
 static void word(void) {
     char text[3] = {0};
@@ -112,6 +126,7 @@ int main(int count, char **words) {
     setbuf(stdout, 0);
     if (!strcmp(words[1], "shortage")) shortage();
     if (!strcmp(words[1], "volume")) volume();
+    if (!strcmp(words[1], "churn")) churn();
     if (!strcmp(words[1], "word")) word();
     if (!strcmp(words[1], "addresses")) addresses(words);
     if (!strcmp(words[1], "large")) large();
