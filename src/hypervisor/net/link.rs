@@ -99,14 +99,13 @@ impl Link {
         match self {
             Link::Tap(tap, buffer) => {
                 while packets.len() < most && packets.has_room(buffer.len()) {
-                    match tap.receive(buffer) {
-                        // A frame that does not fit is not an Ethernet frame.
-                        Ok(Some(length)) => packets.push(&buffer[..length]),
-                        Ok(None) => return Ok(false),
+                    match tap.receive_into(packets, buffer) {
+                        Ok(true) => {}
+                        Ok(false) => return Ok(false),
                         Err(error) if tap::is_gone(&error) => return Err(LinkError::TapGone(error)),
                         // The interface is down.
                         Err(_) => return Ok(false),
-                    };
+                    }
                 }
                 Ok(true)
             }

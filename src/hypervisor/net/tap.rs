@@ -8,11 +8,14 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 
-use lockstep_machine::machine::packets::{HEADER, Offloads};
+use lockstep_machine::machine::packets::{HEADER, Offloads, Packets};
+use nix::errno::Errno;
 use nix::libc;
 use nix::net::if_::{InterfaceFlags, if_nametoindex};
 
 const DEVICE: &str = "/dev/net/tun";
+/// After a frame of this many bytes, the next one is read without a copy.
+const LONG_BYTES: usize = 16 << 10;
 
 mod ioctl {
     use nix::libc;
@@ -94,6 +97,8 @@ pub fn mtu(name: &str) -> Option<u16> {
 /// An open TAP device. No other process can open it meanwhile.
 pub struct Tap {
     file: Arc<File>,
+    /// The last frame was long, so the next one probably is too.
+    is_bulk: bool,
 }
 
 impl Tap {
@@ -120,7 +125,7 @@ impl Tap {
         let setup = |error: nix::Error| TapError::Setup { name: named(), source: error.into() };
         // SAFETY: the file is an attached TAP device, and the kernel reads one integer.
         unsafe { ioctl::set_header_size(file.as_raw_fd(), &(HEADER as libc::c_int)) }.map_err(setup)?;
-        let tap = Tap { file: Arc::new(file) };
+        let tap = Tap { file: Arc::new(file), is_bulk: false };
         tap.set_offloads(Offloads::default()).map_err(|source| TapError::Setup { name: named(), source })?;
         if !is_up(name) {
             tracing::warn!("the TAP device {name} is down and passes no packets: `ip link set {name} up`");
@@ -152,6 +157,40 @@ impl Tap {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
+        }
+    }
+
+    /// Adds one frame to `packets`, which must have room for the longest. `false`: none is available now. Short frames
+    /// pass through `buffer`, so that their batch stays small.
+    pub(super) fn receive_into(&mut self, packets: &mut Packets, buffer: &mut [u8]) -> io::Result<bool> {
+        let mut length = Ok(None);
+        // A frame that is not added is not an Ethernet frame.
+        packets.push_with(|bytes| {
+            length = if self.is_bulk {
+                self.append(bytes)
+            } else {
+                self.receive(buffer).inspect(|length| bytes.extend_from_slice(&buffer[..length.unwrap_or(0)]))
+            };
+            matches!(length, Ok(Some(_)))
+        });
+        Ok(length?.inspect(|length| self.is_bulk = *length >= LONG_BYTES).is_some())
+    }
+
+    /// Reads one frame to the end of a batch's bytes.
+    fn append(&self, bytes: &mut Vec<u8>) -> io::Result<Option<usize>> {
+        bytes.reserve_exact(Packets::MAX_BYTES.saturating_sub(bytes.len()));
+        let room = bytes.spare_capacity_mut();
+        // SAFETY: the file is open, and the kernel writes at most `room.len()` bytes.
+        match Errno::result(unsafe { libc::read(self.file.as_raw_fd(), room.as_mut_ptr().cast(), room.len()) }) {
+            Ok(length) => {
+                let length = room.len().min(length as usize);
+                // SAFETY: the kernel has written these bytes.
+                unsafe { bytes.set_len(bytes.len() + length) };
+                Ok(Some(length))
+            }
+            Err(Errno::EAGAIN) => Ok(None),
+            Err(Errno::EINTR) => self.append(bytes),
+            Err(error) => Err(error.into()),
         }
     }
 
