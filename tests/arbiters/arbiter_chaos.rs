@@ -135,6 +135,17 @@ impl Fire {
 }
 
 #[test]
+fn a_leader_that_removes_itself_says_so_before_it_ends() {
+    let settings = Settings { patient: true, ..Settings::default() };
+    let mut arbiters = Arbiters::start_with(Kind::Lockstep, 3, settings, |_| None).unwrap();
+    let leader = arbiters.leader().unwrap();
+    let words = ["arbiter", "remove", &arbiters.peer(leader), &(leader + 1).to_string()];
+    let removed = Command::new(LOCKSTEP).args(words).output().expect("it can be asked");
+    assert!(removed.status.success(), "{removed:?}");
+    assert!(arbiters.member(leader).ends().unwrap().success());
+}
+
+#[test]
 fn one_order_explains_what_clients_of_arbiters_under_fire_saw() {
     let (faults, mut random) = (count_from("LOCKSTEP_KILLS", 9), Random::new(seed()));
     let settings = Settings { session_ms: [1000, 10_000], ..Settings::default() };

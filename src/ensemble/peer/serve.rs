@@ -236,8 +236,15 @@ async fn take<N: Net>(
         }
         Kind::Remove => {
             let id = entry::from_bincode(&payload)?;
-            let core = core.clone();
-            answer(answers, number, async move { Ok::<_, Never>(group::remove(&core, id).await) });
+            let (core, answers) = (core.clone(), answers.clone());
+            tokio::spawn(async move {
+                let held = group::remove_and_hold(&core, id).await;
+                let _ = answers.send((Kind::Reply, number, entry::to_bincode(&held.as_ref().map(drop)).into())).await;
+                if held.is_ok() && id == core.me.member.id {
+                    // The caller closes the connection when it has the answer.
+                    let _ = tokio::time::timeout(SILENCE, answers.closed()).await;
+                }
+            });
         }
         Kind::Hello | Kind::Welcome | Kind::Refuse | Kind::Reply | Kind::Failure => return Err(ServeError::Turn(kind)),
     }

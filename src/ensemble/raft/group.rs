@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use openraft::ChangeMembers;
 use tokio::io::AsyncWriteExt;
+use tokio::sync::MutexGuard;
 use tokio::task::JoinSet;
 
 use super::Raft;
@@ -228,10 +229,15 @@ pub async fn add_member<N: Net>(core: &Core<N>, join: Join) -> Result<(), Change
 
 /// Removes a member from the group, if this member leads.
 pub async fn remove<N: Net>(core: &Core<N>, id: u32) -> Result<(), ChangeError> {
+    remove_and_hold(core, id).await.map(drop)
+}
+
+/// The same. A member that has removed itself does not end before the result is dropped.
+pub(crate) async fn remove_and_hold<N: Net>(core: &Core<N>, id: u32) -> Result<MutexGuard<'_, ()>, ChangeError> {
     if let Some(other) = other_leader(core) {
         return Err(other);
     }
-    let _changing = core.changing.try_lock().map_err(|_| ChangeError::Busy)?;
+    let changing = core.changing.try_lock().map_err(|_| ChangeError::Busy)?;
     let membership = core.raft.server_metrics().borrow().membership_config.membership().clone();
     let (gone, rest): (BTreeSet<MemberId>, BTreeSet<MemberId>) =
         membership.voter_ids().partition(|member| member.id == id);
@@ -242,7 +248,7 @@ pub async fn remove<N: Net>(core: &Core<N>, id: u32) -> Result<(), ChangeError> 
         return Err(ChangeError::LastMember(id));
     }
     core.raft.change_membership(ChangeMembers::ReplaceAllVoters(rest), false).await.map_err(failed)?;
-    Ok(())
+    Ok(changing)
 }
 
 /// Detects that this member was removed from its group.
@@ -250,14 +256,13 @@ pub async fn watch_removal<N>(core: &Core<N>) {
     let mut metrics = core.raft.server_metrics();
     let mut was_member = false;
     loop {
-        {
-            let metrics = metrics.borrow_and_update();
-            let is_member = metrics.membership_config.membership().get_node(&core.me.member).is_some();
-            // A member that is being added first reads older memberships, which do not contain it.
-            was_member |= is_member;
-            if was_member && !is_member {
-                core.removed.send_replace(true);
-            }
+        let is_member = metrics.borrow_and_update().membership_config.membership().get_node(&core.me.member).is_some();
+        // A member that is being added first reads older memberships, which do not contain it.
+        was_member |= is_member;
+        if was_member && !is_member {
+            // A leader that removes itself must still commit that, and answer.
+            let _ = tokio::time::timeout(CHANGE_TIME, core.changing.lock()).await;
+            core.removed.send_replace(true);
         }
         if metrics.changed().await.is_err() {
             return;
