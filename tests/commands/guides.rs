@@ -118,6 +118,11 @@ impl Site {
             let join = init.running.line_with("lockstep cluster join");
             self.token = join.rsplit(' ').next().expect("a token").into();
             init.ends().unwrap();
+        } else if command.starts_with("lockstep protect db -p") {
+            let mut protect = self.start(computer, step);
+            protect.running.line_with("protected by");
+            assert!(!protect.output().contains("unprotected"), "its guest starts with a backup: {}", protect.output());
+            protect.ends().unwrap();
         } else if begins_with(command, &LASTING) {
             let terminal = self.start(computer, step);
             self.lasting.push(terminal);

@@ -23,10 +23,12 @@ use lockstep_hypervisor::host::{LogSettings, Outcome};
 use lockstep_hypervisor::migration::source;
 use lockstep_hypervisor::net::port::Port;
 use lockstep_hypervisor::output::wait;
+use lockstep_hypervisor::status::Role;
 use lockstep_machine::machine::cpuid;
 use lockstep_machine::machine::snapshot::RootImageId;
 use lockstep_machine::os::priority::set_realtime_priority;
 use lockstep_machine::os::task::{self, Runtime};
+use lockstep_replication::phase::Phase;
 use lockstep_replication::{Identity, Settings, StopReason};
 use lockstep_transport::{Listener, Service};
 
@@ -289,6 +291,10 @@ pub(in crate::cli) async fn run_side(
 ) -> anyhow::Result<(ExitReport, ExitCode)> {
     let (console, host_control) = (config.backends.console.clone(), config.control.clone());
     keeping.inspect(|keeping| keeping.start(&host_control));
+    if matches!(start, Start::Primary(_)) {
+        // The first report comes only when the machine is made. Until then, the host must not seem to run it.
+        host_control.update(|status| (status.role, status.state) = (Role::Waiting, Phase::Waiting));
+    }
     let (over, stop) = tokio::sync::oneshot::channel();
     let vm = config.me.vm().to_owned();
     let history = config.arbiter.events(&vm)?;
