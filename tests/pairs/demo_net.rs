@@ -18,7 +18,11 @@ fn figures(shown: &str, label: &str, count: usize) -> Vec<f64> {
 #[test]
 fn clients_keep_their_connections_when_the_host_is_killed() {
     assert!(nix::unistd::geteuid().is_root(), "this test makes network namespaces and needs root");
-    let demo = Command::new(LOCKSTEP)
+    // The demo starts its own program, under whatever name a user has given it.
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let renamed = directory.path().join("renamed");
+    std::fs::hard_link(LOCKSTEP, &renamed).unwrap();
+    let demo = Command::new(renamed)
         .args(["demo", "--net", "--seconds", "1", "--clients", "6"])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

@@ -218,6 +218,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     if let Some(images) = cache::directory() {
         root_image::keep_index(images.join(cache::INDEX));
     }
+    crate::testbed::process::IS_THE_PROGRAM.store(true, std::sync::atomic::Ordering::Relaxed);
     let end = match cli.command {
         Command::Run(args) => run::run(args),
         Command::Record(args) => record::record(args),

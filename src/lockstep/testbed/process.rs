@@ -6,6 +6,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{Builder, JoinHandle};
 
@@ -20,13 +21,16 @@ use nix::unistd::Pid;
 use super::eventually;
 use super::site::Namespace;
 
+/// Whether this process runs a command of `lockstep`, whatever its file is called.
+pub(crate) static IS_THE_PROGRAM: AtomicBool = AtomicBool::new(false);
+
 /// The program `lockstep`. For a test, it is the one that Cargo has built beside the test's program.
 pub fn program() -> PathBuf {
     // The kernel's name for this program also works where its path cannot be read.
     let Ok(this) = std::env::current_exe() else { return "/proc/self/exe".into() };
     match this.parent() {
         Some(directory) if directory.ends_with("deps") => directory.with_file_name("lockstep"),
-        _ if this.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"lockstep")) => {
+        _ if IS_THE_PROGRAM.load(Relaxed) => {
             // If an upgrade has replaced the file, a demo or a benchmark goes on with its own version.
             if this.exists() { this } else { format!("/proc/{}/exe", std::process::id()).into() }
         }
