@@ -146,7 +146,9 @@ impl Vm {
 }
 
 fn runs(side: &Side) -> bool {
-    matches!(side.role, Role::Primary | Role::Unprotected)
+    // Replicas of earlier releases begin with this record, whatever they are.
+    let is_starting = side.state == Phase::Unknown && side.generation == 0;
+    matches!(side.role, Role::Primary | Role::Unprotected) && !is_starting
 }
 
 impl View {
@@ -247,6 +249,11 @@ mod tests {
     fn vm(register: u64, sides: &[Side]) -> Vm {
         let claim = Claim { generation: register, host: 1, host_name: "a".into(), shared_with: None, control: None };
         Vm { register: (register > 0).then_some(claim), sides: sides.to_vec(), ..Vm::default() }
+    }
+
+    #[test]
+    fn a_replica_that_has_not_reported_yet_does_not_run_the_vm() {
+        assert_eq!(vm(0, &[side("b", Role::Unprotected, Phase::Unknown, 0)]).runner(), None);
     }
 
     #[test]

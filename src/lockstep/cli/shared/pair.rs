@@ -291,10 +291,14 @@ pub(in crate::cli) async fn run_side(
 ) -> anyhow::Result<(ExitReport, ExitCode)> {
     let (console, host_control) = (config.backends.console.clone(), config.control.clone());
     keeping.inspect(|keeping| keeping.start(&host_control));
-    if matches!(start, Start::Primary(_)) {
-        // The first report comes only when the machine is made. Until then, the host must not seem to run it.
-        host_control.update(|status| (status.role, status.state) = (Role::Waiting, Phase::Waiting));
-    }
+    // The protocol reports only later. Until then, the host must not seem to run the VM.
+    host_control.update(|status| {
+        (status.role, status.state) = match start {
+            Start::Primary(_) => (Role::Waiting, Phase::Waiting),
+            Start::Backup => (Role::Backup, Phase::Connecting),
+            Start::MachineLog => (Role::Backup, Phase::Loading),
+        }
+    });
     let (over, stop) = tokio::sync::oneshot::channel();
     let vm = config.me.vm().to_owned();
     let history = config.arbiter.events(&vm)?;
