@@ -67,8 +67,10 @@ fn output_and_data_outlive_hosts_and_an_update() {
     let has_figures = |top: &String| top.contains("M/300M") && top.contains("M/10G");
     eventually("its figures", || Some(cluster.does("top --once")).filter(has_figures));
 
+    assert!(cluster.refuses("volume delete data").contains("`vm` has the volume"));
     cluster.does("stop vm");
     assert_eq!(logs(&cluster, "vm -f --tail 1"), ["bye secret\n", ""]);
+    cluster.does("volume rm data");
 }
 
 #[test]

@@ -326,7 +326,11 @@ impl Screen {
                     }
                     _ => {
                         let help = if self.keys { "; Ctrl-] ? for help" } else { "" };
-                        format!("attached to {vm} on host {host}, generation {generation}{help}")
+                        match generation {
+                            // It belongs to no pair.
+                            0 => format!("attached to {vm}{help}"),
+                            _ => format!("attached to {vm} on host {host}, generation {generation}{help}"),
+                        }
                     }
                 };
                 self.place = Some((address, host, generation));

@@ -26,19 +26,28 @@ pub struct ForgetArgs {
 pub fn run(args: ForgetArgs) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(async {
         let managed = Managed::open(&args.cluster).await?;
-        let mut runs = false;
+        let (mut runs, mut spec) = (false, None);
         let remains = |vm: &Vm| vm.spec.is_some() || vm.sides.is_empty();
         managed
             .remove(&args.vm, remains, async |managed| {
                 let view = managed.view()?;
                 let vm = managed.vm(&view, &args.vm)?;
-                runs = !vm.sides.is_empty();
+                (runs, spec) = (!vm.sides.is_empty(), vm.spec.clone());
                 ensure!(vm.spec.is_some() || !runs, "`{}` runs and is not managed by an agent: stop it first", args.vm);
                 Ok(managed.writer.forget(&args.vm, vm).await?)
             })
             .await?;
         let rest = if runs { "; its processes keep running, without management" } else { "" };
         super::print(&format!("{}: forgotten{rest}\n", args.vm))?;
+        if let Some(spec) = spec.map(|spec| spec.is).filter(|_| !runs) {
+            let images = spec.disk.iter().flat_map(|disk| disk.split([',', '=']));
+            for volume in images.filter_map(|image| image.strip_prefix("chain://")) {
+                note!("its volume stays, until: lockstep volume delete {volume}");
+            }
+            if spec.log.is_some() {
+                note!("its machine log stays, until: lockstep history {} --delete", args.vm);
+            }
+        }
         Ok(ExitCode::SUCCESS)
     })
 }

@@ -76,7 +76,8 @@ pub fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(async {
         if let Some((name, arbiter @ ArbiterUri::ZooKeeper(_))) = args.hosts.named()? {
             let managed = Managed::open(&ClusterArgs { arbiter: arbiter.clone() }).await?;
-            if managed.vm(&*managed.view()?, name)?.spec.as_ref().is_some_and(|spec| spec.is.guest.is_some()) {
+            let view = managed.view()?;
+            if view.vms.get(name).and_then(|vm| vm.spec.as_ref()).is_some_and(|spec| spec.is.guest.is_some()) {
                 return from_agents(&managed, name, &args).await;
             }
         }

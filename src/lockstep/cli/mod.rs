@@ -63,6 +63,7 @@ use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches};
 use lockstep_hypervisor::output::print;
 use lockstep_image::cache;
@@ -136,6 +137,7 @@ enum Command {
     Status(status::StatusArgs),
     Events(events::EventsArgs),
     Hosts(hosts::HostsArgs),
+    #[command(visible_alias = "ps")]
     Vms(vms::VmsArgs),
     Versions(versions::VersionsArgs),
     #[cfg(feature = "top")]
@@ -188,7 +190,10 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitC
         }
         let misplaced = backup::misplaced(&Cli::command(), &arguments, &error);
         let misplaced = misplaced.or_else(|| docker_habits::refusal(&program, &arguments, &error));
-        note!("{}", misplaced.unwrap_or_else(|| in_one_line(&error.render().to_string())));
+        let misplaced = misplaced.or_else(|| docker_habits::other_command(&program, &arguments, &error));
+        let message = misplaced.unwrap_or_else(|| in_one_line(&error.render().to_string()));
+        let lacks_arbiter = error.kind() == ErrorKind::MissingRequiredArgument && message.contains("--arbiter");
+        note!("{message}{}", if lacks_arbiter { format!(". {}", shared::own_cluster::HINT) } else { String::new() });
         ExitCode::from(USAGE)
     })
 }

@@ -238,7 +238,10 @@ fn check(view: &View, vm: &str, spec: &Spec) -> anyhow::Result<()> {
 /// Runs `lockstep protect`.
 pub fn run(args: ProtectArgs) -> anyhow::Result<ExitCode> {
     if !lockstep_arbiter::is_name(&args.vm) || args.vm.contains('/') {
-        bail!("the VM's name must be 1 to {} bytes long, without `/`", lockstep_arbiter::MAX_NAME);
+        bail!(
+            "the VM's name must be 1 to {} bytes long, without `/`. It comes before the image",
+            lockstep_arbiter::MAX_NAME
+        );
     }
     let until = (!args.no_wait).then_some(Until::AsSpecified);
     order(&args.cluster, &args.vm, until, async |managed| write(&args, managed).await)

@@ -131,8 +131,8 @@ fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitR
         match known.newest().catalogue.logs.get(name) {
             Some(log) if log.has_ended => {
                 note!(
-                    "`{name}` has ended: boot it again with `lockstep primary`. `lockstep restore {name} --at … --as …` \
-                     starts a copy of it as it was before"
+                    "`{name}` has ended: boot it again with `lockstep primary`, or under agents with `lockstep protect \
+                     {name} --boot-anew`. `lockstep restore {name} --at … --as …` starts a copy of it as it was before"
                 );
                 // An agent must not try again.
                 let text = "the guest has ended, and its hosts were lost before they told how".into();

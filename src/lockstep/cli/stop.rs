@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::placement::Placement;
+use lockstep_cluster::spec::Spec;
 use lockstep_cluster::view::{Versioned, View};
 use lockstep_cluster::write::{Placing, Written};
 use lockstep_hypervisor::console_port::wire::Command;
@@ -82,7 +83,7 @@ pub(super) async fn stop_by_name(
                 }
                 continue;
             }
-        } else if !keep_down(name, managed, spec.version, placement).await? {
+        } else if !keep_down(name, managed, spec, placement).await? {
             managed.renewed().await?;
             continue;
         }
@@ -104,13 +105,14 @@ pub(super) async fn stop_by_name(
 async fn keep_down(
     name: &str,
     managed: &Managed,
-    spec_version: i32,
+    spec: &Versioned<Spec>,
     Versioned { is: placement, version }: &Versioned<Placement>,
 ) -> anyhow::Result<bool> {
     // A primary that is starting is not listed yet, and may still boot the guest. Only its agent knows of it.
     let starting = placement.primary.as_ref().filter(|_| placement.ended.is_none() || placement.asked);
+    let (spec_version, is_to_boot) = (spec.version, spec.is.restarts_after(placement));
     let stopped = Placement {
-        ended: Some("stopped by an operator".into()),
+        ended: placement.ended.clone().filter(|_| !is_to_boot).or(Some("stopped by an operator".into())),
         crashes: 0,
         exits: 0,
         number: placement.number + 1,

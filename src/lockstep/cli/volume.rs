@@ -99,6 +99,7 @@ enum VolumeCommand {
         place: Place,
     },
     /// List the volumes, and their snapshots as NAME@SNAPSHOT
+    #[command(visible_alias = "ls")]
     List {
         #[command(flatten)]
         place: Place,
@@ -107,6 +108,7 @@ enum VolumeCommand {
         json: bool,
     },
     /// Show a volume's chain of nodes, in order: what each of them has, and how far a new copy is
+    #[command(alias = "inspect")]
     Status {
         /// Name of the volume
         #[arg(value_name = "NAME")]
@@ -158,7 +160,11 @@ enum VolumeCommand {
         catalogue: CatalogueArgs,
     },
     /// Delete a volume with all its data and snapshots, or one of its snapshots: NAME@SNAPSHOT
+    #[command(visible_alias = "rm")]
     Delete {
+        /// Delete a volume although a VM has it
+        #[arg(long, short, conflicts_with = "local")]
+        force: bool,
         /// Name of the volume or snapshot
         #[arg(value_name = "NAME")]
         name: String,
@@ -196,13 +202,10 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
             VolumeCommand::Snapshot { name, snapshot, catalogue } => {
                 change_snapshots(&catalogue, &name, &snapshot, true).await
             }
-            VolumeCommand::Delete { name, place } => match (place.catalogue()?, name.split_once('@')) {
+            VolumeCommand::Delete { name, place, force } => match (place.catalogue()?, name.split_once('@')) {
                 (None, _) => local::delete(&name),
                 (Some(catalogue), Some((name, snapshot))) => change_snapshots(&catalogue, name, snapshot, false).await,
-                (Some(catalogue), None) => {
-                    let known = catalogue.read().await?;
-                    Ok(known.change(move |new| new.catalogue.delete(&name)).await?)
-                }
+                (Some(catalogue), None) => delete(&catalogue, name, force).await,
             },
         }
     })?;
@@ -225,6 +228,21 @@ async fn create(args: &CatalogueArgs, name: String, size: u64, chain: Vec<NodeId
         })
         .await?;
     wait_for_chain(&known, &name).await
+}
+
+async fn delete(args: &CatalogueArgs, name: String, force: bool) -> anyhow::Result<()> {
+    let known = args.read().await?;
+    if !known.newest().catalogue.volumes.contains_key(&name) && local::has(&name) {
+        anyhow::bail!("the storage nodes have no volume `{name}`, but this host has: add --local");
+    }
+    let volume = name.clone();
+    let owner = known.change(move |new| match new.catalogue.volume(&volume)?.owner.clone() {
+        Some(owner) if owner.is_live && !force => Ok(Some(owner)),
+        _ => new.catalogue.delete(&volume).map(|()| None),
+    });
+    let Some(owner) = owner.await? else { return Ok(()) };
+    let vm = owner.metadata["vm"].as_str().filter(|vm| !vm.is_empty()).map_or("a VM".into(), |vm| format!("`{vm}`"));
+    anyhow::bail!("{vm} has the volume `{name}`: stop it first. If it has crashed and is not needed, add --force")
 }
 
 async fn release(args: &CatalogueArgs, name: String) -> anyhow::Result<()> {
@@ -394,7 +412,7 @@ fn advice(name: &str, volume: &VolumeRecord, states: &BTreeMap<NodeId, NodeState
     if let Some(node) = volume.chain.head().filter(|_| volume.chain.copies() == 0) {
         return format!(
             "the last copy was on a disk that node {node} has lost. If you find it: stop the node, run `lockstep store \
-             --remove {node}`, and start it with that disk. Otherwise: lockstep volume delete {name}\n"
+             --remove {node}`, and start it with that disk. Otherwise: lockstep volume delete --force {name}\n"
         );
     }
     let silent = volume.nodes.iter().filter(|node| !states.contains_key(node));

@@ -107,8 +107,8 @@ pub(super) fn network() -> Finding {
 
 /// Whether this host can prove to others who it is.
 pub(super) fn keys() -> Finding {
-    const ISSUE: &str =
-        "Make keys with `lockstep keys init` and `lockstep keys issue`, and copy this host's file there.";
+    const ISSUE: &str = "`lockstep cluster init`, `join` and `login` make keys. Or make them with `lockstep keys init` \
+                         and `lockstep keys issue`, and copy this host's file there.";
     let settings = lockstep_transport::settings();
     if settings.insecure_plaintext {
         let detail = "whoever reaches the network can read and change VMs (--insecure-plaintext)";

@@ -37,6 +37,21 @@ const LACKING: [(&str, &str); 17] = [
     ("--rm -i --interactive -t --tty", "it is for `lockstep run` and `lockstep record`"),
 ];
 
+/// Commands of Docker that have another name here.
+const COMMANDS: [(&str, &str); 11] = [
+    ("ls container port", "`lockstep vms` lists the VMs, and with --json their settings"),
+    ("inspect", "use `lockstep status VM`, or `lockstep vms --json`"),
+    ("start", "use `lockstep protect VM --boot-anew`"),
+    ("restart", "use `lockstep stop VM`, and then `lockstep protect VM --boot-anew`"),
+    ("rm", "use `lockstep stop VM`, and then `lockstep forget VM`"),
+    ("kill", "use `lockstep stop VM --grace 0`"),
+    ("attach", "use `lockstep console VM`"),
+    ("stats", "use `lockstep top`"),
+    ("unpause", "use `lockstep resume VM`"),
+    ("pull images rmi", "use `lockstep image pull`, `list` and `remove`"),
+    ("login", "registries get the logins that Docker has stored; for a cluster, use `lockstep cluster login`"),
+];
+
 /// The subcommand and the position of its name, if it takes an IMAGE.
 fn with_image<'a>(program: &'a Command, arguments: &[OsString]) -> Option<(&'a Command, usize)> {
     let at = next_positional(&[program], arguments, 1)?;
@@ -96,12 +111,27 @@ pub fn refusal(program: &Command, arguments: &[OsString], error: &clap::Error) -
     Some(format!("`lockstep {}` does not take Docker's {option}: {instead}", command.get_name()))
 }
 
+/// The same for a command that Docker has.
+pub fn other_command(program: &Command, arguments: &[OsString], error: &clap::Error) -> Option<String> {
+    let at = next_positional(&[program], arguments, 1).filter(|_| error.kind() == ErrorKind::InvalidSubcommand)?;
+    let name = arguments[at].to_str()?;
+    let (_, instead) = COMMANDS.iter().find(|(names, _)| names.split(' ').any(|known| known == name))?;
+    Some(format!("there is no command `{name}`: {instead}"))
+}
+
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
 
     use super::*;
     use crate::cli::Cli;
+
+    #[test]
+    fn a_command_of_docker_leads_to_ours() {
+        let arguments = ["lockstep", "restart", "db"].map(OsString::from);
+        let error = Cli::command().try_get_matches_from(&arguments).unwrap_err();
+        assert!(other_command(&Cli::command(), &arguments, &error).unwrap().contains("--boot-anew"));
+    }
 
     #[test]
     fn options_end_at_the_image() {

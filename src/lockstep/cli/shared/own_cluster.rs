@@ -3,6 +3,9 @@
 use lockstep_arbiter::uri::{ArbiterUri, OWN_CLUSTER};
 use lockstep_transport::roster;
 
+/// For a user whose command lacks an arbiter.
+pub const HINT: &str = "After `lockstep cluster init`, `join` or `login`, this computer needs no --arbiter";
+
 /// The arbiter of a command that names none. `None`: this computer is in no cluster.
 pub fn default_arbiter() -> Option<ArbiterUri> {
     roster::path().exists().then(|| OWN_CLUSTER.parse().ok())?

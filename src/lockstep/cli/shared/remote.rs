@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use super::cluster::{ClusterArgs, look_through};
 use super::local_vms;
+use super::own_cluster::HINT;
 
 /// Time between two reads of a register that does not report its changes.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -84,7 +85,7 @@ impl Hosts {
             None if local_vms::find(name)?.is_some() => Ok(None),
             None => bail!(
                 "`{name}` is not HOST:PORT, and you run no VM of that name here; to find a VM by its name, use --arbiter \
-                 URI (or LOCKSTEP_ARBITER)"
+                 URI (or LOCKSTEP_ARBITER). {HINT}"
             ),
         }
     }

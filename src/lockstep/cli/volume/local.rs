@@ -34,6 +34,10 @@ fn file_names(local: &Local) -> anyhow::Result<Vec<String>> {
     Ok(names)
 }
 
+pub fn has(name: &str) -> bool {
+    Local::open().is_ok_and(|local| local.path(name).is_ok_and(|path| path.exists()))
+}
+
 pub fn delete(name: &str) -> anyhow::Result<()> {
     let local = Local::open()?;
     let _held = lock::lock(local.file(name)?, Hold::Alone)?.with_context(|| format!("a VM has the volume `{name}`"))?;
