@@ -28,7 +28,7 @@ pub(super) fn files_for(programs: &BTreeSet<PathBuf>) -> String {
     .unwrap_or_default()
 }
 
-/// The answer to a question, from `directory` if it was asked in this `state` before. Answers of other states are deleted.
+/// The answer to a question, from `directory` if it was asked in this `state` before. Deletes those of other states.
 fn remembered(directory: &Path, state: &str, question: &str, ask: impl FnOnce() -> Option<String>) -> Option<String> {
     let [state, question] = [state, question].map(|text| format!("{:032x}", xxh3_128(text.as_bytes())));
     let path = directory.join(format!("{state}-{question}"));

@@ -19,8 +19,8 @@ use super::ram::Ram;
 use super::safepoint::{PAGE, Safepoints};
 use super::vcpu::{KvmError, Vm};
 
-/// KVM's log is turned off if a digest would read at most this many pages for each one that has changed. It is turned on
-/// again at twice as many.
+/// KVM's log is turned off if a digest would read at most this many pages for each one that has changed. It is turned
+/// on again at twice as many.
 const READ_FOR_EACH_CHANGE: usize = 4;
 /// The most pages that a digest reads without KVM's log, 256 MiB. The guest stands still meanwhile.
 const MOST_READ: usize = 64 << 10;
@@ -82,8 +82,8 @@ struct Collector {
     digest: Option<Bitmap>,
     /// Pages written since an execution point, for the next preemption. `None`: KVM has not logged all of them.
     stretch: Option<Bitmap>,
-    /// Pages that may not be zero, for a machine that takes digests. `None`: KVM has not logged all writes since the last
-    /// digest.
+    /// Pages that may not be zero, for a machine that takes digests. `None`: KVM has not logged all writes since the
+    /// last digest.
     used: Option<Bitmap>,
     /// The guest has been preempted in a log, so KVM goes on logging for the next time.
     was_preempted: bool,
