@@ -64,6 +64,13 @@ pub mod write;
 use lockstep_arbiter::ArbiterError;
 use zookeeper_client as zk;
 
+/// Whether an error is about one server or session, so that another one may answer.
+pub fn is_transient(error: &zk::Error) -> bool {
+    use zk::Error::{ClientClosed, ConnectionLoss, Custom, SessionExpired, Timeout};
+    // The client reports a silent server as a custom error.
+    matches!(error, ConnectionLoss | Timeout | SessionExpired | ClientClosed | Custom(_))
+}
+
 /// Why the state of a cluster cannot be read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {

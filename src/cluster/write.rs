@@ -99,10 +99,7 @@ impl Writer {
                 Ok(Err(error)) => error,
                 Err(_) => zk::Error::Timeout,
             };
-            let transient = matches!(
-                error,
-                zk::Error::ConnectionLoss | zk::Error::Timeout | zk::Error::SessionExpired | zk::Error::ClientClosed
-            );
+            let transient = super::is_transient(&error);
             let error =
                 ClusterError::Write { location: self.sessions.location().into(), path: path.into(), source: error };
             if !transient || Instant::now() >= until {

@@ -8,16 +8,16 @@ use std::time::Duration;
 use lockstep_arbiter::ensemble::PATIENCE;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
-use lockstep_cluster::ClusterError;
 use lockstep_cluster::agent::advice::advice;
 use lockstep_cluster::figures::{self, Figures};
 use lockstep_cluster::records::Side;
 use lockstep_cluster::spec::Spec;
 use lockstep_cluster::view::{Condition, HostView, Versioned, View, Vm};
+use lockstep_cluster::{ClusterError, is_transient};
 use lockstep_hypervisor::status::{LogStatus, Role, Status, duration};
 use lockstep_replication::phase::Phase;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::table::Table;
 use crate::process::runtime;
@@ -65,6 +65,27 @@ pub async fn read(sessions: &Sessions, session: &Session) -> Result<View, Cluste
     }
 }
 
+/// Asks a server, and another one if that fails meanwhile.
+async fn through_any<T, F: Future<Output = Result<T, ClusterError>>>(
+    sessions: &Sessions,
+    ask: impl Fn(Session) -> F,
+) -> Result<T, ClusterError> {
+    let until = Instant::now() + PATIENCE;
+    loop {
+        match ask(session(sessions).await?).await {
+            Err(ClusterError::Read { source, .. }) if is_transient(&source) && Instant::now() < until => {
+                sleep(Duration::from_millis(20)).await
+            }
+            answer => return answer,
+        }
+    }
+}
+
+/// Reads the state of the cluster from any server.
+pub(in crate::cli) async fn read_any(sessions: &Sessions) -> Result<View, ClusterError> {
+    through_any(sessions, |session| async move { read(sessions, &session).await }).await
+}
+
 /// Reads the state of the cluster once, and reports nodes that cannot be decoded.
 pub(in crate::cli) async fn look(args: &ClusterArgs) -> anyhow::Result<View> {
     let sessions = args.open()?;
@@ -73,12 +94,14 @@ pub(in crate::cli) async fn look(args: &ClusterArgs) -> anyhow::Result<View> {
 
 /// The same, over existing sessions.
 pub async fn look_through(sessions: &Sessions) -> anyhow::Result<View> {
-    let session = session(sessions).await?;
-    match timeout(PATIENCE, View::renew(sessions, &session)).await {
-        Ok(renewed) => renewed?,
-        Err(_) => return Err(sessions.no_answer().into()),
-    }
-    let view = read(sessions, &session).await?;
+    let view = through_any(sessions, |session| async move {
+        match timeout(PATIENCE, View::renew(sessions, &session)).await {
+            Ok(renewed) => renewed?,
+            Err(_) => return Err(sessions.no_answer().into()),
+        }
+        read(sessions, &session).await
+    });
+    let view = view.await?;
     for (path, why) in &view.unreadable {
         note!("{path}: {why}");
     }

@@ -74,8 +74,7 @@ impl Managed {
     pub async fn open(cluster: &ClusterArgs) -> anyhow::Result<Self> {
         let sessions = cluster.open()?;
         // If the ensemble cannot be reached, this fails at once.
-        let session = super::cluster::session(&sessions).await?;
-        super::cluster::read(&sessions, &session).await?;
+        super::cluster::read_any(&sessions).await?;
         let location = sessions.location().to_owned();
         let managed = Managed {
             following: Following::start(sessions.clone()),

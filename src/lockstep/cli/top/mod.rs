@@ -59,8 +59,7 @@ pub fn run(args: TopArgs) -> anyhow::Result<ExitCode> {
     let sessions = args.cluster.open()?;
     runtime()?.block_on(async {
         // If the cluster cannot be read at all, this is an error, not an empty screen.
-        let session = cluster::session(&sessions).await?;
-        cluster::read(&sessions, &session).await?;
+        cluster::read_any(&sessions).await?;
         watch_it(args, sessions).await
     })
 }
