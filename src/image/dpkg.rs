@@ -59,7 +59,8 @@ fn ask(programs: &BTreeSet<PathBuf>) -> Option<String> {
     // A package may list its file under `/bin` although that is now a link to `/usr/bin`.
     let paths = programs.iter().filter_map(|path| path.to_str()).filter(|path| !path.contains(['*', '?', '[', '\\']));
     let paths: Vec<&str> = paths.flat_map(|path| [Some(path), path.strip_prefix("/usr")]).flatten().collect();
-    let owners = query(&[&["--search"][..], paths.as_slice()].concat())?;
+    // dpkg refuses a search for nothing.
+    let owners = if paths.is_empty() { String::new() } else { query(&[&["--search"][..], &paths].concat())? };
     let owners = owners.lines().filter_map(|line| line.split_once(": ")).flat_map(|(names, _)| names.split(", "));
     let essential = packages.iter().filter(|(_, package)| package.essential).map(|(name, _)| name.as_str());
     let owners: Vec<&str> = owners.map(|name| name.split(':').next().unwrap_or(name)).collect();
