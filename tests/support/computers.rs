@@ -1,6 +1,6 @@
 //! Whole computers as namespaces, each with its own network, processes, `/etc` and `/var/lib`. A test types commands
-//! there, and cuts their power. The script `computers/site` makes them, and others beside it stand in for ssh and
-//! systemd.
+//! there, cuts their power, and makes their disks sick. The scripts `computers/site` and `computers/disk` make them, and
+//! others beside them stand in for ssh and systemd.
 
 use std::cell::Cell;
 use std::fs::{self, File};
@@ -86,7 +86,7 @@ impl Computers {
             Layout::RoutedWithSystemd => "systemd",
         };
         let mut init = Command::new("unshare");
-        init.args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
+        init.args(["--mount", "--net", "--pid", "--fork", "--kill-child=TERM", "--mount-proc"]);
         init.args(["tests/support/computers/site", "up"]).arg(&directory).arg(program()).arg(layout).args(names);
         init.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."));
         let mut init = init.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("there is `unshare`");
@@ -180,10 +180,60 @@ impl Computers {
         assert!(self.command(true).args(["sh", "-ec", command]).status().expect("a status").success(), "{command}");
     }
 
-    /// Cuts a computer's power.
+    /// Cuts a computer's power. Its disk loses what was not flushed, and is healthy at the next boot unless it is full.
     pub fn crash(&self, computer: &str) {
         println!("{computer} loses its power");
         self.on_router(&format!("/mnt/bin/site crash {computer}"));
+    }
+
+    /// Fills a computer's disk until only so many bytes are free.
+    pub fn leave_room(&self, computer: &str, bytes: u64) {
+        self.disk(&format!("fill {computer} {bytes}"));
+    }
+
+    /// Fills a computer's disk.
+    pub fn fill_disk(&self, computer: &str) {
+        self.leave_room(computer, 0);
+    }
+
+    /// Deletes what has filled a computer's disk.
+    pub fn make_room(&self, computer: &str) {
+        self.disk(&format!("make-room {computer}"));
+    }
+
+    /// Lets all writes to a computer's disk wait, until [`heal_disk`](Self::heal_disk).
+    pub fn hang_disk(&self, computer: &str) {
+        self.disk(&format!("hang {computer}"));
+    }
+
+    /// Lets writes to a computer's disk wait for up to 0.3 s each, until [`heal_disk`](Self::heal_disk).
+    pub fn slow_disk(&self, computer: &str) {
+        self.disk(&format!("slow {computer}"));
+    }
+
+    /// Lets all accesses to a computer's disk fail with `EIO`, until its next boot.
+    pub fn fail_disk(&self, computer: &str) {
+        self.disk(&format!("fail {computer}"));
+    }
+
+    /// Ends the delays of a hung or slow disk.
+    pub fn heal_disk(&self, computer: &str) {
+        self.disk(&format!("heal {computer}"));
+    }
+
+    fn disk(&self, arguments: &str) {
+        println!("disk: {arguments}");
+        self.on_router(&format!("/mnt/bin/disk {arguments}"));
+    }
+
+    /// Replaces a computer's `lockstep`. Running processes keep theirs.
+    pub fn install(&self, computer: &str, program: &Path) {
+        let directory = self.directory.join(computer).join("root/bin");
+        let new = directory.join("new");
+        let installed = fs::create_dir_all(&directory)
+            .and_then(|()| fs::copy(program, &new))
+            .and_then(|_| fs::rename(&new, directory.join("lockstep")));
+        installed.expect("room for the program");
     }
 
     /// Runs `what` in a computer's network. Sockets and threads that it creates stay there.
