@@ -16,7 +16,7 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
 use crate::catalogue::NodeRecord;
-use crate::wire::{Caller, FORMAT, FrameError, Hello, NodeState, put, read};
+use crate::wire::{Caller, DiskHealth, FORMAT, FrameError, Hello, NodeState, put, read, read_extended};
 
 /// How long a node may take to accept a connection.
 const CONNECT_TIME: Duration = Duration::from_secs(1);
@@ -90,7 +90,20 @@ pub async fn state(address: Option<String>) -> Result<NodeState, FrameError> {
 
 /// Asks a node for its state. `None`: it does not answer, or another node has its address now.
 pub async fn state_of(node: &NodeRecord) -> Option<NodeState> {
-    state(Some(node.address.clone())).await.ok().filter(|state| state.log_node == node.log_node)
+    Some(health_of(node).await?.0)
+}
+
+/// Like [`state`], with the condition of the node's disk. A node answers even while its disk hangs.
+pub async fn health(address: Option<String>) -> Result<(NodeState, DiskHealth), FrameError> {
+    let (state, disk, _) = read_extended::<NodeState, _>(&mut call(address, Caller::State).await?).await?;
+    // Earlier releases only know whether the disk is full.
+    let disk = disk.unwrap_or(if state.is_full { DiskHealth::Full } else { DiskHealth::Ok });
+    Ok((state, disk))
+}
+
+/// Like [`state_of`], with the condition of the node's disk.
+pub async fn health_of(node: &NodeRecord) -> Option<(NodeState, DiskHealth)> {
+    health(Some(node.address.clone())).await.ok().filter(|(state, _)| state.log_node == node.log_node)
 }
 
 /// Asks the node at `address` for what it tells this caller.

@@ -12,12 +12,14 @@
 //! | a client | [`Request`](crate::chain::message::Request)s | [`Answer`]s |
 //! | a host or node that uses the log of a machine | [`Request`](crate::machine_log::message::Request)s | [`Reply`](crate::machine_log::message::Reply)s |
 //! | a host or node that uses the snapshots of a machine | the content of one | [answers](crate::machine_log::snapshots) |
-//! | whoever asks for the state | | one [`NodeState`] |
+//! | whoever asks for the state | | one [`NodeState`], with its [`DiskHealth`] as the extension |
 //! | whoever asks for the program's version | | a text |
 //! | a node on which a block is damaged | | its content, or `None` |
+//!
+//! A payload may have an *extension* behind its value. A release that does not know the extension ignores it.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use lockstep_transport::accept::TAKING_TIME;
@@ -150,6 +152,32 @@ pub struct NodeState {
     pub catalogue: u64,
 }
 
+/// The condition of a node's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum DiskHealth {
+    /// It completes writes, however slowly, and has room.
+    Ok,
+    /// It has no room for volumes, or none for machine logs.
+    Full,
+    /// It has completed no write for seconds.
+    Hung,
+    /// Writes end with an error.
+    Failing,
+}
+
+impl fmt::Display for DiskHealth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            DiskHealth::Ok => "ok",
+            DiskHealth::Full => "full",
+            DiskHealth::Hung => "hung",
+            DiskHealth::Failing => "failing",
+        })
+    }
+}
+
 /// A node's part of a volume, for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeState {
@@ -191,6 +219,15 @@ pub fn put(buffer: &mut Vec<u8>, value: &impl Serialize) {
 
 /// Reads a frame, and returns the length of its payload too. Waits for its beginning as long as that takes.
 pub async fn read<T: DeserializeOwned>(reader: &mut (impl AsyncRead + Unpin)) -> Result<(T, u32), FrameError> {
+    let (value, _, length) = read_extended::<T, ()>(reader).await?;
+    Ok((value, length))
+}
+
+/// Like [`read`], with the extension. It is `None` if the sender's release has none, or one that is not known here.
+/// To send an extension, [`put`] a pair.
+pub(crate) async fn read_extended<T: DeserializeOwned, E: DeserializeOwned>(
+    reader: &mut (impl AsyncRead + Unpin),
+) -> Result<(T, Option<E>, u32), FrameError> {
     let length = reader.read_u32().await?;
     if length as usize > MAX_PAYLOAD {
         return Err(FrameError::TooLong(length));
@@ -205,7 +242,9 @@ pub async fn read<T: DeserializeOwned>(reader: &mut (impl AsyncRead + Unpin)) ->
         return Err(FrameError::Damaged);
     }
     let config = bincode::config::standard().with_limit::<{ 2 * MAX_PAYLOAD }>();
-    Ok((bincode::serde::decode_from_slice(&payload, config)?.0, length))
+    let (value, used) = bincode::serde::decode_from_slice(&payload, config)?;
+    let extension = bincode::serde::decode_from_slice(&payload[used..], config).ok();
+    Ok((value, extension.map(|(extension, _)| extension), length))
 }
 
 #[cfg(test)]
@@ -229,5 +268,18 @@ mod tests {
             assert!(matches!(error, FrameError::TooLong(_) | FrameError::Damaged), "{error}");
         }
         assert!(matches!(read::<Caller>(&mut &bytes[..]).await, Err(FrameError::Meaning(_))));
+    }
+
+    #[tokio::test]
+    async fn an_extension_may_be_missing_or_unknown() {
+        let frames = [(); 3].map(|()| Vec::new());
+        let [mut plain, mut extended, mut newer] = frames;
+        put(&mut plain, &Caller::State);
+        put(&mut extended, &(Caller::State, DiskHealth::Hung));
+        put(&mut newer, &(Caller::State, 200_u32));
+        for (frame, expected) in [(plain, None), (extended, Some(DiskHealth::Hung)), (newer, None)] {
+            let (value, extension, _) = read_extended::<Caller, DiskHealth>(&mut &frame[..]).await.unwrap();
+            assert_eq!((value, extension), (Caller::State, expected));
+        }
     }
 }

@@ -18,6 +18,7 @@ use lockstep_store::link;
 use lockstep_store::machine_log::archive::Archive;
 use lockstep_store::machine_log::keeper::{self, Policy};
 use lockstep_store::nbd::protocol;
+use lockstep_store::wire::DiskHealth;
 use lockstep_transport::Service;
 use nix::libc;
 use tokio::time::{sleep, timeout};
@@ -172,8 +173,8 @@ fn keep_buffers() {
 /// Whether the node at `address` can take writes, and its metrics.
 async fn report(address: String) -> Report {
     let mut metrics = Metrics::default();
-    let state = match timeout(NODE_PATIENCE, link::state(Some(address))).await {
-        Ok(Ok(state)) => state,
+    let (state, disk) = match timeout(NODE_PATIENCE, link::health(Some(address))).await {
+        Ok(Ok(health)) => health,
         Ok(Err(error)) => return Report { ready: Err(error.to_string()), metrics },
         Err(_) => return Report { ready: Err("the node does not answer".into()), metrics },
     };
@@ -189,7 +190,11 @@ async fn report(address: String) -> Report {
         metrics.gauge("lockstep_store_copies", "Nodes that have the whole volume", &of, volume.chain.copies() as f64);
         metrics.counter("lockstep_store_reads", "Reads that the node has answered", &of, volume.reads);
     }
-    let ready = if state.is_full { Err("the node's disk has no room for writes".into()) } else { Ok(()) };
+    let ready = match disk {
+        DiskHealth::Ok => Ok(()),
+        DiskHealth::Full => Err("the node's disk has no room for writes".into()),
+        sick => Err(format!("the node's disk is {sick}")),
+    };
     Report { ready, metrics }
 }
 

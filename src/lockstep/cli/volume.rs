@@ -17,14 +17,14 @@ use lockstep_store::chain::storage::BLOCK_BYTES;
 use lockstep_store::client::ChainVolume;
 use lockstep_store::link;
 use lockstep_store::volume::Volume as _;
-use lockstep_store::wire::{NodeState, VolumeState};
+use lockstep_store::wire::{DiskHealth, NodeState, VolumeState};
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::shared::table::Table;
 use super::shared::units;
-use super::shared::volumes::{CHAIN_PATIENCE, COPIES, POLL_PAUSE, least_used, unreachable, wait_for_chain};
+use super::shared::volumes::{CHAIN_PATIENCE, COPIES, POLL_PAUSE, health_of, least_used, unreachable, wait_for_chain};
 pub use super::shared::volumes::{NODE_PATIENCE, state_of};
 use crate::process::runtime;
 
@@ -365,34 +365,35 @@ async fn status(args: &CatalogueArgs, name: &str, json: bool) -> anyhow::Result<
     let mut nodes: Vec<NodeId> = volume.chain.members.iter().map(|member| member.node).collect();
     nodes.extend(volume.nodes.iter().filter(|node| volume.chain.member(**node).is_none()));
     let mut states: BTreeMap<NodeId, NodeState> = BTreeMap::new();
+    let mut disks: BTreeMap<NodeId, DiskHealth> = BTreeMap::new();
     let mut table = Table::new(["NODE", "ADDRESS", "PART", "UNCOMMITTED", "READS", "DISK"]);
     for node in nodes.iter().copied() {
         let record = newest.catalogue.nodes.get(&node);
         let address = record.map_or_else(|| "-".into(), |record| record.address.clone());
         let state = match record {
-            Some(record) => state_of(record).await,
+            Some(record) => health_of(record).await,
             None => None,
         };
-        let Some(state) = state else {
+        let Some((state, disk)) = state else {
             table.row([node.to_string(), address, "unreachable".into(), "-".into(), "-".into(), "-".into()]);
             continue;
         };
-        let disk = if state.is_full { "full" } else { "ok" };
+        disks.insert(node, disk);
         match state.volumes.get(&volume.number) {
             Some(part_of) => {
                 let uncommitted = part_of.status.last.number.saturating_sub(part_of.status.committed.number);
                 let part = part(volume, node, part_of);
                 let reads = part_of.reads.to_string();
-                table.row([node.to_string(), address, part, uncommitted.to_string(), reads, disk.into()]);
+                table.row([node.to_string(), address, part, uncommitted.to_string(), reads, disk.to_string()]);
             }
-            None => table.row([node.to_string(), address, "starts".into(), "-".into(), "-".into(), disk.into()]),
+            None => table.row([node.to_string(), address, "starts".into(), "-".into(), "-".into(), disk.to_string()]),
         }
         states.insert(node, state);
     }
     if json {
         let nodes = nodes.iter().map(|node| {
             let state = states.get(node).and_then(|state| state.volumes.get(&volume.number));
-            json!({ "node": node, "is_reachable": states.contains_key(node), "state": state })
+            json!({ "node": node, "is_reachable": states.contains_key(node), "disk": disks.get(node), "state": state })
         });
         let line = json!({ "name": name, "volume": volume, "nodes": nodes.collect::<Vec<_>>() });
         return Ok(super::print(&format!("{line}\n"))?);

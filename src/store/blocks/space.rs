@@ -104,6 +104,44 @@ impl Store {
         Ok(())
     }
 
+    /// The bytes by which the file of blocks grows, at least.
+    fn step_bytes(&self) -> u64 {
+        self.options.growth_bytes.max(2 * self.options.headroom_bytes)
+    }
+
+    /// Notices room that others have made on the disk, which has `free_bytes` now. A full store gets no writes, so it
+    /// does not find out by itself.
+    pub fn look_for_room(self: &Arc<Self>, free_bytes: u64) -> Result<(), StoreError> {
+        let (is_short, may_free_slots) = {
+            let inner = self.reading()?;
+            let may_free_slots = inner.is_full && inner.wants_checkpoint(self.headroom());
+            (!inner.can_grow || !inner.has_reserve, may_free_slots)
+        };
+        if may_free_slots {
+            self.flush_then(Box::new(|| ()))?;
+        }
+        // An attempt that fails takes all free space for a moment, and the writes of other processes fail then.
+        if !is_short || free_bytes <= self.step_bytes() {
+            return Ok(());
+        }
+        let mut inner = self.changing()?;
+        inner.has_reserve = reserve(&*self.index_file, 1, &self.options)?;
+        inner.can_grow = true;
+        self.grow_if_low(&mut inner, 0)?;
+        let news = inner.judge_space(self.headroom());
+        drop(inner);
+        self.tell(news);
+        Ok(())
+    }
+
+    /// Whether the store, on a disk with `free_bytes`, has clearly more room than any store that is full. A full one
+    /// may have almost its headroom, on a disk with almost enough for a step of growth.
+    pub(crate) fn has_spare_room(&self, free_bytes: u64) -> Result<bool, StoreError> {
+        let inner = self.reading()?;
+        let room = free_bytes.saturating_add(inner.slots.free() * BLOCK_BYTES);
+        Ok(!inner.is_full && room >= 2 * self.options.headroom_bytes + self.step_bytes())
+    }
+
     pub(super) fn tell(&self, news: Option<bool>) {
         if let Some(is_full) = news {
             tracing::warn!(is_full, "the space of the store");

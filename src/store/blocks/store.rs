@@ -246,6 +246,11 @@ impl Store {
         self.take_turn(batch).map_or(Ok(()), |mut turn| self.write_batch(turn.writer()?, false))
     }
 
+    /// A number that grows with each flush that ends. This never waits for the disk.
+    pub(crate) fn flushes(&self) -> u64 {
+        lock(&self.turns).stable
+    }
+
     /// Waits for the writer. `None`: meanwhile somebody else has made this batch stable.
     fn take_turn(&self, batch: Option<u64>) -> Option<Turn<'_>> {
         let mut turns = lock(&self.turns);
@@ -431,7 +436,7 @@ impl Inner {
     }
 
     /// Whether a checkpoint is worth its work before the journal is full.
-    fn wants_checkpoint(&self, headroom: u64) -> bool {
+    pub fn wants_checkpoint(&self, headroom: u64) -> bool {
         let rows = self.state.map.recent.rows.len();
         // One is running. Waiting for it is worse than a long list of changes, up to a point.
         if self.state.map.frozen.is_some() {

@@ -3,6 +3,7 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
+//! | `disk` | watches whether the disk completes writes, and has room |
 //! | [`member`] | runs one node's part of one volume |
 //! | [`commands`] | carries out the commands to a volume's storage |
 //! | `history` | logs the changes of a volume's chain |
@@ -19,6 +20,7 @@
 //! ```
 
 pub mod commands;
+mod disk;
 pub mod export;
 mod history;
 mod logs;
@@ -53,6 +55,7 @@ use crate::machine_log::server::Logs;
 use crate::nbd;
 use crate::wire::{Caller, NodeFrame, NodeState, VolumeState};
 use commands::Commands;
+use disk::Disk;
 use member::{Asked, Event, Member};
 
 /// The time between two looks at the catalogue.
@@ -119,6 +122,7 @@ pub enum DaemonError {
 pub struct Shared {
     me: NodeId,
     store: Arc<Store>,
+    disk: Arc<Disk>,
     logs: Logs,
     known: Known,
     links: RwLock<BTreeMap<NodeId, Peer>>,
@@ -187,12 +191,12 @@ impl Shared {
         let _ = timeout(CATALOGUE_PATIENCE, current).await;
     }
 
-    /// The state of the node, for people.
-    fn state(&self) -> Result<NodeState, StoreError> {
+    /// The state of the node, for people. This never waits for the disk.
+    fn state(&self) -> NodeState {
         let volumes =
             self.volumes().iter().map(|(number, running)| (*number, running.state.borrow().clone())).collect();
         let (log_node, catalogue) = (self.logs.identity(), *self.served.borrow());
-        Ok(NodeState { is_full: self.store.is_full()?, volumes, log_node, catalogue })
+        NodeState { is_full: self.disk.store_is_full(), volumes, log_node, catalogue }
     }
 }
 
@@ -209,7 +213,9 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     let store = spawn_blocking(move || Store::open(&plan.data, options)).await.expect("opening does not panic")?;
     let known = Known::read(plan.register).await?;
     let addresses = machine_log::catalogue::addresses(&known);
-    let logs = spawn_blocking(move || Logs::open(&data, addresses)).await.expect("opening does not panic")?;
+    let watched = store.clone();
+    let open = move || Ok::<_, DaemonError>((Logs::open(&data, addresses)?, Disk::open(data, watched)?));
+    let (logs, disk) = spawn_blocking(open).await.expect("opening does not panic")?;
     if known.newest().number == 0 && !(store.volumes()?.is_empty() && logs.is_empty()?) {
         return Err(DaemonError::NoCatalogue);
     }
@@ -239,6 +245,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     let shared = Arc::new(Shared {
         me,
         store,
+        disk,
         logs,
         known: known.clone(),
         links: RwLock::default(),
@@ -262,6 +269,8 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     tasks.spawn(serve::serve(plan.listener.0, shared.clone()));
     let asked = shared.clone();
     tasks.spawn(nbd::server::serve_after(plan.nbd.0, exports.subscribe(), move || asked.clone().catch_up()));
+    tasks.spawn(shared.disk.clone().watch_progress());
+    tasks.spawn(shared.disk.clone().watch_space());
     tasks.spawn(repair::repair(shared.clone()));
     tasks.spawn(shared.clone().delete_logs());
     tasks.spawn(logs::repair(shared.clone()));
@@ -269,7 +278,17 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     let scrubbed = shared.clone();
     tasks.spawn(async move { scrubbed.logs.scrub_snapshots().await });
     let mut changes = known.changes();
-    let mut stopped = std::pin::pin!(stopped);
+    let exported = watch::Sender::new(known.newest());
+    let failure = async {
+        let error = tokio::select! {
+            error = shared.follow_volumes(exported.subscribe()) => error,
+            Some(error) = failed.recv() => error,
+        };
+        shared.disk.wait_after_failure().await;
+        error
+    };
+    let (mut stopped, mut failure) = (std::pin::pin!(stopped), std::pin::pin!(failure));
+    // This loop never waits for the disk: the node serves the copies of other nodes while its own disk hangs.
     loop {
         let newest = changes.borrow_and_update().clone();
         match newest.catalogue.nodes.get(&me) {
@@ -278,18 +297,18 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
             None => return Err(DaemonError::Removed(me)),
         }
         shared.connect(process, &newest);
-        shared.keep_volumes(&newest).await?;
         export::renew(&exports, &local, &known, &newest);
-        shared.served.send_replace(newest.number);
+        exported.send_replace(newest);
         tokio::select! {
             _ = changes.changed() => {}
-            Some(error) = failed.recv() => return Err(error),
+            error = &mut failure => return Err(error),
             () = &mut stopped => break,
         }
     }
     shared.end_volumes(|_| false).await;
     // Otherwise, writes that were not flushed would be lost if all nodes are stopped.
-    Ok(spawn_blocking(move || shared.store.flush()).await.expect("a flush does not panic")?)
+    let store = shared.store.clone();
+    Ok(spawn_blocking(move || store.flush()).await.expect("a flush does not panic")?)
 }
 
 impl Shared {
@@ -325,6 +344,18 @@ impl Shared {
         }
     }
 
+    /// Keeps the volumes of each catalogue whose exports are renewed, until the store fails.
+    async fn follow_volumes(self: &Arc<Self>, mut exported: watch::Receiver<Arc<Numbered>>) -> DaemonError {
+        loop {
+            let newest = exported.borrow_and_update().clone();
+            if let Err(error) = self.keep_volumes(&newest).await {
+                return error;
+            }
+            self.served.send_replace(newest.number);
+            exported.changed().await.expect("the sender outlives this call");
+        }
+    }
+
     /// Starts and ends the tasks of volumes, and deletes the data of deleted ones.
     async fn keep_volumes(self: &Arc<Self>, newest: &Numbered) -> Result<(), DaemonError> {
         let own = |volume: &&VolumeRecord| volume.nodes.contains(&self.me);
@@ -338,13 +369,13 @@ impl Shared {
             self.tell(volume.number, Event::Chain(volume.chain.clone()));
         }
         self.end_volumes(|number| wanted.contains_key(&number)).await;
-        for (name, _) in self.store.volumes()? {
-            if name.parse().is_ok_and(|number: u64| newest.catalogue.deleted.contains(&number)) {
-                let store = self.store.clone();
-                spawn_blocking(move || store.delete_volume(&name)).await.expect("deleting does not panic")?;
-            }
-        }
-        Ok(())
+        let (store, deleted) = (self.store.clone(), newest.catalogue.deleted.clone());
+        let delete = move || {
+            let is_deleted = |name: &String| name.parse().is_ok_and(|number: u64| deleted.contains(&number));
+            let names = store.volumes()?.into_iter().map(|(name, _)| name);
+            names.filter(is_deleted).try_for_each(|name| store.delete_volume(&name))
+        };
+        Ok(spawn_blocking(delete).await.expect("deleting does not panic")?)
     }
 
     /// Ends the tasks of all volumes but the wanted ones.
@@ -373,7 +404,9 @@ impl Shared {
         let storage = Arc::new(spawn_blocking(open).await.expect("opening does not panic")?);
         let failures = self.failures.clone();
         let commands = Commands::start(storage.clone(), move |error| drop(failures.send(error.into())))?;
-        let member = Member::new(self.clone(), volume, storage, commands, events.clone())?;
+        let (shared, record, own_events) = (self.clone(), volume.clone(), events.clone());
+        let new = move || Member::new(shared, &record, storage, commands, own_events);
+        let member = spawn_blocking(new).await.expect("opening does not panic")?;
         let (state, task) = (member.state(), tokio::spawn(member.run(inbox)));
         let mut volumes = self.volumes.write().unwrap_or_else(PoisonError::into_inner);
         volumes.insert(volume.number, Running { events, state, task });

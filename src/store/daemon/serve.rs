@@ -103,7 +103,7 @@ pub async fn serve(listener: Listener, shared: Arc<Shared>) {
             }
             Caller::State => {
                 let shared = shared.clone();
-                clients.spawn(async move { log(tell(stream, shared.state()).await) });
+                clients.spawn(async move { log(tell(stream, Ok((shared.state(), shared.disk.health()))).await) });
             }
             Caller::Version => {
                 clients.spawn(async move { log(tell(stream, Ok(program_version())).await) });

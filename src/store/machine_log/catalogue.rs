@@ -6,6 +6,7 @@ use super::writer::Settings;
 use super::{Addresses, NodeId};
 use crate::catalogue::{Catalogue, CatalogueError, Known};
 use crate::link;
+use crate::wire::DiskHealth;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -160,17 +161,14 @@ pub(super) async fn replacement(
     Replicas::new(members, replicas.write_quorum()).map(Some)
 }
 
-/// The nodes that answer and have room, and what is wrong with the others.
+/// The nodes that answer and have a healthy disk, and what is wrong with the others.
 pub(super) async fn usable(catalogue: &Catalogue) -> (Vec<Member>, Vec<String>) {
     let mut asked = JoinSet::new();
     for (number, record) in catalogue.nodes.clone() {
         asked.spawn(async move {
-            let state = timeout(ANSWER_TIME, link::state_of(&record)).await;
-            match state {
-                Ok(Some(state)) => match state.is_full {
-                    false => Ok(Member { node: record.log_node, site: record.site }),
-                    true => Err(format!("the disk of node {number} is full")),
-                },
+            match timeout(ANSWER_TIME, link::health_of(&record)).await {
+                Ok(Some((_, DiskHealth::Ok))) => Ok(Member { node: record.log_node, site: record.site }),
+                Ok(Some((_, disk))) => Err(format!("the disk of node {number} is {disk}")),
                 Ok(None) | Err(_) => Err(format!("node {number} does not answer at {}", record.address)),
             }
         });

@@ -5,11 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use lockstep_store::catalogue::{Catalogue, NodeRecord, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
+use lockstep_store::wire::DiskHealth;
 use tokio::task::JoinSet;
 
 use super::record::Arbiters;
 use crate::cli::shared::volumes::COPIES;
-use crate::cli::shared::volumes::state_of;
+use crate::cli::shared::volumes::health_of;
 
 /// The address of a node's host.
 pub fn address_of(node: &NodeRecord) -> Option<IpAddr> {
@@ -21,9 +22,9 @@ pub fn node_at(catalogue: &Catalogue, address: IpAddr) -> Option<NodeId> {
     catalogue.nodes.iter().find(|(_, node)| address_of(node) == Some(address)).map(|(number, _)| *number)
 }
 
-/// The nodes that answer, and whether each has room for writes.
-pub async fn answering(catalogue: &Catalogue) -> BTreeMap<NodeId, bool> {
-    let ask = |(number, node)| async move { Some((number, !state_of(&node).await?.is_full)) };
+/// The nodes that answer, and the condition of each one's disk.
+pub async fn answering(catalogue: &Catalogue) -> BTreeMap<NodeId, DiskHealth> {
+    let ask = |(number, node)| async move { Some((number, health_of(&node).await?.1)) };
     JoinSet::from_iter(catalogue.nodes.clone().into_iter().map(ask)).join_all().await.into_iter().flatten().collect()
 }
 

@@ -13,6 +13,7 @@ use lockstep_cluster::view::{Condition, View, Vm};
 use lockstep_cluster::write::{Placing, Writer};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::machine_log::repair::lost_nodes;
+use lockstep_store::wire::DiskHealth;
 use lockstep_transport::roster::{Kind, Member};
 use tokio::time::{Instant, sleep};
 
@@ -127,7 +128,7 @@ impl Removal<'_> {
     /// The other storage nodes that take writes, those with the fewest volumes first.
     fn usable_nodes(&self, survey: &Survey) -> Vec<NodeId> {
         let own = survey.node_of(&self.member);
-        let usable = survey.nodes.iter().filter(|(node, has_room)| **has_room && Some(**node) != own);
+        let usable = survey.nodes.iter().filter(|(node, disk)| **disk == DiskHealth::Ok && Some(**node) != own);
         let mut usable: Vec<NodeId> = usable.map(|(node, _)| *node).collect();
         let volumes = || survey.catalogue.volumes.values();
         usable.sort_by_key(|node| volumes().filter(|volume| volume.nodes.contains(node)).count());

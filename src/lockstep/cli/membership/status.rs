@@ -11,6 +11,7 @@ use lockstep_ensemble::peer::message::Group;
 use lockstep_replication::ReleaseOn;
 use lockstep_store::catalogue::{Catalogue, LogRecord};
 use lockstep_store::chain::config::NodeId;
+use lockstep_store::wire::DiskHealth;
 use lockstep_transport::roster::{self, Kind, Member, Roster};
 use serde_json::json;
 
@@ -42,8 +43,8 @@ pub struct Survey {
     pub view: View,
     /// The volumes and the logs.
     pub catalogue: Catalogue,
-    /// The storage nodes that answer, and whether each has room.
-    pub nodes: BTreeMap<NodeId, bool>,
+    /// The storage nodes that answer, and the condition of each one's disk.
+    pub nodes: BTreeMap<NodeId, DiskHealth>,
 }
 
 impl Survey {
@@ -98,7 +99,10 @@ impl Survey {
         let sets = [&log.configuration.replicas].into_iter().chain(&log.configuration.next);
         sets.map(|set| {
             let keeps = |node| set.members().iter().any(|member| member.node == self.catalogue.nodes[&node].log_node);
-            Quorum { machines: self.hosts_of(|node| keeps(node) && self.nodes[&node]), needed: set.write_quorum() }
+            Quorum {
+                machines: self.hosts_of(|node| keeps(node) && self.nodes[&node] == DiskHealth::Ok),
+                needed: set.write_quorum(),
+            }
         })
         .collect()
     }
@@ -155,15 +159,18 @@ impl Survey {
             return vec![format!("it does not answer. If it is gone for good: lockstep cluster remove {name}")];
         }
         let is_host = member.kind == Kind::Host && self.error.is_none();
-        let has_room = self.node_of(member).and_then(|node| self.nodes.get(&node));
+        let disk = self.node_of(member).and_then(|node| self.nodes.get(&node).copied());
         let difference_s = self.daemons.get(name).copied();
         let silent = |what, port| format!("its {what} does not answer at TCP port {port}");
         let faults = [
             (difference_s.is_none(), silent("daemon (lockstep cluster start)", MEMBER_PORT)),
             (member.seat.is_some() && !self.groups.contains_key(name), silent("arbiter", PEER_PORT)),
-            (is_host && has_room.is_none(), silent("storage node", STORE_PORT)),
+            (is_host && disk.is_none(), silent("storage node", STORE_PORT)),
             (is_host && !self.has_agent(name), "its agent does not run".into()),
-            (has_room == Some(&false), "its disk is full".into()),
+            (
+                disk.is_some_and(|disk| disk != DiskHealth::Ok),
+                format!("its disk is {}", disk.unwrap_or(DiskHealth::Ok)),
+            ),
             (
                 difference_s > Some(CLOCK_DIFFERENCE_S),
                 format!("its clock differs from this computer's by {} s", difference_s.unwrap_or(0)),

@@ -13,7 +13,7 @@ use lockstep_store::catalogue::{Catalogue, Known, NodeRecord};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::chain::storage::BLOCK_BYTES;
 use lockstep_store::link;
-use lockstep_store::wire::NodeState;
+use lockstep_store::wire::{DiskHealth, NodeState};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -35,11 +35,16 @@ pub async fn state_of(node: &NodeRecord) -> Option<NodeState> {
     timeout(NODE_PATIENCE, link::state_of(node)).await.ok()?
 }
 
-/// The nodes that do not answer.
+/// The state of a node, and the condition of its disk. `None`: it does not answer.
+pub async fn health_of(node: &NodeRecord) -> Option<(NodeState, DiskHealth)> {
+    timeout(NODE_PATIENCE, link::health_of(node)).await.ok()?
+}
+
+/// The nodes that do not answer, or whose disk is sick.
 pub async fn unreachable(catalogue: &Catalogue) -> Vec<NodeId> {
     let mut asked = JoinSet::new();
     for (node, record) in catalogue.nodes.clone() {
-        asked.spawn(async move { state_of(&record).await.is_none().then_some(node) });
+        asked.spawn(async move { (!matches!(health_of(&record).await, Some((_, DiskHealth::Ok)))).then_some(node) });
     }
     asked.join_all().await.into_iter().flatten().collect()
 }
