@@ -11,12 +11,14 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::chain::config::{Config, NodeId};
+use crate::chain::config::{Config, Member, NodeId};
+use crate::chain::node::Standing;
 use crate::chain::snapshots::{MAX_NAME, Snapshots, is_name};
 use crate::chain::storage::BLOCK_BYTES;
 use crate::clock::random;
 use crate::machine_log;
 use crate::machine_log::configuration::Configuration;
+use crate::wire::NodeState;
 
 /// The version of the catalogue's format. Format 1 had no logs: a program that knows only that one would lose them.
 const FORMAT: u32 = 2;
@@ -78,6 +80,19 @@ pub struct VolumeRecord {
     /// Its snapshots, as the head of the chain has them. The chain makes and deletes them.
     #[serde(default)]
     pub snapshots: Snapshots,
+}
+
+impl VolumeRecord {
+    /// The nodes that the volume waits for: it answers no request until one of them is back, or more if it has over
+    /// three nodes. `states` has the nodes that answer. Empty: the volume works, will do so by itself, or has no copy.
+    pub fn awaited_nodes(&self, states: &BTreeMap<NodeId, NodeState>) -> Vec<NodeId> {
+        let standing = |node| Some(states.get(&node)?.volumes.get(&self.number)?.status.standing);
+        let serves = |member: &Member| standing(member.node).and_then(Standing::since) == Some(member.since);
+        match self.chain.members.iter().any(|member| member.complete && serves(member)) {
+            true => Vec::new(),
+            false => self.chain.awaited(&self.nodes, |node| states.contains_key(&node)),
+        }
+    }
 }
 
 /// See [`VolumeRecord::owner`].

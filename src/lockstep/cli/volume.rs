@@ -395,7 +395,8 @@ async fn status(args: &CatalogueArgs, name: &str, json: bool) -> anyhow::Result<
             let state = states.get(node).and_then(|state| state.volumes.get(&volume.number));
             json!({ "node": node, "is_reachable": states.contains_key(node), "disk": disks.get(node), "state": state })
         });
-        let line = json!({ "name": name, "volume": volume, "nodes": nodes.collect::<Vec<_>>() });
+        let (nodes, awaited) = (nodes.collect::<Vec<_>>(), volume.awaited_nodes(&states));
+        let line = json!({ "name": name, "volume": volume, "nodes": nodes, "waits_for": awaited });
         return Ok(super::print(&format!("{line}\n"))?);
     }
     let epoch = volume.chain.epoch;
@@ -416,6 +417,13 @@ fn advice(name: &str, volume: &VolumeRecord, states: &BTreeMap<NodeId, NodeState
              --remove {node}`, and start it with that disk. Otherwise: lockstep volume delete --force {name}\n"
         );
     }
+    let awaited = volume.awaited_nodes(states);
+    // To replace the disk of such a node would give up the newest data.
+    if !awaited.is_empty() && !volume.chain.members.iter().any(|it| it.complete && states.contains_key(&it.node)) {
+        return format!("the volume waits for node {}: no other has its newest data\n", alternatives(&awaited));
+    }
+    let waits = (!awaited.is_empty())
+        .then(|| format!("the volume waits for node {}: too few of its nodes answer\n", alternatives(&awaited)));
     let silent = volume.nodes.iter().filter(|node| !states.contains_key(node));
     let line = |node| {
         format!(
@@ -423,7 +431,11 @@ fn advice(name: &str, volume: &VolumeRecord, states: &BTreeMap<NodeId, NodeState
              {node}` and an empty directory\n"
         )
     };
-    silent.map(line).collect()
+    waits.into_iter().chain(silent.map(line)).collect()
+}
+
+fn alternatives(nodes: &[NodeId]) -> String {
+    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" or ")
 }
 
 #[cfg(test)]

@@ -48,7 +48,7 @@ pub struct Manager {
     patience_ns: u64,
     reports: Reports,
     backoffs: BTreeMap<NodeId, Backoff>,
-    /// The epoch in which a link between members is broken, and since when this manager knows it, ns.
+    /// The epoch in which a link between members is broken, or none serves, and since when this manager knows it, ns.
     broken: Option<(u64, u64)>,
     /// The last call of [`Manager::decide`], ns.
     decided_at: u64,
@@ -128,11 +128,13 @@ impl Manager {
     fn next_members(&mut self, now: u64, config: &Config) -> Option<(Vec<Member>, Reason)> {
         let (since, mut members) = (config.epoch + 1, config.members.clone());
         let silent = self.silent_pairs(now, config);
-        let broken_ns = self.time_broken(now, config, !silent.is_empty());
+        let is_served = members.iter().any(|member| member.complete && self.serves(now, config, member));
+        let source = if is_served { None } else { self.source(now, config) };
+        let broken_ns = self.time_broken(now, config, if is_served { !silent.is_empty() } else { source.is_some() });
         // Nobody is removed unless a member is known to serve. Otherwise nodes that restart one after another would
         // leave the volume to the last one, which may not come back.
-        if !members.iter().any(|member| member.complete && self.serves(now, config, member)) {
-            let node = self.source(now, config)?;
+        if !is_served {
+            let node = source.filter(|_| broken_ns >= self.recovery_delay_ns(now, config))?;
             let reason = if members.is_empty() { Reason::Created(node) } else { Reason::Recovered(node) };
             return Some((vec![Member { node, since, complete: true }], reason));
         }
@@ -270,22 +272,39 @@ impl Manager {
         rank * self.patience_ns / 2 + settling
     }
 
-    /// The node whose disk the volume starts from: a new volume, or one whose nodes have all restarted. Each of them
-    /// has every change that was flushed. The one with the newest record has the most.
+    /// How long the volume must have had a source before it starts from that disk, ns.
+    fn recovery_delay_ns(&self, now: u64, config: &Config) -> u64 {
+        // A silent member may only be cut off, and have writes that were not flushed. If it reaches the arbiter, it
+        // must be first: this is longer than any `delay_ns`, and the time that it takes to miss the others.
+        let is_silent = |member: &Member| member.complete && self.recent(now, member.node).is_none();
+        if config.members.iter().any(is_silent) { (self.nodes.len() as u64 + 1) * self.patience_ns / 2 } else { 0 }
+    }
+
+    /// A report that shows which disk the node has. It may have been replaced since an older one.
+    fn recent(&self, now: u64, node: NodeId) -> Option<&Status> {
+        self.reports.since(now.saturating_sub(self.patience_ns), node)
+    }
+
+    /// The node whose disk the volume starts from: a new volume, or one whose complete members have all restarted or
+    /// are silent. Each of them has every change that was flushed. The one with the newest record has the most.
     fn source(&self, now: u64, config: &Config) -> Option<NodeId> {
         let Some(head) = config.members.first() else {
             return self.nodes.iter().copied().find(|node| self.reports.of(*node).is_some());
         };
-        // A disk may have been replaced since an old report.
         let last = |member: &Member| {
-            let status = self.reports.since(now.saturating_sub(self.patience_ns), member.node)?;
+            let status = self.recent(now, member.node)?;
             self.has_restarted(config, member).then_some((member.node, status.last))
         };
         if !head.complete {
             // See `Config::without_disk`. A new disk has got no record since, so one with records is the lost one.
             return last(head).filter(|(_, last)| *last > Version::ZERO).map(|(node, _)| node);
         }
-        let lasts: Option<Vec<_>> = config.members.iter().filter(|member| member.complete).map(last).collect();
+        let answers = |node| self.recent(now, node).is_some();
+        if !config.awaited(&self.nodes, answers).is_empty() {
+            return None;
+        }
+        let copies = config.members.iter().filter(|member| member.complete && answers(member.node));
+        let lasts: Option<Vec<_>> = copies.map(last).collect();
         let (source, last) = lasts?.into_iter().max_by_key(|(_, last)| *last)?;
         // Every client begins with a change that is flushed. If only other nodes have records, this disk is a new one,
         // and the volume would start empty.
@@ -343,12 +362,15 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_restart_together_stay_in_the_chain_until_all_are_back() {
+    fn nodes_that_restart_together_wait_for_the_last_one_for_a_while() {
         let config = Config::parse(7, "1@2 2@2 3@2").unwrap();
         let mut manager = Manager::on_node(1, 0, vec![1, 2, 3], 12);
-        manager.on_status(0, 1, status(7, 5));
-        manager.on_status(0, 2, status(7, 5));
-        assert_eq!(manager.propose(0, &config), None, "node 3 may have lost its disk");
+        let proposed = (0..100).find_map(|now| {
+            manager.on_status(now, 1, status(7, 4));
+            manager.on_status(now, 2, status(7, 5));
+            Some((now, manager.propose(now, &config)?))
+        });
+        assert_eq!(proposed, Some((24, Config::parse(8, "2@8").unwrap())));
     }
 
     #[test]

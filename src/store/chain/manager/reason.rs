@@ -9,7 +9,7 @@ use crate::chain::config::NodeId;
 pub enum Reason {
     /// The volume is new, and starts on this node.
     Created(NodeId),
-    /// All nodes that have the volume have restarted, and it starts from the disk of this one.
+    /// All nodes that have the volume have restarted or are silent, and it starts from the disk of this one.
     Recovered(NodeId),
     /// The process of this member has ended.
     Restarted(NodeId),
@@ -27,7 +27,9 @@ impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Reason::Created(node) => write!(f, "the new volume starts on node {node}"),
-            Reason::Recovered(node) => write!(f, "all its nodes have restarted, and node {node} has the newest data"),
+            Reason::Recovered(node) => {
+                write!(f, "its nodes have restarted, and of those that answer, node {node} has the newest data")
+            }
             Reason::Restarted(node) => write!(f, "node {node} has restarted"),
             Reason::Full(node) => write!(f, "node {node} has no room for its copy"),
             Reason::Silent(pairs) => {

@@ -15,7 +15,7 @@ const SECOND: u64 = 1_000_000_000;
 /// Links that lose everything from the first node to the second.
 type Cuts = Vec<(NodeId, NodeId)>;
 
-fn seeds(count: u64) -> Range<u64> {
+pub fn seeds(count: u64) -> Range<u64> {
     match from_environment("LOCKSTEP_SEED") {
         Some(seed) => seed..seed + 1,
         None => 0..from_environment("LOCKSTEP_SEEDS").unwrap_or(count),
@@ -23,7 +23,7 @@ fn seeds(count: u64) -> Range<u64> {
 }
 
 /// A chain with all its nodes, and no faults. Those in `released` run the previous release.
-fn whole(seed: u64, nodes: u64, released: &[NodeId]) -> World {
+pub fn whole(seed: u64, nodes: u64, released: &[NodeId]) -> World {
     let mut world = World::without_faults(seed, nodes, released, from_environment("LOCKSTEP_SEED").is_some());
     world.run_for(3 * nodes * SECOND);
     assert!(world.is_whole(), "seed {seed}");

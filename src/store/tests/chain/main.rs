@@ -5,6 +5,7 @@ mod history;
 mod links;
 mod model;
 mod network;
+mod power;
 mod requests;
 mod schedules;
 mod world;

@@ -311,10 +311,9 @@ impl State {
             let status = status(&member);
             status.epoch == *epoch && status.standing.since() != Some(member.since)
         };
-        let complete = || members.iter().filter(|member| member.complete);
-        if complete().all(has_restarted) {
-            let source = complete().max_by_key(|member| status(member).last).unwrap().node;
-            next.push(vec![Member { node: source, since: epoch + 1, complete: true }]);
+        // The others may be silent, and still have the lease.
+        for source in members.iter().filter(|member| member.complete && has_restarted(member)) {
+            next.push(vec![Member { since: epoch + 1, ..*source }]);
         }
         if joins && members.iter().all(|member| member.complete) {
             for node in self.hosts.keys().copied().filter(|node| self.register().member(*node).is_none()) {

@@ -35,18 +35,25 @@ impl World {
     }
 
     fn kill(&mut self, id: NodeId, power_fails: bool) {
+        if self.end_process(id, power_fails) {
+            self.later(10 * MS, 5_000 * MS, What::Start(id));
+        }
+    }
+
+    /// Returns whether the node ran.
+    pub(super) fn end_process(&mut self, id: NodeId, power_fails: bool) -> bool {
         let node = self.nodes.get_mut(&id).unwrap();
         if power_fails {
             node.disk.lose_power(self.random.range(0, node.disk.unsynced() as u64 + 1) as usize);
         }
         if node.node.take().is_none() {
-            return;
+            return false;
         }
         node.managing = None;
         (node.process, node.reads) = (node.process + 1, node.reads + 1);
         (node.paused_until, node.synced_at) = (0, 0);
         self.network.break_all(id);
-        self.later(10 * MS, 5_000 * MS, What::Start(id));
+        true
     }
 
     pub(super) fn fault(&mut self) {

@@ -3,6 +3,7 @@
 mod clients;
 mod faults;
 mod managers;
+mod power;
 mod released;
 
 use std::cmp::Reverse;
@@ -64,7 +65,7 @@ const BLOCKS: u64 = 6;
 /// A volume that has so many does not grow any more.
 const MAX_BLOCKS: u64 = 12;
 const FIRST_CLIENT: NodeId = 100;
-const ARBITER: NodeId = 200;
+pub const ARBITER: NodeId = 200;
 const MS: u64 = 1_000_000;
 /// Random faults end here.
 const CALM: u64 = 12_000 * MS;

@@ -1,0 +1,103 @@
+//! Cuts the power of three simulated nodes under load, and lets only some of them return. The history is checked as in
+//! every schedule: nothing flushed is lost, and what was lost does not come back.
+
+use lockstep_store::chain::config::NodeId;
+
+use crate::links::{seeds, whole};
+use crate::world::{ARBITER, World};
+
+const SECOND: u64 = 1_000_000_000;
+
+/// A whole chain under load, one of its nodes, and the two others.
+fn loaded(seed: u64, released: &[NodeId]) -> (World, NodeId, [NodeId; 2]) {
+    let mut world = whole(seed, 3, released);
+    world.add_load();
+    world.run_for(2 * SECOND);
+    let [one, others @ ..] = [0, 1, 2].map(|step| (seed + step) % 3 + 1);
+    (world, one, others)
+}
+
+/// Checks the history, and that all nodes have the same blocks in the end.
+fn finish(mut world: World, seed: u64) {
+    world.network.mend();
+    world.run_for(3 * SECOND);
+    world.finish();
+    assert_eq!(world.broken, None, "seed {seed}");
+}
+
+#[test]
+fn two_nodes_that_return_are_enough_and_the_third_brings_nothing_back() {
+    let (seeds, mut third_was_newer) = (seeds(36), 0);
+    for seed in seeds.clone() {
+        let released = [(seed + seed / 4) % 3 + 1];
+        let (mut world, late, others) = loaded(seed, if seed % 4 == 3 { &released } else { &[] });
+        world.switch_off(late);
+        others.iter().for_each(|node| world.cut_power(*node));
+        third_was_newer += u64::from(others.iter().all(|node| world.last_record(*node) < world.last_record(late)));
+        others.iter().for_each(|node| world.switch_on(*node));
+        world.run_for(13 * SECOND);
+        // A manager of `5b437f14` may leave the volume to the late node. That loses nothing.
+        if seed % 4 != 3 || released == [late] {
+            assert_eq!((world.register.copies(), world.register.member(late)), (2, None), "seed {seed}");
+            let mut written = others.iter().map(|node| world.last_record(*node));
+            assert!(written.all(|last| last.epoch > world.last_record(late).epoch), "seed {seed}: no writes");
+        }
+        world.switch_on(late);
+        finish(world, seed);
+    }
+    assert!(third_was_newer >= (seeds.end - seeds.start) / 6, "only {third_was_newer} schedules lost records");
+}
+
+#[test]
+fn a_member_that_is_only_cut_off_keeps_the_volume_if_it_reaches_the_arbiter_and_else_answers_nothing_old() {
+    for seed in seeds(12) {
+        let ((mut world, alive, others), reaches_arbiter) = (loaded(seed, &[]), seed % 2 == 0);
+        for node in others {
+            world.network.cut(alive, node);
+            world.cut_power(node);
+            world.switch_on(node);
+        }
+        if !reaches_arbiter {
+            world.network.cut(alive, ARBITER);
+        }
+        world.run_for(13 * SECOND);
+        let (stays, restarts) = (world.register.member(alive).is_some(), world.restarts());
+        assert_eq!((stays, restarts), (reaches_arbiter, usize::from(!reaches_arbiter)), "seed {seed}");
+        finish(world, seed);
+    }
+}
+
+#[test]
+fn a_volume_waits_while_only_old_copies_are_back() {
+    for seed in seeds(3) {
+        let (mut world, newest, others) = loaded(seed, &[]);
+        others.iter().for_each(|node| world.cut_power(*node));
+        world.run_for(6 * SECOND);
+        world.cut_power(newest);
+        others.iter().for_each(|node| world.switch_on(*node));
+        let chain = world.register.clone();
+        world.run_for(20 * SECOND);
+        assert_eq!((chain.copies(), &world.register), (1, &chain), "seed {seed}");
+        world.switch_on(newest);
+        finish(world, seed);
+    }
+}
+
+#[test]
+fn a_current_copy_waits_for_a_second_node_which_may_be_an_old_one() {
+    for seed in seeds(3) {
+        let (mut world, old, [current, late]) = loaded(seed, &[]);
+        world.cut_power(old);
+        world.run_for(4 * SECOND);
+        world.cut_power(current);
+        world.cut_power(late);
+        world.switch_on(current);
+        world.run_for(15 * SECOND);
+        assert_eq!(world.restarts(), 0, "seed {seed}");
+        world.switch_on(old);
+        world.run_for(13 * SECOND);
+        assert_eq!((world.register.head(), world.register.copies()), (Some(current), 2), "seed {seed}");
+        world.switch_on(late);
+        finish(world, seed);
+    }
+}

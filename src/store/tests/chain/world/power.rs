@@ -1,0 +1,40 @@
+//! Power failures that a test chooses.
+
+use lockstep_store::chain::config::NodeId;
+use lockstep_store::chain::storage::Version;
+
+use super::{MS, What, World};
+
+impl World {
+    /// Some clients use the volume from now on.
+    pub fn add_load(&mut self) {
+        for _ in 0..3 {
+            self.add_client(1);
+        }
+    }
+
+    /// The node loses some or all of what it has not synced, and stays off.
+    pub fn cut_power(&mut self, id: NodeId) {
+        assert!(self.end_process(id, true), "node {id} is off already");
+    }
+
+    /// The same, but the node's disk has written everything.
+    pub fn switch_off(&mut self, id: NodeId) {
+        assert!(self.end_process(id, false), "node {id} is off already");
+    }
+
+    /// The node starts within a second.
+    pub fn switch_on(&mut self, id: NodeId) {
+        self.later(MS, 1_000 * MS, What::Start(id));
+    }
+
+    /// The newest record on the disk of a node.
+    pub fn last_record(&self, id: NodeId) -> Version {
+        self.nodes[&id].disk.contents().last
+    }
+
+    /// How often the volume has started from a disk.
+    pub fn restarts(&self) -> usize {
+        self.history.restarts.len()
+    }
+}
