@@ -246,7 +246,7 @@ fn old_name(vm: &str) -> String {
 }
 
 /// The text of a generation. It is the same for all kinds of arbiter.
-pub(super) fn to_text(vm: &str, claim: &Claim) -> String {
+pub fn to_text(vm: &str, claim: &Claim) -> String {
     sealed(render(vm, claim))
 }
 

@@ -13,6 +13,7 @@
 //! | [`client`] | serves clients |
 //! | [`sessions`] | decides which sessions have expired |
 //! | [`server`] | starts and runs a member |
+//! | [`stored`] | the directory of a member that does not run |
 //!
 //! [`core`] holds the data that the tasks of a member share.
 
@@ -35,6 +36,8 @@ pub mod server;
 pub mod sessions;
 #[cfg(feature = "server")]
 pub mod settings;
+#[cfg(feature = "server")]
+pub mod stored;
 pub mod tree;
 pub mod watch;
 pub mod wire;

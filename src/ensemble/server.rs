@@ -44,13 +44,13 @@ pub struct Storage {
 pub const LOG_FILE: &str = "log.redb";
 /// The most bytes of this file that are cached. The newest entries are in memory anyway. By default, redb takes up to
 /// 1 GiB.
-const FILE_CACHE_BYTES: usize = 8 << 20;
+pub(crate) const FILE_CACHE_BYTES: usize = 8 << 20;
 
 impl Storage {
     /// Opens the storage in a directory, and creates the directory if necessary.
     pub fn open(directory: &Path) -> Result<Self, StartError> {
         let failed = |source| StartError::Directory { path: directory.into(), source };
-        std::fs::create_dir_all(directory).map_err(failed)?;
+        std::fs::create_dir_all(directory).and_then(|()| crate::stored::create_log(directory)).map_err(failed)?;
         let path = directory.join(LOG_FILE);
         let log = Database::builder().set_cache_size(FILE_CACHE_BYTES).create(&path);
         let log = log.map_err(|source| StartError::Database { path, source: source.into() })?;

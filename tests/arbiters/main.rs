@@ -6,6 +6,7 @@ mod arbiter_files;
 mod arbiter_pairs;
 mod arbiter_quorum;
 mod arbiter_register;
+mod damaged_files;
 mod etcd_keys;
 mod kinds;
 mod lost_answers;

@@ -4,6 +4,8 @@
 //! It combines the jobs in its queue into one commit, which needs only one flush. The newest entries also stay in
 //! memory, for followers that are up to date.
 
+pub(crate) mod offline;
+
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};

@@ -159,6 +159,28 @@ async fn find_members<N: Net>(core: &Arc<Core<N>>, beginning: &Beginning) -> BTr
     found
 }
 
+/// Whether the group of the members at these addresses has a leader, and a majority that follows it, without the member
+/// with the number `id`. Then that member's files hold nothing that the group needs.
+pub async fn has_majority_without(net: &impl Net, id: u32, addresses: impl Iterator<Item = &String>) -> bool {
+    let who = async |address: &str| ask::<Who>(net, None, address, Kind::Who, vec![]).await.ok();
+    for address in addresses {
+        let known = who(address).await.and_then(|who| who.group);
+        let Some(group) = known.filter(|group| group.leader.is_some_and(|leader| leader.id != id)) else { continue };
+        let mut agreeing = Vec::new();
+        for (member, at) in group.members.iter().filter(|(member, _)| member.id != id) {
+            let theirs = who(&at.peer).await.filter(|who| who.me == *member).and_then(|who| who.group);
+            let agrees = theirs.is_some_and(|theirs| (theirs.term, theirs.leader) == (group.term, group.leader));
+            agreeing.extend((agrees && group.voters.contains(member)).then_some(*member));
+        }
+        // A member that was replacing this one's earlier disk has the same number, and is no second vote.
+        let voters: BTreeSet<u32> = group.voters.iter().map(|voter| voter.id).collect();
+        if 2 * agreeing.len() > voters.len() && group.leader.is_some_and(|leader| agreeing.contains(&leader)) {
+            return true;
+        }
+    }
+    false
+}
+
 async fn initialize(raft: &Raft, members: BTreeMap<MemberId, Address>) {
     match raft.initialize(members).await {
         Ok(()) => tracing::info!("a new group"),

@@ -112,7 +112,7 @@ pub enum SnapshotStore {
 }
 
 impl SnapshotStore {
-    fn path(directory: &Path) -> PathBuf {
+    pub(crate) fn path(directory: &Path) -> PathBuf {
         directory.join("snapshot")
     }
 
@@ -132,7 +132,7 @@ impl SnapshotStore {
         bytes.map(|bytes| unseal(&bytes)).transpose()
     }
 
-    fn save(&self, bytes: Vec<u8>) -> Result<(), SnapshotFileError> {
+    pub(crate) fn save(&self, bytes: Vec<u8>) -> Result<(), SnapshotFileError> {
         match self {
             SnapshotStore::Memory(kept) => {
                 *kept.lock().unwrap_or_else(PoisonError::into_inner) = Some(bytes.into());

@@ -10,6 +10,8 @@ mod apply;
 pub mod batch;
 mod multi;
 pub mod node;
+#[cfg(feature = "server")]
+mod offline;
 pub mod path;
 pub mod query;
 pub mod session;

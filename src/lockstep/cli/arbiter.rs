@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use lockstep_ensemble::core::Core;
 use lockstep_ensemble::net::Tcp;
 use lockstep_ensemble::peer::frame::Kind;
@@ -15,6 +15,7 @@ use lockstep_ensemble::peer::message::{ChangeError, Who};
 use lockstep_ensemble::raft::group::{self, Beginning};
 use lockstep_ensemble::server::{End, Member, Plan, Storage};
 use lockstep_ensemble::settings::{Environment, Settings};
+use lockstep_ensemble::stored::{self, StoredError};
 use lockstep_hypervisor::output::wait;
 use lockstep_machine::os::task::{self, AnyFuture, Runtime};
 use nix::unistd::User;
@@ -28,6 +29,8 @@ use crate::process::raise_descriptor_limit;
 
 /// The default port for clients.
 const CLIENT_PORT: u16 = 2181;
+/// How long an arbiter with damaged files waits for the others, which may be starting or electing a leader.
+const ELECTION_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Run an arbiter: one of three or five servers that decide by majority which host may run a VM.
 ///
@@ -221,6 +224,10 @@ fn serve(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     create_private_directory(&data).context("choose another directory with --data")?;
+    // Other errors come again below.
+    if let Err(damage @ StoredError::Damaged { .. }) = stored::read(&data) {
+        runtime(Some(1))?.block_on(put_aside(&data, &damage, id, &others))?;
+    }
     let storage = Storage::open(&data).context("choose another directory with --data")?;
     runtime(args.threads)?.block_on(async {
         let member = Member::start_on_tcp(plan, storage).await?;
@@ -250,6 +257,27 @@ fn serve(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
             }
         }
     })
+}
+
+/// Puts damaged files aside, if the `others` can rebuild them.
+async fn put_aside(data: &Path, damage: &StoredError, id: u32, others: &[(u32, String)]) -> anyhow::Result<()> {
+    let restore = format!("restore {} from a backup", data.display());
+    ensure!(!others.is_empty(), "{damage}, and there is no other arbiter to rebuild it from: {restore}");
+    let has_majority = async {
+        while !group::has_majority_without(&Tcp, id, others.iter().map(|(_, address)| address)).await {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    if tokio::time::timeout(ELECTION_PATIENCE, has_majority).await.is_err() {
+        let recover = lockstep_transport::roster::current()
+            .map_or("", |_| "run `lockstep cluster recover` on a host whose arbiter is intact, or ");
+        bail!(
+            "{damage}. It is rebuilt only when the other arbiters have a majority. Start them. If their data are lost \
+             too, {recover}{restore}"
+        );
+    }
+    note!("{damage}: it is in {} now, and is rebuilt from the other arbiters", stored::put_aside(data)?.display());
+    Ok(())
 }
 
 /// In a cluster with a roster, notices each new one, which ends the connections of removed members. Other processes
