@@ -34,6 +34,7 @@
 //! | [`files`] | the port at which an agent serves images, logs and recordings |
 //! | [`ingress`] | opens the published ports of all VMs on a host |
 //! | [`logs`] | merges a VM's output from the files of all agents |
+//! | [`recovery`] | the records of a new cluster that one host makes of an old one |
 //! | [`agent`] | the daemon that starts and protects the VMs |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 #![allow(clippy::disallowed_methods, reason = "this module connects lockstep with the host")]
@@ -54,6 +55,7 @@ pub mod placement;
 pub mod process;
 pub mod publish;
 pub mod records;
+pub mod recovery;
 pub mod side;
 pub mod spec;
 pub mod tree;

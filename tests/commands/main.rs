@@ -17,6 +17,7 @@ mod layers;
 mod limits;
 mod manual;
 mod packaging;
+mod recovery;
 mod reference;
 mod scripts_test;
 mod terminal;

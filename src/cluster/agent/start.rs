@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 
 use anyhow::Context;
+use lockstep_transport::roster::{self, Kind};
 
 use super::filter::shared_cpu;
 use super::plug;
@@ -92,7 +93,7 @@ impl Agent {
                 add(&["--release-on", &log.release_on.to_string()]);
             }
         }
-        if let Origin::Boot { .. } = origin {
+        if let Origin::Boot { after } = origin {
             let guest = spec.guest.as_ref().context("its guest is not known")?;
             if guest.root.is_none() {
                 add(&["--guest", &guest.name]);
@@ -106,7 +107,8 @@ impl Agent {
             if let Some(log) = &spec.log {
                 add(&["--log-quorum", &log.quorum]);
             }
-            if spec.backups == 0 {
+            // A VM that has outlived all other hosts does not wait for a backup.
+            if spec.backups == 0 || (*after > 0 && self.is_only_host()) {
                 add(&["--start-alone"]);
             }
             add(&["--"]);
@@ -116,6 +118,12 @@ impl Agent {
         let arbiter = self.settings.arbiter.with_password();
         let user = self.settings.run_as.as_ref().map(|user| user.uid.as_raw());
         Ok(Order { vm: vm.into(), number, boot, primary, tap, arguments, arbiter, user })
+    }
+
+    /// Whether this is a cluster with a roster, which lists no other host.
+    fn is_only_host(&self) -> bool {
+        let roster = roster::known().filter(|_| self.settings.arbiter.is_own_cluster());
+        roster.is_some_and(|roster| roster.members.values().filter(|member| member.kind == Kind::Host).count() == 1)
     }
 
     /// The addresses at which a new replica listens. They use free ports of the configured range.

@@ -46,6 +46,8 @@ pub enum End {
     Stopped,
     /// The host was removed from the cluster.
     Removed,
+    /// `lockstep cluster recover` needs the host's files.
+    SteppedAside,
 }
 
 /// Runs the daemon. `announce` runs beside it, once the host knows that it is still a member.
@@ -75,6 +77,7 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
         tokio::select! {
             () = processes.keep(&me.id) => {}
             () = tend(&arbiters, &me.id) => {}
+            () = hear_of_removal(&me.id) => {}
             () = announced => {}
         }
         Ok(End::Removed)
@@ -82,6 +85,7 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
     let end = tokio::select! {
         end = work => end,
         _ = stopped => Ok(End::Stopped),
+        () = async { while !local::is_being_recovered() { sleep(PAUSE).await } } => Ok(End::SteppedAside),
     };
     // The agent needs the arbiters to take its record away.
     processes.agent.stop().await;
@@ -91,6 +95,7 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
         for pid in processes_of(&Path::new(DATA).join("agent"))? {
             let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM);
         }
+        let _ = local::keep_former_keys().inspect_err(|error| note!("cannot keep a copy of the old keys: {error}"));
         local::forget_cluster()?;
     }
     end
@@ -117,12 +122,27 @@ async fn catch_up(id: &str) -> bool {
             }
             News::None if heard.len() > silent.len() || silent.is_empty() => return true,
             News::None => format!(
-                "a majority of the arbiters' hosts: no answer from {} at TCP port {MEMBER_PORT}",
+                "a majority of the arbiters' hosts: no answer from {} at TCP port {MEMBER_PORT}. If they are lost for \
+                 good: lockstep cluster recover",
                 silent.into_iter().cloned().collect::<Vec<_>>().join(", ")
             ),
             News::Dispute(names) => format!("{} to agree on who was removed: shut that host down", names.join(", ")),
         }));
         sleep(PAUSE).await;
+    }
+}
+
+/// Ends when an arbiter's host says that this one was removed. One that was recovered says so while the old arbiters
+/// may still have a majority, and never hear of it.
+async fn hear_of_removal(id: &str) {
+    loop {
+        sleep(IDLE_PAUSE).await;
+        let roster = roster::known().unwrap_or_default();
+        let mut asked = Roster::clone(&roster);
+        asked.members.retain(|_, member| member.seat.is_some() && member.id != id);
+        if port::news(&roster, &port::ask_all(&asked, id).await) == News::Removed {
+            return;
+        }
     }
 }
 

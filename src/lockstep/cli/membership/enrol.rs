@@ -251,7 +251,9 @@ fn enrol(contact: &Contact, name: String, kind: Kind, address: Option<IpAddr>) -
         }
         let applicant = Applicant::connect(host, &token).await?;
         let theirs = &applicant.greeting.roster;
-        if let Some(me) = before.as_ref().filter(|me| me.roster.cluster != theirs.cluster) {
+        // A recovered cluster has another name, and lists the members of the old one as removed.
+        let is_foreign = |me: &&Membership| me.roster.cluster != theirs.cluster && !theirs.removed.contains_key(&me.id);
+        if let Some(me) = before.as_ref().filter(is_foreign) {
             bail!(
                 "this computer is in another cluster: leave that with `lockstep cluster remove {}`. If that cluster is \
                  gone, delete {} and {}",

@@ -143,6 +143,28 @@ pub fn lock_daemon(patience: Duration) -> anyhow::Result<Option<File>> {
     lock().with_context(|| format!("cannot lock {DAEMON_LOCK}"))
 }
 
+/// Asks the daemon to end its children, and to give up its lock until the result is dropped.
+pub fn lock_recovery() -> anyhow::Result<File> {
+    let locked = File::open(DATA).and_then(|directory| directory.lock().map(|()| directory));
+    locked.with_context(|| format!("cannot lock {DATA}"))
+}
+
+/// Whether a process has [that lock](lock_recovery).
+pub fn is_being_recovered() -> bool {
+    File::open(DATA).is_ok_and(|directory| matches!(directory.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+/// Copies the keys and the roster to the data. If the cluster was recovered without this host, these may be newer than
+/// the new cluster's, and only the old cluster can serve them.
+pub fn keep_former_keys() -> std::io::Result<()> {
+    let kept = Path::new(DATA).join("former-keys");
+    std::fs::create_dir_all(&kept)?;
+    for path in [roster::path(), keys_path()] {
+        roster::write_durably(&kept.join(path.file_name().unwrap_or_default()), &std::fs::read(&path)?, 0o600)?;
+    }
+    Ok(())
+}
+
 /// Whether the administrator has chosen the agent's ports.
 pub fn has_own_vm_ports() -> bool {
     let options = std::fs::read_to_string(AGENT_OPTIONS).ok().and_then(|text| text.parse::<toml::Table>().ok());

@@ -12,7 +12,7 @@
 //! | `copies` | adds storage nodes to volumes, and takes them out |
 //! | `survival` | what the loss of some hosts would do |
 //! | `daemon`, `service` | the daemon, and how it is started |
-//! | `enrol`, `status`, `remove` | the commands |
+//! | `enrol`, `status`, `remove`, `recover` | the commands |
 
 mod copies;
 mod daemon;
@@ -20,6 +20,7 @@ mod enrol;
 mod local;
 mod port;
 mod record;
+mod recover;
 mod remove;
 mod seats;
 mod service;
@@ -107,6 +108,12 @@ enum ClusterCommand {
         #[arg(long)]
         cancel: bool,
     },
+    /// Make this host a cluster of one, with its volumes and VMs, after most hosts are lost for good
+    ///
+    /// Its copy of the data may be stale, and the old hosts must stay off. The VMs boot anew, their machine logs are
+    /// discarded, and all other keys are revoked. It refuses while a majority of the arbiters answers. If it is
+    /// interrupted, run it again.
+    Recover(recover::RecoverArgs),
 }
 
 /// Runs `lockstep cluster`.
@@ -123,6 +130,7 @@ pub fn run(args: ClusterCommandArgs) -> anyhow::Result<ExitCode> {
         ClusterCommand::Start { foreground } => service::start(foreground)?,
         ClusterCommand::Status { json } => return status::run(json),
         ClusterCommand::Remove { name, cancel } => remove::run(&name, cancel)?,
+        ClusterCommand::Recover(args) => recover::run(&args)?,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -40,7 +40,10 @@ pub fn run(name: &str, cancel: bool) -> anyhow::Result<()> {
     runtime()?.block_on(async {
         let survey = Survey::take(&arbiters, &me.id).await?;
         if let Some(error) = survey.error {
-            return Err(error.context("a removal needs a majority of the arbiters (lockstep cluster status)"));
+            return Err(error.context(
+                "a removal needs a majority of the arbiters. Start their hosts; if those are lost for good, run \
+                 `lockstep cluster recover` on a host that is left",
+            ));
         }
         let Some(member) = survey.roster.members.get(name).cloned() else {
             let was_removed = survey.roster.removed.values().any(|removed| removed == name);

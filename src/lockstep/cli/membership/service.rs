@@ -90,11 +90,19 @@ pub fn start_and(then: Then) -> anyhow::Result<()> {
         return run_daemon(then);
     }
     // A token must not stay in the list of processes.
+    exec_daemon()
+}
+
+/// Replaces this process by a new daemon.
+fn exec_daemon() -> anyhow::Result<()> {
     let error = Command::new(installed_program()).args(["cluster", "start", "--foreground"]).exec();
     Err(error).context("cannot start the daemon")
 }
 
 fn run_daemon(then: Then) -> anyhow::Result<()> {
+    while local::is_being_recovered() {
+        std::thread::sleep(PAUSE);
+    }
     let me = Membership::required()?;
     // Another command may hold the lock for a moment, to see whether a daemon runs.
     let Some(_lock) = local::lock_daemon(5 * PAUSE)? else { return wait_for_daemon(&me, then) };
@@ -109,8 +117,13 @@ fn run_daemon(then: Then) -> anyhow::Result<()> {
         End::Stopped => {
             note!("the agent and the arbiter of {} have ended. Its VMs and its storage node go on", me.name)
         }
+        End::SteppedAside => {
+            note!("the agent and the arbiter of {} pause for `lockstep cluster recover`", me.name);
+            return exec_daemon();
+        }
         End::Removed => {
-            note!("{} was removed from the cluster. Its data in {DATA} can be deleted", me.name);
+            let name = &me.name;
+            note!("{name} was removed from the cluster, or that was recovered without it. Its data stay in {DATA}");
             if has_systemd() {
                 // There is no unit if the daemon was only ever started by hand.
                 let _ = systemctl(&["disable", UNIT]);
@@ -120,7 +133,8 @@ fn run_daemon(then: Then) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn wait_for_daemon(me: &Membership, then: Then) -> anyhow::Result<()> {
+/// Waits until a daemon that is another process takes part.
+pub fn wait_for_daemon(me: &Membership, then: Then) -> anyhow::Result<()> {
     let (arbiters, (wait, waits_for)) = (Arbiters::open()?, watch::channel(None));
     runtime()?.block_on(async {
         task::spawn(wait::print_waits(waits_for));
