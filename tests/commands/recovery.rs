@@ -80,7 +80,7 @@ fn a_host_is_recovered_after_a_power_failure_and_an_interruption() {
     computers.start("b", &join).line_with("b is in the cluster");
     computers.start("w", &format!("{join} --witness")).line_with("3 arbiters");
     computers.run("you", &join.replace(" join ", " login "));
-    computers.run("you", "lockstep protect vm --guest idle");
+    computers.run("you", "lockstep protect vm --guest idle && lockstep volume create data --size 1M --chain 1,2");
     ["a", "b", "w"].into_iter().for_each(|host| computers.crash(host));
     computers.refuses("w", &format!("{RECOVER} --force"), "only a host with an arbiter");
 
@@ -103,4 +103,18 @@ fn a_host_is_recovered_after_a_power_failure_and_an_interruption() {
     computers.run("you", &join.replace(" join ", " login "));
     assert_eq!(vm(&computers, "you", "vm")["runs_on"], "b");
     assert!(computers.run("a", "lockstep cluster start").contains("recovered without it"));
+
+    // A daemon that still waits for an earlier attempt is the one that goes on, so the command ends.
+    computers.crash("b");
+    let earlier =
+        "flock /var/lib/lockstep/cluster sh -c 'echo locked; until [ -e /mnt/shared/go ]; do sleep 0.1; done'";
+    computers.start("b", earlier).line_with("locked");
+    let mut daemon = computers.start("b", "lockstep cluster start");
+    daemon.line_with("keeps running");
+    let mut again = computers.start("b", &format!("{RECOVER} --force --accept-incomplete data"));
+    again.line_with("stop working");
+    computers.run("b", "touch /mnt/shared/go");
+    again.line_with("lockstep cluster join");
+    assert!(!again.output().contains("keeps running"), "{}", again.output());
+    again.ends().unwrap();
 }

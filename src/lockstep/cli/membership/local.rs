@@ -154,6 +154,17 @@ pub fn is_being_recovered() -> bool {
     File::open(DATA).is_ok_and(|directory| matches!(directory.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
+/// Shows that this host has a daemon, also while that has stepped aside, until the result is dropped.
+pub fn show_daemon() -> Option<File> {
+    File::open(Path::new(DAEMON_LOCK).parent()?).ok().filter(|directory| directory.lock_shared().is_ok())
+}
+
+/// Whether a process [shows](show_daemon) that.
+pub fn has_daemon() -> bool {
+    let directory = Path::new(DAEMON_LOCK).parent().and_then(|directory| File::open(directory).ok());
+    directory.is_some_and(|directory| matches!(directory.try_lock(), Err(TryLockError::WouldBlock)))
+}
+
 /// Copies the keys and the roster to the data. If the cluster was recovered without this host, these may be newer than
 /// the new cluster's, and only the old cluster can serve them.
 pub fn keep_former_keys() -> std::io::Result<()> {

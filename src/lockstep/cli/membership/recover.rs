@@ -78,7 +78,7 @@ pub fn run(args: &RecoverArgs) -> anyhow::Result<()> {
     print(WARNING)?;
     ensure!(args.force || stdin().is_terminal(), "there is no terminal to ask for a confirmation: use --force");
 
-    let has_daemon = local::lock_daemon(Duration::ZERO)?.is_none();
+    let had_daemon = local::lock_daemon(Duration::ZERO)?.is_none();
     let recovery_lock = local::lock_recovery()?;
     // It ends its agent, and then its arbiter.
     let daemon_lock = local::lock_daemon(2 * DEADLINE)?.context(
@@ -102,6 +102,8 @@ pub fn run(args: &RecoverArgs) -> anyhow::Result<()> {
         print(&format!("after a look at the disk: {surprise}"))?;
     }
     old.replace(tree)?;
+    // The daemon may not have had its lock back from an earlier attempt. This command must not take its place.
+    let has_daemon = had_daemon || local::has_daemon();
     drop((daemon_lock, recovery_lock));
     if has_daemon {
         service::wait_for_daemon(&Membership::required()?, Then::Invite)

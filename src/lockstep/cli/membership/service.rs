@@ -100,6 +100,7 @@ fn exec_daemon() -> anyhow::Result<()> {
 }
 
 fn run_daemon(then: Then) -> anyhow::Result<()> {
+    let _shown = local::show_daemon();
     while local::is_being_recovered() {
         std::thread::sleep(PAUSE);
     }
