@@ -1,6 +1,7 @@
 //! A connection to a node that is made again whenever it is lost. What was sent shortly before, or while the node
 //! cannot be reached, is lost with it: the state machines repeat what still matters.
 
+use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
@@ -53,11 +54,21 @@ impl<T: Serialize + Send + Sync + 'static> Link<T> {
         caller: impl Fn(u64) -> Caller + Send + Sync + 'static,
         received: impl Fn(R) + Send + Sync + 'static,
     ) -> Self {
+        Self::with_overtaking(address, caller, received, |_| false)
+    }
+
+    /// Like [`new`](Self::new). An item for which `overtake` returns true does not wait for an [`Outgoing::Later`].
+    pub(crate) fn with_overtaking<R: DeserializeOwned + Send + 'static>(
+        address: impl Fn() -> Option<String> + Send + Sync + 'static,
+        caller: impl Fn(u64) -> Caller + Send + Sync + 'static,
+        received: impl Fn(R) + Send + Sync + 'static,
+        overtake: fn(&mut T) -> bool,
+    ) -> Self {
         let (queue, mut waiting) = mpsc::unbounded_channel();
         let keep = async move {
             for attempt in 1.. {
                 let failed = match connect(address()).await {
-                    Ok(stream) => talk(stream, caller(attempt), &mut waiting, &received).await,
+                    Ok(stream) => talk(stream, caller(attempt), &mut waiting, &received, overtake).await,
                     Err(error) => Err(error.into()),
                 };
                 if let Err(error) = failed {
@@ -125,6 +136,7 @@ async fn talk<T: Serialize, R: DeserializeOwned>(
     caller: Caller,
     waiting: &mut mpsc::UnboundedReceiver<Outgoing<T>>,
     received: &impl Fn(R),
+    overtake: fn(&mut T) -> bool,
 ) -> Result<(), FrameError> {
     let (reader, writer) = tokio::io::split(stream);
     let reading = async {
@@ -136,25 +148,71 @@ async fn talk<T: Serialize, R: DeserializeOwned>(
     let writing = async {
         let mut writer = with_write_timeout(writer);
         let mut buffer = Vec::new();
+        // What has arrived behind an item that was not ready.
+        let mut held = VecDeque::new();
         put(&mut buffer, &Hello { format: FORMAT, caller });
         loop {
             writer.write_all(&buffer).await?;
             buffer.clear();
-            let mut next = waiting.recv().await;
+            let mut next = if held.is_empty() { waiting.recv().await } else { held.pop_front() };
             if next.is_none() {
                 return Ok(());
             }
             while let Some(item) = next {
                 match item {
                     Outgoing::Now(value) => put(&mut buffer, &value),
-                    Outgoing::Later(value) => value.await.iter().for_each(|value| put(&mut buffer, value)),
+                    Outgoing::Later(mut value) => loop {
+                        writer.write_all(&buffer).await?;
+                        buffer.clear();
+                        let arrived = tokio::select! {
+                            biased;
+                            value = &mut value => break value.iter().for_each(|value| put(&mut buffer, value)),
+                            Some(arrived) = waiting.recv() => arrived,
+                        };
+                        match arrived {
+                            Outgoing::Now(mut value) => match overtake(&mut value) {
+                                true => put(&mut buffer, &value),
+                                false => held.push_back(Outgoing::Now(value)),
+                            },
+                            Outgoing::Later(_) => held.push_back(arrived),
+                        }
+                    },
                 }
-                next = if buffer.len() < JOINED { waiting.try_recv().ok() } else { None };
+                next = if buffer.len() < JOINED { held.pop_front().or_else(|| waiting.try_recv().ok()) } else { None };
             }
         }
     };
     tokio::select! {
         ended = reading => ended,
         ended = writing => ended,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_transport::Listener;
+    use lockstep_transport::accept::Acceptor;
+    use tokio::net::TcpListener;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_urgent_items_pass_one_that_is_not_ready() {
+        let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = socket.local_addr().unwrap().to_string();
+        let listener = Listener::new(socket, Service::Storage).unwrap();
+        let is_urgent = |item: &mut u32| *item >= 100;
+        let link = Link::with_overtaking(move || Some(address.clone()), |_| Caller::State, |(): ()| (), is_urgent);
+        let (ready, later) = oneshot::channel();
+        link.send(Outgoing::Now(1));
+        link.send(Outgoing::Later(Box::pin(async { later.await.ok() })));
+        [3, 100, 4, 101].into_iter().for_each(|item| link.send(Outgoing::Now(item)));
+        let mut stream = Acceptor::new("a test").next(|| listener.accept(), |stream, _| async { Some(stream) }).await;
+        read::<Hello>(&mut stream).await.unwrap();
+        let mut next = async || read::<u32>(&mut stream).await.unwrap().0;
+        assert_eq!([next().await, next().await, next().await], [1, 100, 101]);
+        ready.send(2).unwrap();
+        assert_eq!([next().await, next().await, next().await], [2, 3, 4]);
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! | caller | sends | gets |
 //! | --- | --- | --- |
-//! | another node | [`NodeFrame`]s | nothing |
+//! | another node | [`NodeFrame`]s; the extension says whether it has room to spare | nothing |
 //! | a client | [`Request`](crate::chain::message::Request)s | [`Answer`]s |
 //! | a host or node that uses the log of a machine | [`Request`](crate::machine_log::message::Request)s | [`Reply`](crate::machine_log::message::Reply)s |
 //! | a host or node that uses the snapshots of a machine | the content of one | [answers](crate::machine_log::snapshots) |

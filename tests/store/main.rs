@@ -12,6 +12,7 @@ mod outage;
 mod owners;
 mod postgres;
 mod restored_postgres;
+mod sick_disks;
 mod usage;
 mod volume;
 mod wiped;

@@ -239,6 +239,11 @@ impl<D: Device> FileSystem<D> {
             Ok(done)
         })? {
             first = false;
+            if let Err(error) = self.make_room() {
+                // A file with a name must not be used while it is half cut. The next mount completes the work.
+                self.stopped |= self.inode(number)?.links() > 0;
+                return Err(error);
+            }
         }
         Ok(())
     }

@@ -23,7 +23,7 @@ pub enum Error {
     /// The directory has entries.
     #[error("the directory is not empty")]
     NotEmpty,
-    /// There is no free block or inode.
+    /// There is no free block or inode, or the storage behind the device is full.
     #[error("no space left on the volume")]
     NoSpace,
     /// A name has more than 255 bytes, or a symbolic link's target does not fit into a block.

@@ -352,29 +352,43 @@ impl<D: Device> FileSystem<D> {
         let result = (|| {
             if self.store.changed.is_empty() && self.store.revoked.is_empty() {
                 self.store.device.flush()?;
-                return Ok(());
+            } else {
+                journal.write_transaction(&mut self.store, self.time)?;
+                self.store.committed();
+                self.freed.clear();
+                // The next transaction must fit: its blocks, descriptors and revoked numbers.
+                let room = (journal.length - journal.head) as usize;
+                self.needs_checkpoint =
+                    room < 2 * journal.transaction_blocks() || self.store.logged.len() > LOGGED_BLOCKS;
             }
-            journal.write_transaction(&mut self.store, self.time)?;
-            self.store.committed();
-            self.freed.clear();
-            // The next transaction must fit: its blocks, descriptors and revoked numbers.
-            let room = (journal.length - journal.head) as usize;
-            if room < 2 * journal.transaction_blocks() || self.store.logged.len() > LOGGED_BLOCKS {
+            if self.needs_checkpoint {
                 self.store.checkpoint()?;
                 journal.restart(&mut self.store, journal.first, journal.format)?;
+                self.needs_checkpoint = false;
             }
             Ok(())
         })();
+        self.waits_for_space = matches!(result, Err(Error::Device(_))) && self.store.device.lacked_space();
+        if self.waits_for_space {
+            return Err(Error::NoSpace);
+        }
         self.stopped |= result.is_err();
         result
     }
 
-    /// Commits if the running transaction may have no room for another operation.
-    pub(crate) fn make_room(&mut self) -> Result<()> {
+    /// Whether the last commit has failed because the storage behind the device is full. Each operation first repeats
+    /// it, and fails if it fails. So the same blocks go to the same places, and it does not matter which had arrived.
+    pub fn waits_for_space(&self) -> bool {
+        self.waits_for_space
+    }
+
+    /// Commits if the running transaction may have no room for another operation, or waits for space. If this succeeds,
+    /// the next operation begins without a commit.
+    pub fn make_room(&mut self) -> Result<()> {
         let most = self.journal.as_ref().map_or(usize::MAX, Journal::transaction_blocks);
         // Revoked numbers need little room: at least 100 fit in a block.
         let used = self.store.changed.len() + self.store.revoked.len() / 64;
-        if used + OPERATION_BLOCKS > most { self.commit() } else { Ok(()) }
+        if used + OPERATION_BLOCKS > most || self.waits_for_space { self.commit() } else { Ok(()) }
     }
 
     /// Commits, writes all blocks to their final locations, and marks the file system as clean. Later operations fail

@@ -82,6 +82,10 @@ pub trait Device {
     fn flush(&mut self) -> core::result::Result<(), DeviceError>;
     /// The size in bytes.
     fn bytes(&self) -> u64;
+    /// Whether the last request was a write for which the storage behind the device had no space. It can be repeated.
+    fn lacked_space(&self) -> bool {
+        false
+    }
 }
 
 /// A mounted file system.
@@ -98,6 +102,10 @@ pub struct FileSystem<D> {
     time: i64,
     /// Whether a commit has failed.
     stopped: bool,
+    /// See [`FileSystem::waits_for_space`].
+    waits_for_space: bool,
+    /// Whether the journal must be emptied before it takes another transaction.
+    needs_checkpoint: bool,
 }
 
 impl<D: Device> FileSystem<D> {
@@ -129,7 +137,17 @@ impl<D: Device> FileSystem<D> {
 
     fn new(store: Store<D>, layout: Layout) -> Self {
         let (system_blocks, freed) = (Vec::new(), BTreeMap::new());
-        Self { store, layout, journal: None, system_blocks, freed, time: 0, stopped: false }
+        Self {
+            store,
+            layout,
+            journal: None,
+            system_blocks,
+            freed,
+            time: 0,
+            stopped: false,
+            waits_for_space: false,
+            needs_checkpoint: false,
+        }
     }
 
     /// Allows changes.

@@ -225,7 +225,8 @@ impl<D: Device> Store<D> {
         debug_assert!(self.changed.is_empty());
         let mut run: Vec<u8> = Vec::new();
         let mut first = 0;
-        for number in core::mem::take(&mut self.logged) {
+        // After a failure, all of them are written again.
+        for number in self.logged.clone() {
             let adjacent = first + (run.len() / self.block_bytes) as u64 == number;
             if !run.is_empty() && (!adjacent || run.len() >= REQUEST_BYTES) {
                 self.write(first, &run)?;
@@ -240,6 +241,7 @@ impl<D: Device> Store<D> {
             self.write(first, &run)?;
         }
         self.device.flush()?;
+        self.logged.clear();
         Ok(())
     }
 

@@ -4,12 +4,13 @@
 //! and a backup or a replay sees it at the same point.
 
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lockstep_abi::volumes::{AVAILABLE, SIZE, SLOT_BYTES, STATUS, USED};
 
+const IS_FULL: usize = 24;
 use super::medium::{Medium, RawFile};
 use crate::status::{VolumeStatus, VolumeUsage};
 
@@ -32,6 +33,8 @@ struct Slot {
     size: AtomicU64,
     /// What the guest has told last: bytes used and available.
     usage: Mutex<Option<[u64; 2]>>,
+    /// Whether the last write that has failed found no space.
+    was_full: AtomicBool,
 }
 
 impl Slot {
@@ -61,7 +64,13 @@ impl Volumes {
     /// Gives the first slot to the first of these media, which have names, and so on.
     pub(super) fn new(media: impl IntoIterator<Item = (String, Box<dyn Growing>)>) -> io::Result<Self> {
         let slot = |(name, medium)| {
-            let slot = Slot { name, medium, size: AtomicU64::new(0), usage: Mutex::default() };
+            let slot = Slot {
+                name,
+                medium,
+                size: AtomicU64::new(0),
+                usage: Mutex::default(),
+                was_full: AtomicBool::new(false),
+            };
             slot.renew_size(0).map(|_| slot)
         };
         media.into_iter().map(slot).collect::<io::Result<_>>().map(Volumes)
@@ -80,7 +89,7 @@ impl Volumes {
 
 /// Whether a request begins with a status sector.
 fn is_status(at: u64, bytes: &[u8]) -> bool {
-    at == STATUS && (AVAILABLE + 8..=(SLOT_BYTES - STATUS) as usize).contains(&bytes.len())
+    at == STATUS && (IS_FULL + 1..=(SLOT_BYTES - STATUS) as usize).contains(&bytes.len())
 }
 
 impl Medium for Volumes {
@@ -94,6 +103,7 @@ impl Medium for Volumes {
         for (field, value) in [(SIZE, slot.renew_size(0)?), (USED, used), (AVAILABLE, available)] {
             buffer[field..field + 8].copy_from_slice(&value.to_le_bytes());
         }
+        buffer[IS_FULL] = slot.was_full.load(SeqCst).into();
         Ok(buffer.len())
     }
 
@@ -108,7 +118,9 @@ impl Medium for Volumes {
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
         let (slot, at) = self.find(at)?;
         if !is_status(at, bytes) {
-            return slot.holding(at, bytes.len() as u64)?.write_at(bytes, at);
+            let written = slot.holding(at, bytes.len() as u64).and_then(|medium| medium.write_at(bytes, at));
+            let is_full = |kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+            return written.inspect_err(|error| slot.was_full.store(is_full(error.kind()), SeqCst));
         }
         let field = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
         *slot.usage() = Some([field(USED), field(AVAILABLE)]);

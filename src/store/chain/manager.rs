@@ -5,6 +5,8 @@
 //! A manager removes nobody for not being heard by itself. Only members say which links are broken, and the chain keeps
 //! the largest set of them that reach each other. A node is added when it and all members hear each other.
 //!
+//! A member whose disk is full is removed if another one has room to spare.
+//!
 //! | module | what it does |
 //! | --- | --- |
 //! | `reports` | keeps the reports of the nodes, and finds the sets that reach each other |
@@ -16,7 +18,7 @@ mod reason;
 mod reports;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::config::{Config, Member, NodeId};
 use super::node::{Standing, Status};
@@ -50,6 +52,10 @@ pub struct Manager {
     backoffs: BTreeMap<NodeId, Backoff>,
     /// The epoch in which a link between members is broken, or none serves, and since when this manager knows it, ns.
     broken: Option<(u64, u64)>,
+    /// See [`Manager::set_spare_room`].
+    spare_room: BTreeSet<NodeId>,
+    /// The member that should leave because it is full, and since when this manager knows it, ns.
+    full: Option<(Member, u64)>,
     /// The last call of [`Manager::decide`], ns.
     decided_at: u64,
 }
@@ -57,8 +63,18 @@ pub struct Manager {
 impl Manager {
     /// A manager that runs on no node, for a volume that these nodes shall keep.
     pub fn new(now: u64, nodes: Vec<NodeId>, patience_ns: u64) -> Self {
-        let (reports, backoffs) = Default::default();
-        Manager { me: None, nodes, patience_ns, reports, backoffs, broken: None, decided_at: now }
+        let (reports, backoffs, spare_room) = Default::default();
+        Manager {
+            me: None,
+            nodes,
+            patience_ns,
+            reports,
+            backoffs,
+            broken: None,
+            spare_room,
+            full: None,
+            decided_at: now,
+        }
     }
 
     /// The manager of node `me`.
@@ -69,6 +85,12 @@ impl Manager {
     /// Other nodes shall keep the volume now. Whoever takes one away also takes it out of the chain.
     pub fn set_nodes(&mut self, nodes: &[NodeId]) {
         nodes.clone_into(&mut self.nodes);
+    }
+
+    /// Says which nodes have clearly more room than a full one. Only such a member goes on without the full ones.
+    /// Otherwise, disks of the same size would drop out one after another, and leave a single copy that is full too.
+    pub fn set_spare_room(&mut self, nodes: &BTreeSet<NodeId>) {
+        self.spare_room.clone_from(nodes);
     }
 
     /// A node has reported.
@@ -131,6 +153,7 @@ impl Manager {
         let is_served = members.iter().any(|member| member.complete && self.serves(now, config, member));
         let source = if is_served { None } else { self.source(now, config) };
         let broken_ns = self.time_broken(now, config, if is_served { !silent.is_empty() } else { source.is_some() });
+        let full = self.full_member(now, config);
         // Nobody is removed unless a member is known to serve. Otherwise nodes that restart one after another would
         // leave the volume to the last one, which may not come back.
         if !is_served {
@@ -147,6 +170,10 @@ impl Manager {
             let is_due = broken_ns >= self.delay_ns(now, config, &kept, size);
             members.retain(|member| kept.contains(&member.node));
             return is_due.then_some((members, Reason::Silent(silent)));
+        }
+        if let Some(full) = full {
+            members.retain(|member| *member != full);
+            return Some((members, Reason::Full(full.node)));
         }
         if let Some(member) = members.iter_mut().find(|member| !member.complete) {
             member.complete = self.reports.of(member.node)?.standing == Standing::Complete { since: member.since };
@@ -193,6 +220,17 @@ impl Manager {
         }
         // A disk without room for the copy would stop the writes.
         (!member.complete && self.reports.of(member.node)?.is_full).then_some(Reason::Full(member.node))
+    }
+
+    /// A member that has been full for a while, beside one that has room to spare. The writes pause meanwhile, so the
+    /// others have stored as much as this one by then, and a checkpoint may have freed space.
+    fn full_member(&mut self, now: u64, config: &Config) -> Option<Member> {
+        let mut serving = config.members.iter().filter(|member| member.complete && self.serves(now, config, member));
+        let is_full = |member: &Member| self.reports.of(member.node).is_some_and(|status| status.is_full);
+        let can_go_on = serving.clone().any(|member| !is_full(member) && self.spare_room.contains(&member.node));
+        let full = serving.find(|member| can_go_on && is_full(member)).copied();
+        self.full = full.map(|full| self.full.filter(|(before, _)| *before == full).unwrap_or((full, now)));
+        self.full.filter(|(_, since)| now >= since + self.patience_ns / 2).map(|(full, _)| full)
     }
 
     /// Notes which nodes have joined the chain, and which have dropped out.

@@ -97,6 +97,31 @@ pub enum Message {
     },
 }
 
+impl Message {
+    /// Prepares the message to pass earlier ones that wait for a disk. `false`: it must stay behind them.
+    ///
+    /// Leases are renewed this way, so a member whose disk is merely slow does not seem silent.
+    pub fn overtake(&mut self) -> bool {
+        match self {
+            Message::Ping { last, .. } => {
+                // The receiver would take the records that it has passed for lost.
+                *last = Version::ZERO;
+                true
+            }
+            Message::News(_) | Message::Pong { .. } => true,
+            Message::Follow { .. }
+            | Message::Begin { .. }
+            | Message::Append(_)
+            | Message::Sync
+            | Message::Ack { .. }
+            | Message::Ask { .. }
+            | Message::Told { .. }
+            | Message::Fetch { .. }
+            | Message::Piece { .. } => false,
+        }
+    }
+}
+
 /// A request of a client to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Request {
@@ -189,7 +214,7 @@ pub enum Refusal {
     /// The range is not within the volume.
     #[error("the range is not within the volume")]
     Range,
-    /// A node's disk is full.
+    /// A member's disk is full, and no other member has room to go on without it.
     #[error("a node of the chain has no space left")]
     Full,
     /// A snapshot cannot be made, read or deleted.

@@ -10,6 +10,7 @@ mod copying;
 mod passing;
 mod serving;
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -212,6 +213,8 @@ pub struct Node {
     noted: u64,
     /// How often this node has repeated its messages since it asked for the next piece. `None`: it has not asked.
     fetch_age: Option<u32>,
+    /// See [`Node::set_disk_works`].
+    disk_works: bool,
     lease: Lease,
     clients: Clients,
     snapshots: Snapshots,
@@ -232,6 +235,7 @@ impl Node {
             standing: Standing::Outside,
             noted: contents.since,
             fetch_age: None,
+            disk_works: true,
             lease: Lease::new(settings.lease_ns),
             clients: contents.clients,
             // The storage tells them when the node enters the chain.
@@ -265,6 +269,18 @@ impl Node {
         (self.config.head() == Some(self.me) && self.has_volume() && is_committed).then_some(&self.snapshots)
     }
 
+    /// Says whether the node's disk completes writes. While it hangs or fails, the node falls silent, and its driver
+    /// sends no reports. So the managers of every release take it for dead, and if all disks hang, nobody is removed.
+    pub fn set_disk_works(&mut self, works: bool) {
+        self.disk_works = works;
+    }
+
+    /// Says which nodes have room to spare. If a member has, changes wait until the full members are removed, and are
+    /// not refused. See [`Manager::set_spare_room`](super::manager::Manager::set_spare_room).
+    pub fn set_spare_room(&mut self, nodes: &BTreeSet<NodeId>) {
+        self.serving.spare_room.clone_from(nodes);
+    }
+
     /// Whether an [`Input::Tick`] has an effect.
     pub fn is_due(&self, now: u64) -> bool {
         self.pinged_at.is_none_or(|at| now >= at + self.settings.ping_ns)
@@ -274,10 +290,14 @@ impl Node {
     pub fn on(&mut self, now: u64, input: Input, out: &mut Vec<Action>) {
         match input {
             Input::Tick => {}
+            Input::Message(_) if !self.disk_works => {}
             Input::Message(envelope) => self.on_envelope(now, envelope, out),
             Input::Request(request) => self.on_request(now, request, out),
             Input::Storage(event) => self.on_storage(now, event),
             Input::Config(config) => self.on_config(now, config, out),
+        }
+        if !self.disk_works {
+            return self.serving.refuse_all(out);
         }
         if self.is_due(now) {
             self.pinged_at = Some(now);

@@ -82,6 +82,11 @@ impl Disk {
         }
     }
 
+    /// Whether the disk completes writes, as far as they fit.
+    pub fn works(&self) -> bool {
+        matches!(self.health(), DiskHealth::Ok | DiskHealth::Full)
+    }
+
     /// Whether volumes have no room for writes.
     pub fn store_is_full(&self) -> bool {
         self.observed.borrow().store_is_full

@@ -10,9 +10,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::Shared;
 use super::commands::{Commands, Memory};
 use super::history::ChainLogger;
+use super::{ExtendedFrame, Shared};
 use crate::blocks::access::StoredVolume;
 use crate::blocks::error::StoreError;
 use crate::catalogue::{CatalogueError, Numbered, VolumeRecord};
@@ -137,8 +137,7 @@ impl Member {
             let event = tokio::select! {
                 event = inbox.recv() => event,
                 _ = ticks.tick() => {
-                    self.on(Input::Tick, None);
-                    self.report();
+                    self.on_tick();
                     continue;
                 }
             };
@@ -162,6 +161,22 @@ impl Member {
                 Some(Event::Relayed(node, status)) => self.manager.on_relayed(boot_clock_ns(), node, status),
                 Some(Event::End) | None => return self.commands.end().await,
             }
+        }
+    }
+
+    fn on_tick(&mut self) {
+        let disk_works = self.shared.disk.works();
+        let mut spare_room = self.shared.spare_room.borrow().clone();
+        spare_room.extend(self.shared.disk.has_spare_room().then_some(self.shared.me));
+        self.node.set_disk_works(disk_works);
+        self.node.set_spare_room(&spare_room);
+        self.manager.set_spare_room(&spare_room);
+        self.on(Input::Tick, None);
+        if disk_works {
+            self.report();
+        } else {
+            let (chain, status) = (self.node.config().clone(), self.node.status(boot_clock_ns()));
+            self.state.send_modify(|state| (state.chain, state.status) = (chain, status));
         }
     }
 
@@ -215,11 +230,11 @@ impl Member {
         }
     }
 
-    fn frame(&self, content: Content) -> NodeFrame {
-        NodeFrame { volume: self.number, content }
+    fn frame(&self, content: Content) -> ExtendedFrame {
+        (NodeFrame { volume: self.number, content }, self.shared.disk.has_spare_room())
     }
 
-    fn send(&self, to: NodeId, frame: Outgoing<NodeFrame>) {
+    fn send(&self, to: NodeId, frame: Outgoing<ExtendedFrame>) {
         if let Some(peer) = self.shared.links().get(&to) {
             peer.link.send(frame);
         }
@@ -233,12 +248,16 @@ impl Member {
         look: impl FnOnce(&StoredVolume) -> Result<Message, StoreError> + Send + 'static,
     ) {
         let (done, storage, from, volume) = (self.commands.done(), self.storage.clone(), self.shared.me, self.number);
+        let has_spare_room = self.shared.disk.has_spare_room();
         let frame = async move {
             if !done.await {
                 return None;
             }
             match spawn_blocking(move || look(&storage)).await.ok()? {
-                Ok(message) => Some(NodeFrame { volume, content: Content::Chain(Envelope { from, epoch, message }) }),
+                Ok(message) => Some((
+                    NodeFrame { volume, content: Content::Chain(Envelope { from, epoch, message }) },
+                    has_spare_room,
+                )),
                 Err(error) => {
                     tracing::error!(error = &error as &dyn std::error::Error, "blocks cannot be copied");
                     None

@@ -29,7 +29,7 @@ pub mod number;
 pub mod repair;
 pub mod serve;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
@@ -53,7 +53,7 @@ use crate::machine_log;
 use crate::machine_log::files::FilesError;
 use crate::machine_log::server::Logs;
 use crate::nbd;
-use crate::wire::{Caller, NodeFrame, NodeState, VolumeState};
+use crate::wire::{Caller, Content, NodeFrame, NodeState, VolumeState};
 use commands::Commands;
 use disk::Disk;
 use member::{Asked, Event, Member};
@@ -126,6 +126,8 @@ pub struct Shared {
     logs: Logs,
     known: Known,
     links: RwLock<BTreeMap<NodeId, Peer>>,
+    /// The other nodes that have said that they have room to spare.
+    spare_room: watch::Sender<BTreeSet<NodeId>>,
     /// Counts the connections to other nodes.
     connections: Arc<AtomicU64>,
     volumes: RwLock<BTreeMap<u64, Running>>,
@@ -142,7 +144,18 @@ pub struct Shared {
 struct Peer {
     /// See [`NodeRecord::process`].
     process: u64,
-    link: Link<NodeFrame>,
+    link: Link<ExtendedFrame>,
+}
+
+/// A frame, and whether its sender has room to spare.
+type ExtendedFrame = (NodeFrame, bool);
+
+/// Prepares a frame to pass others that wait for a disk. `false`: it must stay behind them.
+fn overtake(frame: &mut NodeFrame) -> bool {
+    match &mut frame.content {
+        Content::Chain(envelope) => envelope.message.overtake(),
+        Content::Status(..) => true,
+    }
 }
 
 /// A volume that this node keeps.
@@ -249,6 +262,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
         logs,
         known: known.clone(),
         links: RwLock::default(),
+        spare_room: watch::Sender::default(),
         connections: Arc::default(),
         volumes: RwLock::default(),
         memory_for_nodes: Arc::new(Semaphore::new(MEMORY)),
@@ -339,7 +353,9 @@ impl Shared {
             links.entry(node).or_insert_with(|| {
                 let (me, address, connections) = (self.me, record.address.clone(), self.connections.clone());
                 let caller = move |_| Caller::Node { node: me, process, connection: connections.fetch_add(1, SeqCst) };
-                Peer { process: record.process, link: Link::new(move || Some(address.clone()), caller, |(): ()| ()) }
+                let overtake = |(frame, _): &mut ExtendedFrame| overtake(frame);
+                let link = Link::with_overtaking(move || Some(address.clone()), caller, |(): ()| (), overtake);
+                Peer { process: record.process, link }
             });
         }
     }

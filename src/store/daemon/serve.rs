@@ -10,18 +10,22 @@ use tokio::io::{AsyncWrite, AsyncWriteExt, BufReader, split};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 
-use super::Shared;
 use super::commands::Memory;
 use super::member::{Asked, Event};
+use super::{Shared, overtake};
 use crate::blocks::error::StoreError;
 use crate::blocks::repair::DamagedBlock;
 use crate::chain::config::NodeId;
 use crate::chain::message::{Refusal, Reply, Request, Wish};
 use crate::chain::storage::Change;
-use crate::wire::{ACCEPTED, Answer, Answered, Caller, Content, FrameError, Hello, MAX_DATA, NodeFrame, put, read};
+use crate::wire::{
+    ACCEPTED, Answer, Answered, Caller, Content, FrameError, Hello, MAX_DATA, NodeFrame, put, read, read_extended,
+};
 
 /// The most connections that are served at a time.
 const CONNECTIONS: usize = 1024;
+/// The most bytes from one node that wait for memory: twice what the head of a volume leaves uncommitted.
+const BACKLOG: usize = 128 << 20;
 /// Replies are sent together up to this many bytes.
 const JOINED: usize = 256 << 10;
 
@@ -64,6 +68,9 @@ pub async fn serve(listener: Listener, shared: Arc<Shared>) {
                 let task = tokio::spawn(async move { log(hear_node(stream, node, &shared).await) });
                 nodes.insert(node, FromNode { process, connection, task });
             }
+            // They turn to another node at once, and their connections do not pile up here.
+            Caller::Client { .. } | Caller::MachineLog { .. } | Caller::Snapshots { .. } | Caller::Block { .. }
+                if !shared.disk.works() => {}
             Caller::Client { .. }
             | Caller::MachineLog { .. }
             | Caller::Snapshots { .. }
@@ -131,17 +138,50 @@ async fn take(memory: &Arc<Semaphore>, bytes: u32) -> Memory {
     memory.clone().acquire_many_owned(bytes).await.ok()
 }
 
-/// Hands on what a node says.
+/// Hands on what a node says. Records wait while this node's disk is behind, and are not acknowledged meanwhile, which
+/// slows the writers down. The connection is still read, so that pings and reports pass them.
 async fn hear_node(mut stream: Connection, sender: NodeId, shared: &Shared) -> Result<(), FrameError> {
-    loop {
-        let (NodeFrame { volume, content }, length) = read(&mut stream).await?;
+    let hand_on = |NodeFrame { volume, content }, memory| {
         let event = match content {
-            Content::Chain(envelope) => Event::Message(envelope, take(&shared.memory_for_nodes, length).await),
+            Content::Chain(envelope) => Event::Message(envelope, memory),
             Content::Status(node, status) if node == sender => Event::Status(node, status),
             Content::Status(node, status) => Event::Relayed(node, status),
         };
         // A node that does not know the volume yet gets everything again.
         shared.tell(volume, event);
+    };
+    let ((queue, mut waiting), backlog) = (mpsc::unbounded_channel(), Arc::new(Semaphore::new(BACKLOG)));
+    let reading = async {
+        loop {
+            let (mut frame, has_spare_room, length) = read_extended::<NodeFrame, bool>(&mut stream).await?;
+            if matches!(frame.content, Content::Status(node, _) if node == sender) {
+                shared.spare_room.send_if_modified(|nodes| match has_spare_room {
+                    Some(true) => nodes.insert(sender),
+                    Some(false) | None => nodes.remove(&sender),
+                });
+            }
+            if backlog.available_permits() == BACKLOG
+                && let Ok(memory) = shared.memory_for_nodes.clone().try_acquire_many_owned(length)
+            {
+                hand_on(frame, Some(memory));
+            } else if overtake(&mut frame) {
+                hand_on(frame, None);
+            } else {
+                let place = take(&backlog, length + size_of::<NodeFrame>() as u32).await;
+                // The receiver lives as long as this loop.
+                let _ = queue.send((frame, length, place));
+            }
+        }
+    };
+    let handing_on = async {
+        while let Some((frame, length, _place)) = waiting.recv().await {
+            hand_on(frame, take(&shared.memory_for_nodes, length).await);
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = reading => ended,
+        ended = handing_on => ended,
     }
 }
 

@@ -123,7 +123,10 @@ impl LogFiles {
     /// Opens the log in `directory`, which is created if it is missing. A segment that has reached `segment_bytes`
     /// gets no more entries. When this returns, everything that the log holds is stable.
     pub fn open(directory: &Path, segment_bytes: u64) -> Result<Self, FilesError> {
-        fs::create_dir_all(directory).map_err(FilesError::io("create", directory))?;
+        fs::create_dir_all(directory).map_err(|error| match is_full(&error) {
+            true => FilesError::Full(directory.to_owned()),
+            false => FilesError::io("create", directory)(error),
+        })?;
         sync_directory(&directory.join(".."))?;
         if directory.join(LEFT).exists() {
             return Err(FilesError::Left(directory.to_owned()));
@@ -231,7 +234,7 @@ impl LogFiles {
 
     /// Writes a record. A state is stable when this returns, and so is everything before it. Entries are stable after
     /// the next [`flush`](Self::flush). After [`FilesError::Full`] the log is as it was before. If there is not even
-    /// space for a state, the node must stop, because it cannot promise anything.
+    /// space for a state, the node must open the log again later, because it cannot promise anything now.
     pub fn write(&mut self, record: &Record) -> Result<(), FilesError> {
         match record {
             Record::State(state) => self.begin_segment(state)?,
@@ -269,7 +272,10 @@ impl LogFiles {
         let (path, file, length) = match create() {
             Err(FilesError::Full(_)) => {
                 let reserve = self.directory.join(RESERVE);
-                fs::remove_file(&reserve).map_err(FilesError::io("remove", &reserve))?;
+                // An earlier state may have used it up.
+                if reserve.exists() {
+                    fs::remove_file(&reserve).map_err(FilesError::io("remove", &reserve))?;
+                }
                 create()?
             }
             created => created?,

@@ -38,6 +38,8 @@ pub use super::files::FilesError;
 const SEGMENT_BYTES: u64 = 64 << 20;
 /// Pause before the next [`MESSAGE_BYTES`] of a log are read, to find damage while other nodes have the entries.
 const SCRUB_PAUSE: Duration = Duration::from_secs(1);
+/// Pause before a log is opened again that had no space for its state.
+const FULL_PAUSE: Duration = Duration::from_secs(1);
 /// The most logs of a node.
 const LOGS: usize = 4096;
 /// The most requests of a connection that share a flush.
@@ -78,8 +80,16 @@ pub enum ServeError {
 /// A part of the memory for messages. It is given back when this is dropped.
 type Memory = Option<OwnedSemaphorePermit>;
 
-/// `None`: the node cannot keep the log any more.
-type SharedLog = Arc<Mutex<Option<ServedLog>>>;
+type SharedLog = Arc<Mutex<Result<ServedLog, Closed>>>;
+
+/// Why a log is not served.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Closed {
+    /// It is not open yet, or its state did not fit on the disk.
+    ForNow,
+    /// The node cannot keep it any more.
+    ForGood,
+}
 
 /// The thread of a log.
 #[derive(Clone)]
@@ -226,17 +236,17 @@ impl Logs {
         }
         let (end, ended) = mpsc::channel(1);
         let runtime = Builder::new_current_thread().enable_io().enable_time().build().map_err(ServeError::Thread)?;
-        let thread =
-            LogThread { log: SharedLog::default(), runtime: runtime.handle().clone(), end, asked_ns: Arc::default() };
+        let closed = Arc::new(Mutex::new(Err(Closed::ForNow)));
+        let thread = LogThread { log: closed, runtime: runtime.handle().clone(), end, asked_ns: Arc::default() };
         let (directory, addresses) = (self.directory.join(format!("{log:016x}")), self.addresses.clone());
         let (shared, memory) = (thread.log.clone(), self.memory.clone());
         // It stays among the logs if it fails, so nobody opens these files again before the node is started again.
-        let work = move || match LogFiles::open(&directory, SEGMENT_BYTES) {
-            Ok(files) => {
-                *shared.lock().expect("nobody has used it") = Some(ServedLog::new(log, files, addresses, memory));
-                runtime.block_on(scrub(&shared, ended));
-            }
-            Err(error) => report(log, &error),
+        let work = move || {
+            let open = || {
+                let files = LogFiles::open(&directory, SEGMENT_BYTES)?;
+                Ok(ServedLog::new(log, files, addresses.clone(), memory.clone()))
+            };
+            runtime.block_on(keep(log, &shared, open, ended));
         };
         std::thread::Builder::new().name("machine log".into()).spawn(work).map_err(ServeError::Thread)?;
         numbers.open.insert(log, thread.clone());
@@ -244,27 +254,51 @@ impl Logs {
     }
 }
 
-fn report(log: u64, error: &FilesError) {
+/// What an error means for a log.
+fn close(log: u64, error: &FilesError) -> Closed {
+    if matches!(error, FilesError::Full(_)) {
+        // The node says once that its disk is full. This is repeated until there is room.
+        tracing::debug!(error = error as &dyn std::error::Error, log, "a log waits for room");
+        return Closed::ForNow;
+    }
     tracing::error!(error = error as &dyn std::error::Error, log, "this node cannot keep a log any more");
+    Closed::ForGood
 }
 
-/// Works with a log. After an error, and after a panic that may have left it half changed, nobody can use it any more.
+/// Works with a log. An error closes it, with its connections. So does a panic, which may have left it half changed.
 fn with<T>(log: &SharedLog, work: impl FnOnce(&mut ServedLog) -> Result<T, FilesError>) -> Option<T> {
     let mut held = log.lock().ok()?;
-    let log = held.as_mut()?;
+    let log = held.as_mut().ok()?;
     match work(log) {
         Ok(done) => Some(done),
         Err(error) => {
-            report(log.number, &error);
-            *held = None;
+            *held = Err(close(log.number, &error));
             None
         }
     }
 }
 
-/// Looks for damage in a log until it is to end, or cannot be used any more.
-async fn scrub(log: &SharedLog, mut ended: mpsc::Receiver<()>) {
-    while timeout(SCRUB_PAUSE, ended.recv()).await.is_err() && with(log, ServedLog::scrub).is_some() {}
+/// Opens a log, again when it was closed for lack of space, and looks for damage in it. Returns when the log is to end,
+/// or cannot be used any more.
+async fn keep(
+    number: u64,
+    log: &SharedLog,
+    open: impl Fn() -> Result<ServedLog, FilesError>,
+    mut ended: mpsc::Receiver<()>,
+) {
+    let mut goes_on = async |pause| timeout(pause, ended.recv()).await.is_err();
+    loop {
+        *log.lock().expect("a panic ends this loop") = open().map_err(|error| close(number, &error));
+        while with(log, ServedLog::scrub).is_some() {
+            if !goes_on(SCRUB_PAUSE).await {
+                return;
+            }
+        }
+        let is_full = log.lock().is_ok_and(|log| log.as_ref().err() == Some(&Closed::ForNow));
+        if !is_full || !goes_on(FULL_PAUSE).await {
+            return;
+        }
+    }
 }
 
 /// Serves a connection until it fails, or the log cannot be used any more. This blocks the thread while the disk works.

@@ -6,6 +6,39 @@ use lockstep_ext4::{Error, New, Node, ROOT};
 
 const FILE: New = New { node: Node::Regular, permissions: 0o644, uid: 0, gid: 0 };
 
+/// The storage behind the device runs full at each write of a commit in turn, also at those of a checkpoint.
+#[test]
+fn the_file_system_goes_on_when_its_storage_has_room_again() {
+    let disk = Disk::new(make(16 << 10, &["-b", "1024"]));
+    let mut fs = mount(&disk);
+    let (mut names, mut most_writes) = (Vec::new(), 0);
+    for round in 0..60 {
+        for number in 0..10 {
+            names.push(format!("{round}-{number}"));
+            fs.create(ROOT, names.last().unwrap().as_bytes(), &New { node: Node::Directory, ..FILE }).unwrap();
+        }
+        for writes in 0.. {
+            disk.set_room(Some(writes));
+            let Err(error) = fs.commit() else { break };
+            disk.set_room(Some(0));
+            assert_eq!((error, fs.create(ROOT, b"refused", &FILE)), (Error::NoSpace, Err(Error::NoSpace)));
+            // After a crash at this point, the earlier rounds are there.
+            if writes < 3 {
+                let mut found = mount(&Disk::new(disk.image()));
+                assert!(names.iter().rev().skip(10).take(30).all(|name| found.lookup(ROOT, name.as_bytes()).is_ok()));
+            }
+            most_writes = most_writes.max(writes);
+        }
+        disk.set_room(None);
+    }
+    assert!(most_writes > 3, "no checkpoint has found the storage full");
+    let after_crash = Disk::new(disk.image());
+    let mut fs = mount(&after_crash);
+    assert!(names.iter().all(|name| fs.lookup(ROOT, name.as_bytes()).is_ok()));
+    fs.unmount().unwrap();
+    assert_clean(&after_crash.image(), "after the storage was full");
+}
+
 #[test]
 fn allocated_bytes_can_be_written_on_a_full_disk() {
     for block_bytes in [1024, 4096] {

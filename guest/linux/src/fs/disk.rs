@@ -9,6 +9,7 @@ use alloc::rc::Rc;
 use alloc::vec;
 use core::cell::{Cell, RefCell};
 
+const IS_FULL: usize = 24;
 use lockstep_disk::{DiskError, Operation, SECTOR};
 use lockstep_ext4::{Device, DeviceError};
 use lockstep_runtime::single::Single;
@@ -48,6 +49,10 @@ pub struct Disk {
     first: u64,
     sectors: u64,
     failed: FailedInodes,
+    /// The status sector, if this part is a named volume.
+    status: Option<u64>,
+    /// See [`Device::lacked_space`].
+    lacked_space: Cell<bool>,
 }
 
 /// Finds the machine's disk, if it has one. Called once.
@@ -57,7 +62,7 @@ pub fn find() -> Option<Disk> {
     let requests = Rc::new(Requests { disk, done, behind, completed: WaitQueue::new(), unseen: Cell::new(false) });
     *REQUESTS.borrow_mut() = Some(requests.clone());
     let sectors = requests.disk.borrow().shape().sectors;
-    Some(Disk { requests, first: 0, sectors, failed: Rc::default() })
+    Some(Disk { requests, first: 0, sectors, failed: Rc::default(), status: None, lacked_space: Cell::new(false) })
 }
 
 /// Wakes the threads whose requests are complete.
@@ -108,7 +113,20 @@ pub fn before_run() {
 impl Disk {
     /// The part that has this many sectors from `first` on.
     pub fn part(&self, first: u64, sectors: u64) -> Disk {
-        Disk { requests: self.requests.clone(), first: self.first + first, sectors, failed: Rc::default() }
+        let (requests, first) = (self.requests.clone(), self.first + first);
+        Disk { requests, first, sectors, failed: Rc::default(), status: None, lacked_space: Cell::new(false) }
+    }
+
+    /// Makes this part a named volume with this status sector.
+    pub fn with_status(self, status: &Disk) -> Disk {
+        Disk { status: Some(status.first), ..self }
+    }
+
+    /// Whether the last write that has failed found no space. The disk has one error for all causes, so only a named
+    /// volume can tell.
+    pub fn was_full(&self) -> bool {
+        let read = self.status.map(|sector| self.carry_out(Operation::Read { sector, buffer: vec![0; SECTOR] }));
+        matches!(read, Some(Ok(Operation::Read { buffer, .. })) if buffer[IS_FULL] != 0)
     }
 
     /// Changes the number of this part's sectors.
@@ -142,6 +160,7 @@ impl Disk {
 
     /// Executes one request. Other threads run meanwhile.
     fn carry_out(&self, operation: Operation) -> Result<Operation, DeviceError> {
+        self.lacked_space.set(false);
         let number = self.submit(operation)?;
         let take = || self.requests.done.borrow_mut().remove(&number);
         sched::wait_uninterrupted(&self.requests.completed, take).map_err(fail)
@@ -170,7 +189,8 @@ impl Device for Disk {
     fn write(&mut self, offset: u64, from: &[u8]) -> Result<(), DeviceError> {
         let mut sector = self.first + offset / SECTOR as u64;
         for piece in from.chunks(self.most_bytes()) {
-            self.carry_out(Operation::Write { sector, buffer: piece.to_vec() })?;
+            let written = self.carry_out(Operation::Write { sector, buffer: piece.to_vec() });
+            written.inspect_err(|_| self.lacked_space.set(self.was_full()))?;
             sector += (piece.len() / SECTOR) as u64;
         }
         Ok(())
@@ -203,5 +223,9 @@ impl Device for Disk {
 
     fn bytes(&self) -> u64 {
         self.sectors * SECTOR as u64
+    }
+
+    fn lacked_space(&self) -> bool {
+        self.lacked_space.get()
     }
 }

@@ -28,6 +28,8 @@ const COPY_BYTES: u64 = 256 << 10;
 struct Named {
     volume: Rc<Volume>,
     status: Status,
+    /// Whether the file system has not taken the newest size yet.
+    must_grow: bool,
 }
 
 static NAMED: Single<Vec<Named>> = Single::new(Vec::new());
@@ -66,10 +68,9 @@ pub fn mount(disk: &Disk, slot: u64, place: &Rc<Dentry>, read_only: bool) -> Ans
     if lockstep_ext4::is_blank(&mut part(0, status.size)).map_err(errno)? {
         format(part(0, status.size), &place.node).inspect_err(|_| report!("linux: cannot fill a new volume"))?;
     }
-    let volume = volume::mount(part(0, status.size), place, read_only)?;
+    let volume = volume::mount(part(0, status.size).with_status(&status.sector), place, read_only)?;
     volume.hide_lost_and_found();
-    let mut named = Named { volume, status };
-    named.grow();
+    let mut named = Named { volume, status, must_grow: true };
     named.look()?;
     NAMED.borrow_mut().push(named);
     Ok(())
@@ -91,7 +92,7 @@ impl Named {
     fn look(&mut self) -> Answer<()> {
         let size = self.status.size;
         let known = self.status.read()?;
-        if self.status.size > size {
+        if self.status.size > size || self.must_grow {
             self.grow();
         }
         let s = self.volume.lock().statistics().map_err(errno)?;
@@ -99,10 +100,12 @@ impl Named {
         if used == known { Ok(()) } else { self.status.write(used) }
     }
 
-    fn grow(&self) {
+    fn grow(&mut self) {
         let mut system = self.volume.lock();
         system.device().resize(self.status.size / SECTOR as u64);
-        match system.grow() {
+        let grown = system.grow();
+        self.must_grow = grown.is_err() && system.waits_for_space();
+        match grown {
             Ok(()) | Err(Error::ReadOnly) => {}
             Err(error) => report!("linux: volume: cannot grow: {error}"),
         }

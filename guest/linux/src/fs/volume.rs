@@ -17,7 +17,7 @@ use lockstep_runtime::single::Single;
 
 use super::{Attributes, Change, Condition, Dentry, Entry, Extended, New, Node, Space, TYPE, mode};
 use crate::clock;
-use crate::errno::{Answer, EINVAL, EIO, ENOTDIR, EXDEV, Errno};
+use crate::errno::{Answer, EINVAL, EIO, ENOSPC, ENOTDIR, EXDEV, Errno};
 use crate::fs::disk::{self, Disk, FailedInodes};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::pages::{self, Pages, Source, Store, Stored, Waiting};
@@ -104,7 +104,9 @@ pub fn mount(disk: Disk, place: &Rc<Dentry>, read_only: bool) -> Answer<Rc<Volum
 pub fn sync() -> Answer<()> {
     let sync = |volume: &Rc<Volume>| {
         volume.write_back();
-        volume.system.lock().commit().map_err(errno)
+        let mut system = volume.system.lock();
+        // Some pages were not written then.
+        if system.waits_for_space() { Err(ENOSPC) } else { system.commit().map_err(errno) }
     };
     // Sync all volumes, even if one fails.
     volumes().iter().map(sync).fold(Ok(()), Answer::and)
@@ -154,8 +156,12 @@ pub extern "C" fn write_back_regularly() -> ! {
         sched::sleep(&nobody, Some(clock::now_ns() + WRITE_BACK_NS));
         for volume in volumes.iter().filter(|volume| volume.changed.get()) {
             volume.changed.set(volume.write_back());
-            if let Err(error) = volume.lock().commit() {
+            let mut system = volume.lock();
+            if let Err(error) = system.commit() {
                 report!("linux: volume: {error}");
+            }
+            if system.waits_for_space() {
+                volume.changed.set(true);
             }
         }
     }
@@ -192,15 +198,17 @@ impl Volume {
         let unlinked = self.unlinked.take();
         for number in unlinked {
             let used = self.nodes.borrow().get(&number).is_some_and(|node| node.is_used());
-            if used && !all {
+            if (used && !all) || system.waits_for_space() {
                 self.unlinked.borrow_mut().push(number);
                 continue;
             }
             let node = self.nodes.borrow_mut().remove(&number);
             drop(node);
             self.failed.borrow_mut().remove(&number);
-            if let Err(error) = system.release(number) {
-                report!("linux: volume: {error}");
+            match system.release(number) {
+                Ok(()) => {}
+                Err(_) if system.waits_for_space() => self.unlinked.borrow_mut().push(number),
+                Err(error) => report!("linux: volume: {error}"),
             }
         }
     }
@@ -250,6 +258,12 @@ impl Volume {
     /// Writes all files back. Returns whether programs still have mappings through which they can write without a
     /// system call.
     fn write_back(&self) -> bool {
+        let mut system = self.system.lock();
+        if system.waits_for_space() {
+            // While this fails, the pages stay dirty.
+            let _ = system.commit();
+        }
+        drop(system);
         let nodes: Vec<Rc<VolumeNode>> = self.nodes.borrow().values().cloned().collect();
         let mut mapped = false;
         for node in nodes {
@@ -357,9 +371,9 @@ impl VolumeNode {
         self.attributes.set(new);
     }
 
-    /// Writes one run of dirty pages. Returns false if there are none.
+    /// Writes one run of dirty pages. Returns false if there are none, or if they must wait for space.
     fn write_run(&self, system: &mut System) -> bool {
-        let Some(pages) = &self.pages else { return false };
+        let Some(pages) = self.pages.as_ref().filter(|_| !system.waits_for_space()) else { return false };
         let Some((offset, bytes)) = pages.take_dirty(self.attributes.get().size) else { return false };
         if let Err(error) = system.write(self.number, offset, &bytes) {
             report!("linux: volume: cannot write inode {}: {error}", self.number);
@@ -380,7 +394,7 @@ impl VolumeNode {
         let Some(pages) = &self.pages else { return };
         pages.look_at_mapped();
         while self.write_run(system) {}
-        if times && self.times_changed.replace(false) {
+        if times && !system.waits_for_space() && self.times_changed.replace(false) {
             let [accessed, modified, changed] = self.attributes.get().times_ns.map(|time| Some(time as i64));
             let changes = Changes { accessed, modified, changed, ..Changes::default() };
             if let Err(error) = system.set_attributes(self.number, &changes) {
@@ -393,9 +407,12 @@ impl VolumeNode {
     fn make_durable(&self, data: bool) -> Answer<()> {
         self.write_most_back();
         let mut system = self.volume.lock();
+        // If the storage runs full after this, the run that fails leaves an error.
+        system.make_room().map_err(errno)?;
         self.write_back(&mut system, !data);
         let committed = system.commit().map_err(errno);
-        let failed = self.volume.failed.borrow_mut().remove(&self.number).then_some(EIO);
+        let has_failed = self.volume.failed.borrow_mut().remove(&self.number);
+        let failed = has_failed.then(|| if system.device().was_full() { ENOSPC } else { EIO });
         self.error.take().or(failed).map_or(committed, Err)
     }
 }
@@ -452,6 +469,8 @@ impl Node for VolumeNode {
         if let (Some(size), Some(pages)) = (size, &self.pages) {
             let shrinks = size < self.attributes.get().size;
             if shrinks {
+                // The cache must not be cut if the file cannot be.
+                system.make_room().map_err(errno)?;
                 pages.truncate(size)?;
                 self.attributes.set(Attributes { size, ..self.attributes.get() });
             }
@@ -576,7 +595,9 @@ impl Node for VolumeNode {
 
     fn punch_hole(&self, bytes: Range<u64>) -> Answer<()> {
         let mut system = self.volume.lock_to_change();
+        system.make_room().map_err(errno)?;
         self.write_back(&mut system, false);
+        system.make_room().map_err(errno)?;
         // The cache comes first: from now on, writes reserve their space again, and so wait for the lock.
         self.pages.as_ref().ok_or(EINVAL)?.punch_hole(bytes.clone())?;
         system.punch_hole(self.number, bytes.start, bytes.end - bytes.start).map_err(errno)?;

@@ -21,6 +21,8 @@ pub(super) struct Serving {
     pub full: bool,
     /// The other members whose disks are full.
     full_others: BTreeSet<NodeId>,
+    /// See [`Node::set_spare_room`].
+    pub spare_room: BTreeSet<NodeId>,
 }
 
 /// A change or a flush.
@@ -105,7 +107,8 @@ impl Node {
         if epoch != self.config.epoch {
             return Err(Refusal::Epoch(self.config.clone()));
         }
-        if !self.has_volume() || self.serving.changes.len() + self.serving.reads.len() >= self.settings.max_waiting {
+        let waiting = self.serving.changes.len() + self.serving.reads.len();
+        if !self.has_volume() || !self.disk_works || waiting >= self.settings.max_waiting {
             return Err(Refusal::NotNow);
         }
         // A snapshot can be read whoever has the volume.
@@ -154,14 +157,26 @@ impl Node {
         if *change != Change::Claim && generation != self.clients.generation {
             return Err(Refusal::Generation(self.clients.generation));
         }
-        if change.needs_space() && (self.serving.full || !self.serving.full_others.is_empty()) {
-            return Err(Refusal::Full);
+        if change.needs_space() {
+            self.check_room()?;
         }
         self.snapshots.check(change)?;
         if self.passing.log_bytes >= self.settings.window_bytes {
             return Err(Refusal::NotNow);
         }
         Ok(())
+    }
+
+    /// Whether all members have room. If the managers will remove those that have none, the client must wait for that.
+    fn check_room(&self) -> Result<(), Refusal> {
+        if !self.serving.full && self.serving.full_others.is_empty() {
+            return Ok(());
+        }
+        let is_full = |node| if node == self.me { self.serving.full } else { self.serving.full_others.contains(&node) };
+        let mut complete = self.config.members.iter().filter(|member| member.complete).map(|member| member.node);
+        let can_go_on = complete.clone().all(|node| !is_full(node))
+            || complete.any(|node| !is_full(node) && self.serving.spare_room.contains(&node));
+        Err(if can_go_on { Refusal::NotNow } else { Refusal::Full })
     }
 
     fn find_snapshot(&self, version: Version) -> Result<Snapshot, Refusal> {

@@ -196,8 +196,13 @@ async fn store(
     reader: &mut (impl AsyncRead + Unpin),
     pause: Duration,
 ) -> Result<(), Refusal> {
-    receive(reader, &snapshot, File::from_std(file), pause, true).await?;
-    on_disk(files, move |files| Ok(files.finish(unfinished, &snapshot)?)).await
+    let received = receive(reader, &snapshot, File::from_std(file), pause, true).await;
+    // Removing the file after an error waits for the disk too.
+    let finish = move |files: &SnapshotFiles| {
+        received?;
+        Ok(files.finish(unfinished, &snapshot)?)
+    };
+    on_disk(files, finish).await
 }
 
 async fn tell(writer: &mut (impl AsyncWrite + Unpin), answer: &impl Serialize) -> Result<(), FrameError> {

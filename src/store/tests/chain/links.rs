@@ -41,12 +41,12 @@ fn largest_set(nodes: u64, cuts: &Cuts) -> usize {
     sets.map(u32::count_ones).max().unwrap() as usize
 }
 
-fn texts(chains: &[Config]) -> Vec<String> {
+pub fn texts(chains: &[Config]) -> Vec<String> {
     chains.iter().map(Config::to_string).collect()
 }
 
 /// After the repair, all nodes are back within this time for each, and nothing is lost.
-fn mend(mut world: World, seconds: u64, case: &str) {
+pub fn mend(mut world: World, seconds: u64, case: &str) {
     world.network.mend();
     let missing = world.ids().len() - world.register.copies();
     let chains = world.run_for(missing as u64 * seconds * SECOND);

@@ -8,4 +8,5 @@ mod network;
 mod power;
 mod requests;
 mod schedules;
+mod sick_disks;
 mod world;

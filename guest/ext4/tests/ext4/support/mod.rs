@@ -25,6 +25,9 @@ struct State {
     /// Number of further writes and flushes until the power fails.
     left: Option<u64>,
     requests: u64,
+    /// Number of further writes until the storage is full, and whether the last request has found it so.
+    room: Option<u64>,
+    lacked_space: bool,
 }
 
 /// A disk in memory. Clones share the same disk.
@@ -53,6 +56,11 @@ impl Disk {
         if !state.durable.is_empty() {
             state.durable.resize(bytes, 0);
         }
+    }
+
+    /// Lets only so many further writes find space. `None`: all do.
+    pub fn set_room(&self, writes: Option<u64>) {
+        self.0.borrow_mut().room = writes;
     }
 
     pub fn has_power(&self) -> bool {
@@ -116,7 +124,13 @@ impl Device for Disk {
     fn write(&mut self, offset: u64, from: &[u8]) -> Result<(), DeviceError> {
         assert_eq!((offset % 1024, from.len() % 1024), (0, 0));
         let mut state = self.0.borrow_mut();
-        let powered = state.change();
+        state.lacked_space = state.room == Some(0);
+        state.room = state.room.map(|room| room.saturating_sub(1));
+        // A write that finds no space may take effect all the same.
+        let powered = state.change().and(if state.lacked_space { Err(DeviceError) } else { Ok(()) });
+        if state.lacked_space && state.requests.is_multiple_of(2) {
+            return powered;
+        }
         let (offset, recorded) = (offset as usize, !state.durable.is_empty());
         state.now.get_mut(offset..offset + from.len()).ok_or(DeviceError)?.copy_from_slice(from);
         // The last write may have been partial.
@@ -128,6 +142,7 @@ impl Device for Disk {
 
     fn flush(&mut self) -> Result<(), DeviceError> {
         let mut state = self.0.borrow_mut();
+        state.lacked_space = false;
         state.change()?;
         for (offset, bytes) in std::mem::take(&mut state.pending) {
             state.durable[offset..offset + bytes.len()].copy_from_slice(&bytes);
@@ -137,6 +152,10 @@ impl Device for Disk {
 
     fn bytes(&self) -> u64 {
         self.0.borrow().now.len() as u64
+    }
+
+    fn lacked_space(&self) -> bool {
+        self.0.borrow().lacked_space
     }
 }
 

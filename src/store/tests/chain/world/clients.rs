@@ -26,6 +26,8 @@ pub(super) struct SimulatedClient {
     /// The requests without an answer: start, and what is written or read.
     pub waiting: BTreeMap<u64, (u64, Wish, u64)>,
     pub has_failed: bool,
+    /// Whether a change of this client has found no space.
+    pub found_no_space: bool,
 }
 
 /// How the clients of a schedule use the volume.
@@ -64,7 +66,14 @@ impl Workload {
 }
 
 impl World {
-    pub(super) fn add_client(&mut self, generation: u64) -> NodeId {
+    pub fn add_client(&mut self, generation: u64) -> NodeId {
+        let id = self.add_idle_client(generation);
+        self.later(0, 50 * MS, What::ClientAsks(id));
+        id
+    }
+
+    /// A client that only claims the volume.
+    pub(super) fn add_idle_client(&mut self, generation: u64) -> NodeId {
         let id = FIRST_CLIENT + self.clients.len() as u64;
         let mut out = Vec::new();
         let mut client = Client::new(self.now, id, generation, self.ids(), 400 * MS, &mut out);
@@ -74,13 +83,20 @@ impl World {
         let claim = (self.now, Wish::Change { change: Change::Claim, stable: true }, 0);
         let waiting = BTreeMap::from([(1, claim)]);
         let only_reads = id > FIRST_CLIENT && self.random.one_in(3);
-        let (has_written, has_failed) = (false, false);
-        let client =
-            SimulatedClient { client, generation, blocks: self.blocks(), only_reads, has_written, waiting, has_failed };
+        let (has_written, has_failed, found_no_space) = (false, false, false);
+        let client = SimulatedClient {
+            client,
+            generation,
+            blocks: self.blocks(),
+            only_reads,
+            has_written,
+            waiting,
+            has_failed,
+            found_no_space,
+        };
         self.clients.insert(id, client);
         self.client_does(id, out);
         self.later(0, 50 * MS, What::ClientTick(id));
-        self.later(0, 50 * MS, What::ClientAsks(id));
         id
     }
 
@@ -151,7 +167,7 @@ impl World {
             match action {
                 client::Action::Send(to, request) => self.send(id, to, Packet::Request(request)),
                 client::Action::Done(request) => self.on_done(id, request),
-                client::Action::Full(_) => unreachable!("no simulated disk is full"),
+                client::Action::Full(request) => self.on_full(id, request),
                 client::Action::Failed(refusal) => self.on_failed(id, &refusal),
             }
         }
@@ -179,6 +195,17 @@ impl World {
             Wish::Flush => self.history.flushes.push((start, self.now, id)),
             Wish::Read { .. } => unreachable!("a read is answered with data"),
         }
+    }
+
+    fn on_full(&mut self, id: NodeId, request: u64) {
+        self.fact("a write finds no space");
+        let client = self.clients.get_mut(&id).unwrap();
+        client.found_no_space = true;
+        let (start, Wish::Change { change, .. }, value) = client.waiting.remove(&request).unwrap() else {
+            unreachable!("only changes need space")
+        };
+        // It may have taken effect.
+        self.note(&change, value, (start, NEVER), id);
     }
 
     /// Checks that no newer generation had the volume when a request was made that has taken effect.

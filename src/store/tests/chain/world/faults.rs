@@ -174,12 +174,14 @@ impl World {
         let mut nodes = self.nodes.values();
         nodes.all(|node| node.node.as_ref().is_some_and(is_complete) && node.paused_until <= self.now)
             && self.is_whole()
+            && self.nodes.values().all(|node| node.sickness.is_over(self.now))
             && self.network.is_whole()
     }
 
     /// The faults end. The clients finish what they have begun, and one more reads everything.
     pub(super) fn calm(&mut self) {
         self.network.mend();
+        self.heal_disks();
         let newest = self.clients.values().map(|client| client.generation).max().unwrap();
         let reader = self.add_client(newest);
         for block in 0..self.blocks() {

@@ -1,5 +1,7 @@
 //! The manager of each node, as the daemon runs it: it reports, hears the others, and changes the register.
 
+use std::collections::BTreeSet;
+
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::chain::manager::{Manager, PATIENCE_NS};
 use lockstep_store::chain::node::Status;
@@ -31,6 +33,13 @@ impl Managing {
         };
         Managing { manager, is_busy: false, reported: None, reads_at: 0 }
     }
+
+    pub fn set_spare_room(&mut self, nodes: &BTreeSet<NodeId>) {
+        match &mut self.manager {
+            Kind::Present(manager) => manager.set_spare_room(nodes),
+            Kind::Released(_) => {}
+        }
+    }
 }
 
 impl World {
@@ -38,6 +47,9 @@ impl World {
         let (now, reaches_arbiter) = (self.clock(id), self.network.works(id, ARBITER));
         let simulated = self.nodes.get_mut(&id).unwrap();
         let (Some(node), Some(managing)) = (&simulated.node, &mut simulated.managing) else { return };
+        if simulated.sickness.is_noticed {
+            return self.send(ARBITER, id, Packet::Register(self.register.clone()));
+        }
         let (chain, mut status) = (node.config(), node.status(now));
         match &mut managing.manager {
             Kind::Present(manager) => status = manager.report(now, chain, status),

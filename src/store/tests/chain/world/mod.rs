@@ -5,6 +5,7 @@ mod faults;
 mod managers;
 mod power;
 mod released;
+mod sickness;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -22,6 +23,8 @@ use crate::history::{Broken, History, NEVER};
 use crate::network::{Network, Packet};
 use clients::{SimulatedClient, Workload};
 use managers::Managing;
+use sickness::Sickness;
+pub use sickness::{Room, Written};
 
 /// An error in an implementation, which the checks must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +60,12 @@ pub enum Bug {
     EarlySnapshot,
     /// A node that copies the volume makes a snapshot of what it has so far.
     SnapshotOfCopy,
+    /// A node whose disk hangs goes on answering pings.
+    HungNodeAnswers,
+    /// Pings wait behind the records that wait for a slow disk.
+    PingsWait,
+    /// A full member is removed whenever another one is not full yet.
+    AnyRoomIsEnough,
 }
 
 /// The nodes of a schedule with random faults.
@@ -81,6 +90,7 @@ struct SimulatedNode {
     /// Whether it runs the previous release.
     is_released: bool,
     disk: Disk,
+    sickness: Sickness,
     /// Its next process finds an empty disk.
     is_wiped: bool,
     /// Counts what ends the reads under way: a new process, or a new membership.
@@ -103,6 +113,7 @@ enum What {
     // `None`: the node does not reach the arbiter.
     Propose { node: NodeId, process: u64, config: Option<Config> },
     Fault,
+    DiskFault,
     Start(NodeId),
     Calm,
 }
@@ -110,7 +121,7 @@ enum What {
 /// See the module.
 pub struct World {
     now: u64,
-    bug: Bug,
+    pub bug: Bug,
     trace: bool,
     random: Random,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
@@ -188,6 +199,7 @@ impl World {
                 managing: None,
                 is_released: released.contains(&id),
                 disk: Disk::new(BLOCKS, 0),
+                sickness: Sickness::default(),
                 is_wiped: false,
                 reads: 0,
                 process: 0,
@@ -233,8 +245,9 @@ impl World {
     fn step(&mut self) {
         let Reverse((at, sequence)) = self.queue.pop().expect("time goes on");
         self.now = at;
-        let what = self.events.remove(&sequence).unwrap();
-        match self.node_of(&what).map(|node| self.nodes[&node].paused_until).filter(|until| *until > at) {
+        let mut what = self.events.remove(&sequence).unwrap();
+        let until = self.node_of(&what).map(|node| self.nodes[&node].paused_until.max(self.disk_wait(node, &mut what)));
+        match until.filter(|until| *until > at) {
             // It keeps its place in the order.
             Some(until) => {
                 self.queue.push(Reverse((until, sequence)));
@@ -349,6 +362,7 @@ impl World {
             }
             What::Tick(node, process) => {
                 if self.nodes[&node].process == process {
+                    self.watch_disk(node);
                     self.node_on(node, Input::Tick);
                     self.manage(node);
                     self.later(30 * MS, 60 * MS, What::Tick(node, process));
@@ -383,6 +397,7 @@ impl World {
                 self.on_proposed(node, process);
             }
             What::Fault => self.fault(),
+            What::DiskFault => self.disk_fault(),
             What::Start(node) => self.start(node),
             What::Calm => self.calm(),
         }
@@ -531,6 +546,7 @@ impl World {
                 let reads = self.nodes[&id].reads;
                 self.later(0, 3 * MS, What::Read { node: id, reads, action });
             }
+            Action::Fetch { .. } | Action::Copy { .. } if self.nodes[&id].sickness.hangs(self.now) => {}
             Action::Fetch { to, epoch, snapshot, blocks } => {
                 let SimulatedNode { disk, is_released, .. } = &self.nodes[&id];
                 let (first, versions) = (blocks.start, disk.versions(blocks));
