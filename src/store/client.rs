@@ -17,8 +17,9 @@ use crate::chain::message::{Consistency, Refusal, Reply, Request, Wish};
 use crate::chain::snapshots::SnapshotError;
 use crate::chain::storage::{BLOCK_BYTES, Change};
 use crate::clock::{boot_clock_ns, random};
+use crate::extents;
 use crate::link::{Link, Outgoing};
-use crate::volume::Volume;
+use crate::volume::{Extent, Volume};
 use crate::wire::{Answer, Answered, Caller, MAX_DATA};
 
 /// The time between two looks at the clock.
@@ -182,6 +183,9 @@ impl ChainVolume {
     /// Reads `length` bytes from offset `at`, as new as wanted, or from a snapshot.
     pub async fn read_as(&self, at: u64, length: u32, consistency: Consistency) -> io::Result<Bytes> {
         let read = |(at, length)| self.ask(Wish::Read { at, length, consistency }, length);
+        if extents::is_question(at, length) {
+            return read((at, length)).await.map(|_| Bytes::new());
+        }
         if length <= MAX_DATA {
             return read((at, length)).await;
         }
@@ -190,6 +194,12 @@ impl ChainVolume {
             data.extend_from_slice(&read(part).await?);
         }
         Ok(data.freeze())
+    }
+
+    /// [`Volume::extents`], as new as wanted, or of a snapshot.
+    pub(crate) async fn extents_as(&self, at: u64, length: u64, consistency: Consistency) -> io::Result<Vec<Extent>> {
+        let answer = self.ask(Wish::Read { at: extents::question(at), length: 0, consistency }, 1).await?;
+        Ok(extents::decode(&answer, at, length))
     }
 
     async fn ask(&self, wish: Wish, bytes: u32) -> io::Result<Bytes> {
@@ -240,6 +250,10 @@ impl Volume for ChainVolume {
 
     async fn read(&self, at: u64, length: u32) -> io::Result<Bytes> {
         self.read_as(at, length, Consistency::Strong).await
+    }
+
+    async fn extents(&self, at: u64, length: u64) -> io::Result<Vec<Extent>> {
+        self.extents_as(at, length, Consistency::Strong).await
     }
 
     async fn write(&self, at: u64, mut data: Bytes, stable: bool) -> io::Result<()> {

@@ -21,6 +21,7 @@ pub mod client;
 mod clock;
 #[cfg(feature = "node")]
 pub mod daemon;
+mod extents;
 pub mod link;
 pub mod machine_log;
 pub mod nbd;

@@ -135,6 +135,11 @@ impl StoredVolume {
         })
     }
 
+    /// Counts the blocks of a hole and of data in turn, from block `first` on. It may stop before the volume's end.
+    pub(crate) fn allocation(&self, first: u64, view: View) -> Result<Vec<u64>, StoreError> {
+        self.store.reading()?.state.allocation(self.number, first, view)
+    }
+
     /// The blocks that a range touches, with `data` or zeros in that range, and the rest as it is.
     fn merged(&self, bytes: Range<u64>, data: Option<&Bytes>) -> Result<Bytes, StoreError> {
         let blocks = touched(&bytes);

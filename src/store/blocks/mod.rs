@@ -36,6 +36,7 @@
 //! | `open` | opens a store and reads its journal |
 //! | [`store`] | flushes, makes checkpoints, reads |
 //! | `space` | gives new content its place, and says in time when no more fits |
+//! | `allocation` | finds the holes of a volume |
 //! | `state`, `volume` | the volumes, and the operations that change them |
 //! | `map`, `rows` | where the content of each block is |
 //! | `index` | the database, and what a checkpoint writes to it |
@@ -44,6 +45,7 @@
 //! | [`medium`] | the files; tests put simulated ones in their place |
 
 pub mod access;
+mod allocation;
 pub mod error;
 mod index;
 mod journal;

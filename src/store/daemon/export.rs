@@ -13,7 +13,7 @@ use crate::chain::message::{Consistency, Refusal};
 use crate::chain::storage::{BLOCK_BYTES, Version};
 use crate::client::{ChainVolume, LocalNode, refusal};
 use crate::nbd::handshake::Exports;
-use crate::volume::Volume;
+use crate::volume::{Extent, Volume};
 
 /// See the module.
 pub struct Export {
@@ -154,6 +154,11 @@ impl Volume for Export {
     async fn read(&self, at: u64, length: u32) -> io::Result<Bytes> {
         let consistency = self.snapshot.map_or(Consistency::Strong, Consistency::Snapshot);
         self.look(|volume| async move { volume.read_as(at, length, consistency).await }).await
+    }
+
+    async fn extents(&self, at: u64, length: u64) -> io::Result<Vec<Extent>> {
+        let consistency = self.snapshot.map_or(Consistency::Strong, Consistency::Snapshot);
+        self.look(|volume| async move { volume.extents_as(at, length, consistency).await }).await
     }
 
     async fn write(&self, at: u64, data: Bytes, stable: bool) -> io::Result<()> {

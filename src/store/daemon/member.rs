@@ -24,6 +24,7 @@ use crate::chain::pieces;
 use crate::chain::snapshots::Snapshots;
 use crate::chain::storage::{self, BLOCK_BYTES, Command, Storage, View};
 use crate::clock::boot_clock_ns;
+use crate::extents;
 use crate::link::Outgoing;
 use crate::wire::{Answer, Answered, Content, NodeFrame, VolumeState};
 
@@ -283,7 +284,11 @@ impl Member {
             if !done.await {
                 return;
             }
-            match spawn_blocking(move || storage.read(at, length, view)).await {
+            let read = move || match extents::is_question(at, length) {
+                true => storage.allocation(at / BLOCK_BYTES, view).map(extents::encode),
+                false => storage.read(at, length, view),
+            };
+            match spawn_blocking(read).await {
                 Ok(Ok(_)) if places.load(SeqCst) != place => {}
                 Ok(Ok(data)) => drop(answers.send((Answer { id, result: Answered::Data(data) }, memory))),
                 Ok(Err(error)) => {

@@ -196,7 +196,8 @@ async fn serve_client(stream: Connection, volume: u64, shared: &Shared) -> Resul
                 let _ = answers.send((Answer { id, result: Answered::Reply(Reply::Refused(refusal)) }, None));
             };
             let (bytes, data) = match &request.wish {
-                Wish::Read { length, .. } => (*length, *length as usize),
+                // A read of no bytes may be answered with extents.
+                Wish::Read { length, .. } => ((*length).max(4 << 10), *length as usize),
                 Wish::Change { change: Change::Write { data, .. }, .. } => (length, data.len()),
                 Wish::Change {
                     change:

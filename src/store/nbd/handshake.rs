@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::allocation::{self, CONTEXT, CONTEXT_ID};
 use super::protocol::{
     Fields, MAX_REQUEST, OPTION_MAGIC, OptionReply, ProtocolError, SERVER_MAGIC, answer, export, greeting, info, option,
 };
@@ -43,6 +44,8 @@ pub struct Handshake {
     no_zeroes: bool,
     /// Whether the client gets structured replies.
     pub structured: bool,
+    /// Whether the client may ask for holes.
+    pub(super) allocation: bool,
 }
 
 impl Handshake {
@@ -52,7 +55,7 @@ impl Handshake {
         if flags & u32::from(greeting::FIXED_NEWSTYLE) == 0 || flags & !known != 0 {
             return Err(ProtocolError::OldHandshake);
         }
-        Ok(Handshake { no_zeroes: flags & u32::from(greeting::NO_ZEROES) != 0, structured: false })
+        Ok(Handshake { no_zeroes: flags & u32::from(greeting::NO_ZEROES) != 0, structured: false, allocation: false })
     }
 
     /// Answers an option. Appends the reply to `out`. The only error is [`ProtocolError::UnknownExport`].
@@ -108,6 +111,26 @@ impl Handshake {
                     return Ok(Next::Requests(volume.clone()));
                 }
             }
+            option::LIST_META_CONTEXT | option::SET_META_CONTEXT => {
+                let is_list = asked == option::LIST_META_CONTEXT;
+                // Also a choice that fails replaces the earlier one.
+                self.allocation &= is_list;
+                match allocation::asked_for(data, is_list) {
+                    None => say(answer::INVALID, &[b"the option's data is malformed"]),
+                    Some(_) if !is_list && !self.structured => say(answer::INVALID, &[b"ask for structured replies"]),
+                    Some((name, _)) if find(exports, name).is_none() => {
+                        say(answer::UNKNOWN, &[b"there is no such export"]);
+                    }
+                    Some((_, matches)) => {
+                        if matches {
+                            let id = if is_list { 0 } else { CONTEXT_ID };
+                            say(answer::META_CONTEXT, &[&id.to_be_bytes(), CONTEXT.as_bytes()]);
+                            self.allocation |= !is_list;
+                        }
+                        say(answer::ACK, &[]);
+                    }
+                }
+            }
             option::LIST | option::STRUCTURED_REPLY => say(answer::INVALID, &[b"the option has no data"]),
             _ => say(answer::UNSUPPORTED, &[b"this server does not have this option"]),
         }
@@ -145,8 +168,7 @@ fn find<'a, V>(exports: &'a Exports<V>, name: &str) -> Option<(&'a String, &'a A
 /// The name in the data of `INFO` and `GO`, and whether the client asks for the export's own name.
 fn export_asked_for(data: &[u8]) -> Option<(&str, bool)> {
     let mut fields = Fields(data);
-    let length = fields.u32()?;
-    let name = std::str::from_utf8(fields.take(length as usize)?).ok()?;
+    let name = std::str::from_utf8(fields.string()?).ok()?;
     let mut wants_name = false;
     for _ in 0..fields.u16()? {
         wants_name |= fields.u16()? == info::NAME;
@@ -198,7 +220,7 @@ mod tests {
             let kinds = kinds(&out, option);
             let (last, before) = kinds.split_last().unwrap();
             prop_assert!(*last == answer::ACK || *last & answer::ERROR != 0);
-            prop_assert!(before.iter().all(|kind| [answer::SERVER, answer::INFO].contains(kind)));
+            prop_assert!(before.iter().all(|kind| [answer::SERVER, answer::INFO, answer::META_CONTEXT].contains(kind)));
         }
     }
 

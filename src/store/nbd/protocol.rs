@@ -46,6 +46,10 @@ pub mod option {
     pub const GO: u32 = 7;
     /// Asks for structured replies.
     pub const STRUCTURED_REPLY: u32 = 8;
+    /// Asks which metadata contexts an export has.
+    pub const LIST_META_CONTEXT: u32 = 9;
+    /// Chooses the metadata contexts that `BLOCK_STATUS` reports.
+    pub const SET_META_CONTEXT: u32 = 10;
 }
 
 /// Types of replies to options.
@@ -56,6 +60,8 @@ pub mod answer {
     pub const SERVER: u32 = 2;
     /// A fact about an export.
     pub const INFO: u32 = 3;
+    /// The number and the name of a metadata context.
+    pub const META_CONTEXT: u32 = 4;
     /// This bit marks an error.
     pub const ERROR: u32 = 1 << 31;
     /// The server does not know the option.
@@ -112,6 +118,8 @@ pub mod command {
     pub const TRIM: u16 = 4;
     /// Makes a range read as zeros.
     pub const WRITE_ZEROES: u16 = 6;
+    /// Asks for the extents of a range.
+    pub const BLOCK_STATUS: u16 = 7;
 }
 
 /// Flags of requests.
@@ -122,6 +130,8 @@ pub mod flag {
     pub const NO_HOLE: u16 = 1 << 1;
     /// The reply to a read is one chunk.
     pub const DF: u16 = 1 << 2;
+    /// The reply has only one extent.
+    pub const REQ_ONE: u16 = 1 << 3;
 }
 
 /// Types of chunks of structured replies.
@@ -130,6 +140,8 @@ pub mod chunk {
     pub const DONE: u16 = 1;
     /// An offset, and the bytes there.
     pub const DATA: u16 = 1;
+    /// The number of a metadata context, and extents.
+    pub const BLOCK_STATUS: u16 = 5;
     /// An error code and a message.
     pub const ERROR: u16 = (1 << 15) + 1;
 }
@@ -176,6 +188,12 @@ impl<'a> Fields<'a> {
         let (taken, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
         Some(taken)
+    }
+
+    /// Bytes that follow their length.
+    pub fn string(&mut self) -> Option<&'a [u8]> {
+        let length = self.u32()?;
+        self.take(length as usize)
     }
 
     fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
@@ -320,11 +338,7 @@ pub fn decode_simple_reply(bytes: &[u8; 16]) -> Result<(u64, u32), ProtocolError
 
 /// The reply to a request, without the `length` bytes that follow if it was a read. An error has a code and a message.
 pub fn reply(request: &Request, structured: bool, result: Result<u32, (u32, &str)>) -> Vec<u8> {
-    let chunk = |kind: u16, length: u32| -> [u8; 20] {
-        let kinds = [chunk::DONE.to_be_bytes(), kind.to_be_bytes()];
-        let (cookie, length) = (request.cookie.to_be_bytes(), length.to_be_bytes());
-        joined([&CHUNK_MAGIC.to_be_bytes(), kinds.as_flattened(), &cookie, &length])
-    };
+    let chunk = |kind, length| chunk_header(request, kind, length);
     match result {
         Ok(length) if structured && request.command == command::READ => {
             [&chunk(chunk::DATA, 8 + length), &request.at.to_be_bytes()[..]].concat()
@@ -336,6 +350,13 @@ pub fn reply(request: &Request, structured: bool, result: Result<u32, (u32, &str
         }
         Err((code, _)) => simple_reply(request.cookie, code).into(),
     }
+}
+
+/// The header of the only chunk of a structured reply, which `length` bytes follow.
+pub(super) fn chunk_header(request: &Request, kind: u16, length: u32) -> [u8; 20] {
+    let kinds = [chunk::DONE.to_be_bytes(), kind.to_be_bytes()];
+    let (cookie, length) = (request.cookie.to_be_bytes(), length.to_be_bytes());
+    joined([&CHUNK_MAGIC.to_be_bytes(), kinds.as_flattened(), &cookie, &length])
 }
 
 fn limited(what: &'static str, length: u32, most: u32) -> Result<(), ProtocolError> {

@@ -17,6 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::allocation;
 use super::handshake::{Exports, Handshake, Next, hello};
 use super::operation::{Operation, Refusal, check};
 use super::protocol::{MAX_REQUEST, OptionHeader, Request, command, error_code, reply};
@@ -72,7 +73,7 @@ struct Connection<V> {
     stream: Stream,
     from: SocketAddr,
     volume: Arc<V>,
-    structured: bool,
+    agreed: Handshake,
 }
 
 async fn greet<V: Volume>(
@@ -106,7 +107,7 @@ async fn greet<V: Volume>(
             }
             Next::End => return Ok(None),
             Next::Requests(volume) => {
-                return Ok(Some(Connection { stream, from, volume, structured: handshake.structured }));
+                return Ok(Some(Connection { stream, from, volume, agreed: handshake }));
             }
         }
     }
@@ -127,7 +128,7 @@ impl<V: Volume> Connection<V> {
         tokio::pin!(writing);
         let ended = tokio::select! {
             // Requests in flight run to their end, whatever becomes of the connection.
-            ended = read_requests(reader, &self.volume, self.structured, replies) => ended.and(writing.await),
+            ended = read_requests(reader, &self.volume, self.agreed, replies) => ended.and(writing.await),
             failed = &mut writing => failed,
         };
         if let Err(error) = ended {
@@ -140,7 +141,7 @@ impl<V: Volume> Connection<V> {
 async fn read_requests<V: Volume>(
     reader: impl AsyncRead + Unpin,
     volume: &Arc<V>,
-    structured: bool,
+    agreed: Handshake,
     replies: mpsc::UnboundedSender<Reply>,
 ) -> io::Result<()> {
     let mut reader = BufReader::new(reader);
@@ -166,17 +167,10 @@ async fn read_requests<V: Volume>(
         };
         let (volume, replies) = (volume.clone(), replies.clone());
         tokio::spawn(async move {
-            let result = match check(&request, volume.size(), volume.read_only()) {
-                Ok(operation) => perform(&*volume, operation, data).await.map_err(Failure::Volume),
-                Err(refusal) => Err(Failure::Refused(refusal)),
-            };
-            let (head, data) = match result {
-                Ok(data) => (reply(&request, structured, Ok(data.len() as u32)), data),
-                Err(failure) => {
-                    let (code, why) = failure.code_and_reason();
-                    (reply(&request, structured, Err((code, &why))), Bytes::new())
-                }
-            };
+            let (head, data) = answer(&*volume, agreed, &request, data).await.unwrap_or_else(|failure| {
+                let (code, why) = failure.code_and_reason();
+                (reply(&request, agreed.structured, Err((code, &why))), Bytes::new())
+            });
             // Without a receiver, the connection is gone.
             let _ = replies.send(Reply { head, data, _permits: permits });
         });
@@ -209,6 +203,23 @@ impl Failure {
             Failure::Volume(error) => (error_code(&error), error.to_string().chars().take(1024).collect()),
         }
     }
+}
+
+/// Carries out a request. Returns the reply, and the data that follows it.
+async fn answer(
+    volume: &impl Volume,
+    agreed: Handshake,
+    request: &Request,
+    data: Bytes,
+) -> Result<(Vec<u8>, Bytes), Failure> {
+    if request.command == command::BLOCK_STATUS && agreed.allocation {
+        allocation::check(request, volume.size()).map_err(Failure::Refused)?;
+        let extents = volume.extents(request.at, request.length.into()).await.map_err(Failure::Volume)?;
+        return Ok((allocation::reply(request, &extents), Bytes::new()));
+    }
+    let operation = check(request, volume.size(), volume.read_only()).map_err(Failure::Refused)?;
+    let data = perform(volume, operation, data).await.map_err(Failure::Volume)?;
+    Ok((reply(request, agreed.structured, Ok(data.len() as u32)), data))
 }
 
 /// Carries out an operation. Returns what a read has found.

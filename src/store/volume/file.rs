@@ -12,7 +12,7 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::unistd::{Whence, lseek};
 use tokio::task::spawn_blocking;
 
-use super::Volume;
+use super::{Extent, Volume};
 
 /// How many bytes of zeros are written at a time where the file system cannot clear a range.
 const ZEROS: usize = 1 << 20;
@@ -68,6 +68,24 @@ impl Inner {
         }
     }
 
+    /// The extent that begins at `at`, if it had no limit but `length`.
+    fn extent(&self, at: u64, length: u64) -> io::Result<Extent> {
+        let distance = |whence| lseek(&self.file, at as i64, whence).map(|found| found as u64 - at);
+        let (found, is_hole) = match distance(Whence::SeekData) {
+            // A hole may have been punched between the two calls.
+            Ok(0) => (distance(Whence::SeekHole)?.max(1), false),
+            Ok(hole) => (hole, true),
+            Err(nix::Error::ENXIO) => match (lseek(&self.file, 0, Whence::SeekEnd)? as u64).saturating_sub(at) {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                hole => (hole, true),
+            },
+            // A block device knows no holes.
+            Err(nix::Error::EINVAL) => (length, false),
+            Err(error) => return Err(error.into()),
+        };
+        Ok(Extent { length: found.min(length), is_hole })
+    }
+
     fn write_zeros(&self, at: u64, length: u64) -> io::Result<()> {
         let zeros = vec![0; ZEROS.min(length as usize)];
         (at..at + length)
@@ -92,6 +110,10 @@ impl Volume for File {
             Ok(bytes.into())
         })
         .await
+    }
+
+    async fn extents(&self, at: u64, length: u64) -> io::Result<Vec<Extent>> {
+        self.call(move |inner| Ok(vec![inner.extent(at, length)?])).await
     }
 
     async fn write(&self, at: u64, data: Bytes, stable: bool) -> io::Result<()> {

@@ -59,7 +59,7 @@ fn qemu_img(arguments: &[&str]) {
 }
 
 /// Makes a snapshot, and waits until this node serves it. Returns its address.
-async fn snapshot(known: &Known, name: &str, node: NodeId) -> String {
+pub async fn snapshot(known: &Known, name: &str, node: NodeId) -> String {
     let number = known.newest().catalogue.volumes["v"].number;
     ChainVolume::open(known.clone(), number, None).await.unwrap().snapshot(name).await.unwrap();
     until(known, name, |catalogue| catalogue.volumes["v"].snapshots.0.contains_key(name)).await;
