@@ -96,6 +96,11 @@ pub enum StoreError {
     Damaged(&'static str),
 }
 
+/// The parts of the file of blocks that [`StoreError::Damaged`] names. All others are in the database.
+pub(super) const HEADER_OF_BLOCKS: &str = "the header of the file of blocks";
+pub(super) const END_OF_BLOCKS: &str = "the end of the file of blocks";
+pub(super) const JOURNAL: &str = "the journal";
+
 /// Converts the various errors of redb.
 pub(super) fn index(error: impl Into<redb::Error>) -> StoreError {
     StoreError::Index(Box::new(error.into()))

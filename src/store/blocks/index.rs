@@ -7,7 +7,7 @@ use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable, Table, Tabl
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::error::{StoreError, index};
+use super::error::{END_OF_BLOCKS, StoreError, index};
 use super::journal::Position;
 use super::map::{Key, Layer, decode, merge};
 use super::medium::{Medium, Shared};
@@ -101,6 +101,13 @@ impl Index {
         Ok(Index { db })
     }
 
+    /// Checks the checksums of all pages. `redb` does not when it reads them, so a damaged map could hide blocks.
+    pub fn verified(mut self) -> Result<Self, StoreError> {
+        // A repair only rebuilds the list of free pages: after a commit in two phases, it never goes back to an older one.
+        self.db.check_integrity().map_err(index)?;
+        Ok(self)
+    }
+
     /// Writes the facts of a new store.
     pub fn create(&self, about: &About) -> Result<(), StoreError> {
         let transaction = self.db.begin_write().map_err(index)?;
@@ -131,7 +138,7 @@ impl Index {
         for item in reading.open_table(SLOTS).map_err(index)?.iter().map_err(index)? {
             let (chunk, bits) = item.map_err(index)?;
             if !slots.load(chunk.value() * CHUNK, bits.value()) {
-                return Err(StoreError::Damaged("the end of the file of blocks"));
+                return Err(StoreError::Damaged(END_OF_BLOCKS));
             }
         }
         Ok(Some(Contents { about, volumes, slots, map: reading.open_table(MAP).map_err(index)? }))

@@ -6,12 +6,13 @@
 
 use std::fs::{File, TryLockError};
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::error::{StoreError, io};
+use super::error::{END_OF_BLOCKS, HEADER_OF_BLOCKS, JOURNAL, StoreError, io};
 use super::index::{About, Index, read};
 use super::journal::{Journal, Position};
 use super::medium::{DiskFile, Medium};
@@ -29,17 +30,19 @@ const HEADER: usize = 40;
 
 /// The names of the files.
 pub(crate) const BLOCKS: &str = "blocks";
-const INDEX: &str = "index.redb";
+pub(crate) const INDEX: &str = "index.redb";
+/// The directory into which a node moves damaged files.
+pub(crate) const DAMAGED: &str = "damaged";
 /// The directory beside them in which a node keeps the logs of virtual machines.
 pub const LOGS: &str = "logs";
 
 impl Store {
-    /// Opens the store in a directory, or makes a new one in an empty directory.
+    /// Opens the store in a directory, or makes a new one in an empty directory. It checks the whole database.
     pub fn open(directory: &Path, options: Options) -> Result<Arc<Self>, StoreError> {
         std::fs::create_dir_all(directory).map_err(io("make the store's directory"))?;
         for item in directory.read_dir().map_err(io("list the store's directory"))? {
             let name = item.map_err(io("list the store's directory"))?.file_name();
-            if ![BLOCKS, INDEX, LOGS, "lost+found"].iter().any(|known| name == *known) {
+            if ![BLOCKS, INDEX, LOGS, DAMAGED, "lost+found"].iter().any(|known| name == *known) {
                 return Err(StoreError::Foreign(directory.join(name)));
             }
         }
@@ -53,7 +56,9 @@ impl Store {
         read_header(&blocks)?;
         let index = DiskFile::open(&directory.join(INDEX)).map_err(io("open the store's database"))?;
         File::open(directory).and_then(|file| file.sync_all()).map_err(io("sync the store's directory"))?;
-        Self::open_on(Arc::new(blocks), Arc::new(index), options)
+        // `redb` panics at some kinds of damage.
+        let open = AssertUnwindSafe(|| Self::open_with(Arc::new(blocks), Arc::new(index), options, Index::verified));
+        catch_unwind(open).unwrap_or(Err(StoreError::Damaged("the store's database")))
     }
 
     /// Whether a process has opened the store in this directory.
@@ -67,11 +72,20 @@ impl Store {
         index_file: Arc<dyn Medium>,
         options: Options,
     ) -> Result<Arc<Self>, StoreError> {
+        Self::open_with(blocks, index_file, options, Ok)
+    }
+
+    fn open_with(
+        blocks: Arc<dyn Medium>,
+        index_file: Arc<dyn Medium>,
+        options: Options,
+        check: fn(Index) -> Result<Index, StoreError>,
+    ) -> Result<Arc<Self>, StoreError> {
         let header = read_header(&*blocks)?;
         let length = |blocks: &dyn Medium| blocks.len().map_err(io("find the size of the file of blocks"));
         // Whoever opens the database may change it. If the disk is full, the reserve is there from earlier.
         reserve(&*index_file, 1, &options)?;
-        let index = Index::open(index_file.clone(), options.cache_bytes)?;
+        let index = check(Index::open(index_file.clone(), options.cache_bytes)?)?;
         let contents = match index.load(length(&*blocks)? / BLOCK_BYTES)? {
             Some(contents) => contents,
             None if header.is_some() => return Err(StoreError::Damaged("the store's database")),
@@ -90,7 +104,7 @@ impl Store {
             // The making of a new store was interrupted.
             None if about.journal == FIRST => write_header(&*blocks, about.identity, journal_end * BLOCK_BYTES)
                 .map_err(io("make the file of blocks"))?,
-            Some(_) | None => return Err(StoreError::Damaged("the header of the file of blocks")),
+            Some(_) | None => return Err(StoreError::Damaged(HEADER_OF_BLOCKS)),
         }
         let (mut state, mut slots) = State::new(contents);
         slots.grow(length(&*blocks)? / BLOCK_BYTES);
@@ -103,6 +117,22 @@ impl Store {
         // From here on the journal is not needed, with whatever is behind its end.
         store.checkpoint()?;
         Ok(store)
+    }
+}
+
+/// The name of the damaged file, if that is why a store cannot be opened. An error of the disk is no damage.
+pub(crate) fn damaged_file(error: &StoreError) -> Option<&'static str> {
+    let is_damage = |error: &io::Error| error.raw_os_error().is_none();
+    match error {
+        StoreError::Damaged(HEADER_OF_BLOCKS | END_OF_BLOCKS | JOURNAL) => Some(BLOCKS),
+        StoreError::Io { source, .. } if source.kind() == io::ErrorKind::UnexpectedEof => Some(BLOCKS),
+        StoreError::Damaged(_) => Some(INDEX),
+        StoreError::Index(error) => match &**error {
+            redb::Error::Io(error) => is_damage(error).then_some(INDEX),
+            redb::Error::PreviousIo => None,
+            _ => Some(INDEX),
+        },
+        _ => None,
     }
 }
 
@@ -128,7 +158,7 @@ fn read_header(blocks: &dyn Medium) -> Result<Option<u64>, StoreError> {
     if header == [0; HEADER] {
         return Ok(None);
     }
-    let damaged = StoreError::Damaged("the header of the file of blocks");
+    let damaged = StoreError::Damaged(HEADER_OF_BLOCKS);
     let (content, checksum) = header.split_at(HEADER - 8);
     let Some((MAGIC, rest)) = content.split_first_chunk() else { return Err(damaged) };
     let (format, identity) = (rest.first_chunk().copied(), rest.last_chunk().copied());
@@ -194,7 +224,7 @@ fn replay(journal: &mut Journal, blocks: &dyn Medium, state: &mut State, slots: 
 fn decode(mut batch: &[u8]) -> Result<Vec<Operation>, StoreError> {
     let mut operations = Vec::new();
     while !batch.is_empty() {
-        let (operation, rest) = read(batch, "the journal")?;
+        let (operation, rest) = read(batch, JOURNAL)?;
         operations.push(operation);
         batch = rest;
     }

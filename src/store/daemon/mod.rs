@@ -6,6 +6,7 @@
 //! | `disk` | watches whether the disk completes writes, and has room |
 //! | [`member`] | runs one node's part of one volume |
 //! | [`commands`] | carries out the commands to a volume's storage |
+//! | `damage` | puts damaged files aside, so that the node gets new copies |
 //! | `history` | logs the changes of a volume's chain |
 //! | `logs` | has machine logs repaired that nobody writes |
 //! | [`number`] | finds the number of a node that is started without one |
@@ -20,6 +21,7 @@
 //! ```
 
 pub mod commands;
+mod damage;
 mod disk;
 pub mod export;
 mod history;
@@ -223,8 +225,8 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     let (me, process) = (NodeId::from(plan.id), random());
     let options = Options { node: plan.id, identity: random(), ..Options::default() };
     let data = plan.data.join(LOGS);
-    let store = spawn_blocking(move || Store::open(&plan.data, options)).await.expect("opening does not panic")?;
     let known = Known::read(plan.register).await?;
+    let store = damage::open_store(&known, &plan.data, &plan.listener.1, options).await?;
     let addresses = machine_log::catalogue::addresses(&known);
     let watched = store.clone();
     let open = move || Ok::<_, DaemonError>((Logs::open(&data, addresses)?, Disk::open(data, watched)?));
@@ -285,6 +287,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     tasks.spawn(nbd::server::serve_after(plan.nbd.0, exports.subscribe(), move || asked.clone().catch_up()));
     tasks.spawn(shared.disk.clone().watch_progress());
     tasks.spawn(shared.disk.clone().watch_space());
+    tasks.spawn(damage::clean_up(known.clone(), plan.data, me));
     tasks.spawn(repair::repair(shared.clone()));
     tasks.spawn(shared.clone().delete_logs());
     tasks.spawn(logs::repair(shared.clone()));

@@ -12,16 +12,16 @@ use std::time::Duration;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
-use super::DaemonError;
+use super::{DaemonError, damage};
 use crate::blocks::error::StoreError;
-use crate::blocks::open::{BLOCKS, LOGS};
+use crate::blocks::open::{BLOCKS, damaged_file};
 use crate::blocks::store::{Options, Store};
 use crate::catalogue::{Catalogue, Known, NodeRecord};
 use crate::chain::config::NodeId;
 use crate::chain::node::Standing;
 use crate::chain::storage::Version;
 use crate::link;
-use crate::machine_log::{self, files};
+use crate::machine_log;
 use crate::wire::NodeState;
 
 /// How long another node may take to tell its state.
@@ -62,18 +62,18 @@ pub async fn find(known: &Known, data: &Path, [address, nbd, site]: [&str; 3]) -
     known.renew().await?;
     let newest = known.newest();
     // A node makes this file only after the catalogue knows it.
-    let has_blocks = std::fs::metadata(data.join(BLOCKS)).is_ok_and(|file| file.len() > 0);
-    if newest.number == 0 && has_blocks {
+    let has_blocks = || std::fs::metadata(data.join(BLOCKS)).is_ok_and(|file| file.len() > 0);
+    if newest.number == 0 && has_blocks() {
         return Err(DaemonError::NoCatalogue);
     }
     // It is made with the directory, and the catalogue knows the node by it.
-    let log_node = files::identity(&data.join(LOGS))?;
+    let log_node = damage::identity(known, data, address).await?;
     let nodes = &newest.catalogue.nodes;
     if let Some((number, _)) = nodes.iter().find(|(_, node)| node.log_node == log_node) {
         return Ok(Number::Own(*number));
     }
     // A node that was removed from the catalogue comes back with the number of its data.
-    let earlier = if has_blocks { number_of_data(data).await? } else { None };
+    let earlier = if has_blocks() { number_of_data(data).await? } else { None };
     let replaced = nodes.iter().find(|(_, node)| earlier.is_none() && node.address == address);
     let replaced = replaced.map(|(number, node)| (*number, node.log_node));
     if let Some((number, _)) = replaced
@@ -105,17 +105,19 @@ pub async fn find(known: &Known, data: &Path, [address, nbd, site]: [&str; 3]) -
 
 /// The number of the node that these data belong to. `None`: there are none yet.
 async fn number_of_data(data: &Path) -> Result<Option<NodeId>, StoreError> {
-    let data = data.to_owned();
+    let own = data.to_owned();
     // No node has the number of these options, 0. So the store is not opened, and the error names its node.
-    match spawn_blocking(move || Store::open(&data, Options::default())).await.expect("opening does not panic") {
+    match spawn_blocking(move || Store::open(&own, Options::default())).await.expect("opening does not panic") {
         Err(StoreError::OtherNode { found, .. }) => Ok(Some(found.into())),
-        Err(error) => Err(error),
+        Err(error) => {
+            Err(damaged_file(&error).map_or(error, |file| damage::refusal(&data.join(file), damage::UNLISTED)))
+        }
         Ok(_) => Ok(None),
     }
 }
 
 /// The states of the nodes that answer, except at this address.
-async fn states(catalogue: &Catalogue, own: &str) -> BTreeMap<NodeId, NodeState> {
+pub(super) async fn states(catalogue: &Catalogue, own: &str) -> BTreeMap<NodeId, NodeState> {
     let mut asked = JoinSet::new();
     for (number, record) in catalogue.nodes.clone().into_iter().filter(|(_, record)| record.address != own) {
         asked.spawn(async move { Some((number, timeout(ANSWER_TIME, link::state_of(&record)).await.ok()??)) });
@@ -124,7 +126,7 @@ async fn states(catalogue: &Catalogue, own: &str) -> BTreeMap<NodeId, NodeState>
 }
 
 /// What the disk of `node` may still be needed for, if the others have these states.
-fn needed(catalogue: &Catalogue, states: &BTreeMap<NodeId, NodeState>, node: NodeId) -> Option<Needed> {
+pub(super) fn needed(catalogue: &Catalogue, states: &BTreeMap<NodeId, NodeState>, node: NodeId) -> Option<Needed> {
     for (name, volume) in catalogue.volumes.iter().filter(|(_, volume)| volume.nodes.contains(&node)) {
         let complete = volume.chain.members.iter().filter(|member| member.complete);
         let mut copies = complete.filter_map(|member| states.get(&member.node)?.volumes.get(&volume.number));

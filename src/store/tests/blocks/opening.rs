@@ -78,3 +78,38 @@ fn a_lost_database_is_not_replaced_by_an_empty_one() {
     fs::remove_file(directory.path().join("index.redb")).unwrap();
     assert!(matches!(Store::open(directory.path(), options()), Err(StoreError::Damaged(_))));
 }
+
+/// `redb` panics at some of these, and would not notice others.
+#[test]
+fn a_damaged_database_is_refused_or_has_every_block() {
+    const ROWS: u64 = 200;
+    let directory = tempfile::tempdir().unwrap();
+    let store = Store::open(directory.path(), options()).unwrap();
+    store.create_volume("a", ROWS << 18, 0).unwrap();
+    let volume = open_volume(&store, "a");
+    for row in 1..ROWS {
+        give(&volume, [write(row, row << 18, vec![row as u8; 4096]), Command::Commit(version(row))]);
+    }
+    store.checkpoint().unwrap();
+    drop((volume, store));
+    let paths = ["blocks", "index.redb"].map(|name| directory.path().join(name));
+    let [blocks, index] = paths.each_ref().map(|path| fs::read(path).unwrap());
+    let used = (0..index.len()).step_by(4096).filter(|at| index[*at..][..4096] != [0; 4096]);
+    let flipped = used.flat_map(|page| [page, page + 2, page + 1000]).map(|at| {
+        let mut changed = index.clone();
+        changed[at] ^= 0x55;
+        changed
+    });
+    let cut = [0, 100, 4096, index.len() / 2, index.len() - 1].map(|length| index[..length].to_vec());
+    let mut refused = 0;
+    for changed in flipped.chain(cut) {
+        paths.iter().zip([&blocks, &changed]).for_each(|(path, content)| fs::write(path, content).unwrap());
+        let Ok(store) = Store::open(directory.path(), options()) else {
+            refused += 1;
+            continue;
+        };
+        let volume = open_volume(&store, "a");
+        (1..ROWS).for_each(|row| assert_eq!(volume.read(row << 18, 1, View::Committed).unwrap()[0], row as u8));
+    }
+    assert!(refused > 10, "{refused}");
+}

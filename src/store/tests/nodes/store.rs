@@ -1,10 +1,11 @@
 //! A store of three nodes in this process, with real disks and connections.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lockstep_store::catalogue::{Catalogue, Known, Register, RegisterError};
-use lockstep_store::daemon::{Plan, run};
+use lockstep_store::daemon::{DaemonError, Plan, run};
 use lockstep_transport::{Listener, Service};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -40,18 +41,14 @@ pub struct Node {
 
 impl Node {
     pub fn start(&mut self, register: Arc<dyn Register>) {
+        self.start_at("127.0.0.1:0".into(), register);
+    }
+
+    pub fn start_at(&mut self, address: String, register: Arc<dyn Register>) {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let (id, data) = (self.id, self.data.path().to_path_buf());
         runtime.spawn(async move {
-            let listen = async || {
-                let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-                let address = listener.local_addr().unwrap().to_string();
-                (listener, address)
-            };
-            let ((listener, address), nbd) = (listen().await, listen().await);
-            let listener = (Listener::new(listener, Service::Storage).unwrap(), address);
-            let plan = Plan { id, data, site: String::new(), archive: None, listener, nbd, register };
-            let ended = run(plan, |_, _| async {}, std::future::pending()).await;
+            let ended = run_node(id, data, &address, register).await;
             panic!("node {id} has ended: {ended:?}");
         });
         self.runtime = Some(runtime);
@@ -61,6 +58,19 @@ impl Node {
     pub fn kill(&mut self) {
         self.runtime.take().unwrap().shutdown_timeout(Duration::from_secs(10));
     }
+}
+
+/// Runs a node at this address until it fails.
+pub async fn run_node(id: u32, data: PathBuf, address: &str, register: Arc<dyn Register>) -> Result<(), DaemonError> {
+    let listen = async |address| {
+        let listener = TcpListener::bind(address).await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        (listener, address)
+    };
+    let ((listener, address), nbd) = (listen(address).await, listen("127.0.0.1:0").await);
+    let listener = (Listener::new(listener, Service::Storage).unwrap(), address);
+    let plan = Plan { id, data, site: String::new(), archive: None, listener, nbd, register };
+    run(plan, |_, _| async {}, std::future::pending()).await
 }
 
 /// Three nodes.
