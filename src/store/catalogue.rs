@@ -286,6 +286,16 @@ impl Catalogue {
         Ok(())
     }
 
+    /// Gives a volume that no virtual machine has used another name. Its nodes know it by its number.
+    pub(crate) fn rename(&mut self, old: &str, new: &str) -> Result<(), CatalogueError> {
+        if self.volumes.contains_key(new) {
+            return Err(CatalogueError::VolumeExists(new.into()));
+        }
+        let volume = self.volumes.remove(old).ok_or_else(|| CatalogueError::NoVolume(old.into()))?;
+        self.volumes.insert(new.into(), volume);
+        Ok(())
+    }
+
     /// Deletes a volume.
     pub fn delete(&mut self, name: &str) -> Result<(), CatalogueError> {
         self.note_deleted(self.volume(name)?.number);

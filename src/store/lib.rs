@@ -10,6 +10,7 @@
 //! | [`catalogue`] | the nodes and volumes of a store, as the arbiter keeps them |
 //! | [`daemon`] | a storage node |
 //! | [`client`] | uses a volume that a chain keeps |
+//! | [`transfer`] | exports, imports and clones volumes |
 //! | [`wire`], [`link`] | frames, and the connections that carry them |
 //! | [`machine_log`] | replicates the log of a virtual machine over a quorum of nodes |
 
@@ -25,5 +26,6 @@ mod extents;
 pub mod link;
 pub mod machine_log;
 pub mod nbd;
+pub mod transfer;
 pub mod volume;
 pub mod wire;

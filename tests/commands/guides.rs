@@ -8,7 +8,7 @@ use support::registry::{Image, Registry};
 use crate::manual::{Page, Step};
 
 /// The pages whose commands these tests run.
-pub const FOLLOWED: [&str; 5] = ["keys", "pairs", "postgresql", "cluster", "upgrading"];
+pub const FOLLOWED: [&str; 6] = ["backups", "keys", "pairs", "postgresql", "cluster", "upgrading"];
 
 /// This machine has the program and the packages already.
 const DONE: [&str; 2] = ["cargo build ", "sudo apt-get "];
@@ -270,4 +270,23 @@ fn a_cluster_is_operated_and_upgraded() {
     commits(&session);
     site.follows("cluster");
     site.follows("upgrading");
+}
+
+#[test]
+fn a_database_is_restored_on_a_new_cluster() {
+    let registry = Registry::start();
+    registry.push("postgres:17", &Image::postgres());
+    let mut computers = Computers::up(Layout::RoutedWithSystemd, &["host-a", "host-new", "you"]);
+    computers.reach_registry("host-a", &registry);
+    computers.reach_registry("host-new", &registry);
+    let mut site = Site::of(computers);
+    // What the guide begins with, on one host.
+    let step = |command: &str| Step { computer: String::new(), command: command.into(), shown: Vec::new() };
+    let guide = Page::read("docs/guide/backups.md").steps();
+    site.take("host-a", &step("lockstep cluster init"));
+    site.take("host-a", guide.iter().find(|step| step.command.starts_with("lockstep protect")).expect("a VM"));
+    site.runs("lockstep cluster login host-a TOKEN", &[]);
+    site.runs("pg_isready -h host-a", &[]);
+    site.runs("psql -h host-a -U postgres -c 'create table beats as select generate_series(1, 1000) n'", &[]);
+    site.follows("backups");
 }

@@ -13,6 +13,7 @@ mod owners;
 mod postgres;
 mod restored_postgres;
 mod sick_disks;
+mod transfer;
 mod usage;
 mod volume;
 mod wiped;

@@ -1,6 +1,7 @@
 //! `lockstep volume`: creates, lists and deletes the volumes of the storage nodes, and their snapshots.
 
 mod local;
+mod transfer;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -16,7 +17,7 @@ use lockstep_store::chain::snapshots::Snapshot;
 use lockstep_store::chain::storage::BLOCK_BYTES;
 use lockstep_store::client::ChainVolume;
 use lockstep_store::link;
-use lockstep_store::volume::Volume as _;
+use lockstep_store::transfer::make_snapshot;
 use lockstep_store::wire::{DiskHealth, NodeState, VolumeState};
 use serde_json::json;
 use tokio::task::JoinSet;
@@ -27,10 +28,6 @@ use super::shared::units;
 use super::shared::volumes::{CHAIN_PATIENCE, COPIES, POLL_PAUSE, health_of, least_used, unreachable, wait_for_chain};
 pub use super::shared::volumes::{NODE_PATIENCE, state_of};
 use crate::process::runtime;
-
-/// The most snapshots of all volumes. The arbiter holds them in one value with the chains and the logs, and ensembles
-/// take at most 1 MiB: beyond that, no chain could change any more.
-const MAX_LISTED: usize = 2000;
 
 /// The list of nodes and volumes to use.
 #[derive(Clone, Debug, clap::Args)]
@@ -148,6 +145,8 @@ enum VolumeCommand {
         #[command(flatten)]
         catalogue: CatalogueArgs,
     },
+    #[command(flatten)]
+    Transfer(transfer::TransferCommand),
     /// Take a volume away from the virtual machine that has it. If that still runs, it stops
     ///
     /// While a machine has a volume, or after it has crashed, other machines cannot open it, and NBD clients can only
@@ -182,8 +181,10 @@ pub fn shown(bytes: u64) -> String {
 
 /// Runs `lockstep volume`.
 pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
-    runtime()?.block_on(async {
-        match args.command {
+    let runtime = runtime()?;
+    let ended = runtime.block_on(async {
+        let done = match args.command {
+            VolumeCommand::Transfer(command) => return transfer::run(&command).await,
             VolumeCommand::Create { name, size, chain, place } => match place.catalogue()? {
                 Some(catalogue) => create(&catalogue, name, size, chain).await,
                 None => local::create(&name, size),
@@ -193,11 +194,12 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
                 None => local::list(json),
             },
             VolumeCommand::Status { name, catalogue, json } => status(&catalogue, &name, json).await,
-            VolumeCommand::Resize { name, size, place } => {
-                let Some(catalogue) = place.catalogue()? else { return local::resize(&name, size) };
-                let known = catalogue.read().await?;
-                Ok(known.change(move |new| new.catalogue.resize(&name, size)).await?)
-            }
+            VolumeCommand::Resize { name, size, place } => match place.catalogue()? {
+                Some(catalogue) => {
+                    Ok(catalogue.read().await?.change(move |new| new.catalogue.resize(&name, size)).await?)
+                }
+                None => local::resize(&name, size),
+            },
             VolumeCommand::Release { name, catalogue } => release(&catalogue, name).await,
             VolumeCommand::Snapshot { name, snapshot, catalogue } => {
                 change_snapshots(&catalogue, &name, &snapshot, true).await
@@ -207,9 +209,12 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
                 (Some(catalogue), Some((name, snapshot))) => change_snapshots(&catalogue, name, snapshot, false).await,
                 (Some(catalogue), None) => delete(&catalogue, name, force).await,
             },
-        }
-    })?;
-    Ok(ExitCode::SUCCESS)
+        };
+        done.map(|()| ExitCode::SUCCESS)
+    });
+    // A thread of a transfer may still wait for a pipe.
+    runtime.shutdown_background();
+    ended
 }
 
 async fn create(args: &CatalogueArgs, name: String, size: u64, chain: Vec<NodeId>) -> anyhow::Result<()> {
@@ -257,21 +262,12 @@ async fn release(args: &CatalogueArgs, name: String) -> anyhow::Result<()> {
 /// Makes or deletes a snapshot, and waits until the nodes serve it, or do so no more.
 async fn change_snapshots(args: &CatalogueArgs, name: &str, snapshot: &str, is_new: bool) -> anyhow::Result<()> {
     let known = args.read().await?;
-    let number = known.newest().catalogue.volume(name)?.number;
-    let listed: usize = known.newest().catalogue.volumes.values().map(|volume| volume.snapshots.0.len()).sum();
-    ensure!(!is_new || listed < MAX_LISTED, "the volumes have {listed} snapshots together: delete some first");
-    let volume = ChainVolume::open(known.clone(), number, None).await;
-    let volume = volume.context("no storage node of the volume answers")?;
     if is_new {
-        volume.snapshot(snapshot).await?;
-        known.renew().await?;
-        // The snapshot has the size that the volume had before, and its file system may be larger.
-        if known.newest().catalogue.volume(name)?.size != volume.size() {
-            volume.delete_snapshot(snapshot).await?;
-            anyhow::bail!("`{name}` was resized meanwhile: make the snapshot again");
-        }
+        make_snapshot(&known, name, snapshot).await?;
     } else {
-        volume.delete_snapshot(snapshot).await?
+        let number = known.newest().catalogue.volume(name)?.number;
+        let volume = ChainVolume::open(known.clone(), number, None).await;
+        volume.context("no storage node of the volume answers")?.delete_snapshot(snapshot).await?;
     }
     let listed = async {
         while known.newest().catalogue.volume(name)?.snapshots.0.contains_key(snapshot) != is_new {
