@@ -213,7 +213,7 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
         done.map(|()| ExitCode::SUCCESS)
     });
     // A thread of a transfer may still wait for a pipe.
-    runtime.shutdown_background();
+    runtime.0.shutdown_background();
     ended
 }
 

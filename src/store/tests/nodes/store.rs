@@ -57,6 +57,10 @@ impl Node {
     /// Ends it as a crash would, except that its files keep what was written.
     pub fn kill(&mut self) {
         self.runtime.take().unwrap().shutdown_timeout(Duration::from_secs(10));
+        // The store's own threads end a moment later.
+        while lockstep_store::blocks::store::Store::is_in_use(self.data.path()) {
+            std::thread::sleep(Duration::from_millis(10));
+        }
     }
 }
 
