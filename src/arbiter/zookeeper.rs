@@ -25,7 +25,7 @@ use lockstep_transport::Service;
 use tokio::net::lookup_host;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use zookeeper_client as zk;
 
 use super::ensemble::{Ensemble, Health, Io, Server, Silence, Trouble};
@@ -39,11 +39,18 @@ use super::{Arbiter, ArbiterError, Claim, SharedValue, Verdict, names};
 /// time to detect a dead host.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long opening a session may take.
+/// The client gives a server 2/5 of the session's time-out for each answer. So while a server is too slow for that, the
+/// time-out is doubled, up to this.
+const LONGEST_SESSION_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long opening a session may take, for each second of its time-out.
 const CONNECT_PATIENCE: Duration = Duration::from_millis(1500);
 
 /// Pause between two attempts to open a session: the first and the longest.
 const RECONNECT: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(500)];
+
+/// A session that is lost sooner than this counts as a failed attempt.
+const SHORT_LIVED: Duration = Duration::from_secs(2);
 
 /// An open session.
 #[derive(Clone)]
@@ -145,24 +152,27 @@ async fn keep(
     changes: watch::Sender<()>,
 ) {
     let [first, longest] = RECONNECT;
-    let mut pause = first;
+    let (mut pause, mut session_timeout) = (first, SESSION_TIMEOUT);
     let opening = async {
         loop {
             let opened = async {
-                let session = connect(&address, uri.credentials.as_ref()).await?;
+                let session = connect_adapting(&address, uri.credentials.as_ref(), &mut session_timeout).await?;
                 // A command must know the newest members before it hears of their work.
                 Ok::<_, Silence>((own_cluster::RosterWatch::set(&session, &uri).await?, session))
             };
             match opened.await {
                 Ok((roster, session)) => {
                     tracing::debug!(server = address, session = %session.client.session_id(), "a session is open");
-                    pause = first;
+                    let opened_at = Instant::now();
                     let _ = session_here.send(Some(session.clone()));
                     let _ = health_here.send(Ok(()));
                     changes.send_replace(());
                     tokio::select! {
                         () = session.gone() => {}
                         () = roster.follow(&session, &uri) => {}
+                    }
+                    if opened_at.elapsed() >= SHORT_LIVED {
+                        pause = first;
                     }
                     let state = session.client.state();
                     tracing::debug!(server = address, %state, "the session is of no use any more");
@@ -191,7 +201,36 @@ fn jittered(pause: Duration) -> Duration {
     pause * (768 + random as u32) / 1024
 }
 
-async fn connect(address: &str, credentials: Option<&Credentials>) -> Result<Session, Silence> {
+/// Opens a session, and adapts `session_timeout` to the server's speed. An overloaded server thus gets attempts less often,
+/// and its work on them is not wasted.
+async fn connect_adapting(
+    address: &str,
+    credentials: Option<&Credentials>,
+    session_timeout: &mut Duration,
+) -> Result<Session, Silence> {
+    loop {
+        let (began, answer_time) = (Instant::now(), *session_timeout * 2 / 5);
+        let connected = connect(address, credentials, *session_timeout).await;
+        match &connected {
+            // The server is fast again. With the long time-out, the death of this host would be noticed late.
+            Ok(_) if *session_timeout > SESSION_TIMEOUT && began.elapsed() < SESSION_TIMEOUT / 5 => {
+                *session_timeout = SESSION_TIMEOUT;
+                continue;
+            }
+            Err(Silence::NotServing) if began.elapsed() >= answer_time => {
+                *session_timeout = (*session_timeout * 2).min(LONGEST_SESSION_TIMEOUT);
+            }
+            Ok(_) | Err(_) => {}
+        }
+        return connected;
+    }
+}
+
+async fn connect(
+    address: &str,
+    credentials: Option<&Credentials>,
+    session_timeout: Duration,
+) -> Result<Session, Silence> {
     let mut is_remote = false;
     for found in lookup_host(address).await? {
         is_remote |= lockstep_transport::must_encrypt(found)?;
@@ -204,12 +243,12 @@ async fn connect(address: &str, credentials: Option<&Credentials>) -> Result<Ses
         }
         false => address,
     };
-    let mut connector = zk::Client::connector().with_session_timeout(SESSION_TIMEOUT).with_fail_eagerly();
+    let mut connector = zk::Client::connector().with_session_timeout(session_timeout).with_fail_eagerly();
     if let Some(Credentials { user, password }) = credentials {
         connector = connector.with_auth("digest", format!("{user}:{password}").as_bytes());
     }
     let acls = if credentials.is_some() { zk::Acls::creator_all() } else { zk::Acls::anyone_all() };
-    match timeout(CONNECT_PATIENCE, connector.connect(near)).await {
+    match timeout(CONNECT_PATIENCE.mul_f32(session_timeout.as_secs_f32()), connector.connect(near)).await {
         Ok(Ok(client)) => Ok(Session { client, acls }),
         Ok(Err(zk::Error::NoHosts)) if is_remote => Err(Silence::NotServing),
         // The client does not report the reason. Connect once more to see whether anything listens there.

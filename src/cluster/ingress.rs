@@ -4,7 +4,7 @@
 //! arbiters: without a view, the ports stay as they are.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::background::Background;
 use super::follow::Following;
 use super::spec::Spec;
 use super::view::{View, Vm};
@@ -106,20 +107,24 @@ impl Ingress {
 pub async fn run(sessions: Arc<Sessions>, report: Option<&Path>, stop: impl Future<Output = ()>) {
     let following = Following::start(sessions);
     let (mut views, mut stop) = (following.views(), pin!(stop));
-    let (mut ingress, mut reported) = (Ingress::default(), None);
+    let (mut ingress, mut printed) = (Ingress::default(), None);
+    let (mut reporting, mut reported, mut has_failed) = (Background::default(), None, false);
     loop {
         let view = views.borrow_and_update().as_ref().ok().map(|seen| seen.view.clone());
         if let Some(view) = view {
             let closed = ingress.follow(&view).await;
-            if reported.as_ref() != Some(&closed) {
+            if printed.replace(closed.clone()).as_ref() != Some(&closed) {
                 closed.iter().for_each(|(vm, why)| note!("`{vm}`: {why}"));
-                let bytes = serde_json::to_vec(&closed).expect("strings can be written");
-                if let Some(Err(error)) = report.map(|file| write_atomically(file, &bytes)) {
+            }
+            let due = report.filter(|_| reporting.is_busy() || reported.as_ref() != Some(&closed)).map(Path::to_owned);
+            let write = move |file: PathBuf| write_atomically(&file, &serde_json::to_vec(&closed)?).map(|()| closed);
+            if let Some(result) = due.and_then(|file| reporting.run(move || write(file))) {
+                if let (Err(error), false) = (&result, has_failed) {
                     tracing::warn!(%error, "cannot tell the agent which ports are closed");
                 }
-                reported = Some(closed);
+                (has_failed, reported) = (result.is_err(), result.ok());
             }
-            if report.is_some() && ingress.vms.is_empty() && ingress.finishing.is_empty() {
+            if report.is_some() && ingress.vms.is_empty() && ingress.finishing.is_empty() && !reporting.is_busy() {
                 return;
             }
         }

@@ -17,6 +17,7 @@
 //!
 //! | module | what is in it |
 //! | --- | --- |
+//! | [`background`] | writes files for a loop that must go on while their disk hangs |
 //! | [`paths`] | the paths of the tree above |
 //! | [`records`] | the records of replicas and hosts |
 //! | [`process`] | the process that a record belongs to, and whether it still runs |
@@ -43,6 +44,7 @@
 extern crate lockstep_hypervisor;
 
 pub mod agent;
+pub mod background;
 pub mod figures;
 pub mod files;
 pub mod follow;

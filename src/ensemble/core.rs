@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use crate::client::memory::Memory;
 use crate::client::statistics::Statistics;
+use crate::disk::Sickness;
 use crate::log::store::Identity;
 use crate::member::{Address, MemberId};
 use crate::peer::link::Links;
@@ -77,9 +78,17 @@ impl<N> Core<N> {
         self.majority_answered().is_some_and(|ago| ago < self.settings.patience)
     }
 
-    /// Whether this member can serve clients: it leads with a majority, or follows such a leader. Clients stay
-    /// connected during a short election; the next leader carries out their requests.
+    /// What is wrong with this member's disk. Meanwhile it applies no changes, so it neither serves nor leads.
+    pub fn sickness(&self) -> Option<Sickness> {
+        self.replica.disk.sickness()
+    }
+
+    /// Whether this member can serve clients: its disk works, and it leads with a majority or follows such a leader.
+    /// Clients stay connected during a short election; the next leader carries out their requests.
     pub fn can_serve(&self) -> bool {
+        if self.sickness().is_some() {
+            return false;
+        }
         if self.leads().is_some() && self.has_majority() {
             self.contact.note(self.me.member);
             return true;
@@ -91,7 +100,7 @@ impl<N> Core<N> {
     pub fn leads(&self) -> Option<u64> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow();
-        (metrics.state == ServerState::Leader).then(|| metrics.vote.leader_id.term)
+        (metrics.state == ServerState::Leader && self.sickness().is_none()).then(|| metrics.vote.leader_id.term)
     }
 
     /// The last log entry that was applied here.

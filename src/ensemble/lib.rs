@@ -6,6 +6,7 @@
 //! | [`wire`] | ZooKeeper's records: requests, replies, codes |
 //! | [`tree`] | the replicated state, a deterministic state machine: nodes, sessions, ACLs |
 //! | [`watch`] | clients' watches, and the events that they get |
+//! | [`disk`] | whether this member's disk makes progress |
 //! | [`log`] | the log's entries, and the log on disk |
 //! | [`replica`] | the state as applied on this member, and the connections that wait for it |
 //! | [`raft`] | the consensus: the crate `openraft`, with elections, proposals, members and snapshots |
@@ -21,6 +22,8 @@
 pub mod client;
 #[cfg(feature = "server")]
 pub mod core;
+#[cfg(feature = "server")]
+pub mod disk;
 pub mod log;
 pub mod member;
 pub mod net;

@@ -14,6 +14,7 @@ use crate::client;
 use crate::client::memory::Memory;
 use crate::client::statistics::Statistics;
 use crate::core::Core;
+use crate::log::database::{self, InFile, Medium};
 use crate::log::proposal::Proposal;
 use crate::log::store::{LogStore, StoreError};
 use crate::member::Address;
@@ -36,15 +37,13 @@ use lockstep_transport::Service;
 /// The storage of a member.
 pub struct Storage {
     log: Database,
+    medium: Option<Arc<dyn Medium>>,
     snapshots: SnapshotStore,
     threaded: bool,
 }
 
 /// The name of the log's file in a member's directory.
 pub const LOG_FILE: &str = "log.redb";
-/// The most bytes of this file that are cached. The newest entries are in memory anyway. By default, redb takes up to
-/// 1 GiB.
-pub(crate) const FILE_CACHE_BYTES: usize = 8 << 20;
 
 impl Storage {
     /// Opens the storage in a directory, and creates the directory if necessary.
@@ -52,14 +51,20 @@ impl Storage {
         let failed = |source| StartError::Directory { path: directory.into(), source };
         std::fs::create_dir_all(directory).and_then(|()| crate::stored::create_log(directory)).map_err(failed)?;
         let path = directory.join(LOG_FILE);
-        let log = Database::builder().set_cache_size(FILE_CACHE_BYTES).create(&path);
+        let log = Database::builder().set_cache_size(database::CACHE_BYTES).create(&path);
+        let medium: Option<Arc<dyn Medium>> = Some(Arc::new(InFile(path.clone())));
         let log = log.map_err(|source| StartError::Database { path, source: source.into() })?;
-        Ok(Storage { log, snapshots: SnapshotStore::Directory(directory.into()), threaded: true })
+        Ok(Storage { log, medium, snapshots: SnapshotStore::Directory(directory.into()), threaded: true })
     }
 
     /// Creates storage from the given parts, without threads, for simulations.
     pub fn simulated(log: Database, snapshots: SnapshotStore) -> Self {
-        Storage { log, snapshots, threaded: false }
+        Storage { log, medium: None, snapshots, threaded: false }
+    }
+
+    /// Lets simulated storage hang, and outlast errors.
+    pub fn on(self, medium: Arc<dyn Medium>) -> Self {
+        Storage { medium: Some(medium), ..self }
     }
 }
 
@@ -117,10 +122,26 @@ pub enum StartError {
     Settings(#[from] crate::settings::SettingsError),
 }
 
+impl StartError {
+    /// Whether the disk is full or failing, so that a later start may succeed.
+    pub fn is_of_sick_disk(&self) -> bool {
+        use redb::{DatabaseError::Storage, StorageError};
+        match self {
+            StartError::Directory { source, .. }
+            | StartError::Store(StoreError::Database(redb::Error::Io(source)))
+            | StartError::Snapshot(SnapshotFileError::File { source, .. }) => crate::disk::is_sick(source),
+            StartError::Database { source, .. } => {
+                matches!(&**source, Storage(StorageError::Io(source)) if crate::disk::is_sick(source))
+            }
+            _ => false,
+        }
+    }
+}
+
 /// An error that has stopped a member.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The consensus has stopped, usually because the storage failed.
+    /// The consensus has stopped, usually because the stored data is damaged.
     #[error("the consensus has ended: {0}")]
     Raft(openraft::error::Fatal<crate::member::MemberId>),
 }
@@ -168,7 +189,7 @@ impl<N: Net> Member<N> {
     pub async fn start(plan: Plan, net: N, storage: Storage) -> Result<Self, StartError> {
         let Plan { id, peer, client, beginning, settings, environment } = plan;
         let settings = settings.checked()?;
-        let (log, me) = LogStore::open(storage.log, id, environment.number() | 1, storage.threaded)?;
+        let (log, me) = LogStore::open_on(storage.medium, storage.log, id, environment.number() | 1, storage.threaded)?;
         let (tree, applied, membership) = machine::restore(&storage.snapshots)?;
         let listen = async |address: &str, whom| {
             let bound = net.bind(address, whom).await;
@@ -177,7 +198,7 @@ impl<N: Net> Member<N> {
         let peers = listen(&peer.0, Service::ArbiterPeers).await?;
         let clients = listen(&client.0, Service::ArbiterClients).await?;
 
-        let replica = Replica::new(me, State { tree, applied, membership });
+        let replica = Replica::on(log.health(), me, State { tree, applied, membership });
         let links = Arc::new(Links::new(net, me.member));
         let raft = Raft::new(
             me.member,
@@ -269,8 +290,8 @@ impl<N: Net> Member<N> {
         };
         core.replica.close_all(CloseReason::NotServing);
         tasks.shutdown().await;
-        // After an error it has stopped already.
-        let _ = raft.shutdown().await;
+        // After an error it has stopped already. It cannot stop while it waits for the disk.
+        let _ = tokio::time::timeout(crate::disk::HUNG, raft.shutdown()).await;
         end
     }
 }
@@ -339,7 +360,7 @@ async fn report_heard<N: Net>(core: Arc<Core<N>>) {
         let (leader, address) = {
             let metrics = core.raft.server_metrics();
             let metrics = metrics.borrow();
-            let leader = metrics.current_leader;
+            let leader = core.contact.leader_after(&metrics.vote).or(metrics.current_leader);
             let address = leader.and_then(|leader| metrics.membership_config.membership().get_node(&leader).cloned());
             (leader, address)
         };
@@ -419,7 +440,7 @@ async fn keep_log_short<N: Net>(core: &Core<N>, log: &LogStore) {
     };
     let long = applied.saturating_sub(snapshot) >= core.settings.snapshot_entries
         || log.bytes_since_snapshot() >= core.settings.snapshot_bytes;
-    if long && applied > snapshot {
+    if long && applied > snapshot && core.sickness().is_none() {
         log.begin_snapshot();
         // openraft reports errors of the snapshot itself.
         let _ = core.raft.trigger().snapshot().await;

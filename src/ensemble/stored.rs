@@ -14,7 +14,7 @@ use crate::member::{Address, MemberId};
 use crate::raft::machine::{self, Meta, SnapshotFileError, SnapshotStore};
 use crate::raft::{Entry, LogId, Membership};
 use crate::replica::{Replica, State};
-use crate::server::{FILE_CACHE_BYTES, LOG_FILE};
+use crate::server::{CACHE_BYTES, LOG_FILE};
 use crate::tree::Tree;
 use crate::tree::snapshot::SnapshotError;
 
@@ -83,7 +83,7 @@ fn snapshot_error(path: &Path, error: SnapshotFileError) -> StoredError {
 pub fn read(directory: &Path) -> Result<Option<Tree>, StoredError> {
     let (log, snapshot) = (directory.join(LOG_FILE), SnapshotStore::path(directory));
     // The log comes first, because its lock shows a member that runs.
-    let open = || Database::builder().set_cache_size(FILE_CACHE_BYTES).set_check_integrity_on_open(true).open(&log);
+    let open = || Database::builder().set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true).open(&log);
     let db = match fs::metadata(&log) {
         Ok(file) if file.len() == 0 => return Err(damaged(&log, "it is empty")),
         Ok(_) => use_log(&log, || Ok(open().map_err(redb::Error::from)?))?,

@@ -10,24 +10,24 @@ macro_rules! note {
     ($($argument:tt)*) => { $crate::output::print_note(format_args!($($argument)*)) };
 }
 
+pub mod messages;
 pub mod wait;
 
 /// Implements `note!`. Errors are ignored, because there is no other place to report them.
 pub fn print_note(text: fmt::Arguments<'_>) {
     // Write all at once, because other processes may write to the same terminal.
-    let _ = io::stderr().write_all(format!("lockstep: {text}\n").as_bytes());
+    let _ = messages::Messages.write_all(format!("lockstep: {text}\n").as_bytes());
 }
 
 /// Writes lines of the guest's kernel to standard error.
 pub fn print_guest_report(text: &str) {
-    let mut err = io::stderr();
     // The terminal may be in raw mode while a user types into the guest. Then a line feed alone does not return to the
     // start of the line.
-    let end = if err.is_terminal() { "\r\n" } else { "\n" };
+    let end = if io::stderr().is_terminal() { "\r\n" } else { "\n" };
     // Replace control characters, because the guest controls parts of the text, such as names of programs.
     let text = text.replace(|letter: char| letter.is_control() && letter != '\n', "\u{fffd}");
     let lines: String = text.lines().flat_map(|line| [line, end]).collect();
-    let _ = err.write_all(lines.as_bytes());
+    let _ = messages::Messages.write_all(lines.as_bytes());
 }
 
 /// An error of standard output.

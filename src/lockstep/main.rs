@@ -12,7 +12,7 @@ fn main() -> ExitCode {
     let filter = std::env::var("LOCKSTEP_LOG").ok().and_then(|text| text.parse().ok());
     let filter = filter.unwrap_or_else(|| Targets::new().with_target("lockstep", Level::WARN));
     let messages = tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
+        .with_writer(|| output::messages::Messages)
         .with_ansi(output::has_colours(&std::io::stderr()))
         // Reporting a log line that could not be written would panic.
         .log_internal_errors(false)
@@ -22,7 +22,7 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(end) => return end,
     };
-    match cli::run(cli) {
+    let end = match cli::run(cli) {
         Ok(code) => code,
         Err(error) if output::is_closed(&error) => ExitCode::SUCCESS,
         Err(error) => {
@@ -30,5 +30,7 @@ fn main() -> ExitCode {
             output::print_note(format_args!("{error:#}"));
             ExitCode::from(cli::exit_status(&error))
         }
-    }
+    };
+    output::messages::flush();
+    end
 }

@@ -20,6 +20,7 @@ mod packaging;
 mod recovery;
 mod reference;
 mod scripts_test;
+mod sick_hosts;
 mod terminal;
 mod versions;
 

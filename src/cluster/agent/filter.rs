@@ -7,6 +7,7 @@ use std::fmt;
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_replication::cpus_match;
 
+use super::disk;
 use super::times::Times;
 use crate::placement::Why;
 use crate::records::Host;
@@ -235,8 +236,8 @@ impl<'a> Fitting<'a> {
         Ok(())
     }
 
-    /// The best host. `named` is preferred if it is suitable. Otherwise hosts with a working uplink come first, and
-    /// among these the one with the most free memory.
+    /// The best host. `named` is preferred if it is suitable. Otherwise hosts with a working uplink come first, among
+    /// these the ones with a sound disk, and then the one with the most free memory.
     pub fn choose(&self, wanted: &Wanted, named: Option<&str>) -> Result<String, PlacementErrors> {
         if let Some(named) = named.filter(|named| self.fits(wanted, named).is_ok()) {
             return Ok(named.into());
@@ -249,12 +250,13 @@ impl<'a> Fitting<'a> {
                 Ok(()) => {
                     let cut_off = wanted.spec.net.is_some() && agent.uplink == Some(false);
                     let taken: u64 = on_host(self.view, host).values().sum();
-                    fitting.push((cut_off, Reverse(agent.capacity_mib.saturating_sub(taken)), host));
+                    let is_sick = agent.labels.contains_key(disk::LABEL);
+                    fitting.push((cut_off, is_sick, Reverse(agent.capacity_mib.saturating_sub(taken)), host));
                 }
                 Err(reason) => reasons.0.push((host.clone(), reason)),
             }
         }
-        fitting.into_iter().min().map(|(_, _, host)| host.clone()).ok_or(reasons)
+        fitting.into_iter().min().map(|(.., host)| host.clone()).ok_or(reasons)
     }
 }
 
@@ -262,6 +264,20 @@ impl<'a> Fitting<'a> {
 mod tests {
     use super::*;
     use crate::view::HostView;
+
+    #[test]
+    fn a_host_with_a_sick_disk_is_the_last_choice() {
+        let mut view = View::default();
+        for (name, capacity_mib, label) in [("sick", 200, disk::LABEL), ("sound", 100, "rack")] {
+            let host = Host { capacity_mib, labels: [(label.into(), "full".into())].into(), ..Host::default() };
+            view.hosts.insert(name.into(), HostView { record: Some(host), ..HostView::default() });
+        }
+        let choice = |memory_mib| {
+            let wanted = Wanted { vm: "vm", spec: &Spec { memory_mib, ..Spec::default() }, other: None };
+            Fitting { view: &view, times: &Times::default() }.choose(&wanted, None).unwrap()
+        };
+        assert_eq!([100, 200].map(choice), ["sound", "sick"]);
+    }
 
     #[test]
     fn a_guest_gets_what_its_possible_hosts_share() {

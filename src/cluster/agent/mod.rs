@@ -17,6 +17,7 @@
 //! | module | what is in it |
 //! | --- | --- |
 //! | [`advice`] | messages to the operator about VMs with a problem |
+//! | `disk` | whether this host's disk is full, hung or failing |
 //! | [`filter`] | which hosts are suitable for a VM, and which is the best |
 //! | [`scheduler`] | chooses the hosts of each VM's replicas |
 //! | [`reconciler`] | which processes to start or stop on this host |
@@ -25,6 +26,7 @@
 //! | `images` | the root images of this host |
 //! | [`plug`] | TAP devices, the uplink |
 //! | `routes` | moves routed addresses to this host |
+//! | `presence` | publishes the host's record while the agent makes progress |
 //! | [`run`] | the daemon; `start` builds the command lines of its processes |
 #![allow(
     clippy::disallowed_methods,
@@ -32,10 +34,12 @@
 )]
 
 pub mod advice;
+mod disk;
 mod environment;
 pub mod filter;
 mod images;
 pub mod plug;
+mod presence;
 pub mod process_table;
 pub mod reconciler;
 mod routes;

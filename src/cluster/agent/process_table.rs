@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::ffi::{CStr, OsStr};
 use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{self, ErrorKind::NotFound};
+use std::io::{self, ErrorKind::NotFound, ErrorKind::StorageFull};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, chown};
 use std::path::{Path, PathBuf};
@@ -156,6 +156,10 @@ pub fn installed_program() -> PathBuf {
     path.filter(lasts).unwrap_or_else(|| OWN_PROGRAM.into())
 }
 
+fn unless_missing(error: io::Error) -> io::Result<()> {
+    if error.kind() == NotFound { Ok(()) } else { Err(error) }
+}
+
 impl ProcessTable {
     /// Opens the table in a directory, and creates the directory if necessary. `ended` receives the VM's name when a
     /// process that was started here ends.
@@ -226,7 +230,6 @@ impl ProcessTable {
             return Ok(());
         }
         let (path, id) = (self.file(vm, "id"), id.to_string());
-        let unless_missing = |error: io::Error| if error.kind() == NotFound { Ok(()) } else { Err(error) };
         match std::fs::read_to_string(&path) {
             Ok(known) if known == id => return Ok(()),
             Ok(_) => {}
@@ -292,16 +295,27 @@ impl ProcessTable {
         let own = self.own_directory(&vm);
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&own);
         let given = made.and_then(|()| chown(&own, user, None));
-        given.map_err(|source| ProcessTableError::Directory { path: own.clone(), source })?;
-        // Remove the exit report of the previous process.
-        let _ = std::fs::remove_file(self.outcome(&vm));
+        match given {
+            // A backup needs no file, and this host may be the only one that is left for it.
+            Err(error) if error.kind() == StorageFull && !primary.is_empty() => {
+                note!("`{vm}`: its output and its end are not recorded here: {}: {error}", own.display());
+            }
+            given => given.map_err(|source| ProcessTableError::Directory { path: own.clone(), source })?,
+        }
+        // The exit report of the previous process would be taken for that of the new one.
+        let path = self.outcome(&vm);
+        std::fs::remove_file(&path)
+            .or_else(unless_missing)
+            .map_err(|source| ProcessTableError::Write { path, source })?;
         let process = self.spawn(vm.clone(), self.log(&vm), &own, arguments, arbiter)?;
         let pid = process.pid;
         let entry = Entry { vm: vm.clone(), number, boot, primary, process, tap, end: None };
         // If this fails, the process can still be found through its record in the ensemble.
-        let kept = self.keep(&entry);
+        if let Err(error) = self.keep(&entry) {
+            tracing::warn!(error = &error as &dyn std::error::Error, "the agent's account");
+        }
         self.entries.insert(vm, entry);
-        kept.map(|()| pid)
+        Ok(pid)
     }
 
     /// Starts the host's storage node with these arguments, unless it runs.
@@ -350,7 +364,10 @@ impl ProcessTable {
         arguments: Vec<String>,
         arbiter: String,
     ) -> Result<Process, ProcessTableError> {
-        let output = OpenOptions::new().create(true).append(true).open(&log);
+        let output = OpenOptions::new().create(true).append(true).open(&log).or_else(|error| {
+            note!("cannot write {}: {error}; the messages of that process are lost", log.display());
+            OpenOptions::new().write(true).open("/dev/null")
+        });
         let output = output.map_err(|source| ProcessTableError::Write { path: log, source })?;
         let installed = installed_program();
         let (arguments, variables) = environment::separate(arguments);

@@ -23,8 +23,10 @@ use lockstep_machine::os::task;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
+use super::disk::{self, Disk, Sickness};
 use super::images::{Images, Root};
 use super::plug;
+use super::presence::Presence;
 use super::process_table::{ProcessTable, ProcessTableError};
 use super::reconciler::{Action, Process, What, host_record, reconcile};
 use super::routes::Routes;
@@ -36,7 +38,6 @@ use crate::history;
 use crate::ingress;
 use crate::paths::Paths;
 use crate::placement::Placement;
-use crate::publish::Publication;
 use crate::records::{Host, Side};
 use crate::view::View;
 use crate::write::{Placing, Writer, Written};
@@ -138,15 +139,17 @@ pub async fn run_with_routes(
     let (ended_here, ended) = mpsc::unbounded_channel();
     let processes = ProcessTable::open(&settings.data, ended_here)?;
     let following = Following::start(sessions.clone());
-    let mut agent = Agent::new(settings, sessions, processes, following);
+    let disk = Disk::watch(settings.data.clone());
+    let disk = disk.map_err(|source| ProcessTableError::Directory { path: settings.data.clone(), source })?;
+    let mut agent = Agent::new(settings, sessions, processes, following, disk);
     agent.routes.command = route_command;
     tokio::pin!(stop);
     tokio::select! {
         ended = agent.work(ended) => ended?,
         () = &mut stop => {}
     }
-    if let Some(publication) = agent.publication.take() {
-        publication.end().await;
+    if let Some(presence) = agent.presence.take() {
+        presence.end().await;
     }
     agent.processes.look().await;
     Ok(agent.processes.running())
@@ -159,12 +162,13 @@ pub(super) struct Agent {
     writer: Writer,
     pub(super) processes: ProcessTable,
     images: Images,
+    disk: Disk,
     routes: Routes,
     following: Following,
     views: watch::Receiver<ViewResult>,
     /// The host's record. It is published once no other agent uses the host's name.
     record: watch::Sender<Host>,
-    publication: Option<Publication>,
+    presence: Option<Presence>,
     /// Whether the parent nodes for its writes exist.
     prepared: bool,
     times: Times,
@@ -189,7 +193,13 @@ struct Answered {
 }
 
 impl Agent {
-    fn new(settings: Settings, sessions: Arc<Sessions>, processes: ProcessTable, following: Following) -> Self {
+    fn new(
+        settings: Settings,
+        sessions: Arc<Sessions>,
+        processes: ProcessTable,
+        following: Following,
+        disk: Disk,
+    ) -> Self {
         let views = following.views();
         let (record, _) = watch::channel(settings.host.clone());
         Agent {
@@ -202,7 +212,8 @@ impl Agent {
             processes,
             following,
             routes: Routes::default(),
-            publication: None,
+            disk,
+            presence: None,
             prepared: false,
             times: Times::default(),
             looked_at_ns: boot_clock_ns(),
@@ -222,9 +233,7 @@ impl Agent {
 
     async fn work(&mut self, mut ended: mpsc::UnboundedReceiver<String>) -> Result<(), AgentError> {
         self.wait_for_the_predecessor().await?;
-        let parent = Paths::below(self.sessions.root()).hosts();
-        let host = self.me().to_owned();
-        self.publication = Some(Publication::start(self.sessions.clone(), parent, &host, self.record.subscribe()));
+        self.presence = Some(Presence::start(self.sessions.clone(), self.record.subscribe()));
         let mut look = interval(LOOK_EVERY);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -391,6 +400,8 @@ impl Agent {
         let mut host = host_record(view, self.me(), &self.processes.here(), &before);
         host.unreachable = self.processes.closed_ports().into_iter().chain(self.routes.failures()).collect();
         host.uplink = self.settings.uplink.as_deref().map(plug::has_carrier);
+        host.labels = self.settings.host.labels.clone();
+        host.labels.extend(self.disk.sickness().map(|sickness| (disk::LABEL.into(), sickness.to_string())));
         self.record.send_if_modified(|latest| std::mem::replace(latest, host) != *latest);
     }
 
@@ -523,6 +534,10 @@ impl Agent {
                 What::Decline { number, boot, reason } => {
                     note!("`{vm}` (placement {number}): it cannot run here: {reason}");
                     self.processes.failed((vm, number, boot), reason.to_string());
+                }
+                What::Start { number, boot, .. } if self.disk.sickness() == Some(Sickness::Hung) => {
+                    note!("`{vm}` (placement {number}): it cannot run here: the disk hangs");
+                    self.processes.failed((vm, number, boot), "its disk hangs".into());
                 }
                 What::Start { number, boot, origin, mut spec } => {
                     match self.images.root(view, &view.vms[&vm], &origin, &spec) {

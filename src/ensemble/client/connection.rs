@@ -104,7 +104,7 @@ pub async fn greet<N: Net>(
         writing.shutdown().await?;
         return Ok(None);
     }
-    if !*core.serving.borrow() {
+    if !*core.serving.borrow() || core.replica.pending().is_overloaded() {
         return Ok(None);
     }
     loop {

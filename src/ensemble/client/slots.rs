@@ -11,6 +11,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
@@ -21,7 +22,7 @@ use crate::core::Core;
 use crate::log::proposal::Proposal;
 use crate::replica::State;
 use crate::replica::mailbox::{CloseReason, Item, Mailbox};
-use crate::replica::pending::Waiter;
+use crate::replica::pending::{LATE, Waiter};
 use crate::tree::acl::{self, Ids};
 use crate::tree::batch::Applied;
 use crate::wire::code::Code;
@@ -83,6 +84,10 @@ pub(super) struct Slots {
 /// replies.
 const MAX_WAITING: usize = 1024;
 const MAX_BYTES: usize = 4 << 20;
+
+/// A ping overtakes a change that has waited this long, until that is [`LATE`]. Otherwise the client would take a slow
+/// member for a dead one, and add the cost of a new session to its load.
+const SLOW: Duration = Duration::from_millis(100);
 
 impl Slots {
     /// For a connection that was attached to `session` at the zxid `attached`.
@@ -220,6 +225,12 @@ impl Slots {
             self.prove(xid, kind, &body);
             return;
         }
+        if kind == op::PING
+            && let Some(Waiting::Change { since, .. }) = self.waiting.front()
+            && (SLOW..LATE).contains(&since.elapsed())
+        {
+            return self.send(core, &ShortReply { xid: reply::PING_XID, result: Ok(()), last: false });
+        }
         if !self.later.is_empty() || !self.turn(core, state, xid, kind, &body) {
             self.bytes += body.len();
             self.later.push_back(Later { xid, kind, body });
@@ -246,6 +257,7 @@ impl Slots {
                 core.statistics.count_sent();
                 return true;
             }
+            Ok(Request::Change(_)) if !self.waiting.is_empty() && core.replica.pending().is_busy() => return false,
             Ok(Request::Change(change)) => {
                 let ids = self.mailbox.encoded_ids();
                 let (session, attached) = (self.session, self.attached);

@@ -1,24 +1,24 @@
-//! Stores the log on this member's disk, with the crate `redb` and a writer thread.
+//! Stores the log on this member's disk, with the crate `redb`.
 //!
-//! One database file holds the log's entries, the vote and the member's identity. One thread does all writes, in order.
-//! It combines the jobs in its queue into one commit, which needs only one flush. The newest entries also stay in
-//! memory, for followers that are up to date.
+//! One database file holds the log's entries, the vote and the member's identity. The newest entries also stay
+//! in memory, for followers that are up to date.
 
 pub(crate) mod offline;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{AnyError, ErrorSubject, ErrorVerb, OptionalSend, RaftLogId, RaftLogReader, StorageIOError};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::de::DeserializeOwned;
-use tokio::sync::oneshot;
 
+use super::database::{Guarded, Medium};
 use super::entry::{self, CodecError};
+use crate::disk::Health;
 use crate::member::MemberId;
 use crate::raft::{Entry, LogId, StorageError, Types, Vote};
 
@@ -76,20 +76,17 @@ enum Write {
     RemoveUpTo(u64),
 }
 
-type Done = Box<dyn FnOnce(Result<(), Arc<StoreError>>) + Send>;
-
-/// Operations that must be in one commit, and a callback for when they are durable.
-struct Job {
-    writes: Vec<Write>,
-    done: Done,
-}
-
-fn carry_out(db: &Database, jobs: &[Job]) -> Result<(), StoreError> {
+/// Commits the operations of the member's `start`. Repeating that changes nothing.
+fn carry_out(db: &Database, start: u64, writes: &[Write]) -> Result<(), StoreError> {
     let transaction = db.begin_write().map_err(database)?;
     {
         let mut log = transaction.open_table(LOG).map_err(database)?;
         let mut facts = transaction.open_table(FACTS).map_err(database)?;
-        for write in jobs.iter().flat_map(|job| &job.writes) {
+        // The file is not locked while it is closed after an error.
+        if fact(&facts, START)? != Some(start) {
+            return Err(database(redb::Error::Io(std::io::Error::other("another process has changed it"))));
+        }
+        for write in writes {
             match write {
                 Write::Entry(index, bytes) => drop(log.insert(index, &bytes[..]).map_err(database)?),
                 Write::Fact(name, bytes) => drop(facts.insert(name, &bytes[..]).map_err(database)?),
@@ -99,57 +96,6 @@ fn carry_out(db: &Database, jobs: &[Job]) -> Result<(), StoreError> {
         }
     }
     transaction.commit().map_err(database)
-}
-
-/// Who does the writes.
-#[derive(Clone)]
-enum Writer {
-    /// A separate thread, so that a disk flush delays only its own caller.
-    Thread(mpsc::Sender<Job>),
-    /// The caller itself. Simulations use this, because a thread would depend on real time.
-    Caller(Arc<Database>),
-}
-
-/// The most jobs in one commit.
-const MAX_JOBS: usize = 64;
-
-impl Writer {
-    fn thread(db: Arc<Database>) -> std::io::Result<Self> {
-        let (jobs, inbox) = mpsc::channel::<Job>();
-        std::thread::Builder::new().name("log".into()).spawn(move || {
-            while let Ok(first) = inbox.recv() {
-                let mut jobs = vec![first];
-                jobs.extend(inbox.try_iter().take(MAX_JOBS - 1));
-                let result = carry_out(&db, &jobs).map_err(Arc::new);
-                for job in jobs {
-                    (job.done)(result.clone());
-                }
-            }
-        })?;
-        Ok(Writer::Thread(jobs))
-    }
-
-    fn write(&self, writes: Vec<Write>, done: Done) {
-        let job = Job { writes, done };
-        match self {
-            Writer::Thread(jobs) => {
-                if let Err(mpsc::SendError(job)) = jobs.send(job) {
-                    (job.done)(Err(Arc::new(StoreError::Thread)));
-                }
-            }
-            Writer::Caller(db) => {
-                let result = carry_out(db, std::slice::from_ref(&job)).map_err(Arc::new);
-                (job.done)(result);
-            }
-        }
-    }
-
-    /// Writes, and waits until the data is durable.
-    async fn write_through(&self, writes: Vec<Write>) -> Result<(), Arc<StoreError>> {
-        let (done, is_done) = oneshot::channel();
-        self.write(writes, Box::new(|result| drop(done.send(result))));
-        is_done.await.unwrap_or_else(|_| Err(Arc::new(StoreError::Thread)))
-    }
 }
 
 /// Data about the log that is kept in memory.
@@ -205,15 +151,25 @@ pub struct Identity {
 /// This member's log.
 #[derive(Clone)]
 pub struct LogStore {
-    db: Arc<Database>,
+    db: Arc<Guarded>,
     known: Arc<Mutex<Known>>,
-    writer: Writer,
+    start: u64,
 }
 
 impl LogStore {
     /// Opens the log in `db`, which must belong to member `id`. A new database gets `incarnation`.
     pub fn open(db: Database, id: u32, incarnation: u64, threaded: bool) -> Result<(Self, Identity), StoreError> {
-        let db = Arc::new(db);
+        Self::open_on(None, db, id, incarnation, threaded)
+    }
+
+    /// The same for a log that outlasts errors of its `medium`.
+    pub(crate) fn open_on(
+        medium: Option<Arc<dyn Medium>>,
+        db: Database,
+        id: u32,
+        incarnation: u64,
+        threaded: bool,
+    ) -> Result<(Self, Identity), StoreError> {
         let setup = db.begin_write().map_err(database)?;
         let identity = {
             let mut facts = setup.open_table(FACTS).map_err(database)?;
@@ -237,11 +193,20 @@ impl LogStore {
         if let Some((_, bytes)) = log.last().map_err(database)? {
             known.last = Some(read_entry(bytes.value())?.log_id);
         }
-        let writer = match threaded {
-            true => Writer::thread(db.clone()).map_err(|error| StoreError::Database(redb::Error::Io(error)))?,
-            false => Writer::Caller(db.clone()),
-        };
-        Ok((LogStore { db, known: Arc::new(Mutex::new(known)), writer }, identity))
+        drop((facts, log, reading));
+        let db = Guarded::new(db, medium, threaded).map_err(redb::Error::Io)?;
+        Ok((LogStore { db, known: Arc::new(Mutex::new(known)), start: identity.start }, identity))
+    }
+
+    /// The health of the log's disk.
+    pub(crate) fn health(&self) -> Arc<Health> {
+        self.db.health.clone()
+    }
+
+    /// Writes, and waits until the data is durable.
+    async fn write(&self, writes: Vec<Write>) -> Result<(), StoreError> {
+        let start = self.start;
+        self.db.persist(move |db| carry_out(db, start, &writes)).await
     }
 
     /// Bytes of the entries that were appended since the last snapshot began.
@@ -260,40 +225,41 @@ impl LogStore {
 
     /// The entries from `first` up to, but not including, `end`; fewer if they exceed `max_bytes`. Entries that are not
     /// in memory are read from disk.
-    fn entries(&self, first: u64, end: u64, max_bytes: usize) -> Result<Vec<Entry>, StoreError> {
-        let mut found = Vec::new();
-        let mut bytes = 0;
-        let mut enough = |entry: &Entry, found: &Vec<Entry>| {
-            bytes += bytes_of(entry);
-            bytes > max_bytes && !found.is_empty()
-        };
-        let in_memory = {
+    async fn entries(&self, first: u64, end: u64, max_bytes: usize) -> Result<Vec<Entry>, StoreError> {
+        if first >= end {
+            return Ok(Vec::new());
+        }
+        {
             let known = self.known();
-            let in_memory = known.newest.first_key_value().map(|(index, _)| *index).filter(|index| *index <= first);
-            if in_memory.is_some() {
-                for entry in known.newest.range(first..end.max(first)).map(|(_, entry)| entry) {
-                    if enough(entry, &found) {
-                        break;
-                    }
-                    found.push(entry.clone());
-                }
-            }
-            in_memory.is_some()
-        };
-        if !in_memory && first < end {
-            let reading = self.db.begin_read().map_err(database)?;
-            let log = reading.open_table(LOG).map_err(database)?;
-            for item in log.range(first..end).map_err(database)? {
-                let (_, value) = item.map_err(database)?;
-                let entry = read_entry(value.value())?;
-                if enough(&entry, &found) {
-                    break;
-                }
-                found.push(entry);
+            if known.newest.first_key_value().is_some_and(|(index, _)| *index <= first) {
+                return at_most(max_bytes, known.newest.range(first..end).map(|(_, entry)| Ok(entry.clone())));
             }
         }
-        Ok(found)
+        let read = move |db: &Database| {
+            let reading = db.begin_read().map_err(database)?;
+            let log = reading.open_table(LOG).map_err(database)?;
+            let items = log.range(first..end).map_err(database)?;
+            at_most(max_bytes, items.map(|item| read_entry(item.map_err(database)?.1.value())))
+        };
+        self.db.read(read).await
     }
+}
+
+/// The first of `entries`, and as many more as fit into `max_bytes`.
+fn at_most(
+    max_bytes: usize,
+    entries: impl Iterator<Item = Result<Entry, StoreError>>,
+) -> Result<Vec<Entry>, StoreError> {
+    let (mut found, mut bytes) = (Vec::new(), 0);
+    for entry in entries {
+        let entry = entry?;
+        bytes += bytes_of(&entry);
+        if bytes > max_bytes && !found.is_empty() {
+            break;
+        }
+        found.push(entry);
+    }
+    Ok(found)
 }
 
 fn fact<T: DeserializeOwned>(
@@ -338,11 +304,11 @@ impl RaftLogReader<Types> for LogStore {
         range: RB,
     ) -> Result<Vec<Entry>, StorageError> {
         let (first, end) = bounds(range);
-        self.entries(first, end, usize::MAX).map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Read, &error))
+        self.entries(first, end, usize::MAX).await.map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Read, &error))
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
-        self.entries(start, end, READ_BYTES).map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Read, &error))
+        self.entries(start, end, READ_BYTES).await.map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Read, &error))
     }
 }
 
@@ -359,8 +325,8 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let written = self.writer.write_through(vec![Write::Fact(VOTE, entry::to_bincode(vote))]).await;
-        written.map_err(|error| failed(ErrorSubject::Vote, ErrorVerb::Write, &*error))?;
+        let written = self.write(vec![Write::Fact(VOTE, entry::to_bincode(vote))]).await;
+        written.map_err(|error| failed(ErrorSubject::Vote, ErrorVerb::Write, &error))?;
         self.known().vote = Some(*vote);
         Ok(())
     }
@@ -384,29 +350,27 @@ impl RaftLogStorage<Types> for LogStore {
                 known.append(entry);
             }
         }
-        let done =
-            |result: Result<(), Arc<StoreError>>| callback.log_io_completed(result.map_err(std::io::Error::other));
-        self.writer.write(writes, Box::new(done));
+        callback.log_io_completed(self.write(writes).await.map_err(std::io::Error::other));
         Ok(())
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let written = self.writer.write_through(vec![Write::RemoveFrom(log_id.index)]).await;
-        written.map_err(|error| failed(ErrorSubject::Log(log_id), ErrorVerb::Delete, &*error))?;
-        let before = log_id.index.checked_sub(1).map(|index| self.entries(index, log_id.index, usize::MAX));
-        let before = before.transpose().map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Read, &error))?;
+        let written = self.write(vec![Write::RemoveFrom(log_id.index)]).await;
+        written.map_err(|error| failed(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error))?;
+        let before = self.entries(log_id.index.saturating_sub(1), log_id.index, usize::MAX).await;
+        let before = before.map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Read, &error))?;
         let mut known = self.known();
         let gone = known.newest.split_off(&log_id.index);
         known.bytes -= gone.values().map(bytes_of).sum::<usize>();
-        known.last = before.and_then(|entries| entries.last().map(|entry| *entry.get_log_id())).or(known.purged);
+        known.last = before.last().map(|entry| *entry.get_log_id()).or(known.purged);
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         // The purged entries are contained in a durable snapshot.
         let writes = vec![Write::Fact(PURGED, entry::to_bincode(&log_id)), Write::RemoveUpTo(log_id.index)];
-        let written = self.writer.write_through(writes).await;
-        written.map_err(|error| failed(ErrorSubject::Log(log_id), ErrorVerb::Delete, &*error))?;
+        let written = self.write(writes).await;
+        written.map_err(|error| failed(ErrorSubject::Log(log_id), ErrorVerb::Delete, &error))?;
         let mut known = self.known();
         while known.newest.first_key_value().is_some_and(|(index, _)| *index <= log_id.index) {
             known.drop_first();

@@ -27,6 +27,9 @@ const CONNECTIONS: usize = 64;
 const MAX_STRANGER: usize = 16 << 10;
 /// The most replies that may wait to be sent.
 const ANSWERS: usize = 256;
+/// The most requests that may wait for the consensus, which queues them without a limit while it waits for the disk.
+/// Others get no answer, and are sent again when their time is over. (An error would bring them back at once.)
+const BACKLOG: usize = 8;
 /// Time without a frame after which the connection is closed. Members send a ping four times a second.
 const SILENCE: Duration = Duration::from_secs(20);
 /// The most bytes of a snapshot's state.
@@ -53,6 +56,7 @@ enum ServeError {
 pub async fn listen<N: Net>(core: Arc<Core<N>>, listener: N::Listener) {
     let mut acceptor = Acceptor::new("other members");
     let slots = Arc::new(Semaphore::new(CONNECTIONS));
+    let backlog = Arc::new(Semaphore::new(BACKLOG));
     loop {
         let greet = |stream, _| {
             let core = core.clone();
@@ -63,10 +67,10 @@ pub async fn listen<N: Net>(core: Arc<Core<N>>, listener: N::Listener) {
             tracing::debug!("too many connections of members: closing this one");
             continue;
         };
-        let core = core.clone();
+        let (core, backlog) = (core.clone(), backlog.clone());
         tokio::spawn(async move {
             let _slot = slot;
-            let _ = serve(core, caller).await.inspect_err(ended);
+            let _ = serve(core, caller, backlog).await.inspect_err(ended);
         });
     }
 }
@@ -101,7 +105,7 @@ async fn welcome<N: Net>(core: &Core<N>, stream: N::Stream) -> Result<Caller<N>,
     Ok(Caller { from: greeting?, reading, writing, buffer })
 }
 
-async fn serve<N: Net>(core: Arc<Core<N>>, caller: Caller<N>) -> Result<(), ServeError> {
+async fn serve<N: Net>(core: Arc<Core<N>>, caller: Caller<N>, backlog: Arc<Semaphore>) -> Result<(), ServeError> {
     let Caller { from, mut reading, mut writing, mut buffer } = caller;
     let most = if from.is_some() { frame::MAX_BYTES } else { MAX_STRANGER };
     let (answers, mut answered) = mpsc::channel::<(Kind, u64, Bytes)>(ANSWERS);
@@ -122,7 +126,7 @@ async fn serve<N: Net>(core: Arc<Core<N>>, caller: Caller<N>) -> Result<(), Serv
         loop {
             let next = tokio::time::timeout(SILENCE, frame::read(&mut reading, &mut buffer, most)).await;
             let frame = next.map_err(|_| FrameError::Io(std::io::ErrorKind::TimedOut.into()))??;
-            take(&core, from, frame, &answers, &mut snapshot).await?;
+            take(&core, from, frame, &answers, &backlog, &mut snapshot).await?;
         }
     };
     let end: Result<(), ServeError> = tokio::select! {
@@ -163,6 +167,7 @@ async fn take<N: Net>(
     from: Option<MemberId>,
     frame: Frame,
     answers: &Answers,
+    backlog: &Arc<Semaphore>,
     snapshot: &mut Option<Receiving>,
 ) -> Result<(), ServeError> {
     let Frame { kind, number, payload } = frame;
@@ -171,8 +176,9 @@ async fn take<N: Net>(
             let request = read_append(&payload)?;
             let leader = request.vote.leader_id.node_id;
             core.contact.note_if_leader(leader);
+            core.contact.note_vote(request.vote);
             let core = core.clone();
-            answer(answers, number, async move {
+            answer_if_room(backlog, answers, number, async move {
                 let answer = core.raft.append_entries(request).await?;
                 if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
                     core.contact.note(leader);
@@ -183,7 +189,7 @@ async fn take<N: Net>(
         Kind::Vote => {
             let request: VoteRequest<MemberId> = entry::from_bincode(&payload)?;
             let core = core.clone();
-            answer(answers, number, async move {
+            answer_if_room(backlog, answers, number, async move {
                 let answer = core.raft.vote(request).await?;
                 if answer.vote_granted {
                     core.contact.voted();
@@ -219,7 +225,7 @@ async fn take<N: Net>(
                 return Err(ServeError::Snapshot);
             }
             let core = core.clone();
-            answer(answers, number, async move {
+            answer_if_room(backlog, answers, number, async move {
                 let snapshot = Snapshot { meta, snapshot: Box::new(SnapshotFile(state.into())) };
                 core.raft.install_full_snapshot(vote, snapshot).await
             });
@@ -252,6 +258,21 @@ async fn take<N: Net>(
 }
 
 type Never = std::convert::Infallible;
+
+/// Like [`answer`], unless the [`BACKLOG`] is full.
+fn answer_if_room<T: Serialize + Send, E: std::fmt::Display + Send>(
+    backlog: &Arc<Semaphore>,
+    answers: &Answers,
+    number: u64,
+    work: impl Future<Output = Result<T, E>> + Send + 'static,
+) {
+    if let Ok(place) = backlog.clone().try_acquire_owned() {
+        answer(answers, number, async move {
+            let _place = place;
+            work.await
+        });
+    }
+}
 
 /// Runs `work` in a task and sends its result as the reply.
 fn answer<T, E>(answers: &Answers, number: u64, work: impl Future<Output = Result<T, E>> + Send + 'static)

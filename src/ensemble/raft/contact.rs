@@ -5,6 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::Vote;
 use crate::member::MemberId;
 
 /// The last contact with the leader.
@@ -24,6 +25,8 @@ pub struct Heard {
 pub struct Contact {
     heard: Mutex<Heard>,
     lost: Notify,
+    /// The newest leader that has sent a message, even if the consensus has not processed it.
+    newest: Mutex<Vote>,
 }
 
 impl Default for Contact {
@@ -31,6 +34,7 @@ impl Default for Contact {
         Contact {
             heard: Mutex::new(Heard { leader: None, at: Instant::now(), led: None, gone: None }),
             lost: Notify::new(),
+            newest: Mutex::default(),
         }
     }
 }
@@ -61,6 +65,20 @@ impl Contact {
             let now = Instant::now();
             (heard.at, heard.led, heard.gone) = (now, Some(now), None);
         }
+    }
+
+    /// Records that a leader with this vote has sent a message.
+    pub(crate) fn note_vote(&self, vote: Vote) {
+        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        if vote > *newest {
+            *newest = vote;
+        }
+    }
+
+    /// A leader after the one of `vote`. The consensus does not learn of it while it waits for the disk.
+    pub(crate) fn leader_after(&self, vote: &Vote) -> Option<MemberId> {
+        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        (*newest > *vote).then_some(newest.leader_id.node_id)
     }
 
     /// Records that the connection from `member` was closed.

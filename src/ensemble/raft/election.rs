@@ -85,7 +85,8 @@ pub async fn campaign<N: Net>(core: Arc<Core<N>>) {
             continue;
         }
         not_before = Instant::now() + core.environment.between(least / 2, most / 2);
-        if !alone && !would_win(&core, &voters).await {
+        // The election would begin only when the disk answers again, and depose whoever leads by then.
+        if core.sickness().is_some() || !alone && !would_win(&core, &voters).await {
             continue;
         }
         let leader = heard.leader.map(|leader| leader.id);
@@ -153,7 +154,7 @@ pub fn would_vote<N>(core: &Core<N>, candidate: Option<MemberId>, pre_vote: PreV
     let leads = state == ServerState::Leader && core.has_majority();
     if goes_without {
         PreVoteAnswer::NotAMember
-    } else if !leads && silent && pre_vote.last >= last_entry(core) {
+    } else if !leads && silent && core.sickness().is_none() && pre_vote.last >= last_entry(core) {
         PreVoteAnswer::For
     } else {
         PreVoteAnswer::Against

@@ -92,7 +92,7 @@ pub fn group<N>(core: &Core<N>) -> Option<Group> {
     Some(Group {
         members,
         voters: membership.voter_ids().collect(),
-        leader: metrics.current_leader,
+        leader: metrics.current_leader.filter(|_| core.sickness().is_none()),
         term: metrics.vote.leader_id.term,
         applied: core.applied().map_or(0, |log_id| log_id.index),
     })

@@ -20,6 +20,7 @@ use openraft::{
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Entry, LogId, Membership, StorageError, Types};
+use crate::disk::{self, Writing};
 use crate::log::entry::{self, CodecError};
 use crate::member::{Address, MemberId};
 use crate::replica::Replica;
@@ -146,9 +147,69 @@ impl SnapshotStore {
                     fs::rename(&new, &path)?;
                     File::open(directory)?.sync_all()
                 });
+                if written.is_err() {
+                    // The log may need the room.
+                    let _ = fs::remove_file(&new);
+                }
                 written.map_err(|source| SnapshotFileError::File { what: "write", path: new, source })
             }
         }
+    }
+}
+
+/// A snapshot store that outlasts errors of its disk.
+#[derive(Clone)]
+struct Patient {
+    store: SnapshotStore,
+    /// The end of the last snapshot that was saved. It is locked while one is written.
+    saved: Arc<Mutex<Option<LogId>>>,
+}
+
+impl Patient {
+    /// Runs `work`, which may block, on another thread. Simulations have none.
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, StorageError> {
+        match &self.store {
+            SnapshotStore::Memory(_) => Ok(work()),
+            SnapshotStore::Directory(_) => {
+                tokio::task::spawn_blocking(work).await.map_err(|error| failed(ErrorVerb::Write, &error))
+            }
+        }
+    }
+
+    /// Repeats `work` until the disk lets it succeed. `writing`: the member is sick meanwhile.
+    async fn persist<T: Send + 'static>(
+        &self,
+        writing: Option<Writing<'_>>,
+        work: impl FnOnce(&SnapshotStore) -> Result<T, SnapshotFileError> + Clone + Send + 'static,
+    ) -> Result<Result<T, SnapshotFileError>, StorageError> {
+        let mut has_warned = false;
+        loop {
+            let (store, work) = (self.store.clone(), work.clone());
+            match self.run(move || work(&store)).await? {
+                Err(SnapshotFileError::File { what, path, source }) if disk::is_sick(&source) => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!("waiting for the disk, to {what} {}: {source}", path.display());
+                    }
+                    writing.iter().for_each(|writing| writing.failed(&source));
+                }
+                result => return Ok(result),
+            }
+            tokio::time::sleep(disk::RETRY).await;
+        }
+    }
+
+    /// Saves a snapshot, unless a newer one has overtaken it: the log may already begin after that one.
+    async fn save(&self, writing: Option<Writing<'_>>, meta: &Meta, file: Bytes) -> Result<(), StorageError> {
+        let (saved, end) = (self.saved.clone(), meta.last_log_id);
+        let save = move |store: &SnapshotStore| {
+            let mut saved = saved.lock().unwrap_or_else(PoisonError::into_inner);
+            if end >= *saved {
+                store.save(file.into())?;
+                *saved = end;
+            }
+            Ok(())
+        };
+        self.persist(writing, save).await?.map_err(|error| failed(ErrorVerb::Write, &error))
     }
 }
 
@@ -164,13 +225,13 @@ pub fn restore(store: &SnapshotStore) -> Result<(Tree, Option<LogId>, Membership
 #[derive(Clone)]
 pub struct Machine {
     replica: Arc<Replica>,
-    store: SnapshotStore,
+    store: Patient,
 }
 
 impl Machine {
     /// Applies entries to `replica`, and stores snapshots in `store`.
     pub fn new(replica: Arc<Replica>, store: SnapshotStore) -> Self {
-        Machine { replica, store }
+        Machine { replica, store: Patient { store, saved: Arc::default() } }
     }
 }
 
@@ -182,25 +243,20 @@ fn failed(verb: ErrorVerb, error: &(impl std::error::Error + 'static)) -> Storag
 pub struct Builder {
     tree: Tree,
     meta: Meta,
-    store: SnapshotStore,
+    store: Patient,
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
-        let (tree, meta, store) = (self.tree.clone(), self.meta.clone(), self.store.clone());
-        let build = move || {
+        let (tree, meta) = (self.tree.clone(), self.meta.clone());
+        let encode = move || {
             let state = tree.encode();
-            store.save(seal(&meta, &state)).map(|()| Snapshot { meta, snapshot: Box::new(SnapshotFile(state.into())) })
+            (seal(&meta, &state), state)
         };
-        let built = match &self.store {
-            SnapshotStore::Memory(_) => build(),
-            // Disk writes may block.
-            SnapshotStore::Directory(_) => match tokio::task::spawn_blocking(build).await {
-                Ok(built) => built,
-                Err(error) => return Err(failed(ErrorVerb::Write, &error)),
-            },
-        };
-        built.map_err(|error| failed(ErrorVerb::Write, &error))
+        let (file, state) = self.store.run(encode).await?;
+        // The member goes on meanwhile, with a longer log.
+        self.store.save(None, &self.meta, file.into()).await?;
+        Ok(Snapshot { meta: self.meta.clone(), snapshot: Box::new(SnapshotFile(state.into())) })
     }
 }
 
@@ -237,21 +293,14 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn install_snapshot(&mut self, meta: &Meta, snapshot: Box<SnapshotFile>) -> Result<(), StorageError> {
         let tree = Tree::decode(&snapshot.0).map_err(|error| failed(ErrorVerb::Read, &error))?;
-        let (store, bytes) = (self.store.clone(), seal(meta, &snapshot.0));
-        let saved = match &self.store {
-            SnapshotStore::Memory(_) => store.save(bytes),
-            SnapshotStore::Directory(_) => match tokio::task::spawn_blocking(move || store.save(bytes)).await {
-                Ok(saved) => saved,
-                Err(error) => return Err(failed(ErrorVerb::Write, &error)),
-            },
-        };
-        saved.map_err(|error| failed(ErrorVerb::Write, &error))?;
+        self.store.save(Some(self.replica.disk.begin()), meta, seal(meta, &snapshot.0).into()).await?;
         self.replica.replace(tree, meta.last_log_id, meta.last_membership.clone());
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
-        let loaded = self.store.load().map_err(|error| failed(ErrorVerb::Read, &error))?;
+        let loaded = self.store.persist(Some(self.replica.disk.begin()), SnapshotStore::load).await?;
+        let loaded = loaded.map_err(|error| failed(ErrorVerb::Read, &error))?;
         Ok(loaded.map(|(meta, state)| Snapshot { meta, snapshot: Box::new(SnapshotFile(state)) }))
     }
 }

@@ -23,8 +23,9 @@ const QUEUE: usize = 4096;
 const QUEUE_BYTES: usize = 64 << 20;
 /// The most bytes of a batch, not counting its last group.
 const MAX_BATCH: usize = 1 << 20;
-/// A proposal that was not carried out within this time is sent again.
-const STALLED: Duration = Duration::from_millis(1000);
+/// A proposal that was not carried out within this time is sent again. The time doubles up to the second value, because
+/// a leader that is only slow writes each copy to its log.
+const STALLED: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];
 const LOOK: Duration = Duration::from_millis(200);
 
 /// Queued groups, each with its share of the queue's bytes.
@@ -64,7 +65,7 @@ pub async fn forward<N: Net>(core: Arc<Core<N>>) {
     let mut look = tokio::time::interval(LOOK);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut way: Option<Way> = None;
-    let mut oldest = (None, Instant::now());
+    let (mut oldest, mut patience) = ((None, Instant::now()), STALLED[0]);
     loop {
         let reconnected = async {
             match way.as_mut().and_then(|way| way.link.as_mut()) {
@@ -83,15 +84,15 @@ pub async fn forward<N: Net>(core: Arc<Core<N>>) {
                 let new = find_way(&core);
                 if way.as_ref().map(|way| way.vote) != new.as_ref().map(|way| way.vote) {
                     core.replica.pending().send_again();
-                    way = new;
+                    (way, patience) = (new, STALLED[0]);
                 }
             }
             _ = look.tick() => {
                 let now = core.replica.pending().oldest();
                 if now != oldest.0 || now.is_none() {
-                    oldest = (now, Instant::now());
-                } else if oldest.1.elapsed() > STALLED {
-                    oldest.1 = Instant::now();
+                    (oldest, patience) = ((now, Instant::now()), STALLED[0]);
+                } else if oldest.1.elapsed() > patience && core.sickness().is_none() {
+                    (oldest.1, patience) = (Instant::now(), (2 * patience).min(STALLED[1]));
                     core.replica.pending().send_again();
                 }
             }
@@ -107,7 +108,7 @@ pub async fn forward<N: Net>(core: Arc<Core<N>>) {
                 Some((link, _)) => link.send(Kind::Propose, group).is_ok(),
             };
             if !sent {
-                core.replica.pending().send_again();
+                core.replica.pending().take_back();
                 break;
             }
         }

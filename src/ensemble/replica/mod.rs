@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 
 use self::mailbox::{CloseReason, Item, Mailbox};
 use self::pending::{Pending, Waiter};
+use crate::disk::Health;
 use crate::log::proposal::Proposal;
 use crate::log::store::Identity;
 use crate::raft::{LogId, Membership};
@@ -54,6 +55,8 @@ pub struct Replica {
     /// Signals that there are new proposals.
     proposed: Notify,
     next_watcher: AtomicU64,
+    /// The disk that the state waits for.
+    pub(crate) disk: Arc<Health>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -63,7 +66,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Replica {
     /// Starts with the given state.
     pub fn new(me: Identity, state: State) -> Arc<Self> {
+        Self::on(Arc::default(), me, state)
+    }
+
+    /// The same for a state that waits for this disk.
+    pub(crate) fn on(disk: Arc<Health>, me: Identity, state: State) -> Arc<Self> {
         Arc::new(Replica {
+            disk,
             me,
             state: RwLock::new(state),
             pending: Mutex::new(Pending::new(me)),

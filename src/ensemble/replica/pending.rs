@@ -6,8 +6,10 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use tokio::time::Instant;
 
 use super::mailbox::Mailbox;
 use crate::log::proposal::{Group, Proposal};
@@ -16,6 +18,12 @@ use crate::tree::batch::Applied;
 
 /// The most bytes of proposals in one group.
 const MAX_GROUP_BYTES: usize = 1 << 20;
+/// With this many bytes of proposals, a member is [busy](Pending::is_busy).
+const BUSY_BYTES: usize = 8 << 20;
+/// What a proposal costs besides its own bytes, with the mailbox that it may keep.
+const OVERHEAD_BYTES: usize = 512;
+/// A member is [overloaded](Pending::is_overloaded) if a proposal has waited this long.
+pub(crate) const LATE: Duration = Duration::from_secs(2);
 
 /// Who waits for the result of a proposal.
 #[derive(Clone, Debug)]
@@ -32,6 +40,7 @@ pub enum Waiter {
 struct Waiting {
     bytes: Bytes,
     waiter: Waiter,
+    since: Instant,
 }
 
 /// Proposals that were not carried out yet.
@@ -43,19 +52,35 @@ pub struct Pending {
     waiting: VecDeque<Waiting>,
     /// How many proposals in `waiting` have been sent.
     sent: usize,
+    /// How many of them were in the last group.
+    last_group: usize,
+    /// The memory that `waiting` takes.
+    bytes: usize,
     scratch: BytesMut,
 }
 
 impl Pending {
     /// Creates an empty queue.
     pub fn new(me: Identity) -> Self {
-        Pending { me, first: 1, waiting: VecDeque::new(), sent: 0, scratch: BytesMut::new() }
+        Pending { me, first: 1, waiting: VecDeque::new(), sent: 0, last_group: 0, bytes: 0, scratch: BytesMut::new() }
     }
 
     /// Adds a proposal. It is sent with the next group.
     pub fn push(&mut self, proposal: &Proposal<'_>, waiter: Waiter) {
         proposal.write(&mut self.scratch);
-        self.waiting.push_back(Waiting { bytes: self.scratch.split().freeze(), waiter });
+        self.bytes += self.scratch.len() + OVERHEAD_BYTES;
+        self.waiting.push_back(Waiting { bytes: self.scratch.split().freeze(), waiter, since: Instant::now() });
+    }
+
+    /// Whether each connection may have only one proposal at a time.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.bytes >= BUSY_BYTES
+    }
+
+    /// Whether new connections are refused. Proposals outlive their connections, so clients that give up and connect
+    /// anew would add to them without end.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.bytes >= 2 * BUSY_BYTES || self.waiting.front().is_some_and(|oldest| oldest.since.elapsed() >= LATE)
     }
 
     /// The number of proposals.
@@ -78,6 +103,11 @@ impl Pending {
         self.sent = 0;
     }
 
+    /// Marks the last group as not sent.
+    pub(crate) fn take_back(&mut self) {
+        self.sent = self.sent.saturating_sub(std::mem::take(&mut self.last_group));
+    }
+
     /// The next group to send, if there is one.
     pub fn next_group(&mut self) -> Option<Bytes> {
         let mut proposals = BytesMut::new();
@@ -93,7 +123,7 @@ impl Pending {
             return None;
         }
         let first = self.first + self.sent as u64;
-        self.sent += count;
+        (self.sent, self.last_group) = (self.sent + count, count);
         let Identity { member: origin, start } = self.me;
         let mut out = BytesMut::new();
         Group { origin, start, first, count: count as u32, proposals: &proposals }.write(&mut out);
@@ -108,7 +138,9 @@ impl Pending {
         }
         self.first += 1;
         self.sent = self.sent.saturating_sub(1);
-        self.waiting.pop_front().map(|waiting| waiting.waiter)
+        let Waiting { bytes, waiter, .. } = self.waiting.pop_front()?;
+        self.bytes -= bytes.len() + OVERHEAD_BYTES;
+        Some(waiter)
     }
 
     /// Removes all proposals up to `number`, which were carried out with unknown results. Returns who waits for them.

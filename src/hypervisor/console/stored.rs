@@ -10,7 +10,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use lockstep_abi::streams::{ERROR, HEADER_BYTES};
@@ -28,6 +27,8 @@ pub const MAX_FILE_BYTES: u64 = SEGMENT_BYTES * (1 + HEADER_BYTES as u64);
 const KEPT_SEGMENTS: usize = 64;
 /// The time between two looks at the console.
 const PAUSE: Duration = Duration::from_millis(100);
+/// How long the end of a replica waits for its last output to be stored. The disk may hang.
+const LAST_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Output of one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,14 +136,17 @@ impl Writer {
 /// A thread that stores a console's output while this host runs the guest. The output rule holds for the files too.
 pub struct Storing {
     finish: mpsc::Sender<bool>,
-    thread: JoinHandle<()>,
+    /// Closes when the thread ends.
+    ended: mpsc::Receiver<()>,
 }
 
 impl Storing {
     /// Starts to write into this directory.
     pub fn start(console: Arc<ConsoleBuffer>, directory: PathBuf) -> io::Result<Self> {
         let (finish, finished) = mpsc::channel();
+        let (runs, ended) = mpsc::channel();
         let store = move || {
+            let _runs = runs;
             let (mut writer, mut has_failed) = (Writer { directory, file: None, end: (0, 0) }, false);
             let mut was_live = false;
             loop {
@@ -161,14 +165,17 @@ impl Storing {
                 }
             }
         };
-        Ok(Storing { finish, thread: std::thread::Builder::new().name("logs".into()).spawn(store)? })
+        std::thread::Builder::new().name("logs".into()).spawn(store)?;
+        Ok(Storing { finish, ended })
     }
 
     /// Writes the rest. If the guest `has_ended`, a backup stores its output too.
     pub fn finish(self, has_ended: bool) {
-        // Both fail only after a panic of the thread, which was reported.
+        // This fails only after a panic of the thread, which was reported.
         let _ = self.finish.send(has_ended);
-        let _ = self.thread.join();
+        if self.ended.recv_timeout(LAST_PATIENCE) == Err(RecvTimeoutError::Timeout) {
+            tracing::warn!("the guest's last output is not stored: the disk does not answer");
+        }
     }
 }
 

@@ -186,6 +186,11 @@ impl LogCopy {
     /// Writes the remaining entries and closes the file. Returns its path if it is complete. A scratch copy is only
     /// saved if this host has `diverged`.
     pub fn close(mut self, diverged: bool) -> Option<PathBuf> {
+        if self.unnamed.is_some() && !diverged {
+            // Waiting for the writer would block on a hung disk, and so would closing a file without a name.
+            let _ = thread::Builder::new().name("log file".into()).spawn(move || drop(self));
+            return None;
+        }
         let pending = std::mem::take(&mut self.pending);
         self.queue(pending);
         self.batches = None;
@@ -194,9 +199,6 @@ impl LogCopy {
             return None;
         }
         if let Some(mut log) = self.unnamed.take() {
-            if !diverged {
-                return None;
-            }
             let named = log.rewind().and_then(|()| std::io::copy(&mut log, &mut File::create(&self.path)?));
             self.unless_failed(named.map_err(LogError::Write))?;
         }

@@ -173,6 +173,7 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
     };
     // Its replicas use this host's storage node.
     lockstep_transport::trust_users(args.run_as.iter().map(|user| user.uid.as_raw()));
+    lockstep_hypervisor::output::messages::write_in_background();
     let sessions = args.cluster.open()?;
     note!("agent of {name} at {address}; {capacity_mib} MiB for guests; data in {}", data.display());
     let mut settings = Settings {

@@ -9,14 +9,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail, ensure};
 use lockstep_ensemble::core::Core;
+use lockstep_ensemble::disk;
 use lockstep_ensemble::net::Tcp;
 use lockstep_ensemble::peer::frame::Kind;
 use lockstep_ensemble::peer::message::{ChangeError, Who};
 use lockstep_ensemble::raft::group::{self, Beginning};
-use lockstep_ensemble::server::{End, Member, Plan, Storage};
+use lockstep_ensemble::server::{End, Member, Plan, StartError, Storage};
 use lockstep_ensemble::settings::{Environment, Settings};
 use lockstep_ensemble::stored::{self, StoredError};
-use lockstep_hypervisor::output::wait;
+use lockstep_hypervisor::output::{messages, wait};
 use lockstep_machine::os::task::{self, AnyFuture, Runtime};
 use nix::unistd::User;
 use tokio::sync::watch;
@@ -134,7 +135,7 @@ pub fn run(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
     match &args.command {
         Some(ArbiterCommand::Members { peer, json }) => members(peer, *json),
         Some(ArbiterCommand::Remove { peer, id }) => remove(peer, *id),
-        None => serve(args),
+        None => serve_patiently(args),
     }
 }
 
@@ -213,6 +214,25 @@ fn give(directory: &Path, user: &str) -> anyhow::Result<()> {
     Ok(chown(directory, uid, gid)?)
 }
 
+/// Runs the arbiter, as soon as its disk lets it start.
+fn serve_patiently(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
+    let is_of_disk = |error: &anyhow::Error| {
+        error.downcast_ref().is_some_and(StartError::is_of_sick_disk) || error.downcast_ref().is_some_and(disk::is_sick)
+    };
+    let mut has_waited = false;
+    loop {
+        match serve(args.clone()) {
+            Err(error) if is_of_disk(&error) => {
+                if !std::mem::replace(&mut has_waited, true) {
+                    note!("waiting for the disk: {error:#}");
+                }
+                std::thread::sleep(Duration::from_secs(1));
+            }
+            end => return end,
+        }
+    }
+}
+
 fn serve(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
     let plan = plan(&args)?;
     let id = plan.id;
@@ -237,6 +257,7 @@ fn serve(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
             member.client_address()?,
             data.display()
         );
+        messages::write_in_background();
         let core = member.core();
         let cluster = format!("zk://{}", member.client_address()?).parse()?;
         let report = move || -> AnyFuture<Report> { Box::pin(std::future::ready(report(&core))) };
@@ -302,7 +323,8 @@ fn report(core: &Core<Tcp>) -> Report {
         gauge("lockstep_arbiter_voters", "Arbiters that vote", group.voters.len() as f64);
         metrics.counter("lockstep_arbiter_applied_entries", "Changes that were applied here", &[], group.applied);
     }
-    let ready = if serves { Ok(()) } else { Err("no majority of the arbiters can be reached".into()) };
+    let why = || core.sickness().map_or("no majority of the arbiters can be reached".into(), |it| it.to_string());
+    let ready = if serves { Ok(()) } else { Err(why()) };
     Report { ready, metrics }
 }
 
@@ -313,9 +335,10 @@ async fn print_status(core: Arc<Core<Tcp>>) {
     let mut reported = String::new();
     loop {
         let group = group::group(&core);
-        let line = match group {
-            None => "waiting for the other arbiters, to form a group".to_owned(),
-            Some(group) => {
+        let line = match (core.sickness(), group) {
+            (Some(sickness), _) => format!("takes no part: {sickness}"),
+            (None, None) => "waiting for the other arbiters, to form a group".to_owned(),
+            (None, Some(group)) => {
                 let leader = match group.leader {
                     None => "no leader".to_owned(),
                     Some(leader) if leader == core.me.member => format!("leads in term {}", group.term),
@@ -341,7 +364,7 @@ async fn print_status(core: Arc<Core<Tcp>>) {
 async fn look_for(others: Vec<(u32, String)>, core: Arc<Core<Tcp>>, wait: watch::Sender<Option<String>>) {
     let mut serving = core.serving.subscribe();
     loop {
-        if *serving.borrow_and_update() {
+        if *serving.borrow_and_update() || core.sickness().is_some() {
             wait.send_replace(None);
             if serving.changed().await.is_err() {
                 return;

@@ -62,6 +62,7 @@ pub fn run(args: ForwardArgs) -> anyhow::Result<ExitCode> {
         let entry = Entry::start(entry::Hosts::Consoles { addresses: args.hosts.follow().await?, vm })?;
         entry.reach(PATIENCE).await.map_err(|reasons| anyhow!("cannot forward: {reasons}"))?;
         let mut signals = Signals::catch()?;
+        lockstep_hypervisor::output::messages::write_in_background();
         listeners.iter().for_each(|listener| note!("{listener}"));
         let open = listeners.into_iter().map(|listener| entry.serve(listener)).collect::<Result<Vec<_>, _>>()?;
         let tell = |host: Option<&str>| match host {
@@ -84,6 +85,7 @@ fn published(args: &ForwardArgs) -> anyhow::Result<ExitCode> {
         let mut signals = Signals::catch()?;
         // This thread reads the packets of strangers and guests.
         confinement::confine(ThreadKind::General, &[Capability::CAP_NET_BIND_SERVICE])?;
+        lockstep_hypervisor::output::messages::write_in_background();
         ingress::run(sessions, args.report.as_deref(), async { _ = signals.next().await }).await;
         Ok(ExitCode::SUCCESS)
     })

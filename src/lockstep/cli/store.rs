@@ -115,6 +115,7 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
     let register = args.catalogue.open()?;
     super::shared::files::create_private_directory(&data)?;
     wait_for_predecessor([&listen_at, &nbd], || Store::is_in_use(&data));
+    lockstep_hypervisor::output::messages::write_in_background();
     keep_buffers();
     // Each log of a machine takes five, and more for its connections.
     raise_descriptor_limit();

@@ -1,17 +1,37 @@
 //! A simulated disk with a volatile cache. After a crash, each unflushed sector is randomly kept or lost.
+//! It can also hang, be slow, or fail.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use lockstep_ensemble::log::database::Medium;
 use lockstep_ensemble::raft::machine::SnapshotStore;
 use lockstep_kernels::random::Random;
-use redb::{Database, StorageBackend};
+use nix::errno::Errno;
+use redb::{Database, DatabaseError, StorageBackend};
 
 const SECTOR: usize = 512;
 
+/// How a disk takes writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Condition {
+    #[default]
+    Sound,
+    /// Each commit takes this long.
+    Slow(Duration),
+    Hung,
+    /// Writes fail.
+    Full,
+    /// Reads and flushes fail, so that a commit may or may not have taken effect.
+    Failing,
+}
+
 #[derive(Debug, Default)]
 struct Platter {
+    condition: Condition,
     /// The current content.
     now: Vec<u8>,
     /// The last flushed content of the sectors that were written since.
@@ -35,18 +55,38 @@ struct Open {
     owner: u64,
 }
 
-impl Disk {
-    /// Opens the database and the snapshot store.
-    pub fn open(&self) -> (Database, SnapshotStore) {
+impl Medium for Disk {
+    fn reopen(&self) -> Result<Database, DatabaseError> {
         let owner = {
             let mut platter = self.platter.lock().unwrap();
             platter.owner += 1;
             platter.owner
         };
-        let backend = Open { platter: self.platter.clone(), owner };
-        let database =
-            Database::builder().create_with_backend(backend).expect("the database is sound after every crash");
-        (database, SnapshotStore::Memory(self.snapshot.clone()))
+        Database::builder().create_with_backend(Open { platter: self.platter.clone(), owner })
+    }
+
+    fn answers(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        let condition = || self.platter.lock().unwrap().condition;
+        Box::pin(async move {
+            while condition() == Condition::Hung {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            if let Condition::Slow(time) = condition() {
+                tokio::time::sleep(time).await;
+            }
+        })
+    }
+}
+
+impl Disk {
+    /// Opens the database and the snapshot store. A disk is sound when its host boots.
+    pub fn open(&self) -> (Database, SnapshotStore) {
+        self.set(Condition::Sound);
+        (self.reopen().expect("the database is sound after every crash"), SnapshotStore::Memory(self.snapshot.clone()))
+    }
+
+    pub fn set(&self, condition: Condition) {
+        self.platter.lock().unwrap().condition = condition;
     }
 
     /// Simulates a power failure.
@@ -86,6 +126,10 @@ impl Open {
         }
         Ok(work(&mut platter))
     }
+
+    fn fails_if(&self, condition: Condition, error: impl Into<io::Error>) -> Result<(), io::Error> {
+        if self.on(|platter| platter.condition)? == condition { Err(error.into()) } else { Ok(()) }
+    }
 }
 
 impl StorageBackend for Open {
@@ -94,6 +138,7 @@ impl StorageBackend for Open {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
+        self.fails_if(Condition::Failing, Errno::EIO)?;
         self.on(|platter| out.copy_from_slice(&platter.now[offset as usize..offset as usize + out.len()]))
     }
 
@@ -102,6 +147,7 @@ impl StorageBackend for Open {
     }
 
     fn sync_data(&self) -> Result<(), io::Error> {
+        self.fails_if(Condition::Failing, Errno::EIO)?;
         self.on(|platter| {
             platter.before.clear();
             platter.flushed = platter.now.len();
@@ -109,6 +155,7 @@ impl StorageBackend for Open {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
+        self.fails_if(Condition::Full, Errno::ENOSPC)?;
         self.on(|platter| {
             let (from, to) = (offset as usize, offset as usize + data.len());
             for sector in from / SECTOR..to.div_ceil(SECTOR) {

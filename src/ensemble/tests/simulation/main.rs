@@ -1,4 +1,4 @@
-//! Tests that clients see a consistent order of changes while members crash, are cut off or lose their disks.
+//! Tests that clients see a consistent order of changes while members crash, are cut off, or have sick disks.
 //!
 //! All clients see the same order, which contains every acknowledged change. Synced reads show all acknowledged
 //! changes. Each client's requests are carried out in its order, and it gets events before it can see the changes.
@@ -10,6 +10,7 @@
 mod disk;
 mod member;
 mod sessions;
+mod sick_disks;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -21,7 +22,7 @@ use lockstep_kernels::random::Random;
 use workload::client::Client;
 use workload::history::History;
 
-use disk::Disk;
+use disk::{Condition, Disk};
 use member::{MEMBERS, Running, Simulated, member, name};
 
 const CLIENTS: usize = 3;
@@ -34,6 +35,7 @@ const PEACE: Duration = Duration::from_secs(8);
 struct Trouble {
     down: Option<u32>,
     cut: Option<(String, String)>,
+    sick: Option<Disk>,
 }
 
 /// Runs a seed. Returns how many requests were answered during the faults and after them.
@@ -90,6 +92,9 @@ fn heal(sim: &mut turmoil::Sim<'_>, trouble: &mut Trouble) {
     if let Some((one, other)) = trouble.cut.take() {
         sim.repair(one, other);
     }
+    if let Some(disk) = trouble.sick.take() {
+        disk.set(Condition::Sound);
+    }
     if let Some(id) = trouble.down.take() {
         sim.bounce(name(id));
     }
@@ -112,7 +117,7 @@ fn is_whole(running: &Running) -> bool {
     })
 }
 
-/// Adds or repairs one fault. At most one member is down and one connection is cut at a time.
+/// Adds or repairs one fault. At most one member is down, one disk is sick and one connection is cut at a time.
 fn disturb(
     sim: &mut turmoil::Sim<'_>,
     random: &mut Random,
@@ -121,11 +126,11 @@ fn disturb(
     running: &Running,
 ) {
     let id = 1 + random.below(u64::from(MEMBERS)) as u32;
-    match random.below(6) {
+    match random.below(8) {
         0 | 1 => match trouble.down.take() {
             Some(down) => sim.bounce(name(down)),
             None => {
-                let whole = trouble.cut.is_none() && is_whole(running);
+                let whole = trouble.cut.is_none() && trouble.sick.is_none() && is_whole(running);
                 // Crash the disk first, so that flushes of the dying process have no effect.
                 disks[&id].crash(random);
                 sim.crash(name(id));
@@ -154,6 +159,14 @@ fn disturb(
                 };
                 sim.partition(name(id), other.clone());
                 trouble.cut = Some((name(id), other));
+            }
+        },
+        5 | 6 => match trouble.sick.take() {
+            Some(disk) => disk.set(Condition::Sound),
+            None => {
+                let slow = Condition::Slow(Duration::from_millis(random.below(400)));
+                disks[&id].set(*random.pick(&[Condition::Hung, Condition::Full, Condition::Failing, slow]));
+                trouble.sick = Some(disks[&id].clone());
             }
         },
         _ => heal(sim, trouble),

@@ -70,7 +70,7 @@ pub async fn member(id: u32, disk: Disk, random: Arc<Mutex<Random>>, running: Ru
         settings,
         environment: Environment { wall_ms: Arc::new(wall_ms), random: Arc::new(fill) },
     };
-    let member = Member::start(plan, Simulated, Storage::simulated(database, snapshots)).await?;
+    let member = Member::start(plan, Simulated, Storage::simulated(database, snapshots).on(Arc::new(disk))).await?;
     running.lock().unwrap().insert(id, member.core());
     member.run(std::future::pending()).await?;
     Ok(())

@@ -18,7 +18,7 @@ use super::member::{MEMBERS, Running, Simulated, member, name};
 const TIMEOUT_MS: i32 = 3000;
 
 /// A session's number and password.
-type Session = (i64, Vec<u8>);
+pub type Session = (i64, Vec<u8>);
 
 /// Three members, and a client that runs `work`.
 fn ensemble(work: impl Future<Output = turmoil::Result> + 'static) -> (turmoil::Sim<'static>, Running) {
@@ -33,11 +33,11 @@ fn ensemble(work: impl Future<Output = turmoil::Result> + 'static) -> (turmoil::
     (sim, running)
 }
 
-async fn send(stream: &mut TcpStream, frame: &[u8]) -> std::io::Result<()> {
+pub async fn send(stream: &mut TcpStream, frame: &[u8]) -> std::io::Result<()> {
     stream.write_all(&[&(frame.len() as u32).to_be_bytes()[..], frame].concat()).await
 }
 
-async fn receive(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
+pub async fn receive(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
     let mut frame = vec![0; stream.read_u32().await? as usize];
     stream.read_exact(&mut frame).await?;
     Ok(frame)
@@ -45,11 +45,16 @@ async fn receive(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
 
 /// Asks a member for a new session, or to resume this one.
 async fn ask(id: u32, session: &Session) -> std::io::Result<TcpStream> {
+    ask_for(id, session, TIMEOUT_MS).await
+}
+
+/// The same with this time-out.
+pub async fn ask_for(id: u32, session: &Session, timeout_ms: i32) -> std::io::Result<TcpStream> {
     let mut stream = Simulated.connect(&format!("{}:2181", name(id))).await?;
     let mut frame = Vec::new();
     frame.int(0);
     frame.long(0);
-    frame.int(TIMEOUT_MS);
+    frame.int(timeout_ms);
     frame.long(session.0);
     frame.buffer(&session.1);
     send(&mut stream, &frame).await?;

@@ -11,6 +11,8 @@ use std::time::Duration;
 use anyhow::Context;
 use lockstep_arbiter::uri::OWN_CLUSTER;
 use lockstep_cluster::agent::process_table::{installed_program, processes_of};
+use lockstep_cluster::background::Background;
+use lockstep_hypervisor::output::messages;
 use lockstep_hypervisor::output::wait::{self, Wait};
 use lockstep_machine::os::task;
 use lockstep_transport::roster::{self, Kind, Member, Roster, SeatState};
@@ -53,6 +55,7 @@ pub enum End {
 /// Runs the daemon. `announce` runs beside it, once the host knows that it is still a member.
 pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyhow::Result<End> {
     let stopped = crate::process::signalled();
+    messages::write_in_background();
     let address = me.roster.members[&me.name].address.context("an operator's computer has no processes to start")?;
     // The data of the arbiter and the agent contain the VMs' secrets.
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o711).create(DATA);
@@ -149,18 +152,26 @@ async fn hear_of_removal(id: &str) {
 /// Does this host's share of the cluster's upkeep. Ends when the other hosts say that it was removed.
 async fn tend(arbiters: &Arbiters, id: &str) {
     let (mut changes, mut removals) = (roster::changes(), 0);
+    let (mut has_copies, mut mark) = (Path::new(DATA).join(HAS_COPIES).exists(), Background::default());
+    let mut is_marked = has_copies;
     loop {
         let roster = changes.borrow_and_update().clone().unwrap_or_default();
         let step = async {
             arbiters.read().await?;
-            let has_copies = take_copies(arbiters, &roster, id).await?;
+            let newcomer = storage_address(&roster, id).filter(|_| !has_copies);
+            if let Some(address) = newcomer {
+                has_copies = take_copies(arbiters, address).await?;
+            }
+            if has_copies && !is_marked {
+                is_marked = matches!(mark.run(|| std::fs::write(Path::new(DATA).join(HAS_COPIES), "")), Some(Ok(())));
+            }
             if removals != roster.removed.len() {
                 copies::unlist_removed(arbiters).await?;
                 removals = roster.removed.len();
             }
             let is_changing = |member: &Member| member.seat.is_some_and(|seat| seat.state != SeatState::Voting);
             let has_stepped = seats::tend(arbiters, &roster, id).await?;
-            anyhow::Ok(has_stepped || !has_copies || roster.members.values().any(is_changing))
+            anyhow::Ok(has_stepped || newcomer.is_some() || roster.members.values().any(is_changing))
         };
         let is_busy = match step.await {
             Ok(is_busy) => is_busy,
@@ -178,11 +189,13 @@ async fn tend(arbiters: &Arbiters, id: &str) {
     }
 }
 
-/// Gives the storage node of a new host its first volumes. Returns whether that is done.
-async fn take_copies(arbiters: &Arbiters, roster: &Roster, id: &str) -> anyhow::Result<bool> {
-    let mark = Path::new(DATA).join(HAS_COPIES);
-    let host = roster.with_id(id).map(|(_, me)| me).filter(|me| me.kind == Kind::Host && !me.is_leaving);
-    let Some(address) = host.and_then(|me| me.address).filter(|_| !mark.exists()) else { return Ok(true) };
+/// The address of this host, if its storage node is to have volumes.
+fn storage_address(roster: &Roster, id: &str) -> Option<IpAddr> {
+    roster.with_id(id).map(|(_, me)| me).filter(|me| me.kind == Kind::Host && !me.is_leaving)?.address
+}
+
+/// Gives the storage node of a new host, at `address`, its first volumes. Returns whether that is done.
+async fn take_copies(arbiters: &Arbiters, address: IpAddr) -> anyhow::Result<bool> {
     let known = arbiters.catalogue().await?;
     let Some(node) = copies::node_at(&known.newest().catalogue, address) else { return Ok(false) };
     let add = known.change(move |new| {
@@ -190,7 +203,6 @@ async fn take_copies(arbiters: &Arbiters, roster: &Roster, id: &str) -> anyhow::
         Ok(())
     });
     add.await?;
-    std::fs::write(mark, "")?;
     Ok(true)
 }
 
@@ -204,11 +216,14 @@ impl Processes {
     /// Keeps them, and the roster's file, in line with the roster. Ends when the host is not in it.
     async fn keep(&mut self, id: &str) {
         let (mut changes, mut stored, mut wait) = (roster::changes(), 0, Wait::default());
+        let mut storing = Background::default();
         loop {
             let roster = roster::current().unwrap_or_default();
-            if stored != roster.version {
-                let result = roster::store(&roster);
-                stored = if result.is_ok() { roster.version } else { stored };
+            let newest = roster.clone();
+            if stored != roster.version
+                && let Some(result) = storing.run(move || roster::store(&newest).map(|()| newest.version))
+            {
+                stored = *result.as_ref().unwrap_or(&stored);
                 wait.set(result.err().map(|error| format!("{} to be written: {error}", roster::path().display())));
             }
             let Some((name, me)) = roster.with_id(id) else { return };
@@ -257,8 +272,6 @@ fn arbiter_arguments(roster: &Roster, me: &Member, address: IpAddr) -> Vec<Strin
     let (number, peers) = (me.seat.map_or(0, |seat| seat.number), peers.collect::<Vec<_>>().join(","));
     let client = SocketAddr::new(address, roster::ARBITER_PORT);
     let data = format!("{DATA}/arbiter-{number}");
-    // It has the VMs' secrets, and the tokens. If this fails, the arbiter says why.
-    let _ = std::fs::DirBuilder::new().mode(0o700).create(&data);
     let mut arguments = words(&format!("arbiter --id {number} --peers {peers} --client {client} --data {data}"));
     arguments.extend(words(ARBITER_TIMES));
     // It has a real-time priority, and must not take all processors.

@@ -22,7 +22,7 @@ use lockstep_hypervisor::host::pair::{self, HostConfig, Start};
 use lockstep_hypervisor::host::{LogSettings, Outcome};
 use lockstep_hypervisor::migration::source;
 use lockstep_hypervisor::net::port::Port;
-use lockstep_hypervisor::output::wait;
+use lockstep_hypervisor::output::{messages, wait};
 use lockstep_hypervisor::status::Role;
 use lockstep_machine::machine::cpuid;
 use lockstep_machine::machine::snapshot::RootImageId;
@@ -203,6 +203,7 @@ impl PairArgs {
         let transfer = source::Settings { bytes_per_s, ..source::Settings::default() };
         let (network, disk) = plugged;
         self.limits.confine(network.as_ref().is_some_and(|port| port.has_tap()))?;
+        messages::write_in_background();
         let backends = HostBackends { console, network, disk };
         let rejoin = self.rejoin;
         let config = HostConfig {
