@@ -33,6 +33,7 @@
 //! | [`figures`] | asks the replicas for their status |
 //! | [`versions`] | finds out which version each process runs |
 //! | [`files`] | the port at which an agent serves images, logs and recordings |
+//! | [`space`] | limits an agent's files, and says what uses the space of each host |
 //! | [`ingress`] | opens the published ports of all VMs on a host |
 //! | [`logs`] | merges a VM's output from the files of all agents |
 //! | [`recovery`] | the records of a new cluster that one host makes of an old one |
@@ -59,6 +60,7 @@ pub mod publish;
 pub mod records;
 pub mod recovery;
 pub mod side;
+pub mod space;
 pub mod spec;
 pub mod tree;
 pub mod versions;

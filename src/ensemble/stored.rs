@@ -14,7 +14,8 @@ use crate::member::{Address, MemberId};
 use crate::raft::machine::{self, Meta, SnapshotFileError, SnapshotStore};
 use crate::raft::{Entry, LogId, Membership};
 use crate::replica::{Replica, State};
-use crate::server::{CACHE_BYTES, LOG_FILE};
+use crate::log::database::CACHE_BYTES;
+use crate::server::LOG_FILE;
 use crate::tree::Tree;
 use crate::tree::snapshot::SnapshotError;
 

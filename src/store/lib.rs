@@ -3,6 +3,7 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
+//! | [`space`] | shares a file system between needed and disposable data |
 //! | [`volume`] | the interface of whatever serves the blocks of a disk |
 //! | [`nbd`] | serves volumes to clients by the Network Block Device protocol, and is a client of such servers |
 //! | [`blocks`] | stores blocks with versions and checksums on a node's disk |
@@ -26,6 +27,7 @@ mod extents;
 pub mod link;
 pub mod machine_log;
 pub mod nbd;
+pub mod space;
 pub mod transfer;
 pub mod volume;
 pub mod wire;

@@ -21,6 +21,7 @@ mod recovery;
 mod reference;
 mod scripts_test;
 mod sick_hosts;
+mod space;
 mod terminal;
 mod versions;
 

@@ -9,13 +9,13 @@ use std::time::{Duration, SystemTime};
 
 use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
-use lockstep_machine::log::file::LogReader;
 use lockstep_machine::os::task;
 use tokio::time::Instant;
 
 use super::reconciler::Origin;
 use crate::files::Directory;
 use crate::images;
+use crate::space::AgentSpace;
 use crate::spec::{Guest, Spec};
 use crate::view::{View, Vm};
 
@@ -48,8 +48,9 @@ pub(super) enum Root {
 pub(super) struct Images {
     data: PathBuf,
     searches: BTreeMap<Need, Search>,
-    /// The images that were needed when the others were last cleared away.
-    tidied_for: BTreeSet<RootId>,
+    /// The images that were needed at the last look.
+    needed: BTreeSet<RootId>,
+    space: AgentSpace,
 }
 
 /// The file of this host that a guest names with `--root`, if it exists.
@@ -72,10 +73,10 @@ impl Need {
 
 impl Images {
     /// `data`: the agent's directory.
-    pub(super) fn new(data: &Path) -> Self {
+    pub(super) fn new(data: &Path, space: AgentSpace) -> Self {
         // Replicas have another working directory.
         let data = std::path::absolute(data).unwrap_or_else(|_| data.into());
-        Images { data, searches: BTreeMap::new(), tidied_for: BTreeSet::new() }
+        Images { data, searches: BTreeMap::new(), needed: BTreeSet::new(), space }
     }
 
     /// Where they are.
@@ -83,7 +84,7 @@ impl Images {
         Roots::at(Directory::Images.path(&self.data))
     }
 
-    /// Begins to fetch the images that VMs have or will boot with, and deletes old ones.
+    /// Begins to fetch the images that VMs have or will boot with, and lets the others give way.
     pub(super) fn look(&mut self, view: &View) {
         let mut needs = BTreeSet::new();
         for vm in view.vms.values() {
@@ -102,14 +103,12 @@ impl Images {
         });
         let ids: BTreeSet<RootId> = needs.iter().map(|need| need.id).collect();
         needs.into_iter().for_each(|need| _ = self.search(view, need));
-        if ids != self.tidied_for {
+        let before = std::mem::replace(&mut self.needed, ids.clone());
+        self.space.keep_images(&before | &ids);
+        if !before.is_subset(&ids) {
             // What was needed until now is the last to go.
-            let (roots, data) = (self.roots(), self.data.clone());
-            let before = std::mem::replace(&mut self.tidied_for, ids.clone());
-            tokio::task::spawn_blocking(move || {
-                before.difference(&ids).for_each(|id| roots.touch(*id));
-                roots.tidy(&(&ids | &of_recordings(&data)));
-            });
+            let roots = self.roots();
+            tokio::task::spawn_blocking(move || before.difference(&ids).for_each(|id| roots.touch(*id)));
         }
     }
 
@@ -154,12 +153,4 @@ impl Images {
             Some(Err((why, _))) => Root::Missing(why.clone()),
         }
     }
-}
-
-/// The images without which the recordings of this host cannot be replayed.
-fn of_recordings(data: &Path) -> BTreeSet<RootId> {
-    let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
-    let files = entries(data.into()).flat_map(|vm| entries(vm.path().join("recordings")));
-    let files = files.filter(|file| file.file_type().is_ok_and(|kind| kind.is_file()));
-    files.filter_map(|file| LogReader::open(&file.path()).ok()?.boot().root).map(images::id_of).collect()
 }

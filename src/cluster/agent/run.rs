@@ -20,6 +20,7 @@ use lockstep_hypervisor::host::events::{self, Event};
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
 use lockstep_machine::os::task;
+use lockstep_store::space::{self, reclaim::Reclaimer};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -39,6 +40,7 @@ use crate::ingress;
 use crate::paths::Paths;
 use crate::placement::Placement;
 use crate::records::{Host, Side};
+use crate::space::AgentSpace;
 use crate::view::View;
 use crate::write::{Placing, Writer, Written};
 
@@ -130,18 +132,32 @@ pub async fn run(
 
 /// The same for an agent with a shell command that moves routed addresses to its host.
 pub async fn run_with_routes(
+    settings: Settings,
+    route_command: Option<String>,
+    sessions: Arc<Sessions>,
+    stop: impl Future<Output = ()>,
+) -> Result<Vec<String>, AgentError> {
+    let space = AgentSpace::new(&settings.data);
+    run_with_space(settings, route_command, space, sessions, stop).await
+}
+
+/// The same for an agent whose port reports the usage of this `space`.
+pub async fn run_with_space(
     mut settings: Settings,
     route_command: Option<String>,
+    space: AgentSpace,
     sessions: Arc<Sessions>,
     stop: impl Future<Output = ()>,
 ) -> Result<Vec<String>, AgentError> {
     settings.host.routes = Some(route_command.is_some());
     let (ended_here, ended) = mpsc::unbounded_channel();
     let processes = ProcessTable::open(&settings.data, ended_here)?;
+    let _reclaimer = Reclaimer::start(settings.data.clone(), space.clone())
+        .map_err(|source| ProcessTableError::Directory { path: settings.data.clone(), source })?;
     let following = Following::start(sessions.clone());
     let disk = Disk::watch(settings.data.clone());
     let disk = disk.map_err(|source| ProcessTableError::Directory { path: settings.data.clone(), source })?;
-    let mut agent = Agent::new(settings, sessions, processes, following, disk);
+    let mut agent = Agent::new(settings, sessions, processes, following, disk, space);
     agent.routes.command = route_command;
     tokio::pin!(stop);
     tokio::select! {
@@ -199,12 +215,13 @@ impl Agent {
         processes: ProcessTable,
         following: Following,
         disk: Disk,
+        space: AgentSpace,
     ) -> Self {
         let views = following.views();
         let (record, _) = watch::channel(settings.host.clone());
         Agent {
             writer: Writer::new(sessions.clone()),
-            images: Images::new(&settings.data),
+            images: Images::new(&settings.data, space),
             views,
             record,
             settings,
@@ -380,6 +397,9 @@ impl Agent {
         let (listen, data) = (self.settings.at(STORE_PORT), store.display().to_string());
         let mut arguments = ["store", "--listen", &listen, "--data", &data, "--site", site].map(str::to_owned).to_vec();
         arguments.push(format!("--images={}", self.images.roots().directory().display()));
+        let limits = space::limits();
+        arguments.extend(limits.reserve.map(|bytes| format!("--keep-free={bytes}")));
+        arguments.extend(limits.history.map(|bytes| format!("--history-budget={bytes}")));
         if let Err(error) = self.processes.keep_node(arguments, self.settings.arbiter.with_password()) {
             self.note_once("storage node", &format!("the storage node: {error}"));
         }

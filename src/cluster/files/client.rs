@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use lockstep_store::space::usage::FileSystemUsage;
 use lockstep_store::wire;
 use lockstep_transport::{Service, Stream};
 use tokio::time::timeout;
@@ -84,6 +85,14 @@ pub async fn has_file(address: &str, path: &Path) -> Result<bool, FilesError> {
         Ok(_) => Err(FilesError::NoAgent),
         Err(FilesError::Missing) => Ok(false),
         Err(error) => Err(error),
+    }
+}
+
+/// What uses the space of the host of the agent at `address`.
+pub(crate) async fn usage(address: &str) -> Result<Vec<FileSystemUsage>, FilesError> {
+    match ask(address, Request::Usage).await? {
+        (_, Answer::Usage(json)) => serde_json::from_str(&json).map_err(|_| FilesError::NoAgent),
+        _ => Err(FilesError::NoAgent),
     }
 }
 

@@ -12,6 +12,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+pub(crate) use client::usage;
 pub use client::{FilesError, fetch, has_file, list, put};
 use lockstep_arbiter::names::escape;
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,13 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Files are copied in pieces of this size.
 const PIECE_BYTES: u64 = 256 << 10;
+
+/// The directories in a VM's [own one](own_directory).
+pub(crate) const OUTPUT: &str = "logs";
+pub(crate) const RECORDINGS: &str = "recordings";
+
+/// How agents of all releases refuse a request that they do not know.
+pub(crate) const UNKNOWN_REQUEST: &str = "it does not know this request; is it of an older release?";
 
 /// A directory of an agent that others can read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,8 +49,8 @@ impl Directory {
     pub fn path(&self, data: &Path) -> PathBuf {
         match self {
             Directory::Images => data.join("images"),
-            Directory::Logs(vm) => own_directory(data, vm).join("logs"),
-            Directory::Recordings(vm) => own_directory(data, vm).join("recordings"),
+            Directory::Logs(vm) => own_directory(data, vm).join(OUTPUT),
+            Directory::Recordings(vm) => own_directory(data, vm).join(RECORDINGS),
         }
     }
 }
@@ -77,6 +85,8 @@ enum Request {
     PutImage(String, u64),
     /// Whether the host has a file at this path, for `--root`.
     HasFile(PathBuf),
+    /// What uses the host's space.
+    Usage,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -88,6 +98,8 @@ enum Answer {
     Follows(u64),
     Ready,
     Stored,
+    /// A list of [`FileSystemUsage`](lockstep_store::space::usage::FileSystemUsage) in JSON, so that it can grow.
+    Usage(String),
 }
 
 /// Whether a file of this name is served. No such name leads out of its directory. Unfinished files begin with a dot.

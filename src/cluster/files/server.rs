@@ -11,16 +11,17 @@ use std::time::UNIX_EPOCH;
 use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
 use lockstep_machine::os::task;
+use lockstep_store::space::FileSystem;
+use lockstep_store::space::usage::FileSystemUsage;
 use lockstep_store::wire::{self, FrameError};
 use lockstep_transport::accept::Acceptor;
 use lockstep_transport::{Listener, Role, Service, Stream};
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
-use nix::sys::statvfs::statvfs;
 use tempfile::NamedTempFile;
 use tokio::sync::Semaphore;
 
-use super::{Answer, Directory, Listed, Request, blocking, is_name, receive_file, send, send_file};
+use super::{Answer, Directory, Listed, Request, UNKNOWN_REQUEST, blocking, is_name, receive_file, send, send_file};
 
 /// The port of an agent, if it is free.
 pub const DEFAULT_PORT: u16 = 7730;
@@ -31,10 +32,14 @@ const MOST_REQUESTS: usize = 32;
 /// The most files of a directory that are listed.
 const MOST_LISTED: usize = 2000;
 
+/// Counts what uses the host's space.
+type Count = Arc<dyn Fn() -> io::Result<Vec<FileSystemUsage>> + Send + Sync>;
+
 /// An agent's port.
 pub struct Server {
     listener: Listener,
     data: Arc<Path>,
+    count: Count,
 }
 
 impl Server {
@@ -47,7 +52,12 @@ impl Server {
             Err(error) if error.kind() == ErrorKind::AddrInUse && port.is_none() => bind(0).await?,
             bound => bound?,
         };
-        Ok(Server { listener, data: data.into() })
+        Ok(Server { listener, data: data.into(), count: Arc::new(|| Err(io::Error::other("it counts no files"))) })
+    }
+
+    /// Has it answer with the result of `count` when it is asked what uses the host's space.
+    pub fn with_usage(self, count: impl Fn() -> io::Result<Vec<FileSystemUsage>> + Send + Sync + 'static) -> Self {
+        Server { count: Arc::new(count), ..self }
     }
 
     /// Where it listens.
@@ -66,9 +76,9 @@ impl Server {
                 let _ = send(&mut stream, &Answer::Refused(format!("it serves {MOST_REQUESTS} others"))).await;
                 continue;
             };
-            let data = self.data.clone();
+            let (data, count) = (self.data.clone(), self.count.clone());
             task::spawn(async move {
-                if let Err(error) = answer(&mut stream, request, &data).await {
+                if let Err(error) = answer(&mut stream, request, &data, count).await {
                     tracing::info!(%error, "a request for a file has failed");
                 }
                 drop(place);
@@ -84,7 +94,7 @@ async fn greet(mut stream: Stream, _: SocketAddr) -> Option<(Stream, Request)> {
             Ok(()) => return Some((stream, request)),
             Err(refusal) => refusal,
         },
-        Err(FrameError::Meaning(_)) => "it does not know this request; is it of an older release?".into(),
+        Err(FrameError::Meaning(_)) => UNKNOWN_REQUEST.into(),
         Err(_) => return None,
     };
     let _ = send(&mut stream, &Answer::Refused(refusal)).await;
@@ -96,7 +106,7 @@ fn permit(client: &Stream, request: &Request) -> Result<(), String> {
         Request::List(directory) => (directory, None),
         Request::Fetch(directory, name, _) => (directory, Some(name)),
         Request::PutImage(name, _) => (&Directory::Images, Some(name)),
-        Request::HasFile(_) => (&Directory::Images, None),
+        Request::HasFile(_) | Request::Usage => (&Directory::Images, None),
     };
     if name.is_some_and(|name| !is_name(name)) {
         return Err("that is no name of a file".into());
@@ -107,7 +117,7 @@ fn permit(client: &Stream, request: &Request) -> Result<(), String> {
     Ok(())
 }
 
-async fn answer(stream: &mut Stream, request: Request, data: &Path) -> io::Result<()> {
+async fn answer(stream: &mut Stream, request: Request, data: &Path, count: Count) -> io::Result<()> {
     let answer = match request {
         Request::List(directory) => {
             let path = directory.path(data);
@@ -133,6 +143,7 @@ async fn answer(stream: &mut Stream, request: Request, data: &Path) -> io::Resul
         Request::HasFile(path) => {
             blocking(move || Ok(if path.is_file() { Answer::Stored } else { Answer::Missing })).await
         }
+        Request::Usage => blocking(move || Ok(Answer::Usage(serde_json::to_string(&count()?)?))).await,
         Request::PutImage(name, bytes) => {
             receive_image(stream, Directory::Images.path(data), name, bytes).await.map(|()| Answer::Stored)
         }
@@ -212,8 +223,7 @@ async fn receive_image(stream: &mut Stream, directory: PathBuf, name: String, by
 /// Creates the file for an image that is being received.
 fn make_room(roots: &Roots, bytes: u64) -> io::Result<NamedTempFile> {
     let new = roots.begin()?;
-    let space = statvfs(roots.directory())?;
-    let free = space.blocks_available() * space.fragment_size();
+    let free = FileSystem::of(roots.directory())?.free;
     if free < bytes {
         return Err(io::Error::other(format!("the image has {bytes} bytes, and {free} are free")));
     }

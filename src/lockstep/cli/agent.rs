@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_cluster::agent::run::{self, Settings};
@@ -10,8 +11,11 @@ use lockstep_cluster::files::Server;
 use lockstep_cluster::process::Process;
 use lockstep_cluster::records::{Host, VERSION};
 use lockstep_cluster::side::own_ip;
+use lockstep_cluster::space::{AgentSpace, CountOthers};
 use lockstep_machine::machine::{cpuid, vcpu};
 use lockstep_machine::os::task;
+use lockstep_store::space::usage::bytes_below;
+use lockstep_store::space::{self, Kind, Limits};
 use nix::unistd::User;
 
 use super::shared::cluster::ClusterArgs;
@@ -90,8 +94,56 @@ pub struct AgentArgs {
     /// default each VM takes a user ID of its own, but still reads files as root
     #[arg(long, value_name = "USER", value_parser = user)]
     run_as: Option<User>,
+    /// Keep this much of the disk free for volumes, machine logs and the arbiter; by default 1G, or a quarter of a
+    /// smaller file system
+    ///
+    /// History gives way when less is free. Recordings, output and images that no VM needs give way when less than
+    /// half of it is. The storage node takes this option and --history-budget at its next start.
+    #[arg(long, value_name = "SIZE", value_parser = units::bytes)]
+    keep_free: Option<u64>,
+    /// The most space for the history on this host's storage node; by default a quarter of the file system
+    #[cfg(feature = "store")]
+    #[arg(long, value_name = "SIZE", value_parser = units::bytes, requires = "store")]
+    history_budget: Option<u64>,
+    /// The most space for the recordings of all VMs; by default a tenth of the file system. The newest one stays
+    #[arg(long, value_name = "SIZE", value_parser = units::bytes)]
+    recording_budget: Option<u64>,
+    /// The most space for the older output of all VMs (`lockstep logs`); by default 1G
+    #[arg(long, value_name = "SIZE", value_parser = units::bytes)]
+    output_budget: Option<u64>,
+    /// The most space for root images that no VM or recording needs; by default 4G
+    #[arg(long, value_name = "SIZE", value_parser = units::bytes)]
+    image_budget: Option<u64>,
     #[command(flatten)]
     http: HttpArgs,
+}
+
+impl AgentArgs {
+    fn limits(&self) -> Limits {
+        let mut limits = Limits::default();
+        (limits.reserve, limits.recordings) = (self.keep_free, self.recording_budget);
+        (limits.output, limits.images) = (self.output_budget, self.image_budget);
+        #[cfg(feature = "store")]
+        {
+            limits.history = self.history_budget;
+        }
+        limits
+    }
+}
+
+/// Counts the files of the host's storage node, and of the arbiters whose directories are beside the agent's, as those
+/// of a cluster and the default ones are.
+fn count_others(settings: &Settings) -> CountOthers {
+    let settings = settings.clone();
+    Arc::new(move |tally| {
+        #[cfg(feature = "store")]
+        if let Some(store) = &settings.store {
+            lockstep_store::machine_log::retention::count(store, tally)?;
+        }
+        let beside = std::fs::read_dir(settings.data.join("..")).into_iter().flatten().flatten();
+        let mut arbiters = beside.filter(|entry| entry.file_name().to_string_lossy().starts_with("arbiter-"));
+        arbiters.try_for_each(|entry| tally.add(&entry.path(), Kind::Arbiter, bytes_below(&entry.path()), 0))
+    })
 }
 
 fn user(name: &str) -> Result<User, String> {
@@ -125,6 +177,7 @@ fn most_of_the_memory() -> anyhow::Result<u64> {
 
 /// Runs `lockstep agent`.
 pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
+    space::configure(args.limits());
     let name = match args.host {
         Some(name) => name,
         None => nix::unistd::gethostname()?.to_string_lossy().into_owned(),
@@ -195,9 +248,13 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
         let files = Server::bind(address, args.port, &settings.data).await;
         let files = files.with_context(|| format!("cannot listen on {address} (--address, --port)"))?;
         settings.host.control = Some(files.address()?.to_string());
-        task::spawn(files.serve());
+        let space = AgentSpace::new(&settings.data).counting(count_others(&settings));
+        let counted = space.clone();
+        task::spawn(files.with_usage(move || counted.usage()).serve());
         args.http.serve_agent(name.clone(), sessions.clone()).await?;
-        anyhow::Ok(run::run_with_routes(settings, args.route_command, sessions, async { _ = stopped.await }).await?)
+        anyhow::Ok(
+            run::run_with_space(settings, args.route_command, space, sessions, async { _ = stopped.await }).await?,
+        )
     })?;
     match left.as_slice() {
         [] => note!("the agent of {name} ends; nothing runs here"),

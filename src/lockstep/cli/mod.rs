@@ -11,6 +11,7 @@ pub mod console;
 pub mod cp;
 pub mod debug;
 pub mod demo;
+mod df;
 pub mod doctor;
 pub mod events;
 pub mod exec;
@@ -139,6 +140,7 @@ enum Command {
     Hosts(hosts::HostsArgs),
     #[command(visible_alias = "ps")]
     Vms(vms::VmsArgs),
+    Df(df::DfArgs),
     Versions(versions::VersionsArgs),
     #[cfg(feature = "top")]
     Top(top::TopArgs),
@@ -254,6 +256,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Events(args) => events::run(args),
         Command::Hosts(args) => hosts::run(args),
         Command::Vms(args) => vms::run(args),
+        Command::Df(args) => df::run(args),
         Command::Versions(args) => versions::run(args),
         #[cfg(feature = "top")]
         Command::Top(args) => top::run(args),

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use lockstep_cluster::side::reachable;
+use lockstep_cluster::space::{ImagesOfLogs, unneeded_images};
 use lockstep_hypervisor::host::machine_log::replayer::WithImages;
 use lockstep_image::roots::Roots;
+use lockstep_machine::log::file::LogReader;
 use lockstep_machine::os::task::AnyFuture;
 use lockstep_store::blocks::store::Store;
 use lockstep_store::catalogue::{CatalogueError, Known};
@@ -16,8 +18,11 @@ use lockstep_store::daemon::number::{self, Number};
 use lockstep_store::daemon::{self, Plan};
 use lockstep_store::link;
 use lockstep_store::machine_log::archive::Archive;
-use lockstep_store::machine_log::keeper::{self, Policy};
+use lockstep_store::machine_log::keeper::Policy;
+use lockstep_store::machine_log::retention::{Retention, newest_snapshots, own_images};
 use lockstep_store::nbd::protocol;
+use lockstep_store::space::reclaim::{Disposable, Holder, Reclaimer};
+use lockstep_store::space::{self, Limits};
 use lockstep_store::wire::DiskHealth;
 use lockstep_transport::Service;
 use nix::libc;
@@ -76,10 +81,18 @@ pub struct StoreArgs {
     /// Directory for the root images that it gets from agents; by default `images` in --data
     #[arg(long, value_name = "DIR")]
     images: Option<PathBuf>,
-    /// How far back such a VM can be restored (`lockstep history`): 90s, 2h, 7days. Use the same value on all nodes,
-    /// because the shortest one counts
+    /// How far back such a VM can be restored (`lockstep history`), if it has no disk: 90s, 2h, 7days. Use the same
+    /// value on all nodes, because the shortest one counts
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
     history: Duration,
+    /// The most space for the history of all VMs on this node; by default a quarter of the file system. The oldest
+    /// snapshots go first, on all nodes
+    #[arg(long, value_name = "SIZE", value_parser = units::bytes)]
+    history_budget: Option<u64>,
+    /// Keep this much of the disk free for volumes and machine logs; by default 1G, or a quarter of a smaller file
+    /// system. History gives way when less is free
+    #[arg(long, value_name = "SIZE", value_parser = units::bytes)]
+    keep_free: Option<u64>,
     /// Move older snapshots, with the log between them, to this archive, so that VMs can be restored from there:
     /// file:///DIRECTORY, or s3://BUCKET/PATH if lockstep was built with the feature `s3`. Use the same on all nodes
     #[arg(long, value_name = "URL", env = "LOCKSTEP_ARCHIVE", hide_env_values = true)]
@@ -117,6 +130,9 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
     wait_for_predecessor([&listen_at, &nbd], || Store::is_in_use(&data));
     lockstep_hypervisor::output::messages::write_in_background();
     keep_buffers();
+    let mut limits = Limits::default();
+    (limits.reserve, limits.history) = (args.keep_free, args.history_budget);
+    space::configure(limits);
     // Each log of a machine takes five, and more for its connections.
     raise_descriptor_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().thread_name("store").enable_all().build();
@@ -142,7 +158,12 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
         let report = move || -> AnyFuture<Report> { Box::pin(report(own.clone())) };
         args.http.serve(|| Source::cluster(arbiter), Box::new(report)).await?;
         let (listener, nbd) = ((listener, address), (nbd, nbd_address));
-        let images = Roots::at(args.images.unwrap_or_else(|| data.join("images")));
+        let has_disk = |snapshot: &Path| Some(LogReader::open(snapshot).ok()?.boot().disk.is_some());
+        let (retention, _history) = Retention::start(&data, has_disk)?;
+        // Any other directory may be an agent's.
+        let fetched = OwnImages { data: data.clone(), of_snapshots: ImagesOfLogs::default() };
+        let _images = args.images.is_none().then(|| Reclaimer::start(data.clone(), fetched)).transpose()?;
+        let images = Roots::at(args.images.unwrap_or_else(|| own_images(&data)));
         let arbiter = args.catalogue.arbiter.clone();
         let replayer = WithImages(Box::new(move |id| {
             let (arbiter, images) = (arbiter.clone(), images.clone());
@@ -150,14 +171,23 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
         }));
         let plan = Plan { id, data, site, archive: args.archive, listener, nbd, register };
         let policy = Policy { every: Duration::from_secs(args.snapshot_every), history: args.history, archive };
-        let snapshots = |known, me| async move {
-            if !policy.every.is_zero() {
-                keeper::keep(known, me, policy, replayer).await;
-            }
-        };
+        let snapshots = |known, me| retention.run(known, me, policy, replayer);
         daemon::run(plan, snapshots, async { _ = stopped.await }).await?;
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// The root images in a node's own directory. Those of its machine logs stay.
+struct OwnImages {
+    data: PathBuf,
+    of_snapshots: ImagesOfLogs,
+}
+
+impl Holder for OwnImages {
+    fn list(&mut self) -> Vec<Disposable> {
+        let Ok(snapshots) = newest_snapshots(&self.data) else { return Vec::new() };
+        unneeded_images(&Roots::at(own_images(&self.data)), &self.of_snapshots.of(snapshots))
+    }
 }
 
 /// Has the allocator keep the memory of large buffers. By default it returns most of them to the kernel after each read

@@ -5,7 +5,7 @@
 //! ```
 
 use std::fs::{File, TryLockError};
-use std::io;
+use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
@@ -35,17 +35,14 @@ pub(crate) const INDEX: &str = "index.redb";
 pub(crate) const DAMAGED: &str = "damaged";
 /// The directory beside them in which a node keeps the logs of virtual machines.
 pub const LOGS: &str = "logs";
+/// The directory beside them in which a node keeps the root images that it has fetched, unless it is given another.
+pub const IMAGES: &str = "images";
 
 impl Store {
     /// Opens the store in a directory, or makes a new one in an empty directory. It checks the whole database.
     pub fn open(directory: &Path, options: Options) -> Result<Arc<Self>, StoreError> {
         std::fs::create_dir_all(directory).map_err(io("make the store's directory"))?;
-        for item in directory.read_dir().map_err(io("list the store's directory"))? {
-            let name = item.map_err(io("list the store's directory"))?.file_name();
-            if ![BLOCKS, INDEX, LOGS, DAMAGED, "lost+found"].iter().any(|known| name == *known) {
-                return Err(StoreError::Foreign(directory.join(name)));
-            }
-        }
+        refuse_foreign(directory)?;
         let blocks = DiskFile::open(&directory.join(BLOCKS)).map_err(io("open the file of blocks"))?;
         match blocks.file().try_lock() {
             Ok(()) => {}
@@ -134,6 +131,22 @@ pub(crate) fn damaged_file(error: &StoreError) -> Option<&'static str> {
         },
         _ => None,
     }
+}
+
+/// Fails if a new store would be made among other files: the directory may be the wrong one. A store that exists opens
+/// whatever was put beside it.
+fn refuse_foreign(directory: &Path) -> Result<(), StoreError> {
+    let mut magic = [0; MAGIC.len()];
+    if File::open(directory.join(BLOCKS)).and_then(|mut file| file.read_exact(&mut magic)).is_ok() && magic == *MAGIC {
+        return Ok(());
+    }
+    for item in directory.read_dir().map_err(io("list the store's directory"))? {
+        let name = item.map_err(io("list the store's directory"))?.file_name();
+        if ![BLOCKS, INDEX, LOGS, IMAGES, DAMAGED, "lost+found"].iter().any(|known| name == *known) {
+            return Err(StoreError::Foreign(directory.join(name)));
+        }
+    }
+    Ok(())
 }
 
 const FIRST: Position = Position { sequence: 1, half: 0, block: 0 };

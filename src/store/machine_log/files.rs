@@ -10,6 +10,7 @@
 
 mod record;
 mod segment;
+mod sizes;
 
 use super::node::{NodeState, Record};
 use super::{Batch, NodeId};
@@ -22,6 +23,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 pub use record::Flaw;
+pub(super) use sizes::Sizes;
 
 /// Bytes of the file that keeps space for the node's own state. It is removed when a state must be written and the disk
 /// is full.

@@ -19,13 +19,14 @@ use super::writer::Settings;
 use super::{NodeId, Token};
 use crate::catalogue::Known;
 use crate::clock::wall_clock_ns;
+use crate::space::FileSystem;
 
 /// Time between two looks at the catalogue.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time after a look that has left a snapshot overdue. It doubles with each further one.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// Snapshots that are kept, however old they are. The newest one could be damaged.
-const LEAST: usize = 2;
+pub(super) const LEAST: usize = 2;
 /// How long a look waits for the archive, and how long it does if a disk is full.
 const ARCHIVE_PATIENCE: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(60)];
 /// The snapshots of one machine at a time are archived.
@@ -71,6 +72,17 @@ pub trait Replayer {
 /// All nodes of a log do this, but not at the same time: the second waits until a snapshot of the first is overdue. Two
 /// of them do no harm, because a snapshot is the same on whichever node it is made.
 pub async fn keep(known: Known, me: NodeId, policy: Policy, replayer: impl Replayer) {
+    keep_archiving(known, me, policy, replayer, |_| true).await;
+}
+
+/// The same, but only some logs get into the archive.
+pub(super) async fn keep_archiving(
+    known: Known,
+    me: NodeId,
+    policy: Policy,
+    replayer: impl Replayer,
+    is_archived: impl Fn(u64) -> bool,
+) {
     let (mut looks, mut said) = (BTreeMap::<u64, Look>::new(), BTreeMap::<u64, String>::new());
     loop {
         sleep(PAUSE).await;
@@ -84,6 +96,7 @@ pub async fn keep(known: Known, me: NodeId, policy: Policy, replayer: impl Repla
             }
             (last.at, last.failures) = (Some(Instant::now()), last.failures.saturating_add(1));
             let Some(access) = LogAccess::open(&known, vm, Settings::default()) else { continue };
+            let policy = Policy { archive: policy.archive.clone().filter(|_| is_archived(log.number)), ..policy };
             let renewed = last.renew(vm, &access, rank as u32, &policy, &replayer).await;
             let problem = renewed.err().map(|error| format!("{error:#}"));
             // The same problem may last for hours.
@@ -192,7 +205,6 @@ impl Look {
         let (policy, vm, access) = (policy.clone(), vm.to_owned(), access.clone());
         let (snapshots, old) = (snapshots.to_vec(), old.to_vec());
         let storing = self.archiving.insert(tokio::spawn(async move {
-            let _turn = ARCHIVING.acquire().await;
             let Some(archive) = &policy.archive else { return Ok(()) };
             store_in(archive, &vm, &access, &snapshots, &old).await
         }));
@@ -234,18 +246,21 @@ async fn has_entry(access: &LogAccess, first: u64) -> anyhow::Result<bool> {
 }
 
 /// Archives the `old` ones of these snapshots, each with the entries up to the next one.
-async fn store_in(
+pub(super) async fn store_in(
     archive: &Archive,
     vm: &str,
     access: &LogAccess,
     snapshots: &[SnapshotRecord],
     old: &[u64],
 ) -> anyhow::Result<()> {
+    let _turn = ARCHIVING.acquire().await;
     let archived = archive.list(vm).await?;
     let is_archived = |entry| archived.iter().any(|known| (known.log, known.file.record.entry) == (access.log, entry));
     let scratch = NamedTempFile::new()?;
     for (snapshot, next) in snapshots.iter().zip(snapshots.iter().skip(1)) {
         if old.contains(&snapshot.entry) && !is_archived(snapshot.entry) {
+            let disk = FileSystem::of_file(scratch.as_file())?;
+            disk.ensure_room(snapshot.bytes, disk.last_reserve())?;
             archive.store(vm, access, *snapshot, next.entry, scratch.path()).await?;
         }
     }

@@ -23,6 +23,7 @@
 //! | [`repair`] | replaces the lost nodes of a log that nobody writes |
 //! | [`snapshots`] | stores snapshots of the machine on the same nodes |
 //! | [`keeper`] | has those snapshots made when they are due, and archives or deletes old ones |
+//! | [`retention`] | keeps old snapshots within their budget, and has them give way on a full disk |
 
 #[cfg(feature = "node")]
 pub mod archive;
@@ -41,6 +42,8 @@ pub mod node;
 pub mod reader;
 pub mod recovery;
 pub mod repair;
+#[cfg(feature = "node")]
+pub mod retention;
 #[cfg(feature = "node")]
 pub mod server;
 pub mod snapshots;

@@ -22,6 +22,8 @@ use tokio::time::{sleep, timeout};
 use xxhash_rust::xxh3::Xxh3;
 
 pub use client::{Coverage, NodeFault, SnapshotError};
+#[cfg(feature = "node")]
+pub(super) use files::{SnapshotFiles, history_floor};
 
 /// Bytes of a piece.
 const PIECE_BYTES: u64 = 256 << 10;

@@ -10,6 +10,7 @@ use lockstep_machine::machine::snapshot::RootImageId;
 use lockstep_store::machine_log::client::LogAccess;
 use lockstep_store::machine_log::keeper::{Due, Replayer};
 use lockstep_store::machine_log::snapshots::{SnapshotError, SnapshotRecord};
+use lockstep_store::space::{FileSystem, ScratchWriter};
 use tempfile::NamedTempFile;
 use tokio::runtime::Handle;
 
@@ -53,8 +54,10 @@ impl Replayer for WithImages {
             Due::AtEntry(entry) => When::Entry(entry),
             Due::Every(time) => When::Every { entries: u64::MAX, bytes: u64::MAX, clock_ns: time.as_nanos() as u64 },
         };
-        let file = NamedTempFile::new()?;
-        let reader = stream::open(access, &newest, file.path(), Some(limit)).await?;
+        let start = NamedTempFile::new()?;
+        let disk = FileSystem::of_file(start.as_file())?;
+        disk.ensure_room(newest.bytes, disk.last_reserve())?;
+        let reader = stream::open(access, &newest, start.path(), Some(limit)).await?;
         if let Some(id) = reader.boot().root {
             self.0(id).await?;
         }
@@ -63,7 +66,11 @@ impl Replayer for WithImages {
         let stores = has_stored.clone();
         let each = move |snapshot: Snapshot<'_>| {
             let (file, moment) = (NamedTempFile::new()?, snapshot.moment);
-            snapshot.write(file.reopen()?)?;
+            if moment.entry > newest.entry {
+                // The replay has read all of it, and the new snapshot may need its space.
+                start.as_file().set_len(0)?;
+            }
+            snapshot.write(ScratchWriter::new(file.reopen()?))?;
             let (entry, batch, skip_bytes) = (moment.entry, moment.frame, moment.skip_bytes);
             let record = SnapshotRecord { entry, batch, skip_bytes, wall_ns: moment.wall_ns, bytes: 0 };
             let stored = runtime.block_on(access.store_snapshot(record, file.path()));

@@ -2,6 +2,7 @@
 
 use anyhow::Context;
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::agent::process_table::MANAGED_VARIABLE;
 use lockstep_cluster::images;
 use lockstep_cluster::view::View;
 use lockstep_image::cache;
@@ -32,6 +33,8 @@ pub async fn open(arbiter: &ArbiterUri, id: RootImageId, directory: Option<Roots
     }
     // Without agents, the machine says what it lacks.
     let Some(view) = cluster(arbiter).await? else { return Ok(()) };
+    // An agent gives its storage node its own directory, in which other VMs' images must stay.
+    let is_agents = directory.is_some() && std::env::var_os(MANAGED_VARIABLE).is_some();
     let roots = directory.or_else(|| Some(Roots::at(cache::directory()?.join("fetched"))));
     let roots = roots.context("nowhere to keep an image: neither XDG_CACHE_HOME nor HOME is set")?;
     let (id, bar) = (images::id_of(id), bar(id.bytes));
@@ -39,7 +42,9 @@ pub async fn open(arbiter: &ArbiterUri, id: RootImageId, directory: Option<Roots
     bar.finish_and_clear();
     let path = fetched?;
     let open = move || {
-        roots.tidy(&[id].into());
+        if !is_agents {
+            roots.tidy(&[id].into());
+        }
         root_image::open(&path)
     };
     tokio::task::spawn_blocking(open).await??;

@@ -65,9 +65,14 @@ pub struct Keeping {
 
 /// Where the VM with this name has its recordings, unless `--recordings` says otherwise.
 pub fn default_directory(vm: &str) -> Option<PathBuf> {
+    Some(default_parent()?.join(lockstep_arbiter::names::escape(vm)))
+}
+
+/// The parent of these directories.
+pub(crate) fn default_parent() -> Option<PathBuf> {
     let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let state = absolute("XDG_STATE_HOME").or_else(|| Some(std::env::home_dir()?.join(".local/state")))?;
-    Some(state.join("lockstep/recordings").join(lockstep_arbiter::names::escape(vm)))
+    Some(state.join("lockstep/recordings"))
 }
 
 impl KeepArgs {

@@ -1,10 +1,11 @@
 //! The files of a log's snapshots on a node. The name of a file says all that is known about it, so a snapshot is there
 //! as a whole or not at all.
 
-use super::{Refusal, SnapshotFile};
+use super::{Refusal, SnapshotFile, SnapshotRecord};
 use crate::clock::random;
+use crate::machine_log::files::Sizes;
+use crate::space::FileSystem;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise, posix_fallocate};
-use nix::sys::statvfs::fstatvfs;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -12,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 /// The most snapshots of a log.
 const SNAPSHOTS: usize = 10_000;
-/// Bytes of the disk that snapshots leave to the logs.
+/// Bytes of the disk that even the first snapshot leaves to the logs.
 const LEFT_BYTES: u64 = 64 << 20;
 
 /// The end of a snapshot's name.
@@ -104,11 +105,8 @@ impl SnapshotFiles {
         let path = self.directory.join(format!("{}-{:016x}.{UNFINISHED}", snapshot.record.entry, random()));
         let file = File::create_new(&path)?;
         let unfinished = Unfinished(path);
-        let has_room = |bytes: u64| {
-            let disk = fstatvfs(&file).map_err(io::Error::from)?;
-            let free = disk.blocks_available().saturating_mul(disk.fragment_size());
-            if free >= bytes.saturating_add(LEFT_BYTES) { Ok(()) } else { Err(Refusal::Full) }
-        };
+        let floor = self.floor(&FileSystem::of_file(&file)?, &snapshot.record)?.max(LEFT_BYTES);
+        let has_room = |bytes| FileSystem::of_file(&file)?.ensure_room(bytes, floor);
         // Before the space is taken, because others need it. And after that, because they also take some.
         has_room(snapshot.record.bytes)?;
         if snapshot.record.bytes > 0 {
@@ -116,6 +114,19 @@ impl SnapshotFiles {
         }
         has_room(0)?;
         Ok((unfinished, file))
+    }
+
+    /// The bytes that must stay free beside a new snapshot. The more it is needed, the fewer they are.
+    fn floor(&self, disk: &FileSystem, new: &SnapshotRecord) -> io::Result<u64> {
+        // Entries are dropped only behind a snapshot, so without one they would fill the disk.
+        let frees_more = || self.directory.parent().is_some_and(|log| Sizes::of(log).below(u64::MAX) > new.bytes);
+        Ok(match self.list()?.last().map(|newest| newest.record) {
+            // No machine boots without it.
+            None if new.entry == 0 => 0,
+            Some(newest) if new.entry < newest.entry => history_floor(disk, newest.bytes),
+            Some(_) if !frees_more() => disk.reserve(),
+            Some(_) | None => disk.last_reserve(),
+        })
     }
 
     /// The content is stable. The snapshot is there when this returns, also after a power failure.
@@ -159,6 +170,11 @@ impl SnapshotFiles {
     pub fn path(&self, snapshot: &SnapshotFile) -> PathBuf {
         self.directory.join(format!("{}.{WHOLE}", snapshot.name()))
     }
+}
+
+/// The bytes that old snapshots leave free: the reserve, and room to make and store the next snapshot of this size.
+pub fn history_floor(disk: &FileSystem, snapshot_bytes: u64) -> u64 {
+    disk.reserve().saturating_add(snapshot_bytes.saturating_mul(2))
 }
 
 /// The snapshot in a file. `None`: the file is another one, or is cut off.

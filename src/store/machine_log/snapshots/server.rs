@@ -9,6 +9,7 @@ use crate::wire::{FrameError, put};
 use lockstep_transport::accept::with_write_timeout;
 use serde::Serialize;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::fs::File;
@@ -154,6 +155,8 @@ async fn check(files: &SnapshotFiles, snapshot: SnapshotFile) {
     let mut content = Content::new(File::from_std(file), &snapshot);
     let read = loop {
         match content.next().await {
+            // A deleted file keeps its space while it is open.
+            Ok(Some(_)) if content.file.metadata().await.is_ok_and(|file| file.nlink() == 0) => return,
             Ok(Some(_)) => sleep(PIECE_PAUSE).await,
             Ok(None) => break Ok(()),
             Err(error) => break Err(error),

@@ -43,6 +43,15 @@ fn a_directory_of_something_else_is_not_touched() {
 }
 
 #[test]
+fn a_store_opens_beside_its_images_and_whatever_was_put_there_later() {
+    let directory = tempfile::tempdir().unwrap();
+    ["images", "lost+found"].iter().for_each(|name| fs::create_dir(directory.path().join(name)).unwrap());
+    drop(Store::open(directory.path(), options()).unwrap());
+    fs::create_dir(directory.path().join("other-images")).unwrap();
+    Store::open(directory.path(), options()).unwrap();
+}
+
+#[test]
 fn the_store_of_another_node_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     drop(Store::open(directory.path(), options()).unwrap());
