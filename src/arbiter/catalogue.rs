@@ -36,13 +36,22 @@ pub(super) struct ValueFile(VersionedFile<Folder>);
 impl ValueFile {
     /// The files `folder/name.<number>` in a directory.
     pub fn open(directory: &Path, folder: &str, name: &str) -> Result<Self, ArbiterError> {
+        Ok(ValueFile(VersionedFile::new(Self::folder(directory, folder)?, name, MAX_BYTES)))
+    }
+
+    /// The same for a value that other users must not read.
+    pub fn open_private(directory: &Path, folder: &str, name: &str) -> Result<Self, ArbiterError> {
+        Ok(ValueFile(VersionedFile::new(Self::folder(directory, folder)?.private(), name, MAX_BYTES)))
+    }
+
+    fn folder(directory: &Path, folder: &str) -> Result<Folder, ArbiterError> {
         let path = directory.join(folder);
         // The directory above must exist: it could be a mount point whose storage is missing.
         match std::fs::create_dir(&path) {
             Err(source) if source.kind() != io::ErrorKind::AlreadyExists => {
                 Err(ArbiterError::Storage { what: "make", path, source })
             }
-            Ok(()) | Err(_) => Ok(ValueFile(VersionedFile::new(Folder::new(&path), name, MAX_BYTES))),
+            Ok(()) | Err(_) => Ok(Folder::new(&path)),
         }
     }
 }

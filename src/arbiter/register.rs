@@ -227,7 +227,8 @@ impl<D: Directory + Clone> Arbiter for RegisterFile<D> {
 
     fn events(&self, vm: &str) -> Result<Arc<dyn SharedValue>, ArbiterError> {
         check_vm(vm)?;
-        Ok(Arc::new(ValueFile::open(&self.directory.path(), "events", vm)?))
+        // An end has the guest's last lines.
+        Ok(Arc::new(ValueFile::open_private(&self.directory.path(), "events", vm)?))
     }
 
     fn location(&self) -> String {

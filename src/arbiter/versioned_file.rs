@@ -65,12 +65,21 @@ pub trait Directory: Send + Sync {
 
 /// A directory of a file system.
 #[derive(Clone, Debug)]
-pub struct Folder(PathBuf);
+pub struct Folder {
+    path: PathBuf,
+    /// The mode of new files, before the umask.
+    mode: u32,
+}
 
 impl Folder {
     /// The directory at `path`; an empty path is the current one.
     pub fn new(path: &Path) -> Self {
-        Folder(if path.as_os_str().is_empty() { PathBuf::from(".") } else { path.into() })
+        Folder { path: if path.as_os_str().is_empty() { PathBuf::from(".") } else { path.into() }, mode: 0o666 }
+    }
+
+    /// The same directory, whose new files are only for their owner and their group.
+    pub(crate) fn private(self) -> Self {
+        Folder { mode: 0o660, ..self }
     }
 }
 
@@ -95,11 +104,11 @@ impl Directory for Folder {
     fn list(&self) -> io::Result<Vec<String>> {
         // Skip names that are not UTF-8: lockstep does not create such names.
         let name = |entry: io::Result<fs::DirEntry>| entry.map(|entry| entry.file_name().into_string().ok());
-        fs::read_dir(&self.0)?.filter_map(|entry| name(entry).transpose()).collect()
+        fs::read_dir(&self.path)?.filter_map(|entry| name(entry).transpose()).collect()
     }
 
     fn read(&self, name: &str, limit: u64) -> io::Result<Option<Vec<u8>>> {
-        let path = self.0.join(name);
+        let path = self.path.join(name);
         let file = match open_undelegated(File::options().read(true), &path).unwrap_or_else(|| File::open(&path)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -112,10 +121,11 @@ impl Directory for Folder {
 
     fn make(&self, begin: &str, end: &str, bytes: &[u8]) -> io::Result<String> {
         let name = format!("{begin}{:016x}{end}", unique()?);
-        let path = self.0.join(&name);
+        let path = self.path.join(&name);
         // An attempt that is refused for its direct I/O has already created the file.
-        let created = open_undelegated(File::options().write(true).create_new(true), &path);
-        let mut file = created.unwrap_or_else(|| File::create(&path))?;
+        let created = open_undelegated(File::options().write(true).create_new(true).mode(self.mode), &path);
+        let plain = || File::options().write(true).create(true).truncate(true).mode(self.mode).open(&path);
+        let mut file = created.unwrap_or_else(plain)?;
         let written = file.write_all(bytes).and_then(|()| file.sync_all());
         if let Err(error) = written {
             // Remove the partial file, because the disk may be full.
@@ -126,7 +136,7 @@ impl Directory for Folder {
     }
 
     fn link(&self, name: &str, to: &str) -> io::Result<bool> {
-        match fs::hard_link(self.0.join(name), self.0.join(to)) {
+        match fs::hard_link(self.path.join(name), self.path.join(to)) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
             Err(error) => Err(error),
@@ -134,22 +144,22 @@ impl Directory for Folder {
     }
 
     fn rename(&self, name: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.0.join(name), self.0.join(to))
+        fs::rename(self.path.join(name), self.path.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        match fs::remove_file(self.0.join(name)) {
+        match fs::remove_file(self.path.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
         }
     }
 
     fn sync(&self) -> io::Result<()> {
-        File::open(&self.0)?.sync_all()
+        File::open(&self.path)?.sync_all()
     }
 
     fn path(&self) -> PathBuf {
-        self.0.clone()
+        self.path.clone()
     }
 }
 

@@ -26,6 +26,7 @@
 //! | [`spec`], [`placement`] | what a VM's owner wants, and the hosts of its replicas |
 //! | [`tree`] | reads the nodes once |
 //! | [`view`] | combines the nodes into one view |
+//! | [`owners`] | finds the VM that has a volume |
 //! | [`follow`] | keeps the view up to date |
 //! | [`mod@write`] | writes what agents and people decide |
 //! | [`images`] | moves root images between hosts |
@@ -53,6 +54,7 @@ pub mod history;
 pub mod images;
 pub mod ingress;
 pub mod logs;
+pub mod owners;
 pub mod paths;
 pub mod placement;
 pub mod process;

@@ -10,7 +10,7 @@ use lockstep_replication::{Method, ReleaseOn};
 use serde::{Deserialize, Serialize};
 
 use super::placement::Placement;
-use super::records::{Document, VERSION};
+use super::records::{Document, MAX_BYTES, VERSION};
 
 /// A VM that the cluster's agents run and protect.
 ///
@@ -70,6 +70,9 @@ pub struct Spec {
     /// The settings for the next boot, if they differ.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_boot: Option<Box<BootSettings>>,
+    /// The settings that the last change at a boot has replaced. Release 0.3 drops them when it writes the record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub previous: Option<Box<BootSettings>>,
 }
 
 /// See [`Spec::restart_policy`].
@@ -213,6 +216,7 @@ impl Default for Spec {
             keep: None,
             publish: Vec::new(),
             next_boot: None,
+            previous: None,
         }
     }
 }
@@ -233,15 +237,33 @@ impl Spec {
         self.with(self.next_boot.as_deref().cloned().unwrap_or_else(|| self.boot_settings()), None)
     }
 
+    /// The specification that is written for the next boot. It remembers the settings that this boot replaces.
+    pub fn booted(&self) -> Spec {
+        let replaced = self.next_boot.is_some().then(|| Box::new(self.boot_settings()));
+        let previous = replaced.filter(|replaced| replaced.guest.is_some()).or_else(|| self.previous.clone());
+        Spec { previous, ..self.at_next_boot() }.fitted()
+    }
+
+    /// The specification with the [previous](Self::previous) settings, if it has any.
+    pub fn rolled_back(&self) -> Option<Spec> {
+        Some(self.with(self.previous.as_deref()?.clone(), None))
+    }
+
+    /// Drops the previous settings if the record would be too long with them.
+    fn fitted(self) -> Spec {
+        if self.to_bytes().len() > MAX_BYTES { Spec { previous: None, ..self } } else { self }
+    }
+
     /// The specification that is `wanted` from the next boot on, and keeps this one's boot settings until then.
     pub fn until_boot_of(&self, wanted: &Spec) -> Spec {
         let (now, next) = (self.boot_settings(), wanted.boot_settings());
         let next_boot = (next != now).then(|| Box::new(next));
-        wanted.with(now, next_boot)
+        wanted.with(now, next_boot).fitted()
     }
 
     /// The specification as it is shown: the values of the program's environment may be secrets.
     pub fn without_secrets(mut self) -> Spec {
+        self.previous = None;
         let next = self.next_boot.iter_mut().flat_map(|next| &mut next.guest);
         for guest in self.guest.iter_mut().chain(next) {
             let mut words = guest.options.iter_mut();
@@ -342,5 +364,21 @@ mod tests {
         assert_eq!(Spec { next_boot: None, ..both.clone() }, Spec { backups: 0, ..running.clone() });
         assert_eq!((both.at_next_boot(), both.pending_changes()), (wanted, vec!["memory", "disk"]));
         assert_eq!(both.until_boot_of(&running), running, "a change that is taken back");
+    }
+
+    #[test]
+    fn a_boot_with_changes_remembers_what_they_replace_and_shows_none_of_it() {
+        let version = |value: &str| {
+            let options = vec!["--env".into(), format!("A={value}")];
+            Spec { guest: Some(Guest { options, ..Guest::default() }), ..Spec::default() }
+        };
+        let second = version("secret").until_boot_of(&version("two")).booted();
+        assert_eq!((second.booted(), version("secret").rolled_back()), (second.clone(), None));
+        assert!(!String::from_utf8(second.clone().without_secrets().to_bytes()).unwrap().contains("secret"));
+        let third = second.until_boot_of(&second.rolled_back().unwrap()).booted();
+        assert_eq!([&third.guest, &third.rolled_back().unwrap().guest], [&version("secret").guest, &second.guest]);
+        let long = "x".repeat(MAX_BYTES * 2 / 3);
+        let booted = version(&long).until_boot_of(&version(&long[1..])).booted();
+        assert_eq!(Spec::from_bytes(&booted.to_bytes()).unwrap(), version(&long[1..]));
     }
 }

@@ -11,6 +11,7 @@
 //! | [`replica`] | the state as applied on this member, and the connections that wait for it |
 //! | [`raft`] | the consensus: the crate `openraft`, with elections, proposals, members and snapshots |
 //! | [`peer`] | the protocol between members |
+//! | [`redact`] | removes guests' output from the records that other users of a host read |
 //! | [`client`] | serves clients |
 //! | [`sessions`] | decides which sessions have expired |
 //! | [`server`] | starts and runs a member |
@@ -31,6 +32,7 @@ pub mod net;
 pub mod peer;
 #[cfg(feature = "server")]
 pub mod raft;
+pub mod redact;
 #[cfg(feature = "server")]
 pub mod replica;
 #[cfg(feature = "server")]

@@ -12,6 +12,7 @@
 //! | [`daemon`] | a storage node |
 //! | [`client`] | uses a volume that a chain keeps |
 //! | [`transfer`] | exports, imports and clones volumes |
+//! | [`users`] | finds out whether a process still uses a volume |
 //! | [`wire`], [`link`] | frames, and the connections that carry them |
 //! | [`machine_log`] | replicates the log of a virtual machine over a quorum of nodes |
 
@@ -29,5 +30,6 @@ pub mod machine_log;
 pub mod nbd;
 pub mod space;
 pub mod transfer;
+pub mod users;
 pub mod volume;
 pub mod wire;

@@ -117,6 +117,15 @@ pub async fn health_of(node: &NodeRecord) -> Option<(NodeState, DiskHealth)> {
     health(Some(node.address.clone())).await.ok().filter(|(state, _)| state.log_node == node.log_node)
 }
 
+/// How many clients of a volume are connected to a node. `None`: it does not say, like those of release 0.3.
+pub(crate) async fn clients(node: NodeRecord, volume: u64) -> Option<u64> {
+    let (mut stream, mut hello) = (connect(Some(node.address)).await.ok()?, Vec::new());
+    put(&mut hello, &(Hello { format: FORMAT, caller: Caller::State }, volume));
+    stream.write_all(&hello).await.ok()?;
+    let (state, clients, _) = read_extended::<NodeState, u64>(&mut stream).await.ok()?;
+    clients.filter(|_| state.log_node == node.log_node)
+}
+
 /// Asks the node at `address` for what it tells this caller.
 pub async fn ask<T: DeserializeOwned>(address: Option<String>, caller: Caller) -> Result<T, FrameError> {
     Ok(read(&mut call(address, caller).await?).await?.0)

@@ -13,6 +13,7 @@
 //! | a host or node that uses the log of a machine | [`Request`](crate::machine_log::message::Request)s | [`Reply`](crate::machine_log::message::Reply)s |
 //! | a host or node that uses the snapshots of a machine | the content of one | [answers](crate::machine_log::snapshots) |
 //! | whoever asks for the state | | one [`NodeState`], with its [`DiskHealth`] as the extension |
+//! | the same, with a volume's number as the extension | | one [`NodeState`], with the number of that volume's clients as the extension |
 //! | whoever asks for the program's version | | a text |
 //! | a node on which a block is damaged | | its content, or `None` |
 //!

@@ -5,6 +5,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use lockstep::testbed::process;
 use lockstep_kernels::random::Random;
+use support::eventually;
 use support::linux::busybox_image;
 use support::pair::{Pair, Setup};
 use xxhash_rust::xxh3::xxh3_64;
@@ -64,6 +65,30 @@ fn the_previous_machine_still_ends_its_input_with_ctrl_d() {
     let script = "busybox cat; busybox cat; echo ended >&2";
     let run = process::lockstep(["run", "--previous-machine", "--root", &image, "--", "/bin/sh", "-c", script]);
     assert_eq!(fed(run, b"line\n".into()).wait_with_output().unwrap().stdout, b"line\nended\n");
+}
+
+#[test]
+fn ctrl_d_through_the_console_ends_text_but_no_binary_input() {
+    let directory = tempfile::tempdir().unwrap();
+    let image = busybox_image(directory.path(), "root", &[]);
+    for (option, input, expected) in [
+        ("--quiet", &b"hi\n\x04"[..], &b"hi\nend\n"[..]),
+        ("--eof-quit", b"\x04", b"end\n"),
+        ("--send-eof", b"hi\n\x04", b"hi\n\x04end\n"),
+    ] {
+        // The guest outlives its input, so that its output can be read by a second console.
+        let script = "busybox cat; echo end; busybox sleep 1000";
+        let words = ["run", "--detached", "--control", "127.0.0.1:0", "--root", &image, "--", "/bin/sh", "-c", script];
+        let vm = process::Process::lockstep("vm", None, words).unwrap();
+        let address = vm.control().unwrap();
+        let mut typing = fed(process::lockstep(["console", option, &address]), input.into());
+        eventually("the input ends", || {
+            let shown = fed(process::lockstep(["console", "--eof-quit", &address]), Vec::new()).wait_with_output();
+            (shown.unwrap().stdout == expected).then_some(())
+        });
+        drop(vm);
+        typing.kill().and_then(|()| typing.wait()).unwrap();
+    }
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::Output;
 
 use lockstep::testbed::keys;
-use lockstep::testbed::process::{Process, lockstep, lockstep_at, program};
+use lockstep::testbed::process::{Process, lockstep, lockstep_at, program, run};
 use lockstep::testbed::store::Store;
 use nix::unistd::{Uid, setfsuid};
 use support::linux::busybox_image;
@@ -116,6 +116,45 @@ fn the_page_changes_nothing_for_another_user_unless_that_is_trusted() {
         stranger.is_refused("status vm", "you run no VM of that name here");
         as_stranger(|| web::get(&site, "/metrics"));
         assert_eq!(as_stranger(|| web::ask(&site, "POST /api/vms/vm/switch", "")).0, status);
+    }
+}
+
+#[test]
+fn another_user_finds_a_crashed_guests_last_lines_nowhere() {
+    let (mut cluster, files, stranger) = (Cluster::of(&[], 400), tempfile::tempdir().unwrap(), Stranger::new());
+    cluster.agents.boot("alpha", None, "--capacity 400 --http 127.0.0.1:0").unwrap();
+    cluster.lists("alpha");
+    let image = busybox_image(files.path(), "image", &[("crash", "echo s3cret$((6 * 7)); exit 1")]);
+    let (secret, program) = ("s3cret42", format!("--root {image} --memory 300 -- sh /crash"));
+    // In the arbiter's tree, this name is that of nodes which everybody may read.
+    let vm = "reservations";
+    cluster.does(&format!("protect {vm} --backups 0 --no-wait {program}"));
+    cluster.last_event(vm, "crashed");
+    let site = web::site(cluster.agents.agent("alpha"));
+    for path in ["/api/cluster", &format!("/api/vms/{vm}/events")] {
+        eventually("root sees them", || web::get(&site, path).contains(secret).then_some(()));
+        let shown = as_stranger(|| web::get(&site, path));
+        assert!(shown.contains("ended with code 1") && !shown.contains(secret), "{path}: {shown}");
+    }
+    for words in ["vms --json", &format!("events {vm}")] {
+        assert!(cluster.does(words).contains(secret), "{words}");
+        let shown = stranger.does(&format!("{words} --arbiter {}", cluster.agents.arbiter()));
+        assert!(shown.contains("ended with code 1") && !shown.contains(secret), "{words}: {shown}");
+        assert!(!shown.contains("heartbeat_ms"), "it reads the specification");
+    }
+
+    let by_hand = files.path().display();
+    let words = format!("primary --start-alone --arbiter {by_hand} --outcome {by_hand}/outcome {program}");
+    let words = words.replace("primary", "primary --name vm --control 127.0.0.1:0 --channel 127.0.0.1:0");
+    Process::lockstep("primary", None, words.split(' ')).unwrap().output().unwrap();
+    for (directory, kinds) in
+        [(cluster.agents.data("alpha"), [".log", ".side"]), (files.path().into(), ["outcome", "events"])]
+    {
+        let found = run(&format!("grep -rl {secret} {}", directory.display())).unwrap();
+        assert!(kinds.iter().all(|kind| found.contains(kind)), "{found}");
+        for file in found.lines() {
+            assert_eq!(std::fs::metadata(file).unwrap().permissions().mode() & 0o007, 0, "{file}");
+        }
     }
 }
 

@@ -6,6 +6,7 @@ mod agent_changes;
 mod agent_cluster;
 mod agent_ends;
 mod agent_heals;
+mod agent_mistakes;
 mod agent_operations;
 mod arbiter_lost;
 mod asked_during_switch;

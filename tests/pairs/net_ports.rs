@@ -238,6 +238,40 @@ fn forwarded_connections_to_a_guest_on_a_bridge_survive_a_switch_and_a_kill() {
     pair.runs(0);
 }
 
+#[test]
+fn forwarded_connections_go_through_the_backup_while_the_path_to_the_primary_is_cut() {
+    let site = Site::new(2, 0).unwrap();
+    let _visit = Visit::to(&site.client()).unwrap();
+    let mut pair = Pair::on(&site, &Setup::redis());
+    pair.console().shows("Ready to accept");
+    let consoles = pair.consoles.join(",");
+    let (first, address) = forward(&site, &format!("{consoles} 0:6379"));
+    let crowd = Crowd::gather(address, &site.client(), 4, &mut Random::new(seed()));
+    // The primary's answers vanish, so the client's machine gets no error.
+    let path = |change| run(&format!("ip -n {} route {change} blackhole {CLIENT}/32", site.host(0))).unwrap();
+    let relays = || first.said().iter().filter(|line| line.contains(" through ")).count();
+    crowd.goes_on(20);
+    path("add");
+    eventually("a relay", || (relays() > 0).then_some(()));
+    crowd.goes_on(20);
+    let (_second, late) = forward(&site, &format!("{consoles} 0:6379"));
+    Connection::open(late).unwrap().expect(&["INCR", "late"], &Reply::Integer(1)).unwrap();
+
+    path("delete");
+    let direct = format!("runs at {}", pair.consoles[0]);
+    eventually("the direct path", || first.said().last()?.ends_with(&direct).then_some(()));
+    crowd.goes_on(20);
+    assert_eq!(pair.state(0), "protected");
+
+    // The host that relays takes over.
+    let before = relays();
+    path("add");
+    eventually("another relay", || (relays() > before).then_some(()));
+    pair.kill(0);
+    crowd.goes_on(20);
+    crowd.finish().is_linearizable();
+}
+
 /// The site's client is the router. The routed address is used from a machine behind it.
 #[test]
 fn a_cluster_opens_ports_on_every_host_and_moves_a_routed_address() {

@@ -52,6 +52,22 @@ fn a_released_volume_is_not_taken_back_and_has_one_new_owner() {
 }
 
 #[test]
+fn a_volume_is_deleted_when_its_user_was_killed_and_not_before() {
+    let (_turn, store) = start(None, "16M");
+    // It makes no request after its claim.
+    let mut command = lockstep(words("run --detached --disk chain://v --guest idle"));
+    command.env("LOCKSTEP_ARBITER", &store.arbiter);
+    let mut owner = Process::start("machine", command, None).unwrap();
+    eventually("it has the volume", || store.volume("list --json").ok().filter(|it| it.contains("\"is_live\":true")));
+    // For this, the nodes connect to each other as clients.
+    (0..3).for_each(|node| drop(run(&format!("nbdcopy {} null:", store.nbd(node))).unwrap()));
+    let refused = format!("{:#}", store.volume("delete v").unwrap_err());
+    assert!(refused.contains("a process is connected"), "{refused}");
+    owner.kill();
+    store.volume("delete v").unwrap();
+}
+
+#[test]
 fn nbd_clients_can_write_as_soon_as_a_machine_has_given_up_the_volume() {
     let (_turn, store) = start(None, "16M");
     let qemu_io = |command: &str, node| {

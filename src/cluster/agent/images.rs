@@ -84,13 +84,14 @@ impl Images {
         Roots::at(Directory::Images.path(&self.data))
     }
 
-    /// Begins to fetch the images that VMs have or will boot with, and lets the others give way.
+    /// Begins to fetch the images that VMs have, will boot with or may go back to, and lets the others give way.
     pub(super) fn look(&mut self, view: &View) {
         let mut needs = BTreeSet::new();
         for vm in view.vms.values() {
             let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is) else { continue };
             let next = spec.next_boot.is_some().then(|| spec.at_next_boot().guest).flatten();
-            for guest in spec.guest.iter().chain(&next) {
+            let previous = spec.rolled_back().and_then(|previous| previous.guest);
+            for guest in spec.guest.iter().chain(&next).chain(&previous) {
                 needs.extend(guest.image.as_ref().map(|image| Need { id: image.id, file: own_file(Some(guest)) }));
             }
             let running = vm.sides.iter().filter_map(|side| side.image);

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{CStr, OsStr};
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind::NotFound, ErrorKind::StorageFull};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, chown};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -34,6 +34,9 @@ const NODE: &str = "storage.node";
 const INGRESS: &str = "ports.ingress";
 /// The file in which the ingress reports the ports that it cannot open.
 const CLOSED_PORTS: &str = "ports.ingress.closed";
+
+/// The mode of the processes' logs and records, which may have a guest's last lines.
+const PRIVATE: u32 = 0o600;
 
 /// Time between two starts of one of them.
 const DAEMON_PAUSE: Duration = Duration::from_secs(3);
@@ -189,6 +192,10 @@ impl ProcessTable {
         };
         for file in std::fs::read_dir(&directory).map_err(failed)? {
             let path = file.map_err(failed)?.path();
+            if path.extension().is_some_and(|kind| kind == "log" || kind == "side") && path.is_file() {
+                // Earlier releases have made them readable for all. A disk that fails must not keep the agent down.
+                let _ = std::fs::set_permissions(&path, Permissions::from_mode(PRIVATE));
+            }
             let Some(vm) = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".side")) else { continue };
             // Skip unreadable files. If such a process still runs, its record in the ensemble shows it.
             let entry = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<Entry>(&bytes).ok());
@@ -364,7 +371,7 @@ impl ProcessTable {
         arguments: Vec<String>,
         arbiter: String,
     ) -> Result<Process, ProcessTableError> {
-        let output = OpenOptions::new().create(true).append(true).open(&log).or_else(|error| {
+        let output = OpenOptions::new().create(true).append(true).mode(PRIVATE).open(&log).or_else(|error| {
             note!("cannot write {}: {error}; the messages of that process are lost", log.display());
             OpenOptions::new().write(true).open("/dev/null")
         });

@@ -144,7 +144,7 @@ impl<'a> Case<'a> {
             instead_of: known.map(|placement| placement.version),
             spec_version: self.spec_version,
             added,
-            spec: self.changes_spec.then(|| self.spec.at_next_boot()),
+            spec: self.changes_spec.then(|| self.spec.booted()),
             placement: self.next,
         })))
     }

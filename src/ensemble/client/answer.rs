@@ -2,6 +2,7 @@
 
 use bytes::BytesMut;
 
+use super::stranger;
 use crate::replica::mailbox::Mailbox;
 use crate::replica::{Replica, State};
 use crate::tree::Tree;
@@ -22,6 +23,7 @@ pub(super) struct Asker<'a> {
     pub mailbox: &'a Mailbox,
     pub session: i64,
     pub ids: Ids<'a>,
+    pub is_stranger: bool,
 }
 
 impl Asker<'_> {
@@ -45,7 +47,7 @@ impl Asker<'_> {
                 }
                 let record = node.map(|node| {
                     |out: &mut BytesMut| {
-                        reply::data(out, node.data.as_deref());
+                        self.write_data(out, node.data.as_deref());
                         node.stat().write(out);
                     }
                 });
@@ -104,6 +106,13 @@ impl Asker<'_> {
         }
     }
 
+    fn write_data(&self, out: &mut BytesMut, data: Option<&[u8]>) {
+        match data {
+            Some(data) if self.is_stranger => reply::data(out, Some(&stranger::shown(data))),
+            data => reply::data(out, data),
+        }
+    }
+
     fn answer_multi(&self, tree: &Tree, queries: &[Query<'_>], out: &mut BytesMut) {
         let begun = out.len();
         for query in queries {
@@ -116,7 +125,7 @@ impl Asker<'_> {
                 (Err(code), _) => reply::failed_operation(out, code.number()),
                 (Ok(node), Query::GetData { .. }) => {
                     reply::multi_header(out, op::GET_DATA, false, 0);
-                    reply::data(out, node.data.as_deref());
+                    self.write_data(out, node.data.as_deref());
                     node.stat().write(out);
                 }
                 (Ok(node), _) => {

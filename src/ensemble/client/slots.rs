@@ -251,8 +251,13 @@ impl Slots {
                     return false;
                 }
                 let ids = self.mailbox.encoded_ids();
-                let asker =
-                    Asker { replica: &core.replica, mailbox: &self.mailbox, session: self.session, ids: Ids::of(&ids) };
+                let asker = Asker {
+                    replica: &core.replica,
+                    mailbox: &self.mailbox,
+                    session: self.session,
+                    ids: Ids::of(&ids),
+                    is_stranger: self.is_stranger,
+                };
                 asker.answer(state, xid, &query, &mut self.out);
                 core.statistics.count_sent();
                 return true;

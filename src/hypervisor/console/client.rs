@@ -253,6 +253,12 @@ impl Keyboard {
         Ok(takes_eof)
     }
 
+    /// Completes when everything typed is safe, and its [end](Self::end) has been sent to a remote host.
+    pub async fn end_sent(&self) -> Result<(), ClientError> {
+        let typed = self.typed_bytes.load(Ordering::Relaxed);
+        self.safe.clone().wait_for(|&safe| safe > typed).await.map(drop).map_err(|_| ClientError::Closed)
+    }
+
     /// Completes when everything typed so far would survive the loss of a host.
     pub async fn safe(&self) -> Result<(), ClientError> {
         let typed = self.typed_bytes.load(Ordering::Relaxed);

@@ -201,6 +201,10 @@ impl Core {
         let mut dials: Option<Dials> = None;
         loop {
             if out.is_empty() && dials.is_none() && !cannot_send {
+                if self.session.has_sent_all() {
+                    // No host acknowledges the end. It counts as one more byte once it has left.
+                    self.safe.send_replace(self.session.safe_offset() + 1);
+                }
                 while let Some((offset, bytes)) = self.session.next_input(DATA_MAX) {
                     ClientMessage::Input { offset, bytes: &bytes }.encode(&mut out);
                 }

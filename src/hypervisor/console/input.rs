@@ -132,11 +132,13 @@ impl InputTable {
 
     /// The session's client is gone. Input that the vCPU has not taken is dropped: the client sends it again.
     pub fn detach(&mut self, session: u64) {
+        let is_only_end = self.streams.values().filter(|stream| stream.ends).count() == 1;
         if let Some(stream) = self.streams.get_mut(&session) {
             stream.queued = stream.taken();
             self.waiting_bytes -= stream.bytes.len();
+            // An end outlasts its client if no byte before it is dropped. One is enough for the guest.
+            (stream.attached, stream.ends) = (false, stream.ends && is_only_end && stream.bytes.is_empty());
             stream.bytes.clear();
-            (stream.attached, stream.ends) = (false, false);
         }
         self.drop_idle_stream(session);
     }
@@ -285,9 +287,11 @@ impl InputTable {
         Ok(())
     }
 
-    /// Without a client, a stream is kept only while the vCPU has taken bytes of it that are not logged.
+    /// Without a client, a stream is kept only while the vCPU has taken bytes of it that are not logged, or
+    /// has yet to take its end.
     fn drop_idle_stream(&mut self, session: u64) {
-        if self.streams.get(&session).is_some_and(|stream| !stream.attached && stream.taken() <= stream.logged) {
+        let is_idle = |stream: &Stream| !stream.attached && !stream.ends && stream.taken() <= stream.logged;
+        if self.streams.get(&session).is_some_and(is_idle) {
             self.streams.remove(&session);
         }
     }

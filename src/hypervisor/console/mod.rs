@@ -15,6 +15,7 @@
 pub mod buffer;
 pub mod client;
 mod dial;
+pub mod end_key;
 pub mod exec;
 mod follow;
 pub mod history;

@@ -147,6 +147,11 @@ impl Session {
         (self.has_ended && !std::mem::replace(&mut self.has_sent_end, true)).then_some(self.next)
     }
 
+    /// Whether all input is safe, and this connection has been given its end.
+    pub(super) fn has_sent_all(&self) -> bool {
+        self.has_sent_end && self.typed.is_empty()
+    }
+
     /// How many more bytes may be typed before some are safe.
     pub fn room(&self) -> usize {
         Self::TYPED_MAX.saturating_sub(self.typed.len())

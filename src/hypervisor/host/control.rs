@@ -387,7 +387,7 @@ impl ControlHandler for HostControl {
         let port = self.network.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let port = port.ok_or(ControlError::NotPossible("the guest has no network card: boot it with `--net user`"))?;
         let vm = self.status.lock().unwrap_or_else(PoisonError::into_inner).vm.clone();
-        Ok((vm, Box::new(|reader, writer| task::any(tunnel::serve(port, reader, writer)))))
+        Ok((vm.clone(), Box::new(|reader, writer| task::any(tunnel::serve_for(Some(vm), port, reader, writer)))))
     }
 
     fn snapshot(&self, requester: &Requester) -> Result<mpsc::Receiver<Vec<u8>>, ControlError> {

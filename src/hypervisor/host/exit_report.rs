@@ -1,7 +1,8 @@
 //! Files that a host leaves when it ends, for the process that started it: its result, and possibly a copy of the log.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use lockstep_machine::machine::interface::EndReason;
@@ -85,7 +86,8 @@ impl ExitReport {
         ExitReport { text, ..ExitReport::default() }
     }
 
-    /// The result in one line; after a crash, with the end of the output.
+    /// The result in one line; after a crash, with the end of the output. Arbiters and web pages look for
+    /// ` (last output: ` to keep that from other users.
     pub fn summary(&self) -> String {
         let last = &self.output[self.output.len().saturating_sub(SUMMARY_LINES)..];
         let summary = match self.crashed && !last.is_empty() {
@@ -106,10 +108,17 @@ impl ExitReport {
     }
 }
 
-/// Writes a file atomically, because it may be read at any time.
+/// Writes a file atomically, because it may be read at any time. Only its owner can read it.
 pub fn write_atomically(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let beside = file.with_extension("new");
-    std::fs::write(&beside, bytes).and_then(|()| std::fs::rename(&beside, file))
+    create_private(&beside)?.write_all(bytes).and_then(|()| std::fs::rename(&beside, file))
+}
+
+/// Creates a file that may get a guest's output, in place of any that has its name.
+pub(super) fn create_private(path: &Path) -> io::Result<File> {
+    // One that exists may have other permissions. If it stays, the creation fails.
+    let _ = std::fs::remove_file(path);
+    File::options().write(true).create_new(true).mode(0o600).open(path)
 }
 
 /// Path of the copy that a backup of `vm` makes without `--log`, in a directory for temporary files. It remains there

@@ -199,7 +199,9 @@ impl LogCopy {
             return None;
         }
         if let Some(mut log) = self.unnamed.take() {
-            let named = log.rewind().and_then(|()| std::io::copy(&mut log, &mut File::create(&self.path)?));
+            let named = log
+                .rewind()
+                .and_then(|()| std::io::copy(&mut log, &mut super::exit_report::create_private(&self.path)?));
             self.unless_failed(named.map_err(LogError::Write))?;
         }
         Some(self.path)

@@ -7,6 +7,7 @@ use super::shared::units;
 use crate::process::{self, Signals, runtime};
 use anyhow::Context;
 use lockstep_hypervisor::console::client::{Client, ClientError, Event, Keyboard, Options, Timing, What};
+use lockstep_hypervisor::console::end_key::EndKey;
 use lockstep_hypervisor::console::terminal::{Escape, Key, RawMode};
 use lockstep_hypervisor::console_port::wire::Start;
 use lockstep_hypervisor::control::request;
@@ -32,6 +33,8 @@ const HELP: &str = "keys: Ctrl-] then q or . leaves, s shows the status, ? shows
 /// Shows the guest's output and sends your input, every byte exactly once. When the guest's host fails, it attaches to
 /// the new one by itself. Without a terminal it works as a pipe: standard input goes to the guest, and the guest's
 /// output to standard output and standard error. It ends when the guest ends, with the guest's exit code.
+///
+/// Ctrl-D ends a program's input, also at the end of piped text. In binary input, and with --send-eof, it is data.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ConsoleArgs {
     #[command(flatten)]
@@ -222,12 +225,21 @@ async fn type_keys(keyboard: Keyboard, escapes: bool, at_end: InputEnd, order: m
         }
     });
     let mut escape = Escape::default();
-    let mut in_line = false;
+    let mut end_key = match (escapes, at_end) {
+        (true, _) => EndKey::Typed,
+        (false, InputEnd::Stay | InputEnd::Leave) => EndKey::AfterText,
+        (false, InputEnd::SendEof) => EndKey::Never,
+    };
+    let (mut in_line, mut has_ended) = (false, false);
     while let Some(bytes) = typed.recv().await {
         in_line = !matches!(bytes.last(), Some(b'\n' | b'\r'));
         for key in if escapes { escape.keys(&bytes) } else { vec![Key::Type(bytes)] } {
             let sent = match key {
-                Key::Type(bytes) => keyboard.send(&bytes).await.is_ok(),
+                Key::Type(_) if has_ended => true,
+                Key::Type(bytes) => {
+                    let sent = send_input(&keyboard, &bytes, end_key.find(&bytes)).await;
+                    sent.map(|ends| has_ended = ends).is_ok()
+                }
                 key => order.send(key).await.is_ok(),
             };
             if !sent {
@@ -238,6 +250,7 @@ async fn type_keys(keyboard: Keyboard, escapes: bool, at_end: InputEnd, order: m
     match at_end {
         InputEnd::Stay => {}
         // If the client is gone, its last event ends the command.
+        InputEnd::Leave if has_ended => drop(keyboard.end_sent().await),
         InputEnd::Leave => drop(keyboard.safe().await),
         // That a Linux program runs on without input needs no notice, so `order` stays open.
         InputEnd::SendEof if keyboard.end().await.unwrap_or(true) => order.closed().await,
@@ -247,6 +260,17 @@ async fn type_keys(keyboard: Keyboard, escapes: bool, at_end: InputEnd, order: m
             let _ = keyboard.send(keys).await;
         }
     }
+}
+
+/// Sends input that may have the end key at a position. Returns whether that has ended the guest's input. A guest that
+/// has a terminal, or is no Linux program, gets the key itself.
+async fn send_input(keyboard: &Keyboard, bytes: &[u8], end_key: Option<usize>) -> Result<bool, ClientError> {
+    let (before, rest) = bytes.split_at(end_key.unwrap_or(bytes.len()));
+    keyboard.send(before).await?;
+    if end_key.is_some() && keyboard.end().await? {
+        return Ok(true);
+    }
+    keyboard.send(rest).await.map(|()| false)
 }
 
 /// The user's screen: the guest's output, and lockstep's own messages.

@@ -1,9 +1,11 @@
 //! `lockstep protect`: lets the cluster's agents manage a VM, or changes its specification.
 
+mod bootable;
 mod change;
 mod defaults;
 mod image;
 mod network;
+mod ownership;
 
 use std::process::ExitCode;
 
@@ -151,6 +153,9 @@ pub struct ProtectArgs {
     /// Whether `lockstep update` boots the VM right after this change.
     #[arg(skip)]
     pub(super) is_update: bool,
+    /// Whether the options change the previous settings instead of the present ones.
+    #[arg(skip)]
+    pub(super) is_rollback: bool,
     #[command(flatten)]
     keep: KeepLimitArgs,
     /// Remove settings, before the other options take effect
@@ -211,7 +216,8 @@ impl ProtectArgs {
 }
 
 /// Checks whether there are suitable hosts, including those that the user has named, for a VM that does not run yet.
-fn check(view: &View, vm: &str, spec: &Spec) -> anyhow::Result<()> {
+/// `may_wait`: its backup's host may come later.
+fn check(view: &View, vm: &str, spec: &Spec, may_wait: bool) -> anyhow::Result<()> {
     // Failures with an earlier specification exclude no host.
     let mut view = view.clone();
     if let Some(vm) = view.vms.get_mut(vm) {
@@ -230,6 +236,7 @@ fn check(view: &View, vm: &str, spec: &Spec) -> anyhow::Result<()> {
     if spec.backups > 0
         && let Err(reasons) = fitting.choose(&wanted(Some(&primary)), spec.backup.as_deref())
     {
+        ensure!(may_wait, "`{vm}` would boot only with a backup (--backups), and no host can be one: {reasons}");
         note!("no host can be its backup yet, and its guest starts only with a backup: {reasons}");
     }
     Ok(())
@@ -268,9 +275,17 @@ pub(super) async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Resu
     if running.is_none() {
         wanted.id = Some(getrandom::u32()?);
     }
+    if args.is_rollback {
+        wanted = wanted.rolled_back().with_context(|| format!("`{name}` has no previous settings to go back to"))?;
+    }
     let earlier = wanted.guest.clone();
     args.change(&mut wanted)?;
     network::check_others(&view, name, &wanted)?;
+    let changes_at_boot = running.as_ref().is_some_and(|now| now.until_boot_of(&wanted).next_boot.is_some());
+    let has_new_disk = running.as_ref().is_none_or(|running| running.at_next_boot().disk != wanted.disk);
+    if has_new_disk || args.boot_anew || (args.is_update && changes_at_boot) {
+        args.check_volumes(&view, &wanted).await?;
+    }
     if args.choose_image(&view, earlier, &mut wanted).await? == image::Took::Long {
         return Ok(Written::Overtaken);
     }
@@ -303,13 +318,22 @@ pub(super) async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Resu
         ensure!(wanted.guest.is_some(), "there is no VM `{name}` yet: name its image, or use --root or --guest");
     }
     if running.is_none() || (is_to_boot && !runs) {
-        check(&view, name, &wanted)?;
+        check(&view, name, &wanted, true)?;
     } else if args.is_update {
         // The program must not be stopped for a boot that cannot be. The hosts that its first boot preferred may be gone.
-        check(&view, name, &Spec { primary: args.primary.clone(), backup: args.backup.clone(), ..wanted.clone() })?;
+        let stops = running.as_ref().filter(|now| runs && now.until_boot_of(&wanted).next_boot.is_some());
+        let anywhere = Spec { primary: args.primary.clone(), backup: args.backup.clone(), ..wanted.clone() };
+        check(&view, name, &anywhere, stops.is_none())?;
+        if let Some(running) = stops {
+            let checked = bootable::check(&view, running, &wanted).await;
+            checked.with_context(|| format!("`{name}` runs on unchanged, because the new version cannot boot"))?;
+        }
+    }
+    if args.is_rollback {
+        bootable::check_unreplaced(&view, &wanted).await?;
     }
     let spec = match running {
-        None => wanted,
+        None => before.map_or_else(|| wanted.clone(), |before| before.is.until_boot_of(&wanted).booted()),
         Some(mut running) => {
             // Its owner would believe that the VM survives the loss of all its hosts.
             ensure!(

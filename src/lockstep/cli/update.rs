@@ -5,13 +5,15 @@ mod difference;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, bail, ensure};
 use clap::builder::Resettable;
 use lockstep_cluster::placement::Placement;
+use lockstep_cluster::spec::Spec;
+use lockstep_cluster::view::Vm;
 use lockstep_cluster::write::Written;
 
 use super::protect::{self, ProtectArgs};
-use super::shared::managed::{Managed, Until};
+use super::shared::managed::{Managed, NotStarted, Until};
 use super::shared::remote::Hosts;
 use super::shared::units;
 use super::stop;
@@ -23,6 +25,9 @@ use crate::process::{GRACE, runtime};
 /// they do not name. Volumes keep their data. The program gets its stop signal, and clients lose their connections.
 ///
 /// Without options, it applies the changes that wait for the next boot. If no change needs a boot, the program runs on.
+///
+/// The image, the program and the hosts are checked before anything is stopped. If the new version still does not boot,
+/// or ends within its first second, the old one boots again and the command fails. With --no-wait it does not.
 #[derive(Clone, Debug, clap::Args)]
 #[command(mut_arg("boot_anew", |option| option.hide(true).help(Resettable::Reset)))]
 pub struct UpdateArgs {
@@ -31,6 +36,10 @@ pub struct UpdateArgs {
     /// Seconds until a program that does not end by itself is stopped; 0: at once
     #[arg(long, value_name = "SECONDS", value_parser = units::duration, default_value = &*GRACE.as_secs().to_string().leak())]
     grace: Duration,
+    /// Go back to the image, program, memory, devices and log that the VM had before they last changed. Volumes keep
+    /// their data, so the old version must be able to read what the new one has written
+    #[arg(long)]
+    rollback: bool,
 }
 
 /// Runs `lockstep update`.
@@ -38,9 +47,9 @@ pub fn run(args: UpdateArgs) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(update(args))
 }
 
-async fn update(UpdateArgs { mut change, grace }: UpdateArgs) -> anyhow::Result<ExitCode> {
+async fn update(UpdateArgs { mut change, grace, rollback }: UpdateArgs) -> anyhow::Result<ExitCode> {
     ensure!(!change.boot_anew, "--boot-anew is an option of `lockstep protect`");
-    change.is_update = true;
+    (change.is_update, change.is_rollback) = (true, rollback);
     let (mut managed, name) = (Managed::open(&change.cluster).await?, change.vm.as_str());
     let old = managed.specified(name)?.0.is;
     ensure!(old.at_next_boot().guest.is_some(), "`{name}` was booted by hand, so the agents cannot boot it again");
@@ -59,16 +68,11 @@ async fn update(UpdateArgs { mut change, grace }: UpdateArgs) -> anyhow::Result<
     let vm = managed.vm(&*managed.view()?, name)?.clone();
     let stops = new.next_boot.is_some() && vm.runner().is_some();
     if stops {
-        let hosts = Hosts::of(name, &change.cluster.arbiter);
-        // The advice for a VM that is down would mislead.
-        managed.is_quiet = true;
-        let status = stop::stop_by_name(name, &managed, &hosts, grace).await?;
-        managed.is_quiet = false;
+        let status = stop_quietly(&mut managed, &change, grace).await?;
         if status != ExitCode::SUCCESS {
             note!("`{name}` does not boot again before `lockstep update {name}`");
             return Ok(status);
         }
-        managed.renewed().await?;
     }
     let before = if stops { managed.vm(&*managed.view()?, name)?.clone() } else { before };
     managed.write(async |managed| boot(managed, name, stops).await).await?;
@@ -76,7 +80,64 @@ async fn update(UpdateArgs { mut change, grace }: UpdateArgs) -> anyhow::Result<
     if change.no_wait || stays_down {
         return Ok(ExitCode::SUCCESS);
     }
-    managed.wait(name, &before, Until::AsSpecified).await
+    let failure = match managed.wait(name, &before, Until::AsSpecified).await {
+        Err(error) if stops => error.downcast::<NotStarted>()?,
+        result => return result,
+    };
+    note!("{}", failure.what);
+    note!("going back to the old version of `{name}`");
+    let went_back = go_back(&mut managed, &change, [&new.at_next_boot(), &old], grace).await;
+    went_back.with_context(|| format!("the new version of `{name}` did not start, and going back has failed"))?;
+    bail!("the new version of `{name}` did not start, so it runs its old version again")
+}
+
+/// Stops the VM, and reads the state after that.
+async fn stop_quietly(managed: &mut Managed, change: &ProtectArgs, grace: Duration) -> anyhow::Result<ExitCode> {
+    let hosts = Hosts::of(&change.vm, &change.cluster.arbiter);
+    // The advice for a VM that is down would mislead.
+    managed.is_quiet = true;
+    let status = stop::stop_by_name(&change.vm, managed, &hosts, grace).await?;
+    managed.is_quiet = false;
+    managed.renewed().await?;
+    Ok(status)
+}
+
+/// Ends the attempts to boot `failed`, and boots `old` without the changes that waited in it.
+async fn go_back(
+    managed: &mut Managed,
+    change: &ProtectArgs,
+    [failed, old]: [&Spec; 2],
+    grace: Duration,
+) -> anyhow::Result<()> {
+    let (name, old) = (change.vm.as_str(), Spec { next_boot: None, ..old.clone() });
+    let unchanged = |managed: &Managed| {
+        let (spec, placement) = managed.specified(name)?;
+        ensure!(difference::between(failed, &spec.is.at_next_boot()).is_empty(), "another command has changed it");
+        Ok((spec.version, placement.context("it has no placement")?))
+    };
+    unchanged(managed)?;
+    let interrupted = || format!("interrupted. To go on: lockstep update {name} --rollback");
+    ensure!(stop_quietly(managed, change, grace).await? == ExitCode::SUCCESS, interrupted());
+    let before = managed.vm(&*managed.view()?, name)?.clone();
+    let write = async |managed: &Managed| {
+        // The answer to an earlier attempt may have been lost.
+        if managed.specified(name)?.0.is == old {
+            return Ok(Written::Done);
+        }
+        let (version, placement) = unchanged(managed)?;
+        let booted = boot_after(managed.vm(&*managed.view()?, name)?, &placement.is);
+        Ok(managed.writer.specify(name, (&old, Some(version)), Some((&booted, Some(placement.version)))).await?)
+    };
+    managed.write(write).await?;
+    let status = managed.wait(name, &before, Until::AsSpecified).await?;
+    ensure!(status == ExitCode::SUCCESS, "it was not awaited");
+    Ok(())
+}
+
+/// The placement that lets the agents boot a new guest.
+fn boot_after(vm: &Vm, placement: &Placement) -> Placement {
+    let held = vm.register.as_ref().map_or(0, |claim| claim.generation);
+    Placement { number: placement.number + 1, boot: Some(held), ..Placement::default() }
 }
 
 /// Lets a guest that has ended boot with the changes that wait. `was_stopped`: its end is certain, although the agents
@@ -89,8 +150,6 @@ async fn boot(managed: &Managed, name: &str, was_stopped: bool) -> anyhow::Resul
     if spec.is.next_boot.is_none() || vm.runner().is_some() || !(was_stopped || placement.is.ended.is_some()) {
         return Ok(Written::Done);
     }
-    let held = vm.register.as_ref().map_or(0, |claim| claim.generation);
-    let booted = Placement { number: placement.is.number + 1, boot: Some(held), ..Placement::default() };
-    let specified = (&spec.is.at_next_boot(), Some(spec.version));
+    let (specified, booted) = ((&spec.is.booted(), Some(spec.version)), boot_after(vm, &placement.is));
     Ok(managed.writer.specify(name, specified, Some((&booted, Some(placement.version)))).await?)
 }

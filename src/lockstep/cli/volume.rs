@@ -1,5 +1,6 @@
 //! `lockstep volume`: creates, lists and deletes the volumes of the storage nodes, and their snapshots.
 
+mod delete;
 mod local;
 mod transfer;
 
@@ -161,7 +162,7 @@ enum VolumeCommand {
     /// Delete a volume with all its data and snapshots, or one of its snapshots: NAME@SNAPSHOT
     #[command(visible_alias = "rm")]
     Delete {
-        /// Delete a volume although a VM has it
+        /// Delete a volume although a process uses it, or a VM that was killed or lost may need it
         #[arg(long, short, conflicts_with = "local")]
         force: bool,
         /// Name of the volume or snapshot
@@ -207,7 +208,7 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
             VolumeCommand::Delete { name, place, force } => match (place.catalogue()?, name.split_once('@')) {
                 (None, _) => local::delete(&name),
                 (Some(catalogue), Some((name, snapshot))) => change_snapshots(&catalogue, name, snapshot, false).await,
-                (Some(catalogue), None) => delete(&catalogue, name, force).await,
+                (Some(catalogue), None) => delete::run(&catalogue, name, force).await,
             },
         };
         done.map(|()| ExitCode::SUCCESS)
@@ -233,21 +234,6 @@ async fn create(args: &CatalogueArgs, name: String, size: u64, chain: Vec<NodeId
         })
         .await?;
     wait_for_chain(&known, &name).await
-}
-
-async fn delete(args: &CatalogueArgs, name: String, force: bool) -> anyhow::Result<()> {
-    let known = args.read().await?;
-    if !known.newest().catalogue.volumes.contains_key(&name) && local::has(&name) {
-        anyhow::bail!("the storage nodes have no volume `{name}`, but this host has: add --local");
-    }
-    let volume = name.clone();
-    let owner = known.change(move |new| match new.catalogue.volume(&volume)?.owner.clone() {
-        Some(owner) if owner.is_live && !force => Ok(Some(owner)),
-        _ => new.catalogue.delete(&volume).map(|()| None),
-    });
-    let Some(owner) = owner.await? else { return Ok(()) };
-    let vm = owner.metadata["vm"].as_str().filter(|vm| !vm.is_empty()).map_or("a VM".into(), |vm| format!("`{vm}`"));
-    anyhow::bail!("{vm} has the volume `{name}`: stop it first. If it has crashed and is not needed, add --force")
 }
 
 async fn release(args: &CatalogueArgs, name: String) -> anyhow::Result<()> {

@@ -57,6 +57,15 @@ pub fn renew(exports: &watch::Sender<Arc<Exports<Export>>>, local: &LocalNode, k
     exports.send_replace(Arc::new(exports_now.collect()));
 }
 
+/// Closes the connections that the exports of a volume keep between requests, if a virtual machine has that volume.
+pub fn disconnect(exports: &Exports<Export>, number: u64) {
+    for export in exports.values().filter(|export| export.number == number && export.free_generation().is_none()) {
+        for mut client in [&export.reader, &export.writer].into_iter().filter_map(|client| client.try_lock().ok()) {
+            *client = None;
+        }
+    }
+}
+
 impl Export {
     /// The generation for which clients may change the volume. `None`: a virtual machine has it, or this is a snapshot.
     fn free_generation(&self) -> Option<u64> {

@@ -7,10 +7,11 @@ use lockstep_transport::accept::{Acceptor, with_write_timeout};
 use lockstep_transport::{Listener, Stream, program_version};
 use serde::Serialize;
 use tokio::io::{AsyncWrite, AsyncWriteExt, BufReader, split};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 
 use super::commands::Memory;
+use super::export::{self, Export};
 use super::member::{Asked, Event};
 use super::{Shared, overtake};
 use crate::blocks::error::StoreError;
@@ -18,6 +19,7 @@ use crate::blocks::repair::DamagedBlock;
 use crate::chain::config::NodeId;
 use crate::chain::message::{Refusal, Reply, Request, Wish};
 use crate::chain::storage::Change;
+use crate::nbd::handshake::Exports;
 use crate::wire::{
     ACCEPTED, Answer, Answered, Caller, Content, FrameError, Hello, MAX_DATA, NodeFrame, put, read, read_extended,
 };
@@ -39,17 +41,19 @@ struct FromNode {
 }
 
 /// Accepts connections until it is cancelled.
-pub async fn serve(listener: Listener, shared: Arc<Shared>) {
+pub async fn serve(listener: Listener, shared: Arc<Shared>, exports: watch::Receiver<Arc<Exports<Export>>>) {
+    // Each client of a volume holds a clone.
+    let mut connected: BTreeMap<u64, Arc<()>> = BTreeMap::new();
     let mut acceptor = Acceptor::new("storage nodes and their clients");
     let mut clients = JoinSet::new();
     let mut nodes: BTreeMap<NodeId, FromNode> = BTreeMap::new();
     let greet = |stream, _| async move {
         let mut stream = BufReader::new(stream);
-        let (hello, _) = read::<Hello>(&mut stream).await.ok()?;
-        ACCEPTED.contains(&hello.format).then_some((hello.caller, stream))
+        let (hello, about, _) = read_extended::<Hello, u64>(&mut stream).await.ok()?;
+        ACCEPTED.contains(&hello.format).then_some((hello.caller, about, stream))
     };
     loop {
-        let (caller, stream) = tokio::select! {
+        let (caller, about, stream) = tokio::select! {
             accepted = acceptor.next(|| listener.accept(), greet) => accepted,
             Some(_) = clients.join_next() => continue,
         };
@@ -82,8 +86,19 @@ pub async fn serve(listener: Listener, shared: Arc<Shared>) {
                 tracing::warn!("refused a client: {CONNECTIONS} are connected");
             }
             Caller::Client { volume } => {
+                connected.retain(|_, token| Arc::strong_count(token) > 1);
+                let (shared, token) = (shared.clone(), connected.entry(volume).or_default().clone());
+                clients.spawn(async move {
+                    log(serve_client(stream, volume, &shared).await);
+                    drop(token);
+                });
+            }
+            Caller::State if let Some(volume) = about => {
+                // Otherwise this node would count as a client long after its last NBD client has left.
+                export::disconnect(&exports.borrow(), volume);
+                let count = connected.get(&volume).map_or(0, |token| Arc::strong_count(token) as u64 - 1);
                 let shared = shared.clone();
-                clients.spawn(async move { log(serve_client(stream, volume, &shared).await) });
+                clients.spawn(async move { log(tell(stream, Ok((shared.state(), count))).await) });
             }
             Caller::MachineLog { node, log } => {
                 let shared = shared.clone();

@@ -144,6 +144,11 @@ impl Switch {
         self.change(|state| state.peer = console.map(Into::into));
     }
 
+    /// The console port of the other host.
+    pub fn peer(&self) -> Option<String> {
+        self.state.borrow().peer.clone()
+    }
+
     pub fn set_generation(&self, generation: u64) {
         lock(&self.inner).generation = generation;
     }

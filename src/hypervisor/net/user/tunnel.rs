@@ -1,7 +1,8 @@
 //! The messages between an entry and a host, and the host's end of their connection.
 //!
-//! A tunnel begins as a connection to the console port, with [`Command::Tunnel`](crate::console_port::wire::Command).
-//! A host that is not live keeps it, so a failover needs no new connection.
+//! A tunnel begins as a connection to the console port, with [`Command::Tunnel`].
+//! A host that is not live keeps it, so a failover needs no new connection. An entry that cannot reach the live host asks
+//! the other one to relay a tunnel to it.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -10,14 +11,15 @@ use std::time::Duration;
 
 use lockstep_machine::log::frame::{self, FrameKind};
 use lockstep_machine::machine::packets::Packets;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use lockstep_transport::Stream;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::is_entry;
 use super::switch::{News, Plug, State};
-use crate::console_port::DialError;
-use crate::console_port::wire::{Reader, WireError};
+use crate::console_port::wire::{ClientMessage, Command, Reader, Refusal, ServerMessage, WireError};
+use crate::console_port::{self, DialError};
 use crate::net::forwarded;
 use crate::net::port::Port;
 
@@ -25,11 +27,42 @@ use crate::net::port::Port;
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Silence after which a tunnel counts as broken.
 pub(super) const SILENCE: Duration = Duration::from_secs(10);
+/// How long a host may take to open a tunnel.
+const OPEN_TIME: Duration = Duration::from_secs(3);
 /// The longest encoded [`State`].
 const STATE_BYTES: usize = 1024;
 
+/// Why there is no tunnel to a host.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TunnelError {
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Refused(String),
+    #[error("it runs another VM, `{0}`")]
+    OtherVm(String),
+    #[error("its version of lockstep cannot forward ports")]
+    Old,
+    #[error("another entry has this one's address")]
+    Taken,
+}
+
+impl TunnelError {
+    pub(super) fn is_final(&self) -> bool {
+        match self {
+            TunnelError::Dial(error) => error.is_final(),
+            TunnelError::Refused(_) | TunnelError::OtherVm(_) | TunnelError::Old => true,
+            TunnelError::Io(_) | TunnelError::Taken => false,
+        }
+    }
+}
+
 /// A message in a tunnel.
 pub(super) enum Message {
+    /// From the entry, before all others: this tunnel is to lead to the other host of the pair.
+    Relay,
     /// The entry's first message: its address, and a random number.
     Hello {
         address: Ipv4Addr,
@@ -48,6 +81,7 @@ impl Message {
     pub(super) async fn write(&self, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let (kind, number, count, payload) = match self {
             Message::Hello { address, token } => (FrameKind::Hello, *token, address.to_bits(), Vec::new()),
+            Message::Relay => (FrameKind::Control, 0, 0, Vec::new()),
             Message::Taken => (FrameKind::Refuse, 0, 0, Vec::new()),
             Message::State(state) => {
                 let payload = bincode::encode_to_vec(state, bincode::config::standard()).map_err(io::Error::other)?;
@@ -68,6 +102,7 @@ impl Message {
         let (frame, _) = read.ok_or(DialError::Closed)?;
         Ok(match frame.kind {
             FrameKind::Hello => Message::Hello { address: frame.count.into(), token: frame.number },
+            FrameKind::Control => Message::Relay,
             FrameKind::Refuse => Message::Taken,
             // A later version may append fields.
             kind @ FrameKind::Attached => {
@@ -82,22 +117,84 @@ impl Message {
     }
 }
 
-/// Serves an entry until it leaves.
+/// Opens a tunnel to a console port. Also returns the name of the VM that is there.
+pub(super) async fn open(host: &str) -> Result<(String, Reader<ReadHalf<Stream>>, WriteHalf<Stream>), TunnelError> {
+    let (mut reader, mut writer) = console_port::open(host, OPEN_TIME).await?;
+    let mut request = Vec::new();
+    ClientMessage::Control(Command::Tunnel).encode(&mut request);
+    writer.write_all(&request).await?;
+    let answer = timeout(OPEN_TIME, reader.server_message()).await.map_err(|_| DialError::Silent)?;
+    let vm = match answer.map_err(DialError::from)?.ok_or(DialError::Closed)? {
+        ServerMessage::Answer(answer) if answer.accepted => answer.text,
+        ServerMessage::Answer(answer) => return Err(TunnelError::Refused(answer.text)),
+        ServerMessage::Refused(Refusal::BadMessage(_)) => return Err(TunnelError::Old),
+        ServerMessage::Refused(refusal) => return Err(DialError::Refused(refusal).into()),
+        _ => return Err(DialError::NotLockstep.into()),
+    };
+    Ok((vm, reader, writer))
+}
+
+/// Serves an entry until it leaves. It gets no relay.
 pub async fn serve(port: Arc<Port>, reader: Reader<impl AsyncRead + Unpin>, writer: impl AsyncWrite + Unpin) {
-    if let Err(error) = exchange(port, reader, writer).await {
+    serve_for(None, port, reader, writer).await
+}
+
+/// The same with a relay to the other host of this VM, if the entry asks for one.
+pub(crate) async fn serve_for(
+    vm: Option<String>,
+    port: Arc<Port>,
+    mut reader: Reader<impl AsyncRead + Unpin>,
+    writer: impl AsyncWrite + Unpin,
+) {
+    let served = async {
+        match (Message::read(&mut reader).await?, vm.zip(port.switch.peer())) {
+            (Message::Hello { address, token }, _) if is_entry(address) => {
+                Ok(exchange(Plug::new(port, address, token), reader, writer).await?)
+            }
+            (Message::Relay, Some((vm, peer))) => relay(&vm, &peer, reader, writer).await,
+            _ => Err(DialError::NotLockstep.into()),
+        }
+    };
+    if let Err(error) = served.await {
         tracing::debug!(%error, "a tunnel is closed");
     }
 }
 
+/// Passes messages between an entry and the console port `peer`. Only those of a tunnel pass, and only to the same VM,
+/// because this host's keys may allow more than the entry's.
+async fn relay(
+    vm: &str,
+    peer: &str,
+    reader: Reader<impl AsyncRead + Unpin>,
+    writer: impl AsyncWrite + Unpin,
+) -> Result<(), TunnelError> {
+    let (there, peers_reader, peers_writer) = open(peer).await?;
+    if there != vm {
+        return Err(TunnelError::OtherVm(there));
+    }
+    tokio::select! {
+        ended = pass(reader, peers_writer) => ended,
+        ended = pass(peers_reader, writer) => ended,
+    }
+}
+
+async fn pass(mut from: Reader<impl AsyncRead + Unpin>, mut to: impl AsyncWrite + Unpin) -> Result<(), TunnelError> {
+    loop {
+        match Message::read(&mut from).await? {
+            // It would lead in a circle.
+            Message::Relay => return Err(DialError::NotLockstep.into()),
+            message => message.write(&mut to).await?,
+        }
+        // The logging channel shares this thread.
+        tokio::task::yield_now().await;
+    }
+}
+
 async fn exchange(
-    port: Arc<Port>,
+    plug: Option<Plug>,
     mut reader: Reader<impl AsyncRead + Unpin>,
     mut writer: impl AsyncWrite + Unpin,
 ) -> Result<(), DialError> {
-    let plug = match Message::read(&mut reader).await? {
-        Message::Hello { address, token } if is_entry(address) => Plug::new(port, address, token),
-        _ => return Err(DialError::NotLockstep),
-    };
     let Some(plug) = plug else { return Ok(Message::Taken.write(&mut writer).await?) };
     let (heard, mut number) = watch::channel(0);
     let reading = async {
@@ -105,7 +202,9 @@ async fn exchange(
             match Message::read(&mut reader).await? {
                 Message::Packets(packets) => plug.send(&packets).await,
                 Message::Heartbeat(new) => _ = heard.send_if_modified(|old| std::mem::replace(old, new) != new),
-                Message::Hello { .. } | Message::Taken | Message::State(_) => return Err(DialError::NotLockstep),
+                Message::Relay | Message::Hello { .. } | Message::Taken | Message::State(_) => {
+                    return Err(DialError::NotLockstep);
+                }
             }
             // The logging channel shares this thread.
             tokio::task::yield_now().await;

@@ -1,7 +1,8 @@
 //! Creates the files of a guest's tree on this host.
 //!
 //! Nothing lands outside the destination: each file is created by one name in a directory that is open, and no symbolic
-//! link is followed. The guest gets no devices here, and no programs that lend their owner's rights.
+//! link is followed. The destination itself is never reached through [a link of an earlier copy](super::links). The guest
+//! gets no devices here, and no programs that lend their owner's rights.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -15,17 +16,23 @@ use anyhow::{Context, anyhow, bail};
 use lockstep_abi::exec::tree::{self, Existing, Head, Place};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat, renameat};
-use nix::sys::stat::{Mode, SFlag, UtimensatFlags, fchmod, mkdirat, utimensat};
+use nix::sys::stat::{Mode, SFlag, UtimensatFlags, fchmod, fstatat, mkdirat, utimensat};
 use nix::sys::time::TimeSpec;
 use nix::unistd::{UnlinkatFlags, fchownat, mkfifoat, symlinkat, unlinkat};
 
+use super::links;
 use super::stream::{self, Entry};
 
 /// Places a tree, whose first file is called `name`, at `destination`.
 pub fn tree(from: &mut impl Read, name: Vec<u8>, destination: &Path, keeps_owners: bool) -> anyhow::Result<()> {
     let mut first = Entry::read_first(from, name)?;
     let cannot = || format!("cannot write {}", destination.display());
+    let parent = |path: &'_ Path| path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new(".")).to_owned();
+    // A guest's link is replaced like any file that it has sent.
+    let is_guests_link = links::is_guests(destination);
+    links::check(&if is_guests_link { parent(destination) } else { destination.into() })?;
     let existing = match destination.metadata() {
+        _ if is_guests_link => Existing::File,
         Ok(found) if found.is_dir() => Existing::Directory,
         Ok(found) if found.is_file() => Existing::File,
         Ok(_) => Existing::Special,
@@ -38,12 +45,12 @@ pub fn tree(from: &mut impl Read, name: Vec<u8>, destination: &Path, keeps_owner
         bail!("the source is a device or a socket");
     }
     // The user's own link at the destination is followed.
-    let resolved = destination.canonicalize().unwrap_or_else(|_| destination.into());
-    let path = match place {
-        Place::Inside => &resolved,
+    let resolved = destination.canonicalize().ok().filter(|_| !is_guests_link).unwrap_or_else(|| destination.into());
+    let path = &match place {
+        Place::Inside => resolved,
         Place::At => {
             first.name = resolved.file_name().with_context(cannot)?.as_bytes().to_vec();
-            resolved.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."))
+            parent(&resolved)
         }
     };
     let directory = openat(AT_FDCWD, path, OFlag::O_PATH | OFlag::O_DIRECTORY, Mode::empty()).with_context(cannot)?;
@@ -92,7 +99,7 @@ impl<R: Read> Extraction<'_, R> {
         let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW;
         let directory = made.and_then(|()| openat(parent, name, flags, Mode::empty())).with_context(cannot)?;
         self.fill(directory.as_fd(), &path, depth)?;
-        let finished = self.set_owner_and_time(parent, name, entry.head);
+        let finished = self.set_owner_and_time(parent, name, entry);
         finished.and_then(|()| fchmod(&directory, permissions(entry.head))).with_context(cannot)
     }
 
@@ -112,18 +119,29 @@ impl<R: Read> Extraction<'_, R> {
                     fchmod(&file, permissions(entry.head))?;
                 }
             }
-            self.set_owner_and_time(parent, temporary, entry.head)?;
+            self.set_owner_and_time(parent, temporary, entry)?;
+            if entry.kind() == SFlag::S_IFLNK
+                && fstatat(parent, temporary, AtFlags::AT_SYMLINK_NOFOLLOW)?.st_mtime_nsec != i64::from(links::MARK_NS)
+            {
+                let name = name.as_bytes().escape_ascii();
+                note!(
+                    "left out the symbolic link {name}: this file system's times are too coarse to mark it as a guest's"
+                );
+                return Ok(unlinkat(parent, temporary, UnlinkatFlags::NoRemoveDir)?);
+            }
             Ok(renameat(parent, temporary, parent, name)?)
         };
         // If the removal fails, the file was never created.
         create().inspect_err(|_| _ = unlinkat(parent, temporary, UnlinkatFlags::NoRemoveDir))
     }
 
-    fn set_owner_and_time(&self, parent: BorrowedFd<'_>, name: &OsStr, head: Head) -> nix::Result<()> {
+    fn set_owner_and_time(&self, parent: BorrowedFd<'_>, name: &OsStr, entry: &Entry) -> nix::Result<()> {
+        let head = entry.head;
         if self.keeps_owners {
             fchownat(parent, name, Some(head.user.into()), Some(head.group.into()), AtFlags::AT_SYMLINK_NOFOLLOW)?;
         }
-        let modified = TimeSpec::from(Duration::from_nanos(head.modified_ns));
+        let modified = Duration::from_nanos(head.modified_ns);
+        let modified = TimeSpec::from(if entry.kind() == SFlag::S_IFLNK { links::marked(modified) } else { modified });
         utimensat(parent, name, &TimeSpec::UTIME_OMIT, &modified, UtimensatFlags::NoFollowSymlink)
     }
 }
@@ -158,6 +176,45 @@ mod tests {
             let _ = tree(&mut &changed[..], b"top".into(), inside.path(), false);
             let _ = super::super::archive::from_tree(&mut &changed[..], b"top".into(), io::sink());
             assert_eq!(directory.path().read_dir().unwrap().count(), 1);
+        }
+    }
+
+    /// Copies one file or link, which is called `kept`.
+    fn copy(mode: u32, text: &str, destination: &Path) -> anyhow::Result<()> {
+        let (mut bytes, target) = (Vec::new(), if mode == 0o120777 { text.into() } else { Vec::new() });
+        Entry { head: Head { mode, ..Head::default() }, name: Vec::new(), target }.write(&mut bytes).unwrap();
+        stream::write_contents(text.as_bytes(), &mut bytes).unwrap();
+        tree(&mut &bytes[..], b"kept".into(), destination, false)
+    }
+
+    #[test]
+    fn only_the_users_own_links_are_followed() {
+        let around = tempfile::tempdir().unwrap();
+        let (at, link, file) = (|path: &str| around.path().join(path), 0o120777, 0o100644);
+        let read = |path: &str| std::fs::read_to_string(at(path)).unwrap();
+        std::fs::create_dir(at("outside")).and_then(|()| std::fs::write(at("outside/kept"), "kept")).unwrap();
+        for target in ["outside/kept", "outside", "outside/new"] {
+            copy(link, target, &at("report")).and_then(|()| copy(file, target, &at("report"))).unwrap();
+            assert_eq!((read("report"), at("report").is_symlink()), (target.into(), false));
+        }
+        copy(link, "outside", &at("report")).unwrap();
+        std::os::unix::fs::symlink("report", at("latest")).unwrap();
+        for path in ["report/", "report/.", "report/kept", "report/../outside", "latest", "latest/kept"] {
+            let refused = copy(file, "changed", &at(path)).unwrap_err().to_string();
+            assert!(refused.contains("copied out of a VM"), "{path}: {refused}");
+        }
+        assert!(tree(&mut &sent(&[("kept", file, "changed")])[..], Vec::new(), &at("report"), false).is_err());
+        for source in ["report/kept", "report/."] {
+            assert!(super::super::pack::tree(&at(source), Vec::new(), false, false, &mut io::sink()).is_err());
+        }
+        std::fs::hard_link(at("outside/kept"), at("hard")).unwrap();
+        copy(file, "changed", &at("hard")).unwrap();
+        assert_eq!((read("outside/kept"), at("outside").read_dir().unwrap().count()), ("kept".into(), 1));
+
+        for (own, target) in [("directory", "outside"), ("file", "outside/kept")] {
+            std::os::unix::fs::symlink(target, at(own)).unwrap();
+            copy(file, own, &at(own)).unwrap();
+            assert_eq!(read("outside/kept"), own);
         }
     }
 

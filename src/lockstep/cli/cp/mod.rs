@@ -2,6 +2,7 @@
 
 mod archive;
 mod extract;
+mod links;
 mod pack;
 mod stream;
 

@@ -13,6 +13,9 @@ use super::stream::{self, Entry};
 
 /// Writes the tree at `path`, whose first file is called `name`.
 pub fn tree(path: &Path, name: Vec<u8>, follows: bool, keeps_owners: bool, to: &mut impl Write) -> anyhow::Result<()> {
+    // Through its link, a guest would get any file of this host.
+    let is_the_link = !follows && path.is_symlink();
+    super::links::check(path.parent().filter(|_| is_the_link).unwrap_or(path))?;
     let found = if follows { fs::metadata(path) } else { fs::symlink_metadata(path) };
     let found = found.with_context(|| format!("cannot read {}", path.display()))?;
     ensure!(is_copied(&found), "{} is a device or a socket", path.display());

@@ -311,6 +311,7 @@ pub fn vm_json(view: &View, name: &str, vm: &Vm, figures: &Figures) -> Value {
         "register": register,
         "spec": vm.spec.as_ref().map(|spec| spec.is.at_next_boot().without_secrets()),
         "running_spec": vm.spec.as_ref().filter(|spec| spec.is.next_boot.is_some()).map(running).map(Spec::without_secrets),
+        "previous_spec": vm.spec.as_ref().and_then(|spec| spec.is.rolled_back()).map(Spec::without_secrets),
         "placement": vm.placement.as_ref().map(|placement| &placement.is),
         "advice": advice(view, name),
         "sides": vm.sides.iter().map(side).collect::<Vec<_>>(),

@@ -51,6 +51,15 @@ pub enum Until {
     Stopped(u64),
 }
 
+/// The error of a guest that cannot boot, or has ended by itself before it had run for [`STARTED_AFTER`].
+#[derive(Debug, thiserror::Error)]
+#[error("{what}. {advice}")]
+pub struct NotStarted {
+    /// What has happened.
+    pub what: String,
+    advice: String,
+}
+
 /// Writes an order for the agents (see [`Managed::write`]). Waits until the VM is in the wanted state, if there is one.
 pub fn order(
     cluster: &ClusterArgs,
@@ -171,6 +180,7 @@ impl Managed {
         let mut views = self.following.views();
         let (mut reported, mut silent, mut down) = (String::new(), false, None);
         let (mut boots, mut arrived_at) = (before.runner().is_none(), None);
+        let (mut running_since, mut has_run) = (None, false);
         let mut interrupted = std::pin::pin!(crate::process::signalled());
         loop {
             let now = views.borrow_and_update().clone();
@@ -185,7 +195,11 @@ impl Managed {
                     let is_down = vm.condition() == Condition::Down && vm.register.is_some() && !ended;
                     down = is_down.then(|| down.unwrap_or_else(Instant::now));
                     let is_sure = down.is_none_or(|since| since.elapsed() >= SURE_AFTER);
-                    let has_arrived = arrived(vm, before, name, until)?;
+                    let has_arrived = arrived(vm, before, name, until, has_run)?;
+                    running_since = vm.runner().map(|_| running_since.unwrap_or_else(Instant::now));
+                    if let Some((runner, since)) = vm.runner().zip(running_since).filter(|_| !has_run) {
+                        has_run = since.elapsed() >= STARTED_AFTER && guest_runs(runner).await;
+                    }
                     boots |= vm.runner().is_none();
                     let runner = vm.runner().filter(|_| has_arrived && boots && until == Until::AsSpecified);
                     arrived_at = runner.map(|_| arrived_at.unwrap_or_else(Instant::now));
@@ -207,7 +221,7 @@ impl Managed {
             // Changes at the same moment are printed as one line.
             tokio::time::sleep(Duration::from_millis(20)).await;
             tokio::select! {
-                () = tokio::time::sleep(SURE_AFTER), if down.is_some() || arrived_at.is_some() => {}
+                () = tokio::time::sleep(SURE_AFTER), if down.is_some() || running_since.is_some() => {}
                 changed = views.changed() => changed.context("the connection to the cluster was closed")?,
                 _ = &mut interrupted => {
                     note!("stopped waiting; the agents continue (see the progress with lockstep vms)");
@@ -224,8 +238,15 @@ async fn has_ended(runner: &Side) -> bool {
     status.is_ok_and(|status| matches!(status.guest, GuestState::Ended(_)))
 }
 
-/// Whether the wanted state is reached. An error means that it cannot be reached any more.
-fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until) -> anyhow::Result<bool> {
+/// Whether a replica says that its guest has not ended.
+async fn guest_runs(runner: &Side) -> bool {
+    let status = request::status(&runner.control, SIDE_PATIENCE).await;
+    status.is_ok_and(|status| !matches!(status.guest, GuestState::Ended(_)))
+}
+
+/// Whether the wanted state is reached. An error means that it cannot be reached any more. `has_run`: a guest was seen
+/// to run for [`STARTED_AFTER`].
+fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until, has_run: bool) -> anyhow::Result<bool> {
     let placement = vm.placement.as_ref().map(|placement| &placement.is);
     if let Until::Stopped(generation) = until {
         let boot = placement.and_then(|placement| placement.boot).unwrap_or(0);
@@ -237,19 +258,27 @@ fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until) -> anyhow::Result<boo
         let is_old = before.placement.as_ref().is_some_and(|before| before.is.number >= placement.number)
             || spec.is.next_boot.is_some();
         let restarts = spec.is.restarts_after(placement);
+        let was_stopped = placement.ended.is_some() && placement.ends_in_a_row() == 0;
+        let failure = |what, advice| match has_run || was_stopped {
+            true => anyhow::anyhow!("{what}. {advice}"),
+            false => NotStarted { what, advice }.into(),
+        };
         match (&placement.ended, &placement.boot_error) {
             (Some(_), _) if restarts && is_old && until == Until::AsSpecified => return Ok(false),
             (Some(end), _) if restarts => {
                 let how = if placement.has_crashed() { "crashed" } else { "ended" };
-                bail!("`{name}` has {how}: {end}. The agents boot it again (--restart)")
+                return Err(failure(
+                    format!("`{name}` has {how}: {end}"),
+                    "The agents boot it again (--restart)".into(),
+                ));
             }
             (Some(end), _) => {
-                bail!("`{name}` no longer runs: {end}. To boot it again: lockstep protect {name} --boot-anew")
+                let advice = format!("To boot it again: lockstep protect {name} --boot-anew");
+                return Err(failure(format!("`{name}` no longer runs: {end}"), advice));
             }
             (None, Some(error)) if !is_old => {
-                bail!(
-                    "`{name}` does not boot: {error}. The agents keep trying; to correct it: lockstep protect {name} …"
-                )
+                let advice = format!("The agents keep trying; to correct it: lockstep protect {name} …");
+                return Err(failure(format!("`{name}` does not boot: {error}"), advice));
             }
             (None, _) => {}
         }

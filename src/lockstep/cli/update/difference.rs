@@ -29,7 +29,7 @@ pub fn between(old: &Spec, new: &Spec) -> Vec<String> {
 }
 
 fn settings(spec: &Spec) -> Settings {
-    let (mut spec, mut settings) = (Spec { next_boot: None, ..spec.clone() }, Settings::new());
+    let (mut spec, mut settings) = (Spec { next_boot: None, previous: None, ..spec.clone() }, Settings::new());
     let restart = spec.restart_name();
     (spec.restart, spec.restart_policy) = (false, None);
     if let Some(guest) = &mut spec.guest {

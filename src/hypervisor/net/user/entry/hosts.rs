@@ -1,61 +1,38 @@
-//! An entry's tunnels: one to each host of the VM, opened again whenever it breaks.
+//! An entry's tunnels: one to each host of the VM, opened again whenever it breaks. While the live host is not
+//! heard, one more leads to it through the other host.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use lockstep_machine::os::task;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Hosts;
 use super::route::{Heard, Identity, Route};
-use crate::console_port::wire::{ClientMessage, Command, Reader, Refusal, ServerMessage};
-use crate::console_port::{self, DialError};
+use crate::console_port::DialError;
+use crate::console_port::wire::Reader;
 use crate::net::port::Port;
-use crate::net::user::tunnel::{self, HEARTBEAT, Message};
+use crate::net::user::tunnel::{self, HEARTBEAT, Message, TunnelError};
 
 /// Stands for the console port of this process.
 const THIS_HOST: &str = "this host";
 /// How many hosts are remembered that only other hosts have named.
 const NAMED: usize = 2;
-/// How long a host may take to open a tunnel.
-const OPEN_TIME: Duration = Duration::from_secs(3);
+/// Silence after which another way to a host is tried.
+const SUSPECT_AFTER: Duration = HEARTBEAT.saturating_mul(2);
+/// The pause before a relay is asked for. The live host may only be the last to answer, or about to be replaced.
+const RELAY_PAUSE: Duration = Duration::from_millis(300);
 /// The shortest and the longest pause before a host is called again.
 const PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(500)];
 /// The bytes that a tunnel within the process holds in each direction.
 const LOCAL_BYTES: usize = 1 << 20;
-
-/// Why there is no tunnel to a host.
-#[derive(Debug, thiserror::Error)]
-enum TunnelError {
-    #[error(transparent)]
-    Dial(#[from] DialError),
-    #[error(transparent)]
-    Io(#[from] io::Error),
-    #[error("{0}")]
-    Refused(String),
-    #[error("it runs another VM, `{0}`")]
-    OtherVm(String),
-    #[error("its version of lockstep cannot forward ports")]
-    Old,
-    #[error("another entry has this one's address")]
-    Taken,
-}
-
-impl TunnelError {
-    fn is_final(&self) -> bool {
-        match self {
-            TunnelError::Dial(error) => error.is_final(),
-            TunnelError::Refused(_) | TunnelError::OtherVm(_) | TunnelError::Old => true,
-            TunnelError::Io(_) | TunnelError::Taken => false,
-        }
-    }
-}
 
 /// Keeps the tunnels, for ever.
 pub async fn follow(hosts: Hosts, route: watch::Sender<Route>) {
@@ -68,6 +45,9 @@ pub async fn follow(hosts: Hosts, route: watch::Sender<Route>) {
     };
     let (wanted, mut changes) = (watch::Sender::new(BTreeSet::new()), route.subscribe());
     let (mut named, mut tasks) = (VecDeque::new(), JoinSet::new());
+    if port.is_none() {
+        tasks.spawn(task::any(keep_relay(route.clone())));
+    }
     loop {
         let known: BTreeSet<String> = {
             let route = changes.borrow_and_update();
@@ -106,7 +86,7 @@ async fn keep_tunnel(
     while wanted.borrow().contains(&host) {
         let Err(error) = match &port {
             Some(port) => local(port.clone(), &route).await,
-            None => remote(&host, &route).await,
+            None => remote(&host, None, &route).await,
         };
         let failed = Heard::Failed { why: error.to_string(), is_final: error.is_final() };
         let before = route.borrow().hosts.get(&host).cloned();
@@ -124,6 +104,24 @@ async fn keep_tunnel(
     route.send_modify(|route| _ = route.hosts.remove(&host));
 }
 
+/// Keeps a tunnel to the live host through the other one, whenever there is no direct one.
+async fn keep_relay(route: watch::Sender<Route>) {
+    let mut changes = route.subscribe();
+    while changes.wait_for(|route| route.detour().is_some()).await.is_ok() {
+        sleep(RELAY_PAUSE).await;
+        let Some(detour) = route.borrow().detour() else { continue };
+        let (through, host) = &detour;
+        let name = format!("{host} through {through}");
+        route.send_modify(|route| route.relayed = Some(name.clone()));
+        tokio::select! {
+            Err(error) = remote(through, Some(&name), &route) => tracing::debug!(name, %error, "there is no relay"),
+            _ = changes.wait_for(|route| route.detour().as_ref() != Some(&detour)) => {}
+        }
+        // An error can only be that of a stack for another host, whose own task meets it too.
+        let _ = change(&route, Route::end_relay);
+    }
+}
+
 fn change(route: &watch::Sender<Route>, action: impl FnOnce(&mut Route) -> io::Result<()>) -> io::Result<()> {
     let mut result = Ok(());
     route.send_modify(|route| result = action(route));
@@ -137,25 +135,18 @@ async fn local(port: Arc<Port>, route: &watch::Sender<Route>) -> Result<Infallib
     exchange(THIS_HOST, Reader::new(reader), writer, route).await
 }
 
-async fn remote(host: &str, route: &watch::Sender<Route>) -> Result<Infallible, TunnelError> {
-    let (mut reader, mut writer) = console_port::open(host, OPEN_TIME).await?;
-    let mut request = Vec::new();
-    ClientMessage::Control(Command::Tunnel).encode(&mut request);
-    writer.write_all(&request).await?;
-    let answer = timeout(OPEN_TIME, reader.server_message()).await.map_err(|_| DialError::Silent)?;
-    let vm = match answer.map_err(DialError::from)?.ok_or(DialError::Closed)? {
-        ServerMessage::Answer(answer) if answer.accepted => answer.text,
-        ServerMessage::Answer(answer) => return Err(TunnelError::Refused(answer.text)),
-        ServerMessage::Refused(Refusal::BadMessage(_)) => return Err(TunnelError::Old),
-        ServerMessage::Refused(refusal) => return Err(DialError::Refused(refusal).into()),
-        _ => return Err(DialError::NotLockstep.into()),
-    };
+/// With `relayed`, the tunnel has that name, and leads on to the peer of `host`.
+async fn remote(host: &str, relayed: Option<&str>, route: &watch::Sender<Route>) -> Result<Infallible, TunnelError> {
+    let (vm, reader, mut writer) = tunnel::open(host).await?;
     // The port of a replica that has ended may be given to one of another VM.
     route.send_modify(|route| _ = route.vm.get_or_insert_with(|| vm.clone()));
     if route.borrow().vm.as_ref() != Some(&vm) {
         return Err(TunnelError::OtherVm(vm));
     }
-    exchange(host, reader, writer, route).await
+    if relayed.is_some() {
+        Message::Relay.write(&mut writer).await?;
+    }
+    exchange(relayed.unwrap_or(host), reader, writer, route).await
 }
 
 async fn exchange(
@@ -180,7 +171,19 @@ async fn read(
     route: &watch::Sender<Route>,
 ) -> Result<Infallible, TunnelError> {
     loop {
-        match Message::read(reader).await? {
+        let mut reading = pin!(Message::read(reader));
+        let message = match timeout(SUSPECT_AFTER, &mut reading).await {
+            Ok(message) => message,
+            Err(_) => {
+                change(route, |route| route.suspect(host, true))?;
+                let message = reading.await;
+                if message.is_ok() {
+                    change(route, |route| route.suspect(host, false))?;
+                }
+                message
+            }
+        };
+        match message? {
             Message::Packets(packets) => {
                 let peer = route.borrow().peer.clone();
                 peer.iter().for_each(|peer| peer.with(|inner| packets.iter().for_each(|packet| inner.receive(packet))));
@@ -195,7 +198,7 @@ async fn read(
                 change(route, |route| route.yield_address(identity))?;
                 return Err(TunnelError::Taken);
             }
-            Message::Hello { .. } => return Err(DialError::NotLockstep.into()),
+            Message::Relay | Message::Hello { .. } => return Err(DialError::NotLockstep.into()),
         }
     }
 }

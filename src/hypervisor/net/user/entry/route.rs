@@ -1,6 +1,6 @@
 //! What an entry knows of the VM's hosts, and to which of them it sends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -43,6 +43,10 @@ pub struct Route {
     pub vm: Option<String>,
     /// By console port.
     pub hosts: BTreeMap<String, Heard>,
+    /// The one of `hosts` that is reached through another.
+    pub relayed: Option<String>,
+    /// The hosts whose tunnels are open, but have been silent for too long.
+    silent: BTreeSet<String>,
     current: Option<(String, Live)>,
     /// There is one from the moment when the guest is first found.
     pub peer: Option<Arc<Peer>>,
@@ -54,7 +58,8 @@ pub struct Route {
 impl Route {
     pub fn new() -> io::Result<Self> {
         let (identity, hosts) = (Identity::random()?, BTreeMap::new());
-        Ok(Route { identity, vm: None, hosts, current: None, peer: None, barrier: 0, passed: 0 })
+        let (relayed, silent) = Default::default();
+        Ok(Route { identity, vm: None, hosts, relayed, silent, current: None, peer: None, barrier: 0, passed: 0 })
     }
 
     /// The host that gets the packets.
@@ -90,13 +95,43 @@ impl Route {
         Some(reasons.collect::<Vec<_>>().join("; "))
     }
 
-    /// Notes news of a host, and follows the guest.
+    /// If no live host is heard directly: a host that is heard, and its peer.
+    pub fn detour(&self) -> Option<(String, String)> {
+        let is_heard = |host: &String| self.relayed.as_ref() != Some(host) && !self.silent.contains(host);
+        let heard = || self.states().filter(|(host, _)| is_heard(host));
+        if heard().any(|(_, state)| state.live.is_some()) {
+            return None;
+        }
+        heard().find_map(|(host, state)| Some((host.clone(), state.peer.clone()?)))
+    }
+
+    /// Forgets the relayed tunnel.
+    pub fn end_relay(&mut self) -> io::Result<()> {
+        if let Some(name) = self.relayed.take() {
+            self.hosts.remove(&name);
+            self.silent.remove(&name);
+        }
+        self.follow()
+    }
+
+    /// Notes that a tunnel has fallen silent, or is heard again.
+    pub fn suspect(&mut self, host: &str, is_silent: bool) -> io::Result<()> {
+        _ = if is_silent { self.silent.insert(host.into()) } else { self.silent.remove(host) };
+        self.follow()
+    }
+
+    /// Notes news of a host.
     pub fn hear(&mut self, host: &str, heard: Heard) -> io::Result<()> {
         self.hosts.insert(host.into(), heard);
+        self.suspect(host, false)
+    }
+
+    /// Chooses the host that gets the packets.
+    fn follow(&mut self) -> io::Result<()> {
         let live =
             self.states().filter_map(|(host, state)| Some((host.clone(), state.live?, state.address?, state.mtu)));
-        let Some((host, live, guest, mtu)) =
-            live.max_by_key(|(name, live, ..)| (live.generation, self.host() == Some(name)))
+        let Some((host, live, guest, mtu)) = live
+            .max_by_key(|(name, live, ..)| (live.generation, !self.silent.contains(name), self.host() == Some(name)))
         else {
             self.current = None;
             return Ok(());

@@ -180,6 +180,12 @@ async fn route(site: &Content, method: &Method, path: &str, may_act: bool) -> Re
         return Ok(answer);
     }
     let ok = StatusCode::OK;
+    let records = |mut records: Value| {
+        if !may_act {
+            lockstep_ensemble::redact::guests_output(&mut records);
+        }
+        json_with(ok, &records)
+    };
     Ok(match parts[..] {
         [""] => answer_with(ok, "text/html; charset=utf-8", PAGE),
         ["metrics"] => answer_with(ok, metrics::CONTENT_TYPE, site.reported().await.1),
@@ -188,8 +194,8 @@ async fn route(site: &Content, method: &Method, path: &str, may_act: bool) -> Re
             Err(reason) => json_with(StatusCode::SERVICE_UNAVAILABLE, &json!({ "ready": false, "reason": reason })),
         },
         ["api", "openapi.json"] => answer_with(ok, JSON, OPENAPI),
-        ["api", "cluster"] => json_with(ok, &site.data.cluster().await.map_err(unavailable)?),
-        ["api", "vms", vm, "events"] => json_with(ok, &site.data.events(vm).await.map_err(unavailable)?),
+        ["api", "cluster"] => records(site.data.cluster().await.map_err(unavailable)?),
+        ["api", "vms", vm, "events"] => records(site.data.events(vm).await.map_err(unavailable)?),
         ["api", "vms", _, "logs"] if !may_act => return Err((StatusCode::FORBIDDEN, NO_LOGS.into())),
         ["api", "vms", vm, "logs"] => match site.data.logs(vm).await {
             Some(logs) => json_with(ok, &logs.map_err(unavailable)?),

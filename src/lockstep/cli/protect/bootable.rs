@@ -1,0 +1,96 @@
+//! Checks a VM's next guest before `lockstep update` stops the one that runs: its image, and its program.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use lockstep_cluster::files::{self, Directory, image_name};
+use lockstep_cluster::images;
+use lockstep_cluster::spec::{Guest, Spec};
+use lockstep_cluster::view::View;
+use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_image::cache;
+use lockstep_image::roots::{RootId, Roots};
+
+use crate::cli::shared::linux_args::LinuxArgs;
+use crate::cli::shared::pull;
+
+/// Fails if it is certain that the guest of `next` cannot boot. `running` shows what is known to work.
+pub(super) async fn check(view: &View, running: &Spec, next: &Spec) -> anyhow::Result<()> {
+    let Some(guest) = &next.guest else { return Ok(()) };
+    let mut program = LinuxArgs::from_options(&guest.options)?;
+    if let Some(old) = &running.guest
+        && (&old.name, &old.root, &old.image, &old.arguments)
+            == (&guest.name, &guest.root, &guest.image, &guest.arguments)
+        && finds_program_by(&LinuxArgs::from_options(&old.options)?) == finds_program_by(&program)
+    {
+        return Ok(());
+    }
+    let Some(image) = &guest.image else {
+        let path = Path::new(guest.root.as_ref().unwrap_or(&guest.name));
+        ensure!(!path.is_absolute() || may_be_on_a_host(view, path).await, "no host has {}", path.display());
+        return Ok(());
+    };
+    let disk = next.disk.as_ref().map(|disk| disk.parse::<DiskSpec>()).transpose().context("--disk")?;
+    program.root = match copy_here(guest, image.id) {
+        Some(path) => Some(path),
+        // Only the hosts have the file, and they do not send it by its path.
+        None if image.is_file => return Ok(()),
+        None => Some(fetch(view, image.id).await?),
+    };
+    // The warnings about its data were given when the image was chosen.
+    program.start.is_disposable = true;
+    // This is what the host does before the boot. The disk's sizes only go into the kernel's command line.
+    program.boot(None, &guest.arguments, &vec![0; disk.map_or(0, |disk| 1 + disk.also.len())]).map(drop)
+}
+
+/// Fails if the file of `--root` has been replaced since `spec` was written. Its hosts would boot the new file.
+pub(super) async fn check_unreplaced(view: &View, spec: &Spec) -> anyhow::Result<()> {
+    let Some(Guest { root: Some(root), image: Some(image), .. }) = &spec.guest else { return Ok(()) };
+    if !image.is_file || RootId::of(Path::new(root)).ok().is_none_or(|found| found == image.id) {
+        return Ok(());
+    }
+    for (_, address) in images::ports(view) {
+        // A host without a file at that path has got the image by its digest.
+        let kept = files::list(&address, Directory::Images).await.unwrap_or_default();
+        if kept.iter().any(|file| file.name == image_name(image.id.digest))
+            && matches!(files::has_file(&address, Path::new(root)).await, Ok(false))
+        {
+            return Ok(());
+        }
+    }
+    bail!("{root} has been replaced since the previous version ran: name a copy of the old file with --root")
+}
+
+/// The options that decide which file is the program.
+fn finds_program_by(program: &LinuxArgs) -> impl PartialEq + use<> {
+    let path = program.env.iter().rfind(|variable| variable.starts_with("PATH=")).cloned();
+    (path, program.workdir.clone(), program.start.entrypoint.clone(), program.volume.clone())
+}
+
+/// Whether a host has this file, or one of them does not say.
+async fn may_be_on_a_host(view: &View, path: &Path) -> bool {
+    for agent in view.hosts.values().filter_map(|host| host.record.as_ref()) {
+        let Some(address) = &agent.control else { return true };
+        if !matches!(files::has_file(address, path).await, Ok(false)) {
+            return true;
+        }
+    }
+    false
+}
+
+/// A file of this computer with the guest's image.
+fn copy_here(guest: &Guest, id: RootId) -> Option<PathBuf> {
+    let used = cache::directory().map(|cache| cache.join(cache::INDEX).join(id.to_string()));
+    let named = guest.root.iter().map(PathBuf::from).filter(|path| path.is_absolute());
+    named.chain(used).find(|path| RootId::of(path).is_ok_and(|found| found == id))?.canonicalize().ok()
+}
+
+/// Gets an image from the hosts.
+async fn fetch(view: &View, id: RootId) -> anyhow::Result<PathBuf> {
+    let cache = cache::directory().context("nowhere to keep an image: neither XDG_CACHE_HOME nor HOME is set")?;
+    let (roots, bar) = (Roots::at(cache.join("fetched")), pull::bar(id.bytes));
+    let fetched = images::fetch(&images::ports(view), id, &roots, |at| bar.set_position(at)).await;
+    bar.finish_and_clear();
+    roots.tidy(&[id].into());
+    fetched
+}
