@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::Output;
 
 use lockstep::testbed::keys;
-use lockstep::testbed::process::{Process, lockstep, lockstep_at, program, run};
+use lockstep::testbed::process::{Process, lockstep, lockstep_at, program};
 use lockstep::testbed::store::Store;
 use nix::unistd::{Uid, setfsuid};
 use support::linux::busybox_image;
@@ -150,7 +150,8 @@ fn another_user_finds_a_crashed_guests_last_lines_nowhere() {
     for (directory, kinds) in
         [(cluster.agents.data("alpha"), [".log", ".side"]), (files.path().into(), ["outcome", "events"])]
     {
-        let found = run(&format!("grep -rl {secret} {}", directory.display())).unwrap();
+        let found = std::process::Command::new("grep").args(["-rl", secret]).arg(directory).output().unwrap();
+        let found = String::from_utf8(found.stdout).unwrap();
         assert!(kinds.iter().all(|kind| found.contains(kind)), "{found}");
         for file in found.lines() {
             assert_eq!(std::fs::metadata(file).unwrap().permissions().mode() & 0o007, 0, "{file}");

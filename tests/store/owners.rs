@@ -60,7 +60,7 @@ fn a_volume_is_deleted_when_its_user_was_killed_and_not_before() {
     let mut owner = Process::start("machine", command, None).unwrap();
     eventually("it has the volume", || store.volume("list --json").ok().filter(|it| it.contains("\"is_live\":true")));
     // For this, the nodes connect to each other as clients.
-    (0..3).for_each(|node| drop(run(&format!("nbdcopy {} null:", store.nbd(node))).unwrap()));
+    (0..3).for_each(|node| run(&format!("nbdcopy {} null:", store.nbd(node))).unwrap());
     let refused = format!("{:#}", store.volume("delete v").unwrap_err());
     assert!(refused.contains("a process is connected"), "{refused}");
     owner.kill();
