@@ -33,12 +33,14 @@
 //! | [`history`] | the events of a VM |
 //! | [`figures`] | asks the replicas for their status |
 //! | [`versions`] | finds out which version each process runs |
+//! | [`host_report`] | what a host observes of its own disks and processes |
 //! | [`files`] | the port at which an agent serves images, logs and recordings |
 //! | [`space`] | limits an agent's files, and says what uses the space of each host |
 //! | [`ingress`] | opens the published ports of all VMs on a host |
 //! | [`logs`] | merges a VM's output from the files of all agents |
 //! | [`recovery`] | the records of a new cluster that one host makes of an old one |
 //! | [`agent`] | the daemon that starts and protects the VMs |
+//! | [`health`] | says what is wrong now, and what the next loss would stop |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 #![allow(clippy::disallowed_methods, reason = "this module connects lockstep with the host")]
 
@@ -50,7 +52,9 @@ pub mod background;
 pub mod figures;
 pub mod files;
 pub mod follow;
+pub mod health;
 pub mod history;
+pub mod host_report;
 pub mod images;
 pub mod ingress;
 pub mod logs;

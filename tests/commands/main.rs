@@ -12,6 +12,7 @@ mod console_input;
 mod console_wire;
 mod documentation;
 mod guides;
+mod health;
 mod kernel_layers;
 mod layers;
 mod limits;

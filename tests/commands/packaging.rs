@@ -32,6 +32,7 @@ fn an_installation_is_whole() {
         assert!(read(&format!("usr/share/doc/lockstep/{page}")).starts_with("# "), "{page}");
     }
     assert!(read("usr/lib/sysusers.d/lockstep.conf").starts_with("u lockstep-arbiter "));
+    assert!(read("usr/share/lockstep/alerts.yml").contains("alert: LockstepDiskWillFill"));
     for unit in UNITS {
         let text = read(&format!("usr/lib/systemd/system/lockstep-{unit}.service"));
         let mut commands = text.lines().filter_map(|line| line.strip_prefix("ExecStart="));

@@ -23,6 +23,7 @@
 //! | [`reconciler`] | which processes to start or stop on this host |
 //! | [`times`] | how long each state has lasted |
 //! | [`process_table`] | the processes that the agent has started |
+//! | [`reporter`] | examines the host's disks, and why its storage node has ended |
 //! | `images` | the root images of this host |
 //! | [`plug`] | TAP devices, the uplink |
 //! | `routes` | moves routed addresses to this host |
@@ -42,6 +43,7 @@ pub mod plug;
 mod presence;
 pub mod process_table;
 pub mod reconciler;
+pub mod reporter;
 mod routes;
 pub mod run;
 pub mod scheduler;

@@ -30,7 +30,7 @@ pub const MANAGED_VARIABLE: &str = "LOCKSTEP_MANAGED";
 
 /// The files with the processes of the host's storage node and of its [ingress](crate::ingress). Their output is in
 /// the same with `.log`.
-const NODE: &str = "storage.node";
+pub(super) const NODE: &str = "storage.node";
 const INGRESS: &str = "ports.ingress";
 /// The file in which the ingress reports the ports that it cannot open.
 const CLOSED_PORTS: &str = "ports.ingress.closed";

@@ -11,6 +11,7 @@ use lockstep_transport::{Service, Stream};
 use tokio::time::timeout;
 
 use super::{Answer, Directory, Listed, PATIENCE, Request, image_name, is_name, receive_file, send, send_file};
+use crate::host_report::HostReport;
 
 /// How long an agent may take to accept a connection. A host that is down does not refuse it.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
@@ -92,6 +93,14 @@ pub async fn has_file(address: &str, path: &Path) -> Result<bool, FilesError> {
 pub(crate) async fn usage(address: &str) -> Result<Vec<FileSystemUsage>, FilesError> {
     match ask(address, Request::Usage).await? {
         (_, Answer::Usage(json)) => serde_json::from_str(&json).map_err(|_| FilesError::NoAgent),
+        _ => Err(FilesError::NoAgent),
+    }
+}
+
+/// What the agent at `address` observes of its host.
+pub async fn report(address: &str) -> Result<HostReport, FilesError> {
+    match ask(address, Request::Report).await? {
+        (_, Answer::Report(json)) => serde_json::from_str(&json).map_err(|_| FilesError::NoAgent),
         _ => Err(FilesError::NoAgent),
     }
 }

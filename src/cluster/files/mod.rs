@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub(crate) use client::usage;
-pub use client::{FilesError, fetch, has_file, list, put};
+pub use client::{FilesError, fetch, has_file, list, put, report};
 use lockstep_arbiter::names::escape;
 use serde::{Deserialize, Serialize};
 pub use server::{DEFAULT_PORT, Server};
@@ -87,6 +87,8 @@ enum Request {
     HasFile(PathBuf),
     /// What uses the host's space.
     Usage,
+    /// The agent's [report on its host](crate::host_report).
+    Report,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -100,6 +102,8 @@ enum Answer {
     Stored,
     /// A list of [`FileSystemUsage`](lockstep_store::space::usage::FileSystemUsage) in JSON, so that it can grow.
     Usage(String),
+    /// The report, as JSON.
+    Report(String),
 }
 
 /// Whether a file of this name is served. No such name leads out of its directory. Unfinished files begin with a dot.

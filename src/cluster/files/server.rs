@@ -22,6 +22,7 @@ use tempfile::NamedTempFile;
 use tokio::sync::Semaphore;
 
 use super::{Answer, Directory, Listed, Request, UNKNOWN_REQUEST, blocking, is_name, receive_file, send, send_file};
+use crate::agent::reporter::Reporter;
 
 /// The port of an agent, if it is free.
 pub const DEFAULT_PORT: u16 = 7730;
@@ -40,6 +41,7 @@ pub struct Server {
     listener: Listener,
     data: Arc<Path>,
     count: Count,
+    reporter: Option<Arc<Reporter>>,
 }
 
 impl Server {
@@ -52,12 +54,17 @@ impl Server {
             Err(error) if error.kind() == ErrorKind::AddrInUse && port.is_none() => bind(0).await?,
             bound => bound?,
         };
-        Ok(Server { listener, data: data.into(), count: Arc::new(|| Err(io::Error::other("it counts no files"))) })
+        Ok(Server { listener, data: data.into(), reporter: None, count: Arc::new(|| Err(io::Error::other("it counts no files"))) })
     }
 
     /// Has it answer with the result of `count` when it is asked what uses the host's space.
     pub fn with_usage(self, count: impl Fn() -> io::Result<Vec<FileSystemUsage>> + Send + Sync + 'static) -> Self {
         Server { count: Arc::new(count), ..self }
+    }
+
+    /// Also serves the reports of this reporter.
+    pub fn with_reporter(self, reporter: Reporter) -> Self {
+        Server { reporter: Some(Arc::new(reporter)), ..self }
     }
 
     /// Where it listens.
@@ -76,9 +83,9 @@ impl Server {
                 let _ = send(&mut stream, &Answer::Refused(format!("it serves {MOST_REQUESTS} others"))).await;
                 continue;
             };
-            let (data, count) = (self.data.clone(), self.count.clone());
+            let (data, count, reporter) = (self.data.clone(), self.count.clone(), self.reporter.clone());
             task::spawn(async move {
-                if let Err(error) = answer(&mut stream, request, &data, count).await {
+                if let Err(error) = answer(&mut stream, request, &data, count, reporter.as_deref()).await {
                     tracing::info!(%error, "a request for a file has failed");
                 }
                 drop(place);
@@ -107,6 +114,7 @@ fn permit(client: &Stream, request: &Request) -> Result<(), String> {
         Request::Fetch(directory, name, _) => (directory, Some(name)),
         Request::PutImage(name, _) => (&Directory::Images, Some(name)),
         Request::HasFile(_) | Request::Usage => (&Directory::Images, None),
+        Request::Report => return Ok(()),
     };
     if name.is_some_and(|name| !is_name(name)) {
         return Err("that is no name of a file".into());
@@ -117,7 +125,7 @@ fn permit(client: &Stream, request: &Request) -> Result<(), String> {
     Ok(())
 }
 
-async fn answer(stream: &mut Stream, request: Request, data: &Path, count: Count) -> io::Result<()> {
+async fn answer(stream: &mut Stream, request: Request, data: &Path, count: Count, reporter: Option<&Reporter>) -> io::Result<()> {
     let answer = match request {
         Request::List(directory) => {
             let path = directory.path(data);
@@ -140,6 +148,12 @@ async fn answer(stream: &mut Stream, request: Request, data: &Path, count: Count
                 Err(error) => Err(error),
             }
         }
+        Request::Report => match reporter {
+            Some(reporter) => {
+                serde_json::to_string(&reporter.report().await).map(Answer::Report).map_err(io::Error::from)
+            }
+            None => Ok(Answer::Missing),
+        },
         Request::HasFile(path) => {
             blocking(move || Ok(if path.is_file() { Answer::Stored } else { Answer::Missing })).await
         }

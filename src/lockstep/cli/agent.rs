@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
+use lockstep_cluster::agent::reporter::Reporter;
 use lockstep_cluster::agent::run::{self, Settings};
 use lockstep_cluster::files::Server;
 use lockstep_cluster::process::Process;
@@ -250,7 +251,8 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
         settings.host.control = Some(files.address()?.to_string());
         let space = AgentSpace::new(&settings.data).counting(count_others(&settings));
         let counted = space.clone();
-        task::spawn(files.with_usage(move || counted.usage()).serve());
+        let reporter = Reporter::start(&settings.data, settings.store.as_deref()).context("cannot start a thread")?;
+        task::spawn(files.with_usage(move || counted.usage()).with_reporter(reporter).serve());
         args.http.serve_agent(name.clone(), sessions.clone()).await?;
         anyhow::Ok(
             run::run_with_space(settings, args.route_command, space, sessions, async { _ = stopped.await }).await?,

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use super::shared::cluster::{ClusterArgs, advices, look_and_ask, vm_json, vms_table};
+use super::shared::cluster::{ClusterArgs, assessed_vm_json, assessed_vms_table, findings, look_and_assess};
 use crate::process::runtime;
 
 /// List the VMs of a cluster: their hosts, their protection, and the lag of their backups.
@@ -20,14 +20,14 @@ pub struct VmsArgs {
 
 /// Runs `lockstep vms`.
 pub fn run(args: VmsArgs) -> anyhow::Result<ExitCode> {
-    let (view, figures) = runtime()?.block_on(look_and_ask(&args.cluster))?;
+    let (seen, health) = runtime()?.block_on(look_and_assess(&args.cluster))?;
     if args.json {
-        let lines = view.vms.iter().map(|(name, vm)| format!("{}\n", vm_json(&view, name, vm, &figures)));
+        let lines = health.vms.keys().map(|name| format!("{}\n", assessed_vm_json(&seen, &health, name)));
         super::print(&lines.collect::<String>())?;
-    } else if view.vms.is_empty() {
+    } else if health.vms.is_empty() {
         note!("no VMs are known to {}", args.cluster.arbiter);
     } else {
-        super::print(&format!("{}{}", vms_table(&view, &figures), advices(&view)))?;
+        super::print(&format!("{}{}", assessed_vms_table(&seen.view, &seen.figures, &health), findings(&health)))?;
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -12,6 +12,7 @@ use anyhow::Context;
 use lockstep_arbiter::uri::OWN_CLUSTER;
 use lockstep_cluster::agent::process_table::{installed_program, processes_of};
 use lockstep_cluster::background::Background;
+use lockstep_cluster::host_report::Service;
 use lockstep_hypervisor::output::messages;
 use lockstep_hypervisor::output::wait::{self, Wait};
 use lockstep_machine::os::task;
@@ -27,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::local::{self, AGENT_OPTIONS, DATA, MEMBER_PORT, Membership, PEER_PORT, VM_PORTS};
 use super::port::{self, News};
 use super::record::Arbiters;
+use super::report::Reporter;
 use super::{copies, seats};
 
 /// Time between two looks at the processes, and at a group of arbiters that is changing.
@@ -64,9 +66,10 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
     let listener = TcpListener::bind((any, MEMBER_PORT)).await;
     let listener = listener.with_context(|| format!("cannot listen on TCP port {MEMBER_PORT}"))?;
     let for_newcomers = Arc::new(OnceLock::new());
-    task::spawn(port::serve(listener, for_newcomers.clone()));
-    let arbiter = Process { is_realtime: true, ..Process::default() };
-    let mut processes = Processes { arbiter, agent: Process::default() };
+    let reporter = Reporter::start(Path::new(DATA)).context("cannot start a thread")?;
+    task::spawn(port::serve(listener, for_newcomers.clone(), reporter.clone()));
+    let arbiter = Process { is_realtime: true, ..Process::new(Service::Arbiter, &reporter) };
+    let mut processes = Processes { arbiter, agent: Process::new(Service::Agent, &reporter) };
     let work = async {
         if !catch_up(&me.id).await {
             return anyhow::Ok(End::Removed);
@@ -291,8 +294,9 @@ fn agent_arguments(name: &str, me: &Member, address: IpAddr) -> Vec<String> {
 }
 
 /// A child that is started again when it ends, and ends with the daemon.
-#[derive(Default)]
 struct Process {
+    service: Service,
+    reporter: Arc<Reporter>,
     child: Option<Child>,
     /// What it was started for.
     purpose: Option<String>,
@@ -302,6 +306,10 @@ struct Process {
 }
 
 impl Process {
+    fn new(service: Service, reporter: &Arc<Reporter>) -> Self {
+        Process { service, reporter: reporter.clone(), child: None, purpose: None, started: None, is_realtime: false }
+    }
+
     fn runs(&mut self) -> bool {
         self.child.take_if(|child| !matches!(child.try_wait(), Ok(None)));
         self.child.is_some()
@@ -317,6 +325,9 @@ impl Process {
         command.args(arguments()).envs(lockstep_transport::environment()).env_remove("LOCKSTEP_ARBITER");
         // Ctrl-C is for the daemon, which ends its children in order.
         command.current_dir("/").stdin(Stdio::null()).process_group(0);
+        if let Ok(relay) = self.reporter.relay(self.service) {
+            command.stderr(relay);
+        }
         let is_realtime = self.is_realtime;
         // SAFETY: between fork and exec, the closure only makes system calls, which do not touch the parent's memory.
         unsafe {

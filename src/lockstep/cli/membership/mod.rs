@@ -10,7 +10,8 @@
 //! | `port` | a daemon's port, for newcomers and for members that missed a change |
 //! | `seats` | decides who runs an arbiter |
 //! | `copies` | adds storage nodes to volumes, and takes them out |
-//! | `survival` | what the loss of some hosts would do |
+//! | `report` | what a daemon observes of its disk and its children |
+//! | `survey` | what a removal has to move, and where |
 //! | `daemon`, `service` | the daemon, and how it is started |
 //! | `enrol`, `status`, `remove`, `recover` | the commands |
 
@@ -22,10 +23,11 @@ mod port;
 mod record;
 mod recover;
 mod remove;
+mod report;
 mod seats;
 mod service;
 mod status;
-mod survival;
+mod survey;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -34,6 +36,7 @@ use anyhow::ensure;
 use lockstep_transport::enrolment::Token;
 
 use self::enrol::{Contact, HostArgs};
+pub(super) use self::report::ask_daemons;
 use super::shared::units;
 
 /// Make a cluster of hosts, see what it would survive, and add or remove hosts.
@@ -95,6 +98,9 @@ enum ClusterCommand {
         /// Print one JSON object, for programs
         #[arg(long)]
         json: bool,
+        /// Exit with status 1 if something does not work, or has less redundancy than it is set up to have
+        #[arg(long)]
+        check: bool,
     },
     /// Move a host's VMs, data and arbiter to the others, and revoke its keys. The host may be dead
     ///
@@ -128,7 +134,7 @@ pub fn run(args: ClusterCommandArgs) -> anyhow::Result<ExitCode> {
         ClusterCommand::Login { contact, name } => enrol::login(&contact, name)?,
         ClusterCommand::Token { valid } => enrol::token(valid)?,
         ClusterCommand::Start { foreground } => service::start(foreground)?,
-        ClusterCommand::Status { json } => return status::run(json),
+        ClusterCommand::Status { json, check } => return status::run(json, check),
         ClusterCommand::Remove { name, cancel } => remove::run(&name, cancel)?,
         ClusterCommand::Recover(args) => recover::run(&args)?,
     }

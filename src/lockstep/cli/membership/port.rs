@@ -8,6 +8,8 @@
 //! server: a `Greeting`
 //! client: with a token, an `Application`
 //! server: the roster that lists the client
+//! client: as a member, it may send `r`
+//! server: a `HostReport`; an earlier release closes the connection instead
 //! ```
 
 use std::collections::BTreeMap;
@@ -17,6 +19,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use lockstep_cluster::host_report::{DISK_PATIENCE, HostReport};
 use lockstep_transport::accept::Acceptor;
 use lockstep_transport::enrolment::{self, ID_LETTERS, Token};
 use lockstep_transport::roster::{self, Kind, Member, Roster};
@@ -30,10 +33,12 @@ use tokio::time::timeout;
 
 use super::local::{MEMBER_PORT, now_s};
 use super::record::{Arbiters, Record};
+use super::report::Reporter;
 
 const MAGIC: &[u8; 8] = b"lockstep";
 const BY_TOKEN: u8 = b't';
 const AS_MEMBER: u8 = b'm';
+const WANTS_REPORT: u8 = b'r';
 
 /// Time limit for a connection to be accepted, and for a member's question.
 const ANSWER_TIME: Duration = Duration::from_secs(3);
@@ -86,12 +91,12 @@ async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> 
 }
 
 /// Serves the port for ever. Newcomers are turned away until there are `arbiters`.
-pub async fn serve(listener: TcpListener, arbiters: Arc<OnceLock<Arbiters>>) {
+pub async fn serve(listener: TcpListener, arbiters: Arc<OnceLock<Arbiters>>, reporter: Arc<Reporter>) {
     let mut acceptor = Acceptor::<()>::with_time("members and newcomers", APPLICATION_TIME);
     let talk = |socket, from| {
-        let arbiters = arbiters.get().cloned();
+        let (arbiters, reporter) = (arbiters.get().cloned(), reporter.clone());
         async move {
-            if let Err(error) = answer(socket, arbiters).await {
+            if let Err(error) = answer(socket, arbiters, &reporter).await {
                 tracing::debug!(%from, "a connection to the daemon has ended: {error:#}");
             }
             None
@@ -100,7 +105,7 @@ pub async fn serve(listener: TcpListener, arbiters: Arc<OnceLock<Arbiters>>) {
     acceptor.next(|| listener.accept(), talk).await;
 }
 
-async fn answer(mut socket: TcpStream, arbiters: Option<Arbiters>) -> anyhow::Result<()> {
+async fn answer(mut socket: TcpStream, arbiters: Option<Arbiters>, reporter: &Reporter) -> anyhow::Result<()> {
     socket.set_nodelay(true)?;
     let mut opening = [0; MAGIC.len() + 1 + ID_LETTERS];
     socket.read_exact(&mut opening).await?;
@@ -109,7 +114,12 @@ async fn answer(mut socket: TcpStream, arbiters: Option<Arbiters>) -> anyhow::Re
             let roster = Roster::clone(&*roster::current().context("there is no roster")?);
             let is_removed = roster.removed.contains_key(str::from_utf8(id)?);
             socket.write_u8(if is_removed { Hint::REMOVED } else { Hint::GO_ON }).await?;
-            send(&mut enrolment::accept_member(socket)?, &Ok(Greeting { roster, time_s: now_s() })).await
+            let mut stream = enrolment::accept_member(socket)?;
+            send(&mut stream, &Ok(Greeting { roster, time_s: now_s() })).await?;
+            match stream.read_u8().await {
+                Ok(WANTS_REPORT) => send(&mut stream, &Ok(reporter.report().await)).await,
+                Ok(_) | Err(_) => Ok(()),
+            }
         }
         Some((&BY_TOKEN, id)) => {
             let read = async { Some((arbiters.clone()?, arbiters?.read_patiently().await.ok()?)) };
@@ -264,6 +274,11 @@ pub enum Answer {
 
 /// Asks a host as the member with this ID.
 pub async fn ask(host: impl ToSocketAddrs, id: &str) -> anyhow::Result<Answer> {
+    Ok(greet(host, id).await?.0)
+}
+
+/// The same. After a greeting, it also returns the connection.
+pub async fn greet(host: impl ToSocketAddrs, id: &str) -> anyhow::Result<(Answer, Option<Stream>)> {
     let asking = async {
         let mut socket = connect(host).await?;
         let hint = open(&mut socket, AS_MEMBER, id).await?;
@@ -271,13 +286,23 @@ pub async fn ask(host: impl ToSocketAddrs, id: &str) -> anyhow::Result<Answer> {
             let cause = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
             cause.and_then(|cause| cause.downcast_ref()) == Some(&TrustError::Ours(Flaw::OtherSite))
         };
-        match receive(&mut enrolment::connect_as_member(socket).await?).await {
+        let mut stream = enrolment::connect_as_member(socket).await?;
+        match receive(&mut stream).await {
             // A host that has not heard of this member yet refuses it too, but without the hint.
-            Err(error) if hint == Hint::REMOVED && refuses_keys(&error) => Ok(Answer::Removed),
-            greeting => greeting.map(Answer::Greeting),
+            Err(error) if hint == Hint::REMOVED && refuses_keys(&error) => Ok((Answer::Removed, None)),
+            greeting => Ok((Answer::Greeting(greeting?), Some(stream))),
         }
     };
     timeout(ANSWER_TIME, asking).await.context("no answer")?
+}
+
+/// Asks a host that has greeted for its report. That of an earlier release is empty. `None`: it does not answer.
+pub async fn ask_for_report(mut stream: Stream) -> Option<HostReport> {
+    let asking = async {
+        stream.write_u8(WANTS_REPORT).await?;
+        receive(&mut stream).await
+    };
+    Some(timeout(DISK_PATIENCE + Duration::from_secs(1), asking).await.ok()?.unwrap_or_default())
 }
 
 /// The answers of all machines of a roster that give one, by name.
@@ -331,6 +356,16 @@ pub fn news(known: &Roster, answers: &BTreeMap<String, Answer>) -> News {
     }
 }
 
+/// Adopts a newer roster from the answers that a command has got. Fails if this computer was removed.
+pub fn heed(known: &Roster, answers: &BTreeMap<String, Answer>) -> anyhow::Result<()> {
+    match news(known, answers) {
+        News::Removed => bail!("this computer's keys were removed from the cluster: join or log in again"),
+        News::Roster(newer) => roster::adopt(newer),
+        News::None | News::Dispute(_) => {}
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use lockstep_transport::enrolment::MemberKeys;
@@ -374,7 +409,8 @@ mod tests {
                 let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
                 client.write_all(&opening).await.unwrap();
                 client.shutdown().await.unwrap();
-                let _ = answer(listener.accept().await.unwrap().0, None).await;
+                let reporter = Reporter::start(&std::env::temp_dir()).unwrap();
+                let _ = answer(listener.accept().await.unwrap().0, None, &reporter).await;
                 let mut answered = Vec::new();
                 let _ = client.read_to_end(&mut answered).await;
                 answered

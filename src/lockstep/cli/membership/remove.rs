@@ -21,7 +21,7 @@ use super::copies;
 use super::local::{self, Membership};
 use super::port::{self, Answer};
 use super::record::{Arbiters, Record};
-use super::status::Survey;
+use super::survey::Survey;
 use crate::cli::print;
 use crate::cli::shared::volumes::COPIES;
 use crate::process::runtime;
@@ -108,9 +108,8 @@ impl Removal<'_> {
         let log_node = node.map(|node| survey.catalogue.nodes[&node].log_node);
         for (vm, log) in &survey.catalogue.logs {
             let keeps_it = log.configuration.members().any(|member| Some(member.node) == log_node);
-            let mut quorums = survey.quorums(log).into_iter();
             ensure!(
-                !keeps_it || quorums.all(|set| set.machines.iter().filter(|host| *host != name).count() >= set.needed),
+                !keeps_it || survey.has_quorums_without(log, node),
                 "the log of {vm} would have no quorum. Start or add hosts, or stop that VM and give its log up: \
                  lockstep history {vm} --delete"
             );
@@ -122,7 +121,7 @@ impl Removal<'_> {
                 .map_or(Ok(()), |vm| bail!("it is the last host, and has the records of {vm}: lockstep forget {vm}"));
         }
         ensure!(
-            others.any(|(other, ..)| survey.daemons.contains_key(other)),
+            others.any(|(other, ..)| survey.daemons.contains(other)),
             "no other host answers that could run the arbiter: start one, or remove those first"
         );
         Ok(())

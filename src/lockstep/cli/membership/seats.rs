@@ -3,17 +3,16 @@
 //! The number is odd: a second arbiter would only add a host whose loss stops the cluster. The roster is changed before
 //! an arbiter joins the group, and after it has left, so each voter runs and all clients know it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::ensure;
 use lockstep_ensemble::log::entry::to_bincode;
 use lockstep_ensemble::net::Tcp;
 use lockstep_ensemble::peer::frame::Kind as Question;
-use lockstep_ensemble::peer::message::{ChangeError, Group, Who};
+use lockstep_ensemble::peer::message::{ChangeError, Who};
 use lockstep_ensemble::raft::group;
 use lockstep_transport::roster::{Kind, Member, Roster, Seat, SeatState};
-use tokio::task::JoinSet;
 
 use super::local::PEER_PORT;
 use super::port;
@@ -117,16 +116,6 @@ fn fill_or_free(roster: &mut Roster, alive: &BTreeSet<String>) {
 /// What the arbiter at this address knows. `None`: it does not answer.
 pub async fn who(address: IpAddr) -> Option<Who> {
     group::ask(&Tcp, None, &SocketAddr::new(address, PEER_PORT).to_string(), Question::Who, vec![]).await.ok()
-}
-
-/// The groups of the arbiters that answer, by the names of their machines.
-pub async fn groups(roster: &Roster) -> BTreeMap<String, Group> {
-    let seated = roster.machines().filter(|(_, member, _)| member.seat.is_some());
-    let asked = seated.map(|(name, _, address)| {
-        let name = name.clone();
-        async move { Some((name, who(address).await?.group?)) }
-    });
-    JoinSet::from_iter(asked).join_all().await.into_iter().flatten().collect()
 }
 
 /// Takes the next step, if the arbiter of the member with this ID leads. Returns whether there was one.

@@ -190,7 +190,9 @@ async fn missing(arbiters: &Arbiters, me: &Membership) -> anyhow::Result<Option<
             return Ok(Some(format!("its storage node, whose messages are in {DATA}/agent/storage.node.log")));
         }
     }
-    if member.seat.is_some() && !seats::groups(&roster).await.contains_key(&me.name) {
+    if let Some(address) = member.seat.and(member.address)
+        && seats::who(address).await.is_none_or(|who| who.group.is_none())
+    {
         return Ok(Some("its arbiter".into()));
     }
     if member.kind == Kind::Host && seats::is_settled(&roster) {

@@ -9,7 +9,8 @@ use lockstep_arbiter::ensemble::PATIENCE;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
 use lockstep_cluster::agent::advice::advice;
-use lockstep_cluster::figures::{self, Figures};
+use lockstep_cluster::figures::Figures;
+use lockstep_cluster::health::{Assessment, Observation, Subject, assess};
 use lockstep_cluster::records::Side;
 use lockstep_cluster::spec::Spec;
 use lockstep_cluster::view::{Condition, HostView, Versioned, View, Vm};
@@ -108,18 +109,29 @@ pub async fn look_through(sessions: &Sessions) -> anyhow::Result<View> {
     Ok(view)
 }
 
-/// The same, and the figures of the hosts.
-pub(in crate::cli) async fn look_and_ask(args: &ClusterArgs) -> anyhow::Result<(View, Figures)> {
-    let view = look(args).await?;
-    let figures = figures::ask(&view, SIDE_PATIENCE).await;
-    Ok((view, figures))
+/// Asks all processes of the cluster with these records.
+pub(in crate::cli) async fn observe(sessions: &Arc<Sessions>, view: Result<Arc<View>, String>) -> Observation {
+    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    let ask_daemons = crate::cli::membership::ask_daemons;
+    #[cfg(not(all(feature = "arbiter", feature = "store", feature = "tls")))]
+    let ask_daemons = |_| async { Default::default() };
+    Observation::of_cluster(sessions, view, ask_daemons).await
+}
+
+/// Reads the records once, asks all processes, and judges the result.
+pub(in crate::cli) async fn look_and_assess(args: &ClusterArgs) -> anyhow::Result<(Observation, Assessment)> {
+    let sessions = args.open()?;
+    let seen = observe(&sessions, Ok(Arc::new(look_through(&sessions).await?))).await;
+    let health = assess(&seen);
+    Ok((seen, health))
 }
 
 /// Prints the tables of `lockstep top`.
 pub fn print_once(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let (view, figures) = runtime()?.block_on(look_and_ask(args))?;
-    let (hosts, vms, usage) = (hosts_table(&view), vms_table(&view, &figures), super::usage::table(&view, &figures));
-    crate::cli::print(&format!("{hosts}\n{vms}\n{usage}{}", advices(&view)))?;
+    let (Observation { view, figures, .. }, health) = runtime()?.block_on(look_and_assess(args))?;
+    let (hosts, usage) = (hosts_table(&view), super::usage::table(&view, &figures));
+    let vms = assessed_vms_table(&view, &figures, &health);
+    crate::cli::print(&format!("{hosts}\n{vms}\n{usage}{}", findings(&health)))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -179,8 +191,20 @@ pub fn lag(vm: &Vm, figures: &Figures) -> Option<u64> {
     status_of(figures, vm.runner()?)?.execution_lag_ns
 }
 
-/// The table of VMs.
+/// Judges by the records and the replicas' answers alone.
+fn assess_figures(view: &View, figures: &Figures) -> Assessment {
+    let mut seen = Observation::default();
+    (seen.view, seen.figures) = (Arc::new(view.clone()), figures.clone());
+    assess(&seen)
+}
+
+/// The table of VMs, as far as the records and the replicas tell.
 pub fn vms_table(view: &View, figures: &Figures) -> Table<10> {
+    assessed_vms_table(view, figures, &assess_figures(view, figures))
+}
+
+/// The table of VMs. `health` is the assessment of this view.
+pub(in crate::cli) fn assessed_vms_table(view: &View, figures: &Figures, health: &Assessment) -> Table<10> {
     let mut table = Table::new([
         "VM",
         "STATE",
@@ -198,7 +222,7 @@ pub fn vms_table(view: &View, figures: &Figures) -> Table<10> {
         let figure = |figure: &dyn Fn(&Status) -> String| status.map_or_else(|| "-".into(), figure);
         table.row([
             name.clone(),
-            vm.state(),
+            health.vms[name].state.to_string(),
             vm.generation().to_string(),
             runs_on(vm, figures, Room::Wide),
             backups(vm, figures, Room::Wide),
@@ -230,14 +254,14 @@ fn wanted(vm: &Vm) -> String {
     }
 }
 
-/// Advice for VMs that have a problem, one line for each.
-pub(in crate::cli) fn advices(view: &View) -> String {
-    let lines = view.vms.keys().filter_map(|name| Some(format!("{name}: {}\n", advice(view, name)?)));
-    let disks = view.vms.iter().filter_map(|(name, vm)| {
-        let volume = vm.degraded_volume()?;
-        Some(format!("{name}: its {volume} (lockstep volume status {})\n", volume.name))
+/// What is wrong, and what to do: a line for each finding.
+pub(in crate::cli) fn findings(health: &Assessment) -> String {
+    let lines = health.findings.iter().map(|finding| match &finding.subject {
+        Subject::Vm(name) => format!("{name}: {}\n", finding.problem),
+        Subject::Machine(_) => format!("host {finding}\n"),
+        _ => format!("{finding}\n"),
     });
-    lines.chain(disks).collect()
+    lines.collect()
 }
 
 /// The used and the total memory of a host, as text.
@@ -279,7 +303,17 @@ pub fn host_json(name: &str, host: &HostView) -> Value {
     })
 }
 
-/// A VM, for programs.
+/// A VM with its assessment, for programs.
+pub(in crate::cli) fn assessed_vm_json(seen: &Observation, health: &Assessment, name: &str) -> Value {
+    let (mut json, vm) = (vm_json(&seen.view, name, &seen.view.vms[name], &seen.figures), &health.vms[name]);
+    json["state"] = json!(vm.state);
+    json["stopped"] = json!(vm.is_stopped);
+    json["if_lost"] = json!(vm.if_lost);
+    json["findings"] = json!(health.about(Subject::Vm(name.into())).collect::<Vec<_>>());
+    json
+}
+
+/// A VM's records and figures, for programs.
 pub fn vm_json(view: &View, name: &str, vm: &Vm, figures: &Figures) -> Value {
     let side = |side: &Side| {
         json!({

@@ -1,6 +1,9 @@
 //! Draws a [`Screen`]. The layout is made for 80 columns and 24 lines. On a smaller terminal, the least important parts
 //! are left out.
 
+use std::cmp::Reverse;
+
+use lockstep_cluster::health::{Finding, Severity, Subject, VmHealth, VmState};
 use lockstep_cluster::view::{Condition, Vm};
 use lockstep_hypervisor::status::duration;
 use ratatui::Frame;
@@ -19,17 +22,24 @@ const DETAIL: u16 = 7;
 /// From this width on, the table of VMs has what each one uses.
 const WIDE: u16 = 130;
 
-/// The style of a VM whose disk lacks copies.
-const DEGRADED: Style = Style::new().fg(Color::Yellow);
-
-fn colour(condition: Condition) -> Style {
-    Style::new().fg(match condition {
-        Condition::Protected => Color::Green,
-        Condition::Joining => Color::Cyan,
-        Condition::Unprotected => Color::Yellow,
-        Condition::Waiting => Color::Magenta,
-        Condition::Down => Color::Red,
+fn colour(vm: &VmHealth) -> Style {
+    Style::new().fg(match vm.state {
+        _ if vm.is_stopped => Color::Gray,
+        VmState::Protected => Color::Green,
+        VmState::Joining => Color::Cyan,
+        VmState::Unprotected | VmState::Degraded => Color::Yellow,
+        VmState::Waiting => Color::Magenta,
+        _ => Color::Red,
     })
+}
+
+fn finding_line(finding: &Finding, text: &dyn std::fmt::Display) -> Line<'static> {
+    let colour = match finding.severity() {
+        Severity::Notice => Color::Reset,
+        Severity::Risk => Color::Yellow,
+        Severity::Outage => Color::Red,
+    };
+    Line::styled(format!(" {text}"), Style::new().fg(colour))
 }
 
 fn heading(column: Column) -> &'static str {
@@ -75,26 +85,23 @@ fn draw_summary(frame: &mut Frame, screen: &Screen, area: Rect) {
     let mut counts = vec![Span::raw(" ")];
     if let Some(view) = &screen.view {
         counts.push(Span::raw(format!("{} hosts, {} VMs", view.hosts.len(), view.vms.len())));
-        let all =
-            [Condition::Protected, Condition::Joining, Condition::Unprotected, Condition::Waiting, Condition::Down];
-        for condition in all {
-            let count = view.vms.values().filter(|vm| vm.condition() == condition && !vm.is_degraded()).count();
-            if count > 0 {
-                counts.push(Span::raw("   "));
-                counts.push(Span::styled(format!("{count} {condition}"), colour(condition)));
-            }
-        }
-        let degraded = view.vms.values().filter(|vm| vm.is_degraded()).count();
-        if degraded > 0 {
-            counts.push(Span::styled(format!("   {degraded} degraded"), DEGRADED));
+        let mut all: Vec<&VmHealth> = screen.health.vms.values().collect();
+        all.sort_by_key(|vm| (Reverse(vm.state), vm.is_stopped));
+        for alike in all.chunk_by(|one, other| (one.state, one.is_stopped) == (other.state, other.is_stopped)) {
+            let state = if alike[0].is_stopped { "stopped".into() } else { alike[0].state.to_string() };
+            counts.push(Span::styled(format!("  {} {state}", alike.len()), colour(alike[0])));
         }
         if !view.unreadable.is_empty() {
             counts.push(Span::styled(format!("   {} unreadable", view.unreadable.len()), Style::new().fg(Color::Red)));
         }
     }
-    let first = match &screen.trouble {
-        Some(trouble) => Line::styled(format!(" may be out of date: {trouble}"), Style::new().fg(Color::Red)),
-        None => Line::styled(format!(" {}", screen.location), Style::new().add_modifier(Modifier::DIM)),
+    // The findings about a VM are among its details.
+    let worst =
+        screen.health.findings.iter().find(|finding| !matches!(finding.subject, Subject::Vm(_) | Subject::Cluster));
+    let first = match (&screen.trouble, worst) {
+        (Some(trouble), _) => Line::styled(format!(" may be out of date: {trouble}"), Style::new().fg(Color::Red)),
+        (None, Some(finding)) => finding_line(finding, finding),
+        (None, None) => Line::styled(format!(" {}", screen.location), Style::new().add_modifier(Modifier::DIM)),
     };
     frame.render_widget(Paragraph::new(vec![first, Line::from(counts)]), area);
 }
@@ -105,16 +112,16 @@ fn selection(focus: bool) -> Style {
 }
 
 fn draw_vms(frame: &mut Frame, screen: &mut Screen, area: Rect) {
-    let figures = &screen.figures;
+    let figures = &screen.seen.figures;
     let vms = screen.vms();
     let row = |(name, vm): &(&str, &Vm)| {
-        let style = if vm.is_degraded() { DEGRADED } else { colour(vm.condition()) };
+        let health = &screen.health.vms[*name];
         let status = screen.status(vm);
         let figure = |figure: Option<String>| Cell::from(figure.unwrap_or_else(|| "-".into()));
         let usage = usage::cells(vm, figures).map(figure);
         let cells = [
             Cell::from((*name).to_owned()),
-            Cell::from(Span::styled(vm.state(), style)),
+            Cell::from(Span::styled(health.state.to_string(), colour(health))),
             Cell::from(vm.generation().to_string()),
             Cell::from(runs_on(vm, figures, Room::Narrow)),
             Cell::from(backups(vm, figures, Room::Narrow)),
@@ -175,7 +182,7 @@ fn draw_about(frame: &mut Frame, screen: &Screen, area: Rect) {
     };
     let mut lines = Vec::new();
     for side in &vm.sides {
-        let answer = match (screen.figures.get(&side.control), status_of(&screen.figures, side)) {
+        let answer = match (screen.seen.figures.get(&side.control), status_of(&screen.seen.figures, side)) {
             (Some(Err(_)), _) => Span::styled("unreachable", Style::new().fg(Color::Red)),
             (_, Some(status)) => {
                 let up = duration(status.uptime_ms.saturating_mul(1_000_000));
@@ -187,11 +194,11 @@ fn draw_about(frame: &mut Frame, screen: &Screen, area: Rect) {
         let text = format!(" {:<12} {:<11} {state:<12} gen {:<3} ", side.host, side.role, side.generation);
         lines.push(Line::from(vec![Span::raw(text), answer, Span::raw(format!("  {}", side.control))]));
     }
-    let cells = usage::HEADINGS.into_iter().zip(usage::cells(&vm, &screen.figures));
+    let cells = usage::HEADINGS.into_iter().zip(usage::cells(&vm, &screen.seen.figures));
     let used: Vec<String> =
         cells.filter_map(|(name, cell)| Some(format!("{} {}", name.to_lowercase(), cell?))).collect();
     lines.extend((!used.is_empty()).then(|| Line::raw(format!(" {}", used.join(", ")))));
-    lines.extend(vm.degraded_volume().map(|volume| Line::styled(format!(" disk: {volume}"), DEGRADED)));
+    lines.extend(screen.health.about(Subject::Vm(name.clone())).map(|finding| finding_line(finding, &finding.problem)));
     if let Some(status) = screen.status(&vm) {
         lines.push(Line::raw(format!(
             " {} entries, {} clients, slow-down {:.1} %, memory {} MiB",
@@ -264,20 +271,21 @@ mod tests {
         let rule = "─".repeat(80);
         let expected = [
             " zk://a:2181/lockstep",
-            " 3 hosts, 5 VMs   2 protected   1 unprotected   1 waiting   1 down",
+            " 3 hosts, 5 VMs  1 protected  1 degraded  1 unprotected  1 waiting  1 down",
             &rule,
             "VM▼          STATE       GEN   RUNS ON      BACKUP       LAG      HELD  LOG B/S",
             "alone        unprotected 3     beta         -            -        2     20",
             "db           protected   1     alpha        beta         500 ns   2     2500.0 k",
             "gone         down        7     - (last alph -            -        -     -",
             "new          waiting     1     (alpha)      -            -        -     -",
-            "web          protected   1     alpha        beta !       2.0 ms   2     10",
+            "web          degraded    1     alpha        beta !       2.0 ms   2     10",
         ];
         assert_eq!(shown[..9], expected);
         let text = shown.join("\n");
         for line in [
             " alpha        primary     protected    gen 1   guest starting, up 0 ns  alpha:1",
             " beta         backup      following    gen 1   unreachable  beta:1",
+            " its backup on beta may not be able to take over",
             " register: generation 1, alpha",
             "HOST             AGENT RUNS PROTECTS GUEST MEMORY       CPU",
             "alpha            -     2    0        192 MiB            kind",
@@ -292,12 +300,11 @@ mod tests {
     #[test]
     fn a_vm_whose_disk_lacks_copies_does_not_count_as_protected() {
         let (mut screen, (mut view, _)) = (screen(), cluster());
-        view.vms.get_mut("web").unwrap().sides[0].volume =
-            Some(VolumeStatus { name: "v".into(), copies: 2, wanted: 3 });
+        view.vms.get_mut("db").unwrap().sides[0].volume = Some(VolumeStatus { name: "v".into(), copies: 2, wanted: 3 });
         screen.on_view(Ok(view.into()));
-        screen.on_key(ratatui::crossterm::event::KeyCode::End, ratatui::crossterm::event::KeyModifiers::NONE);
+        screen.on_key(ratatui::crossterm::event::KeyCode::Down, ratatui::crossterm::event::KeyModifiers::NONE);
         let text = picture(&mut screen, 80, 24).join("\n");
-        for part in ["1 protected", "1 degraded", "web          degraded ", " disk: volume `v` has 2 of 3 copies"] {
+        for part in ["2 degraded", "db           degraded ", " its volume `v` has 2 of 3 copies"] {
             assert!(text.contains(part), "`{part}` is missing in\n{text}");
         }
     }

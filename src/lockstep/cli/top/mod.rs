@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_cluster::figures::{self, Figures};
 use lockstep_cluster::follow::{Following, ViewResult};
+use lockstep_cluster::health::Observation;
 use lockstep_cluster::view::View;
 use lockstep_machine::os::task;
 use ratatui::crossterm::event::{self, Event, KeyEvent, KeyEventKind};
@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::screen::{Request, Screen};
-use super::shared::cluster::{self, ClusterArgs, SIDE_PATIENCE};
+use super::shared::cluster::{self, ClusterArgs};
 use super::shared::units;
 use crate::process::Signals;
 use crate::process::runtime;
@@ -67,8 +67,8 @@ pub fn run(args: TopArgs) -> anyhow::Result<ExitCode> {
 async fn watch_it(args: TopArgs, sessions: Arc<Sessions>) -> anyhow::Result<ExitCode> {
     let following = Following::start(sessions.clone());
     let mut views = following.views();
-    let (figures_here, mut figures) = watch::channel(Figures::new());
-    task::spawn(ask(views.clone(), Duration::from_millis(args.every), figures_here));
+    let (observed, mut observations) = watch::channel(Observation::default());
+    task::spawn(ask(sessions.clone(), views.clone(), Duration::from_millis(args.every), observed));
     let mut signals = Signals::catch()?;
     // Restores the terminal when dropped. A panic also restores it before its message is shown.
     let mut terminal = Terminal::take().context("cannot use this terminal")?;
@@ -99,8 +99,8 @@ async fn watch_it(args: TopArgs, sessions: Arc<Sessions>) -> anyhow::Result<Exit
                 screen.on_view(shown(&views.borrow_and_update()));
                 stale = true;
             }
-            _ = figures.changed() => {
-                screen.on_figures(figures.borrow_and_update().clone());
+            _ = observations.changed() => {
+                screen.on_observation(observations.borrow_and_update().clone());
                 stale = true;
             }
             () = sleep_until(next_frame), if stale => {
@@ -147,12 +147,17 @@ fn shown(views: &ViewResult) -> Result<Arc<View>, String> {
     }
 }
 
-/// Requests the figures of all hosts at regular intervals, and at once when the cluster has changed.
-async fn ask(mut views: watch::Receiver<ViewResult>, every: Duration, figures_here: watch::Sender<Figures>) {
+/// Asks all processes at regular intervals, and at once when the cluster has changed.
+async fn ask(
+    sessions: Arc<Sessions>,
+    mut views: watch::Receiver<ViewResult>,
+    every: Duration,
+    observed: watch::Sender<Observation>,
+) {
     loop {
         let seen = views.borrow_and_update().clone();
         if let Ok(seen) = seen {
-            figures_here.send_replace(figures::ask(&seen.view, SIDE_PATIENCE).await);
+            observed.send_replace(cluster::observe(&sessions, Ok(seen.view)).await);
         }
         tokio::select! {
             () = sleep(every) => {}

@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use lockstep_cluster::figures::Figures;
+use lockstep_cluster::health::{Assessment, Observation, assess};
 use lockstep_cluster::view::{View, Vm};
 use lockstep_hypervisor::status::Status;
 use ratatui::crossterm::event::{KeyCode, KeyModifiers};
@@ -16,7 +17,7 @@ use crate::cli::shared::cluster::{Room, backups, lag, runs_on, status_of};
 pub enum Column {
     /// The VM's name.
     Name,
-    /// Its condition, the worst first.
+    /// Its state, the worst first.
     Condition,
     /// Its generation.
     Generation,
@@ -70,8 +71,10 @@ pub struct Screen {
     pub view: Option<Arc<View>>,
     /// Why that state may be out of date.
     pub trouble: Option<String>,
-    /// The status of the hosts.
-    pub figures: Figures,
+    /// What the processes have said last, with the newest view.
+    pub seen: Observation,
+    /// The assessment of that.
+    pub health: Assessment,
     /// The column by which the VMs are sorted, and whether the order is reversed.
     pub sort: (Column, bool),
     /// Which table the keys control.
@@ -90,7 +93,8 @@ impl Screen {
             location,
             view: None,
             trouble: None,
-            figures: Figures::new(),
+            seen: Observation::default(),
+            health: Assessment::default(),
             sort: (Column::Name, false),
             focus: Focus::Vms,
             selected_vm: None,
@@ -106,11 +110,19 @@ impl Screen {
             // The last known state stays on the screen.
             Err(why) => self.trouble = Some(why),
         }
+        self.assess();
     }
 
-    /// The hosts have sent their status.
-    pub fn on_figures(&mut self, figures: Figures) {
-        self.figures = figures;
+    /// The processes have answered.
+    pub fn on_observation(&mut self, seen: Observation) {
+        self.seen = seen;
+        self.assess();
+    }
+
+    /// Changes of roles are shown at once, so the view may be newer than the answers.
+    fn assess(&mut self) {
+        self.seen.view = self.view.clone().unwrap_or_default();
+        self.health = assess(&self.seen);
     }
 
     /// Handles a key.
@@ -180,7 +192,7 @@ impl Screen {
 
     /// The status from the host that runs a VM.
     pub fn status<'a>(&'a self, vm: &Vm) -> Option<&'a Status> {
-        status_of(&self.figures, vm.runner()?)
+        status_of(&self.seen.figures, vm.runner()?)
     }
 
     /// The VMs, sorted.
@@ -195,19 +207,16 @@ impl Screen {
             (Some(one), Some(other)) => one.cmp(&other),
             (one, other) => other.is_some().cmp(&one.is_some()),
         };
-        let shown = |of: &dyn Fn(&Vm, &Figures, Room) -> String, vm: &Vm| of(vm, &self.figures, Room::Narrow);
+        let shown = |of: &dyn Fn(&Vm, &Figures, Room) -> String, vm: &Vm| of(vm, &self.seen.figures, Room::Narrow);
         let turned = |order: Ordering| if reverse { order.reverse() } else { order };
         vms.sort_by(|(one_name, one), (other_name, other)| {
             let order = match column {
                 Column::Name => turned(one_name.cmp(other_name)),
-                Column::Condition => {
-                    let rank = |vm: &Vm| (vm.condition(), vm.degraded_volume().is_none());
-                    turned(rank(one).cmp(&rank(other)))
-                }
+                Column::Condition => turned(self.health.vms[*one_name].state.cmp(&self.health.vms[*other_name].state)),
                 Column::Generation => turned(one.generation().cmp(&other.generation())),
                 Column::Host => turned(shown(&runs_on, one).cmp(&shown(&runs_on, other))),
                 Column::Backup => turned(shown(&backups, one).cmp(&shown(&backups, other))),
-                Column::Lag => of_figures(&|vm| lag(vm, &self.figures), one, other),
+                Column::Lag => of_figures(&|vm| lag(vm, &self.seen.figures), one, other),
                 Column::Held => of_figures(&|vm| Some(self.status(vm)?.outputs_held), one, other),
                 Column::Log => of_figures(&|vm| Some(self.status(vm)?.log_bytes_per_s), one, other),
             };
@@ -268,7 +277,9 @@ pub(super) mod tests {
         let (view, figures) = cluster();
         let mut screen = Screen::new("zk://a:2181/lockstep".into());
         screen.on_view(Ok(Arc::new(view)));
-        screen.on_figures(figures);
+        let mut seen = Observation::default();
+        seen.figures = figures;
+        screen.on_observation(seen);
         screen
     }
 
@@ -300,7 +311,7 @@ pub(super) mod tests {
         }
         let expected = [
             ("alone db gone new web", "web new gone db alone"),
-            ("gone new alone db web", "db web alone new gone"),
+            ("gone new alone web db", "db web alone new gone"),
             ("db new web alone gone", "gone alone db new web"),
             ("new gone db web alone", "alone db web gone new"),
             ("alone gone new db web", "web db alone gone new"),

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use lockstep_cluster::health::{Assessment, Harm, MachineState, Severity, VmState};
+use lockstep_cluster::host_report::DiskFault;
 use lockstep_cluster::view::Vm;
 use lockstep_hypervisor::status::{Role, Status};
 use prometheus_client::collector::Collector;
@@ -16,7 +18,7 @@ pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
 type Labels = Vec<(&'static str, String)>;
 
 /// A metric and its values.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Metric {
     help: &'static str,
     kind: MetricType,
@@ -24,7 +26,7 @@ struct Metric {
 }
 
 /// Metrics by name.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Metrics(BTreeMap<&'static str, Metric>);
 
 impl Metrics {
@@ -48,6 +50,13 @@ impl Metrics {
     ) {
         let labels = labels.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
         self.0.entry(name).or_insert(Metric { help, kind, values: Vec::new() }).values.push((labels, value));
+    }
+
+    /// Sets a VM's values of a metric to 0.
+    fn clear(&mut self, name: &str, vm: &str) {
+        let values = self.0.get_mut(name).into_iter().flat_map(|metric| &mut metric.values);
+        let is_of_vm = |labels: &Labels| labels.iter().any(|(label, value)| *label == "vm" && value == vm);
+        values.filter(|(labels, _)| is_of_vm(labels)).for_each(|(_, value)| *value = 0.0);
     }
 
     /// The metrics in Prometheus' text format.
@@ -80,6 +89,62 @@ fn seconds(ns: u64) -> f64 {
     ns as f64 / 1e9
 }
 
+fn flag(is: bool) -> f64 {
+    f64::from(u8::from(is))
+}
+
+/// Adds the assessment of the VMs, and corrects what their replicas believe: those see only themselves.
+pub fn of_assessed_vms(metrics: &mut Metrics, health: &Assessment) {
+    for (name, vm) in &health.vms {
+        let state = vm.state.to_string();
+        let help = "1 for the VM's state, as `lockstep vms` shows it";
+        metrics.gauge("lockstep_vm_state", help, &[("vm", name), ("state", &state)], 1.0);
+        if !vm.if_lost.is_empty() || vm.state == VmState::Stalled {
+            metrics.clear("lockstep_vm_protected", name);
+        }
+        if vm.if_lost.contains(&Harm::NoMajority) {
+            metrics.clear("lockstep_vm_failover_possible", name);
+        }
+    }
+}
+
+/// Adds the assessment of a cluster and of its machines. `has_majority`: its records could be read.
+pub fn of_cluster(metrics: &mut Metrics, health: &Assessment, has_majority: bool) {
+    metrics.gauge("lockstep_cluster_majority", "Whether a majority of the arbiters answers", &[], flag(has_majority));
+    let help = "How many machines may be lost at once, whichever they are";
+    metrics.gauge("lockstep_cluster_losses_survived", help, &[], health.survives as f64);
+    for (severity, name) in [(Severity::Risk, "risk"), (Severity::Outage, "outage")] {
+        let count = health.findings.iter().filter(|finding| finding.severity() == severity).count();
+        metrics.gauge("lockstep_cluster_findings", "Problems of this severity", &[("severity", name)], count as f64);
+    }
+    for (name, machine) in &health.machines {
+        let host = ("host", name.as_str());
+        let is_up = machine.state != MachineState::Down;
+        metrics.gauge("lockstep_host_up", "Whether a process of the machine answers", &[host], flag(is_up));
+        let help = "Whether everything would work if the machine were lost now";
+        metrics.gauge("lockstep_host_loss_survived", help, &[host], flag(machine.if_lost.is_empty()));
+        for disk in &machine.disks {
+            let path = ("path", disk.path.as_str());
+            let state = match disk.fault {
+                None => "ok",
+                Some(DiskFault::Full) => "full",
+                Some(DiskFault::Hung { .. }) => "hung",
+                Some(_) => "failing",
+            };
+            let help = "1 for the state of a data directory's disk: ok, full, hung or failing";
+            metrics.gauge("lockstep_host_disk_state", help, &[host, path, ("state", state)], 1.0);
+            for (name, help, bytes) in [
+                ("lockstep_host_disk_size_bytes", "The size of its file system", disk.size_bytes),
+                ("lockstep_host_disk_available_bytes", "What is left of it", disk.available_bytes),
+            ] {
+                if let Some(bytes) = bytes {
+                    metrics.gauge(name, help, &[host, path], bytes as f64);
+                }
+            }
+        }
+    }
+}
+
 /// Adds what the cluster's records say about a VM. These metrics stay when no host runs it.
 pub fn of_vm(metrics: &mut Metrics, name: &str, vm: &Vm) {
     let placement = vm.placement.as_ref().map(|placement| &placement.is);
@@ -105,7 +170,6 @@ pub fn of_vm(metrics: &mut Metrics, name: &str, vm: &Vm) {
 pub fn of_replica(metrics: &mut Metrics, status: &Status) {
     let of = [("vm", status.vm.as_str()), ("host", status.host.as_str())];
     let with = |name: &'static str, value| [of[0], of[1], (name, value)];
-    let flag = |is: bool| f64::from(u8::from(is));
     let role = status.role.to_string();
     metrics.gauge(
         "lockstep_vm_role",
@@ -144,7 +208,7 @@ pub fn of_replica(metrics: &mut Metrics, status: &Status) {
         ),
         (
             "lockstep_vm_failover_possible",
-            "Whether the arbiter answers and its register of the VM is right",
+            "Whether the arbiter would decide a failover after the loss of the VM's host",
             status.arbiter.as_ref().map(|arbiter| flag(!arbiter.forbids_failover())),
         ),
     ] {

@@ -24,7 +24,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
 use super::source::{Data, Latest};
-use super::{Report, Reporter, metrics};
+use super::{Metrics, Report, Reporter, metrics};
 use crate::cli::shared::operate;
 
 /// The most requests at a time.
@@ -53,8 +53,8 @@ pub struct Content {
     pub data: Data,
     /// Makes the daemon's report about itself.
     pub report: Reporter,
-    /// The newest one: whether it is ready, and the text of its metrics.
-    pub reported: Latest<(Result<(), String>, String)>,
+    /// The newest one: whether it is ready, and its metrics.
+    pub reported: Latest<(Result<(), String>, Metrics)>,
     /// Names of this host. Its addresses count as well.
     pub names: Vec<String>,
 }
@@ -122,10 +122,10 @@ fn unavailable(error: String) -> Refused {
 }
 
 impl Content {
-    async fn reported(&self) -> (Result<(), String>, String) {
+    async fn reported(&self) -> (Result<(), String>, Metrics) {
         let report = async {
             let Report { ready, metrics } = (self.report)().await;
-            (ready, metrics.text())
+            (ready, metrics)
         };
         self.reported.get("", report).await
     }
@@ -188,7 +188,7 @@ async fn route(site: &Content, method: &Method, path: &str, may_act: bool) -> Re
     };
     Ok(match parts[..] {
         [""] => answer_with(ok, "text/html; charset=utf-8", PAGE),
-        ["metrics"] => answer_with(ok, metrics::CONTENT_TYPE, site.reported().await.1),
+        ["metrics"] => answer_with(ok, metrics::CONTENT_TYPE, site.data.complete(site.reported().await.1).await.text()),
         ["health"] => match site.reported().await.0 {
             Ok(()) => json_with(ok, &json!({ "ready": true })),
             Err(reason) => json_with(StatusCode::SERVICE_UNAVAILABLE, &json!({ "ready": false, "reason": reason })),

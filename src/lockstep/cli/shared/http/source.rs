@@ -8,8 +8,8 @@ use anyhow::{Context, anyhow};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::{Sessions, value};
 use lockstep_arbiter::{Claim, SharedValue};
-use lockstep_cluster::figures::{self, Figures};
 use lockstep_cluster::follow::Following;
+use lockstep_cluster::health::{Assessment, Observation, assess};
 use lockstep_cluster::history::RecentEvents;
 use lockstep_cluster::logs::{Listing, Reader};
 use lockstep_cluster::paths::Paths;
@@ -23,8 +23,9 @@ use serde_json::{Value, json};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
+use super::metrics::{self, Metrics};
 use crate::cli::events::event_json;
-use crate::cli::shared::cluster::{ClusterArgs, SIDE_PATIENCE, host_json, vm_json};
+use crate::cli::shared::cluster::{ClusterArgs, SIDE_PATIENCE, assessed_vm_json, host_json, observe};
 use crate::cli::shared::console_output::ConsoleOutput;
 
 /// An answer is used again for this long.
@@ -81,17 +82,17 @@ pub enum Source {
     Nothing(String),
 }
 
-/// The hosts and VMs, and the status of the replicas.
-#[derive(Clone)]
+/// What was observed, and its assessment.
 struct Overview {
-    view: Arc<View>,
-    figures: Arc<Figures>,
+    seen: Observation,
+    health: Assessment,
 }
 
 /// See the module.
 pub struct Data {
     source: Source,
-    overview: Latest<Result<Overview, String>>,
+    view: Latest<Result<Arc<View>, String>>,
+    overview: Latest<Result<Arc<Overview>, String>>,
     events: Latest<Result<Value, String>>,
     logs: Latest<Result<Value, String>>,
 }
@@ -105,13 +106,11 @@ impl Source {
         }
     }
 
-    async fn look(&self) -> anyhow::Result<Overview> {
+    async fn view(&self) -> anyhow::Result<Arc<View>> {
         match self {
             Source::Machine { control, .. } => machine(control).await,
             Source::Cluster { following, .. } => {
-                let view = following.views().borrow().clone().map_err(|error| anyhow!("{error}"))?.view;
-                let figures = Arc::new(figures::ask(&view, SIDE_PATIENCE).await);
-                Ok(Overview { view, figures })
+                Ok(following.views().borrow().clone().map_err(|error| anyhow!("{error}"))?.view)
             }
             Source::Nothing(reason) => Err(anyhow!("{reason}")),
         }
@@ -132,7 +131,7 @@ impl Source {
 }
 
 /// The VM of the replica at `address`. That replica knows the address of the other one.
-async fn machine(address: &str) -> anyhow::Result<Overview> {
+async fn machine(address: &str) -> anyhow::Result<Arc<View>> {
     let own = request::status(address, SIDE_PATIENCE).await?;
     let (name, peer) = (own.vm.clone(), own.peer_control.clone());
     let register = register(&own);
@@ -147,8 +146,7 @@ async fn machine(address: &str) -> anyhow::Result<Overview> {
     let mut view = View::default();
     view.vms.insert(name, Vm { register, sides, ..Vm::default() });
     view.put_together();
-    let figures = statuses.into_iter().map(|(address, status)| (address, Ok(Box::new(status)))).collect();
-    Ok(Overview { view: Arc::new(view), figures: Arc::new(figures) })
+    Ok(Arc::new(view))
 }
 
 /// The record that this replica would have in a cluster.
@@ -182,19 +180,53 @@ fn register(status: &Status) -> Option<Claim> {
 impl Data {
     /// The data of this source.
     pub fn of(source: Source) -> Self {
-        Data { source, overview: Latest::default(), events: Latest::default(), logs: Latest::default() }
+        Data {
+            source,
+            view: Latest::default(),
+            overview: Latest::default(),
+            events: Latest::default(),
+            logs: Latest::default(),
+        }
     }
 
-    async fn overview(&self) -> Result<Overview, String> {
-        self.overview.get("", async { self.source.look().await.map_err(|error| format!("{error:#}")) }).await
+    async fn view(&self) -> Result<Arc<View>, String> {
+        self.view.get("", async { self.source.view().await.map_err(|error| format!("{error:#}")) }).await
     }
 
-    /// All VMs and hosts, each as `lockstep vms --json` and `lockstep hosts --json` print it.
+    /// Asks all processes. A cluster has an overview even if its records cannot be read.
+    async fn overview(&self) -> Result<Arc<Overview>, String> {
+        let look = async {
+            let seen = match &self.source {
+                Source::Cluster { sessions, .. } => observe(sessions, self.view().await).await,
+                Source::Machine { .. } | Source::Nothing(_) => Observation::of_replicas(self.view().await?).await,
+            };
+            Ok(Arc::new(Overview { health: assess(&seen), seen }))
+        };
+        self.overview.get("", look).await
+    }
+
+    /// Adds the assessment to a daemon's own metrics.
+    pub async fn complete(&self, mut metrics: Metrics) -> Metrics {
+        if let Ok(overview) = self.overview().await {
+            metrics::of_assessed_vms(&mut metrics, &overview.health);
+            if matches!(self.source, Source::Cluster { .. }) {
+                metrics::of_cluster(&mut metrics, &overview.health, overview.seen.error.is_none());
+            }
+        }
+        metrics
+    }
+
+    /// All VMs and hosts, each as `lockstep vms --json` and `lockstep hosts --json` print it, and all findings.
     pub async fn cluster(&self) -> Result<Value, String> {
-        let Overview { view, figures } = self.overview().await?;
-        let vms: Vec<Value> = view.vms.iter().map(|(name, vm)| vm_json(&view, name, vm, &figures)).collect();
-        let hosts: Vec<Value> = view.hosts.iter().map(|(name, host)| host_json(name, host)).collect();
-        Ok(json!({ "vms": vms, "hosts": hosts }))
+        let Overview { seen, health } = &*self.overview().await?;
+        if seen.error.is_some() && seen.view.vms.is_empty() {
+            return Err(health.findings.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"));
+        }
+        let vms: Vec<Value> = health.vms.keys().map(|name| assessed_vm_json(seen, health, name)).collect();
+        let hosts: Vec<Value> = seen.view.hosts.iter().map(|(name, host)| host_json(name, host)).collect();
+        Ok(
+            json!({ "vms": vms, "hosts": hosts, "machines": health.machines, "findings": health.findings, "survives": health.survives }),
+        )
     }
 
     /// The newest events of a VM, the oldest first, each as `lockstep events --json` prints it.
@@ -210,8 +242,8 @@ impl Data {
 
     /// The last lines of a VM's output, as parts of one stream each. `None`: there is no such VM.
     pub async fn logs(&self, name: &str) -> Option<Result<Value, String>> {
-        let view = match self.overview().await {
-            Ok(overview) => overview.view,
+        let view = match self.view().await {
+            Ok(view) => view,
             Err(error) => return Some(Err(error)),
         };
         let (vm, (lines, mut room)) = (view.vms.get(name)?, LOG_LIMITS);
@@ -250,7 +282,7 @@ impl Data {
 
     /// The console ports of a VM's hosts. The host that runs it comes first.
     pub async fn consoles(&self, vm: &str) -> Result<Vec<String>, String> {
-        let view = self.overview().await?.view;
+        let view = self.view().await?;
         Ok(view.vms.get(vm).into_iter().flat_map(|vm| &vm.sides).map(|side| side.control.clone()).collect())
     }
 }

@@ -1,0 +1,259 @@
+//! The problems that a cluster can have: how severe each is, and the text that says what to do.
+
+use std::fmt;
+
+use serde::{Serialize, Serializer};
+
+use super::progress::Stall;
+use super::survival::Harm;
+use crate::host_report::{DiskFault, Service};
+
+/// How severe a problem is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Nothing needs to be done.
+    Notice,
+    /// Everything works, but with less redundancy than it should have.
+    Risk,
+    /// Something does not work now.
+    Outage,
+}
+
+/// What has a problem.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(tag = "subject", content = "name", rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Subject {
+    /// The cluster as a whole.
+    Cluster,
+    /// A host or a witness.
+    Machine(String),
+    /// A VM.
+    Vm(String),
+    /// A volume.
+    Volume(String),
+}
+
+/// A problem, and what has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Finding {
+    /// What has it.
+    pub subject: Subject,
+    /// The problem.
+    pub problem: Problem,
+}
+
+/// What is wrong.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the text of each problem explains its fields")]
+pub enum Problem {
+    /// The arbiters' records cannot be read. `silent` has the members that do not answer.
+    NoRecords { error: String, silent: Vec<String> },
+    /// The loss of one of these machines would do harm that the cluster is set up to avoid.
+    LossNotSurvived { machines: Vec<String>, harm: Harm },
+
+    /// No process of a member answers.
+    MachineDown { member: String },
+    /// A disk of the machine is full, hangs or fails.
+    SickDisk { path: Option<String>, fault: DiskFault },
+    /// A process does not answer.
+    ServiceSilent { service: Service, address: Option<String> },
+    /// A process has ended with this error, and is started again and again.
+    ServiceFails { service: Service, error: String },
+    /// The machine's arbiter is cut off from the majority.
+    ArbiterIsolated,
+    /// The machine's clock differs from this computer's.
+    ClockDiffers { seconds: u64 },
+    /// The member's removal has not finished.
+    Leaving { member: String },
+
+    /// No node has the whole volume.
+    NoCopy { volume: String },
+    /// The volume's chain does not work. It waits for the nodes on the `missing` machines.
+    ChainWaits { volume: String, missing: Vec<String> },
+    /// No copy of the volume has room for writes.
+    NoRoom,
+    /// The volume has fewer copies that can be counted on than it should.
+    FewCopies { volume: String, copies: usize, wanted: usize },
+
+    /// The VM should run, and does not.
+    NotRunning { advice: Option<String> },
+    /// The replica that runs the VM does not answer.
+    RunnerSilent { host: String },
+    /// The VM's host has a disk that hangs or fails, which can block the VM unnoticed.
+    RunnerOnSickDisk { host: String },
+    /// The replica that runs the VM says what it waits for.
+    Waits { reason: String },
+    /// The VM's work does not complete.
+    Stalled { stall: Stall },
+    /// The VM's log lacks a write quorum.
+    NoQuorum { working: usize, needed: usize },
+    /// An operator has paused the VM.
+    Paused { vm: String },
+    /// The VM's health check fails.
+    Unhealthy { vm: String },
+    /// The guest's file system on a volume is full.
+    FileSystemFull { volume: String },
+    /// The VM should have a backup, and has none yet.
+    NoBackup { advice: Option<String> },
+    /// The VM's backup was not observed to be able to take over.
+    BackupUnfit { host: String },
+    /// A replica of the VM cannot use the arbiter.
+    NoFailover { host: String, arbiter: String },
+    /// What the agents are doing with the VM, or wait for.
+    Advice { advice: String },
+}
+
+impl Finding {
+    /// How severe it is.
+    pub fn severity(&self) -> Severity {
+        use Problem::*;
+        match self.problem {
+            NoRecords { .. }
+            | NoCopy { .. }
+            | ChainWaits { .. }
+            | NoRoom
+            | NotRunning { .. }
+            | RunnerSilent { .. }
+            | RunnerOnSickDisk { .. }
+            | Waits { .. }
+            | Stalled { .. }
+            | NoQuorum { .. }
+            | Paused { .. }
+            | Unhealthy { .. }
+            | FileSystemFull { .. } => Severity::Outage,
+            LossNotSurvived { .. }
+            | MachineDown { .. }
+            | SickDisk { .. }
+            | ServiceSilent { .. }
+            | ServiceFails { .. }
+            | ArbiterIsolated
+            | ClockDiffers { .. }
+            | Leaving { .. }
+            | FewCopies { .. }
+            | NoBackup { .. }
+            | BackupUnfit { .. }
+            | NoFailover { .. } => Severity::Risk,
+            Advice { .. } => Severity::Notice,
+        }
+    }
+}
+
+/// The subject, and the problem's text.
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.subject {
+            Subject::Cluster => {}
+            Subject::Machine(name) => write!(f, "{name}: ")?,
+            Subject::Vm(name) => write!(f, "VM {name}: ")?,
+            Subject::Volume(name) => write!(f, "volume {name}: ")?,
+        }
+        self.problem.fmt(f)
+    }
+}
+
+/// One object: `severity`, `subject`, `name`, `kind`, the problem's fields, and `text`.
+impl Serialize for Finding {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        struct Json<'a> {
+            severity: Severity,
+            #[serde(flatten)]
+            subject: &'a Subject,
+            #[serde(flatten)]
+            problem: &'a Problem,
+            text: String,
+        }
+        let Finding { subject, problem } = self;
+        Json { severity: self.severity(), subject, problem, text: problem.to_string() }.serialize(serializer)
+    }
+}
+
+fn name_of(service: Service) -> &'static str {
+    match service {
+        Service::Daemon => "daemon (lockstep cluster start)",
+        Service::Arbiter => "arbiter",
+        Service::Agent => "agent",
+        Service::Store => "storage node",
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        use Problem::*;
+        match self {
+            NoRecords { error, silent } if silent.is_empty() => f.write_str(error),
+            NoRecords { error, silent } => write!(
+                f,
+                "{error}. Start {}. If a majority of the hosts is gone for good, run `lockstep cluster recover` on \
+                 one that is left",
+                silent.join(", ")
+            ),
+            LossNotSurvived { machines, harm } => write!(f, "if {} is lost now, {harm}", machines.join(" or ")),
+
+            MachineDown { member } => {
+                write!(f, "it does not answer. If it is gone for good: lockstep cluster remove {member}")
+            }
+            SickDisk { path, fault } => {
+                let place = path.as_ref().map(|path| format!(" ({path})")).unwrap_or_default();
+                match fault {
+                    DiskFault::Full => write!(f, "its disk is full{place}: make room on it"),
+                    DiskFault::Hung { seconds } => {
+                        let wait =
+                            seconds.map(|seconds| format!(": a write has waited for {seconds} s")).unwrap_or_default();
+                        write!(f, "its disk is hung{place}{wait}. See its kernel's log (dmesg)")
+                    }
+                    DiskFault::Failing { error } => {
+                        write!(f, "its disk is failing{place}: {error}. Repair or replace it, and reboot")
+                    }
+                }
+            }
+            ServiceSilent { service: Service::Agent, .. } => f.write_str("its agent does not run"),
+            ServiceSilent { service, address: Some(address) } => {
+                write!(f, "its {} does not answer at {address}", name_of(*service))
+            }
+            ServiceSilent { service, address: None } => write!(f, "its {} does not answer", name_of(*service)),
+            ServiceFails { service, error } => {
+                write!(f, "its {} has ended. Its last message: {error}", name_of(*service))
+            }
+            ArbiterIsolated => f.write_str("its arbiter is cut off from the others"),
+            ClockDiffers { seconds } => write!(f, "its clock differs from this computer's by {seconds} s"),
+            Leaving { member } => {
+                write!(f, "it is being removed: `lockstep cluster remove {member}` goes on, or --cancel")
+            }
+
+            NoCopy { volume } => write!(f, "it has no copy (lockstep volume status {volume})"),
+            ChainWaits { volume, missing } if missing.is_empty() => {
+                write!(f, "it waits for its nodes to form a chain (lockstep volume status {volume})")
+            }
+            ChainWaits { volume, missing } => {
+                write!(f, "it waits for {} (lockstep volume status {volume})", missing.join(", "))
+            }
+            NoRoom => f.write_str("writes fail, because the disks of all its copies are full"),
+            FewCopies { volume, copies, wanted } => {
+                write!(f, "its volume `{volume}` has {copies} of {wanted} copies (lockstep volume status {volume})")
+            }
+
+            NotRunning { advice: None } => f.write_str("it does not run"),
+            NotRunning { advice: Some(advice) } => write!(f, "it does not run: {advice}"),
+            RunnerSilent { host } => write!(f, "its process on {host} does not answer"),
+            RunnerOnSickDisk { host } => write!(f, "it runs on {host}, whose sick disk can block it"),
+            Waits { reason } => write!(f, "it is stalled: {reason}"),
+            Stalled { stall } => write!(f, "it is stalled: {stall}"),
+            NoQuorum { working, needed } => {
+                write!(f, "its log has no quorum: it needs {needed} storage nodes, and has {working}")
+            }
+            Paused { vm } => write!(f, "it is paused (lockstep resume {vm})"),
+            Unhealthy { vm } => write!(f, "it is unhealthy: its health check fails (lockstep logs {vm})"),
+            FileSystemFull { volume } => write!(f, "its volume `{volume}` is full (lockstep volume resize {volume})"),
+            NoBackup { advice: None } => f.write_str("it has no backup that could take over"),
+            NoBackup { advice: Some(advice) } | Advice { advice } => f.write_str(advice),
+            BackupUnfit { host } => write!(f, "its backup on {host} may not be able to take over"),
+            NoFailover { host, arbiter } => write!(f, "{host} cannot use the arbiter: {arbiter}"),
+        }
+    }
+}

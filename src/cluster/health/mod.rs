@@ -1,0 +1,93 @@
+//! Says what is wrong in a cluster now, why, what the next loss would stop, and what to do.
+//!
+//! ```text
+//! records, replicas, arbiters, nodes, hosts ──► Observation ──► assess ──► vms, top, cluster status, metrics, page
+//! ```
+//!
+//! [`assess`] is a pure function, and the only judge. It counts only on what was observed to work.
+//!
+//! | module | what is in it |
+//! | --- | --- |
+//! | `observation` | asks every process, with time limits |
+//! | `progress` | finds replicas whose outputs or disk requests do not complete |
+//! | `finding` | the problems, their severity, and their texts |
+//! | `survival` | whether the loss of some machines would be survived |
+//! | `machines` | which process is on which machine, and what is wrong with each machine |
+//! | `storage` | the state of volumes and machine logs |
+//! | `vms` | the state of VMs |
+
+mod finding;
+mod machines;
+mod observation;
+mod progress;
+mod storage;
+mod survival;
+#[cfg(test)]
+mod tests;
+mod vms;
+
+use std::collections::BTreeMap;
+
+pub use finding::{Finding, Problem, Severity, Subject};
+pub use machines::{ArbiterRole, MachineHealth, MachineState};
+pub use observation::{Daemon, Observation};
+pub use progress::Stall;
+pub use survival::Harm;
+pub use vms::{VmHealth, VmState};
+
+use self::machines::Machines;
+use self::survival::Dependencies;
+
+/// The result of [`assess`].
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Assessment {
+    /// All that is wrong, the most severe first.
+    pub findings: Vec<Finding>,
+    /// The hosts and witnesses. Without a roster, an arbiter or a storage node on no known host is listed by its address.
+    pub machines: BTreeMap<String, MachineHealth>,
+    /// The VMs.
+    pub vms: BTreeMap<String, VmHealth>,
+    /// How many machines may be lost at once, whichever they are.
+    pub survives: usize,
+}
+
+impl Assessment {
+    /// Whether something does not work, or a loss would not be survived that the cluster is set up to survive.
+    pub fn has_trouble(&self) -> bool {
+        self.findings.iter().any(|finding| finding.severity() > Severity::Notice)
+    }
+
+    /// The findings about one subject.
+    pub fn about(&self, subject: Subject) -> impl Iterator<Item = &Finding> {
+        self.findings.iter().filter(move |finding| finding.subject == subject)
+    }
+}
+
+/// Judges what was observed.
+pub fn assess(seen: &Observation) -> Assessment {
+    let machines = Machines::of(seen);
+    let mut findings = machines.findings();
+    let mut dependencies = Dependencies { arbiters: machines.arbiters(), ..Dependencies::default() };
+    if let Some(error) = &seen.error {
+        let problem = Problem::NoRecords { error: error.clone(), silent: machines.silent_members() };
+        findings.push(Finding { subject: Subject::Cluster, problem });
+        dependencies.stopped.push(Harm::NoMajority);
+    }
+    storage::examine(seen, &machines, &mut dependencies, &mut findings);
+    let vms = vms::examine(seen, &machines, &mut dependencies, &mut findings);
+
+    let living = machines.living();
+    let mut fatal = BTreeMap::<Harm, Vec<String>>::new();
+    for name in &living {
+        for harm in dependencies.unexpected_harm(name) {
+            fatal.entry(harm).or_default().push(name.clone());
+        }
+    }
+    findings.extend(fatal.into_iter().map(|(harm, machines)| Finding {
+        subject: Subject::Cluster,
+        problem: Problem::LossNotSurvived { machines, harm },
+    }));
+    findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity()));
+    Assessment { machines: machines.health(&dependencies), vms, survives: dependencies.tolerance(&living), findings }
+}

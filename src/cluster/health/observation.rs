@@ -1,0 +1,165 @@
+//! Asks all processes of a cluster at once. Every question has a time limit, so this ends within seconds whatever
+//! hangs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockstep_arbiter::ensemble::Server;
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_store::catalogue::{Catalogue, CatalogueError, Known};
+use lockstep_store::chain::config::NodeId;
+use lockstep_store::link;
+use lockstep_store::wire::{DiskHealth, NodeState};
+use lockstep_transport::roster::{self, Roster};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::progress::{self, Stall};
+use crate::figures::{self, Figures};
+use crate::files;
+use crate::host_report::{DISK_PATIENCE, HostReport};
+use crate::versions::four_letters;
+use crate::view::View;
+
+/// How long a replica or a storage node may take to answer.
+const PATIENCE: Duration = Duration::from_millis(1500);
+
+/// What the processes of a cluster have said.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Observation {
+    /// The members. `None`: the cluster was set up by hand.
+    pub roster: Option<Arc<Roster>>,
+    /// Why the arbiters' records cannot be read.
+    pub error: Option<String>,
+    /// The agents and the VMs.
+    pub view: Arc<View>,
+    /// The volumes and the logs.
+    pub catalogue: Catalogue,
+    /// The answers of the replicas.
+    pub figures: Figures,
+    /// What does not complete, by VM.
+    pub(super) stalls: BTreeMap<String, Stall>,
+    /// The arbiters, by their addresses. Empty if only the replicas were asked.
+    pub(super) arbiters: BTreeMap<String, ArbiterMode>,
+    /// The storage nodes that answer.
+    pub(super) nodes: BTreeMap<NodeId, NodeState>,
+    /// Those of them that find their disk sick.
+    pub(super) sick_nodes: BTreeMap<NodeId, DiskHealth>,
+    /// The reports of the agents, by host. Agents of earlier releases give none.
+    pub(super) agents: BTreeMap<String, HostReport>,
+    /// The daemons that answer, by machine.
+    pub(super) daemons: BTreeMap<String, Daemon>,
+}
+
+/// The answer of a machine's daemon.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Daemon {
+    /// By how many seconds its clock differs from this computer's.
+    pub clock_difference_s: u64,
+    /// Its report. It is empty if the daemon is of an earlier release.
+    pub report: HostReport,
+}
+
+/// What an arbiter says about itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ArbiterMode {
+    Leader,
+    Follower,
+    /// It serves clients, but does not vote.
+    Observer,
+    /// It answers, but is not part of a majority.
+    Isolated,
+    Silent,
+}
+
+impl Observation {
+    /// Asks the replicas in `view`, and nobody else.
+    pub async fn of_replicas(view: Arc<View>) -> Observation {
+        let figures = figures::ask(&view, PATIENCE).await;
+        let stalls = progress::watch(&view, &figures, PATIENCE).await;
+        Observation { view, figures, stalls, ..Observation::default() }
+    }
+
+    /// Asks all processes. `view` has the records, or why they cannot be read. `ask_daemons` is called if the cluster
+    /// has a roster.
+    pub async fn of_cluster<F: Future<Output = BTreeMap<String, Daemon>>>(
+        sessions: &Arc<Sessions>,
+        view: Result<Arc<View>, String>,
+        ask_daemons: impl FnOnce(Arc<Roster>) -> F,
+    ) -> Observation {
+        // A URI names its servers, unless it stands for this computer's own cluster.
+        let roster = roster::known().filter(|_| sessions.links().is_empty());
+        let (error, view) = (view.as_ref().err().cloned(), view.unwrap_or_default());
+        let daemons = async { Some(ask_daemons(roster.clone()?).await) };
+        let storage = async { if error.is_none() { ask_storage(sessions).await } else { Ok(Default::default()) } };
+        let (replicas, arbiters, agents, daemons, storage) = tokio::join!(
+            Self::of_replicas(view.clone()),
+            ask_arbiters(sessions, roster.as_deref()),
+            ask_agents(&view),
+            daemons,
+            storage
+        );
+        let ((catalogue, nodes), error) = match storage {
+            Ok(storage) => (storage, error),
+            Err(error) => (Default::default(), Some(format!("{:#}", anyhow::Error::from(error)))),
+        };
+        let daemons = daemons.unwrap_or_default();
+        let sick_nodes =
+            nodes.iter().map(|(node, (_, disk))| (*node, *disk)).filter(|(_, disk)| *disk != DiskHealth::Ok).collect();
+        let nodes = nodes.into_iter().map(|(node, (state, _))| (node, state)).collect();
+        Observation { roster, error, catalogue, arbiters, nodes, sick_nodes, agents, daemons, ..replicas }
+    }
+}
+
+/// Runs the questions at once, and collects the answers of those that get one.
+async fn all<K: Ord + Send + 'static, V: Send + 'static>(
+    questions: impl IntoIterator<Item = impl Future<Output = Option<(K, V)>> + Send + 'static>,
+) -> BTreeMap<K, V> {
+    let asking = JoinSet::from_iter(questions);
+    asking.join_all().await.into_iter().flatten().collect()
+}
+
+async fn ask_storage(
+    sessions: &Arc<Sessions>,
+) -> Result<(Catalogue, BTreeMap<NodeId, (NodeState, DiskHealth)>), CatalogueError> {
+    let known = Known::read(lockstep_arbiter::catalogue::over(sessions.clone())).await?;
+    let catalogue = known.newest().catalogue.clone();
+    let ask = |(number, node)| async move { Some((number, timeout(PATIENCE, link::health_of(&node)).await.ok()??)) };
+    let questions: Vec<_> = catalogue.nodes.clone().into_iter().map(ask).collect();
+    Ok((catalogue, all(questions).await))
+}
+
+async fn ask_agents(view: &View) -> BTreeMap<String, HostReport> {
+    let ports =
+        view.hosts.iter().filter_map(|(name, host)| Some((name.clone(), host.record.as_ref()?.control.clone()?)));
+    let ask = |(name, port): (String, String)| async move {
+        Some((name, timeout(DISK_PATIENCE + PATIENCE, files::report(&port)).await.ok()?.ok()?))
+    };
+    let questions: Vec<_> = ports.map(ask).collect();
+    all(questions).await
+}
+
+async fn ask_arbiters(sessions: &Sessions, roster: Option<&Roster>) -> BTreeMap<String, ArbiterMode> {
+    let ask = |address: String| {
+        let link = sessions.links().iter().find(|link| link.address() == address).cloned();
+        async move {
+            let answer = four_letters(&address, "srvr").await.unwrap_or_default();
+            let mode = match answer.lines().find_map(|line| line.strip_prefix("Mode: ")) {
+                Some("leader" | "standalone") => ArbiterMode::Leader,
+                Some("follower") => ArbiterMode::Follower,
+                Some("observer") => ArbiterMode::Observer,
+                // ZooKeeper may be configured to refuse the question. It grants sessions only within a majority.
+                None if link.is_some_and(|link| link.health().borrow().is_ok()) => ArbiterMode::Follower,
+                None if answer.is_empty() => ArbiterMode::Silent,
+                Some(_) | None => ArbiterMode::Isolated,
+            };
+            Some((address, mode))
+        }
+    };
+    let named = || sessions.links().iter().map(|link| link.address().to_owned()).collect();
+    let questions: Vec<_> = roster.map_or_else(named, Roster::arbiters).into_iter().map(ask).collect();
+    all(questions).await
+}

@@ -1,0 +1,250 @@
+//! Tests of [`assess`], on a healthy cluster into which each test puts faults.
+
+use std::sync::Arc;
+
+use lockstep_arbiter::Claim;
+use lockstep_hypervisor::status::{ArbiterStatus, Health, Role, Status};
+use lockstep_replication::phase::Phase;
+use lockstep_store::catalogue::{NodeRecord, Owner};
+use lockstep_store::chain::config::Config;
+use lockstep_store::chain::node::{self, Standing};
+use lockstep_store::machine_log::configuration::{self, Configuration, Replicas};
+use lockstep_store::wire::{DiskHealth, NodeState, VolumeState};
+use lockstep_transport::roster::{Kind, Member, Roster};
+use serde_json::json;
+
+use super::observation::ArbiterMode;
+use super::*;
+use crate::host_report::{Disk, DiskFault, Failure, HostReport, Service};
+use crate::placement::Placement;
+use crate::records::{Host, Side};
+use crate::spec::{Log, Spec};
+use crate::view::{HostView, Versioned, View, Vm};
+
+const HOSTS: [&str; 5] = ["a", "b", "c", "d", "e"];
+
+/// So many hosts, each with an arbiter and a node of the log of the VM `db`. That runs on `a` and `b`, and its volume
+/// `data` is on the first three.
+fn cluster(hosts: usize) -> Observation {
+    let (mut seen, mut view, mut roster) = (Observation::default(), View::default(), Roster::default());
+    let mut log_nodes = Vec::new();
+    for (number, name) in (1..).zip(&HOSTS[..hosts]) {
+        let (ip, name, log_node) =
+            (format!("10.0.0.{number}"), name.to_string(), lockstep_store::machine_log::NodeId(number));
+        let (id, authority, address) = (name.clone(), String::new(), ip.parse().ok());
+        roster
+            .members
+            .insert(name.clone(), Member { id, kind: Kind::Host, address, authority, seat: None, is_leaving: false });
+        let agent = Host { name: name.clone(), addresses: vec![ip.clone()], capacity_mib: 4096, ..Host::default() };
+        view.hosts.insert(name.clone(), HostView { record: Some(agent), ..HostView::default() });
+        seen.arbiters.insert(format!("{ip}:2181"), ArbiterMode::Follower);
+        seen.daemons.insert(name.clone(), Daemon::default());
+        let (address, nbd, site) = (format!("{ip}:7720"), String::new(), name.clone());
+        seen.catalogue.nodes.insert(number, NodeRecord { address, nbd, process: 0, log_node, site, archive: None });
+        seen.nodes.insert(number, NodeState { is_full: false, volumes: BTreeMap::new(), log_node, catalogue: 0 });
+        log_nodes.push(configuration::Member { node: log_node, site: name });
+    }
+    let replicas = Replicas::new(log_nodes, hosts / 2 + 1).unwrap();
+    seen.catalogue.begin_log("db", Configuration { epoch: 1, generation: 1, replicas, next: None });
+    seen.catalogue.create("data", 1 << 20, &[1, 2, 3]).unwrap();
+    let volume = seen.catalogue.volume_mut("data").unwrap();
+    volume.chain = Config::parse(3, "1@1 2@2 3@3").unwrap();
+    volume.owner = Some(Owner { number: 1, is_live: true, metadata: json!({ "vm": "db" }) });
+    for since in 1..=3 {
+        let (last, committed, silent) = Default::default();
+        let standing = Standing::Complete { since };
+        let status = node::Status { epoch: 3, standing, last, committed, generation: 1, is_full: false, silent };
+        let part = VolumeState { chain: volume.chain.clone(), status, reads: 0 };
+        seen.nodes.get_mut(&since).unwrap().volumes.insert(volume.number, part);
+    }
+    let log = Some(Log { quorum: String::new(), release_on: lockstep_replication::ReleaseOn::Both });
+    let mut vm = Vm {
+        register: Some(Claim { generation: 1, host: 1, host_name: "a".into(), shared_with: None, control: None }),
+        spec: Some(Versioned { is: Spec { backups: 1, memory_mib: 64, log, ..Spec::default() }, version: 0 }),
+        placement: Some(Versioned::default()),
+        sides: Vec::new(),
+    };
+    for (host, peer, role, state) in
+        [("a", "b", Role::Primary, Phase::Protected), ("b", "a", Role::Backup, Phase::Following)]
+    {
+        let (peer, control) = (Some(peer.into()), host.into());
+        vm.sides.push(Side { host: host.into(), role, state, generation: 1, peer, control, ..Side::default() });
+        seen.figures.insert(host.into(), Ok(Box::new(Status { role, state, ..Status::default() })));
+    }
+    view.vms.insert("db".into(), vm);
+    Observation { roster: Some(Arc::new(roster)), view: Arc::new(view), ..seen }
+}
+
+/// The assessment of three hosts after `fault`.
+fn after(fault: impl FnOnce(&mut Observation)) -> Assessment {
+    let mut seen = cluster(3);
+    fault(&mut seen);
+    assess(&seen)
+}
+
+fn status<'a>(seen: &'a mut Observation, host: &str) -> &'a mut Status {
+    seen.figures.get_mut(host).unwrap().as_mut().unwrap()
+}
+
+fn vm(seen: &mut Observation) -> &mut Vm {
+    Arc::make_mut(&mut seen.view).vms.get_mut("db").unwrap()
+}
+
+fn kill_c(seen: &mut Observation) {
+    seen.arbiters.insert("10.0.0.3:2181".into(), ArbiterMode::Silent);
+    seen.nodes.remove(&3);
+    seen.daemons.remove("c");
+    Arc::make_mut(&mut seen.view).hosts.remove("c");
+}
+
+fn drop_c_from_the_chain(seen: &mut Observation) {
+    seen.catalogue.volume_mut("data").unwrap().chain.members.pop();
+}
+
+/// The machines whose loss would be survived.
+fn dispensable(health: &Assessment) -> String {
+    health.machines.iter().filter(|(_, machine)| machine.if_lost.is_empty()).map(|(name, _)| name.as_str()).collect()
+}
+
+#[track_caller]
+fn says(health: &Assessment, severity: Severity, text: &str) {
+    let is_it = |finding: &Finding| finding.severity() == severity && finding.to_string().contains(text);
+    assert!(health.findings.iter().any(is_it), "{text}: {:#?}", health.findings);
+}
+
+#[test]
+fn a_healthy_cluster_has_no_findings_with_or_without_a_roster() {
+    for (hosts, survives) in [(3, 1), (5, 2)] {
+        for seen in [cluster(hosts), Observation { roster: None, daemons: BTreeMap::new(), ..cluster(hosts) }] {
+            let health = assess(&seen);
+            assert_eq!((health.findings, health.survives), (Vec::new(), survives));
+            assert_eq!((health.vms["db"].state, health.machines.len()), (VmState::Protected, hosts));
+        }
+    }
+}
+
+#[test]
+fn a_vm_is_not_protected_when_the_next_loss_ends_the_majority() {
+    for has_roster in [true, false] {
+        let health = after(|seen| {
+            seen.roster.take_if(|_| !has_roster);
+            seen.arbiters.insert("10.0.0.3:2181".into(), ArbiterMode::Isolated);
+        });
+        assert_eq!((health.vms["db"].state, &health.vms["db"].if_lost), (VmState::Degraded, &vec![Harm::NoMajority]));
+        assert_eq!((dispensable(&health).as_str(), health.survives, health.has_trouble()), ("c", 0, true));
+        says(&health, Severity::Risk, "if a or b is lost now, the arbiters have no majority");
+    }
+}
+
+#[test]
+fn a_sick_disk_is_named_as_the_cause_and_nothing_on_it_is_counted() {
+    for (fault, text) in [
+        (DiskFault::Full, "c: its disk is full (/data)"),
+        (DiskFault::Hung { seconds: Some(7) }, "c: its disk is hung (/data): a write has waited for 7 s"),
+        (DiskFault::Failing { error: "EIO".into() }, "c: its disk is failing (/data): EIO"),
+    ] {
+        for mode in [ArbiterMode::Follower, ArbiterMode::Silent] {
+            let health = after(|seen| {
+                let disks = vec![Disk { path: "/data".into(), fault: Some(fault.clone()), ..Disk::default() }];
+                seen.agents.insert("c".into(), HostReport { disks, ..HostReport::default() });
+                seen.arbiters.insert("10.0.0.3:2181".into(), mode);
+            });
+            says(&health, Severity::Risk, text);
+            says(&health, Severity::Risk, "VM db: its volume `data` has 2 of 3 copies");
+            assert_eq!(health.about(Subject::Machine("c".into())).count(), 1);
+            assert_eq!(health.machines["a"].if_lost, [Harm::NoMajority, Harm::NoQuorum("db".into())]);
+        }
+    }
+    assert_eq!(dispensable(&after(|seen| drop(seen.daemons.remove("c")))), "c", "nobody has examined its disk");
+}
+
+#[test]
+fn a_vm_whose_writes_do_not_complete_is_stalled_and_no_loss_is_called_survived() {
+    let stalled = |text, fault: fn(&mut Observation)| {
+        let health = after(fault);
+        says(&health, Severity::Outage, text);
+        assert_eq!((health.vms["db"].state, dispensable(&health).as_str()), (VmState::Stalled, ""), "{text}");
+    };
+    stalled("volume data: it waits for c", kill_c);
+    stalled("volume data: it waits for its nodes", |seen| seen.nodes.values_mut().for_each(|it| it.volumes.clear()));
+    stalled("disks of all its copies are full", |seen| {
+        seen.sick_nodes.extend((1..=3).map(|it| (it, DiskHealth::Full)))
+    });
+    stalled("its log has no quorum", |seen| seen.sick_nodes.extend([(2, DiskHealth::Hung), (3, DiskHealth::Full)]));
+    stalled("its packets have been held", |seen| seen.stalls.extend([("db".into(), Stall::Network)]));
+    stalled("it waits for an answer", |seen| status(seen, "a").waits_for = Some("an answer".into()));
+}
+
+#[test]
+fn after_the_loss_of_a_host_the_rest_works_and_is_at_risk() {
+    let health = after(|seen| [kill_c, drop_c_from_the_chain].iter().for_each(|fault| fault(seen)));
+    assert!(health.findings.iter().all(|finding| finding.severity() == Severity::Risk), "{:#?}", health.findings);
+    assert_eq!((health.machines["c"].state, health.vms["db"].state), (MachineState::Down, VmState::Degraded));
+    says(&health, Severity::Risk, "lockstep cluster remove c");
+}
+
+#[test]
+fn a_replica_that_was_not_seen_to_work_is_not_counted() {
+    let cut_off = || Some(ArbiterStatus { reachable: Some(false), ..ArbiterStatus::default() });
+    assert_eq!(dispensable(&after(|seen| drop(seen.figures.insert("b".into(), Err(String::new()))))), "bc");
+    assert_eq!(dispensable(&after(|seen| drop(vm(seen).sides.pop()))), "bc");
+    assert_eq!(dispensable(&after(|seen| status(seen, "b").arbiter = cut_off())), "bc");
+    // Without the arbiter, the primary cannot go on alone either.
+    assert_eq!(dispensable(&after(|seen| status(seen, "a").arbiter = cut_off())), "c");
+    let health = after(|seen| drop(seen.figures.insert("a".into(), Err(String::new()))));
+    assert_eq!((health.vms["db"].state, dispensable(&health).as_str()), (VmState::Unknown, ""));
+}
+
+#[test]
+fn a_vm_without_a_backup_survives_only_where_it_can_be_restored() {
+    let alone = |seen: &mut Observation| {
+        vm(seen).sides.pop();
+        (vm(seen).sides[0].role, status(seen, "a").role) = (Role::Unprotected, Role::Unprotected);
+    };
+    let health = after(alone);
+    assert_eq!((dispensable(&health).as_str(), health.has_trouble()), ("abc", true));
+    let health = after(|seen| {
+        alone(seen);
+        let spec = &mut vm(seen).spec.as_mut().unwrap().is;
+        (spec.backups, spec.memory_mib) = (0, 1 << 20);
+    });
+    assert_eq!((dispensable(&health).as_str(), health.has_trouble()), ("bc", false), "its owner wants no backup");
+}
+
+#[test]
+fn a_failing_health_check_and_a_crash_are_trouble_and_a_stop_is_not() {
+    let health = after(|seen| status(seen, "a").health = Some(Health::Unhealthy));
+    assert_eq!((health.vms["db"].state, health.has_trouble()), (VmState::Unhealthy, true));
+    for crashes in [0, 1] {
+        let health = after(|seen| {
+            let is = Placement { ended: Some("it has ended".into()), crashes, ..Placement::default() };
+            (vm(seen).sides, vm(seen).placement) = (Vec::new(), Some(Versioned { is, version: 0 }));
+        });
+        assert_eq!((health.vms["db"].is_stopped, health.has_trouble()), (crashes == 0, crashes == 1));
+    }
+}
+
+#[test]
+fn a_process_that_keeps_ending_is_shown_with_its_error() {
+    let health = after(|seen| {
+        seen.arbiters.insert("10.0.0.3:2181".into(), ArbiterMode::Silent);
+        let failure = Failure::from_output(Service::Arbiter, b"lockstep: /data/log is damaged\n");
+        seen.daemons.get_mut("c").unwrap().report.failures.extend(failure);
+    });
+    let finding = json!(health.about(Subject::Machine("c".into())).next());
+    assert_eq!([&finding["subject"], &finding["name"], &finding["kind"]], ["machine", "c", "service-fails"]);
+    says(&health, Severity::Risk, "/data/log is damaged");
+}
+
+#[test]
+fn without_the_records_no_loss_is_survived_and_the_way_out_is_named() {
+    let mut seen = Observation { error: Some("no answer".into()), view: Arc::default(), ..cluster(3) };
+    kill_c(&mut seen);
+    let health = assess(&seen);
+    assert_eq!(dispensable(&health), "");
+    says(
+        &health,
+        Severity::Outage,
+        "no answer. Start c. If a majority of the hosts is gone for good, run `lockstep cluster recover`",
+    );
+}

@@ -1,0 +1,268 @@
+//! Finds out which VMs work, and which machines they need.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use lockstep_hypervisor::status::{GuestState, Health, Role, Status};
+use lockstep_replication::ReleaseOn;
+use lockstep_replication::phase::Phase;
+use serde::{Serialize, Serializer};
+
+use super::finding::{Finding, Problem, Subject};
+use super::machines::Machines;
+use super::observation::Observation;
+use super::storage::user_of;
+use super::survival::{Dependencies, Dependency, Harm, Quorum};
+use crate::agent::advice::advice;
+use crate::agent::filter::{Fitting, Wanted};
+use crate::agent::times::Times;
+use crate::records::Side;
+use crate::view::{Condition, Vm};
+
+/// The state of a VM, the worst first. A [`Condition`] only says which replicas it has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum VmState {
+    /// No host runs it.
+    Down,
+    /// Its replicas wait: for a backup before the first start, for the arbiter, or for storage.
+    Waiting,
+    /// A host runs it, but its outputs or its writes do not complete.
+    Stalled,
+    /// The replica that runs it does not answer.
+    Unknown,
+    /// It runs, and fails its health check.
+    Unhealthy,
+    /// It runs without a backup.
+    Unprotected,
+    /// It runs, and its state is being sent to a backup.
+    Joining,
+    /// It has a backup, but its volume lacks copies, or it would not survive the loss of its host.
+    Degraded,
+    /// It works, and would survive the loss of its host.
+    Protected,
+}
+
+impl fmt::Display for VmState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            VmState::Down => "down",
+            VmState::Waiting => "waiting",
+            VmState::Stalled => "stalled",
+            VmState::Unknown => "unknown",
+            VmState::Unhealthy => "unhealthy",
+            VmState::Unprotected => "unprotected",
+            VmState::Joining => "joining",
+            VmState::Degraded => "degraded",
+            VmState::Protected => "protected",
+        })
+    }
+}
+
+impl Serialize for VmState {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+/// How a VM is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VmHealth {
+    /// Its state.
+    pub state: VmState,
+    /// Whether it is down on purpose: it was stopped, or has ended successfully.
+    pub is_stopped: bool,
+    /// What would keep it from working if the host that runs it were lost now.
+    pub if_lost: Vec<Harm>,
+}
+
+/// Adds the dependencies and the findings of all VMs. Those of their volumes and logs must be there.
+pub(super) fn examine(
+    seen: &Observation,
+    machines: &Machines,
+    dependencies: &mut Dependencies,
+    findings: &mut Vec<Finding>,
+) -> BTreeMap<String, VmHealth> {
+    let mut all = BTreeMap::new();
+    for (name, vm) in &seen.view.vms {
+        let case = Case { seen, machines, name, vm };
+        let (mut problems, mut advice) = (Vec::new(), advice(&seen.view, name));
+        match vm.runner() {
+            Some(runner) => {
+                problems = case.outages(runner, &mut dependencies.stopped);
+                dependencies.others.push(case.dependency(runner, &mut problems));
+                if runner.role != Role::Primary && case.wants_backup(runner) {
+                    problems.push(Problem::NoBackup { advice: advice.take() });
+                }
+            }
+            None if case.is_due() => {
+                problems.push(Problem::NotRunning { advice: advice.take() });
+                // One that has ended for good stays down with or without the next loss.
+                dependencies.stopped.extend((!case.has_ended()).then(|| Harm::VmDown(name.clone())));
+            }
+            None => {}
+        }
+        // Without the catalogue, the runner's record tells of the copies.
+        if let Some(volume) = vm.degraded_volume().filter(|it| !seen.catalogue.volumes.contains_key(&it.name)) {
+            let (copies, wanted) = (volume.copies, volume.wanted);
+            problems.push(Problem::FewCopies { volume: volume.name.clone(), copies, wanted });
+        }
+        problems.extend(advice.map(|advice| Problem::Advice { advice }));
+        findings.extend(problems.into_iter().map(|problem| Finding { subject: Subject::Vm(name.clone()), problem }));
+        all.insert(name.clone(), case.health(dependencies, findings));
+    }
+    all
+}
+
+/// One VM, and all that was observed.
+struct Case<'a> {
+    seen: &'a Observation,
+    machines: &'a Machines<'a>,
+    name: &'a String,
+    vm: &'a Vm,
+}
+
+impl Case<'_> {
+    fn status(&self, side: &Side) -> Option<&Status> {
+        self.seen.figures.get(&side.control)?.as_deref().ok()
+    }
+
+    fn is_silent(&self, side: &Side) -> bool {
+        self.seen.figures.get(&side.control).is_some_and(Result::is_err)
+    }
+
+    /// Whether its guest has ended, and the agents will not boot it again.
+    fn has_ended(&self) -> bool {
+        let Some(placement) = &self.vm.placement else { return false };
+        placement.is.ended.is_some() && !self.vm.spec.as_ref().is_some_and(|it| it.is.restarts_after(&placement.is))
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.has_ended() && self.vm.placement.as_ref().is_some_and(|placement| !placement.is.has_crashed())
+    }
+
+    /// Whether it should run. Of a VM that is run by hand, that is only known while it has a replica.
+    fn is_due(&self) -> bool {
+        !self.is_stopped() && (self.vm.spec.is_some() || self.vm.condition() == Condition::Waiting)
+    }
+
+    fn wants_backup(&self, runner: &Side) -> bool {
+        let is_of_a_pair = || self.status(runner).is_none_or(|status| status.arbiter.is_some());
+        self.vm.spec.as_ref().map_or_else(is_of_a_pair, |spec| spec.is.backups > 0)
+    }
+
+    /// What does not work although a host runs the VM. Adds to `stopped` if the VM makes no progress.
+    fn outages(&self, runner: &Side, stopped: &mut Vec<Harm>) -> Vec<Problem> {
+        let (host, vm) = (|| runner.host.clone(), || self.name.clone());
+        let status = self.status(runner);
+        let disk = status.and_then(|status| status.disk.as_ref());
+        let waits = status.and_then(|status| Some(format!("it waits for {}", status.waits_for.as_ref()?)));
+        let stall = match waits.or_else(|| disk?.trouble.clone()) {
+            _ if self.is_silent(runner) => Some(Problem::RunnerSilent { host: host() }),
+            Some(reason) => Some(Problem::Waits { reason }),
+            None => self.seen.stalls.get(self.name).map(|stall| Problem::Stalled { stall: *stall }),
+        };
+        stopped.extend(stall.is_some().then(|| Harm::VmStalled(vm())));
+        let mut problems = Vec::from_iter(stall);
+        problems
+            .extend(self.machines.has_broken_disk(&runner.host).then(|| Problem::RunnerOnSickDisk { host: host() }));
+        problems.extend(status.filter(|it| it.guest == GuestState::Paused).map(|_| Problem::Paused { vm: vm() }));
+        problems
+            .extend(status.filter(|it| it.health == Some(Health::Unhealthy)).map(|_| Problem::Unhealthy { vm: vm() }));
+        let full = disk.into_iter().flat_map(|disk| &disk.volumes).filter(|volume| volume.available_bytes == Some(0));
+        problems.extend(full.map(|volume| Problem::FileSystemFull { volume: volume.name.clone() }));
+        problems
+    }
+
+    /// Why a replica could not win the next generation, which it needs to outlive the other one.
+    fn no_failover(&self, side: &Side) -> Option<Problem> {
+        let arbiter = self.status(side)?.arbiter.as_ref().filter(|arbiter| arbiter.forbids_failover())?;
+        Some(Problem::NoFailover { host: side.host.clone(), arbiter: arbiter.to_string() })
+    }
+
+    /// Why the backup on `host` cannot be counted on.
+    fn backup_problem(&self, host: &String) -> Option<Problem> {
+        let unfit = Problem::BackupUnfit { host: host.clone() };
+        let Some(backup) = self.vm.backups().find(|side| side.host == *host) else {
+            // A backup that reaches the arbiters has a record there.
+            return (!self.seen.arbiters.is_empty()).then_some(unfit);
+        };
+        let follows = self.status(backup).is_none_or(|status| {
+            status.role == Role::Backup && matches!(status.state, Phase::Following | Phase::HandedOver)
+        });
+        let is_fit = follows && !self.is_silent(backup) && self.machines.is_sound(host);
+        self.no_failover(backup).or((!is_fit).then_some(unfit))
+    }
+
+    /// The hosts that the VM needs. Adds the problems that keep one of them from being counted.
+    fn dependency(&self, runner: &Side, problems: &mut Vec<Problem>) -> Dependency {
+        let is_primary = self.status(runner).map_or(runner.role, |status| status.role) == Role::Primary;
+        let peer = runner.peer.as_ref().or(self.vm.backups().next().map(|side| &side.host)).filter(|_| is_primary);
+        let (own, peers) = (self.no_failover(runner), peer.and_then(|host| self.backup_problem(host)));
+        let has_register = self.vm.register.is_some() || runner.generation == 0;
+        let can_go_on_alone = has_register && own.is_none() && !self.machines.has_broken_disk(&runner.host);
+        // A backup that lives, but cannot take over, also keeps the agents from restoring the VM.
+        let can_be_replaced = can_go_on_alone && peers.is_none();
+        let counted = peer.filter(|_| peers.is_none() || !can_go_on_alone);
+        let machines: Vec<String> = [&runner.host].into_iter().chain(counted).cloned().collect();
+        let needed = if can_go_on_alone { 1 } else { machines.len() };
+        problems.extend(own.or(peers));
+        Dependency {
+            harm: Harm::VmDown(self.name.clone()),
+            // The finding about a missing backup says enough.
+            quorum: Quorum { machines, needed, is_redundant: is_primary },
+            restorers: if can_be_replaced { self.restorers() } else { Vec::new() },
+        }
+    }
+
+    /// The hosts on which the agents could restore the VM from its log.
+    fn restorers(&self) -> Vec<String> {
+        let Some(spec) = self.vm.spec.as_ref().map(|spec| &spec.is) else { return Vec::new() };
+        let has_log = self.seen.catalogue.logs.get(self.name).is_some_and(|log| !log.has_ended);
+        if !has_log || spec.log.as_ref().is_none_or(|log| log.release_on == ReleaseOn::Backup) {
+            return Vec::new();
+        }
+        let (view, wanted) = (&*self.seen.view, Wanted { vm: self.name, spec, other: None });
+        let fitting = Fitting { view, times: &Times::default() };
+        let fits = |host: &&String| self.machines.takes_vms(host) && fitting.fits(&wanted, host).is_ok();
+        view.hosts.keys().filter(fits).cloned().collect()
+    }
+
+    /// Whether the VM suffers from this harm.
+    fn suffers(&self, harm: &Harm) -> bool {
+        match harm {
+            Harm::NoMajority => true,
+            Harm::VmDown(vm) | Harm::VmStalled(vm) | Harm::NoQuorum(vm) => vm == self.name,
+            Harm::NoCopy(volume) | Harm::VolumeWaits(volume) => {
+                self.seen.catalogue.volumes.get(volume).and_then(user_of) == Some(self.name)
+            }
+        }
+    }
+
+    fn health(&self, dependencies: &Dependencies, findings: &[Finding]) -> VmHealth {
+        let runner = self.vm.runner();
+        let mut if_lost = runner.map(|runner| dependencies.harm(&[&runner.host])).unwrap_or_default();
+        if_lost.retain(|harm| self.suffers(harm));
+        // A running VM needs the arbiters only for a failover, and its log only if its outputs wait for it.
+        let log = self.vm.spec.as_ref().and_then(|spec| spec.is.log.as_ref());
+        let needs_log = log.is_none_or(|log| log.release_on != ReleaseOn::Backup);
+        let stalls = |harm: &Harm| *harm != Harm::NoMajority && (needs_log || !matches!(harm, Harm::NoQuorum(_)));
+        let subject = Subject::Vm(self.name.clone());
+        let has = |is: fn(&Problem) -> bool| findings.iter().any(|it| it.subject == subject && is(&it.problem));
+        let state = match self.vm.condition() {
+            Condition::Down => VmState::Down,
+            Condition::Waiting => VmState::Waiting,
+            _ if has(|it| matches!(it, Problem::RunnerSilent { .. })) => VmState::Unknown,
+            _ if dependencies.stopped.iter().any(|harm| stalls(harm) && self.suffers(harm)) => VmState::Stalled,
+            _ if has(|it| matches!(it, Problem::Unhealthy { .. })) => VmState::Unhealthy,
+            Condition::Unprotected => VmState::Unprotected,
+            Condition::Joining => VmState::Joining,
+            Condition::Protected if if_lost.is_empty() && !has(|it| matches!(it, Problem::FewCopies { .. })) => {
+                VmState::Protected
+            }
+            Condition::Protected => VmState::Degraded,
+        };
+        VmHealth { state, is_stopped: runner.is_none() && self.is_stopped(), if_lost }
+    }
+}

@@ -1,0 +1,220 @@
+//! What only a host itself can observe: whether its disks complete writes, and why its processes end.
+
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use nix::sys::statvfs::statvfs;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+/// A disk that has not completed a write in this time is reported as hung.
+pub const DISK_PATIENCE: Duration = Duration::from_secs(3);
+
+/// A disk with fewer free bytes is reported as full, although it may take the probe's small write.
+const LEAST_FREE_BYTES: u64 = 4 << 20;
+
+/// The most characters of an error that are reported.
+const MAX_ERROR_CHARS: usize = 1000;
+
+/// The report of a host's daemon or agent. It is sent as JSON, so later releases can add to it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct HostReport {
+    /// The disks of its data directories.
+    pub disks: Vec<Disk>,
+    /// The processes that it has to start again.
+    pub failures: Vec<Failure>,
+}
+
+/// The file system of a data directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Disk {
+    /// The directory.
+    pub path: String,
+    /// Why it cannot be relied on. `None`: it has just completed a write.
+    pub fault: Option<DiskFault>,
+    /// Its size. `None`: it is unknown.
+    pub size_bytes: Option<u64>,
+    /// What is left of it, as `df` shows it.
+    pub available_bytes: Option<u64>,
+}
+
+/// What is wrong with a disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "state", rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum DiskFault {
+    /// It has no room.
+    Full,
+    /// A write does not complete.
+    Hung {
+        /// How long the write has waited, if that is known.
+        seconds: Option<u64>,
+    },
+    /// A write has failed.
+    Failing {
+        /// The error.
+        error: String,
+    },
+}
+
+/// A process that a daemon or an agent keeps running.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Service {
+    /// `lockstep cluster start`.
+    Daemon,
+    /// `lockstep arbiter`.
+    Arbiter,
+    /// `lockstep agent`.
+    Agent,
+    /// `lockstep store`.
+    Store,
+}
+
+/// A process that has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Failure {
+    /// Which one.
+    pub service: Service,
+    /// Its last error.
+    pub error: String,
+}
+
+impl Failure {
+    /// The failure of a process whose standard error ends with `output`. `None`: it has written nothing.
+    pub fn from_output(service: Service, output: &[u8]) -> Option<Failure> {
+        let output = String::from_utf8_lossy(output);
+        // A panic's message is followed by a note about backtraces.
+        let line = output.lines().rfind(|line| !line.trim().is_empty() && !line.starts_with("note: "))?;
+        let line = line.strip_prefix("lockstep: ").unwrap_or(line);
+        let error = line.chars().filter(|letter| !letter.is_control()).take(MAX_ERROR_CHARS).collect();
+        Some(Failure { service, error })
+    }
+}
+
+/// Tests a disk with a small durable write whenever it is asked. The writes have a thread of their own, so a hung disk
+/// blocks nothing else.
+#[derive(Debug)]
+pub struct DiskProbe {
+    path: PathBuf,
+    wake: mpsc::SyncSender<()>,
+    state: watch::Receiver<ProbeState>,
+}
+
+#[derive(Debug, Default)]
+struct ProbeState {
+    /// When the write in progress began.
+    running_since: Option<Instant>,
+    /// When the last finished write began.
+    last_began: Option<Instant>,
+    /// Its result. `None`: the directory does not exist.
+    last: Option<Disk>,
+}
+
+impl DiskProbe {
+    /// Starts the thread for the disk of this directory. It ends when the probe is dropped.
+    pub fn start(directory: &Path) -> io::Result<Self> {
+        Self::start_with(directory, write_durably)
+    }
+
+    fn start_with(directory: &Path, write: impl Fn(&Path) -> io::Result<()> + Send + 'static) -> io::Result<Self> {
+        let ((wake, woken), (sender, state)) = (mpsc::sync_channel(1), watch::channel(ProbeState::default()));
+        let path = directory.to_owned();
+        std::thread::Builder::new().name("disk-probe".into()).spawn(move || {
+            for () in woken {
+                let began = Some(Instant::now());
+                sender.send_modify(|state| state.running_since = began);
+                let last = examine(&path, write(&path));
+                sender.send_replace(ProbeState { running_since: None, last_began: began, last });
+            }
+        })?;
+        Ok(DiskProbe { path: directory.into(), wake, state })
+    }
+
+    /// The result of a write that begins after this call, within [`DISK_PATIENCE`]. `None`: the directory does not
+    /// exist yet.
+    pub async fn check(&self) -> Option<Disk> {
+        let (asked, mut state) = (Instant::now(), self.state.clone());
+        // If the channel is full, another write is about to begin anyway.
+        let _ = self.wake.try_send(());
+        let since = state.borrow().running_since.unwrap_or(asked);
+        let finished = state.wait_for(|state| state.last_began >= Some(asked));
+        if let Ok(Ok(state)) = timeout_at(since + DISK_PATIENCE, finished).await {
+            return state.last.clone();
+        }
+        let fault = Some(DiskFault::Hung { seconds: Some(since.elapsed().as_secs()) });
+        let last = self.state.borrow().last.clone().unwrap_or_default();
+        Some(Disk { path: self.path.display().to_string(), fault, ..last })
+    }
+}
+
+/// Writes a block to a file without a name, which leaves nothing behind.
+fn write_durably(directory: &Path) -> io::Result<()> {
+    let mut file = tempfile::tempfile_in(directory)?;
+    file.write_all(&[1; 4096])?;
+    file.sync_all()
+}
+
+fn examine(directory: &Path, written: io::Result<()>) -> Option<Disk> {
+    let space = statvfs(directory).ok();
+    let size_bytes = space.map(|space| space.blocks().saturating_mul(space.fragment_size())).filter(|size| *size > 0);
+    let available_bytes = size_bytes.and(space).map(|it| it.blocks_available().saturating_mul(it.fragment_size()));
+    let fault = match written {
+        Ok(()) => available_bytes.is_some_and(|bytes| bytes < LEAST_FREE_BYTES).then_some(DiskFault::Full),
+        Err(error) if error.kind() == ErrorKind::NotFound => return None,
+        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            Some(DiskFault::Full)
+        }
+        Err(error) => Some(DiskFault::Failing { error: error.to_string() }),
+    };
+    Some(Disk { path: directory.display().to_string(), fault, size_bytes, available_bytes })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(probe: &DiskProbe) -> Option<Disk> {
+        tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(probe.check())
+    }
+
+    #[test]
+    fn a_probe_tells_sick_disks_apart_and_sees_their_recovery() {
+        let directory = tempfile::tempdir().unwrap();
+        let (results, next) = mpsc::channel();
+        let probe = DiskProbe::start_with(directory.path(), move |_| next.recv().unwrap_or(Ok(()))).unwrap();
+        results.send(Err(ErrorKind::StorageFull.into())).unwrap();
+        assert_eq!(check(&probe).unwrap().fault, Some(DiskFault::Full));
+        results.send(Err(io::Error::other("broken"))).unwrap();
+        assert_eq!(check(&probe).unwrap().fault, Some(DiskFault::Failing { error: "broken".into() }));
+        let hung = check(&probe).unwrap();
+        assert!(matches!(hung.fault, Some(DiskFault::Hung { .. })) && hung.size_bytes.is_some(), "{hung:?}");
+        drop(results);
+        while check(&probe).unwrap().fault.is_some() {}
+    }
+
+    #[test]
+    fn a_probe_leaves_no_file_and_makes_no_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        assert!(check(&DiskProbe::start(directory.path()).unwrap()).is_some());
+        assert_eq!(check(&DiskProbe::start(&directory.path().join("missing")).unwrap()), None);
+        assert_eq!(directory.path().read_dir().unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_failure_is_the_last_error_line() {
+        let error = |output: &str| Failure::from_output(Service::Store, output.as_bytes()).map(|it| it.error);
+        assert_eq!(error("lockstep: started\nlockstep: index is \x1bdamaged\n\n").unwrap(), "index is damaged");
+        assert_eq!(error("panicked at x.rs:\nboom\nnote: run with `RUST_BACKTRACE=1`\n").unwrap(), "boom");
+        assert_eq!(error(""), None);
+    }
+}

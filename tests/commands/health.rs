@@ -1,0 +1,117 @@
+//! Tests that `cluster status`, `vms` and the metrics tell the same truth about a cluster, and the alert rules on them.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use serde_json::{Value, json};
+use support::computers::{Computers, Layout};
+use support::registry::{Image, Registry};
+use support::{eventually, web};
+
+const RULES: &str = include_str!("../../packaging/alerts.yml");
+const RULE_TESTS: &str = "tests/commands/alerts.yml";
+
+#[test]
+fn every_alert_fires_for_its_fault() {
+    let output = Command::new("promtool").args(["test", "rules", RULE_TESTS]).output().expect("promtool runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
+    let tests = std::fs::read_to_string(RULE_TESTS).unwrap();
+    for alert in RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
+        assert!(tests.contains(&format!("- alertname: {alert}\n")), "{alert} has no test");
+    }
+}
+
+/// Three hosts with metrics. The VM `db` runs on `a` and `b`, writes all the time, and waits long for a silent peer.
+fn cluster() -> (Computers, Registry) {
+    let registry = Registry::start();
+    let script = "while :; do date | tee /data/time; sync; sleep 0.3; done";
+    registry.push("service:1", &Image::busybox(json!({ "Cmd": ["/bin/sh", "-c", script] })));
+    let mut computers = Computers::up(Layout::RoutedWithSystemd, &["a", "b", "c"]);
+    computers.reach_registry("a", &registry);
+    computers.run("a", "mkdir -p /etc/lockstep; echo 'http = \"7780\"' >/etc/lockstep/agent.toml");
+    let join = computers.start("a", "lockstep cluster init").line_with("lockstep cluster join");
+    ["b", "c"].into_iter().for_each(|host| drop(computers.run(host, &join)));
+    let check = "--health-cmd 'test ! -e /data/sick' --health-interval 1s --health-timeout 100s --health-retries 1";
+    let hosts = "--primary a --backup b --timeout 60s";
+    computers.run("a", &format!("lockstep protect db -m 300 {hosts} {check} -v data:/data service:1"));
+    (computers, registry)
+}
+
+/// Waits until the output of a command on `a` has all these texts, whatever its exit status. Returns the output.
+#[track_caller]
+fn shows(computers: &Computers, command: &str, texts: &[&str]) -> String {
+    let mut last = String::new();
+    eventually(&format!("{command}: {texts:?}"), || {
+        let output = computers.start("a", command).ends().unwrap_or_else(|output| output);
+        if std::mem::replace(&mut last, output.clone()) != output {
+            println!("{output}");
+        }
+        texts.iter().all(|text| output.contains(text)).then_some(output)
+    })
+}
+
+#[track_caller]
+fn has_no_trouble(computers: &Computers) {
+    shows(computers, "lockstep cluster status --check && echo passed", &["passed", "the loss of any one host"]);
+}
+
+/// Waits until the metrics of `a` have these lines, and returns them all.
+#[track_caller]
+fn metrics_have(computers: &Computers, lines: &[&str]) -> String {
+    eventually(&format!("the metrics have {lines:?}"), || {
+        let metrics = computers.within("a", || web::get("127.0.0.1:7780", "/metrics"));
+        lines.iter().all(|line| metrics.contains(line)).then_some(metrics)
+    })
+}
+
+/// The first line of a command's output on `a`.
+fn object(computers: &Computers, command: &str) -> Value {
+    serde_json::from_str(computers.run("a", &format!("{command} 2>/dev/null")).lines().next().unwrap()).unwrap()
+}
+
+#[test]
+fn every_view_of_a_cluster_names_its_faults_and_what_the_next_loss_would_stop() {
+    const STATUS: &str = "lockstep cluster status";
+    let (computers, _registry) = cluster();
+    has_no_trouble(&computers);
+    let metrics = metrics_have(&computers, &[r#"_protected{vm="db",host="a"} 1"#, "_volume_available_bytes{"]);
+    let exported: BTreeSet<&str> = metrics.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
+    let words = RULES.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+    let missing: Vec<&str> = words.filter(|word| word.starts_with("lockstep_") && !exported.contains(word)).collect();
+    assert!(missing.is_empty(), "the rules use {missing:?}, which are not in\n{metrics}");
+
+    computers.run("a", "lockstep exec db -- touch /data/sick");
+    shows(&computers, "lockstep vms", &["db  unhealthy "]);
+    computers.refuses("a", "lockstep cluster status --check", "now: VM db: it is unhealthy");
+    computers.run("a", STATUS);
+    computers.run("a", "lockstep exec db -- rm /data/sick");
+
+    // The records still say that the VM has its backup, and only its held outputs tell otherwise.
+    let backup = object(&computers, "lockstep vms --json")["sides"][1]["record"]["process"]["pid"].clone();
+    computers.run("b", &format!("kill -STOP {backup}"));
+    shows(&computers, "lockstep vms", &["db  stalled ", "db: it is stalled: "]);
+    let status = object(&computers, "lockstep cluster status --json");
+    assert!(status["trouble"] != json!([]) && status["machines"][2]["if_lost"] != json!([]), "{status}");
+    computers.run("b", &format!("kill -CONT {backup}"));
+    has_no_trouble(&computers);
+
+    let agent = object(&computers, "lockstep hosts --json | tail -n 1")["agent"]["process"]["pid"].clone();
+    computers.run("c", &format!("echo nonsense >/etc/lockstep/agent.toml; kill {agent}"));
+    shows(&computers, "lockstep cluster status | grep '^c: its agent has ended'", &["agent.toml"]);
+    computers.run("c", "rm /etc/lockstep/agent.toml");
+
+    computers.hang_disk("c");
+    shows(&computers, STATUS, &["c: its disk is hung", "the arbiters have no majority"]);
+    let lost = [r#"_protected{vm="db",host="a"} 0"#, r#"_failover_possible{vm="db",host="a"} 0"#, r#"state="hung""#];
+    metrics_have(&computers, &lost);
+    computers.heal_disk("c");
+    has_no_trouble(&computers);
+    computers.fill_disk("c");
+    shows(&computers, STATUS, &["c: its disk is full"]);
+    computers.fail_disk("c");
+    shows(&computers, STATUS, &["c: its disk is failing"]);
+
+    ["b", "c"].into_iter().for_each(|host| computers.crash(host));
+    shows(&computers, STATUS, &["Start b, c", "lockstep cluster recover"]);
+    metrics_have(&computers, &["lockstep_cluster_majority 0"]);
+}
