@@ -143,31 +143,27 @@ fn damage_in_an_older_segment_is_found_when_it_is_read_and_repaired() {
     assert_eq!((files.damaged(), firsts(&mut files, 0, 40).len()), (None, 20));
 }
 
-/// A disk of 1 MiB, in a mount namespace of its own. `None`: this user may not mount.
-pub fn on_a_small_disk(test: &str) -> Option<bool> {
+/// Runs a test again, with a disk of 1 MiB in a mount namespace of its own.
+#[track_caller]
+pub fn on_a_small_disk(test: &str) {
     let script = r#"mount -t tmpfs -o size=1m none "$1" && LOCKSTEP_SMALL_DISK="$1" "$2" --exact "$3" --nocapture"#;
     let directory = tempfile::tempdir().unwrap();
     let program = std::env::current_exe().unwrap();
-    let can_mount =
-        std::process::Command::new("unshare").args(["-m", "true"]).status().is_ok_and(|status| status.success());
     let run = std::process::Command::new("unshare")
         .args(["-m", "sh", "-c", script, "sh"])
         .args([directory.path(), &program])
         .arg(test)
-        // `scripts/test` counts the results of tests, and must not count this one twice.
-        .stdout(std::process::Stdio::null())
-        .status();
-    can_mount.then(|| run.unwrap().success())
+        .output()
+        .expect("there is `unshare`");
+    // A name that no test has would pass too.
+    let has_passed = run.status.success() && String::from_utf8_lossy(&run.stdout).contains(" 1 passed");
+    assert!(has_passed, "this test mounts a disk and needs root: {}", String::from_utf8_lossy(&run.stderr));
 }
 
 #[test]
 fn a_full_disk_takes_no_entries_but_still_the_nodes_state() {
     let Some(directory) = std::env::var_os("LOCKSTEP_SMALL_DISK") else {
-        match on_a_small_disk("files::a_full_disk_takes_no_entries_but_still_the_nodes_state") {
-            Some(passed) => assert!(passed),
-            None => println!("skipped: this user may not mount a small disk"),
-        }
-        return;
+        return on_a_small_disk("files::a_full_disk_takes_no_entries_but_still_the_nodes_state");
     };
     let mut files = LogFiles::open(Path::new(&directory), 100 << 10).unwrap();
     let mut next = 0;

@@ -11,11 +11,7 @@ use std::sync::Arc;
 #[tokio::test]
 async fn a_disk_that_is_almost_full_takes_no_snapshots() {
     let Some(directory) = std::env::var_os("LOCKSTEP_SMALL_DISK") else {
-        match on_a_small_disk("snapshots::a_disk_that_is_almost_full_takes_no_snapshots") {
-            Some(passed) => assert!(passed),
-            None => println!("skipped: this user may not mount a small disk"),
-        }
-        return;
+        return on_a_small_disk("snapshots::a_disk_that_is_almost_full_takes_no_snapshots");
     };
     let logs = Logs::open(Path::new(&directory), Arc::new(|_| None)).unwrap();
     // One does not fit, and one would take space that the logs need.
