@@ -19,6 +19,7 @@ mod limits;
 mod manual;
 mod packaging;
 mod recovery;
+mod predictions;
 mod reference;
 mod scripts_test;
 mod sick_hosts;

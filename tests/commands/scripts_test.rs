@@ -45,11 +45,12 @@ const INSTALLED: [&str; 31] = [
     "gdb",
 ];
 
-const TIERS: &str = "pairs * kvm\npairs short:: kvm quick\npairs pure:: quick\npairs slow:: long\n";
+const TIERS: &str =
+    "pairs * kvm\npairs short:: kvm quick\npairs pure:: quick\npairs slow:: long\npairs slow::f long ci\n";
 
-/// A `cargo` whose suite `pairs` has four tests and a long one, which pass.
+/// A `cargo` whose suite `pairs` has four tests and two long ones, which pass.
 const FOUR_TESTS: &str = r#"case "$*" in
-    *pairs*--list*) printf '%s: test\n' long::a long::pure::b pure::c short::d slow::e ;;
+    *pairs*--list*) printf '%s: test\n' long::a long::pure::b pure::c short::d slow::e slow::f ;;
     *pairs*--exact*) all=$*; set -- ${all#*--exact}; echo "ran: $*"; echo "test result: ok. $# passed; 0 failed" ;;
     esac"#;
 
@@ -169,7 +170,9 @@ fn the_long_tests_run_only_on_request() {
     let (said, _) = run(FOUR_TESTS);
     assert!(said.contains("ran: long::a long::pure::b pure::c short::d\n"), "{said}");
     let (said, status) = run_after("true", "test --long", FOUR_TESTS);
-    assert!(said.contains("ran: slow::e\n") && said.ends_with("\n1 passed, 0 failed\n"), "{status:?}: {said}");
+    assert!(said.contains("ran: slow::e slow::f\n") && said.ends_with("\n2 passed, 0 failed\n"), "{status:?}: {said}");
+    let (said, status) = run_after("true", "test --ci", FOUR_TESTS);
+    assert!(said.contains("ran: slow::f\n") && said.ends_with("\n1 passed, 0 failed\n"), "{status:?}: {said}");
 }
 
 #[test]
@@ -200,7 +203,7 @@ fn tiers_name_suites_and_modules_that_exist() {
     for row in tiers.lines().filter(|row| !row.is_empty() && !row.starts_with('#')) {
         let words: Vec<&str> = row.split_whitespace().collect();
         assert!(suites.iter().any(|suite| suite == words[0]), "{row}");
-        assert!(words[2..].iter().all(|word| ["kvm", "quick", "long"].contains(word)), "{row}");
+        assert!(words[2..].iter().all(|word| ["kvm", "quick", "long", "ci"].contains(word)), "{row}");
         // The suites of other crates are not in this directory.
         if let Ok(main) = std::fs::read_to_string(root().join("tests").join(words[0]).join("main.rs")) {
             assert!(words[1] == "*" || main.contains(&format!("mod {}", words[1].split(':').next().unwrap())), "{row}");

@@ -1,7 +1,7 @@
 //! Tests that a VM with a disk and a log on storage nodes loses no acknowledged byte and no connection, whichever
 //! faults of hosts, arbiters, storage nodes and links overlap, and that the cluster heals without an operator.
 //!
-//! `scripts/campaign faults` runs the long version. `LOCKSTEP_FAULTS` sets the number of faults.
+//! `scripts/campaign faults-by-hand` runs the long version. `LOCKSTEP_FAULTS` sets the number of faults.
 
 use std::time::{Instant, SystemTime};
 

@@ -1,11 +1,13 @@
 //! Tests that a cluster of the previous release is upgraded by the steps of `docs/guide/upgrading.md` while PostgreSQL
 //! runs on it: no connection breaks, no commit is lost, and no old process is left.
 //!
-//! This is a test program of its own, which only `scripts/campaign upgrade` runs: it needs the previous release.
+//! This is a test program of its own, because it needs the previous release. `scripts/campaign upgrade` runs all of it,
+//! and CI runs `upgrade_readme`.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
 #[allow(dead_code, reason = "the suite `pairs` uses the rest")]
 mod matrix;
+mod upgrade_readme;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -184,7 +186,7 @@ fn a_cluster_is_upgraded_under_load() {
     Fault::KillAll(Group::Replicas).inject(&mut upgrade.cluster);
     upgrade.settles("the VM is restored from its log");
     let Upgrade { mut cluster, tellers, .. } = upgrade;
-    let committed: Vec<u64> = tellers.finish().iter().map(|ended| ended.len() as u64).collect();
+    let committed = tellers.end();
     assert_eq!(audit(&cluster.site), committed, "what is there, and what was committed");
 
     // The new kernel finds the same data.

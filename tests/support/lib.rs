@@ -9,6 +9,7 @@
 //! | [`net`] | clients of a guest on a network, and checks of what they saw |
 //! | [`recording`] | recording and replay of machines in this process |
 //! | [`computers`] | whole computers as namespaces, with a router between them |
+//! | [`readme`] | the README's cluster with PostgreSQL, on such computers |
 //! | [`linux`] | root images of this host's programs |
 //! | [`registry`] | a registry, and container images like the official ones |
 //! | [`etcd`], [`qemu`], [`web`] | other programs that tests need |
@@ -25,6 +26,7 @@ pub mod load;
 pub mod net;
 pub mod pair;
 pub mod qemu;
+pub mod readme;
 pub mod recording;
 pub mod registry;
 pub mod relay;

@@ -157,14 +157,19 @@ impl Image {
         let bin = PathBuf::from(postgres_program("postgres")).parent().expect("a directory").to_owned();
         let version = bin.parent().and_then(Path::file_name).expect("a version").display().to_string();
         let programs = ["postgres", "initdb", "psql", "pg_isready"].map(postgres_program);
-        let modules = ["plpgsql", "dict_snowball"].map(|name| format!("/usr/lib/postgresql/{version}/lib/{name}.so"));
+        let modules =
+            ["plpgsql", "dict_snowball", "amcheck"].map(|name| format!("/usr/lib/postgresql/{version}/lib/{name}.so"));
         let programs: Vec<&str> = programs.iter().chain(&modules).map(String::as_str).collect();
         let mut files = Layer::default().programs(&[&programs[..], &["/usr/bin/setpriv"]].concat());
         let share = Path::new("/usr/share/postgresql").join(version);
         let shared: BTreeSet<PathBuf> = share.read_dir().expect("a directory").flatten().map(|e| e.path()).collect();
         let is_needed = |path: &&PathBuf| !path.ends_with("man") && !path.ends_with("extension");
-        let others = ["extension/plpgsql.control", "extension/plpgsql--1.0.sql", "/usr/share/zoneinfo/UTC"];
-        for path in shared.iter().filter(is_needed).chain(&others.map(|path| share.join(path))) {
+        let extensions = share.join("extension").read_dir().expect("a directory").flatten();
+        let is_used = |name: &str| name.starts_with("plpgsql") || name.starts_with("amcheck");
+        let extensions = extensions.filter(|entry| is_used(&entry.file_name().to_string_lossy()));
+        let mut others: BTreeSet<PathBuf> = extensions.map(|entry| entry.path()).collect();
+        others.insert("/usr/share/zoneinfo/UTC".into());
+        for path in shared.iter().filter(is_needed).chain(&others) {
             files = files.of_host(path);
         }
         let entry = Layer::default()

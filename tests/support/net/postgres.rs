@@ -1,16 +1,37 @@
 //! A minimal PostgreSQL client with one connection that it never reopens.
 
 use std::io::{BufReader, Error, ErrorKind, Read, Result, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
 use lockstep::testbed::load::redis::connect;
-use lockstep::testbed::site::{Namespace, SERVER};
+use lockstep::testbed::site::{Namespace, SERVER, Site};
+
+use crate::computers::Computers;
 
 /// A row. SQL's null is an empty string.
 pub type Row = Vec<String>;
 
 /// The protocol version, 3.0.
 const VERSION: [u8; 4] = [0, 3, 0, 0];
+
+/// Where a PostgreSQL server runs.
+pub trait Server {
+    /// Opens a session from the clients' computer.
+    fn connect(&self) -> Result<Session>;
+}
+
+impl Server for Site {
+    fn connect(&self) -> Result<Session> {
+        Session::open(&self.client())
+    }
+}
+
+/// Through the `lockstep forward` of the computer `you`.
+impl Server for Computers {
+    fn connect(&self) -> Result<Session> {
+        Session::start(self.within("you", || connect((Ipv4Addr::LOCALHOST, 5432).into()))?)
+    }
+}
 
 /// A session of the user `postgres`, who needs no password.
 pub struct Session {
@@ -21,7 +42,10 @@ impl Session {
     /// Connects from a namespace to the site's guest.
     pub fn open(namespace: &Namespace) -> Result<Session> {
         let server = SocketAddr::new(SERVER.ip(), 5432);
-        let stream = namespace.within(|| connect(server)).map_err(Error::other)??;
+        Session::start(namespace.within(|| connect(server)).map_err(Error::other)??)
+    }
+
+    fn start(stream: BufReader<TcpStream>) -> Result<Session> {
         let mut session = Session { stream };
         session.send(&[&VERSION[..], b"user\0postgres\0\0"].concat())?;
         session.answer()?;

@@ -15,10 +15,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use lockstep::testbed::process::{Process, run};
-use lockstep::testbed::site::Site;
 use nix::unistd::User;
 
-use super::postgres::Session;
+use super::postgres::{Server, Session};
 use crate::linux::{postgres_image, postgres_program};
 use crate::pair::Setup;
 use crate::{PATIENCE, Random, eventually};
@@ -70,8 +69,8 @@ pub fn server() -> Setup {
 
 /// Opens a session as soon as the server answers.
 #[track_caller]
-fn session(site: &Site) -> Session {
-    eventually("PostgreSQL answers", || Session::open(&site.client()).ok())
+fn session(server: &impl Server) -> Session {
+    eventually("PostgreSQL answers", || server.connect().ok())
 }
 
 /// The state of one session's work.
@@ -83,6 +82,8 @@ struct Work {
     ends: AtomicBool,
     /// Tells it to begin no transaction for now.
     rests: AtomicBool,
+    /// The time between two transactions.
+    pause: Duration,
 }
 
 /// Transfers money until it is told to end. Returns the end time of each transaction.
@@ -99,10 +100,12 @@ fn transfer(teller: usize, mut session: Session, work: &Work, mut random: Random
         session.ask("BEGIN")?;
         session.ask(&format!("UPDATE account SET balance = balance - {amount} WHERE id = {low}"))?;
         session.ask(&format!("UPDATE account SET balance = balance + {amount} WHERE id = {high}"))?;
-        session.ask(&format!("INSERT INTO transfer VALUES ({teller}, {}, {low}, {high}, {amount})", ended.len()))?;
+        let number = work.committed.load(Ordering::Relaxed);
+        session.ask(&format!("INSERT INTO transfer VALUES ({teller}, {number}, {low}, {high}, {amount})"))?;
         session.ask("COMMIT")?;
         ended.push(Instant::now());
         work.committed.fetch_add(1, Ordering::Relaxed);
+        std::thread::sleep(work.pause);
     }
     Ok(ended)
 }
@@ -117,8 +120,14 @@ pub struct Tellers {
 impl Tellers {
     /// Creates the accounts, and a session for each thread.
     #[track_caller]
-    pub fn begin(site: &Site, random: &mut Random) -> Tellers {
-        let mut first = session(site);
+    pub fn begin(server: &impl Server, random: &mut Random) -> Tellers {
+        Tellers::begin_slowly(server, random, Duration::ZERO)
+    }
+
+    /// The same, with a pause after each transaction.
+    #[track_caller]
+    pub fn begin_slowly(server: &impl Server, random: &mut Random, pause: Duration) -> Tellers {
+        let mut first = session(server);
         for statement in [
             "CREATE TABLE account (id int PRIMARY KEY, balance bigint)",
             &format!("INSERT INTO account SELECT id, 0 FROM generate_series(0, {}) id", ACCOUNTS - 1),
@@ -127,9 +136,16 @@ impl Tellers {
         ] {
             first.ask(statement).expect("the tables are made");
         }
+        Tellers::resume(server, random, pause, &[0; TELLERS])
+    }
+
+    /// Opens new sessions, which continue after the transactions that an [`audit`] has counted.
+    #[track_caller]
+    pub fn resume(server: &impl Server, random: &mut Random, pause: Duration, committed: &[u64]) -> Tellers {
         let mut tellers = Tellers { threads: Vec::new(), work: Vec::new(), sockets: Vec::new() };
-        for teller in 0..TELLERS {
-            let (session, work) = (session(site), Arc::<Work>::default());
+        for (teller, &committed) in committed.iter().enumerate() {
+            let work = Arc::new(Work { committed: committed.into(), pause, ..Work::default() });
+            let session = session(server);
             tellers.sockets.push(session.socket().expect("a descriptor for a socket"));
             tellers.work.push(work.clone());
             let random = Random::new(random.below(u64::MAX));
@@ -138,8 +154,14 @@ impl Tellers {
         tellers
     }
 
-    fn committed(&self) -> Vec<u64> {
+    /// The number of each session's confirmed transactions.
+    pub fn committed(&self) -> Vec<u64> {
         self.work.iter().map(|work| work.committed.load(Ordering::Relaxed)).collect()
+    }
+
+    /// Whether a session has had an error.
+    pub fn have_failed(&self) -> bool {
+        self.threads.iter().any(JoinHandle::is_finished)
     }
 
     /// Waits until each session has committed `more` transactions, or until one has ended.
@@ -147,7 +169,7 @@ impl Tellers {
     pub fn go_on(&self, more: u64) {
         let (begun, before) = (Instant::now(), self.committed());
         while self.committed().iter().zip(&before).any(|(now, before)| now - before < more) {
-            if self.threads.iter().any(JoinHandle::is_finished) {
+            if self.have_failed() {
                 break;
             }
             assert!(begun.elapsed() < PATIENCE, "not every session goes on: {before:?}, now {:?}", self.committed());
@@ -172,6 +194,14 @@ impl Tellers {
         ended.map(|ended| ended.expect("no session breaks")).collect()
     }
 
+    /// The same, but returns the number of each session's transactions.
+    #[track_caller]
+    pub fn end(self) -> Vec<u64> {
+        let work = self.work.clone();
+        self.finish();
+        work.iter().map(|work| work.committed.load(Ordering::Relaxed)).collect()
+    }
+
     /// Closes all connections to a lost server. Returns the number of confirmed transactions of each session.
     pub fn give_up(mut self) -> Vec<u64> {
         for socket in &self.sockets {
@@ -188,8 +218,8 @@ impl Tellers {
 /// Reads all data and checks it: each session's transactions have no gap in their numbers, and together they give the
 /// balances. The indexes match their tables. Returns the number of each session's transactions.
 #[track_caller]
-pub fn audit(site: &Site) -> Vec<u64> {
-    let mut auditor = session(site);
+pub fn audit(server: &impl Server) -> Vec<u64> {
+    let mut auditor = session(server);
     let mut ask = |statement: &str| auditor.ask(statement).expect("the auditor gets an answer");
     let wrong = ask("SELECT * FROM account WHERE balance <> \
          (SELECT coalesce(sum(CASE id WHEN high THEN amount ELSE -amount END), 0) FROM transfer WHERE id IN (low, \

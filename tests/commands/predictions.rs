@@ -1,0 +1,235 @@
+//! Tests that `cluster status` tells the truth about the README's cluster while faults overlap, and that PostgreSQL
+//! loses no commit:
+//!
+//! - a host whose loss status calls survived is killed, and the clients must be served without a repair;
+//! - whenever they are not served for 15 s, status must name a cause;
+//! - after the repairs the cluster heals by itself, and the clients still have their connections.
+//!
+//! `scripts/campaign faults` runs the long version. `LOCKSTEP_FAULTS` sets the number of faults.
+
+mod faults;
+
+use std::time::{Duration, Instant, SystemTime};
+
+use lockstep::testbed::process::program;
+use serde_json::Value;
+use support::computers::Computers;
+use support::net::tellers::{Tellers, audit};
+use support::pair::needs_kvm;
+use support::readme::{self, HOSTS, PAUSE};
+use support::{PATIENCE, Random, count_from};
+
+use self::faults::{Fault, Faults, Kind};
+
+/// Status must name a cause within any such time without a commit.
+const STALL: Duration = Duration::from_secs(15);
+/// The time that the cluster has to notice a fault. Before that, status cannot know of it.
+const NOTICE: Duration = Duration::from_secs(10);
+/// The fewest and the most faults of a round.
+const ROUND: (u64, u64) = (3, 7);
+
+/// Prints a line with the time, as the logs of the processes have it.
+fn report(what: impl std::fmt::Display) {
+    println!("{} {what}", humantime::format_rfc3339_millis(SystemTime::now()));
+}
+
+struct Run<'a> {
+    computers: &'a Computers,
+    random: Random,
+    faults: Faults<'a>,
+    tellers: Tellers,
+    /// The number of commits, and when it was last seen to grow.
+    progress: (u64, Instant),
+    /// When status last named a cause.
+    explained: Instant,
+    injected: Instant,
+    counts: Counts,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    faults: usize,
+    /// The hosts that were killed because status said that this would be survived.
+    predictions: usize,
+    /// The times without a commit for which status has named a cause.
+    stalls: usize,
+    /// The rounds in which the guest's disk was full, so that PostgreSQL ended its sessions.
+    refusals: usize,
+}
+
+impl Run<'_> {
+    /// Checks that the clients are served, or that status says why not.
+    fn watch(&mut self) {
+        let commits = |tellers: &Tellers| tellers.committed().iter().sum::<u64>();
+        if commits(&self.tellers) > self.progress.0 || self.tellers.have_failed() {
+            self.progress = (commits(&self.tellers), Instant::now());
+        }
+        if self.progress.1.max(self.explained).elapsed() < STALL / 3 {
+            return;
+        }
+        let (asked, status) = (Instant::now(), readme::status(self.computers));
+        if status["trouble"].as_array().is_some_and(|trouble| !trouble.is_empty()) {
+            report(format_args!("  no commit for {:.0?}: {}", self.progress.1.elapsed(), status["trouble"]));
+            self.counts.stalls += usize::from(self.explained < self.progress.1);
+            self.explained = Instant::now();
+        }
+        let is_due = asked.saturating_duration_since(self.progress.1.max(self.explained)) >= STALL;
+        let is_stalled = commits(&self.tellers) == self.progress.0 && !self.tellers.have_failed();
+        assert!(!(is_due && is_stalled), "no commit for {STALL:?} with {:?}, but: {status}", self.faults.open);
+    }
+
+    /// Watches until a condition holds.
+    #[track_caller]
+    fn until(&mut self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
+        let began = Instant::now();
+        while !holds(self) {
+            assert!(began.elapsed() < PATIENCE, "in vain: {what}. {}", readme::status(self.computers));
+            self.watch();
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    }
+
+    fn pause(&mut self, most: Duration) {
+        let end = Instant::now() + Duration::from_millis(self.random.below(most.as_millis() as u64));
+        self.until("a pause ends", |_| Instant::now() >= end);
+    }
+
+    /// Waits for two more commits of each session: the first answer may have been on its way.
+    #[track_caller]
+    fn is_served(&mut self, what: &str) {
+        let before = self.tellers.committed();
+        self.until(what, |run| {
+            run.tellers.have_failed() || run.tellers.committed().iter().zip(&before).all(|(now, then)| *now >= then + 2)
+        });
+    }
+
+    /// Injects a fault of this kind on some host. `false`: none can have it now.
+    fn inject(&mut self, kind: Kind) -> bool {
+        let first = self.random.index(HOSTS.len());
+        let mut hosts = (first..first + HOSTS.len()).map(|host| host % HOSTS.len());
+        // With all three cut off from the clients, the cluster itself would be well.
+        let is_allowed = kind != Kind::CutClients || self.faults.open.iter().all(|fault| fault.kind != kind);
+        let Some(host) = hosts.find(|&host| is_allowed && self.faults.inject(Fault { kind, host })) else {
+            return false;
+        };
+        self.counts.faults += 1;
+        self.injected = Instant::now();
+        report(format_args!("fault {}: {kind:?} on {}", self.counts.faults, HOSTS[host]));
+        true
+    }
+
+    fn repair_one(&mut self) {
+        let fault = *self.random.pick(&self.faults.open);
+        self.faults.repair(fault);
+        if fault.kind == Kind::FailingDisk {
+            // Its repair is a crash.
+            self.injected = Instant::now();
+        }
+        report(format_args!("  repaired: {:?} on {}", fault.kind, HOSTS[fault.host]));
+    }
+
+    /// The hosts that run, and whose loss a status calls survived.
+    fn dispensable(&self, status: &Value) -> Vec<usize> {
+        let is_survived = |name: &str| {
+            let machine = status["machines"].as_array().expect("machines").iter().find(|it| it["name"] == name);
+            machine.expect("each host is listed")["if_lost"].as_array().expect("a list").is_empty()
+        };
+        let runs = |host| !self.faults.has(Kind::Crash, host);
+        (0..HOSTS.len()).filter(|&host| runs(host) && is_survived(HOSTS[host])).collect()
+    }
+
+    /// Kills a host whose loss status calls survived. `false`: there is none.
+    fn test_prediction(&mut self) -> bool {
+        self.until("the last fault is noticed", |run| run.injected.elapsed() >= NOTICE);
+        let status = readme::status(self.computers);
+        let hosts = self.dispensable(&status);
+        if hosts.is_empty() {
+            return false;
+        }
+        let host = *self.random.pick(&hosts);
+        report(format_args!("  status says that the loss of {} is survived", HOSTS[host]));
+        assert!(self.faults.inject(Fault { kind: Kind::Crash, host }));
+        self.injected = Instant::now();
+        self.counts.predictions += 1;
+        self.is_served(&format!(
+            "the loss of {} is survived with {:?}, as {status} said",
+            HOSTS[host], self.faults.open
+        ));
+        true
+    }
+
+    /// Injects faults, repairs them, and waits for the cluster to heal. Returns whether no copy may have had room.
+    fn round(&mut self, kinds: &mut Vec<Kind>) -> bool {
+        let mut lacked_room = false;
+        for _ in 0..ROUND.0 + self.random.below(ROUND.1 - ROUND.0 + 1) {
+            let Some(kind) = kinds.pop() else { break };
+            if !self.inject(kind) {
+                kinds.insert(0, kind);
+                continue;
+            }
+            // The other hosts' copies may be missing, or may not be back yet.
+            lacked_room |= self.faults.open.iter().any(|fault| fault.kind == Kind::FullDisk);
+            self.pause(Duration::from_secs(3));
+            if self.random.one_in(5) {
+                self.test_prediction();
+            }
+            if !self.faults.open.is_empty() && self.random.one_in(2) {
+                self.repair_one();
+            }
+        }
+        while !self.faults.open.is_empty() {
+            self.repair_one();
+        }
+        // The boldest moment for a prediction is the first, while the cluster heals.
+        if self.random.one_in(2) || self.counts.predictions == 0 {
+            let began = Instant::now();
+            while !self.test_prediction() {
+                assert!(began.elapsed() < PATIENCE, "it does not heal: {}", readme::status(self.computers));
+                self.pause(Duration::from_secs(1));
+            }
+            self.repair_one();
+        }
+        self.is_served("the clients are served after the repairs");
+        self.until("the cluster heals", |run| readme::has_healed(run.computers));
+        report(format_args!("healed; {} commits", self.progress.0));
+        lacked_room
+    }
+
+    /// Opens new sessions, after a look at what the broken ones were told.
+    fn reconnect(mut self) -> Self {
+        let (told, stored) = (self.tellers.give_up(), audit(self.computers));
+        let is_kept = told.iter().zip(&stored).all(|(told, stored)| (*told..=told + 1).contains(stored));
+        assert!(is_kept, "clients were told of {told:?} commits, and there are {stored:?}");
+        self.counts.refusals += 1;
+        Run { tellers: Tellers::resume(self.computers, &mut self.random, PAUSE, &stored), ..self }
+    }
+}
+
+#[test]
+fn status_predicts_what_mixed_faults_do_and_no_commit_is_lost() {
+    needs_kvm();
+    let seed = count_from("LOCKSTEP_SEED", 1);
+    println!("LOCKSTEP_SEED={seed}");
+    let mut random = Random::new(seed);
+    let mut kinds = faults::draw(&mut random, count_from("LOCKSTEP_FAULTS", 6) as usize);
+    let computers = &readme::cluster(&program(), "--restart always");
+    let tellers = Tellers::begin_slowly(computers, &mut random, PAUSE);
+    let (now, faults, counts) = (Instant::now(), Faults::new(computers), Counts::default());
+    let mut run = Run { computers, random, faults, tellers, progress: (0, now), explained: now, injected: now, counts };
+    run.until("the cluster is whole", |run| readme::has_healed(run.computers));
+
+    while !kinds.is_empty() {
+        let lacked_room = run.round(&mut kinds);
+        if run.tellers.have_failed() {
+            let log = computers.run("you", "lockstep logs db");
+            assert!(lacked_room && log.contains("No space left on device"), "a connection has broken:\n{log}");
+            run = run.reconnect();
+        }
+    }
+
+    let told = run.tellers.end();
+    // After a boot, nothing comes from the guest's memory.
+    computers.run("you", "lockstep stop db && lockstep protect db --boot-anew");
+    assert_eq!(audit(computers), told, "what is there, and what was committed");
+    println!("{} commits, none lost; no wrong prediction: {:?}", told.iter().sum::<u64>(), run.counts);
+}

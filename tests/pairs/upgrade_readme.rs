@@ -1,0 +1,56 @@
+//! Tests that the README's cluster, made by the previous release, is upgraded as `docs/guide/upgrading.md` says, under
+//! load. At the end all hosts lose their power, so that the new release reads what the previous one has stored.
+
+use lockstep::testbed::process::program;
+use support::net::tellers::{Tellers, audit};
+use support::pair::{needs_kvm, turn};
+use support::readme::{self, HOSTS, PAUSE};
+use support::{Random, eventually, seed};
+
+/// Step 4 of the guide.
+const REPLACE_NODE: &str = r#"kill $(grep -Po '"pid": *\K[0-9]+' /var/lib/lockstep/cluster/agent/storage.node)"#;
+
+#[test]
+fn the_readmes_cluster_is_upgraded_under_load() {
+    needs_kvm();
+    let _turn = turn();
+    let computers = readme::cluster(&super::released(), "");
+    let tellers = Tellers::begin_slowly(&computers, &mut Random::new(seed()), PAUSE);
+    let settles = |step: &str| {
+        println!("{step}");
+        tellers.go_on(2);
+        assert!(!tellers.have_failed(), "a connection has broken");
+        eventually(step, || readme::has_healed(&computers).then_some(()));
+    };
+    let are_new = |count: usize| {
+        let line = format!("{count} of 11 run the version of this command");
+        let has_line = |output: &String| output.lines().any(|it| it.starts_with(&line));
+        eventually(&line, || computers.start("you", "lockstep versions").ends().ok().filter(has_line));
+    };
+    settles("the previous release runs PostgreSQL");
+    computers.install("you", &program());
+    settles("the new command line works with it");
+
+    for (done, host) in HOSTS.into_iter().enumerate() {
+        computers.install(host, &program());
+        computers.run(host, "systemctl restart lockstep-cluster");
+        computers.run(host, REPLACE_NODE);
+        are_new(3 * (done + 1));
+        settles(&format!("{host} is upgraded"));
+        // The last host still has the previous release's command line.
+        computers.run("c", "lockstep cluster status && lockstep vms && lockstep volume status data");
+    }
+    let replace_backup = "lockstep unprotect db && lockstep protect db --backups 1";
+    for command in [replace_backup, "lockstep switch db", replace_backup] {
+        computers.run("you", command);
+        settles(command);
+    }
+    are_new(11);
+
+    HOSTS.iter().for_each(|host| computers.crash(host));
+    HOSTS.iter().for_each(|host| drop(computers.run(host, "true")));
+    settles("the VM is restored from a log that both releases have written");
+    let committed = tellers.end();
+    computers.run("you", "lockstep stop db && lockstep protect db --boot-anew");
+    assert_eq!(audit(&computers), committed, "what the new kernel finds, and what was committed");
+}
