@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::view::View;
 
-/// The version of replicas and storage nodes that report none. Only the first release does not.
+/// The version of replicas and storage nodes that report none, as those of release 0.2 do.
 pub const UNREPORTED: &str = "0.1.0";
 
 /// How long an arbiter or a storage node may take to answer.
@@ -62,6 +62,21 @@ pub struct ProcessVersion {
     pub host: String,
     /// Its version. `None`: it does not answer.
     pub version: Option<String>,
+}
+
+impl ProcessVersion {
+    /// The number of its release, such as `0.3`. `None`: it does not answer, or its version has an unknown form.
+    pub fn release(&self) -> Option<&str> {
+        let version = self.version.as_deref()?;
+        let number = version.split_once('+').map_or(version, |(number, _build)| number);
+        match number {
+            // Releases up to 0.3 all call themselves 0.1.0, and only 0.3 adds a build ID. Release 0.1 cannot be told
+            // from 0.2, but works in no cluster with a later one.
+            UNREPORTED if number == version => Some("0.2"),
+            UNREPORTED => Some("0.3"),
+            _ => number.rsplit_once('.').map(|(release, _patch)| release),
+        }
+    }
 }
 
 /// The version that a record reports.

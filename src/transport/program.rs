@@ -8,7 +8,7 @@ use nix::libc::{PT_NOTE, dl_iterate_phdr, dl_phdr_info};
 /// The type of the ELF note that has the build ID.
 const NT_GNU_BUILD_ID: u32 = 3;
 
-/// The version of this program: the release and the beginning of the executable's build ID, as in `0.1.0+ae23b358`.
+/// The version of this program: the release and the beginning of the executable's build ID, as in `0.4.0+ae23b358`.
 /// The build ID tells two builds of one release apart, also after the file was replaced.
 pub fn program_version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {

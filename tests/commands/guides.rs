@@ -191,7 +191,7 @@ fn beats(session: &Terminal) -> Vec<(usize, u32)> {
 fn a_shown_line_matches_by_its_words() {
     assert!(matches("db  protected  …  b  c  …", "db protected 3 b c 20 µs"));
     assert!(matches("… protected …", "state protected") && !matches("… protected …", "state unprotected"));
-    assert!(matches("agent 0.1.0+…", "agent 0.1.0+5c1e") && !matches("agent 0.1.0+…", "agent 0.1.0"));
+    assert!(matches("agent 0.4.0+…", "agent 0.4.0+5c1e") && !matches("agent 0.4.0+…", "agent 0.4.0"));
     assert!(!matches("PONG", "PONG PONG") && !matches("db … b c …", "db protected c b"));
 }
 

@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 use std::process::Command;
 
+use lockstep::cluster::versions::{Kind, ProcessVersion};
 use lockstep::replication::message as pair;
 use lockstep::testbed::process::{Process, lockstep, program};
 use lockstep_ensemble::peer::message as arbiters;
@@ -38,4 +39,28 @@ fn the_version_names_the_release_and_the_build() {
     let notes = output(readelf);
     let build = &notes.split_once("Build ID: ").expect("the linker writes one").1[..8];
     assert_eq!(output(lockstep(["--version"])), format!("lockstep {}+{build}\n", env!("CARGO_PKG_VERSION")));
+}
+
+fn release_of(version: Option<&str>) -> Option<String> {
+    let version = version.map(String::from);
+    let process = ProcessVersion { kind: Kind::Agent, name: None, host: "a".into(), version };
+    process.release().map(String::from)
+}
+
+#[test]
+fn a_reported_version_tells_its_release() {
+    for (version, release) in
+        [("0.1.0", "0.2"), ("0.1.0+ae23b358", "0.3"), ("0.4.0+ae23b358", "0.4"), ("1.10.2", "1.10")]
+    {
+        assert_eq!(release_of(Some(version)).as_deref(), Some(release), "{version}");
+    }
+    assert_eq!(release_of(Some("unknown")), None);
+    assert_eq!(release_of(None), None);
+}
+
+#[test]
+fn the_changelog_begins_with_the_release_of_this_build() {
+    let changelog = crate::manual::Page::read("CHANGELOG.md").prose;
+    let newest = changelog.lines().find_map(|line| line.strip_prefix("## ")?.split(' ').next());
+    assert_eq!(newest, release_of(Some(env!("CARGO_PKG_VERSION"))).as_deref());
 }

@@ -11,8 +11,9 @@ use crate::process::runtime;
 
 /// Remove a VM from the cluster's records, so that the agents no longer manage it.
 ///
-/// A VM that runs continues to run, with its backup, and is listed until it ends. For a VM that does not run, nothing
-/// is kept, not even its generation. So be sure that none of its hosts comes back with it.
+/// A VM that runs continues to run, with its backup, and is listed until it ends. If the VM is down, its records are
+/// deleted, including its generation, so be sure that none of its hosts comes back with it. Its volumes and its machine
+/// log are kept, until `lockstep volume delete` and `lockstep history VM --delete`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ForgetArgs {
     /// Name of the VM

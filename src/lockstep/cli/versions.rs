@@ -14,6 +14,7 @@ use crate::process::runtime;
 /// List the version of each arbiter, agent, storage node, primary and backup of a cluster.
 ///
 /// A process keeps its version when the program's file is replaced. So this shows what an upgrade has left to do.
+/// Processes of releases 0.2 and 0.3 report the version 0.1.0; the column RELEASE tells them apart.
 #[derive(Clone, Debug, clap::Args)]
 pub struct VersionsArgs {
     #[command(flatten)]
@@ -27,13 +28,19 @@ pub struct VersionsArgs {
 pub fn run(args: VersionsArgs) -> anyhow::Result<ExitCode> {
     let all = runtime()?.block_on(ask(&args.cluster))?;
     if args.json {
-        super::print(&all.iter().map(|process| format!("{}\n", json!(process))).collect::<String>())?;
+        let line = |process: &ProcessVersion| {
+            let mut object = json!(process);
+            object["release"] = json!(process.release());
+            format!("{object}\n")
+        };
+        super::print(&all.iter().map(line).collect::<String>())?;
         return Ok(ExitCode::SUCCESS);
     }
-    let mut table = Table::new(["PROCESS", "NAME", "HOST", "VERSION"]);
-    for ProcessVersion { kind, name, host, version } in all.iter().cloned() {
+    let mut table = Table::new(["PROCESS", "NAME", "HOST", "VERSION", "RELEASE"]);
+    for process in &all {
+        let ProcessVersion { kind, name, host, version } = process.clone();
         let (name, version) = (name.unwrap_or_else(|| "-".into()), version.unwrap_or_else(|| "unreachable".into()));
-        table.row([kind.as_str().into(), name, host, version]);
+        table.row([kind.as_str().into(), name, host, version, process.release().unwrap_or("-").into()]);
     }
     let own = program_version();
     let same = all.iter().filter(|process| process.version.as_deref() == Some(own)).count();

@@ -77,7 +77,7 @@ pub struct MachineArgs {
     /// Every host that is to run or replay the guest needs them.
     #[arg(long, value_name = "LEVEL")]
     pub cpu: Option<Cpu>,
-    /// Boot a guest that hosts of the previous release can run too. It has only x86-64, and is never preempted
+    /// Boot a guest that hosts of release 0.2 can run too. It has only x86-64, and is never preempted
     #[arg(long, conflicts_with = "cpu")]
     pub previous_machine: bool,
     /// Name of the VM. Both hosts of a pair and the arbiter identify the VM by it
