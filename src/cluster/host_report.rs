@@ -1,4 +1,4 @@
-//! What only a host itself can observe: whether its disks complete writes, and why its processes end.
+//! What only a host itself can observe: whether its disks complete writes, why its processes end, and whom it reaches.
 
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -28,6 +28,8 @@ pub struct HostReport {
     pub disks: Vec<Disk>,
     /// The processes that it has to start again.
     pub failures: Vec<Failure>,
+    /// The other machines of its cluster to which it cannot connect.
+    pub unreachable: Vec<String>,
 }
 
 /// The file system of a data directory.

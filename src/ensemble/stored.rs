@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use openraft::CommittedLeaderId;
 use redb::Database;
 
+use crate::log::database::CACHE_BYTES;
 use crate::log::store::{Identity, StoreError, offline};
 use crate::member::{Address, MemberId};
 use crate::raft::machine::{self, Meta, SnapshotFileError, SnapshotStore};
 use crate::raft::{Entry, LogId, Membership};
 use crate::replica::{Replica, State};
-use crate::log::database::CACHE_BYTES;
 use crate::server::LOG_FILE;
 use crate::tree::Tree;
 use crate::tree::snapshot::SnapshotError;

@@ -1,17 +1,19 @@
 //! Watches the disk of an agent's directory.
 
-use std::io::{self, ErrorKind, Write};
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use lockstep_machine::os::task;
+use tokio::sync::watch;
+
+use crate::host_report::{DiskFault, DiskProbe};
 
 /// The label that an agent gives its host while its disk is sick. Its value is the [`Sickness`].
 pub(super) const LABEL: &str = "sick-disk";
 
 /// Time between two probes.
 const PAUSE: Duration = Duration::from_secs(2);
-/// A disk is hung if a probe takes this long.
-const HUNG: Duration = Duration::from_secs(3);
 
 /// What is wrong with a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,43 +26,26 @@ pub(super) enum Sickness {
     Failing,
 }
 
-#[derive(Default)]
-struct Probes {
-    last: Option<Sickness>,
-    /// When the probe began that is under way.
-    began: Option<Instant>,
-}
-
-/// A thread that writes to the disk now and then, until this is dropped.
-pub(super) struct Disk(Arc<Mutex<Probes>>);
+/// A task that probes the disk now and then, until this is dropped.
+pub(super) struct Disk(watch::Receiver<Option<Sickness>>);
 
 impl Disk {
-    pub(super) fn watch(directory: PathBuf) -> io::Result<Self> {
-        let probes = Arc::new(Mutex::new(Probes::default()));
-        let watched = Arc::downgrade(&probes);
-        std::thread::Builder::new().name("disk".into()).spawn(move || {
-            while let Some(probes) = watched.upgrade() {
-                let probes = || probes.lock().unwrap_or_else(PoisonError::into_inner);
-                probes().began = Some(Instant::now());
-                let last = probe(&directory).err().map(|error| match error.kind() {
-                    ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Sickness::Full,
-                    _ => Sickness::Failing,
-                });
-                *probes() = Probes { last, began: None };
-                std::thread::sleep(PAUSE);
+    pub(super) fn watch(directory: &Path) -> io::Result<Self> {
+        let (probe, (sender, sickness)) = (DiskProbe::start(directory)?, watch::channel(None));
+        let name = |fault| match fault {
+            DiskFault::Full => Sickness::Full,
+            DiskFault::Hung { .. } => Sickness::Hung,
+            DiskFault::Failing { .. } => Sickness::Failing,
+        };
+        task::spawn(async move {
+            while sender.send(probe.check().await.map_or(Some(Sickness::Failing), |it| it.fault.map(name))).is_ok() {
+                tokio::time::sleep(PAUSE).await;
             }
-        })?;
-        Ok(Disk(probes))
+        });
+        Ok(Disk(sickness))
     }
 
     pub(super) fn sickness(&self) -> Option<Sickness> {
-        let probes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if probes.began.is_some_and(|began| began.elapsed() >= HUNG) { Some(Sickness::Hung) } else { probes.last }
+        *self.0.borrow()
     }
-}
-
-fn probe(directory: &Path) -> io::Result<()> {
-    let mut file = tempfile::tempfile_in(directory)?;
-    file.write_all(&[1; 16 << 10])?;
-    file.sync_data()
 }

@@ -37,7 +37,7 @@ impl Reporter {
     pub async fn report(&self) -> HostReport {
         let (own, store) = tokio::join!(self.own_disk.check(), async { self.store_disk.as_ref()?.check().await });
         let is_hung = own.as_ref().is_some_and(|disk| matches!(disk.fault, Some(DiskFault::Hung { .. })));
-        let mut report = HostReport { disks: own.into_iter().chain(store).collect(), failures: Vec::new() };
+        let mut report = HostReport { disks: own.into_iter().chain(store).collect(), ..HostReport::default() };
         if self.store_disk.is_some() && !is_hung {
             let data = self.data.clone();
             if let Ok(Ok(failure)) = timeout(READ_PATIENCE, spawn_blocking(move || node_failure(&data))).await {

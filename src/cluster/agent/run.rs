@@ -155,7 +155,7 @@ pub async fn run_with_space(
     let _reclaimer = Reclaimer::start(settings.data.clone(), space.clone())
         .map_err(|source| ProcessTableError::Directory { path: settings.data.clone(), source })?;
     let following = Following::start(sessions.clone());
-    let disk = Disk::watch(settings.data.clone());
+    let disk = Disk::watch(&settings.data);
     let disk = disk.map_err(|source| ProcessTableError::Directory { path: settings.data.clone(), source })?;
     let mut agent = Agent::new(settings, sessions, processes, following, disk, space);
     agent.routes.command = route_command;

@@ -54,7 +54,12 @@ impl Server {
             Err(error) if error.kind() == ErrorKind::AddrInUse && port.is_none() => bind(0).await?,
             bound => bound?,
         };
-        Ok(Server { listener, data: data.into(), reporter: None, count: Arc::new(|| Err(io::Error::other("it counts no files"))) })
+        Ok(Server {
+            listener,
+            data: data.into(),
+            reporter: None,
+            count: Arc::new(|| Err(io::Error::other("it counts no files"))),
+        })
     }
 
     /// Has it answer with the result of `count` when it is asked what uses the host's space.
@@ -125,7 +130,13 @@ fn permit(client: &Stream, request: &Request) -> Result<(), String> {
     Ok(())
 }
 
-async fn answer(stream: &mut Stream, request: Request, data: &Path, count: Count, reporter: Option<&Reporter>) -> io::Result<()> {
+async fn answer(
+    stream: &mut Stream,
+    request: Request,
+    data: &Path,
+    count: Count,
+    reporter: Option<&Reporter>,
+) -> io::Result<()> {
     let answer = match request {
         Request::List(directory) => {
             let path = directory.path(data);

@@ -66,6 +66,8 @@ pub enum Problem {
     ServiceFails { service: Service, error: String },
     /// The machine's arbiter is cut off from the majority.
     ArbiterIsolated,
+    /// The machine cannot connect to others that live.
+    Unreachable { machines: Vec<String> },
     /// The machine's clock differs from this computer's.
     ClockDiffers { seconds: u64 },
     /// The member's removal has not finished.
@@ -132,6 +134,7 @@ impl Finding {
             | ServiceSilent { .. }
             | ServiceFails { .. }
             | ArbiterIsolated
+            | Unreachable { .. }
             | ClockDiffers { .. }
             | Leaving { .. }
             | FewCopies { .. }
@@ -221,6 +224,7 @@ impl fmt::Display for Problem {
                 write!(f, "its {} has ended. Its last message: {error}", name_of(*service))
             }
             ArbiterIsolated => f.write_str("its arbiter is cut off from the others"),
+            Unreachable { machines } => write!(f, "it does not reach {}: check the network", machines.join(", ")),
             ClockDiffers { seconds } => write!(f, "its clock differs from this computer's by {seconds} s"),
             Leaving { member } => {
                 write!(f, "it is being removed: `lockstep cluster remove {member}` goes on, or --cancel")

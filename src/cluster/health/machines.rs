@@ -176,7 +176,24 @@ impl<'a> Machines<'a> {
         self.all.iter().filter(|(name, machine)| self.lives(name, machine)).map(|(name, _)| name.clone()).collect()
     }
 
-    /// The members of which none is.
+    /// The living machines that this one does not reach.
+    fn unreachable(&self, name: &str) -> Vec<String> {
+        let lives = |other: &&String| self.all.get(*other).is_some_and(|machine| self.lives(other, machine));
+        self.reports(name).flat_map(|report| &report.unreachable).filter(lives).cloned().collect()
+    }
+
+    /// The pairs of living machines of which one does not reach the other.
+    pub fn cut_links(&self) -> Vec<[String; 2]> {
+        let from =
+            |name: &String| self.unreachable(name).into_iter().map(|other| [name.clone(), other]).collect::<Vec<_>>();
+        let mut links: Vec<[String; 2]> = self.all.keys().flat_map(from).collect();
+        links.iter_mut().for_each(|ends| ends.sort());
+        links.sort();
+        links.dedup();
+        links
+    }
+
+    /// The members of which no process is heard from.
     pub fn silent_members(&self) -> Vec<String> {
         let silent = self.all.iter().filter(|(name, machine)| machine.member.is_some() && !self.lives(name, machine));
         silent.map(|(name, _)| name.clone()).collect()
@@ -235,6 +252,8 @@ impl<'a> Machines<'a> {
             let is_isolated = self.seen.error.is_none() && machine.arbiters.contains(&ArbiterMode::Isolated);
             problems.extend(is_isolated.then_some(Problem::ArbiterIsolated));
         }
+        let machines = self.unreachable(name);
+        problems.extend((!machines.is_empty()).then_some(Problem::Unreachable { machines }));
         let seconds = self.seen.daemons.get(name).map_or(0, |daemon| daemon.clock_difference_s);
         problems.extend((seconds > CLOCK_DIFFERENCE_S).then_some(Problem::ClockDiffers { seconds }));
         problems.extend(machine.member.filter(|it| it.is_leaving).map(|_| Problem::Leaving { member: name.into() }));

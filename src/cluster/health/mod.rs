@@ -68,7 +68,8 @@ impl Assessment {
 pub fn assess(seen: &Observation) -> Assessment {
     let machines = Machines::of(seen);
     let mut findings = machines.findings();
-    let mut dependencies = Dependencies { arbiters: machines.arbiters(), ..Dependencies::default() };
+    let mut dependencies =
+        Dependencies { arbiters: machines.arbiters(), cut_links: machines.cut_links(), ..Dependencies::default() };
     if let Some(error) = &seen.error {
         let problem = Problem::NoRecords { error: error.clone(), silent: machines.silent_members() };
         findings.push(Finding { subject: Subject::Cluster, problem });

@@ -77,15 +77,28 @@ pub(super) struct Dependencies {
     pub others: Vec<Dependency>,
     /// What does not work now.
     pub stopped: Vec<Harm>,
+    /// The pairs of living machines that do not reach each other.
+    pub cut_links: Vec<[String; 2]>,
 }
 
 impl Dependencies {
     /// What would fail without these machines, and the quorum that it would lack.
     fn failures<'a>(&'a self, lost: &'a [&String]) -> impl Iterator<Item = (&'a Harm, &'a Quorum)> {
-        let unrestorable = self.others.iter().filter(|it| it.restorers.iter().all(|host| lost.contains(&host)));
-        let all =
-            [(&Harm::NoMajority, &self.arbiters)].into_iter().chain(unrestorable.map(|it| (&it.harm, &it.quorum)));
-        all.filter(|(_, quorum)| !quorum.survives(lost))
+        let arbiters = (&Harm::NoMajority, &self.arbiters, &[][..]);
+        let all = [arbiters].into_iter().chain(self.others.iter().map(|it| (&it.harm, &it.quorum, &it.restorers[..])));
+        let outcomes = self.outcomes(lost);
+        all.filter_map(move |(harm, quorum, restorers)| {
+            let fails = |lost: &Vec<&String>| !quorum.survives(lost) && restorers.iter().all(|it| lost.contains(&it));
+            outcomes.iter().any(fails).then_some((harm, quorum))
+        })
+    }
+
+    /// The sets of machines that may be missing after a loss. Two that are left and do not reach each other cannot work
+    /// together, and it is not known which of them the others would leave out. So the first ends of all cut links are
+    /// left out, or the second ones.
+    fn outcomes<'a>(&'a self, lost: &[&'a String]) -> [Vec<&'a String>; 2] {
+        let remaining = || self.cut_links.iter().filter(|ends| ends.iter().all(|end| !lost.contains(&end)));
+        [0, 1].map(|end| lost.iter().copied().chain(remaining().map(|ends| &ends[end])).collect())
     }
 
     /// What would not work if these machines were lost, with what is stopped already. Empty: the loss is survived.

@@ -124,6 +124,13 @@ fn a_healthy_cluster_has_no_findings_with_or_without_a_roster() {
 }
 
 #[test]
+fn two_hosts_that_do_not_reach_each_other_need_the_third() {
+    let health = after(|seen| seen.daemons.get_mut("a").unwrap().report.unreachable.push("c".into()));
+    says(&health, Severity::Risk, "a: it does not reach c");
+    assert_eq!((dispensable(&health), health.survives), ("ac".into(), 0));
+}
+
+#[test]
 fn a_vm_is_not_protected_when_the_next_loss_ends_the_majority() {
     for has_roster in [true, false] {
         let health = after(|seen| {

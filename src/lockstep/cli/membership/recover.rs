@@ -121,10 +121,16 @@ async fn check_others(id: &str) -> anyhow::Result<()> {
         News::Roster(newer) => newer,
         News::None | News::Dispute(_) => Roster::clone(&known),
     };
-    let groups = seats::groups(&roster).await;
+    let seated = roster.machines().filter(|(_, member, _)| member.seat.is_some());
+    let asked = seated.map(|(name, _, address)| {
+        let name = name.clone();
+        async move { seats::who(address).await?.group.map(|_| name) }
+    });
+    let answering: Vec<String> =
+        tokio::task::JoinSet::from_iter(asked).join_all().await.into_iter().flatten().collect();
     let voters = roster.members.iter().filter(|(_, it)| it.seat.is_some_and(|seat| seat.state != SeatState::Joining));
     // This host's own arbiter counts even if it does not run, since it can be started.
-    let (there, lost): (Vec<_>, Vec<_>) = voters.partition(|(name, it)| it.id == id || groups.contains_key(*name));
+    let (there, lost): (Vec<_>, Vec<_>) = voters.partition(|(name, it)| it.id == id || answering.contains(name));
     ensure!(
         there.len() <= lost.len(),
         "a majority of the arbiters is there ({}), so the cluster needs no recovery: `lockstep cluster start` starts a \

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, PipeWriter, Read, Write};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use lockstep_cluster::health::Daemon;
 use lockstep_cluster::host_report::{DiskProbe, Failure, HostReport, Service};
-use lockstep_transport::roster::Roster;
+use lockstep_transport::roster::{self, Roster};
 use tokio::task::JoinSet;
 
 use super::local::{MEMBER_PORT, Membership, now_s};
@@ -58,11 +59,22 @@ impl Reporter {
     /// Examines the machine.
     pub async fn report(&self) -> HostReport {
         let mut report = HostReport::default();
-        report.disks.extend(self.disk.check().await);
+        let (disk, unreachable) = tokio::join!(self.disk.check(), unreachable_machines());
+        report.disks.extend(disk);
+        report.unreachable = unreachable;
         let failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         report.failures.extend(failures.iter().filter(|(at, _)| at.elapsed() < REMEMBERED).map(|(_, it)| it.clone()));
         report
     }
+}
+
+/// The machines of the roster to which this one cannot connect. One that refuses the connection was reached.
+async fn unreachable_machines() -> Vec<String> {
+    let roster = roster::current().unwrap_or_default();
+    let ports = || roster.machines().map(|(name, _, address)| (name, SocketAddr::new(address, MEMBER_PORT)));
+    let closed = port::closed_ports(ports().map(|(_, port)| port).collect::<Vec<_>>()).await;
+    let is_unreachable = |port| closed.get(&port).is_some_and(|error| *error != io::ErrorKind::ConnectionRefused);
+    ports().filter(|(_, port)| is_unreachable(*port)).map(|(name, _)| name.clone()).collect()
 }
 
 /// Asks all daemons of a roster, as the member with this ID. Returns their answers, and what they say of their machines.

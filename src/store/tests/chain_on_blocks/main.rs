@@ -3,7 +3,7 @@
 //!
 //! `LOCKSTEP_SEED=n` runs one schedule and prints it. `LOCKSTEP_SEEDS=n` sets the number of schedules.
 
-#![allow(dead_code, reason = "other tests use more of these modules")]
+#![allow(dead_code, unused_imports, reason = "other tests use more of these modules")]
 
 mod disk;
 #[path = "../chain/history.rs"]

@@ -59,6 +59,6 @@ async fn runs_full_and_gets_room(directory: &Path) {
 async fn a_log_is_served_again_when_its_disk_has_room() {
     match std::env::var_os("LOCKSTEP_SMALL_DISK") {
         Some(directory) => timeout(Duration::from_secs(60), runs_full_and_gets_room(directory.as_ref())).await.unwrap(),
-        None => assert_eq!(on_a_small_disk("full_disk::a_log_is_served_again_when_its_disk_has_room"), Some(true)),
+        None => on_a_small_disk("full_disk::a_log_is_served_again_when_its_disk_has_room"),
     }
 }
