@@ -269,6 +269,8 @@ pub mod volumes {
     pub const USED: usize = 8;
     /// Offset of the bytes that are left for files (u64), likewise.
     pub const AVAILABLE: usize = 16;
+    /// Offset of a byte that is not 0 if the last write that failed found the host's storage full. Writes do not change it.
+    pub const IS_FULL: usize = 24;
 }
 
 /// A report: a message of the guest's kernel to the operator of the machine, separate from the console output of

@@ -8,9 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use lockstep_abi::volumes::{AVAILABLE, SIZE, SLOT_BYTES, STATUS, USED};
+use lockstep_abi::volumes::{AVAILABLE, IS_FULL, SIZE, SLOT_BYTES, STATUS, USED};
 
-const IS_FULL: usize = 24;
 use super::medium::{Medium, RawFile};
 use crate::status::{VolumeStatus, VolumeUsage};
 

@@ -9,7 +9,7 @@ mod ownership;
 
 use std::process::ExitCode;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::builder::Resettable;
 use lockstep_cluster::agent::filter::{Fitting, Wanted};
 use lockstep_cluster::agent::times::Times;
@@ -326,7 +326,9 @@ pub(super) async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Resu
         check(&view, name, &anywhere, stops.is_none())?;
         if let Some(running) = stops {
             let checked = bootable::check(&view, running, &wanted).await;
-            checked.with_context(|| format!("`{name}` runs on unchanged, because the new version cannot boot"))?;
+            // As text, so that the exit status is that of a failed update and not `run`'s for a missing program.
+            checked
+                .map_err(|why| anyhow!("`{name}` runs on unchanged, because the new version cannot boot: {why:#}"))?;
         }
     }
     if args.is_rollback {

@@ -9,7 +9,7 @@ use alloc::rc::Rc;
 use alloc::vec;
 use core::cell::{Cell, RefCell};
 
-const IS_FULL: usize = 24;
+use lockstep_abi::volumes::IS_FULL;
 use lockstep_disk::{DiskError, Operation, SECTOR};
 use lockstep_ext4::{Device, DeviceError};
 use lockstep_runtime::single::Single;
