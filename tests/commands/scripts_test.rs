@@ -11,7 +11,8 @@ use std::process::Command;
 const MACHINE: [&str; 14] =
     ["bash", "dirname", "env", "mktemp", "tee", "awk", "rm", "cat", "gcc", "unshare", "ip", "true", "sort", "wc"];
 /// Commands that are already installed. They do nothing here.
-const INSTALLED: [&str; 31] = [
+const INSTALLED: [&str; 32] = [
+    "promtool",
     "docker-registry",
     "dpkg-shlibdeps",
     "skopeo",
