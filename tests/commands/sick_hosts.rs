@@ -116,10 +116,11 @@ fn a_vm_writes_fails_over_and_is_protected_again_while_a_disk_hangs() {
     site.writes();
     site.0.heal_disk(primary);
 
-    // A host with a full disk is better than no backup.
+    // A backup needs no room on its host's disk.
     site.whole();
     site.0.fill_disk(primary);
     site.is_labelled(primary, "full");
-    site.0.crash(protector);
-    eventually("the full host protects the VM", || (site.protected(generation).2 == primary).then_some(()));
+    site.0.run("you", &format!("lockstep place vm --backup {primary}"));
+    assert_eq!(site.protected(generation).2, primary);
+    site.writes();
 }
