@@ -122,7 +122,11 @@ pub(crate) fn create_log(directory: &Path) -> io::Result<()> {
     if !log.try_exists()? {
         // This empties what an interrupted attempt has left.
         File::create(&new)?;
-        drop(Database::create(&new).map_err(io::Error::other)?);
+        // The caller tells a full disk by the kind of the error.
+        drop(Database::create(&new).map_err(|error| match redb::Error::from(error) {
+            redb::Error::Io(error) => error,
+            error => io::Error::other(error),
+        })?);
         fs::rename(&new, &log)?;
     }
     directory.sync_all()

@@ -263,8 +263,10 @@ pub(super) mod tests {
         let agent = Host { version: VERSION, name: "gamma".into(), capacity_mib: 4096, ..Host::default() };
         view.hosts.insert("gamma".into(), HostView { record: Some(agent), ..HostView::default() });
         view.put_together();
-        let answer =
-            |lag, log| Status { execution_lag_ns: lag, log_bytes_per_s: log, outputs_held: 2, ..Status::default() };
+        let answer = |lag: Option<u64>, log| {
+            let role = if lag.is_some() { Role::Primary } else { Role::Unprotected };
+            Status { role, execution_lag_ns: lag, log_bytes_per_s: log, outputs_held: 2, ..Status::default() }
+        };
         let mut figures = Figures::new();
         figures.insert("alpha:1".into(), Ok(Box::new(answer(Some(2_000_000), 10))));
         figures.insert("beta:1".into(), Err("it does not answer".into()));
