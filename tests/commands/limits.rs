@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use lockstep::testbed::eventually;
-use lockstep::testbed::process::{confine, lockstep, program};
+use lockstep::testbed::process::{Process, confine, lockstep, program};
 
 /// CAP_DAC_OVERRIDE, to write files of other users, and CAP_SYS_NICE, for real-time priority.
 const FILES: u64 = 1 << 1;
@@ -83,32 +83,38 @@ fn every_thread_of_a_vm_is_limited() {
     assert!(vm.threads().values().all(|fields| fields["Seccomp"] == "0"));
 }
 
-/// The test leads the exit report to a file in another directory, as a thread under hostile control might.
+/// The test leads the exit report to another directory, as a thread under hostile control might.
 #[test]
 fn a_vm_of_root_writes_only_in_its_own_directories() {
     let directory = tempfile::tempdir().expect("a directory");
     let (own, foreign) = (directory.path().join("own"), directory.path().join("foreign"));
     std::fs::create_dir_all(own.join("arbiter")).expect("a directory");
-    let run = |more: &[&str]| {
-        std::fs::write(&foreign, "untouched").expect("a file");
-        let _ = std::os::unix::fs::symlink(&foreign, own.join("outcome.new"));
-        let mut command = lockstep(["primary", "--name", "vm", "--start-alone", "--replace", "--guest", "compute"]);
+    std::fs::create_dir(&foreign).expect("a directory");
+    let escapes = |more: &[&str]| {
+        let reports = own.join("reports");
+        std::fs::create_dir(&reports).expect("a directory");
+        let mut command = lockstep(["primary", "--name", "vm", "--start-alone", "--replace", "--guest", "idle"]);
         command.args(["--control", "127.0.0.1:0", "--channel", "127.0.0.1:0"]).env("TMPDIR", &own).current_dir(&own);
-        command.args(["--outcome", "outcome", "--arbiter"]).arg(own.join("arbiter")).args(more).args(["--", "1"]);
-        let output = command.output().expect("it runs");
-        assert!(output.status.success(), "{output:?}");
-        std::fs::read_to_string(&foreign).expect("the file")
+        command.args(["--outcome", "reports/outcome", "--arbiter"]).arg(own.join("arbiter")).args(more);
+        let mut vm = Process::start("primary", command, None).unwrap();
+        let console = vm.address("console").unwrap();
+        vm.hears("that it runs", |line| line.contains("started, unprotected").then_some(())).unwrap();
+        std::fs::remove_dir(&reports).and_then(|()| std::os::unix::fs::symlink(&foreign, &reports)).expect("a link");
+        assert!(lockstep(["stop", &console]).status().expect("it runs").success());
+        assert!(vm.ends().unwrap().success(), "{:?}", vm.said());
+        std::fs::remove_file(&reports).expect("the link");
+        foreign.join("outcome").exists()
     };
-    assert_eq!(run(&[]), "untouched");
+    assert!(!escapes(&[]));
     // A pipe needs no rule.
-    assert_eq!(run(&["--log", "/dev/stdout"]), "untouched");
+    assert!(!escapes(&["--log", "/dev/stdout"]));
     // The operator's own link is followed.
     let logs = directory.path().join("logs");
     std::fs::create_dir(&logs).expect("a directory");
     std::os::unix::fs::symlink("../logs/new", own.join("log")).expect("a link");
-    assert_eq!(run(&["--log", "log"]), "untouched");
+    assert!(!escapes(&["--log", "log"]));
     assert!(logs.join("new").exists());
-    assert_ne!(run(&["--no-seccomp"]), "untouched");
+    assert!(escapes(&["--no-seccomp"]));
 }
 
 #[test]

@@ -53,10 +53,10 @@ fn history_gives_way_to_a_volume_and_to_its_budget() {
     // It does not share the agent's images, as if it were on another host.
     let start_node = |options: &str| {
         let place = "XDG_CACHE_HOME=/root/node TMPDIR=/var/lib/lockstep";
-        let node = "lockstep store --id 1 --listen 127.0.0.1:7720 --snapshot-every 1 --keep-free 300M";
+        let node = "lockstep store --id 1 --listen 127.0.0.1:7720 --keep-free 300M";
         computers.start("a", &format!("echo $$ >/root/node.pid; exec env {place} {node} {options}"))
     };
-    let node = start_node("");
+    let node = start_node("--snapshot-every 1");
     until(&computers, "lockstep volume create data --size 64M --chain 1");
     let protect = |vm: &str, options: &str, script: &str| {
         let protect = format!("lockstep protect {vm} -m 300 --backups 0 --log-quorum 1/1 {options} busybox:1");
@@ -80,14 +80,16 @@ fn history_gives_way_to_a_volume_and_to_its_budget() {
 
     // What is left restores the VM, and the node starts beside the image that it has fetched.
     computers.make_room("a");
+    eventually("new history", || (figure(&usage(), "history", "reclaimable_bytes") > 100 * MIB).then_some(()));
     computers.run("a", "ls /var/lib/lockstep/store-1/images/*.img; mkdir /root/archive; kill $(cat /root/node.pid)");
     node.ends().unwrap();
-    start_node("--history-budget 0 --archive file:///root/archive");
+    // No archive keeps up with a large snapshot each second.
+    start_node("--snapshot-every 0 --history-budget 0 --archive file:///root/archive");
     let vms = lines(&computers, "vms").expect("the VMs");
     let pid = &vms.iter().find(|vm| vm["name"] == "cache").unwrap()["sides"][0]["record"]["process"]["pid"];
     computers.run("a", &format!("kill -9 {pid}"));
     until(&computers, &format!("lockstep exec cache -- md5sum /tmp/cache | grep {}", &sum[..32]));
-    keeps(&computers, "cache", 4, 2);
+    keeps(&computers, "cache", 2, 1);
     assert!(lines(&computers, "history cache").unwrap()[0]["archive"].is_string(), "it is archived first");
 }
 

@@ -173,14 +173,15 @@ impl Retention {
     /// Deletes a log's unwanted snapshots on all nodes.
     async fn delete(self, vm: String, access: LogAccess, archive: Option<Archive>) {
         let snapshots = self.snapshots(access.log);
-        let unwanted = snapshots.unwanted();
-        if let Some(archive) = archive.filter(|_| snapshots.has_disk != Some(true))
-            && let Err(error) = keeper::store_in(&archive, &vm, &access, &snapshots.up_to_safe, &unwanted).await
-        {
-            tracing::warn!("`{vm}`: the history exceeds its budget, and cannot be archived: {error:#}");
-            return sleep(6 * ASKING_PAUSE).await;
-        }
+        let (unwanted, archive) = (snapshots.unwanted(), archive.filter(|_| snapshots.has_disk != Some(true)));
         for entry in &unwanted {
+            // One by one, so that a slow archive does not keep the space of those that it has.
+            if let Some(archive) = &archive
+                && let Err(error) = keeper::store_in(archive, &vm, &access, &snapshots.up_to_safe, &[*entry]).await
+            {
+                tracing::warn!("`{vm}`: the history exceeds its budget, and cannot be archived: {error:#}");
+                return sleep(6 * ASKING_PAUSE).await;
+            }
             // A node that is away keeps its copy. It is listed and deleted when the node is back.
             let deleted = timeout(DELETION_PATIENCE, access.delete_snapshot(*entry)).await;
             tracing::debug!(vm, entry, ?deleted, "an old snapshot is deleted");

@@ -283,6 +283,8 @@ impl LogAccess {
                 () = async { sleep_until(end.unwrap_or(begun)).await }, if end.is_some() => None,
             };
             match next {
+                // The runtime ends, while the thread that makes snapshots still waits here.
+                Some(Err(error)) if error.is_cancelled() => {}
                 Some(answered) => match answered.expect("asking does not panic") {
                     (node, Ok(answer)) => answers.push((node, answer)),
                     (node, Err(fault)) => drop(faults.0.insert(self.name(node), fault)),
