@@ -1,9 +1,10 @@
 //! Tests that a storage node whose disk hangs, fails or is full leaves its chain, says why, and returns with its disk.
 //! The guest's writes fail only when no copy has room.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use support::computers::Computers;
 use support::eventually;
+use support::registry::{Image, Registry};
 
 /// Waits until the volume has so many copies, and the nodes say this about their disks, in the order of their numbers.
 #[track_caller]
@@ -33,9 +34,11 @@ fn write(file: &str, mib: u64) -> String {
 #[test]
 fn a_guest_writes_while_any_copy_has_a_healthy_disk() {
     const HOSTS: [&str; 3] = ["a", "b", "c"];
-    let computers = Computers::cluster(&HOSTS, 3);
-    let protect = "lockstep protect db --primary a --backup b --memory 128 -v data:/data";
-    computers.run("a", &format!("{protect} -- /bin/busybox sleep 9999"));
+    let registry = Registry::start();
+    registry.push("sleeper:1", &Image::busybox(json!({ "Cmd": ["/bin/busybox", "sleep", "9999"] })));
+    let mut computers = Computers::cluster(&HOSTS, 3);
+    computers.reach_registry("a", &registry);
+    computers.run("a", "lockstep protect db --primary a --backup b --memory 300 -v data:/data sleeper:1");
     becomes(&computers, 3, ["ok"; 3]);
 
     computers.hang_disk("c");
