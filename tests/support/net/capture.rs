@@ -10,9 +10,7 @@ use std::time::{Duration, Instant};
 
 use lockstep::testbed::site::{MAC, Site, guests_port};
 use nix::libc;
-use nix::sys::socket::{
-    AddressFamily, LinkAddr, SockFlag, SockProtocol, SockType, recvfrom, setsockopt, socket, sockopt,
-};
+use nix::sys::socket::{AddressFamily, LinkAddr, SockFlag, SockType, recvfrom, setsockopt, socket, sockopt};
 use nix::sys::time::TimeVal;
 
 /// A frame of the guest.
@@ -66,6 +64,21 @@ fn filter_for_the_guest(socket: &OwnedFd) {
     assert_eq!(result, 0, "a packet filter: {}", std::io::Error::last_os_error());
 }
 
+fn listen_on_all_ports(socket: &OwnedFd) {
+    let address = libc::sockaddr_ll {
+        sll_family: libc::AF_PACKET as u16,
+        sll_protocol: (libc::ETH_P_ALL as u16).to_be(),
+        sll_ifindex: 0,
+        sll_hatype: 0,
+        sll_pkttype: 0,
+        sll_halen: 0,
+        sll_addr: [0; 8],
+    };
+    // SAFETY: the kernel reads an address of the given length, which exists during the call.
+    let result = unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), size_of_val(&address) as u32) };
+    assert_eq!(result, 0, "a packet socket is bound: {}", std::io::Error::last_os_error());
+}
+
 /// The number of frames that were dropped because the socket's buffer was full.
 fn missed(socket: &OwnedFd) -> u32 {
     let mut statistics = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
@@ -91,7 +104,8 @@ impl Capture {
         let (socket, ports) = site
             .switch()
             .within(|| {
-                let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::EthAll)
+                // Without a protocol it receives nothing, while its buffer is small and it has no filter.
+                let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)
                     .expect("root may listen to packets");
                 let port =
                     |host| nix::net::if_::if_nametoindex(guests_port(host).as_str()).expect("the switch has its ports");
@@ -102,6 +116,7 @@ impl Capture {
         // The timeout lets the thread notice the end of the capture.
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::new(0, 50_000)).expect("a socket takes options");
         filter_for_the_guest(&socket);
+        listen_on_all_ports(&socket);
         let (heard, over, socket) =
             (Arc::<Mutex<Vec<Heard>>>::default(), Arc::<AtomicBool>::default(), Arc::new(socket));
         let listening = (heard.clone(), over.clone(), socket.clone());
