@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::parser::ValueSource;
 use toml::{Table, Value};
 
@@ -44,7 +44,13 @@ pub fn expand(command: &clap::Command, mut arguments: Vec<OsString>) -> anyhow::
 
 fn read(file: &Path) -> anyhow::Result<Table> {
     let text = String::from_utf8(files::read(file, MAX_BYTES)?).context("it is no text");
-    let table = text.and_then(|text| text.parse::<Table>().context("it is no TOML"));
+    // The library's message has several lines, and quotes the file, which may hold a password.
+    let table = text.and_then(|text| {
+        text.parse::<Table>().map_err(|error| {
+            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            anyhow!("it is no TOML: line {}: {}", 1 + before.matches('\n').count(), error.message())
+        })
+    });
     table.with_context(|| file.display().to_string())
 }
 
