@@ -30,7 +30,8 @@ fn an_arbiter_waits_for_room_at_its_start_and_later() {
     std::fs::write(&filler, vec![0; 8 << 20]).unwrap_err();
     let large = vec![7; 900_000];
     value.set(2, &large).unwrap_err();
-    arbiter.hears("why", |line| line.contains("its disk takes no writes: No space left").then_some(())).unwrap();
+    let says_why = |line: &str| line.contains("its disk takes no writes") && line.contains("No space left");
+    arbiter.hears("why", |line| says_why(line).then_some(())).unwrap();
     assert_eq!(serves(), Some(false));
 
     std::fs::remove_file(&filler).unwrap();

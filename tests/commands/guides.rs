@@ -287,6 +287,7 @@ fn a_database_is_restored_on_a_new_cluster() {
     site.take("host-a", guide.iter().find(|step| step.command.starts_with("lockstep protect")).expect("a VM"));
     site.runs("lockstep cluster login host-a TOKEN", &[]);
     site.runs("pg_isready -h host-a", &[]);
-    site.runs("psql -h host-a -U postgres -c 'create table beats as select generate_series(1, 1000) n'", &[]);
+    let fill = "create table beats as select generate_series(1, 1000) n";
+    site.runs(&format!("PGPASSWORD={PASSWORD} psql -h host-a -U postgres -c '{fill}'"), &[]);
     site.follows("backups");
 }
