@@ -70,6 +70,9 @@ impl Archive {
             // A directory that does not exist may not be mounted.
             Some(path) => (Arc::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true)), Location::default()),
             None => {
+                // The HTTP client has no algorithms of its own. An error means that the process has them already.
+                #[cfg(feature = "s3")]
+                let _ = rustls::crypto::ring::default_provider().install_default();
                 let variables = std::env::vars_os();
                 let variables =
                     variables.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
