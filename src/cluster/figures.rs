@@ -12,6 +12,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::view::View;
+use crate::records::Side;
+use crate::view::Vm;
 
 /// How many replicas are asked at the same time. Each needs a connection.
 const AT_ONCE: usize = 64;
@@ -38,4 +40,17 @@ pub async fn ask(view: &View, patience: Duration) -> Figures {
         }));
     }
     asking.join_all().await.into_iter().collect()
+}
+
+/// How long a host may take to answer a status request.
+pub const REPLICA_PATIENCE: Duration = Duration::from_millis(500);
+
+/// The status of a replica, if its host has answered.
+pub fn status_of<'a>(figures: &'a Figures, side: &Side) -> Option<&'a Status> {
+    figures.get(&side.control)?.as_deref().ok()
+}
+
+/// How far its backup is behind, in nanoseconds.
+pub fn lag(vm: &Vm, figures: &Figures) -> Option<u64> {
+    status_of(figures, vm.runner()?)?.execution_lag_ns
 }

@@ -49,6 +49,10 @@ extern crate lockstep_hypervisor;
 
 pub mod agent;
 pub mod background;
+pub mod console_output;
+#[cfg(all(test, feature = "arbiter", feature = "store", feature = "tls"))]
+#[path = "../../tests/support/damage.rs"]
+mod damage;
 pub mod figures;
 pub mod files;
 pub mod follow;
@@ -57,12 +61,19 @@ pub mod history;
 pub mod host_report;
 pub mod images;
 pub mod ingress;
+pub mod json;
+pub mod locate;
 pub mod logs;
+pub mod look;
+pub mod managed;
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+pub mod membership;
 pub mod owners;
 pub mod paths;
 pub mod placement;
 pub mod process;
 pub mod publish;
+pub mod recordings;
 pub mod records;
 pub mod recovery;
 pub mod side;
@@ -71,6 +82,7 @@ pub mod spec;
 pub mod tree;
 pub mod versions;
 pub mod view;
+pub mod volumes;
 pub mod write;
 
 use lockstep_arbiter::ArbiterError;

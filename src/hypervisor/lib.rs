@@ -5,6 +5,8 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | [`output`] | prints results to standard output and messages to standard error |
+//! | [`units`] | sizes and times as people write them |
+//! | [`files`] | reads and replaces files that the user names |
 //! | [`status`] | the status of a host and its machine |
 //! | [`console_port`] | the messages of the port that carries console and control |
 //! | [`control`] | the operator's requests: status, commands and snapshots |
@@ -15,6 +17,7 @@
 //! | [`migration`] | copies the state of a running machine to a new backup or into a snapshot |
 //! | [`keeper`] | keeps the last stretch of a run, and saves it as a recording when a process crashes |
 //! | [`host`] | runs one host of a pair: threads, files and sockets for the machine and the protocol |
+//! | [`process`] | the I/O runtime and the signal handling of a command |
 //! | [`debug`] | debugs a recorded run with gdb, forwards and backwards |
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
@@ -29,8 +32,11 @@ pub mod control;
 pub mod debug;
 pub mod disk;
 pub mod execution;
+pub mod files;
 pub mod host;
 pub mod keeper;
 pub mod migration;
 pub mod net;
+pub mod process;
 pub mod status;
+pub mod units;

@@ -79,3 +79,9 @@ pub fn print(text: &str) -> io::Result<()> {
 pub fn has_colours(stream: &impl IsTerminal) -> bool {
     stream.is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
+
+/// A bar for so many bytes. It is shown if standard error is a terminal.
+pub fn progress_bar(bytes: u64) -> indicatif::ProgressBar {
+    let style = indicatif::ProgressStyle::with_template("[{bar:30}] {bytes}/{total_bytes} {bytes_per_sec} {eta}");
+    indicatif::ProgressBar::new(bytes).with_style(style.expect("the template is valid").progress_chars("=> "))
+}

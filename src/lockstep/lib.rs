@@ -25,9 +25,9 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | [`guest`] | contains the built-in guest images (sources in `guest/`) |
-//! | [`process`] | the I/O runtime and the signal handling of each command |
 //! | [`testbed`] | starts hosts, pairs and clients on one machine, for the demo, the benchmarks and the tests |
 //! | [`mod@bench`] | the benchmarks of `lockstep bench` |
+//! | [`web`] | the HTTP server of `--http`: the page, the JSON API, and the metrics |
 //! | [`cli`] | the command line; one file for each command |
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
@@ -37,15 +37,19 @@ extern crate lockstep_hypervisor;
 
 pub mod bench;
 pub mod cli;
+#[cfg(test)]
+#[path = "../../tests/support/damage.rs"]
+mod damage;
 pub mod guest;
-pub mod process;
 pub mod testbed;
+#[cfg(feature = "http")]
+pub mod web;
 
 #[doc(hidden)]
 pub use {
     lockstep_arbiter::{self as arbiter, versioned_file},
     lockstep_cluster::{self as cluster, agent},
-    lockstep_hypervisor::{console, debug, disk, execution, host, migration, net, output},
+    lockstep_hypervisor::{console, debug, disk, execution, host, migration, net, output, process},
     lockstep_machine::{image, log, machine, os},
     lockstep_replication as replication,
 };

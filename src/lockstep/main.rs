@@ -18,7 +18,7 @@ fn main() -> ExitCode {
         .log_internal_errors(false)
         .with_target(false);
     tracing_subscriber::registry().with(messages.with_filter(filter)).init();
-    let cli = match cli::parse(cli::shared::secrets::take_arguments()) {
+    let cli = match cli::parse(cli::take_arguments()) {
         Ok(cli) => cli,
         Err(end) => return end,
     };

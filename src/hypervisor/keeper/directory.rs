@@ -1,10 +1,9 @@
 //! The directory of a VM's recordings: their names, and how many are kept.
 
-use std::fmt;
 use std::fs::{self, File};
-use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
+use std::{fmt, io};
 
 use lockstep_machine::machine::incident::{Incident, Kind};
 use tempfile::NamedTempFile;
@@ -109,6 +108,18 @@ pub(super) fn tidy(directory: &Path, most: usize, new: &Name) {
             let _ = fs::remove_file(file.path());
         }
     }
+}
+
+/// Where the VM with this name has its recordings, unless `--recordings` says otherwise.
+pub fn default_directory(vm: &str) -> Option<PathBuf> {
+    Some(default_parent()?.join(lockstep_arbiter::names::escape(vm)))
+}
+
+/// The parent of these directories.
+pub fn default_parent() -> Option<PathBuf> {
+    let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let state = absolute("XDG_STATE_HOME").or_else(|| Some(std::env::home_dir()?.join(".local/state")))?;
+    Some(state.join("lockstep/recordings"))
 }
 
 #[cfg(test)]

@@ -40,11 +40,10 @@ mod window;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
+use lockstep_hypervisor::process;
 use lockstep_machine::os::task::Runtime;
 use report::Row;
 use tokio::sync::watch;
-
-use crate::process;
 
 /// A measurement.
 #[derive(Clone, Copy)]
@@ -279,7 +278,7 @@ impl Bench {
     /// Shows its progress on `bar`. `quick`: takes fewer samples. `kills`: how often the measurements with clients on a
     /// network kill the primary; `None`: the default number.
     pub fn new(quick: bool, kills: Option<usize>, bar: ProgressBar) -> anyhow::Result<Self> {
-        let runtime = crate::process::runtime()?;
+        let runtime = lockstep_hypervisor::process::runtime()?;
         let (stop, stopped) = watch::channel(false);
         process::on_signal(move || {
             stop.send_replace(true);

@@ -13,16 +13,16 @@ use lockstep_cluster::process::Process;
 use lockstep_cluster::records::{Host, VERSION};
 use lockstep_cluster::side::own_ip;
 use lockstep_cluster::space::{AgentSpace, CountOthers};
+use lockstep_hypervisor::process::runtime;
+use lockstep_hypervisor::units;
 use lockstep_machine::machine::{cpuid, vcpu};
 use lockstep_machine::os::task;
 use lockstep_store::space::usage::bytes_below;
 use lockstep_store::space::{self, Kind, Limits};
 use nix::unistd::User;
 
-use super::shared::cluster::ClusterArgs;
-use super::shared::http::HttpArgs;
-use super::shared::units;
-use crate::process::runtime;
+use super::args::cluster::ClusterArgs;
+use super::args::http::HttpArgs;
 
 /// Run this host's agent. The agents of a cluster start VMs and keep them protected.
 ///
@@ -245,7 +245,7 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
         arbiter: args.cluster.arbiter.clone(),
     };
     let left = runtime()?.block_on(async {
-        let stopped = crate::process::signalled();
+        let stopped = lockstep_hypervisor::process::signalled();
         let files = Server::bind(address, args.port, &settings.data).await;
         let files = files.with_context(|| format!("cannot listen on {address} (--address, --port)"))?;
         settings.host.control = Some(files.address()?.to_string());

@@ -1,7 +1,8 @@
 //! `lockstep arbiter`: a member of the group of servers that decides which host may run a VM.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::{MetadataExt, chown, lchown};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{chown, lchown};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -17,16 +18,17 @@ use lockstep_ensemble::raft::group::{self, Beginning};
 use lockstep_ensemble::server::{End, Member, Plan, StartError, Storage};
 use lockstep_ensemble::settings::{Environment, Settings};
 use lockstep_ensemble::stored::{self, StoredError};
+use lockstep_hypervisor::files::create_private_directory;
 use lockstep_hypervisor::output::{messages, wait};
+use lockstep_hypervisor::process::raise_descriptor_limit;
+use lockstep_hypervisor::units;
 use lockstep_machine::os::task::{self, AnyFuture, Runtime};
 use nix::unistd::User;
 use tokio::sync::watch;
 
-use super::shared::files::create_private_directory;
-use super::shared::http::{HttpArgs, Metrics, Report, Source};
-use super::shared::remote::address;
-use super::shared::units;
-use crate::process::raise_descriptor_limit;
+use super::args::hosts::address;
+use super::args::http::HttpArgs;
+use crate::web::{Metrics, Report, Source};
 
 /// The default port for clients.
 const CLIENT_PORT: u16 = 2181;
@@ -161,9 +163,9 @@ fn plan(args: &ArbiterArgs) -> anyhow::Result<Plan> {
     let client = args.client.clone().unwrap_or_else(|| format!("{host}:{CLIENT_PORT}"));
     let listen_peers = args.listen_peers.clone().unwrap_or_else(|| peer.clone());
     let listen_clients = args.listen_clients.clone().unwrap_or_else(|| client.clone());
-    super::shared::listen::check(&listen_peers, "--listen-peers")?;
-    super::shared::listen::check(&listen_clients, "--listen-clients")?;
-    super::shared::listen::wait_for_predecessor([&listen_peers, &listen_clients], || false);
+    super::args::listen::check(&listen_peers, "--listen-peers")?;
+    super::args::listen::check(&listen_clients, "--listen-clients")?;
+    super::args::listen::wait_for_predecessor([&listen_peers, &listen_clients], || false);
     let ms = Duration::from_millis;
     let settings = Settings {
         heartbeat: ms(args.heartbeat),
@@ -267,7 +269,7 @@ fn serve(args: ArbiterArgs) -> anyhow::Result<ExitCode> {
         task::spawn(wait::print_waits(waits_for));
         task::spawn(look_for(others, member.core(), wait));
         task::spawn(follow_roster());
-        let stopped = crate::process::signalled();
+        let stopped = lockstep_hypervisor::process::signalled();
         let end = member.run_on_tcp(Box::pin(async { _ = stopped.await })).await;
         printing.abort();
         match end? {

@@ -14,10 +14,11 @@ use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_machine::machine::{cpuid, root_image, vcpu};
 use lockstep_replication::Settings;
 
-use super::shared::keep_args::KeepArgs;
-use super::shared::machine_args::open_disk;
-use super::shared::pair::{PairArgs, channel_runtime, run_side, with_exit_report};
-use super::shared::publish_args::PublishArgs;
+use super::args::keep::KeepArgs;
+use super::args::machine::open_disk;
+use super::args::pair::PairArgs;
+use super::args::publish::PublishArgs;
+use super::launch::replica::{channel_runtime, run_side, with_exit_report};
 
 /// Run as the backup of a pair: replays the primary, and takes over when it fails.
 ///
@@ -61,7 +62,7 @@ pub struct BackupArgs {
         value_name = "ADDR",
         default_value = "127.0.0.1:7700",
         value_delimiter = ',',
-        value_parser = super::shared::remote::address
+        value_parser = super::args::hosts::address
     )]
     primary: Vec<String>,
     /// Address on which the next backup connects, after this host has taken over

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use anyhow::bail;
 use indicatif::{ProgressBar, ProgressStyle};
+use lockstep_hypervisor::process;
 use lockstep_machine::machine::vcpu;
 use tokio::signal::unix::SignalKind;
 
 use crate::bench::report::{Report, Setting};
 use crate::bench::{Bench, MEASUREMENTS, Measurement, Stopped, measurement};
-use crate::process;
 
 /// Measure how fast this host runs, protects and replays guests.
 ///

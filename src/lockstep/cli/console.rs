@@ -1,30 +1,32 @@
 //! `lockstep console`: connects this terminal to the guest's console, and stays connected when the guest moves to
 //! another host.
 
-use super::shared::files::Overwrite;
-use super::shared::remote::{Consoles, Hosts};
-use super::shared::units;
-use crate::process::{self, Signals, runtime};
-use anyhow::Context;
-use lockstep_hypervisor::console::client::{Client, ClientError, Event, Keyboard, Options, Timing, What};
-use lockstep_hypervisor::console::end_key::EndKey;
-use lockstep_hypervisor::console::terminal::{Escape, Key, RawMode};
-use lockstep_hypervisor::console_port::wire::Start;
-use lockstep_hypervisor::control::request;
-use lockstep_hypervisor::output;
-use lockstep_hypervisor::output::wait::Wait;
-use lockstep_machine::machine::interface::Stream;
-use lockstep_machine::os::task;
-use nix::time::{ClockId, clock_gettime};
-use serde_json::json;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
+
+use anyhow::Context;
+use lockstep_cluster::locate::Consoles;
+use lockstep_hypervisor::console::client::{Client, ClientError, Event, Keyboard, Options, Timing, What};
+use lockstep_hypervisor::console::end_key::EndKey;
+use lockstep_hypervisor::console::terminal::{Escape, Key, RawMode};
+use lockstep_hypervisor::console_port::wire::Start;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::output::wait::Wait;
+use lockstep_hypervisor::process::{self, Signals, runtime};
+use lockstep_hypervisor::{output, units};
+use lockstep_machine::machine::interface::Stream;
+use lockstep_machine::os::task;
+use nix::time::{ClockId, clock_gettime};
+use serde_json::json;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+
+use super::args::hosts::Hosts;
+use super::args::overwrite::Overwrite;
 
 const HELP: &str = "keys: Ctrl-] then q or . leaves, s shows the status, ? shows this, Ctrl-] types Ctrl-]";
 

@@ -16,7 +16,7 @@ use lockstep_machine::machine::root_image;
 use lockstep_machine::os::confinement::allow_all_calls;
 use nix::sys::signal::{SIGINT, SIGQUIT, SaFlags, SigAction, SigHandler, SigSet, sigaction};
 
-use super::shared::recordings::RecordingArgs;
+use super::args::recording::RecordingArgs;
 
 /// How often lockstep looks whether gdb has ended without connecting, in milliseconds.
 const LOOK_MS: u16 = 20;

@@ -10,12 +10,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use lockstep_hypervisor::console::client::What;
-use lockstep_hypervisor::output;
+use lockstep_hypervisor::{output, process, units};
 use nix::sys::signal::Signal;
 
 use self::net::NetArgs;
-use super::shared::units;
-use crate::process;
 use crate::testbed::pair::{Pair, Vm};
 
 /// Watch a guest survive the loss of its host.
@@ -61,7 +59,7 @@ pub(super) fn tell(text: &str) -> std::io::Result<()> {
 
 /// Runs `lockstep demo`.
 pub fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
-    crate::process::runtime()?.block_on(async {
+    lockstep_hypervisor::process::runtime()?.block_on(async {
         let show = async { if args.network.net { net::show(&args.network).await } else { show(&args).await } };
         tokio::select! {
             result = show => result,

@@ -6,18 +6,18 @@ use std::process::ExitCode;
 use anyhow::Context;
 use indicatif::HumanBytes;
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::look::look;
 use lockstep_cluster::space::{self, Unknown};
+use lockstep_cluster::volumes;
+use lockstep_hypervisor::process::runtime;
 use lockstep_image::cache;
 use lockstep_store::space::Kind;
 use lockstep_store::space::usage::{FileSystemUsage, Tally, bytes_below};
 use lockstep_transport::roster;
 use serde_json::json;
 
-use super::shared::cluster::{ClusterArgs, look};
-use super::shared::own_cluster::default_arbiter;
-use super::shared::table::Table;
-use super::shared::{keep_args, volumes};
-use crate::process::runtime;
+use super::args::own_cluster::default_arbiter;
+use super::tables::Table;
 
 /// Show what uses the disk space of a cluster's hosts, or of this computer.
 ///
@@ -76,7 +76,7 @@ fn find(args: &DfArgs) -> anyhow::Result<Hosts> {
 
 async fn of_cluster(arbiter: ArbiterUri) -> anyhow::Result<Hosts> {
     let is_own = default_arbiter().is_some_and(|own| own.to_string() == arbiter.to_string());
-    let mut hosts = space::of_hosts(&look(&ClusterArgs { arbiter }).await?).await;
+    let mut hosts = space::of_hosts(&look(&arbiter).await?).await;
     // The records of a host disappear when it is down.
     let roster = roster::current().filter(|_| is_own).unwrap_or_default();
     for (name, member, _) in roster.machines() {
@@ -90,7 +90,7 @@ async fn of_cluster(arbiter: ArbiterUri) -> anyhow::Result<Hosts> {
 fn of_user() -> anyhow::Result<Vec<FileSystemUsage>> {
     let (mut tally, volumes) = (Tally::default(), volumes::Local::open()?);
     tally.add(volumes.directory(), Kind::Volumes, bytes_below(volumes.directory()), 0)?;
-    let recordings = keep_args::default_parent().context("there is no home directory")?;
+    let recordings = lockstep_hypervisor::keeper::directory::default_parent().context("there is no home directory")?;
     tally.add(&recordings, Kind::Recordings, bytes_below(&recordings), 0)?;
     let images = cache::directory().context("there is no home directory")?;
     let (all, pulled) = (bytes_below(&images), bytes_below(&images.join("pulled")));

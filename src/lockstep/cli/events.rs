@@ -1,8 +1,7 @@
 //! `lockstep events`: shows the history of a VM. Also reports the events of a running pair.
 
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
@@ -10,11 +9,10 @@ use lockstep_arbiter::SharedValue;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::history::{self, KEPT, RecentEvents};
 use lockstep_hypervisor::host::events::{Event, What};
-use serde_json::{Value, json};
 use tokio::sync::{broadcast, oneshot};
 use tokio::time::timeout;
 
-use super::shared::table::Table;
+use super::tables::Table;
 
 /// How long it may take to write a host's last events into the VM's history.
 const LAST_PATIENCE: Duration = Duration::from_secs(1);
@@ -34,13 +32,6 @@ pub struct EventsArgs {
     /// Print one JSON object per line, for programs
     #[arg(long)]
     json: bool,
-}
-
-/// An event for programs.
-pub fn event_json(event: &Event) -> Value {
-    let mut line = json!(event);
-    line["text"] = event.to_string().into();
-    line
 }
 
 /// Runs `lockstep events`.
@@ -113,3 +104,6 @@ pub async fn print_events(
     drop(keep);
     let _ = timeout(LAST_PATIENCE, end).await;
 }
+
+#[doc(hidden)]
+pub use lockstep_cluster::json::event_json;

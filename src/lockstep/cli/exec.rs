@@ -1,5 +1,7 @@
 //! `lockstep exec`: runs a command in a VM, beside its program.
 
+pub(super) mod in_guest;
+
 use std::ffi::OsString;
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStringExt;
@@ -11,8 +13,8 @@ use lockstep_hypervisor::output;
 use lockstep_machine::machine::interface::Stream;
 use tokio::sync::mpsc;
 
-use super::shared::in_guest::{self, PatienceArgs, Request};
-use super::shared::remote::{Hosts, LookupArgs};
+use self::in_guest::{PatienceArgs, Request};
+use super::args::hosts::{Hosts, LookupArgs};
 
 /// Run a command in a VM that runs a Linux program. Example: `lockstep exec -it db sh`.
 ///

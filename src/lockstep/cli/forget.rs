@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use anyhow::ensure;
+use lockstep_cluster::managed::Managed;
 use lockstep_cluster::view::Vm;
+use lockstep_hypervisor::process::runtime;
 
-use super::shared::cluster::ClusterArgs;
-use super::shared::managed::Managed;
-use crate::process::runtime;
+use super::args::cluster::ClusterArgs;
 
 /// Remove a VM from the cluster's records, so that the agents no longer manage it.
 ///
@@ -26,7 +26,7 @@ pub struct ForgetArgs {
 /// Runs `lockstep forget`.
 pub fn run(args: ForgetArgs) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(async {
-        let managed = Managed::open(&args.cluster).await?;
+        let managed = Managed::open(&args.cluster.arbiter).await?;
         let (mut runs, mut spec) = (false, None);
         let remains = |vm: &Vm| vm.spec.is_some() || vm.sides.is_empty();
         managed

@@ -9,12 +9,11 @@ use caps::Capability;
 use lockstep_cluster::ingress;
 use lockstep_hypervisor::net::user::entry::{self, Entry};
 use lockstep_hypervisor::net::user::publish::{Ports, Scope};
-
+use lockstep_hypervisor::process::{Signals, raise_descriptor_limit, runtime};
 use lockstep_machine::os::confinement::{self, ThreadKind};
 
-use super::shared::cluster::ClusterArgs;
-use super::shared::remote::Hosts;
-use crate::process::{Signals, raise_descriptor_limit, runtime};
+use super::args::cluster::ClusterArgs;
+use super::args::hosts::Hosts;
 
 /// How long the first host may take to answer.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -8,6 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context, ensure};
 use lockstep_hypervisor::execution::captures::When;
 use lockstep_hypervisor::host::machine_log::stream;
+use lockstep_hypervisor::process::runtime;
 use lockstep_store::machine_log::archive::{Archive, ArchiveError};
 use lockstep_store::machine_log::client::LogAccess;
 use lockstep_store::machine_log::snapshots::{ArchivedSnapshot, SnapshotRecord};
@@ -16,9 +17,8 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use super::replay::{replay_to, until_signal};
-use super::shared::table::Table;
+use super::tables::Table;
 use super::volume::{CatalogueArgs, shown};
-use crate::process::runtime;
 
 /// List how far back a VM can be restored (`lockstep restore VM --at …`).
 ///
@@ -149,7 +149,7 @@ pub fn make(catalogue: &CatalogueArgs, name: &str, when: When, to: &Path) -> any
     })?;
     ensure!(reader.boot().disk.is_none(), "`{name}` has a disk, and its contents of that moment are not known");
     if let Some(id) = reader.boot().root {
-        runtime.block_on(super::shared::cluster_images::open(&catalogue.arbiter, id, None))?;
+        runtime.block_on(lockstep_cluster::images::open(&catalogue.arbiter, id, None))?;
     }
     replay_to(reader, when, to, &watch, |_| ())?;
     Ok(())

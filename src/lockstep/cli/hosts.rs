@@ -2,8 +2,12 @@
 
 use std::process::ExitCode;
 
-use super::shared::cluster::{ClusterArgs, host_json, hosts_table, look};
-use crate::process::runtime;
+use lockstep_cluster::json::host_json;
+use lockstep_cluster::look::look;
+use lockstep_hypervisor::process::runtime;
+
+use super::args::cluster::ClusterArgs;
+use super::tables::cluster::hosts_table;
 
 /// List the hosts of a cluster: those with an agent, a primary or a backup.
 #[derive(Clone, Debug, clap::Args)]
@@ -17,7 +21,7 @@ pub struct HostsArgs {
 
 /// Runs `lockstep hosts`.
 pub fn run(args: HostsArgs) -> anyhow::Result<ExitCode> {
-    let view = runtime()?.block_on(look(&args.cluster))?;
+    let view = runtime()?.block_on(look(&args.cluster.arbiter))?;
     if args.json {
         let lines = view.hosts.iter().map(|(name, host)| format!("{}\n", host_json(name, host)));
         super::print(&lines.collect::<String>())?;

@@ -10,8 +10,8 @@ use lockstep_image::reference::Reference;
 use lockstep_image::store::{Pulled, Store};
 use lockstep_image::tree::{Data, Kind, Tree};
 
-use super::shared::pull::{self, Policy};
-use super::shared::table::Table;
+use super::args::pull::{self, Policy};
+use super::tables::Table;
 
 /// Pull container images, and create and inspect root images: the files of a Linux guest.
 #[derive(Debug, clap::Args)]

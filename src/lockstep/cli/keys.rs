@@ -6,12 +6,12 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
+use lockstep_hypervisor::files;
 use lockstep_transport::Role;
 use lockstep_transport::authority::Authority;
 use tempfile::NamedTempFile;
 
 use super::print;
-use super::shared::files;
 
 /// The largest accepted size of a file with keys.
 const MAX_BYTES: u64 = 1 << 20;

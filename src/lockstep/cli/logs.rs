@@ -6,17 +6,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::console_output::ConsoleOutput;
 use lockstep_cluster::logs::{Listing, Reader};
+use lockstep_cluster::managed::Managed;
 use lockstep_cluster::view::View;
 use lockstep_hypervisor::console::stored::Piece;
 use lockstep_hypervisor::output;
+use lockstep_hypervisor::process::runtime;
 use lockstep_machine::machine::interface::Stream;
 
-use super::shared::cluster::ClusterArgs;
-use super::shared::console_output::ConsoleOutput;
-use super::shared::managed::Managed;
-use super::shared::remote::Hosts;
-use crate::process::runtime;
+use super::args::hosts::Hosts;
 
 /// The time between two questions to the agents.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -75,7 +74,7 @@ impl Printer {
 pub fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
     runtime()?.block_on(async {
         if let Some((name, arbiter @ ArbiterUri::ZooKeeper(_))) = args.hosts.named()? {
-            let managed = Managed::open(&ClusterArgs { arbiter: arbiter.clone() }).await?;
+            let managed = Managed::open(arbiter).await?;
             let view = managed.view()?;
             if view.vms.get(name).and_then(|vm| vm.spec.as_ref()).is_some_and(|spec| spec.is.guest.is_some()) {
                 return from_agents(&managed, name, &args).await;

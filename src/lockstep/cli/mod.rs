@@ -1,9 +1,12 @@
-//! The command line: one file for each command, and what they have in common in [`shared`].
+//! The command line: one file for each command, which parses, calls the crates and prints.
+//!
+//! `args` has the options that several commands take, `tables` what they print, and `launch` runs a VM in this process.
 #![allow(clippy::disallowed_methods, reason = "this module connects lockstep with the host")]
 
 pub mod agent;
 #[cfg(feature = "arbiter")]
 pub mod arbiter;
+mod args;
 pub mod backup;
 pub mod bench;
 mod completions;
@@ -23,6 +26,7 @@ pub mod hosts;
 pub mod image;
 #[cfg(feature = "tls")]
 pub mod keys;
+mod launch;
 pub mod log;
 pub mod logs;
 mod man;
@@ -41,13 +45,13 @@ pub mod restore;
 pub mod resume;
 pub mod run;
 pub mod save;
-pub mod shared;
 pub mod snapshot;
 pub mod status;
 pub mod stop;
 #[cfg(feature = "store")]
 pub mod store;
 pub mod switch;
+mod tables;
 #[cfg(feature = "top")]
 pub mod top;
 pub mod unprotect;
@@ -56,6 +60,7 @@ pub mod versions;
 pub mod vms;
 pub mod volume;
 
+pub use args::secrets::take_arguments;
 #[doc(hidden)]
 pub use released::*;
 
@@ -73,7 +78,7 @@ use lockstep_machine::machine::interface::EndReason;
 use lockstep_machine::machine::root_image;
 use lockstep_transport::Settings;
 
-use self::shared::docker_habits;
+use self::args::docker_habits;
 
 /// Exit status: the command failed, or the request is not possible.
 pub const FAILED: u8 = 1;
@@ -174,12 +179,12 @@ pub const USAGE: u8 = 2;
 pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitCode> {
     let program = Cli::command();
     let arguments = docker_habits::end_options_at_image(&program, arguments.into_iter().collect());
-    let arguments = shared::config::expand(&program, arguments).map_err(|error| {
+    let arguments = args::config::expand(&program, arguments).map_err(|error| {
         note!("{error:#}");
         ExitCode::from(USAGE)
     })?;
     let matches =
-        shared::own_cluster::with_default_arbiter(help::grouped(Cli::command())).try_get_matches_from(&arguments);
+        args::own_cluster::with_default_arbiter(help::grouped(Cli::command())).try_get_matches_from(&arguments);
     matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|error| {
         if !error.use_stderr() {
             return match error.print() {
@@ -195,7 +200,7 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ExitC
         let misplaced = misplaced.or_else(|| docker_habits::other_command(&program, &arguments, &error));
         let message = misplaced.unwrap_or_else(|| in_one_line(&error.render().to_string()));
         let lacks_arbiter = error.kind() == ErrorKind::MissingRequiredArgument && message.contains("--arbiter");
-        note!("{message}{}", if lacks_arbiter { format!(". {}", shared::own_cluster::HINT) } else { String::new() });
+        note!("{message}{}", if lacks_arbiter { format!(". {}", args::own_cluster::HINT) } else { String::new() });
         ExitCode::from(USAGE)
     })
 }
@@ -279,7 +284,8 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Completions(args) => completions::run(args),
         Command::Man(args) => man::run(args),
     };
-    shared::http::finish();
+    #[cfg(feature = "http")]
+    crate::web::finish();
     end
 }
 

@@ -6,12 +6,12 @@ use std::process::ExitCode;
 use anyhow::{Context, bail, ensure};
 use lockstep_cluster::agent::filter::{Fitting, Wanted};
 use lockstep_cluster::agent::times::Times;
+use lockstep_cluster::managed::{Managed, Until, order};
 use lockstep_cluster::placement::{Placement, Wish};
 use lockstep_cluster::view::{View, Vm};
 use lockstep_cluster::write::{Placing, Written};
 
-use super::shared::cluster::ClusterArgs;
-use super::shared::managed::{Managed, Until, order};
+use super::args::cluster::ClusterArgs;
 
 /// Move a running VM to other hosts, for example before maintenance.
 ///
@@ -41,7 +41,7 @@ pub struct PlaceArgs {
 /// Runs `lockstep place`.
 pub fn run(args: PlaceArgs) -> anyhow::Result<ExitCode> {
     let until = (!args.no_wait).then_some(Until::Moved);
-    order(&args.cluster, &args.vm, until, async |managed| write(&args, managed).await)
+    order(&args.cluster.arbiter, &args.vm, until, async |managed| write(&args, managed).await)
 }
 
 async fn write(args: &PlaceArgs, managed: &Managed) -> anyhow::Result<Written> {

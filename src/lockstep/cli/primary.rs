@@ -4,19 +4,21 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::builder::Resettable;
+use lockstep_cluster::spec::protection::{self, Quorum};
+use lockstep_cluster::volumes;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::host::exit_report::ExitReport;
+use lockstep_hypervisor::host::name_in_use::{RUNS_PATIENCE, has_it, refuse_if_it_runs};
 use lockstep_hypervisor::host::pair::Start;
 use lockstep_machine::machine::cpuid;
 use lockstep_replication::{Method, Settings};
 
-use super::shared::keep_args::KeepArgs;
-use super::shared::machine_args::{MachineArgs, TimeArgs, open_disk};
-use super::shared::name_in_use::{RUNS_PATIENCE, has_it, refuse_if_it_runs};
-use super::shared::pair::{PairArgs, channel_runtime, run_side, with_exit_report};
-use super::shared::protection::{self, Quorum, ReleaseArgs, method};
-use super::shared::volumes;
+use super::args::keep::KeepArgs;
+use super::args::machine::{MachineArgs, TimeArgs, open_disk};
+use super::args::pair::PairArgs;
+use super::args::protection::{ReleaseArgs, method};
+use super::launch::replica::{channel_runtime, run_side, with_exit_report};
 
 /// Run a guest as the primary of a pair: waits for a backup, then boots the guest. Later, a new backup can join at any
 /// time.
@@ -37,7 +39,7 @@ pub struct PrimaryArgs {
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7700")]
     channel: String,
     /// Address of the other host's logging channel (or of several hosts: ADDR,ADDR), for `--rejoin`
-    #[arg(long, value_name = "ADDR", value_delimiter = ',', value_parser = super::shared::remote::address)]
+    #[arg(long, value_name = "ADDR", value_delimiter = ',', value_parser = super::args::hosts::address)]
     peer: Vec<String>,
     #[command(flatten)]
     times: TimeArgs,
@@ -81,7 +83,7 @@ fn primary(mut args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
     let keeping = args.pair.begin(args.machine.disk.as_ref(), &args.keep, &args.machine.name)?;
     if creates_volumes {
         let named = args.machine.linux.mounts()?.named;
-        crate::process::runtime()?.block_on(volumes::provide_replicated(&args.pair.arbiter, &named))?;
+        lockstep_hypervisor::process::runtime()?.block_on(volumes::provide_replicated(&args.pair.arbiter, &named))?;
         note!("a backup needs --disk {}", volumes::replicated_disk(&named).unwrap_or_default());
     }
     let mut settings = Settings {

@@ -13,27 +13,29 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::builder::Resettable;
 use lockstep_cluster::agent::filter::{Fitting, Wanted};
 use lockstep_cluster::agent::times::Times;
+use lockstep_cluster::figures::REPLICA_PATIENCE;
+use lockstep_cluster::managed::{Managed, Until, order};
 use lockstep_cluster::placement::Placement;
 use lockstep_cluster::records::{Document, Host, MAX_BYTES};
+use lockstep_cluster::spec::protection::Quorum;
 use lockstep_cluster::spec::{Card, RestartPolicy, Spec};
 use lockstep_cluster::view::{View, Vm};
+use lockstep_cluster::volumes;
 use lockstep_cluster::write::Written;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::status::Role;
+use lockstep_hypervisor::units;
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_replication::Method;
 
 use self::change::Setting;
 use super::agent::label;
-use super::shared::cluster::{ClusterArgs, SIDE_PATIENCE};
-use super::shared::keep_args::KeepLimitArgs;
-use super::shared::linux_args::{LinuxArgs, warn_of_data_in_memory_for};
-use super::shared::managed::{Managed, Until, order};
-use super::shared::protection::{Quorum, ReleaseArgs, method};
-use super::shared::pull::PullArgs;
-use super::shared::units;
-use super::shared::volumes;
+use super::args::cluster::ClusterArgs;
+use super::args::keep::KeepLimitArgs;
+use super::args::linux::{LinuxArgs, warn_of_data_in_memory_for};
+use super::args::protection::{ReleaseArgs, method};
+use super::args::pull::PullArgs;
 
 /// Let the agents start a VM, protect it, and restore its protection after every loss.
 ///
@@ -198,7 +200,7 @@ impl ProtectArgs {
             self.vm
         );
         let side = vm.runner().or_else(|| vm.sides.first()).context("no host runs it")?;
-        let status = request::status(&side.control, SIDE_PATIENCE)
+        let status = request::status(&side.control, REPLICA_PATIENCE)
             .await
             .context("cannot ask the host that runs it for its settings")?;
         let memory_mib = status.memory_mib.or(side.memory_mib).context("its memory is not known yet")?;
@@ -251,7 +253,7 @@ pub fn run(args: ProtectArgs) -> anyhow::Result<ExitCode> {
         );
     }
     let until = (!args.no_wait).then_some(Until::AsSpecified);
-    order(&args.cluster, &args.vm, until, async |managed| write(&args, managed).await)
+    order(&args.cluster.arbiter, &args.vm, until, async |managed| write(&args, managed).await)
 }
 
 /// Writes the changed specification.

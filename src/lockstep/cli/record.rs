@@ -10,12 +10,13 @@ use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::execution::file_log::FileLog;
 use lockstep_hypervisor::host::solo::From;
 use lockstep_hypervisor::migration::snapshot;
+use lockstep_hypervisor::units;
 use lockstep_machine::log::file::{LogReader, LogWriter};
 use lockstep_machine::machine::Tracking;
 
-use super::shared::machine_args::{MachineArgs, open_disk};
-use super::shared::solo::{Ran, SoloArgs, begin, status, with_console};
-use super::shared::units;
+use super::args::machine::{MachineArgs, open_disk};
+use super::args::solo::SoloArgs;
+use super::launch::solo::{Ran, begin, status, with_console};
 
 /// Boot a guest and record all its non-deterministic input, for `lockstep replay`.
 #[derive(Clone, Debug, clap::Args)]
@@ -78,6 +79,6 @@ fn go_on_from(from: &Path, log: &Path) -> anyhow::Result<LogWriter<File>> {
 
 #[doc(hidden)]
 pub use super::{
+    launch::solo::run_copy,
     run::{RunArgs, run},
-    shared::solo::run_copy,
 };

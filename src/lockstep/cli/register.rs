@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use lockstep_arbiter::{Claim, Verdict};
 use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::{RegisterStatus, Status};
 use tokio::time::{Instant, sleep};
 
-use super::shared::remote::Hosts;
-use crate::process::runtime;
+use super::args::hosts::Hosts;
 
 /// How long a host may take to answer.
 const PATIENCE: Duration = Duration::from_secs(2);

@@ -1,12 +1,12 @@
 //! Keeps released paths working.
 #![allow(missing_docs, reason = "the items are documented where they are defined")]
 
+pub use self::shared::{http, linux_args, machine_args, protection, remote, table};
 pub use super::demo::net as demo_net;
-pub use super::shared::{http, linux_args, machine_args, protection, remote, table};
 
 pub mod cluster {
+    pub use super::shared::cluster::*;
     pub use crate::cli::hosts::{HostsArgs, run as hosts};
-    pub use crate::cli::shared::cluster::*;
     pub use crate::cli::vms::{VmsArgs, run as vms};
 }
 
@@ -15,17 +15,74 @@ pub mod copy {
 }
 
 pub mod operate {
+    pub use super::shared::operate::*;
     pub use crate::cli::pause::{PauseArgs, run as pause};
     pub use crate::cli::reset::{ResetArgs, run as reset};
     pub use crate::cli::resume::{ResumeArgs, run as resume};
-    #[cfg(feature = "http")]
-    pub use crate::cli::shared::operate::{begin_stop, exchange_roles};
     pub use crate::cli::stop::{StopArgs, run as stop};
     pub use crate::cli::switch::{SwitchArgs, run as switch};
 }
 
 pub mod pair {
+    pub use crate::cli::args::pair::PairArgs;
     pub use crate::cli::backup::{BackupArgs, run as run_backup};
     pub use crate::cli::primary::{PrimaryArgs, run as run_primary};
-    pub use crate::cli::shared::pair::PairArgs;
+}
+
+pub mod shared {
+    pub use lockstep_cluster::images as cluster_images;
+    pub use lockstep_hypervisor::control::commands as operate;
+    pub use lockstep_hypervisor::units;
+
+    pub use crate::cli::args::{
+        container as container_args, health as health_args, linux as linux_args, machine as machine_args, pair,
+        publish as publish_args, secrets,
+    };
+    pub use crate::cli::launch::solo;
+
+    pub mod cluster {
+        pub use lockstep_cluster::figures::{REPLICA_PATIENCE as SIDE_PATIENCE, lag, status_of};
+        pub use lockstep_cluster::json::{host_json, vm_json};
+        pub use lockstep_cluster::look::{look_through, read, session};
+
+        pub use crate::cli::args::cluster::ClusterArgs;
+        pub use crate::cli::tables::cluster::{Room, backups, hosts_table, memory, print_once, runs_on, vms_table};
+    }
+
+    pub mod http {
+        pub use crate::cli::args::http::HttpArgs;
+        #[cfg(feature = "http")]
+        pub use crate::web::{Metrics, Report, Reporter, Source, finish};
+
+        #[cfg(not(feature = "http"))]
+        pub fn finish() {}
+    }
+
+    pub mod protection {
+        pub use lockstep_cluster::spec::protection::{Quorum, check, default_quorum};
+
+        pub use crate::cli::args::protection::{ReleaseArgs, method};
+    }
+
+    pub mod pull {
+        pub use lockstep_hypervisor::output::progress_bar as bar;
+
+        pub use crate::cli::args::pull::{IMAGE, Policy, PullArgs, get};
+    }
+
+    pub mod remote {
+        pub use lockstep_cluster::locate::Consoles;
+
+        pub use crate::cli::args::hosts::{Hosts, LookupArgs, address};
+    }
+
+    pub mod table {
+        pub use crate::cli::tables::Table;
+    }
+
+    pub mod volume_args {
+        pub use lockstep_cluster::spec::mounts::{HostFiles, Mount, Mounts, NamedVolume, check_name, merge};
+
+        pub use crate::cli::args::linux::checked_mount as checked;
+    }
 }

@@ -14,9 +14,11 @@ use lockstep_hypervisor::debug::server;
 use lockstep_hypervisor::execution::Backends;
 use lockstep_hypervisor::execution::captures::{Moment, When};
 use lockstep_hypervisor::execution::file_log::{FileSource, Watch};
+use lockstep_hypervisor::files::replace;
+use lockstep_hypervisor::host::limits::Writes;
 use lockstep_hypervisor::host::replay::{Listener, Replayed, open, replay_from};
 use lockstep_hypervisor::host::snapshot_maker;
-use lockstep_hypervisor::output;
+use lockstep_hypervisor::{output, process};
 use lockstep_machine::log::file::LogReader;
 use lockstep_machine::machine::divergence::{Divergence, possible_cause};
 use lockstep_machine::machine::interface::Halt;
@@ -25,9 +27,8 @@ use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::machine::system_calls::CallNames;
 use lockstep_machine::os::confinement::allow_all_calls;
 
-use super::shared::files::{Overwrite, replace};
-use super::shared::limits::{LimitArgs, Writes};
-use crate::process;
+use super::args::limits::LimitArgs;
+use super::args::overwrite::Overwrite;
 
 /// Run a recorded guest again, and compare its digests and outputs with the log.
 ///

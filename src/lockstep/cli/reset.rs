@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 
 use lockstep_hypervisor::console_port::wire::Command;
+use lockstep_hypervisor::control::commands::PATIENCE;
 
-use super::shared::operate::{PATIENCE, operate};
-use super::shared::remote::Hosts;
+use super::args::hosts::{Hosts, operate};
 
 /// Reboot a machine, on both hosts of a pair at the same execution point.
 #[derive(Clone, Debug, clap::Args)]

@@ -5,10 +5,12 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use lockstep_arbiter::catalogue;
+use lockstep_cluster::spec::protection;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_hypervisor::execution::captures::When;
 use lockstep_hypervisor::host::exit_report::ExitReport;
+use lockstep_hypervisor::host::name_in_use::refuse_if_it_runs;
 use lockstep_hypervisor::host::pair::Start;
 use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_machine::machine::{cpuid, root_image, vcpu};
@@ -16,14 +18,14 @@ use lockstep_replication::{Method, Settings};
 use lockstep_store::catalogue::Known;
 use tempfile::NamedTempFile;
 
+use super::args::keep::{KeepArgs, Keeping};
+use super::args::machine::{MachineArgs, TimeArgs, open_disk};
+use super::args::pair::{DEFAULT_CONTROL, PairArgs};
+use super::args::protection::ReleaseArgs;
+use super::args::publish::PublishArgs;
+use super::launch::replica::{channel_runtime, run_side, with_exit_report};
+use super::launch::solo;
 use super::replay::moment;
-use super::shared::keep_args::{KeepArgs, Keeping};
-use super::shared::machine_args::{MachineArgs, TimeArgs, open_disk};
-use super::shared::name_in_use::refuse_if_it_runs;
-use super::shared::pair::{DEFAULT_CONTROL, PairArgs, channel_runtime, run_side, with_exit_report};
-use super::shared::protection::{self, ReleaseArgs};
-use super::shared::publish_args::PublishArgs;
-use super::shared::solo;
 use super::volume::CatalogueArgs;
 
 /// Start a VM from its log, after all its hosts were lost.
@@ -67,7 +69,7 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7700")]
     channel: String,
     /// Address of another host's logging channel (or of several: ADDR,ADDR), for `--rejoin`
-    #[arg(long, value_name = "ADDR", value_delimiter = ',', value_parser = super::shared::remote::address)]
+    #[arg(long, value_name = "ADDR", value_delimiter = ',', value_parser = super::args::hosts::address)]
     peer: Vec<String>,
     /// Start a copy of the VM as it was at this moment: the number of a log entry, or a time of its wall clock in UTC
     /// (`2026-12-24T18:00:00`). A time since its boot (`90s`) works only while the first snapshot is that of the boot
@@ -149,7 +151,7 @@ fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitR
         }
         // An agent has named the image already.
         if root.is_none() && args.only_after.is_none() {
-            super::shared::cluster_images::open_for(&args.pair.arbiter, name).await?;
+            lockstep_cluster::images::open_for(&args.pair.arbiter, name).await?;
         }
         let settings = Settings {
             only_after: Some(claim.generation),

@@ -10,8 +10,9 @@ use lockstep_hypervisor::execution::recorder::{Log, NoLog, OnlyDigests};
 use lockstep_hypervisor::host::solo::From;
 use lockstep_machine::machine::Tracking;
 
-use super::shared::machine_args::{MachineArgs, open_disk};
-use super::shared::solo::{SoloArgs, begin, status, with_console};
+use super::args::machine::{MachineArgs, open_disk};
+use super::args::solo::SoloArgs;
+use super::launch::solo::{begin, status, with_console};
 use crate::guest;
 
 /// Boot a guest on this host, unprotected, with its console on this terminal. Example: `lockstep run redis:7`

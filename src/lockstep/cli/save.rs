@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use lockstep_hypervisor::console_port::wire::Command;
 
-use super::shared::operate::operate;
-use super::shared::remote::Hosts;
+use super::args::hosts::{Hosts, operate};
 
 /// How long a host may take to write a recording, with all of the guest's memory.
 const PATIENCE: Duration = Duration::from_secs(600);

@@ -9,14 +9,14 @@ use std::time::Duration;
 use anyhow::bail;
 use indicatif::{ProgressBar, ProgressStyle};
 use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::files::replace;
 use lockstep_hypervisor::migration::chunk::{ChunkError, Part, Unpacker};
+use lockstep_hypervisor::process::{self, runtime};
 use lockstep_machine::log::boot::decode_boot;
 use lockstep_machine::log::frame::{Frame, FrameKind};
 
-use super::shared::files::{Overwrite, replace};
-use super::shared::remote::address;
-use crate::process;
-use crate::process::runtime;
+use super::args::hosts::address;
+use super::args::overwrite::Overwrite;
 
 /// Take a snapshot of a running guest, for `lockstep run --from` and `lockstep record --from`.
 ///

@@ -1,13 +1,15 @@
 //! `lockstep status`: shows the status of a machine's hosts.
 
-use super::shared::remote::Hosts;
-use super::shared::units;
-use crate::process::runtime;
-use lockstep_hypervisor::control::request;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
+
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::process::runtime;
+use lockstep_hypervisor::units;
 use tokio::time::{MissedTickBehavior, interval};
+
+use super::args::hosts::Hosts;
 
 /// Show the state of a machine.
 ///

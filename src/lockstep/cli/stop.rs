@@ -5,19 +5,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::managed::{Managed, Until};
 use lockstep_cluster::placement::Placement;
 use lockstep_cluster::spec::Spec;
 use lockstep_cluster::view::{Versioned, View};
 use lockstep_cluster::write::{Placing, Written};
-use lockstep_hypervisor::console_port::wire::Command;
+use lockstep_hypervisor::control::commands::stop_at;
+use lockstep_hypervisor::process::{GRACE, runtime};
+use lockstep_hypervisor::units;
 
-use super::shared::cluster::ClusterArgs;
-use super::shared::managed::{Managed, Until};
-use super::shared::operate::{PATIENCE, ask, ends_within, may_run, tell};
-use super::shared::remote::Hosts;
-use super::shared::units;
-use crate::process::GRACE;
-use crate::process::runtime;
+use super::args::hosts::Hosts;
 
 /// Stop a machine, on both hosts of a pair.
 ///
@@ -34,29 +31,11 @@ pub struct StopArgs {
 /// Runs `lockstep stop`.
 pub fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
     if let Some((name, arbiter @ ArbiterUri::ZooKeeper(_))) = args.hosts.named()? {
-        let cluster = ClusterArgs { arbiter: arbiter.clone() };
-        let stop = async { stop_by_name(name, &Managed::open(&cluster).await?, &args.hosts, args.grace).await };
+        let stop = async { stop_by_name(name, &Managed::open(arbiter).await?, &args.hosts, args.grace).await };
         return runtime()?.block_on(stop);
     }
     runtime()?.block_on(async { stop_at(&args.hosts.addresses().await?, args.grace).await })?;
     Ok(ExitCode::SUCCESS)
-}
-
-/// Ends a machine: by itself, or by force after `grace`.
-async fn stop_at(addresses: &[String], grace: Duration) -> anyhow::Result<()> {
-    if grace.is_zero() {
-        return tell(addresses, Command::Stop, PATIENCE).await;
-    }
-    let (asked, answer) = ask(addresses, Command::PowerButton, PATIENCE).await?;
-    super::print(&format!("{asked}: {answer}\n"))?;
-    if ends_within(addresses, asked, grace).await {
-        return Ok(());
-    }
-    match tell(addresses, Command::Stop, PATIENCE).await {
-        // It has ended by itself at the last moment.
-        Err(_) if !may_run(addresses, asked).await => Ok(()),
-        stopped => stopped,
-    }
 }
 
 /// Stops a VM that agents may manage. The agents are informed, so that they do not start it again.

@@ -8,6 +8,8 @@ use anyhow::{Context, bail};
 use lockstep_cluster::side::reachable;
 use lockstep_cluster::space::{ImagesOfLogs, unneeded_images};
 use lockstep_hypervisor::host::machine_log::replayer::WithImages;
+use lockstep_hypervisor::process::{raise_descriptor_limit, runtime};
+use lockstep_hypervisor::units;
 use lockstep_image::roots::Roots;
 use lockstep_machine::log::file::LogReader;
 use lockstep_machine::os::task::AnyFuture;
@@ -28,12 +30,11 @@ use lockstep_transport::Service;
 use nix::libc;
 use tokio::time::{sleep, timeout};
 
-use super::shared::http::{HttpArgs, Metrics, Report, Source};
-use super::shared::listen::{listen, wait_for_predecessor};
-use super::shared::remote::address;
-use super::shared::units;
+use super::args::hosts::address;
+use super::args::http::HttpArgs;
+use super::args::listen::{listen, wait_for_predecessor};
 use super::volume::{CatalogueArgs, NODE_PATIENCE, state_of};
-use crate::process::{raise_descriptor_limit, runtime};
+use crate::web::{Metrics, Report, Source};
 
 /// The time between two attempts of a new disk to replace a lost one.
 const NUMBER_PAUSE: Duration = Duration::from_secs(1);
@@ -126,7 +127,7 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
     };
     let archive = args.archive.as_deref().map(Archive::open).transpose().context("--archive")?;
     let register = args.catalogue.open()?;
-    super::shared::files::create_private_directory(&data)?;
+    lockstep_hypervisor::files::create_private_directory(&data)?;
     wait_for_predecessor([&listen_at, &nbd], || Store::is_in_use(&data));
     lockstep_hypervisor::output::messages::write_in_background();
     keep_buffers();
@@ -137,7 +138,7 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
     raise_descriptor_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().thread_name("store").enable_all().build();
     runtime.context("cannot start the I/O runtime")?.block_on(async {
-        let mut stopped = std::pin::pin!(crate::process::signalled());
+        let mut stopped = std::pin::pin!(lockstep_hypervisor::process::signalled());
         let servers = args.catalogue.arbiter.servers();
         let listener = listen(&listen_at, "--listen", Service::Storage).await?;
         let address = reachable(listener.local_addr()?, &servers);
@@ -167,7 +168,7 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
         let arbiter = args.catalogue.arbiter.clone();
         let replayer = WithImages(Box::new(move |id| {
             let (arbiter, images) = (arbiter.clone(), images.clone());
-            Box::pin(async move { super::shared::cluster_images::open(&arbiter, id, Some(images)).await })
+            Box::pin(async move { lockstep_cluster::images::open(&arbiter, id, Some(images)).await })
         }));
         let plan = Plan { id, data, site, archive: args.archive, listener, nbd, register };
         let policy = Policy { every: Duration::from_secs(args.snapshot_every), history: args.history, archive };

@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 
 use lockstep_hypervisor::console_port::wire::Command;
+use lockstep_hypervisor::control::commands::SWITCH_PATIENCE;
 
-use super::shared::operate::{SWITCH_PATIENCE, operate};
-use super::shared::remote::Hosts;
+use super::args::hosts::{Hosts, operate};
 
 /// Swap the roles of a pair: the backup becomes the primary, and the primary its backup.
 ///

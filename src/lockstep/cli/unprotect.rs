@@ -2,11 +2,11 @@
 
 use std::process::ExitCode;
 
+use lockstep_cluster::managed::{Managed, Until, order};
 use lockstep_cluster::spec::Spec;
+use lockstep_hypervisor::process::runtime;
 
-use super::shared::cluster::ClusterArgs;
-use super::shared::managed::{Managed, Until, order};
-use crate::process::runtime;
+use super::args::cluster::ClusterArgs;
 
 /// Remove the backup of a VM. The VM continues to run without protection.
 ///
@@ -36,13 +36,13 @@ pub fn run(args: UnprotectArgs) -> anyhow::Result<ExitCode> {
             Ok(managed.writer.unspecify(&args.vm, spec.version, placement.map(|placement| placement.version)).await?)
         };
         runtime()?.block_on(async {
-            Managed::open(&args.cluster).await?.remove(&args.vm, |vm| vm.spec.is_some(), unspecify).await
+            Managed::open(&args.cluster.arbiter).await?.remove(&args.vm, |vm| vm.spec.is_some(), unspecify).await
         })?;
         super::print(&format!("{}: forgotten; its processes keep running, without management\n", args.vm))?;
         return Ok(ExitCode::SUCCESS);
     }
     let until = (!args.no_wait).then_some(Until::AsSpecified);
-    order(&args.cluster, &args.vm, until, async |managed| {
+    order(&args.cluster.arbiter, &args.vm, until, async |managed| {
         let (spec, _) = managed.specified(&args.vm)?;
         let alone = Spec { backups: 0, ..spec.is };
         Ok(managed.writer.specify(&args.vm, (&alone, Some(spec.version)), None).await?)

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::builder::Resettable;
+use lockstep_cluster::managed::{Managed, NotStarted, Until};
 use lockstep_cluster::placement::Placement;
 use lockstep_cluster::spec::Spec;
 use lockstep_cluster::view::Vm;
 use lockstep_cluster::write::Written;
+use lockstep_hypervisor::process::{GRACE, runtime};
+use lockstep_hypervisor::units;
 
+use super::args::hosts::Hosts;
 use super::protect::{self, ProtectArgs};
-use super::shared::managed::{Managed, NotStarted, Until};
-use super::shared::remote::Hosts;
-use super::shared::units;
 use super::stop;
-use crate::process::{GRACE, runtime};
 
 /// Give a VM a new image or setting: says what changes, stops its program, and boots it again.
 ///
@@ -50,7 +50,7 @@ pub fn run(args: UpdateArgs) -> anyhow::Result<ExitCode> {
 async fn update(UpdateArgs { mut change, grace, rollback }: UpdateArgs) -> anyhow::Result<ExitCode> {
     ensure!(!change.boot_anew, "--boot-anew is an option of `lockstep protect`");
     (change.is_update, change.is_rollback) = (true, rollback);
-    let (mut managed, name) = (Managed::open(&change.cluster).await?, change.vm.as_str());
+    let (mut managed, name) = (Managed::open(&change.cluster.arbiter).await?, change.vm.as_str());
     let old = managed.specified(name)?.0.is;
     ensure!(old.at_next_boot().guest.is_some(), "`{name}` was booted by hand, so the agents cannot boot it again");
     let before = managed.vm(&*managed.view()?, name)?.clone();

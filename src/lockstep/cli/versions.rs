@@ -2,14 +2,15 @@
 
 use std::process::ExitCode;
 
+use lockstep_cluster::look::look_through;
 use lockstep_cluster::versions::{self, ProcessVersion};
+use lockstep_hypervisor::process::runtime;
 use lockstep_transport::program_version;
 use serde_json::json;
 
-use super::shared::cluster::{ClusterArgs, look_through};
-use super::shared::table::Table;
+use super::args::cluster::ClusterArgs;
+use super::tables::Table;
 use super::volume::CatalogueArgs;
-use crate::process::runtime;
 
 /// List the version of each arbiter, agent, storage node, primary and backup of a cluster.
 ///

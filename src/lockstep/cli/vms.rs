@@ -2,8 +2,12 @@
 
 use std::process::ExitCode;
 
-use super::shared::cluster::{ClusterArgs, assessed_vm_json, assessed_vms_table, findings, look_and_assess};
-use crate::process::runtime;
+use lockstep_cluster::json::assessed_vm_json;
+use lockstep_cluster::look::look_and_assess;
+use lockstep_hypervisor::process::runtime;
+
+use super::args::cluster::ClusterArgs;
+use super::tables::cluster::{assessed_vms_table, findings};
 
 /// List the VMs of a cluster: their hosts, their protection, and the lag of their backups.
 ///
@@ -20,7 +24,7 @@ pub struct VmsArgs {
 
 /// Runs `lockstep vms`.
 pub fn run(args: VmsArgs) -> anyhow::Result<ExitCode> {
-    let (seen, health) = runtime()?.block_on(look_and_assess(&args.cluster))?;
+    let (seen, health) = runtime()?.block_on(look_and_assess(&args.cluster.arbiter))?;
     if args.json {
         let lines = health.vms.keys().map(|name| format!("{}\n", assessed_vm_json(&seen, &health, name)));
         super::print(&lines.collect::<String>())?;

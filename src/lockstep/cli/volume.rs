@@ -11,6 +11,11 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use lockstep_arbiter::catalogue;
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::volumes::{
+    CHAIN_PATIENCE, COPIES, POLL_PAUSE, health_of, least_used, unreachable, wait_for_chain,
+};
+use lockstep_hypervisor::process::runtime;
+use lockstep_hypervisor::units;
 use lockstep_store::catalogue::{Known, Register, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::chain::node::Standing;
@@ -24,11 +29,9 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::shared::table::Table;
-use super::shared::units;
-use super::shared::volumes::{CHAIN_PATIENCE, COPIES, POLL_PAUSE, health_of, least_used, unreachable, wait_for_chain};
-pub use super::shared::volumes::{NODE_PATIENCE, state_of};
-use crate::process::runtime;
+use super::tables::Table;
+
+pub use lockstep_cluster::volumes::{NODE_PATIENCE, state_of};
 
 /// The list of nodes and volumes to use.
 #[derive(Clone, Debug, clap::Args)]

@@ -72,6 +72,7 @@ impl Archive {
             None => {
                 // The HTTP client has no algorithms of its own. An error means that the process has them already.
                 #[cfg(feature = "s3")]
+                #[allow(deprecated, reason = "the other implementation takes many times as long to build")]
                 let _ = rustls::crypto::ring::default_provider().install_default();
                 let variables = std::env::vars_os();
                 let variables =

@@ -146,7 +146,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cli::shared::damage::{cases, damaged};
+    use crate::damage::{cases, damaged};
 
     /// An archive with each kind of file, and a long name.
     fn archive() -> Vec<u8> {

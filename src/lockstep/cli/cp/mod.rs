@@ -18,8 +18,8 @@ use lockstep_hypervisor::console::exec::client::Output;
 use lockstep_hypervisor::output;
 use tokio::sync::mpsc;
 
-use super::shared::in_guest::{self, PatienceArgs, Request};
-use super::shared::remote::LookupArgs;
+use super::args::hosts::LookupArgs;
+use super::exec::in_guest::{self, PatienceArgs, Request};
 
 /// Copy files and directories between this host and a VM. Example: `lockstep cp db:/etc/hosts .`
 ///

@@ -6,11 +6,11 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use lockstep_hypervisor::units;
 use nix::sys::signal::Signal;
 
 use super::tell;
 use crate::bench::statistics::{largest, median};
-use crate::cli::shared::units;
 use crate::testbed::load::counting::{Account, Counting};
 use crate::testbed::load::redis_benchmark::RedisBenchmark;
 use crate::testbed::pair::{Pair, Vm, hear};

@@ -51,7 +51,7 @@ pub(super) fn failover() -> anyhow::Result<String> {
     let (root, boots) = program(vm.directory.path(), 0)?;
     vm.options = [root, words("--digest-interval 20")].concat();
     vm.boots.extend(boots);
-    crate::process::runtime()?.block_on(async {
+    lockstep_hypervisor::process::runtime()?.block_on(async {
         let alone = vm.alone()?;
         hear(&mut alone.console().await?, "round 1.").await?;
         let mut pair = alone.join()?;

@@ -20,7 +20,7 @@ use lockstep_machine::log::file::{Ending, LogError, LogReader};
 use lockstep_machine::machine::snapshot::{Boot, NicConfig};
 
 use self::entries::Printer;
-use super::shared::files::Overwrite;
+use super::args::overwrite::Overwrite;
 
 /// Show a log: every answer and event that the guest got, and a checksum of each output.
 ///

@@ -6,6 +6,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use anyhow::Context;
+use lockstep_hypervisor::files::replace;
 use lockstep_hypervisor::host::replay::open;
 use lockstep_hypervisor::migration::snapshot;
 use lockstep_machine::log::describe::details;
@@ -15,7 +16,6 @@ use serde_json::{Value, json};
 
 use super::entries::Clock;
 use super::{LogArgs, incomplete};
-use crate::cli::shared::files::replace;
 
 /// The page, with `LOG` in place of the data.
 const PAGE: &str = include_str!("picture.html");

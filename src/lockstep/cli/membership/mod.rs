@@ -1,43 +1,18 @@
 //! `lockstep cluster`: makes a cluster, and changes its members.
-//!
-//! The [roster](lockstep_transport::roster) says who belongs to the cluster, and who runs an arbiter. A daemon on each
-//! host keeps the host's processes in line with it.
-//!
-//! | module | what is in it |
-//! | --- | --- |
-//! | `local` | this computer's files, keys and ports |
-//! | `record` | the roster and the tokens, at the arbiters |
-//! | `port` | a daemon's port, for newcomers and for members that missed a change |
-//! | `seats` | decides who runs an arbiter |
-//! | `copies` | adds storage nodes to volumes, and takes them out |
-//! | `report` | what a daemon observes of its disk and its children |
-//! | `survey` | what a removal has to move, and where |
-//! | `daemon`, `service` | the daemon, and how it is started |
-//! | `enrol`, `status`, `remove`, `recover` | the commands |
 
-mod copies;
-mod daemon;
-mod enrol;
-mod local;
-mod port;
-mod record;
 mod recover;
-mod remove;
-mod report;
-mod seats;
-mod service;
 mod status;
-mod survey;
 
+use std::net::IpAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::ensure;
-use lockstep_transport::enrolment::Token;
+use lockstep_cluster::membership::join::{self, Newcomer};
+use lockstep_cluster::membership::{self, remove};
+use lockstep_hypervisor::units;
 
-use self::enrol::{Contact, HostArgs};
-pub(super) use self::report::ask_daemons;
-use super::shared::units;
+use super::print;
 
 /// Make a cluster of hosts, see what it would survive, and add or remove hosts.
 ///
@@ -122,6 +97,43 @@ enum ClusterCommand {
     Recover(recover::RecoverArgs),
 }
 
+/// How a host appears in the cluster.
+#[derive(Clone, Debug, clap::Args)]
+struct HostArgs {
+    /// Name of this host in the cluster; by default the system's host name
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// The address at which the other hosts reach this one, which must not change; by default the one from which it
+    /// reaches them
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+}
+
+/// The way into a cluster.
+#[derive(Clone, Debug, clap::Args)]
+struct Contact {
+    /// Name or address of any host of the cluster
+    #[arg(value_name = "HOST")]
+    host: String,
+    /// A token, from `lockstep cluster init` or `lockstep cluster token`
+    #[arg(value_name = "TOKEN")]
+    token: String,
+}
+
+impl From<HostArgs> for Newcomer {
+    fn from(args: HostArgs) -> Self {
+        let mut newcomer = Newcomer::default();
+        (newcomer.name, newcomer.address) = (args.name, args.address);
+        newcomer
+    }
+}
+
+impl Contact {
+    fn borrowed(&self) -> join::Contact<'_> {
+        join::Contact { host: &self.host, token: &self.token }
+    }
+}
+
 /// Runs `lockstep cluster`.
 pub fn run(args: ClusterCommandArgs) -> anyhow::Result<ExitCode> {
     ensure!(
@@ -129,19 +141,24 @@ pub fn run(args: ClusterCommandArgs) -> anyhow::Result<ExitCode> {
         "`lockstep cluster` knows its members by their keys: use it without --insecure-plaintext"
     );
     match args.command {
-        ClusterCommand::Init(host) => enrol::init(&host)?,
-        ClusterCommand::Join { contact, host, witness } => enrol::join(&contact, &host, witness)?,
-        ClusterCommand::Login { contact, name } => enrol::login(&contact, name)?,
-        ClusterCommand::Token { valid } => enrol::token(valid)?,
-        ClusterCommand::Start { foreground } => service::start(foreground)?,
+        ClusterCommand::Init(host) => join::init(&host.into())?,
+        ClusterCommand::Join { contact, host, witness } => join::join(contact.borrowed(), &host.into(), witness)?,
+        ClusterCommand::Login { contact, name } => {
+            let name = join::login(contact.borrowed(), name)?;
+            print(&format!(
+                "logged in as {name}: commands on this computer use the cluster now
+"
+            ))?;
+        }
+        ClusterCommand::Token { valid } => {
+            let (command, valid) = (join::token(valid)?, humantime::format_duration(valid));
+            note!("valid for {valid}; on an operator's computer, write `login` for `join`");
+            print(&command)?;
+        }
+        ClusterCommand::Start { foreground } => membership::start(foreground)?,
         ClusterCommand::Status { json, check } => return status::run(json, check),
         ClusterCommand::Remove { name, cancel } => remove::run(&name, cancel)?,
         ClusterCommand::Recover(args) => recover::run(&args)?,
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// The command that adds a host to the cluster of the host at `address`.
-fn join_command(address: std::net::IpAddr, token: &Token) -> String {
-    format!("lockstep cluster join {address} {}\n", token.secret())
 }

@@ -1,50 +1,20 @@
 //! `lockstep cluster status`: lists the members, and says which losses the cluster would survive now.
 
-use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
 
 use lockstep_cluster::health::{Assessment, Finding, MachineState, Observation, Severity, Subject, assess};
+use lockstep_cluster::membership;
+use lockstep_cluster::spec::protection::{self, default_quorum};
 use lockstep_cluster::view::Vm;
+use lockstep_hypervisor::process::runtime;
 use lockstep_transport::roster::{Kind, Roster};
 use serde::Serialize;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
 
-use super::local::Membership;
-use super::record::Arbiters;
-use super::{port, report};
-use crate::cli::shared::cluster::look_through;
-use crate::cli::shared::protection::{self, default_quorum};
-use crate::cli::shared::table::Table;
+use crate::cli::tables::Table;
 use crate::cli::{FAILED, print};
-use crate::process::runtime;
-
-/// For how long the records are asked for again, because the arbiters may be electing a leader.
-const ELECTION_TIME: Duration = Duration::from_secs(3);
-
-/// Asks all processes of the cluster, as the member with this ID.
-async fn observe(arbiters: &Arbiters, id: &str) -> anyhow::Result<Observation> {
-    let began = Instant::now();
-    let view = loop {
-        match look_through(&arbiters.sessions).await {
-            Err(_) if began.elapsed() < ELECTION_TIME => sleep(Duration::from_millis(100)).await,
-            view => break view.map(Arc::new).map_err(|error| format!("{error:#}")),
-        }
-    };
-    let mut answers = BTreeMap::new();
-    let kept = &mut answers;
-    let ask_daemons = |roster: Arc<Roster>| async move {
-        let daemons;
-        (*kept, daemons) = report::ask_all(&roster, id).await;
-        daemons
-    };
-    let seen = Observation::of_cluster(&arbiters.sessions, view, ask_daemons).await;
-    port::heed(&seen.roster.clone().unwrap_or_default(), &answers)?;
-    Ok(seen)
-}
 
 /// The word that JSON has for a value, or a dash.
 fn word(value: impl Serialize) -> String {
@@ -77,7 +47,7 @@ impl Report {
             let spec = &vm.spec.as_ref().filter(|_| vm.runner().is_some())?.is;
             let next = spec.at_next_boot();
             let quorum = default_quorum(hosts, next.method, next.disk.as_deref())?;
-            let nodes = |quorum: &str| quorum.parse().ok().map(|quorum: protection::Quorum| quorum.nodes);
+            let nodes = |quorum: &str| quorum.parse().ok().map(|quorum: protection::Quorum| quorum.nodes());
             let has_fewer = spec.log.as_ref().and_then(|log| nodes(&log.quorum)) < nodes(quorum);
             (has_fewer && next.guest.is_some()).then(|| format!("lockstep update {name} --log-quorum {quorum}"))
         };
@@ -160,8 +130,7 @@ impl Report {
 
 /// Runs `lockstep cluster status`.
 pub fn run(json: bool, check: bool) -> anyhow::Result<ExitCode> {
-    let me = Membership::required()?;
-    let seen = runtime()?.block_on(observe(&Arbiters::open()?, &me.id))?;
+    let seen = runtime()?.block_on(membership::observe())?;
     let report = Report { roster: seen.roster.clone().unwrap_or_default(), health: assess(&seen), seen };
     print(&if json { format!("{}\n", report.json()) } else { report.text() })?;
     let fails = report.seen.error.is_some() || (check && report.health.has_trouble());

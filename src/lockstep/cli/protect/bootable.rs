@@ -8,11 +8,11 @@ use lockstep_cluster::images;
 use lockstep_cluster::spec::{Guest, Spec};
 use lockstep_cluster::view::View;
 use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_hypervisor::output::progress_bar;
 use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
 
-use crate::cli::shared::linux_args::LinuxArgs;
-use crate::cli::shared::pull;
+use crate::cli::args::linux::LinuxArgs;
 
 /// Fails if it is certain that the guest of `next` cannot boot. `running` shows what is known to work.
 pub(super) async fn check(view: &View, running: &Spec, next: &Spec) -> anyhow::Result<()> {
@@ -88,7 +88,7 @@ fn copy_here(guest: &Guest, id: RootId) -> Option<PathBuf> {
 /// Gets an image from the hosts.
 async fn fetch(view: &View, id: RootId) -> anyhow::Result<PathBuf> {
     let cache = cache::directory().context("nowhere to keep an image: neither XDG_CACHE_HOME nor HOME is set")?;
-    let (roots, bar) = (Roots::at(cache.join("fetched")), pull::bar(id.bytes));
+    let (roots, bar) = (Roots::at(cache.join("fetched")), progress_bar(id.bytes));
     let fetched = images::fetch(&images::ports(view), id, &roots, |at| bar.set_position(at)).await;
     bar.finish_and_clear();
     roots.tidy(&[id].into());

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use lockstep_cluster::spec::{Guest, Log, Spec};
+use lockstep_cluster::spec::mounts::{self, Mount};
+use lockstep_cluster::spec::{Guest, Log, Spec, protection};
+use lockstep_cluster::volumes;
 use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_replication::{ReleaseOn, Settings};
 
 use super::ProtectArgs;
-use crate::cli::shared::linux_args::{LinuxArgs, check_memory};
-use crate::cli::shared::volume_args::Mount;
-use crate::cli::shared::{protection, volume_args, volumes};
+use crate::cli::args::linux::{LinuxArgs, check_memory};
 use crate::guest;
 
 /// The default memory of a Linux program, in MiB.
@@ -150,7 +150,7 @@ fn set(given: &LinuxArgs, program: &mut LinuxArgs) {
             None => program.env.push(variable),
         }
     }
-    volume_args::merge(&mut program.volume, &given.volume);
+    mounts::merge(&mut program.volume, &given.volume);
     given.start.options().iter().for_each(|word| _ = program.start.take_option(word));
     program.workdir = given.workdir.clone().or(program.workdir.take());
     program.user = given.user.clone().or(program.user.take());

@@ -1,12 +1,11 @@
 //! The settings with which a new VM begins, before the options of `lockstep protect` change them.
 
-use lockstep_cluster::spec::{Log, Spec};
+use lockstep_cluster::spec::{Log, Spec, protection};
 use lockstep_cluster::view::View;
 use lockstep_replication::{Method, ReleaseOn};
 use lockstep_transport::roster::{self, Kind};
 
 use super::ProtectArgs;
-use crate::cli::shared::protection;
 
 /// The time-out in a cluster with a roster, in ms. It tolerates busy hosts and routed networks. Less would gain little,
 /// since a volume needs as long to drop a dead node.

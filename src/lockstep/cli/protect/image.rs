@@ -6,16 +6,17 @@ use std::sync::OnceLock;
 
 use anyhow::Context;
 use lockstep_cluster::images;
+use lockstep_cluster::spec::mounts::Mount;
 use lockstep_cluster::spec::{Guest, Image, Spec};
 use lockstep_cluster::view::View;
 use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_hypervisor::output::progress_bar;
 use lockstep_image::roots::RootId;
 
 use super::ProtectArgs;
-use crate::cli::shared::container_args::with_host_files;
-use crate::cli::shared::linux_args::{LinuxArgs, mount_points};
-use crate::cli::shared::pull::{self, Policy};
-use crate::cli::shared::volume_args::Mount;
+use crate::cli::args::container::with_host_files;
+use crate::cli::args::linux::{LinuxArgs, mount_points};
+use crate::cli::args::pull::{self, Policy};
 
 /// The image that the hosts have got. A specification may be written in several attempts.
 #[derive(Clone, Debug, Default)]
@@ -116,7 +117,7 @@ impl ProtectArgs {
 
 /// Sends an image to the hosts, and shows the progress.
 async fn send(view: &View, image: &Image, file: &Path) -> anyhow::Result<()> {
-    let (bar, receiver) = (pull::bar(image.id.bytes), RefCell::new(String::new()));
+    let (bar, receiver) = (progress_bar(image.id.bytes), RefCell::new(String::new()));
     let progress = |host: &str, at| {
         if receiver.replace(host.into()) != host {
             bar.suspend(|| note!("sending the image to {host} ({})", indicatif::HumanBytes(image.id.bytes)));

@@ -10,7 +10,7 @@ use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_hypervisor::net::user::publish::Ports;
 
 use super::ProtectArgs;
-use crate::cli::shared::publish_args::PublishArgs;
+use crate::cli::args::publish::PublishArgs;
 use crate::guest;
 
 /// Parses the `--net` option.

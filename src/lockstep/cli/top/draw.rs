@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 
+use lockstep_cluster::figures::{lag, status_of};
 use lockstep_cluster::health::{Finding, Severity, Subject, VmHealth, VmState};
 use lockstep_cluster::view::{Condition, Vm};
 use lockstep_hypervisor::status::duration;
@@ -13,8 +14,8 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Borders, Cell, Paragraph, Row, Table};
 
 use super::screen::{COLUMNS, Column, Focus, Screen};
-use crate::cli::shared::cluster::{Room, backups, lag, memory, runs_on, status_of};
-use crate::cli::shared::usage;
+use crate::cli::tables::cluster::{Room, backups, memory, runs_on};
+use crate::cli::tables::usage;
 
 /// Lines of the box with details of the selected VM.
 const DETAIL: u16 = 7;

@@ -19,17 +19,18 @@ use anyhow::Context;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_cluster::follow::{Following, ViewResult};
 use lockstep_cluster::health::Observation;
+use lockstep_cluster::look;
 use lockstep_cluster::view::View;
+use lockstep_hypervisor::process::{Signals, runtime};
+use lockstep_hypervisor::units;
 use lockstep_machine::os::task;
 use ratatui::crossterm::event::{self, Event, KeyEvent, KeyEventKind};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::screen::{Request, Screen};
-use super::shared::cluster::{self, ClusterArgs};
-use super::shared::units;
-use crate::process::Signals;
-use crate::process::runtime;
+use super::args::cluster::ClusterArgs;
+use super::tables::cluster;
 
 /// Watch the hosts and VMs of a cluster, live.
 ///
@@ -59,7 +60,7 @@ pub fn run(args: TopArgs) -> anyhow::Result<ExitCode> {
     let sessions = args.cluster.open()?;
     runtime()?.block_on(async {
         // If the cluster cannot be read at all, this is an error, not an empty screen.
-        cluster::read_any(&sessions).await?;
+        look::read_any(&sessions).await?;
         watch_it(args, sessions).await
     })
 }
@@ -157,7 +158,7 @@ async fn ask(
     loop {
         let seen = views.borrow_and_update().clone();
         if let Ok(seen) = seen {
-            observed.send_replace(cluster::observe(&sessions, Ok(seen.view)).await);
+            observed.send_replace(look::observe(&sessions, Ok(seen.view)).await);
         }
         tokio::select! {
             () = sleep(every) => {}

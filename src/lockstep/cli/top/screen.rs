@@ -3,14 +3,14 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use lockstep_cluster::figures::Figures;
+use lockstep_cluster::figures::{Figures, lag, status_of};
 use lockstep_cluster::health::{Assessment, Observation, assess};
 use lockstep_cluster::view::{View, Vm};
 use lockstep_hypervisor::status::Status;
 use ratatui::crossterm::event::{KeyCode, KeyModifiers};
 use ratatui::widgets::TableState;
 
-use crate::cli::shared::cluster::{Room, backups, lag, runs_on, status_of};
+use crate::cli::tables::cluster::{Room, backups, runs_on};
 
 /// The columns by which the VMs can be sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

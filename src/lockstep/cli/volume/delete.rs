@@ -2,12 +2,12 @@
 
 use anyhow::{bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::look::look;
 use lockstep_cluster::owners;
 use lockstep_store::catalogue::{Catalogue, VolumeRecord};
 use lockstep_store::users::{self, Use};
 
 use super::{CatalogueArgs, local};
-use crate::cli::shared::cluster::{ClusterArgs, look};
 
 /// Deletes a volume, unless a VM needs it.
 pub(super) async fn run(args: &CatalogueArgs, name: String, force: bool) -> anyhow::Result<()> {
@@ -34,7 +34,7 @@ async fn check_unused(arbiter: &ArbiterUri, catalogue: &Catalogue, name: &str) -
     let volume = catalogue.volume(name)?;
     let Some(holder) = owners::holder(volume) else { return Ok(()) };
     if let ArbiterUri::ZooKeeper(_) = arbiter
-        && let Some(vm) = owners::named_by(&look(&ClusterArgs { arbiter: arbiter.clone() }).await?, name)
+        && let Some(vm) = owners::named_by(&look(arbiter).await?, name)
     {
         bail!("`{vm}` has the volume `{name}`: stop it first. If it has crashed and is not needed, add --force");
     }

@@ -5,12 +5,12 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 
 use anyhow::{Context, ensure};
+use lockstep_cluster::volumes::Local;
 use lockstep_hypervisor::disk::lock::{self, Hold};
 use serde_json::json;
 
 use super::shown;
-use crate::cli::shared::table::Table;
-use crate::cli::shared::volumes::Local;
+use crate::cli::tables::Table;
 
 pub fn create(name: &str, size: u64) -> anyhow::Result<()> {
     ensure!(Local::open()?.create(name, size)?, "there is a volume `{name}` already");

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::ensure;
+use lockstep_cluster::volumes::{least_used, unreachable, wait_for_chain};
+use lockstep_hypervisor::process::signalled;
 use lockstep_store::catalogue::Known;
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::transfer::{Check, Image, Output, Transfer, TransferError};
 use tokio::task::spawn_blocking;
 
 use super::CatalogueArgs;
-use crate::cli::shared::volumes::{least_used, unreachable, wait_for_chain};
-use crate::process::signalled;
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum TransferCommand {

@@ -1,0 +1,357 @@
+//! The daemon of a host or witness. It keeps the roster's file up to date, runs the arbiter and the agent that the
+//! roster asks for, and serves the [port](super::port).
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::Context;
+use lockstep_arbiter::uri::OWN_CLUSTER;
+use lockstep_hypervisor::output::messages;
+use lockstep_hypervisor::output::wait::{self, Wait};
+use lockstep_machine::os::task;
+use lockstep_transport::roster::{self, Kind, Member, Roster, SeatState};
+use nix::libc;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::net::TcpListener;
+use tokio::process::{Child, Command};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::local::{self, AGENT_OPTIONS, DATA, MEMBER_PORT, Membership, PEER_PORT, VM_PORTS};
+use super::port::{self, News};
+use super::record::Arbiters;
+use super::report::Reporter;
+use super::{copies, seats};
+use crate::agent::process_table::{installed_program, processes_of};
+use crate::background::Background;
+use crate::host_report::Service;
+
+/// Time between two looks at the processes, and at a group of arbiters that is changing.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Time between two looks at a cluster in which nothing changes.
+const IDLE_PAUSE: Duration = Duration::from_secs(2);
+/// The shortest time between two starts of a process.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// These arbiters share their processors and disks with VMs, and may be far apart. With the default times, a busy
+/// moment would cost them their leader.
+const ARBITER_TIMES: &str = "--heartbeat 200 --election-timeout 750";
+/// This file in [`DATA`] says that the host's storage node has got its first volumes.
+const HAS_COPIES: &str = "has-copies";
+
+/// Why the daemon has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum End {
+    /// By a signal.
+    Stopped,
+    /// The host was removed from the cluster.
+    Removed,
+    /// `lockstep cluster recover` needs the host's files.
+    SteppedAside,
+}
+
+/// Runs the daemon. `announce` runs beside it, once the host knows that it is still a member.
+pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyhow::Result<End> {
+    let stopped = lockstep_hypervisor::process::signalled();
+    messages::write_in_background();
+    let address = me.roster.members[&me.name].address.context("an operator's computer has no processes to start")?;
+    // The data of the arbiter and the agent contain the VMs' secrets.
+    let made = std::fs::DirBuilder::new().recursive(true).mode(0o711).create(DATA);
+    made.with_context(|| format!("cannot make {DATA}"))?;
+    let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let listener = TcpListener::bind((any, MEMBER_PORT)).await;
+    let listener = listener.with_context(|| format!("cannot listen on TCP port {MEMBER_PORT}"))?;
+    let for_newcomers = Arc::new(OnceLock::new());
+    let reporter = Reporter::start(Path::new(DATA)).context("cannot start a thread")?;
+    task::spawn(port::serve(listener, for_newcomers.clone(), reporter.clone()));
+    let arbiter = Process { is_realtime: true, ..Process::new(Service::Arbiter, &reporter) };
+    let mut processes = Processes { arbiter, agent: Process::new(Service::Agent, &reporter) };
+    let work = async {
+        if !catch_up(&me.id).await {
+            return anyhow::Ok(End::Removed);
+        }
+        let arbiters = Arbiters::open()?;
+        let _ = for_newcomers.set(arbiters.clone());
+        let announced = async {
+            announce(arbiters.clone()).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = processes.keep(&me.id) => {}
+            () = tend(&arbiters, &me.id) => {}
+            () = hear_of_removal(&me.id) => {}
+            () = announced => {}
+        }
+        Ok(End::Removed)
+    };
+    let end = tokio::select! {
+        end = work => end,
+        _ = stopped => Ok(End::Stopped),
+        () = async { while !local::is_being_recovered() { sleep(PAUSE).await } } => Ok(End::SteppedAside),
+    };
+    // The agent needs the arbiters to take its record away.
+    processes.agent.stop().await;
+    processes.arbiter.stop().await;
+    if matches!(end, Ok(End::Removed)) {
+        // The storage node, the published ports, and replicas that were cut off. They can reach nobody any more.
+        for pid in processes_of(&Path::new(DATA).join("agent"))? {
+            let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM);
+        }
+        let _ = local::keep_former_keys().inspect_err(|error| note!("cannot keep a copy of the old keys: {error}"));
+        local::forget_cluster()?;
+    }
+    end
+}
+
+/// Learns the changes that this host has missed, before any of its processes trusts the roster. A majority of the
+/// arbiters' machines must have answered, since one of them took part in each change. `false`: the host was removed.
+async fn catch_up(id: &str) -> bool {
+    let (wait, waits_for) = watch::channel(None);
+    task::spawn(wait::print_waits(waits_for));
+    loop {
+        let roster = roster::current().unwrap_or_default();
+        let answers = port::ask_all(&roster, id).await;
+        let is_voter = |member: &Member| member.seat.is_some_and(|seat| seat.state == SeatState::Voting);
+        let voters = roster.machines().filter(|(_, member, _)| is_voter(member));
+        let (heard, silent): (Vec<_>, Vec<_>) =
+            voters.map(|(name, ..)| name).partition(|name| answers.contains_key(*name));
+        wait.send_replace(Some(match port::news(&roster, &answers) {
+            _ if roster.with_id(id).is_none() => return false,
+            News::Removed => return false,
+            News::Roster(newer) => {
+                roster::adopt(newer);
+                continue;
+            }
+            News::None if heard.len() > silent.len() || silent.is_empty() => return true,
+            News::None => format!(
+                "a majority of the arbiters' hosts: no answer from {} at TCP port {MEMBER_PORT}. If they are lost for \
+                 good: lockstep cluster recover",
+                silent.into_iter().cloned().collect::<Vec<_>>().join(", ")
+            ),
+            News::Dispute(names) => format!("{} to agree on who was removed: shut that host down", names.join(", ")),
+        }));
+        sleep(PAUSE).await;
+    }
+}
+
+/// Ends when an arbiter's host says that this one was removed. One that was recovered says so while the old arbiters
+/// may still have a majority, and never hear of it.
+async fn hear_of_removal(id: &str) {
+    loop {
+        sleep(IDLE_PAUSE).await;
+        let roster = roster::known().unwrap_or_default();
+        let mut asked = Roster::clone(&roster);
+        asked.members.retain(|_, member| member.seat.is_some() && member.id != id);
+        if port::news(&roster, &port::ask_all(&asked, id).await) == News::Removed {
+            return;
+        }
+    }
+}
+
+/// Does this host's share of the cluster's upkeep. Ends when the other hosts say that it was removed.
+async fn tend(arbiters: &Arbiters, id: &str) {
+    let (mut changes, mut removals) = (roster::changes(), 0);
+    let (mut has_copies, mut mark) = (Path::new(DATA).join(HAS_COPIES).exists(), Background::default());
+    let mut is_marked = has_copies;
+    loop {
+        let roster = changes.borrow_and_update().clone().unwrap_or_default();
+        let step = async {
+            arbiters.read().await?;
+            let newcomer = storage_address(&roster, id).filter(|_| !has_copies);
+            if let Some(address) = newcomer {
+                has_copies = take_copies(arbiters, address).await?;
+            }
+            if has_copies && !is_marked {
+                is_marked = matches!(mark.run(|| std::fs::write(Path::new(DATA).join(HAS_COPIES), "")), Some(Ok(())));
+            }
+            if removals != roster.removed.len() {
+                copies::unlist_removed(arbiters).await?;
+                removals = roster.removed.len();
+            }
+            let is_changing = |member: &Member| member.seat.is_some_and(|seat| seat.state != SeatState::Voting);
+            let has_stepped = seats::tend(arbiters, &roster, id).await?;
+            anyhow::Ok(has_stepped || newcomer.is_some() || roster.members.values().any(is_changing))
+        };
+        let is_busy = match step.await {
+            Ok(is_busy) => is_busy,
+            Err(error) => {
+                tracing::info!("the cluster cannot be tended now: {error:#}");
+                match port::news(&roster, &port::ask_all(&roster, id).await) {
+                    News::Removed => return,
+                    News::Roster(newer) => roster::adopt(newer),
+                    News::None | News::Dispute(_) => {}
+                }
+                false
+            }
+        };
+        let _ = timeout(if is_busy { PAUSE } else { IDLE_PAUSE }, changes.changed()).await;
+    }
+}
+
+/// The address of this host, if its storage node is to have volumes.
+fn storage_address(roster: &Roster, id: &str) -> Option<IpAddr> {
+    roster.with_id(id).map(|(_, me)| me).filter(|me| me.kind == Kind::Host && !me.is_leaving)?.address
+}
+
+/// Gives the storage node of a new host, at `address`, its first volumes. Returns whether that is done.
+async fn take_copies(arbiters: &Arbiters, address: IpAddr) -> anyhow::Result<bool> {
+    let known = arbiters.catalogue().await?;
+    let Some(node) = copies::node_at(&known.newest().catalogue, address) else { return Ok(false) };
+    let add = known.change(move |new| {
+        copies::add_node(&mut new.catalogue, node);
+        Ok(())
+    });
+    add.await?;
+    Ok(true)
+}
+
+/// The daemon's children.
+struct Processes {
+    arbiter: Process,
+    agent: Process,
+}
+
+impl Processes {
+    /// Keeps them, and the roster's file, in line with the roster. Ends when the host is not in it.
+    async fn keep(&mut self, id: &str) {
+        let (mut changes, mut stored, mut wait) = (roster::changes(), 0, Wait::default());
+        let mut storing = Background::default();
+        loop {
+            let roster = roster::current().unwrap_or_default();
+            let newest = roster.clone();
+            if stored != roster.version
+                && let Some(result) = storing.run(move || roster::store(&newest).map(|()| newest.version))
+            {
+                stored = *result.as_ref().unwrap_or(&stored);
+                wait.set(result.err().map(|error| format!("{} to be written: {error}", roster::path().display())));
+            }
+            let Some((name, me)) = roster.with_id(id) else { return };
+            let Some(address) = me.address else { return };
+            // The others count on an arbiter until it has left their group, whatever the roster says.
+            let seat = me.seat.map(|seat| seat.number.to_string());
+            if self.arbiter.runs() && self.arbiter.purpose != seat && !votes(&roster, address).await {
+                self.arbiter.stop().await;
+            }
+            self.arbiter.start(seat, || arbiter_arguments(&roster, me, address));
+            let purpose = (me.kind == Kind::Host).then(|| me.is_leaving.to_string());
+            if self.agent.purpose != purpose {
+                self.agent.stop().await;
+            }
+            self.agent.start(purpose, || agent_arguments(name, me, address));
+            tokio::select! {
+                _ = timeout(PAUSE, changes.changed()) => {}
+                notice = wait.notice() => note!("{notice}"),
+            }
+        }
+    }
+}
+
+/// Whether this host's arbiter may be a voter of a group that works.
+async fn votes(roster: &Roster, address: IpAddr) -> bool {
+    let Some(who) = seats::who(address).await else { return true };
+    let Some(own) = who.group.filter(|group| group.voters.contains(&who.me)) else { return false };
+    // An arbiter need not hear of its own removal, so the leader has the last word.
+    for (.., other) in roster.machines().filter(|(_, member, _)| member.seat.is_some()) {
+        let leaders = seats::who(other).await.and_then(|other| other.group.filter(|it| it.leader == Some(other.me)));
+        if leaders.is_some_and(|group| group.term >= own.term && !group.voters.contains(&who.me)) {
+            return false;
+        }
+    }
+    true
+}
+
+fn words(text: &str) -> Vec<String> {
+    text.split(' ').map(str::to_owned).collect()
+}
+
+fn arbiter_arguments(roster: &Roster, me: &Member, address: IpAddr) -> Vec<String> {
+    let peers = roster.machines().filter_map(|(_, member, address)| {
+        Some(format!("{}={}", member.seat?.number, SocketAddr::new(address, PEER_PORT)))
+    });
+    let (number, peers) = (me.seat.map_or(0, |seat| seat.number), peers.collect::<Vec<_>>().join(","));
+    let client = SocketAddr::new(address, roster::ARBITER_PORT);
+    let data = format!("{DATA}/arbiter-{number}");
+    let mut arguments = words(&format!("arbiter --id {number} --peers {peers} --client {client} --data {data}"));
+    arguments.extend(words(ARBITER_TIMES));
+    // It has a real-time priority, and must not take all processors.
+    arguments.push("--threads=1".into());
+    arguments.extend(me.seat.filter(|seat| seat.state == SeatState::Joining).map(|_| "--join".into()));
+    arguments
+}
+
+fn agent_arguments(name: &str, me: &Member, address: IpAddr) -> Vec<String> {
+    let mut arguments =
+        words(&format!("agent --arbiter {OWN_CLUSTER} --address {address} --data {DATA}/agent --store {DATA}/store"));
+    arguments.push(format!("--host={name}"));
+    arguments.extend(Path::new(AGENT_OPTIONS).exists().then(|| format!("--config={AGENT_OPTIONS}")));
+    arguments.extend((!local::has_own_vm_ports()).then(|| format!("--ports={}-{}", VM_PORTS.0, VM_PORTS.1)));
+    arguments.extend(me.is_leaving.then(|| "--capacity=0".into()));
+    arguments
+}
+
+/// A child that is started again when it ends, and ends with the daemon.
+struct Process {
+    service: Service,
+    reporter: Arc<Reporter>,
+    child: Option<Child>,
+    /// What it was started for.
+    purpose: Option<String>,
+    started: Option<Instant>,
+    /// It gets the priority of the replicas' I/O threads. They would keep an arbiter from answering them otherwise.
+    is_realtime: bool,
+}
+
+impl Process {
+    fn new(service: Service, reporter: &Arc<Reporter>) -> Self {
+        Process { service, reporter: reporter.clone(), child: None, purpose: None, started: None, is_realtime: false }
+    }
+
+    fn runs(&mut self) -> bool {
+        self.child.take_if(|child| !matches!(child.try_wait(), Ok(None)));
+        self.child.is_some()
+    }
+
+    /// Starts it, if there is a purpose for it and it does not run.
+    fn start(&mut self, purpose: Option<String>, arguments: impl FnOnce() -> Vec<String>) {
+        let must_pause = self.purpose == purpose && self.started.is_some_and(|at| at.elapsed() < RESTART_PAUSE);
+        if purpose.is_none() || self.runs() || must_pause {
+            return;
+        }
+        let mut command = Command::new(installed_program());
+        command.args(arguments()).envs(lockstep_transport::environment()).env_remove("LOCKSTEP_ARBITER");
+        // Ctrl-C is for the daemon, which ends its children in order.
+        command.current_dir("/").stdin(Stdio::null()).process_group(0);
+        if let Ok(relay) = self.reporter.relay(self.service) {
+            command.stderr(relay);
+        }
+        let is_realtime = self.is_realtime;
+        // SAFETY: between fork and exec, the closure only makes system calls, which do not touch the parent's memory.
+        unsafe {
+            command.pre_exec(move || {
+                if is_realtime {
+                    // Without the permission, the replicas have no priority either.
+                    libc::sched_setscheduler(0, libc::SCHED_RR, &libc::sched_param { sched_priority: 1 });
+                }
+                Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?)
+            })
+        };
+        let started =
+            command.spawn().inspect_err(|error| note!("cannot start {}: {error}", installed_program().display()));
+        (self.child, self.purpose, self.started) = (started.ok(), purpose, Some(Instant::now()));
+    }
+
+    async fn stop(&mut self) {
+        if let Some(child) = &mut self.child {
+            if let Some(pid) = child.id() {
+                let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM);
+            }
+            // It ends by itself within `process::DEADLINE`.
+            let _ = child.wait().await;
+        }
+        self.child = None;
+    }
+}

@@ -1,0 +1,468 @@
+//! The port of a host's daemon. Newcomers apply there with a token, and members ask for the roster, which works
+//! without a majority of arbiters.
+//!
+//! ```text
+//! client: "lockstep", `t` and a token's ID, or `m` and its own ID
+//! server: one byte, a `Hint`
+//!         TLS, by the token or by the members' keys; then JSON, each message after its length
+//! server: a `Greeting`
+//! client: with a token, an `Application`
+//! server: the roster that lists the client
+//! client: as a member, it may send `r`
+//! server: a `HostReport`; an earlier release closes the connection instead
+//! ```
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use lockstep_transport::accept::Acceptor;
+use lockstep_transport::enrolment::{self, ID_LETTERS, Token};
+use lockstep_transport::roster::{self, Kind, Member, Roster};
+use lockstep_transport::{Flaw, Stream, TrustError};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream, ToSocketAddrs};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::local::{MEMBER_PORT, now_s};
+use super::record::{Arbiters, Record};
+use super::report::Reporter;
+use crate::host_report::{DISK_PATIENCE, HostReport};
+
+const MAGIC: &[u8; 8] = b"lockstep";
+const BY_TOKEN: u8 = b't';
+const AS_MEMBER: u8 = b'm';
+const WANTS_REPORT: u8 = b'r';
+
+/// Time limit for a connection to be accepted, and for a member's question.
+const ANSWER_TIME: Duration = Duration::from_secs(3);
+/// Time limit for an application.
+const APPLICATION_TIME: Duration = Duration::from_secs(30);
+/// The most ports that are tried for a newcomer.
+const PROBES: usize = 16;
+
+/// What the server says before it has proved anything. It only chooses the client's message.
+struct Hint;
+
+impl Hint {
+    const GO_ON: u8 = 0;
+    const UNKNOWN_TOKEN: u8 = 1;
+    const NO_MAJORITY: u8 = 2;
+    const REMOVED: u8 = 3;
+}
+
+/// What a host knows.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Greeting {
+    /// Its roster.
+    pub roster: Roster,
+    /// Its clock, in seconds since 1970.
+    pub time_s: u64,
+}
+
+/// A newcomer's request to be listed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Application {
+    /// Its name.
+    pub name: String,
+    /// Its entry.
+    pub member: Member,
+    /// Ports at which it listens now, so that a firewall is noticed before the cluster depends on it.
+    pub ports: Vec<u16>,
+}
+
+async fn send<T: Serialize>(stream: &mut Stream, message: &Result<T, String>) -> anyhow::Result<()> {
+    let bytes = serde_json::to_vec(message)?;
+    Ok(stream.write_all(&[&(bytes.len() as u32).to_be_bytes()[..], &bytes].concat()).await?)
+}
+
+async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> anyhow::Result<T> {
+    let length = stream.read_u32().await? as usize;
+    ensure!(length <= 2 * roster::MAX_BYTES, "its message is too long");
+    let mut bytes = vec![0; length];
+    stream.read_exact(&mut bytes).await?;
+    serde_json::from_slice::<Result<T, String>>(&bytes)?.map_err(|refusal| anyhow!(refusal))
+}
+
+/// Serves the port for ever. Newcomers are turned away until there are `arbiters`.
+pub async fn serve(listener: TcpListener, arbiters: Arc<OnceLock<Arbiters>>, reporter: Arc<Reporter>) {
+    let mut acceptor = Acceptor::<()>::with_time("members and newcomers", APPLICATION_TIME);
+    let talk = |socket, from| {
+        let (arbiters, reporter) = (arbiters.get().cloned(), reporter.clone());
+        async move {
+            if let Err(error) = answer(socket, arbiters, &reporter).await {
+                tracing::debug!(%from, "a connection to the daemon has ended: {error:#}");
+            }
+            None
+        }
+    };
+    acceptor.next(|| listener.accept(), talk).await;
+}
+
+async fn answer(mut socket: TcpStream, arbiters: Option<Arbiters>, reporter: &Reporter) -> anyhow::Result<()> {
+    socket.set_nodelay(true)?;
+    let mut opening = [0; MAGIC.len() + 1 + ID_LETTERS];
+    socket.read_exact(&mut opening).await?;
+    match opening.strip_prefix(MAGIC).and_then(<[u8]>::split_first) {
+        Some((&AS_MEMBER, id)) => {
+            let roster = Roster::clone(&*roster::current().context("there is no roster")?);
+            let is_removed = roster.removed.contains_key(str::from_utf8(id)?);
+            socket.write_u8(if is_removed { Hint::REMOVED } else { Hint::GO_ON }).await?;
+            let mut stream = enrolment::accept_member(socket)?;
+            send(&mut stream, &Ok(Greeting { roster, time_s: now_s() })).await?;
+            match stream.read_u8().await {
+                Ok(WANTS_REPORT) => send(&mut stream, &Ok(reporter.report().await)).await,
+                Ok(_) | Err(_) => Ok(()),
+            }
+        }
+        Some((&BY_TOKEN, id)) => {
+            let read = async { Some((arbiters.clone()?, arbiters?.read_patiently().await.ok()?)) };
+            let Some((arbiters, record)) = read.await else { return Ok(socket.write_u8(Hint::NO_MAJORITY).await?) };
+            let Some((token, _)) = record.token(str::from_utf8(id)?) else {
+                return Ok(socket.write_u8(Hint::UNKNOWN_TOKEN).await?);
+            };
+            socket.write_u8(Hint::GO_ON).await?;
+            let mut stream = token.accept(socket)?;
+            let text = |error| format!("{error:#}");
+            let greeting = check_token(&record, &token).map(|()| Greeting { roster: record.roster, time_s: now_s() });
+            send(&mut stream, &greeting.map_err(text)).await?;
+            let application = receive(&mut stream).await?;
+            send(&mut stream, &admit(&arbiters, &token, application).await.map_err(text)).await
+        }
+        _ => bail!("it is not lockstep"),
+    }
+}
+
+fn check_token(record: &Record, token: &Token) -> anyhow::Result<()> {
+    let (_, expires_s) = record.token(&token.id()).context("a host was removed, which has ended all tokens")?;
+    let Some(ago_s) = now_s().checked_sub(expires_s) else { return Ok(()) };
+    let ago = humantime::format_duration(Duration::from_secs(ago_s));
+    bail!("the token has expired {ago} ago, by that host's clock: `lockstep cluster token` there prints a new one")
+}
+
+fn check_application(Application { name, member, ports }: &Application) -> anyhow::Result<()> {
+    let is_machine = member.kind != Kind::Operator;
+    ensure!(lockstep_arbiter::is_name(name), "the name must have 1 to {} bytes", lockstep_arbiter::MAX_NAME);
+    ensure!(
+        member.id.len() == ID_LETTERS
+            && member.authority.len() <= 4096
+            && enrolment::is_authority(&member.authority)
+            && member.address.is_some() == is_machine
+            && member.address.is_none_or(|address| !address.is_loopback())
+            && (member.seat, member.is_leaving) == (None, false)
+            && ports.len() <= PROBES,
+        "the application is invalid"
+    );
+    Ok(())
+}
+
+async fn admit(arbiters: &Arbiters, token: &Token, application: Application) -> anyhow::Result<Roster> {
+    check_application(&application)?;
+    let Application { name, member, ports } = application;
+    if let Some(address) = member.address {
+        let closed = closed_ports(ports.iter().map(|port| SocketAddr::new(address, *port))).await;
+        let closed: Vec<String> = closed.keys().map(|at| at.port().to_string()).collect();
+        ensure!(
+            closed.is_empty(),
+            "it does not reach this host at {address}, TCP port {}: let the hosts through your firewall, or give \
+             another --address",
+            closed.join(", ")
+        );
+    }
+    let enter = |record: &mut Record| {
+        check_token(record, token)?;
+        add(&mut record.roster, &name, &member)
+    };
+    arbiters.change(enter).await?;
+    note!("{name} has joined the cluster");
+    Ok(Roster::clone(&*roster::known().context("there is no roster")?))
+}
+
+/// Lists a newcomer, unless it is listed already.
+fn add(roster: &mut Roster, name: &str, member: &Member) -> anyhow::Result<()> {
+    ensure!(!roster.removed.contains_key(&member.id), "these keys were removed from the cluster");
+    if roster.with_id(&member.id).is_some() {
+        return Ok(());
+    }
+    ensure!(
+        !roster.members.contains_key(name),
+        "the name {name} is taken: choose another with --name. If that member is gone or has lost its keys, first run \
+         `lockstep cluster remove {name}` on another host"
+    );
+    if let Some((other, _, address)) = roster.machines().find(|(.., address)| member.address == Some(*address)) {
+        bail!(
+            "{address} is the address of {other}. If that host is gone or has lost its keys, first run `lockstep \
+             cluster remove {other}` on another host"
+        );
+    }
+    roster.members.insert(name.into(), member.clone());
+    Ok(())
+}
+
+/// Those of these ports that accept no connection, each with the reason.
+pub async fn closed_ports(ports: impl IntoIterator<Item = SocketAddr>) -> BTreeMap<SocketAddr, ErrorKind> {
+    let probe = |at| async move { connect(at).await.err().map(|error| (at, error.kind())) };
+    JoinSet::from_iter(ports.into_iter().map(probe)).join_all().await.into_iter().flatten().collect()
+}
+
+async fn connect(address: impl ToSocketAddrs) -> std::io::Result<TcpStream> {
+    timeout(ANSWER_TIME, TcpStream::connect(address)).await?
+}
+
+/// Says what the client wants, and returns the server's hint.
+async fn open(socket: &mut TcpStream, kind: u8, id: &str) -> anyhow::Result<u8> {
+    socket.set_nodelay(true)?;
+    socket.write_all(&[MAGIC, &[kind][..], id.as_bytes()].concat()).await?;
+    socket.read_u8().await.context("it has closed the connection: is it a host of a cluster?")
+}
+
+/// A newcomer's connection to a host that has proved to know the token.
+pub struct Applicant {
+    stream: Stream,
+    /// The address from which it reaches that host.
+    pub address: IpAddr,
+    /// What the host knows.
+    pub greeting: Greeting,
+}
+
+impl Applicant {
+    /// Connects to a host.
+    pub async fn connect(host: &str, token: &Token) -> anyhow::Result<Self> {
+        let mut socket = connect((host, MEMBER_PORT)).await.with_context(|| {
+            format!("cannot reach it at TCP port {MEMBER_PORT} (is it a running host of the cluster? a firewall?)")
+        })?;
+        let address = socket.local_addr()?.ip().to_canonical();
+        let greeted = async {
+            match open(&mut socket, BY_TOKEN, &token.id()).await? {
+                Hint::GO_ON => {}
+                Hint::UNKNOWN_TOKEN => bail!(
+                    "it does not know this token, which is mistyped, of another cluster, or from before a host was \
+                     removed: `lockstep cluster token` there prints a new one"
+                ),
+                Hint::NO_MAJORITY => {
+                    bail!("it reaches no majority of the arbiters: see `lockstep cluster status` there")
+                }
+                _ => bail!("its answer is not one of this release of lockstep"),
+            }
+            let mut stream = token.connect(socket).await.context("it cannot prove that it knows the token")?;
+            Ok(Applicant { greeting: receive(&mut stream).await?, stream, address })
+        };
+        timeout(APPLICATION_TIME, greeted).await.context("it does not answer")?
+    }
+
+    /// Returns the roster that lists the newcomer.
+    pub async fn apply(mut self, application: Application) -> anyhow::Result<Roster> {
+        send(&mut self.stream, &Ok(application)).await?;
+        timeout(APPLICATION_TIME, receive(&mut self.stream)).await.context("it does not answer")?
+    }
+}
+
+/// A host's answer to a member.
+#[derive(Clone, Debug)]
+pub enum Answer {
+    /// What it knows.
+    Greeting(Greeting),
+    /// The member's keys were removed.
+    Removed,
+}
+
+/// Asks a host as the member with this ID.
+pub async fn ask(host: impl ToSocketAddrs, id: &str) -> anyhow::Result<Answer> {
+    Ok(greet(host, id).await?.0)
+}
+
+/// The same. After a greeting, it also returns the connection.
+pub async fn greet(host: impl ToSocketAddrs, id: &str) -> anyhow::Result<(Answer, Option<Stream>)> {
+    let asking = async {
+        let mut socket = connect(host).await?;
+        let hint = open(&mut socket, AS_MEMBER, id).await?;
+        let refuses_keys = |error: &anyhow::Error| {
+            let cause = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+            cause.and_then(|cause| cause.downcast_ref()) == Some(&TrustError::Ours(Flaw::OtherSite))
+        };
+        let mut stream = enrolment::connect_as_member(socket).await?;
+        match receive(&mut stream).await {
+            // A host that has not heard of this member yet refuses it too, but without the hint.
+            Err(error) if hint == Hint::REMOVED && refuses_keys(&error) => Ok((Answer::Removed, None)),
+            greeting => Ok((Answer::Greeting(greeting?), Some(stream))),
+        }
+    };
+    timeout(ANSWER_TIME, asking).await.context("no answer")?
+}
+
+/// Asks a host that has greeted for its report. That of an earlier release is empty. `None`: it does not answer.
+pub async fn ask_for_report(mut stream: Stream) -> Option<HostReport> {
+    let asking = async {
+        stream.write_u8(WANTS_REPORT).await?;
+        receive(&mut stream).await
+    };
+    Some(timeout(DISK_PATIENCE + Duration::from_secs(1), asking).await.ok()?.unwrap_or_default())
+}
+
+/// The answers of all machines of a roster that give one, by name.
+pub async fn ask_all(roster: &Roster, id: &str) -> BTreeMap<String, Answer> {
+    let asked = roster.machines().map(|(name, _, address)| {
+        let (name, id) = (name.clone(), id.to_owned());
+        async move { Some((name, ask((address, MEMBER_PORT), &id).await.ok()?)) }
+    });
+    JoinSet::from_iter(asked).join_all().await.into_iter().flatten().collect()
+}
+
+/// What follows from the answers of the machines.
+#[derive(Debug, PartialEq, Eq)]
+pub enum News {
+    /// This member was removed.
+    Removed,
+    /// This roster is newer.
+    Roster(Roster),
+    /// Those that answer have no newer roster.
+    None,
+    /// These machines call each other removed, so one of them lies.
+    Dispute(Vec<String>),
+}
+
+/// Evaluates the answers of the machines in `known`. One does not count if another one says that it was removed.
+pub fn news(known: &Roster, answers: &BTreeMap<String, Answer>) -> News {
+    let rosters = || {
+        answers.values().filter_map(|answer| match answer {
+            Answer::Greeting(greeting) => Some(&greeting.roster),
+            Answer::Removed => None,
+        })
+    };
+    let accuses = |roster: &Roster, name: &String| {
+        known.members.get(name).is_none_or(|member| roster.removed.contains_key(&member.id))
+    };
+    let (accused, credible): (Vec<_>, Vec<_>) =
+        answers.iter().partition(|(name, _)| rosters().any(|roster| accuses(roster, name)));
+    let mut newest = known;
+    for (_, answer) in &credible {
+        match answer {
+            Answer::Removed => return News::Removed,
+            Answer::Greeting(Greeting { roster, .. }) if roster.cluster != known.cluster => {}
+            Answer::Greeting(Greeting { roster, .. }) if roster.version > newest.version => newest = roster,
+            Answer::Greeting(_) => {}
+        }
+    }
+    match newest.version > known.version {
+        true => News::Roster(newest.clone()),
+        false if accused.is_empty() => News::None,
+        false => News::Dispute(accused.into_iter().map(|(name, _)| name.clone()).collect()),
+    }
+}
+
+/// Adopts a newer roster from the answers that a command has got. Fails if this computer was removed.
+pub fn heed(known: &Roster, answers: &BTreeMap<String, Answer>) -> anyhow::Result<()> {
+    match news(known, answers) {
+        News::Removed => bail!("this computer's keys were removed from the cluster: join or log in again"),
+        News::Roster(newer) => roster::adopt(newer),
+        News::None | News::Dispute(_) => {}
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_transport::enrolment::MemberKeys;
+    use proptest::prelude::*;
+
+    use super::super::seats::tests::roster;
+    use super::*;
+    use crate::damage::{cases, damaged};
+
+    fn json<T: Serialize>(message: T) -> Vec<u8> {
+        serde_json::to_vec(&Ok::<_, String>(message)).unwrap()
+    }
+
+    fn received<T: DeserializeOwned>(json: &[u8]) -> Option<T> {
+        let bytes = [&(json.len() as u32).to_be_bytes()[..], json].concat();
+        lockstep_hypervisor::process::runtime().unwrap().block_on(receive(&mut &bytes[..])).ok()
+    }
+
+    fn application() -> Application {
+        let keys = MemberKeys::new(Kind::Host).unwrap();
+        let member = roster("d").members.remove("d").unwrap();
+        let member = Member { id: keys.id().into(), authority: keys.authority().into(), ..member };
+        let application = Application { name: "d".into(), member, ports: vec![PROBES as u16] };
+        check_application(&application).unwrap();
+        application
+    }
+
+    fn greeting() -> Greeting {
+        Greeting { roster: Roster { version: 2, ..roster("a1 b2 c3 w") }, time_s: 1 }
+    }
+
+    proptest! {
+        #![proptest_config(cases(500))]
+
+        #[test]
+        fn no_opening_is_served_without_keys(
+            opening in damaged([&MAGIC[..], &[BY_TOKEN], &[b'0'; ID_LETTERS]].concat()),
+        ) {
+            let answered = lockstep_hypervisor::process::runtime().unwrap().block_on(async {
+                let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+                let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+                client.write_all(&opening).await.unwrap();
+                client.shutdown().await.unwrap();
+                let reporter = Reporter::start(&std::env::temp_dir()).unwrap();
+                let _ = answer(listener.accept().await.unwrap().0, None, &reporter).await;
+                let mut answered = Vec::new();
+                let _ = client.read_to_end(&mut answered).await;
+                answered
+            });
+            prop_assert!(matches!(answered[..], [] | [Hint::NO_MAJORITY]), "{answered:?}");
+        }
+
+        #[test]
+        fn no_application_changes_another_member(bytes in damaged(json(application()))) {
+            let before = roster("a1 b2 c3");
+            let mut after = before.clone();
+            if let Some(application) = received(&bytes).filter(|application| check_application(application).is_ok())
+                && add(&mut after, &application.name, &application.member).is_ok()
+            {
+                prop_assert_eq!(after.members.remove(&application.name).map(|member| member.seat), Some(None));
+            }
+            prop_assert_eq!(after, before);
+        }
+
+        #[test]
+        fn no_greeting_brings_an_older_or_a_foreign_roster(bytes in damaged(json(greeting()))) {
+            let known = roster("a1 b2 c3");
+            if let Some(greeting) = received(&bytes)
+                && let News::Roster(newer) = news(&known, &[("a".into(), Answer::Greeting(greeting))].into())
+            {
+                prop_assert!(newer.version > known.version && newer.cluster == known.cluster);
+                super::super::seats::is_settled(&newer);
+            }
+        }
+    }
+
+    #[test]
+    fn a_length_is_checked_before_its_message_is_read() {
+        let error =
+            lockstep_hypervisor::process::runtime().unwrap().block_on(receive::<Application>(&mut &[0xff; 4][..]));
+        assert_eq!(error.unwrap_err().to_string(), "its message is too long");
+    }
+
+    #[test]
+    fn a_removed_host_does_not_mislead_one_that_was_down() {
+        let known = roster("a1 b2 c3");
+        let says = |version, without: &str| {
+            let mut roster = Roster { version, ..known.clone() };
+            roster.remove(without);
+            Answer::Greeting(Greeting { roster, time_s: 0 })
+        };
+        let heard = |a, b| news(&known, &[("a".into(), a), ("b".into(), b), ("c".into(), says(1, ""))].into());
+        let is_true = |news| matches!(news, News::Roster(roster) if roster.version == 2);
+        assert!(is_true(heard(says(99, ""), says(2, "a"))));
+        assert!(is_true(heard(Answer::Removed, says(2, "a"))));
+        assert_eq!(heard(says(99, "b"), says(2, "a")), News::Dispute(vec!["a".into(), "b".into()]));
+        assert_eq!(heard(says(1, ""), Answer::Removed), News::Removed);
+        assert_eq!(heard(says(1, ""), says(1, "")), News::None);
+    }
+}

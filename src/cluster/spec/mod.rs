@@ -1,0 +1,387 @@
+//! The specification of a VM: what its owner wants, and all that an agent needs to start its replicas on any host.
+
+pub mod mounts;
+pub mod protection;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use lockstep_hypervisor::keeper;
+use lockstep_hypervisor::net::user::publish::Ports;
+use lockstep_image::roots::RootId;
+use lockstep_replication::{Method, ReleaseOn};
+use serde::{Deserialize, Serialize};
+
+use crate::placement::Placement;
+use crate::records::{Document, MAX_BYTES, VERSION};
+
+/// A VM that the cluster's agents run and protect.
+///
+/// Its [`BootSettings`] are those of the guest that runs, or that was last to boot: backups, restores and the choice of
+/// hosts depend on them. Changes to them wait in `next_boot`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Spec {
+    /// Version of the record.
+    pub version: u32,
+    /// A random number that tells the VM from earlier ones of its name. `None`: it was started by hand, or by a release
+    /// without it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<u32>,
+    /// The guest. `None`: it was booted by hand, and the agents can only protect it.
+    pub guest: Option<Guest>,
+    /// The VM's memory, in MiB.
+    pub memory_mib: u64,
+    /// The VM's disk, as `--disk` takes it on any host.
+    pub disk: Option<String>,
+    /// The VM's network card.
+    pub net: Option<Card>,
+    /// Time between two heartbeats of the pair, in ms.
+    pub heartbeat_ms: u64,
+    /// Time without a message after which a host is suspected, in ms.
+    pub timeout_ms: u64,
+    /// How many backups the VM should have: 0 or 1.
+    pub backups: u32,
+    /// How its backup gets the state of the guest. It never changes while the guest lives.
+    pub method: Method,
+    /// The VM's log on storage nodes, from which it is restored when all its hosts are lost. It never changes while
+    /// the guest lives. `None`: there is none.
+    pub log: Option<Log>,
+    /// VMs that must not share a host with this one.
+    pub avoid: BTreeSet<String>,
+    /// Labels that the VM's hosts must have.
+    pub require: BTreeMap<String, String>,
+    /// The preferred host for the first boot.
+    pub primary: Option<String>,
+    /// The preferred host for the first backup.
+    pub backup: Option<String>,
+    /// Whether the agents boot the VM again after its guest has crashed, and when it is certain that all its hosts have
+    /// lost it.
+    pub restart: bool,
+    /// How that differs for this VM; only with `restart`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restart_policy: Option<RestartPolicy>,
+    /// Whether the hosts of its pair may have different models of one vendor's processors.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_other_cpu: bool,
+    /// How much its replicas keep of its run (`--keep-last`). `None`: nothing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep: Option<keeper::Limits>,
+    /// The ports that every host opens for it, as `--publish` takes them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub publish: Vec<String>,
+    /// The settings for the next boot, if they differ.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_boot: Option<Box<BootSettings>>,
+    /// The settings that the last change at a boot has replaced. Release 0.3 drops them when it writes the record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub previous: Option<Box<BootSettings>>,
+}
+
+/// See [`Spec::restart_policy`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RestartPolicy {
+    /// After this many [restarts](Placement::restarts), a guest that crashes stays down.
+    AtMost(u32),
+    /// A guest that ends with status 0 is booted again too, unless it was stopped.
+    Always,
+}
+
+/// The part of a [`Spec`] that cannot change while a guest lives.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BootSettings {
+    guest: Option<Guest>,
+    memory_mib: u64,
+    disk: Option<String>,
+    net: Option<Card>,
+    heartbeat_ms: u64,
+    timeout_ms: u64,
+    method: Method,
+    log: Option<Log>,
+}
+
+/// How a guest is booted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Guest {
+    /// An application of the built-in image, or the path of an ELF image on each host; empty for a Linux program.
+    pub name: String,
+    /// The path of a Linux program's root image on the hosts, or the name of its container image.
+    pub root: Option<String>,
+    /// The root image that hosts get from each other. `None`: only its path is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image: Option<Image>,
+    /// The value of `--cpu`. `None`: what all hosts share on which the VM may run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu: Option<String>,
+    /// More options for the host that boots the program.
+    pub options: Vec<String>,
+    /// The program's arguments; for a Linux program, the program and its arguments.
+    pub arguments: Vec<String>,
+}
+
+/// A root image, by its digest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Image {
+    /// Its identity.
+    #[serde(flatten)]
+    pub id: RootId,
+    /// The container image that it was made of: `REPOSITORY@DIGEST`. `None`: a file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<String>,
+    /// Whether it is the file [`Guest::root`], unchanged. A host that has a file at that path then uses it instead.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_file: bool,
+}
+
+/// A log that storage nodes keep.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Log {
+    /// The quorum, as `--log-quorum` takes it: `2/3`.
+    pub quorum: String,
+    /// What the VM's outputs wait for.
+    #[serde(with = "ReleaseOnText")]
+    pub release_on: ReleaseOn,
+}
+
+/// [`ReleaseOn`] in a record.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "ReleaseOn", rename_all = "lowercase")]
+enum ReleaseOnText {
+    Backup,
+    Quorum,
+    Both,
+}
+
+/// A network card.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Card {
+    /// The TAP device, which must exist on each host. `None`: the agent creates one and connects it to its bridge.
+    /// Empty: the card has [another link](Card::link), and an agent of an earlier release fails to start the VM.
+    pub tap: Option<String>,
+    /// The other settings of `--net`, for the host that boots the guest.
+    pub settings: String,
+}
+
+/// What a [`Card`] is connected to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Link<'a> {
+    /// The agent's bridge.
+    Bridge,
+    /// This TAP device.
+    Tap(&'a str),
+    /// User-mode networking.
+    User,
+    /// The live host routes this address to it.
+    Routed(Ipv4Addr),
+}
+
+impl Card {
+    /// A card with user-mode networking.
+    pub fn user() -> Self {
+        Card { tap: Some(String::new()), settings: String::new() }
+    }
+
+    /// What it is connected to. Without a device, a card has an address of its own only if that is routed.
+    pub fn link(&self) -> Link<'_> {
+        let address = |setting: &str| setting.strip_prefix("ip=")?.split('/').next()?.parse().ok();
+        match self.tap.as_deref() {
+            None => Link::Bridge,
+            Some("") => self.settings.split(',').find_map(address).map_or(Link::User, Link::Routed),
+            Some(device) => Link::Tap(device),
+        }
+    }
+}
+
+impl Default for Spec {
+    fn default() -> Self {
+        Spec {
+            version: VERSION,
+            id: None,
+            guest: None,
+            memory_mib: 64,
+            disk: None,
+            net: None,
+            heartbeat_ms: 20,
+            timeout_ms: 200,
+            backups: 1,
+            method: Method::Replay,
+            log: None,
+            avoid: BTreeSet::new(),
+            require: BTreeMap::new(),
+            primary: None,
+            backup: None,
+            restart: false,
+            restart_policy: None,
+            allow_other_cpu: false,
+            keep: None,
+            publish: Vec::new(),
+            next_boot: None,
+            previous: None,
+        }
+    }
+}
+
+impl Spec {
+    fn boot_settings(&self) -> BootSettings {
+        let Spec { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log, .. } = self.clone();
+        BootSettings { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log }
+    }
+
+    fn with(&self, settings: BootSettings, next_boot: Option<Box<BootSettings>>) -> Spec {
+        let BootSettings { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log } = settings;
+        Spec { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log, next_boot, ..self.clone() }
+    }
+
+    /// The specification from the next boot on.
+    pub fn at_next_boot(&self) -> Spec {
+        self.with(self.next_boot.as_deref().cloned().unwrap_or_else(|| self.boot_settings()), None)
+    }
+
+    /// The specification that is written for the next boot. It remembers the settings that this boot replaces.
+    pub fn booted(&self) -> Spec {
+        let replaced = self.next_boot.is_some().then(|| Box::new(self.boot_settings()));
+        let previous = replaced.filter(|replaced| replaced.guest.is_some()).or_else(|| self.previous.clone());
+        Spec { previous, ..self.at_next_boot() }.fitted()
+    }
+
+    /// The specification with the [previous](Self::previous) settings, if it has any.
+    pub fn rolled_back(&self) -> Option<Spec> {
+        Some(self.with(self.previous.as_deref()?.clone(), None))
+    }
+
+    /// Drops the previous settings if the record would be too long with them.
+    fn fitted(self) -> Spec {
+        if self.to_bytes().len() > MAX_BYTES { Spec { previous: None, ..self } } else { self }
+    }
+
+    /// The specification that is `wanted` from the next boot on, and keeps this one's boot settings until then.
+    pub fn until_boot_of(&self, wanted: &Spec) -> Spec {
+        let (now, next) = (self.boot_settings(), wanted.boot_settings());
+        let next_boot = (next != now).then(|| Box::new(next));
+        wanted.with(now, next_boot).fitted()
+    }
+
+    /// The specification as it is shown: the values of the program's environment may be secrets.
+    pub fn without_secrets(mut self) -> Spec {
+        self.previous = None;
+        let next = self.next_boot.iter_mut().flat_map(|next| &mut next.guest);
+        for guest in self.guest.iter_mut().chain(next) {
+            let mut words = guest.options.iter_mut();
+            while let Some(word) = words.next() {
+                let variable = if word == "--env" { words.next() } else { None };
+                if let Some((equals, variable)) = variable.and_then(|variable| Some((variable.find('=')?, variable))) {
+                    variable.replace_range(equals.., "=***");
+                }
+            }
+        }
+        self
+    }
+
+    /// Its published ports, as far as this program understands them.
+    pub fn ports(&self) -> impl Iterator<Item = Ports> {
+        self.publish.iter().filter_map(|ports| ports.parse().ok())
+    }
+
+    /// Whether the agents are to boot the VM again by themselves, and know how.
+    pub fn restarts(&self) -> bool {
+        self.restart && self.next_boot.as_ref().map_or(&self.guest, |next| &next.guest).is_some()
+    }
+
+    /// Whether the guest of this placement has ended, and the agents are to boot the next one.
+    pub fn restarts_after(&self, placement: &Placement) -> bool {
+        let is_wanted = match self.restart_policy {
+            None => placement.crashes > 0,
+            Some(RestartPolicy::AtMost(most)) => {
+                placement.crashes > 0 && (placement.restarts < most || self.next_boot.is_some())
+            }
+            Some(RestartPolicy::Always) => placement.ends_in_a_row() > 0,
+        };
+        is_wanted && placement.ended.is_some() && self.restarts()
+    }
+
+    /// The value of `--restart`.
+    pub fn restart_name(&self) -> String {
+        match (self.restart, self.restart_policy) {
+            (false, _) => "no".into(),
+            (true, None) => "on-failure".into(),
+            (true, Some(RestartPolicy::AtMost(most))) => format!("on-failure:{most}"),
+            (true, Some(RestartPolicy::Always)) => "always".into(),
+        }
+    }
+
+    /// What the next boot changes, for people.
+    pub fn pending_changes(&self) -> Vec<&'static str> {
+        let Some(next) = &self.next_boot else { return Vec::new() };
+        let [old, new] = [&self.guest, &next.guest].map(|guest| guest.clone().unwrap_or_default());
+        let changes = [
+            ("guest", old.name != new.name),
+            ("root image", old.root != new.root || old.image != new.image),
+            ("program", old.arguments != new.arguments),
+            ("program's options", old.options != new.options),
+            ("memory", self.memory_mib != next.memory_mib),
+            ("disk", self.disk != next.disk),
+            ("network card", self.net != next.net),
+            ("heartbeat", self.heartbeat_ms != next.heartbeat_ms),
+            ("time-out", self.timeout_ms != next.timeout_ms),
+            ("method of protection", self.method != next.method),
+            ("log", self.log != next.log),
+        ];
+        changes.into_iter().filter_map(|(what, differs)| differs.then_some(what)).collect()
+    }
+}
+
+impl Document for Spec {
+    fn version(&self) -> u32 {
+        self.version
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_spec_survives_and_what_is_not_said_has_its_default() {
+        let spec = Spec {
+            guest: Some(Guest { name: "kv".into(), arguments: vec!["port=7000".into()], ..Guest::default() }),
+            net: Some(Card { tap: None, settings: "ip=10.9.0.2/24".into() }),
+            avoid: ["other".to_owned()].into(),
+            log: Some(Log { quorum: "2/3".into(), release_on: ReleaseOn::Quorum }),
+            ..Spec::default()
+        };
+        assert_eq!(Spec::from_bytes(&spec.to_bytes()).unwrap(), spec);
+        let short = Spec::from_bytes(br#"{"version":1,"memory_mib":7,"colour":"red"}"#).unwrap();
+        assert_eq!(short, Spec { memory_mib: 7, ..Spec::default() });
+        // A record without a version has this program's version: no other was ever written.
+        assert!(Spec::from_bytes(br#"{"version":2}"#).is_err());
+    }
+
+    #[test]
+    fn a_reader_that_knows_no_next_boot_sees_the_running_guest() {
+        let running = Spec { disk: Some("/old".into()), ..Spec::default() };
+        let wanted = Spec { disk: Some("/new".into()), memory_mib: 128, backups: 0, ..running.clone() };
+        let both = Spec::from_bytes(&running.until_boot_of(&wanted).to_bytes()).unwrap();
+        assert_eq!(Spec { next_boot: None, ..both.clone() }, Spec { backups: 0, ..running.clone() });
+        assert_eq!((both.at_next_boot(), both.pending_changes()), (wanted, vec!["memory", "disk"]));
+        assert_eq!(both.until_boot_of(&running), running, "a change that is taken back");
+    }
+
+    #[test]
+    fn a_boot_with_changes_remembers_what_they_replace_and_shows_none_of_it() {
+        let version = |value: &str| {
+            let options = vec!["--env".into(), format!("A={value}")];
+            Spec { guest: Some(Guest { options, ..Guest::default() }), ..Spec::default() }
+        };
+        let second = version("secret").until_boot_of(&version("two")).booted();
+        assert_eq!((second.booted(), version("secret").rolled_back()), (second.clone(), None));
+        assert!(!String::from_utf8(second.clone().without_secrets().to_bytes()).unwrap().contains("secret"));
+        let third = second.until_boot_of(&second.rolled_back().unwrap()).booted();
+        assert_eq!([&third.guest, &third.rolled_back().unwrap().guest], [&version("secret").guest, &second.guest]);
+        let long = "x".repeat(MAX_BYTES * 2 / 3);
+        let booted = version(&long).until_boot_of(&version(&long[1..])).booted();
+        assert_eq!(Spec::from_bytes(&booted.to_bytes()).unwrap(), version(&long[1..]));
+    }
+}

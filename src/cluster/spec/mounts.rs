@@ -1,0 +1,233 @@
+//! What a Linux program finds at a directory: the values of `-v` (`--volume`).
+
+use std::path::{Component, Path, PathBuf};
+use std::str::FromStr;
+
+use lockstep_hypervisor::units;
+use lockstep_store::chain::snapshots::MAX_NAME;
+use lockstep_store::chain::storage::BLOCK_BYTES;
+
+/// The size of the smallest volume on which a guest makes a file system, in bytes.
+const LEAST_BYTES: u64 = 16 << 20;
+
+/// A value of `-v`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Mount {
+    /// `DIR`: where the file system of the next image of `--disk` is.
+    Disk(String),
+    /// `NAME:DIR[:OPTION,…]`.
+    Named(NamedVolume),
+    /// `PATH:DIR[:ro]`.
+    Host(HostFiles),
+}
+
+/// A volume that lockstep makes when it is first used.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NamedVolume {
+    /// Its name.
+    pub name: String,
+    /// Where the program finds it: an absolute path without `.`, `..` or a `/` at its end.
+    pub directory: String,
+    /// Whether the program may only read it.
+    pub read_only: bool,
+    /// Its least size, in bytes.
+    pub size: Option<u64>,
+}
+
+/// A file or directory of this host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostFiles {
+    /// Its path here, as it was given: it begins with `/` or `.`.
+    pub source: PathBuf,
+    /// Where the program finds it, in the form of [`NamedVolume::directory`].
+    pub target: String,
+    /// Whether `:ro` was given.
+    pub read_only: bool,
+}
+
+impl Mount {
+    /// Where the program finds it.
+    pub fn place(&self) -> &str {
+        match self {
+            Mount::Disk(place)
+            | Mount::Named(NamedVolume { directory: place, .. })
+            | Mount::Host(HostFiles { target: place, .. }) => place,
+        }
+    }
+}
+
+impl FromStr for Mount {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let Some((source, rest)) = text.split_once(':') else {
+            return if text.is_empty() { Err("name a directory".into()) } else { Ok(Mount::Disk(text.into())) };
+        };
+        let (target, options) = rest.split_once(':').map_or((rest, None), |(target, options)| (target, Some(options)));
+        let is_path = source.starts_with(['/', '.']);
+        // The name of a directory may have a colon.
+        if source.starts_with('/') && !target.starts_with('/') {
+            return Ok(Mount::Disk(text.into()));
+        }
+        let (mut read_only, mut size) = (None, None);
+        for option in options.into_iter().flat_map(|options| options.split(',')) {
+            let is_twice = match (option, option.strip_prefix("size=")) {
+                ("ro" | "rw", _) => read_only.replace(option == "ro").is_some(),
+                (_, Some(bytes)) if !is_path => size.replace(volume_size(bytes)?).is_some(),
+                _ if is_path => return Err(format!("`{option}` is no option for files of this host: use ro")),
+                _ => return Err(format!("`{option}` is no option of a volume: use ro, rw or size=SIZE")),
+            };
+            if is_twice {
+                return Err(format!("`{option}` repeats or contradicts an earlier option"));
+            }
+        }
+        let (target, read_only) = (absolute(target)?, read_only == Some(true));
+        if is_path {
+            return Ok(Mount::Host(HostFiles { source: source.into(), target, read_only }));
+        }
+        check_name(source)?;
+        Ok(Mount::Named(NamedVolume { name: source.into(), directory: target, read_only, size }))
+    }
+}
+
+/// Parses the size of a named volume, and rounds it up to whole blocks.
+fn volume_size(text: &str) -> Result<u64, String> {
+    match units::bytes(text)? {
+        bytes @ LEAST_BYTES..=lockstep_abi::volumes::STATUS => Ok(bytes.next_multiple_of(BLOCK_BYTES)),
+        _ => Err(format!("a volume cannot have the size {text}: it needs 16M or more, and less than 16T")),
+    }
+}
+
+/// Checks the name of a volume. These are Docker's rules, so every name is also that of a file.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let fits = |letter: char| letter.is_ascii_alphanumeric() || "_.-".contains(letter);
+    if name.starts_with(|first: char| first.is_ascii_alphanumeric()) && name.chars().all(fits) && name.len() <= MAX_NAME
+    {
+        return Ok(());
+    }
+    Err(format!(
+        "`{name}` cannot be the name of a volume: use up to {MAX_NAME} letters, digits, `_`, `.` and `-`, with a letter \
+         or digit first. A path of this host begins with `/` or `./`"
+    ))
+}
+
+/// The plain form of a path in the guest.
+fn absolute(path: &str) -> Result<String, String> {
+    let mut plain = String::new();
+    for component in Path::new(path).components().skip(1) {
+        let Component::Normal(name) = component else { return Err(format!("write `{path}` without `..`")) };
+        plain = format!("{plain}/{}", name.display());
+    }
+    if !path.starts_with('/') || plain.is_empty() {
+        return Err(format!("the place in the guest must be an absolute path other than `/`, not `{path}`"));
+    }
+    Ok(plain)
+}
+
+/// Adds the values `given` to those that a VM has. One replaces an earlier value for the same place or volume, and those
+/// for `--disk` replace all of their kind.
+pub fn merge(values: &mut Vec<String>, given: &[String]) {
+    let replaces = |new: &str, old: &str| match (new.parse(), old.parse()) {
+        (Ok(Mount::Disk(_)), Ok(Mount::Disk(_))) => true,
+        (Ok(Mount::Named(new)), Ok(Mount::Named(old))) if new.name == old.name => true,
+        (Ok(new), Ok(old)) => new.place() == old.place(),
+        (Err(_), _) | (_, Err(_)) => false,
+    };
+    // A value that is given again keeps its position, so that nothing changes.
+    let is_for_disk = |value: &str| matches!(value.parse(), Ok(Mount::Disk(_)));
+    values.retain(|old| given.contains(old) && !is_for_disk(old) || !given.iter().any(|new| replaces(new, old)));
+    let new: Vec<String> = given.iter().filter(|new| !values.contains(new)).cloned().collect();
+    values.extend(new);
+}
+
+/// All values of `-v`, by kind.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Mounts {
+    /// Where the file systems of `--disk` are.
+    pub disk: Vec<String>,
+    /// The volumes with a name.
+    pub named: Vec<NamedVolume>,
+    /// The files of this host.
+    pub host: Vec<HostFiles>,
+}
+
+impl Mounts {
+    /// Parses the values, and refuses those that contradict each other.
+    pub fn of(values: &[String]) -> anyhow::Result<Self> {
+        let mut mounts = Mounts::default();
+        for value in values {
+            match value.parse().map_err(|error| anyhow::anyhow!("--volume {value}: {error}"))? {
+                Mount::Disk(directory) => mounts.disk.push(directory),
+                Mount::Named(volume) => mounts.named.push(volume),
+                Mount::Host(files) => mounts.host.push(files),
+            }
+        }
+        if let Some(name) = repeated(mounts.named.iter().map(|volume| &volume.name)) {
+            anyhow::bail!("the volume `{name}` is given twice (--volume)");
+        }
+        let places = mounts.named.iter().map(|volume| &volume.directory);
+        if let Some(place) = repeated(places.chain(mounts.host.iter().map(|files| &files.target))) {
+            anyhow::bail!("{place} is given twice (--volume)");
+        }
+        if let (Some(directory), Some(volume)) = (mounts.disk.first(), mounts.named.first()) {
+            anyhow::bail!(
+                "--volume {directory} is for --disk, which a guest with the volume `{}` cannot have: use NAME:{directory}",
+                volume.name
+            );
+        }
+        Ok(mounts)
+    }
+}
+
+fn repeated<'a>(mut texts: impl Iterator<Item = &'a String>) -> Option<&'a String> {
+    let mut seen = std::collections::BTreeSet::new();
+    texts.find(|text| !seen.insert(*text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_three_forms_are_told_apart() {
+        let named = |read_only, size| {
+            Mount::Named(NamedVolume { name: "db-1".into(), directory: "/var/db".into(), read_only, size })
+        };
+        let host = |source: &str, read_only| {
+            Mount::Host(HostFiles { source: source.into(), target: "/etc/x".into(), read_only })
+        };
+        for (text, mount) in [
+            ("/data", Mount::Disk("/data".into())),
+            ("data", Mount::Disk("data".into())),
+            ("/a:b", Mount::Disk("/a:b".into())),
+            ("db-1:/var//db/.", named(false, None)),
+            ("db-1:/var/db/:rw", named(false, None)),
+            ("db-1:/var/db:ro,size=2G", named(true, Some(2 << 30))),
+            ("/x:/etc/x", host("/x", false)),
+            ("./x:/etc/x:ro", host("./x", true)),
+        ] {
+            assert_eq!(text.parse(), Ok(mount));
+        }
+    }
+
+    #[test]
+    fn what_cannot_be_is_named() {
+        for (values, named) in [
+            (&["db:data"][..], "absolute"),
+            (&["db:/"], "other than `/`"),
+            (&["db:/a/../b"], "`..`"),
+            (&[":/a"], "name of a volume"),
+            (&["a/b:/a"], "`./`"),
+            (&["db:/a:size=1M"], "16M"),
+            (&["db:/a:z"], "`z`"),
+            (&["db:/a:ro,rw"], "`rw`"),
+            (&["/x:/a:size=1G"], "use ro"),
+            (&["db:/a", "db:/b"], "`db` is given twice"),
+            (&["db:/a", "/x:/a/"], "/a is given twice"),
+        ] {
+            let values: Vec<String> = values.iter().map(|value| (*value).into()).collect();
+            let error = Mounts::of(&values).unwrap_err().to_string();
+            assert!(error.contains(named), "{values:?}: {error}");
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! The volumes of `run`: files of this user.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_store::chain::storage::BLOCK_BYTES;
+
+use super::DEFAULT_BYTES;
+use crate::spec::mounts::{NamedVolume, check_name};
+
+/// The volumes of this user on this host: a sparse file for each.
+pub struct Local(PathBuf);
+
+impl Local {
+    /// Those in `$XDG_DATA_HOME/lockstep/volumes`, or `~/.local/share/lockstep/volumes`.
+    pub fn open() -> anyhow::Result<Self> {
+        let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+        let data = absolute("XDG_DATA_HOME").or_else(|| Some(absolute("HOME")?.join(".local/share")));
+        Ok(Local(
+            data.context("nowhere to keep volumes: neither XDG_DATA_HOME nor HOME is set")?.join("lockstep/volumes"),
+        ))
+    }
+
+    /// Their directory, which may not exist yet.
+    pub fn directory(&self) -> &Path {
+        &self.0
+    }
+
+    /// The file of a volume.
+    pub fn path(&self, name: &str) -> anyhow::Result<PathBuf> {
+        check_name(name).map_err(anyhow::Error::msg)?;
+        Ok(self.0.join(format!("{name}.img")))
+    }
+
+    /// Opens the file of a volume for changes.
+    pub fn file(&self, name: &str) -> anyhow::Result<File> {
+        let path = self.path(name)?;
+        match File::options().read(true).write(true).open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                anyhow::bail!("there is no volume `{name}` in {}", self.0.display())
+            }
+            opened => opened.with_context(|| format!("cannot open {}", path.display())),
+        }
+    }
+
+    /// Creates a volume. `false`: there is one of this name.
+    pub fn create(&self, name: &str, size: u64) -> anyhow::Result<bool> {
+        ensure!(
+            size > 0 && size.is_multiple_of(BLOCK_BYTES),
+            "the size must be a multiple of {BLOCK_BYTES}, and not 0"
+        );
+        let path = self.path(name)?;
+        if path.exists() {
+            return Ok(false);
+        }
+        let create = || {
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+            // It gets its name only with its size, and never replaces a volume that another command has just made.
+            let file = tempfile::NamedTempFile::new_in(&self.0)?;
+            file.as_file().set_len(size)?;
+            file.as_file().sync_all()?;
+            file.persist_noclobber(&path)?;
+            File::open(&self.0)?.sync_all()
+        };
+        match create() {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.exists() => Ok(false),
+            created => created.map(|()| true).with_context(|| format!("cannot create {}", path.display())),
+        }
+    }
+
+    /// Makes a volume at least this large, and returns the size that it had.
+    pub fn enlarge(&self, name: &str, size: u64) -> anyhow::Result<u64> {
+        ensure!(size.is_multiple_of(BLOCK_BYTES), "the size must be a multiple of {BLOCK_BYTES}");
+        let file = self.file(name)?;
+        let enlarge = || {
+            // Of two commands at the same time, the one with the smaller size must not cut the file.
+            let directory = File::open(&self.0)?;
+            directory.lock()?;
+            let old = file.metadata()?.len();
+            if size > old {
+                file.set_len(size)?;
+                file.sync_all()?;
+            }
+            io::Result::Ok(old)
+        };
+        enlarge().with_context(|| format!("cannot enlarge the volume `{name}`"))
+    }
+
+    /// The disk of these volumes, which are created or enlarged as needed. `None`: there are none.
+    pub fn provide(volumes: &[NamedVolume]) -> anyhow::Result<Option<DiskSpec>> {
+        let Some((first, others)) = volumes.split_first() else { return Ok(None) };
+        let local = Local::open()?;
+        let provide = |NamedVolume { name, size, .. }: &NamedVolume| {
+            if local.create(name, size.unwrap_or(DEFAULT_BYTES))? {
+                note!("created the volume `{name}` in {}", local.0.display());
+            }
+            size.map(|size| local.enlarge(name, size)).transpose()?;
+            local.path(name)
+        };
+        Ok(Some(DiskSpec::of_volumes(provide(first)?, others.iter().map(provide).collect::<anyhow::Result<_>>()?)))
+    }
+}

@@ -1,0 +1,25 @@
+//! The options that several commands take, and how a command line is read. Each group converts itself to the types of
+//! the crates.
+
+pub mod cluster;
+pub mod config;
+pub mod container;
+pub mod docker_habits;
+pub mod health;
+pub mod hosts;
+#[cfg_attr(not(feature = "http"), path = "no_http.rs")]
+pub mod http;
+pub mod keep;
+pub mod limits;
+pub mod linux;
+pub mod listen;
+pub mod machine;
+pub mod overwrite;
+pub mod own_cluster;
+pub mod pair;
+pub mod protection;
+pub mod publish;
+pub mod pull;
+pub mod recording;
+pub mod secrets;
+pub mod solo;

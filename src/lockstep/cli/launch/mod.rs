@@ -1,0 +1,5 @@
+//! Runs a VM in this process: connects the hypervisor to the options, the terminal, the signals and the exit status.
+
+mod background;
+pub mod replica;
+pub mod solo;

@@ -1,0 +1,228 @@
+//! Runs a guest on this host without a backup, with its console on this terminal.
+
+use std::io::{IsTerminal, stderr, stdin, stdout};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::Context;
+use lockstep_hypervisor::console::buffer::ConsoleBuffer;
+use lockstep_hypervisor::console::client::Client;
+use lockstep_hypervisor::console::server;
+use lockstep_hypervisor::disk::port::DiskPort;
+use lockstep_hypervisor::execution::recorder::{Log, NoLog};
+use lockstep_hypervisor::host::backends::HostBackends;
+use lockstep_hypervisor::host::control::HostControl;
+use lockstep_hypervisor::host::limits::Writes;
+use lockstep_hypervisor::host::solo::{self, From, SoloEnd};
+use lockstep_hypervisor::migration::snapshot;
+use lockstep_hypervisor::net::spec::NetSpec;
+use lockstep_hypervisor::process::{Signals, power_off_on_signal};
+use lockstep_hypervisor::status::Role;
+use lockstep_machine::log::file::LogReader;
+use lockstep_machine::machine::interface::EndReason;
+use lockstep_machine::machine::{Machine, Tracking};
+use lockstep_machine::os::priority::set_realtime_priority;
+use lockstep_machine::os::task;
+use lockstep_transport::Service;
+
+use super::background;
+use crate::cli::args::keep::{self, Keeping};
+use crate::cli::args::limits::LimitArgs;
+use crate::cli::args::listen::listen;
+use crate::cli::args::machine::MachineArgs;
+use crate::cli::args::solo::{DockerArgs, SoloArgs};
+
+const HISTORY_BYTES: usize = 4 << 20;
+
+impl SoloArgs {
+    /// Pulls the image, goes into the background if that is asked for, and begins to limit the process. Call this
+    /// before it starts a thread.
+    pub(in crate::cli) fn begin(&mut self, machine: &mut MachineArgs) -> anyhow::Result<()> {
+        machine.resolve()?;
+        machine.use_local_volumes()?;
+        machine.linux.start.is_disposable = self.docker.rm;
+        if self.docker.detach {
+            self.detached = true;
+            background::enter()?;
+        }
+        self.keeping = self.keep.prepare(&machine.name, &self.limits)?;
+        let recordings = self.keeping.as_ref().map(Keeping::directory);
+        self.limits.begin(Writes { disk: machine.disk.as_ref(), recordings, ..Writes::default() })
+    }
+}
+
+/// The end of a machine, and the result of its console on this terminal.
+pub(in crate::cli) struct Ran<L> {
+    pub(in crate::cli) end: SoloEnd<L>,
+    pub(in crate::cli) console: anyhow::Result<()>,
+}
+
+/// Runs the machine of a snapshot under another name, without a network if there is no `net`.
+pub fn run_copy(
+    snapshot: &Path,
+    name: &str,
+    control: &str,
+    net: Option<NetSpec>,
+    limits: LimitArgs,
+) -> anyhow::Result<ExitCode> {
+    run_copy_with(snapshot, &MachineArgs { name: name.into(), net, ..MachineArgs::default() }, control, limits)
+}
+
+/// The same with the name and the network of `args`.
+pub(in crate::cli) fn run_copy_with(
+    snapshot: &Path,
+    args: &MachineArgs,
+    control: &str,
+    limits: LimitArgs,
+) -> anyhow::Result<ExitCode> {
+    let (docker, overwrite, http, keep, keeping) = Default::default();
+    let solo = SoloArgs { control: control.into(), detached: false, docker, overwrite, http, keep, limits, keeping };
+    let (machine, state) = snapshot::restore(&mut LogReader::open(snapshot)?, Tracking::Off)?;
+    let from = From { state, snapshots: None };
+    let ran = with_console(machine, &args.name, from, |_: &mut From| Ok(NoLog), u64::MAX, None, args, &solo)?;
+    ran.console?;
+    Ok(status(&ran.end.reason))
+}
+
+/// The setting that tells a Linux program's kernel which of this process's standard streams are terminals.
+fn terminals(solo: &SoloArgs) -> String {
+    // A detached program has a terminal as its input if `lockstep console` is to type into it.
+    let DockerArgs { interactive, tty, .. } = solo.docker;
+    let input = stdin().is_terminal() || solo.detached && interactive;
+    let streams = [('0', input), ('1', tty || stdout().is_terminal()), ('2', tty || stderr().is_terminal())];
+    let digits: String = streams.iter().filter_map(|&(digit, is_terminal)| is_terminal.then_some(digit)).collect();
+    format!("terminals={digits} ")
+}
+
+/// Boots a machine, or restores it from a snapshot.
+pub(in crate::cli) fn begin(
+    args: &MachineArgs,
+    from: &Option<PathBuf>,
+    disk: &Option<Arc<DiskPort>>,
+    tracking: Tracking,
+    solo: &SoloArgs,
+) -> anyhow::Result<(Machine, From)> {
+    let Some(file) = from else {
+        let mut boot = args.boot(disk)?;
+        if boot.root.is_some() && (!solo.detached || solo.docker.tty) {
+            boot.command_line.insert_str(0, &terminals(solo));
+        }
+        return Ok((Machine::new(&boot, tracking)?, From::default()));
+    };
+    let in_file = || file.display().to_string();
+    args.linux.open()?;
+    let mut reader = LogReader::open(file)?;
+    anyhow::ensure!(
+        reader.from_snapshot(),
+        "{} is not a snapshot, but a log that starts with the guest's boot",
+        file.display()
+    );
+    let (machine, state) = snapshot::restore(&mut reader, tracking).with_context(in_file)?;
+    match (machine.boot().net.is_some(), args.network().is_some()) {
+        (true, false) => {
+            anyhow::bail!("the guest in {} has a network card: name a network device with --net", in_file())
+        }
+        (false, true) => anyhow::bail!("the guest in {} has no network card (--net)", in_file()),
+        _ => {}
+    }
+    match (machine.boot().disk, disk) {
+        (Some(config), Some(disk)) => disk.configure(&config)?,
+        (Some(_), None) => {
+            anyhow::bail!("the guest in {} has a disk: name its image with --disk", in_file())
+        }
+        (None, Some(_)) => anyhow::bail!("the guest in {} has no disk (--disk)", in_file()),
+        (None, None) => {}
+    }
+    Ok((machine, From { state, snapshots: None }))
+}
+
+pub(in crate::cli) fn status(reason: &Option<EndReason>) -> ExitCode {
+    reason.as_ref().map_or(ExitCode::from(crate::cli::FAILED), crate::cli::guest_status)
+}
+
+#[allow(clippy::too_many_arguments, reason = "each is a part of one run")]
+pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
+    machine: Machine,
+    name: &str,
+    mut from: From,
+    log: impl FnOnce(&mut From) -> anyhow::Result<L>,
+    digest_every_ns: u64,
+    disk: Option<Arc<DiskPort>>,
+    args: &MachineArgs,
+    choice: &SoloArgs,
+) -> anyhow::Result<Ran<L>> {
+    set_realtime_priority();
+    let runtime = lockstep_hypervisor::process::runtime()?;
+    let end = runtime.block_on(async {
+        let signals = Signals::catch()?;
+        let listener = listen(&choice.control, "--control", Service::Control).await?;
+        let address = listener.local_addr()?.to_string();
+        let _announced = lockstep_hypervisor::control::local_vms::announce(name, listener.local_addr()?);
+        choice.http.serve_machine(address.clone(), None).await?;
+        if let Some(pcap) = &args.pcap {
+            choice.overwrite.check(pcap)?;
+        }
+        let network = args.port()?;
+        if let (Some(port), Some(card)) = (&network, machine.boot().net) {
+            // With a snapshot, the card is that of the snapshot.
+            anyhow::ensure!(
+                !card.offloads || port.has_offloads(),
+                "the guest's network card has offloads: use a TAP device"
+            );
+            port.set_mac(card.mac);
+        }
+        // Creating the log destroys an older one with the same name. So this comes after everything else that can fail.
+        let log = log(&mut from)?;
+        choice.limits.confine(network.as_ref().is_some_and(|port| port.has_tap()))?;
+        if choice.detached {
+            note!("`{name}` runs detached; console {address}");
+            background::started(&address);
+        }
+        let console = Arc::new(ConsoleBuffer::new(name, "this host", HISTORY_BYTES));
+        let control = HostControl::new(console.clone(), name, "this host");
+        choice.keeping.iter().for_each(|keeping| keeping.start(&control));
+        let (over, stop) = tokio::sync::oneshot::channel::<()>();
+        let serve = task::spawn(server::serve(listener, console.clone(), control.clone(), async {
+            let _ = stop.await;
+        }));
+        let interrupts = task::spawn(power_off_on_signal(signals, control.clone()));
+        let client = (!choice.detached).then(|| Client::local(console.clone())).transpose()?.map(|client| {
+            let control = control.clone();
+            task::spawn(async move {
+                let result = crate::cli::console::show_local(client, address).await;
+                // An unprotected machine stops when the user leaves its console.
+                control.request_stop();
+                result
+            })
+        });
+        let backends = HostBackends { console: console.clone(), network, disk };
+        let end = solo::run(machine, log, digest_every_ns, backends, control.clone(), from).await;
+        if end.is_err() {
+            console.not_live(Role::Retired);
+        }
+        interrupts.abort();
+        drop(over);
+        let _ = serve.await;
+        let console = match client {
+            // The reader of the last output may be slow, or never come.
+            Some(mut client) => {
+                let mut signals = Signals::catch()?;
+                tokio::select! {
+                    shown = &mut client => shown.context("the console's task")?,
+                    _ = signals.next() => {
+                        client.abort();
+                        // This restores the terminal's settings.
+                        client.await.unwrap_or(Ok(()))
+                    }
+                }
+            }
+            None => Ok(()),
+        };
+        keep::finish(&control).await;
+        Ok(Ran { end: end?, console })
+    });
+    // A read from the terminal may still be waiting in the background.
+    runtime.0.shutdown_background();
+    end
+}

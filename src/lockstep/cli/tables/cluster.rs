@@ -1,0 +1,171 @@
+//! The tables of hosts and VMs.
+
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use lockstep_cluster::figures::{Figures, lag, status_of};
+use lockstep_cluster::health::{Assessment, Observation, Subject, assess};
+use lockstep_cluster::look::look_and_assess;
+use lockstep_cluster::records::Side;
+use lockstep_cluster::view::{Condition, HostView, View, Vm};
+use lockstep_hypervisor::process::runtime;
+use lockstep_hypervisor::status::{LogStatus, Role, Status, duration};
+use lockstep_replication::phase::Phase;
+
+use super::Table;
+use crate::cli::args::cluster::ClusterArgs;
+
+/// Prints the tables of `lockstep top`.
+pub fn print_once(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
+    let (Observation { view, figures, .. }, health) = runtime()?.block_on(look_and_assess(&args.arbiter))?;
+    let (hosts, usage) = (hosts_table(&view), super::usage::table(&view, &figures));
+    let vms = assessed_vms_table(&view, &figures, &health);
+    crate::cli::print(&format!("{hosts}\n{vms}\n{usage}{}", findings(&health)))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn or_dash(text: String) -> String {
+    if text.is_empty() { "-".into() } else { text }
+}
+
+fn unreachable(figures: &Figures, side: &Side) -> bool {
+    figures.get(&side.control).is_some_and(Result::is_err)
+}
+
+/// How much space there is for an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Room {
+    /// Enough for text.
+    Wide,
+    /// Enough for symbols: `!` marks a host that cannot be reached.
+    Narrow,
+}
+
+/// The host of a replica, and its problem if there is one.
+fn host_of(figures: &Figures, side: &Side, state: bool, room: Room) -> String {
+    match (state, unreachable(figures, side), room) {
+        (false, false, _) => side.host.clone(),
+        (true, false, _) => format!("{} ({})", side.host, side.state),
+        (_, true, Room::Wide) => format!("{} (unreachable)", side.host),
+        (_, true, Room::Narrow) => format!("{} !", side.host),
+    }
+}
+
+/// The host that runs a VM, as text.
+pub fn runs_on(vm: &Vm, figures: &Figures, room: Room) -> String {
+    let waits = || -> Vec<String> {
+        let waiting = vm.sides.iter().filter(|side| side.role == Role::Waiting);
+        waiting.map(|side| format!("({})", host_of(figures, side, false, room))).collect()
+    };
+    match (vm.runner(), &vm.register) {
+        (Some(side), _) => host_of(figures, side, false, room),
+        (None, Some(claim)) if vm.condition() == Condition::Down => format!("- (last {})", claim.host_name),
+        (None, _) => or_dash(waits().join(", ")),
+    }
+}
+
+/// The hosts of its backups, as text.
+pub fn backups(vm: &Vm, figures: &Figures, room: Room) -> String {
+    let shown = |side: &Side| host_of(figures, side, side.state != Phase::Following, room);
+    or_dash(vm.backups().map(shown).collect::<Vec<_>>().join(", "))
+}
+
+/// Judges by the records and the replicas' answers alone.
+fn assess_figures(view: &View, figures: &Figures) -> Assessment {
+    let mut seen = Observation::default();
+    (seen.view, seen.figures) = (Arc::new(view.clone()), figures.clone());
+    assess(&seen)
+}
+
+/// The table of VMs, as far as the records and the replicas tell.
+pub fn vms_table(view: &View, figures: &Figures) -> Table<10> {
+    assessed_vms_table(view, figures, &assess_figures(view, figures))
+}
+
+/// The table of VMs. `health` is the assessment of this view.
+pub fn assessed_vms_table(view: &View, figures: &Figures, health: &Assessment) -> Table<10> {
+    let mut table = Table::new([
+        "VM",
+        "STATE",
+        "GENERATION",
+        "RUNS ON",
+        "BACKUP",
+        "LAG",
+        "OUTPUTS HELD",
+        "LOG B/S",
+        "LOG NODES",
+        "WANTED",
+    ]);
+    for (name, vm) in &view.vms {
+        let status = vm.runner().and_then(|side| status_of(figures, side));
+        let figure = |figure: &dyn Fn(&Status) -> String| status.map_or_else(|| "-".into(), figure);
+        table.row([
+            name.clone(),
+            health.vms[name].state.to_string(),
+            vm.generation().to_string(),
+            runs_on(vm, figures, Room::Wide),
+            backups(vm, figures, Room::Wide),
+            lag(vm, figures).map_or_else(|| "-".into(), duration),
+            figure(&|status| status.outputs_held.to_string()),
+            figure(&|status| status.log_bytes_per_s.to_string()),
+            figure(&|status| status.machine_log.as_ref().map_or_else(|| "-".into(), LogStatus::reachable)),
+            wanted(vm),
+        ]);
+    }
+    table
+}
+
+/// The hosts where the agents want a VM that they manage.
+fn wanted(vm: &Vm) -> String {
+    let (Some(spec), Some(placement)) = (&vm.spec, &vm.placement) else {
+        return if vm.spec.is_some() { "?" } else { "-" }.into();
+    };
+    let pair = |primary: Option<&String>, backup: Option<&String>| {
+        let name = |host: Option<&String>| host.map_or("?", String::as_str).to_owned();
+        if spec.is.backups == 0 { name(primary) } else { format!("{}, {}", name(primary), name(backup)) }
+    };
+    let placement = &placement.is;
+    match (&placement.ended, &placement.wish) {
+        (Some(_), _) if placement.has_crashed() => "ended (crashed)".into(),
+        (Some(_), _) => "ended".into(),
+        (None, Some(wish)) => format!("{} (moving)", pair(Some(&wish.primary), wish.backup.as_ref())),
+        (None, None) => pair(placement.primary.as_ref(), placement.backup.as_ref()),
+    }
+}
+
+/// What is wrong, and what to do: a line for each finding.
+pub fn findings(health: &Assessment) -> String {
+    let lines = health.findings.iter().map(|finding| match &finding.subject {
+        Subject::Vm(name) => format!("{name}: {}\n", finding.problem),
+        Subject::Machine(_) => format!("host {finding}\n"),
+        _ => format!("{finding}\n"),
+    });
+    lines.collect()
+}
+
+/// The used and the total memory of a host, as text.
+pub fn memory(host: &HostView) -> String {
+    match &host.record {
+        Some(record) => format!("{} of {} MiB", record.used_mib, record.capacity_mib),
+        None => format!("{} MiB", host.guests_mib),
+    }
+}
+
+/// The table of hosts.
+pub fn hosts_table(view: &View) -> Table<7> {
+    let mut table = Table::new(["HOST", "AGENT", "RUNS", "PROTECTS", "GUEST MEMORY", "CPU", "LABELS"]);
+    for (name, host) in &view.hosts {
+        let record = host.record.as_ref();
+        let labels = record.map(|record| record.labels.iter().map(|(key, value)| format!("{key}={value}")).collect());
+        table.row([
+            name.clone(),
+            or_dash(record.map(|record| record.program.clone()).unwrap_or_default()),
+            host.runs.len().to_string(),
+            host.protects.len().to_string(),
+            memory(host),
+            or_dash(host.cpu.clone().unwrap_or_default()),
+            or_dash(labels.map(|labels: Vec<String>| labels.join(",")).unwrap_or_default()),
+        ]);
+    }
+    table
+}
