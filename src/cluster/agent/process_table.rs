@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 use std::ffi::{CStr, OsStr};
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
-use std::io::{self, ErrorKind::NotFound, ErrorKind::StorageFull};
+use std::io;
+use std::io::ErrorKind::{NotFound, StorageFull};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
@@ -24,6 +25,7 @@ use super::reconciler::{Here, Process as State, Started};
 use super::{environment, plug};
 use crate::files::Directory;
 use crate::process::Process;
+use crate::spec::program::Variable;
 
 /// The environment variable by which a process knows that an agent has started it.
 pub const MANAGED_VARIABLE: &str = "LOCKSTEP_MANAGED";
@@ -298,6 +300,11 @@ impl ProcessTable {
 
     /// Starts a process.
     pub fn start(&mut self, order: Order) -> Result<u32, ProcessTableError> {
+        self.start_with(order, &[])
+    }
+
+    /// The same for one that reads these variables from its [input](environment).
+    pub(super) fn start_with(&mut self, order: Order, variables: &[Variable]) -> Result<u32, ProcessTableError> {
         let Order { vm, number, boot, primary, tap, arguments, arbiter, user } = order;
         let own = self.own_directory(&vm);
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&own);
@@ -314,7 +321,7 @@ impl ProcessTable {
         std::fs::remove_file(&path)
             .or_else(unless_missing)
             .map_err(|source| ProcessTableError::Write { path, source })?;
-        let process = self.spawn(vm.clone(), self.log(&vm), &own, arguments, arbiter)?;
+        let process = self.spawn(vm.clone(), self.log(&vm), &own, (arguments, variables), arbiter)?;
         let pid = process.pid;
         let entry = Entry { vm: vm.clone(), number, boot, primary, process, tap, end: None };
         // If this fails, the process can still be found through its record in the ensemble.
@@ -355,7 +362,7 @@ impl ProcessTable {
         *since = Some(Instant::now());
         // `processes_of` looks for the directory with a slash at its end.
         let (log, temporary) = (self.directory.join(format!("{file}.log")), self.directory.join(""));
-        let process = self.spawn(String::new(), log, &temporary, arguments, arbiter)?;
+        let process = self.spawn(String::new(), log, &temporary, (arguments, &[]), arbiter)?;
         let bytes = serde_json::to_vec(&process).expect("strings and numbers can be written");
         self.daemons.entry(file).or_default().0 = process;
         let path = self.directory.join(file);
@@ -368,7 +375,7 @@ impl ProcessTable {
         name: String,
         log: PathBuf,
         temporary: &Path,
-        arguments: Vec<String>,
+        (arguments, variables): (Vec<String>, &[Variable]),
         arbiter: String,
     ) -> Result<Process, ProcessTableError> {
         let output = OpenOptions::new().create(true).append(true).mode(PRIVATE).open(&log).or_else(|error| {
@@ -377,7 +384,6 @@ impl ProcessTable {
         });
         let output = output.map_err(|source| ProcessTableError::Write { path: log, source })?;
         let installed = installed_program();
-        let (arguments, variables) = environment::separate(arguments);
         let start = |program: &Path| {
             let mut command = Command::new(program);
             command.arg0(&installed).args(&arguments).current_dir("/");
@@ -388,10 +394,7 @@ impl ProcessTable {
             }
             command.env(MANAGED_VARIABLE, "1");
             command.env(stored::DIRECTORY_VARIABLE, Directory::Logs(name.clone()).path(&self.directory));
-            command
-                .stdin(environment::as_input(variables.as_deref())?)
-                .stdout(output.try_clone()?)
-                .stderr(output.try_clone()?);
+            command.stdin(environment::as_input(variables)?).stdout(output.try_clone()?).stderr(output.try_clone()?);
             // SAFETY: between fork and exec, the closure makes one system call, which does not touch the parent's
             // memory.
             unsafe {

@@ -1,16 +1,18 @@
 //! Starts a replica on this host, with a command line built from the VM's placement and specification.
 
-use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
+use std::sync::atomic::AtomicU16;
+use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::Context;
 use lockstep_transport::roster::{self, Kind};
 
 use super::filter::shared_cpu;
-use super::plug;
 use super::process_table::Order;
 use super::reconciler::Origin;
 use super::run::Agent;
+use super::{environment, plug};
 use crate::files::Directory;
+use crate::spec::program::Variable;
 use crate::spec::{Card, Link, Spec};
 use crate::view::View;
 
@@ -25,7 +27,7 @@ impl Agent {
         };
         note!("`{vm}` (placement {number}): starting {what}");
         let started = match self.order(place, origin, spec, view).await {
-            Ok(order) => self.processes.start(order).map_err(anyhow::Error::from),
+            Ok((order, variables)) => self.processes.start_with(order, &variables).map_err(anyhow::Error::from),
             Err(error) => Err(error),
         };
         if let Err(error) = started {
@@ -35,13 +37,14 @@ impl Agent {
         }
     }
 
+    /// The process for a replica, and the variables of its guest's program.
     async fn order(
         &self,
         (vm, number, boot): (&str, u64, Option<u64>),
         origin: &Origin,
         spec: &Spec,
         view: &View,
-    ) -> anyhow::Result<Order> {
+    ) -> anyhow::Result<(Order, Vec<Variable>)> {
         let card = spec.net.as_ref();
         let link = card.map(Card::link);
         let tap = matches!(link, Some(Link::Bridge | Link::Routed(_))).then(|| plug::device_of(self.me(), vm));
@@ -51,7 +54,7 @@ impl Agent {
             _ => {}
         }
         let [control, channel] = self.ports()?;
-        let mut arguments: Vec<String> = Vec::new();
+        let (mut arguments, mut variables) = (Vec::<String>::new(), Vec::new());
         let mut add = |words: &[&str]| arguments.extend(words.iter().map(|word| (*word).to_owned()));
         match origin {
             Origin::Boot { .. } => add(&["primary", "--name", vm]),
@@ -103,7 +106,12 @@ impl Agent {
                 Some(cpu) => add(&["--cpu", &cpu]),
                 None => add(&["--previous-machine"]),
             }
-            add(&guest.options.iter().map(String::as_str).collect::<Vec<_>>());
+            let options;
+            (options, variables) = guest.options_and_variables();
+            add(&options.iter().map(String::as_str).collect::<Vec<_>>());
+            if !variables.is_empty() {
+                add(&[environment::FROM_INPUT]);
+            }
             if let Some(log) = &spec.log {
                 add(&["--log-quorum", &log.quorum]);
             }
@@ -117,7 +125,7 @@ impl Agent {
         let primary = if let Origin::Primary { channel } = origin { channel.clone() } else { String::new() };
         let arbiter = self.settings.arbiter.with_password();
         let user = self.settings.run_as.as_ref().map(|user| user.uid.as_raw());
-        Ok(Order { vm: vm.into(), number, boot, primary, tap, arguments, arbiter, user })
+        Ok((Order { vm: vm.into(), number, boot, primary, tap, arguments, arbiter, user }, variables))
     }
 
     /// Whether this is a cluster with a roster, which lists no other host.

@@ -1,7 +1,21 @@
 //! The specification of a VM: what its owner wants, and all that an agent needs to start its replicas on any host.
+//!
+//! | module | what is in it |
+//! | --- | --- |
+//! | [`program`] | the settings of a Linux program, with [`mounts`] and [`health_check`] |
+//! | `options` | converts them to the words that records store, and back |
+//! | [`boot`], [`root_files`] | turn them into a root image and the kernel's command line |
+//! | [`protection`] | the quorum of a log, and which methods, logs and disks go together |
+//! | [`difference`] | says how two specifications differ |
 
+pub mod boot;
+pub mod difference;
+pub mod health_check;
 pub mod mounts;
+mod options;
+pub mod program;
 pub mod protection;
+pub mod root_files;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -58,7 +72,7 @@ pub struct Spec {
     /// Whether the agents boot the VM again after its guest has crashed, and when it is certain that all its hosts have
     /// lost it.
     pub restart: bool,
-    /// How that differs for this VM; only with `restart`.
+    /// The restart policy. It is ignored unless `restart` is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restart_policy: Option<RestartPolicy>,
     /// Whether the hosts of its pair may have different models of one vendor's processors.
@@ -115,7 +129,7 @@ pub struct Guest {
     /// The value of `--cpu`. `None`: what all hosts share on which the VM may run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu: Option<String>,
-    /// More options for the host that boots the program.
+    /// The [settings](Self::program) of a Linux program, as words of a command line.
     pub options: Vec<String>,
     /// The program's arguments; for a Linux program, the program and its arguments.
     pub arguments: Vec<String>,
@@ -268,15 +282,7 @@ impl Spec {
     pub fn without_secrets(mut self) -> Spec {
         self.previous = None;
         let next = self.next_boot.iter_mut().flat_map(|next| &mut next.guest);
-        for guest in self.guest.iter_mut().chain(next) {
-            let mut words = guest.options.iter_mut();
-            while let Some(word) = words.next() {
-                let variable = if word == "--env" { words.next() } else { None };
-                if let Some((equals, variable)) = variable.and_then(|variable| Some((variable.find('=')?, variable))) {
-                    variable.replace_range(equals.., "=***");
-                }
-            }
-        }
+        self.guest.iter_mut().chain(next).for_each(Guest::hide_values);
         self
     }
 

@@ -90,6 +90,40 @@ impl FromStr for Mount {
     }
 }
 
+/// A value of `-v` that keeps its spelling, as records do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WrittenMount {
+    text: String,
+    mount: Mount,
+}
+
+impl WrittenMount {
+    /// What it means.
+    pub fn mount(&self) -> &Mount {
+        &self.mount
+    }
+}
+
+impl FromStr for WrittenMount {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        Ok(WrittenMount { text: text.into(), mount: text.parse()? })
+    }
+}
+
+impl AsRef<str> for WrittenMount {
+    fn as_ref(&self) -> &str {
+        &self.text
+    }
+}
+
+impl std::fmt::Display for WrittenMount {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
 /// Parses the size of a named volume, and rounds it up to whole blocks.
 fn volume_size(text: &str) -> Result<u64, String> {
     match units::bytes(text)? {
@@ -126,17 +160,17 @@ fn absolute(path: &str) -> Result<String, String> {
 
 /// Adds the values `given` to those that a VM has. One replaces an earlier value for the same place or volume, and those
 /// for `--disk` replace all of their kind.
-pub fn merge(values: &mut Vec<String>, given: &[String]) {
-    let replaces = |new: &str, old: &str| match (new.parse(), old.parse()) {
+pub fn merge<T: AsRef<str> + Clone + PartialEq>(values: &mut Vec<T>, given: &[T]) {
+    let replaces = |new: &T, old: &T| match (new.as_ref().parse(), old.as_ref().parse()) {
         (Ok(Mount::Disk(_)), Ok(Mount::Disk(_))) => true,
         (Ok(Mount::Named(new)), Ok(Mount::Named(old))) if new.name == old.name => true,
         (Ok(new), Ok(old)) => new.place() == old.place(),
         (Err(_), _) | (_, Err(_)) => false,
     };
     // A value that is given again keeps its position, so that nothing changes.
-    let is_for_disk = |value: &str| matches!(value.parse(), Ok(Mount::Disk(_)));
+    let is_for_disk = |value: &T| matches!(value.as_ref().parse(), Ok(Mount::Disk(_)));
     values.retain(|old| given.contains(old) && !is_for_disk(old) || !given.iter().any(|new| replaces(new, old)));
-    let new: Vec<String> = given.iter().filter(|new| !values.contains(new)).cloned().collect();
+    let new: Vec<T> = given.iter().filter(|new| !values.contains(new)).cloned().collect();
     values.extend(new);
 }
 
@@ -154,9 +188,21 @@ pub struct Mounts {
 impl Mounts {
     /// Parses the values, and refuses those that contradict each other.
     pub fn of(values: &[String]) -> anyhow::Result<Self> {
+        let parse = |value: &String| value.parse().map_err(|error| anyhow::anyhow!("--volume {value}: {error}"));
+        Self::sorted(values.iter().map(parse).collect::<anyhow::Result<Vec<_>>>()?)
+    }
+
+    /// The directories of the file systems on a disk of this many images.
+    pub fn mount_points(&self, images: usize) -> Vec<String> {
+        let given: Vec<&String> = self.named.iter().map(|volume| &volume.directory).chain(&self.disk).collect();
+        let usual = |index: usize| if index == 0 { "/data".into() } else { format!("/data{}", index + 1) };
+        (0..images).map(|index| given.get(index).map_or_else(|| usual(index), |given| (*given).clone())).collect()
+    }
+
+    pub(super) fn sorted(all: impl IntoIterator<Item = Mount>) -> anyhow::Result<Self> {
         let mut mounts = Mounts::default();
-        for value in values {
-            match value.parse().map_err(|error| anyhow::anyhow!("--volume {value}: {error}"))? {
+        for mount in all {
+            match mount {
                 Mount::Disk(directory) => mounts.disk.push(directory),
                 Mount::Named(volume) => mounts.named.push(volume),
                 Mount::Host(files) => mounts.host.push(files),

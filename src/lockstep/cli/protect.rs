@@ -18,6 +18,7 @@ use lockstep_cluster::managed::{Managed, Until, order};
 use lockstep_cluster::placement::Placement;
 use lockstep_cluster::records::{Document, Host, MAX_BYTES};
 use lockstep_cluster::spec::protection::Quorum;
+use lockstep_cluster::spec::root_files::warn_of_data_in_memory_for;
 use lockstep_cluster::spec::{Card, RestartPolicy, Spec};
 use lockstep_cluster::view::{View, Vm};
 use lockstep_cluster::volumes;
@@ -33,7 +34,7 @@ use self::change::Setting;
 use super::agent::label;
 use super::args::cluster::ClusterArgs;
 use super::args::keep::KeepLimitArgs;
-use super::args::linux::{LinuxArgs, warn_of_data_in_memory_for};
+use super::args::linux::LinuxArgs;
 use super::args::protection::{ReleaseArgs, method};
 use super::args::pull::PullArgs;
 

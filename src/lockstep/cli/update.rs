@@ -1,7 +1,5 @@
 //! `lockstep update`: changes a managed VM, and boots it again if the change needs that.
 
-mod difference;
-
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -9,7 +7,7 @@ use anyhow::{Context, bail, ensure};
 use clap::builder::Resettable;
 use lockstep_cluster::managed::{Managed, NotStarted, Until};
 use lockstep_cluster::placement::Placement;
-use lockstep_cluster::spec::Spec;
+use lockstep_cluster::spec::{Spec, difference};
 use lockstep_cluster::view::Vm;
 use lockstep_cluster::write::Written;
 use lockstep_hypervisor::process::{GRACE, runtime};

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail, ensure};
 use clap::error::ErrorKind;
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::spec::boot::check_memory;
 use lockstep_cluster::volumes::{self, Local};
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::port::DiskPort;
@@ -22,7 +23,7 @@ use lockstep_machine::machine::{Revision, boot, cpuid, memory, vcpu};
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_replication::Settings;
 
-use super::linux::{LinuxArgs, check_memory};
+use super::linux::LinuxArgs;
 use super::publish::PublishArgs;
 use super::pull::PullArgs;
 use crate::guest;

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 use lockstep_cluster::files::{self, Directory, image_name};
 use lockstep_cluster::images;
+use lockstep_cluster::spec::boot::{Root, Unkept};
+use lockstep_cluster::spec::program::Program;
 use lockstep_cluster::spec::{Guest, Spec};
 use lockstep_cluster::view::View;
 use lockstep_hypervisor::disk::spec::DiskSpec;
@@ -12,16 +14,14 @@ use lockstep_hypervisor::output::progress_bar;
 use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
 
-use crate::cli::args::linux::LinuxArgs;
-
 /// Fails if it is certain that the guest of `next` cannot boot. `running` shows what is known to work.
 pub(super) async fn check(view: &View, running: &Spec, next: &Spec) -> anyhow::Result<()> {
     let Some(guest) = &next.guest else { return Ok(()) };
-    let mut program = LinuxArgs::from_options(&guest.options)?;
+    let program = guest.program()?;
     if let Some(old) = &running.guest
         && (&old.name, &old.root, &old.image, &old.arguments)
             == (&guest.name, &guest.root, &guest.image, &guest.arguments)
-        && finds_program_by(&LinuxArgs::from_options(&old.options)?) == finds_program_by(&program)
+        && finds_program_alike(&old.program()?, &program)
     {
         return Ok(());
     }
@@ -31,16 +31,16 @@ pub(super) async fn check(view: &View, running: &Spec, next: &Spec) -> anyhow::R
         return Ok(());
     };
     let disk = next.disk.as_ref().map(|disk| disk.parse::<DiskSpec>()).transpose().context("--disk")?;
-    program.root = match copy_here(guest, image.id) {
-        Some(path) => Some(path),
+    let root = match copy_here(guest, image.id) {
+        Some(path) => path,
         // Only the hosts have the file, and they do not send it by its path.
         None if image.is_file => return Ok(()),
-        None => Some(fetch(view, image.id).await?),
+        None => fetch(view, image.id).await?,
     };
-    // The warnings about its data were given when the image was chosen.
-    program.start.is_disposable = true;
-    // This is what the host does before the boot. The disk's sizes only go into the kernel's command line.
-    program.boot(None, &guest.arguments, &vec![0; disk.map_or(0, |disk| 1 + disk.also.len())]).map(drop)
+    // The disk's sizes only go into the kernel's command line.
+    let sectors = vec![0; disk.map_or(0, |disk| 1 + disk.also.len())];
+    // This is what the host does before the boot. The warnings about its data were given when the image was chosen.
+    program.boot(Root::Image(&root), &guest.arguments, &sectors, Unkept::Accept).map(drop)
 }
 
 /// Fails if the file of `--root` has been replaced since `spec` was written. Its hosts would boot the new file.
@@ -61,10 +61,10 @@ pub(super) async fn check_unreplaced(view: &View, spec: &Spec) -> anyhow::Result
     bail!("{root} has been replaced since the previous version ran: name a copy of the old file with --root")
 }
 
-/// The options that decide which file is the program.
-fn finds_program_by(program: &LinuxArgs) -> impl PartialEq + use<> {
-    let path = program.env.iter().rfind(|variable| variable.starts_with("PATH=")).cloned();
-    (path, program.workdir.clone(), program.start.entrypoint.clone(), program.volume.clone())
+/// Whether the settings that decide which file is the program are the same.
+fn finds_program_alike(old: &Program, new: &Program) -> bool {
+    (old.variable("PATH"), &old.workdir, &old.entrypoint, &old.volumes)
+        == (new.variable("PATH"), &new.workdir, &new.entrypoint, &new.volumes)
 }
 
 /// Whether a host has this file, or one of them does not say.

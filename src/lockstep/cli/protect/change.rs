@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use lockstep_cluster::spec::mounts::{self, Mount};
+use lockstep_cluster::spec::boot::check_memory;
+use lockstep_cluster::spec::mounts::Mount;
+use lockstep_cluster::spec::program::{Program, Variable};
 use lockstep_cluster::spec::{Guest, Log, Spec, protection};
 use lockstep_cluster::volumes;
 use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_replication::{ReleaseOn, Settings};
 
 use super::ProtectArgs;
-use crate::cli::args::linux::{LinuxArgs, check_memory};
 use crate::guest;
 
 /// The default memory of a Linux program, in MiB.
@@ -21,18 +22,12 @@ const LINUX_MIB: u64 = 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Setting {
     Program,
-    Entrypoint,
-    Hostname,
-    StopSignal,
+    /// The setting of a Linux program whose option has this name.
+    OfProgram(&'static str),
     Health,
-    Environment,
     Variable(String),
-    Workdir,
-    User,
-    Volume,
     /// What `-v` has put at this directory.
     Place(String),
-    Strace,
     Cpu,
     Disk,
     Net,
@@ -45,17 +40,9 @@ pub enum Setting {
     Require,
 }
 
-const SETTINGS: [(&str, Setting); 20] = [
+const SETTINGS: [(&str, Setting); 12] = [
     ("program", Setting::Program),
-    ("entrypoint", Setting::Entrypoint),
-    ("hostname", Setting::Hostname),
-    ("stop-signal", Setting::StopSignal),
     ("health", Setting::Health),
-    ("env", Setting::Environment),
-    ("workdir", Setting::Workdir),
-    ("user", Setting::User),
-    ("volume", Setting::Volume),
-    ("strace", Setting::Strace),
     ("cpu", Setting::Cpu),
     ("disk", Setting::Disk),
     ("net", Setting::Net),
@@ -78,24 +65,18 @@ impl std::str::FromStr for Setting {
         if let Some(place) = text.strip_prefix("volume=") {
             return Ok(Setting::Place(place.trim_end_matches('/').into()));
         }
-        let found = SETTINGS.into_iter().find(|(name, _)| *name == text).map(|(_, setting)| setting);
-        found
-            .ok_or_else(|| format!("use env=NAME, volume=DIR, or one of {}", SETTINGS.map(|(name, _)| name).join(", ")))
+        let of_program = Program::setting_names().into_iter().map(|name| (name, Setting::OfProgram(name)));
+        let all: Vec<(&str, Setting)> = SETTINGS.into_iter().chain(of_program).collect();
+        let names = || all.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
+        let found = all.iter().find(|(name, _)| *name == text).map(|(_, setting)| setting.clone());
+        found.ok_or_else(|| format!("use env=NAME, volume=DIR, or one of {}", names()))
     }
 }
 
-/// The name in `NAME` or `NAME=VALUE`.
-fn name_of(variable: &str) -> &str {
-    variable.split_once('=').map_or(variable, |(name, _)| name)
-}
-
-/// `NAME=VALUE`. A name alone gets its value here, because the host that boots the guest has the agent's environment.
-fn with_value(variable: &str) -> Option<String> {
-    if variable.contains('=') {
-        return Some(variable.into());
-    }
-    let value = std::env::var(variable).inspect_err(|error| note!("--env {variable} sets nothing: {error}"));
-    Some(format!("{variable}={}", value.ok()?))
+/// A name alone gets its value here, because the host that boots the guest has the agent's environment.
+fn with_value(Variable { name, value }: Variable) -> Option<Variable> {
+    let here = || std::env::var(&name).inspect_err(|error| note!("--env {name} sets nothing: {error}")).ok();
+    Some(Variable { value: Some(value.or_else(here)?), name })
 }
 
 fn on_each_host(what: &str, path: &str) -> anyhow::Result<()> {
@@ -104,31 +85,21 @@ fn on_each_host(what: &str, path: &str) -> anyhow::Result<()> {
 }
 
 /// Removes a setting of the VM, or of its program.
-fn unset(setting: &Setting, spec: &mut Spec, program: &mut LinuxArgs) {
+fn unset(setting: &Setting, spec: &mut Spec, program: &mut Program) {
     match setting {
         Setting::Program => spec.guest.iter_mut().for_each(|guest| guest.arguments.clear()),
-        Setting::Entrypoint => program.start.entrypoint = None,
-        Setting::Hostname => program.start.hostname = None,
-        Setting::StopSignal => program.start.stop_signal = None,
-        Setting::Health => program.start.health = Default::default(),
-        Setting::Environment => program.env.clear(),
+        Setting::OfProgram(name) => program.unset(name),
+        Setting::Health => program.health = Default::default(),
         Setting::Variable(name) => {
-            if !program.env.iter().any(|variable| name_of(variable) == name) {
+            if program.env.extract_if(.., |variable| variable.name == *name).count() == 0 {
                 note!("the program has no variable {name} (--unset)");
             }
-            program.env.retain(|variable| name_of(variable) != name);
         }
-        Setting::Workdir => program.workdir = None,
-        Setting::User => program.user = None,
-        Setting::Volume => program.volume.clear(),
         Setting::Place(place) => {
-            let is_there = |value: &String| value.parse::<Mount>().is_ok_and(|mount| mount.place() == place);
-            if !program.volume.iter().any(is_there) {
+            if program.volumes.extract_if(.., |volume| volume.mount().place() == place).count() == 0 {
                 note!("the program has no volume at {place} (--unset)");
             }
-            program.volume.retain(|value| !is_there(value));
         }
-        Setting::Strace => program.strace = None,
         Setting::Cpu => spec.guest.iter_mut().for_each(|guest| guest.cpu = None),
         Setting::Disk => spec.disk = None,
         Setting::Net => spec.net = None,
@@ -142,39 +113,54 @@ fn unset(setting: &Setting, spec: &mut Spec, program: &mut LinuxArgs) {
     }
 }
 
-/// Sets the options of a Linux program that are `given`.
-fn set(given: &LinuxArgs, program: &mut LinuxArgs) {
-    for variable in given.env.iter().filter_map(|variable| with_value(variable)) {
-        match program.env.iter_mut().rfind(|known| name_of(known) == name_of(&variable)) {
-            Some(known) => *known = variable,
-            None => program.env.push(variable),
-        }
-    }
-    mounts::merge(&mut program.volume, &given.volume);
-    given.start.options().iter().for_each(|word| _ = program.start.take_option(word));
-    program.workdir = given.workdir.clone().or(program.workdir.take());
-    program.user = given.user.clone().or(program.user.take());
-    program.strace = given.strace.clone().or(program.strace.take());
-}
-
 impl ProtectArgs {
     /// Applies the given options to `spec`.
     pub(super) fn change(&self, spec: &mut Spec) -> anyhow::Result<()> {
         let cpu = spec.guest.as_ref().and_then(|guest| guest.cpu.clone());
         self.change_image(spec)?;
         spec.guest.iter_mut().for_each(|guest| guest.cpu.clone_from(&cpu));
-        let mut program = LinuxArgs::from_options(spec.guest.as_ref().map_or(&[], |guest| &guest.options))?;
+        let mut program = spec.guest.as_ref().map(Guest::program).transpose()?.unwrap_or_default();
+        let was_container = program.is_container;
         if !program.mounts()?.named.is_empty() {
             // It follows from the volumes.
             spec.disk = None;
         }
         self.unset.iter().for_each(|setting| unset(setting, spec, &mut program));
-        set(&self.given()?, &mut program);
-        self.change_form(spec, &mut program)?;
+        program.change(self.given()?)?;
+        self.change_form(spec, &mut program, was_container)?;
         self.change_program(spec, &program)?;
         self.change_devices(spec, &program)?;
         self.change_protection(spec)?;
         self.change_hosts(spec)
+    }
+
+    /// The given settings of the program, in a form that depends neither on the working directory nor on the environment.
+    fn given(&self) -> anyhow::Result<Program> {
+        let mut given = self.linux.clone();
+        given.start.read_env_files(&mut given.env)?;
+        for value in &mut given.volume {
+            if matches!(value.parse(), Ok(Mount::Host(files)) if files.source.is_relative()) {
+                let here = std::env::current_dir().context("the working directory is gone")?;
+                let here = here.to_str().filter(|here| !here.contains(':'));
+                *value = format!("{}/{value}", here.context("give --volume an absolute path without `:`")?);
+            }
+        }
+        let mut given = given.program()?;
+        given.env = given.env.into_iter().filter_map(with_value).collect();
+        Ok(given)
+    }
+
+    /// Chooses between Docker's form and that of `--root`, in which the arguments mean something else.
+    fn change_form(&self, spec: &mut Spec, program: &mut Program, was_container: bool) -> anyhow::Result<()> {
+        let is_named = self.image.image.is_some();
+        if is_named || self.linux.root.is_some() {
+            program.is_container = is_named || self.linux.start.container;
+        }
+        if program.is_container != was_container {
+            spec.guest.iter_mut().for_each(|guest| guest.arguments.clear());
+        }
+        program.host_files_in_root = !program.mounts()?.host.is_empty();
+        Ok(())
     }
 
     /// IMAGE, `--root` and `--guest`. Arguments and options stay, unless they were for another kind of guest.
@@ -206,7 +192,7 @@ impl ProtectArgs {
     }
 
     /// The guest's arguments, and the options of a Linux program.
-    fn change_program(&self, spec: &mut Spec, program: &LinuxArgs) -> anyhow::Result<()> {
+    fn change_program(&self, spec: &mut Spec, program: &Program) -> anyhow::Result<()> {
         ensure!(
             self.linux.add.is_empty(),
             "--add is for a program of this host: make a root image that each host gets (lockstep image make), and \
@@ -225,7 +211,7 @@ impl ProtectArgs {
             );
             return Ok(());
         };
-        guest.options = options;
+        guest.set_program(program);
         if !self.arguments.is_empty() {
             guest.arguments.clone_from(&self.arguments);
         }
@@ -238,7 +224,7 @@ impl ProtectArgs {
     }
 
     /// Processor, memory, disk and network card.
-    fn change_devices(&self, spec: &mut Spec, program: &LinuxArgs) -> anyhow::Result<()> {
+    fn change_devices(&self, spec: &mut Spec, program: &Program) -> anyhow::Result<()> {
         if let Some(cpu) = self.cpu {
             spec.guest.as_mut().context("--cpu is for a guest that the agents boot (--root, --guest)")?.cpu =
                 Some(cpu.to_string());

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 
 use anyhow::Context;
 use lockstep_cluster::images;
-use lockstep_cluster::spec::mounts::Mount;
+use lockstep_cluster::spec::root_files::{warn_of_data_in_memory, with_host_files};
 use lockstep_cluster::spec::{Guest, Image, Spec};
 use lockstep_cluster::view::View;
 use lockstep_hypervisor::disk::spec::DiskSpec;
@@ -14,8 +14,6 @@ use lockstep_hypervisor::output::progress_bar;
 use lockstep_image::roots::RootId;
 
 use super::ProtectArgs;
-use crate::cli::args::container::with_host_files;
-use crate::cli::args::linux::{LinuxArgs, mount_points};
 use crate::cli::args::pull::{self, Policy};
 
 /// The image that the hosts have got. A specification may be written in several attempts.
@@ -30,34 +28,6 @@ pub(super) enum Took {
 }
 
 impl ProtectArgs {
-    /// The given options of the program, in a form that does not depend on the working directory.
-    pub(super) fn given(&self) -> anyhow::Result<LinuxArgs> {
-        let mut given = self.linux.clone();
-        given.start.read_env_files(&mut given.env)?;
-        for value in &mut given.volume {
-            if matches!(value.parse(), Ok(Mount::Host(files)) if files.source.is_relative()) {
-                let here = std::env::current_dir().context("the working directory is gone")?;
-                let here = here.to_str().filter(|here| !here.contains(':'));
-                *value = format!("{}/{value}", here.context("give --volume an absolute path without `:`")?);
-            }
-        }
-        Ok(given)
-    }
-
-    /// Chooses between Docker's form and that of `--root`, in which the arguments mean something else.
-    pub(super) fn change_form(&self, spec: &mut Spec, program: &mut LinuxArgs) -> anyhow::Result<()> {
-        let is_named = self.image.image.is_some();
-        let was_container = spec.guest.iter().flat_map(|guest| &guest.options).any(|word| word == "--container");
-        if is_named || self.linux.root.is_some() {
-            program.start.container = is_named || self.linux.start.container;
-        }
-        if program.start.container != was_container {
-            spec.guest.iter_mut().for_each(|guest| guest.arguments.clear());
-        }
-        program.start.host_files_in_root = !program.mounts()?.host.is_empty();
-        Ok(())
-    }
-
     /// Sets the image of `spec`. It stays that of the `earlier` guest, unless the options name an image or files.
     pub(super) async fn choose_image(
         &self,
@@ -70,9 +40,9 @@ impl ProtectArgs {
             guest.image = Some(image.clone());
             return Ok(Took::NoTime);
         }
-        let program = LinuxArgs::from_options(&guest.options)?;
+        let program = guest.program()?;
         let mounts = program.mounts()?;
-        let files_before = LinuxArgs::from_options(&earlier.unwrap_or_default().options)?.mounts()?.host;
+        let files_before = earlier.unwrap_or_default().program()?.mounts()?.host;
         let has_new_files = !self.linux.mounts()?.host.is_empty() || mounts.host != files_before;
         if self.image.image.is_none() && self.linux.root.is_none() && !has_new_files {
             return Ok(Took::NoTime);
@@ -86,11 +56,11 @@ impl ProtectArgs {
         }
         let disk = spec.disk.as_ref().map(|disk| disk.parse::<DiskSpec>()).transpose().context("--disk")?;
         let images = disk.filter(|_| mounts.named.is_empty()).map_or(0, |disk| 1 + disk.also.len());
-        let disks = mount_points(&mounts, images);
-        if program.start.container || !is_file {
+        let disks = mounts.mount_points(images);
+        if program.is_container || !is_file {
             let (_, files) = lockstep_machine::image::open(&file)?;
-            if program.start.container {
-                program.start.warn_of_data_in_memory(&files, &mounts, &disks)?;
+            if program.is_container {
+                warn_of_data_in_memory(&files, &mounts, &disks)?;
             }
             if !mounts.host.is_empty() {
                 file = with_host_files(files, &mounts, &disks)?;

@@ -1,6 +1,8 @@
 //! Keeps released paths working.
 #![allow(missing_docs, reason = "the items are documented where they are defined")]
 
+mod program;
+
 pub use self::shared::{http, linux_args, machine_args, protection, remote, table};
 pub use super::demo::net as demo_net;
 
@@ -35,8 +37,7 @@ pub mod shared {
     pub use lockstep_hypervisor::units;
 
     pub use crate::cli::args::{
-        container as container_args, health as health_args, linux as linux_args, machine as machine_args, pair,
-        publish as publish_args, secrets,
+        health as health_args, machine as machine_args, pair, publish as publish_args, secrets,
     };
     pub use crate::cli::launch::solo;
 
@@ -47,6 +48,19 @@ pub mod shared {
 
         pub use crate::cli::args::cluster::ClusterArgs;
         pub use crate::cli::tables::cluster::{Room, backups, hosts_table, memory, print_once, runs_on, vms_table};
+    }
+
+    pub mod container_args {
+        pub use lockstep_cluster::spec::root_files::with_host_files;
+
+        pub use crate::cli::args::container::ContainerArgs;
+    }
+
+    pub mod linux_args {
+        pub use lockstep_cluster::spec::boot::{LinuxBoot, check_memory};
+        pub use lockstep_cluster::spec::root_files::warn_of_data_in_memory_for;
+
+        pub use crate::cli::args::linux::LinuxArgs;
     }
 
     pub mod http {

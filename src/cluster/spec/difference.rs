@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_cluster::records::Document;
-use lockstep_cluster::spec::Spec;
 use serde_json::Value;
 
-/// The program's options whose values are shown.
-const SHOWN: [&str; 5] = ["--volume", "--user", "--workdir", "--stop-signal", "--hostname"];
+use super::Spec;
+use super::options::Setting;
+use super::program::{Program, Variable};
+use crate::records::Document;
 
 /// A setting's value, and whether it may be shown.
 type Settings = BTreeMap<String, (String, bool)>;
@@ -35,23 +35,26 @@ fn settings(spec: &Spec) -> Settings {
     if let Some(guest) = &mut spec.guest {
         let arguments = std::mem::take(&mut guest.arguments);
         settings.extend((!arguments.is_empty()).then(|| ("arguments".into(), (format!("{arguments:?}"), false))));
-        let mut words = std::mem::take(&mut guest.options).into_iter().peekable();
-        while let Some(word) = words.next() {
-            let (option, value) = match word.split_once('=') {
-                Some((option, value)) => (option, value.to_owned()),
-                None => (word.as_str(), words.next_if(|next| !next.starts_with("--")).unwrap_or_default()),
-            };
-            let name = match option {
-                "--env" => format!("variable {}", value.split('=').next().unwrap_or_default()),
-                _ => option.trim_start_matches('-').to_owned(),
-            };
-            let (all, _) = settings.entry(name).or_insert((String::new(), SHOWN.contains(&option)));
-            *all = format!("{all} {value}").trim_start().to_owned();
+        // Options that this release does not know are compared as a whole.
+        match guest.program() {
+            Ok(program) => add_program(program, &mut settings),
+            Err(_) => drop(settings.insert("options".into(), (format!("{:?}", guest.options), false))),
         }
+        guest.options.clear();
     }
     add("", &serde_json::from_slice(&spec.to_bytes()).expect("it is JSON"), &mut settings);
     settings.insert("restart".into(), (restart, true));
     settings
+}
+
+fn add_program(mut program: Program, settings: &mut Settings) {
+    for Variable { name, value } in std::mem::take(&mut program.env) {
+        settings.insert(format!("variable {name}"), (format!("{value:?}"), false));
+    }
+    for Setting { name, field, is_shown, .. } in program.settings() {
+        let values: Vec<String> = field.values().into_iter().map(Option::unwrap_or_default).collect();
+        settings.extend((!values.is_empty()).then(|| (name.into(), (values.join(" "), is_shown))));
+    }
 }
 
 /// Adds the fields of a specification by their paths, so that no field can be forgotten here.
@@ -75,7 +78,7 @@ fn add(path: &str, value: &Value, settings: &mut Settings) {
 
 #[cfg(test)]
 mod tests {
-    use lockstep_cluster::spec::Guest;
+    use crate::spec::Guest;
 
     use super::*;
 

@@ -1,0 +1,287 @@
+//! Turns a [`Program`] into what a machine boots: a root image, and the kernel's command line.
+
+use std::ffi::OsStr;
+use std::fmt::Write as _;
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use lockstep_hypervisor::files;
+use lockstep_image::container::{self, Config};
+use lockstep_image::program::{ProgramError, USUAL_PATH, check};
+use lockstep_image::tree::Tree;
+use lockstep_image::{cache, host};
+use lockstep_machine::machine::root_image;
+use lockstep_machine::machine::snapshot::RootImageId;
+use nix::sys::signal::Signal;
+
+use super::mounts::Mounts;
+use super::program::{Program, Variable};
+use super::root_files::{warn_of_data_in_memory, warn_of_data_off_the_disk, with_host_files};
+
+/// The environment variables that a program of this host gets. Others may contain secrets, and every log would contain
+/// them.
+const KEPT: [&str; 10] = ["HOME", "LANG", "LANGUAGE", "LOGNAME", "PATH", "SHELL", "TERM", "TZ", "USER", "COLORTERM"];
+
+/// The least memory of a machine that runs a Linux program, in MiB: its kernel is loaded at 256 MiB.
+const LEAST_MIB: u64 = 272;
+
+/// Refuses a machine that is too small for a Linux program.
+pub fn check_memory(mebibytes: u64) -> anyhow::Result<()> {
+    ensure!(
+        mebibytes >= LEAST_MIB,
+        "a Linux program needs at least {LEAST_MIB} MiB of memory, not {mebibytes} (--memory)"
+    );
+    Ok(())
+}
+
+/// A Linux program that is ready to start, and its files.
+pub struct LinuxBoot {
+    /// The root image.
+    pub root: RootImageId,
+    /// The command line of the kernel that runs it.
+    pub command_line: String,
+}
+
+/// A program with its environment and working directory.
+struct Start {
+    program: Vec<String>,
+    environment: Vec<String>,
+    directory: String,
+    user: Option<String>,
+}
+
+/// Where a program's files come from.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Root<'a> {
+    /// This root image.
+    Image(&'a Path),
+    /// This host: the files that the program needs, and these.
+    ThisHost(&'a [PathBuf]),
+}
+
+/// What to do about a container's `VOLUME` that is in no volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unkept {
+    /// Warn that its data will be lost.
+    Warn,
+    /// Nothing: the user knows.
+    Accept,
+}
+
+impl Program {
+    /// Prepares its boot. `words`: the program and its arguments, or those of the image's entry point. `disk`: the
+    /// number of sectors of each disk image.
+    pub fn boot(&self, root: Root, words: &[String], disk: &[u64], unkept: Unkept) -> anyhow::Result<LinuxBoot> {
+        let is_image = matches!(root, Root::Image(_));
+        let (mut root, mut files, mut start) = match root {
+            Root::Image(path) => self.start_in_image(path, words)?,
+            Root::ThisHost(more) => self.start_here(words, more)?,
+        };
+        for Variable { name, value } in &self.env {
+            match value.clone().or_else(|| std::env::var(name).ok()) {
+                Some(value) => set(&mut start.environment, format!("{name}={value}")),
+                None if self.is_container => remove(&mut start.environment, name),
+                None => {}
+            }
+        }
+        let name = start.program.first().context("the root image has no entry point: name a program after `--`")?;
+        let path = start.environment.iter().find_map(|variable| variable.strip_prefix("PATH="));
+        // The disk's contents are unknown here, so paths on it are not checked.
+        let mounts = self.mounts()?;
+        let volumes = mounts.mount_points(disk.len());
+        let is_on_disk = |path: &Path| volumes.iter().any(|volume| path.starts_with(volume));
+        ensure!(mounts.named.len() <= disk.len(), "the guest's disk lacks its volumes (--volume)");
+        ensure!(
+            mounts.disk.len() <= disk.len(),
+            "there is no file system for --volume {}: the disk has {} of them (--disk FILE,also=FILE). For a \
+             volume, write NAME:DIR",
+            mounts.disk[disk.len()..].join(", "),
+            disk.len()
+        );
+        if !mounts.host.is_empty() && !self.host_files_in_root {
+            (root, files) = lockstep_machine::image::open(&with_host_files(files, &mounts, &volumes)?)?;
+        }
+        let directory = Path::new(&start.directory);
+        if !is_on_disk(&directory.join(name)) {
+            check(&files, name, path.unwrap_or(USUAL_PATH), &start.directory)?;
+        }
+        ensure!(
+            self.is_container || is_on_disk(directory) || files.resolve(directory).is_some(),
+            "there is no directory {} in the root image (--workdir)",
+            start.directory
+        );
+        match (self.is_container, unkept) {
+            (true, Unkept::Warn) => warn_of_data_in_memory(&files, &mounts, &volumes)?,
+            (false, _) if is_image => warn_of_data_off_the_disk(&files, &volumes)?,
+            (true, Unkept::Accept) | (false, _) => {}
+        }
+        let settings = self.kernel_settings(&files, &mounts, &start.directory)?;
+        let settings: String = settings.iter().map(|(name, value)| format!("{name}={} ", encode(value))).collect();
+        Ok(LinuxBoot { root, command_line: settings + &self.command_line(&start, &mounts, disk) })
+    }
+
+    /// Prepares a program from a root image.
+    fn start_in_image(&self, path: &Path, words: &[String]) -> anyhow::Result<(RootImageId, Tree, Start)> {
+        let (root, files) = lockstep_machine::image::open(path)?;
+        let config = Config::of(&files)?;
+        let user = self.user_in(&config);
+        let mut environment = vec![format!("PATH={USUAL_PATH}")];
+        // The kernel finds the home of a user.
+        environment.extend(user.is_none().then(|| "HOME=/root".into()));
+        environment.extend(self.hostname.iter().map(|name| format!("HOSTNAME={name}")));
+        if !self.is_container {
+            environment.extend(std::env::var("TERM").map(|terminal| format!("TERM={terminal}")));
+        } else if std::io::stdin().is_terminal() {
+            // An image may not know this host's terminal.
+            environment.push("TERM=xterm".into());
+        }
+        config.env.iter().flatten().for_each(|variable| set(&mut environment, variable.clone()));
+        let program = self.command(&config, words);
+        let own = config.working_dir.filter(|directory| !directory.is_empty());
+        let directory = self.workdir.clone().or(own).unwrap_or_else(|| "/".into());
+        Ok((root, files, Start { program, environment, directory, user }))
+    }
+
+    /// Prepares a program of this host, with an image of its files and of those in `more`.
+    fn start_here(&self, words: &[String], more: &[PathBuf]) -> anyhow::Result<(RootImageId, Tree, Start)> {
+        ensure!(self.entrypoint.is_none(), "--entrypoint is for an image: a program of this host follows `--`");
+        let name = words.first().context("name a program after `--`")?;
+        let here = std::env::current_dir().context("the working directory is gone")?;
+        let directory = self.workdir.as_ref().map_or(here.clone(), |directory| here.join(directory));
+        let path = std::env::var_os("PATH").unwrap_or_else(|| USUAL_PATH.into());
+        let program = host::find(name, &directory, &path).ok_or_else(|| ProgramError::NotOnHost(name.into()))?;
+        let taken = host::gather(&program, &words[1..], &directory, &path, more)?;
+        let (image, is_new) = cache::image(&taken.tree)?;
+        if is_new {
+            let bytes = std::fs::metadata(&image)?.len();
+            note!("made {} of this host's files ({} MiB)", image.display(), bytes >> 20);
+            for directory in taken.left_out {
+                note!("{} is too large to copy: name the files that the program needs with --add", directory.display());
+            }
+        }
+        let is_kept = |name: &OsStr| name.to_str().is_some_and(|name| KEPT.contains(&name) || name.starts_with("LC_"));
+        let variables = std::env::vars_os().filter(|(name, _)| is_kept(name));
+        let environment = variables.filter_map(|(name, value)| Some(format!("{}={}", name.to_str()?, value.to_str()?)));
+        let mut environment: Vec<String> = environment.collect();
+        environment.sort();
+        let directory = directory.to_str().context("the working directory's name is not UTF-8")?.to_owned();
+        let (root, files) = lockstep_machine::image::open(&image)?;
+        Ok((root, files, Start { program: words.to_vec(), environment, directory, user: None }))
+    }
+
+    /// The command line of the kernel that runs the program.
+    fn command_line(&self, start: &Start, mounts: &Mounts, disk: &[u64]) -> String {
+        let mut line = format!("tty={} {}", u8::from(std::io::stdin().is_terminal()), root_image::REMAP_AT_RESET);
+        if let Some(calls) = &self.strace {
+            line += &format!(" strace={calls}");
+        }
+        for (index, directory) in mounts.mount_points(disk.len()).iter().enumerate() {
+            let access = mounts.named.get(index).map(|volume| if volume.read_only { "ro" } else { "rw" });
+            line += &format!(" volume={}:{}", access.map_or(disk[index].to_string(), String::from), encode(directory));
+        }
+        if let Some(user) = &start.user {
+            line += &format!(" user={}", encode(user));
+        }
+        start.environment.iter().for_each(|variable| line += &format!(" env={}", encode(variable)));
+        line += &format!(" workdir={} --", encode(&start.directory));
+        start.program.iter().for_each(|word| line += &format!(" {}", encode(word)));
+        line
+    }
+
+    /// The program and its arguments, for the `words` after the image.
+    pub fn command(&self, config: &Config, words: &[String]) -> Vec<String> {
+        match (&self.entrypoint, words.first()) {
+            (Some(own), _) => [own].into_iter().filter(|own| !own.is_empty()).chain(words).cloned().collect(),
+            (None, None) => config.program(),
+            (None, Some(first)) if self.is_container || first.starts_with('-') => {
+                [config.entry_point(), words].concat()
+            }
+            (None, Some(_)) => words.to_vec(),
+        }
+    }
+
+    /// The user of the program. `None`: root, whatever the image's files say about it.
+    pub fn user_in(&self, config: &Config) -> Option<String> {
+        let named = |user: &Option<String>| user.clone().filter(|user| !user.is_empty());
+        named(&self.user).or_else(|| self.is_container.then(|| named(&config.user).unwrap_or_else(|| "0".into())))
+    }
+
+    /// The settings for the kernel's `container` module and its health check. `directory`: the program's working directory.
+    pub fn kernel_settings(
+        &self,
+        image: &Tree,
+        mounts: &Mounts,
+        directory: &str,
+    ) -> anyhow::Result<Vec<(&'static str, String)>> {
+        let mut settings = Vec::from_iter(self.hostname.iter().map(|name| ("hostname", name.clone())));
+        if let Some(signal) =
+            self.stop_signal.clone().or(Config::of(image)?.stop_signal.filter(|name| !name.is_empty()))
+        {
+            let number = signal_number(&signal).map_err(|error| anyhow::anyhow!("the image's STOPSIGNAL: {error}"))?;
+            settings.push(("stop", number.to_string()));
+        }
+        settings.extend(self.health.kernel_settings(&Config::of(image)?, self.is_container)?);
+        settings.extend(mounts.host.iter().map(|files| ("readonly", files.target.clone())));
+        if self.is_container {
+            settings
+                .extend(container::volumes(image)?.into_iter().chain([directory.into()]).map(|path| ("mkdir", path)));
+        }
+        Ok(settings)
+    }
+}
+
+/// The number of `SIGINT`, `int`, `2` or `SIGRTMIN+3`.
+pub fn signal_number(text: &str) -> Result<i32, String> {
+    // The C library keeps the two real-time signals below these.
+    const REAL_TIME: (i32, i32) = (34, 64);
+    let upper = text.to_ascii_uppercase();
+    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
+    let offset = |text: &str| if text.is_empty() { Some(0) } else { text.parse::<i8>().ok().map(i32::from) };
+    let number = match (name.strip_prefix("RTMIN"), name.strip_prefix("RTMAX")) {
+        (Some(rest), _) => offset(rest).map(|offset| REAL_TIME.0 + offset),
+        (_, Some(rest)) => offset(rest).map(|offset| REAL_TIME.1 + offset),
+        _ => text.parse().ok().or_else(|| format!("SIG{name}").parse::<Signal>().ok().map(|signal| signal as i32)),
+    };
+    number.filter(|number| (1..=REAL_TIME.1).contains(number)).ok_or_else(|| format!("there is no signal {text:?}"))
+}
+
+/// Sets a variable, `NAME=VALUE`, and removes an earlier one with the same name.
+fn set(environment: &mut Vec<String>, variable: String) {
+    remove(environment, &variable);
+    environment.push(variable);
+}
+
+/// Removes the variable `NAME` or `NAME=VALUE`, whatever its value.
+fn remove(environment: &mut Vec<String>, variable: &str) {
+    environment.retain(|known| known.split('=').next() != variable.split('=').next());
+}
+
+/// Encodes one word of a kernel command line. Characters that would end the word, or make it look like a setting,
+/// become `%` and two hexadecimal digits.
+fn encode(text: &str) -> String {
+    let mut word = String::new();
+    for byte in text.bytes() {
+        match byte {
+            b'%' | b'=' | 0..=b' ' | 127.. => {
+                let _ = write!(word, "%{byte:02x}");
+            }
+            _ => word.push(byte.into()),
+        }
+    }
+    // An empty word must not disappear.
+    if word.is_empty() { "%".into() } else { word }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signals_have_the_names_of_dockerfiles() {
+        let numbers = ["SIGINT", "quit", "28", "SIGRTMIN+3", "RTMAX"].map(|name| signal_number(name).unwrap());
+        assert_eq!(numbers, [2, 3, 28, 37, 64]);
+        assert!(["0", "65", "SIGRTMAX+1", "STOPP", ""].iter().all(|name| signal_number(name).is_err()));
+    }
+}

@@ -1,0 +1,224 @@
+//! Converts a [`Program`] to the words of a command line, and back. Records and `--json` have it in that form
+//! ([`Guest::options`]), and so an agent hands it to a replica. No other module looks into these words.
+
+use std::fmt::Display;
+use std::str::FromStr;
+
+use anyhow::{Context, anyhow};
+
+use super::Guest;
+use super::program::{Program, Variable};
+
+/// The options whose value is a word of its own. All others are `--NAME=VALUE`.
+const SEPARATE: [&str; 4] = ["env", "volume", "workdir", "user"];
+
+/// A field of a [`Program`], and its option.
+pub(super) struct Setting<'a> {
+    pub name: &'static str,
+    pub field: &'a mut dyn Field,
+    /// Whether `update` may print its value.
+    pub is_shown: bool,
+    /// Whether it follows from other options, so that `--unset` does not take it.
+    pub is_derived: bool,
+}
+
+impl<'a> Setting<'a> {
+    pub fn shown(name: &'static str, field: &'a mut dyn Field) -> Self {
+        Setting { name, field, is_shown: true, is_derived: false }
+    }
+
+    pub fn hidden(name: &'static str, field: &'a mut dyn Field) -> Self {
+        Setting { is_shown: false, ..Setting::shown(name, field) }
+    }
+
+    pub fn derived(name: &'static str, field: &'a mut dyn Field) -> Self {
+        Setting { is_derived: true, ..Setting::hidden(name, field) }
+    }
+}
+
+/// A flag, an optional value, or a list of values.
+pub(super) trait Field {
+    /// The value of each time that its option is given. That of a flag is `None`.
+    fn values(&self) -> Vec<Option<String>>;
+
+    /// Takes one of those.
+    fn add(&mut self, value: Option<&str>) -> anyhow::Result<()>;
+
+    fn clear(&mut self);
+}
+
+fn parse<T: FromStr<Err: Display>>(value: Option<&str>) -> anyhow::Result<T> {
+    value.context("it has no value")?.parse().map_err(|error| anyhow!("{error}"))
+}
+
+impl Field for bool {
+    fn values(&self) -> Vec<Option<String>> {
+        self.then_some(None).into_iter().collect()
+    }
+
+    fn add(&mut self, value: Option<&str>) -> anyhow::Result<()> {
+        anyhow::ensure!(value.is_none(), "it takes no value");
+        *self = true;
+        Ok(())
+    }
+
+    fn clear(&mut self) {
+        *self = false;
+    }
+}
+
+impl<T: FromStr<Err: Display> + Display> Field for Option<T> {
+    fn values(&self) -> Vec<Option<String>> {
+        self.iter().map(|value| Some(value.to_string())).collect()
+    }
+
+    fn add(&mut self, value: Option<&str>) -> anyhow::Result<()> {
+        parse(value).map(|value| *self = Some(value))
+    }
+
+    fn clear(&mut self) {
+        *self = None;
+    }
+}
+
+impl<T: FromStr<Err: Display> + Display> Field for Vec<T> {
+    fn values(&self) -> Vec<Option<String>> {
+        self.iter().map(|value| Some(value.to_string())).collect()
+    }
+
+    fn add(&mut self, value: Option<&str>) -> anyhow::Result<()> {
+        parse(value).map(|value| self.push(value))
+    }
+
+    fn clear(&mut self) {
+        Vec::clear(self);
+    }
+}
+
+/// The options in these words, each as its words. Those of a later release are among them.
+fn split(mut words: &[String]) -> impl Iterator<Item = &[String]> {
+    std::iter::from_fn(move || {
+        let is_separate = words.first()?.strip_prefix("--").is_some_and(|name| SEPARATE.contains(&name));
+        words.split_off(..(1 + usize::from(is_separate)).min(words.len()))
+    })
+}
+
+fn as_variable(option: &[String]) -> Option<Variable> {
+    match option {
+        [name, variable] if name == "--env" => Some(variable.as_str().into()),
+        _ => None,
+    }
+}
+
+impl Program {
+    /// Its settings as words of a command line.
+    pub fn options(&self) -> Vec<String> {
+        let mut words = Vec::new();
+        for Setting { name, field, .. } in self.clone().settings() {
+            for value in field.values() {
+                match value {
+                    None => words.push(format!("--{name}")),
+                    Some(value) if SEPARATE.contains(&name) => words.extend([format!("--{name}"), value]),
+                    Some(value) => words.push(format!("--{name}={value}")),
+                }
+            }
+        }
+        words
+    }
+
+    /// The reverse of [`options`](Self::options).
+    pub fn from_options(words: &[String]) -> anyhow::Result<Self> {
+        let mut program = Program::default();
+        program.add_options(words).map(|()| program)
+    }
+
+    pub(super) fn add_options(&mut self, words: &[String]) -> anyhow::Result<()> {
+        let mut settings = self.settings();
+        for option in split(words) {
+            let (word, value) = match option[0].split_once('=') {
+                Some((word, value)) => (word, Some(value)),
+                None => (option[0].as_str(), option.get(1).map(String::as_str)),
+            };
+            let setting = settings.iter_mut().find(|setting| word.strip_prefix("--") == Some(setting.name));
+            let unknown = || format!("this version of lockstep does not know the program's option {word}");
+            setting.with_context(unknown)?.field.add(value).with_context(|| word.to_owned())?;
+        }
+        Ok(())
+    }
+}
+
+impl Guest {
+    /// The settings of its Linux program. Fails if a later release has written one that this one does not know.
+    pub fn program(&self) -> anyhow::Result<Program> {
+        Program::from_options(&self.options)
+    }
+
+    /// Replaces them.
+    pub fn set_program(&mut self, program: &Program) {
+        self.options = program.options();
+    }
+
+    /// Replaces the values of its variables, which may be secrets.
+    pub(super) fn hide_values(&mut self) {
+        let hidden = |option: &[String]| match as_variable(option) {
+            Some(Variable { name, value: Some(_) }) => vec![option[0].clone(), format!("{name}=***")],
+            Some(_) | None => option.to_vec(),
+        };
+        self.options = split(&self.options).flat_map(hidden).collect();
+    }
+
+    /// Its options without the variables, and the variables. The installed program may know more options than an agent
+    /// that has not been restarted yet, so they are passed on as they are.
+    pub(crate) fn options_and_variables(&self) -> (Vec<String>, Vec<Variable>) {
+        let others = split(&self.options).filter(|option| as_variable(option).is_none());
+        (others.flatten().cloned().collect(), split(&self.options).filter_map(as_variable).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn guest(options: &str) -> Guest {
+        Guest { options: options.split(' ').map(String::from).collect(), ..Guest::default() }
+    }
+
+    #[test]
+    fn the_options_of_release_0_3_are_read_and_written_unchanged() {
+        let stored = guest(
+            "--env A=b=c --env B= --volume db:/var//db/ --volume /x:/y:ro --workdir --env --user 7:8 --container \
+             --host-files-in-root --entrypoint= --stop-signal=int --hostname=db --health-cmd=a=b \
+             --health-interval=1ns --health-timeout=2ns --health-start-period=0ns --health-start-interval=4ns \
+             --health-retries=5 --strace=read",
+        );
+        let program = stored.program().unwrap();
+        assert_eq!(program.options(), stored.options);
+        assert_eq!((program.variable("A"), program.workdir.as_deref()), (Some("b=c"), Some("--env")));
+        assert_eq!(program.mounts().unwrap().named[0].directory, "/var/db");
+    }
+
+    #[test]
+    fn an_option_of_a_later_release_is_named_and_passed_on_and_uncovers_no_secret() {
+        let mut later = guest("--env A=secret --later=1 --env B=secret");
+        assert!(later.program().unwrap_err().to_string().ends_with("option --later"));
+        assert_eq!(
+            later.options_and_variables(),
+            (vec!["--later=1".into()], vec!["A=secret".into(), "B=secret".into()])
+        );
+        later.hide_values();
+        assert_eq!(later, guest("--env A=*** --later=1 --env B=***"));
+    }
+
+    #[test]
+    fn a_health_check_and_its_absence_replace_each_other() {
+        let after = |old, new| {
+            let mut program = guest(old).program().unwrap();
+            program.change(guest(new).program().unwrap()).unwrap();
+            program.options().join(" ")
+        };
+        assert_eq!(after("--user 7 --health-cmd=a", "--no-healthcheck"), "--user 7 --no-healthcheck");
+        assert_eq!(after("--no-healthcheck", "--health-retries=2"), "--health-retries=2");
+        assert_eq!(after("--health-cmd=a", "--health-retries=2"), "--health-cmd=a --health-retries=2");
+        assert_eq!(after("--no-healthcheck", "--user 7"), "--user 7 --no-healthcheck");
+    }
+}

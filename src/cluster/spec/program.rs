@@ -1,0 +1,145 @@
+//! The settings of a Linux program. The command line fills them, `update` compares them, and a host [boots](super::boot)
+//! from them.
+//!
+//! A new setting needs a field and a row in `Program::settings`, an option in `src/lockstep/cli/args/linux.rs`, and its
+//! use in `boot.rs`. Records, `update` and `--unset` follow from the row.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::str::FromStr;
+
+use lockstep_machine::machine::system_calls::CallNames;
+
+use super::health_check::HealthCheck;
+use super::mounts::{self, Mounts, WrittenMount};
+use super::options::Setting;
+
+/// How a Linux program is started. What is not set comes from its image.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Program {
+    /// Its environment. Of two variables with one name, the later one counts.
+    pub env: Vec<Variable>,
+    /// Its volumes, and files of the host.
+    pub volumes: Vec<WrittenMount>,
+    /// Its working directory.
+    pub workdir: Option<String>,
+    /// `USER[:GROUP]`, by name or number.
+    pub user: Option<String>,
+    /// Whether it starts as in Docker: as the image's user, with the arguments after the entry point.
+    pub is_container: bool,
+    /// Whether the root image has the host's files of [`volumes`](Self::volumes) already.
+    pub host_files_in_root: bool,
+    /// The program that replaces the image's entry point and command. Empty: the first argument is the program.
+    pub entrypoint: Option<String>,
+    /// The signal that asks it to end, by name or number.
+    pub stop_signal: Option<String>,
+    /// The guest's host name.
+    pub hostname: Option<String>,
+    /// Its health check.
+    pub health: HealthCheck,
+    /// The system calls that are printed.
+    pub strace: Option<CallNames>,
+}
+
+impl Program {
+    /// Each field with the name of its option, in the order in which records have them.
+    pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
+        let Program {
+            env,
+            volumes,
+            workdir,
+            user,
+            is_container,
+            host_files_in_root,
+            entrypoint,
+            stop_signal,
+            hostname,
+            health: HealthCheck { command, interval, timeout, start_period, start_interval, retries, is_disabled },
+            strace,
+        } = self;
+        vec![
+            Setting::hidden("env", env),
+            Setting::shown("volume", volumes),
+            Setting::shown("workdir", workdir),
+            Setting::shown("user", user),
+            Setting::derived("container", is_container),
+            Setting::derived("host-files-in-root", host_files_in_root),
+            Setting::hidden("entrypoint", entrypoint),
+            Setting::shown("stop-signal", stop_signal),
+            Setting::shown("hostname", hostname),
+            Setting::hidden("health-cmd", command),
+            Setting::hidden("health-interval", interval),
+            Setting::hidden("health-timeout", timeout),
+            Setting::hidden("health-start-period", start_period),
+            Setting::hidden("health-start-interval", start_interval),
+            Setting::hidden("health-retries", retries),
+            Setting::hidden("no-healthcheck", is_disabled),
+            Setting::hidden("strace", strace),
+        ]
+    }
+
+    /// Its volumes, by kind. Fails if they contradict each other.
+    pub fn mounts(&self) -> anyhow::Result<Mounts> {
+        Mounts::sorted(self.volumes.iter().map(|volume| volume.mount().clone()))
+    }
+
+    /// The value that it gives a variable.
+    pub fn variable(&self, name: &str) -> Option<&str> {
+        self.env.iter().rfind(|variable| variable.name == name)?.value.as_deref()
+    }
+
+    /// Takes over what `given` sets, and keeps the rest. Variables and volumes are replaced one by one.
+    pub fn change(&mut self, mut given: Program) -> anyhow::Result<()> {
+        for variable in std::mem::take(&mut given.env) {
+            match self.env.iter_mut().rfind(|known| known.name == variable.name) {
+                Some(known) => *known = variable,
+                None => self.env.push(variable),
+            }
+        }
+        mounts::merge(&mut self.volumes, &std::mem::take(&mut given.volumes));
+        self.health.make_way_for(&given.health);
+        self.add_options(&given.options())
+    }
+
+    /// The names that [`unset`](Self::unset) takes.
+    pub fn setting_names() -> Vec<&'static str> {
+        Program::default().settings().iter().filter(|setting| !setting.is_derived).map(|setting| setting.name).collect()
+    }
+
+    /// Removes the setting whose option has this name.
+    pub fn unset(&mut self, name: &str) {
+        self.settings().into_iter().filter(|setting| setting.name == name).for_each(|setting| setting.field.clear());
+    }
+}
+
+/// `NAME=VALUE`, or `NAME` alone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Variable {
+    /// Its name.
+    pub name: String,
+    /// `None`: it is that in the environment of the process that boots the guest.
+    pub value: Option<String>,
+}
+
+impl From<&str> for Variable {
+    fn from(text: &str) -> Self {
+        let (name, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value.into())));
+        Variable { name: name.into(), value }
+    }
+}
+
+impl FromStr for Variable {
+    type Err = Infallible;
+
+    fn from_str(text: &str) -> Result<Self, Infallible> {
+        Ok(text.into())
+    }
+}
+
+impl fmt::Display for Variable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)?;
+        self.value.iter().try_for_each(|value| write!(f, "={value}"))
+    }
+}

@@ -1,0 +1,88 @@
+//! A program's root image beside its volumes: adds the host's files, and warns of data that no volume keeps.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_hypervisor::files;
+use lockstep_image::tree::Tree;
+use lockstep_image::{bind, cache, container, host};
+
+use super::mounts::{HostFiles, Mounts};
+use super::{Guest, Spec};
+
+/// Makes a root image of `image` and the host's files of `-v`. `disks`: the mount points of `--disk`.
+pub fn with_host_files(mut image: Tree, mounts: &Mounts, disks: &[String]) -> anyhow::Result<PathBuf> {
+    let mut all: Vec<&HostFiles> = mounts.host.iter().collect();
+    // A directory comes before what is put into it.
+    all.sort_by_key(|files| &files.target);
+    for HostFiles { source, target, read_only } in all {
+        let option = format!("--volume {}:{target}", source.display());
+        ensure!(
+            read_only,
+            "{option}: a guest cannot write to the host's files. Add `:ro` to give it a copy, or use -v NAME:{target} \
+             to keep what it writes"
+        );
+        let mut volumes = mounts.named.iter().map(|volume| &volume.directory).chain(disks);
+        if let Some(volume) = volumes.find(|volume| Path::new(target).starts_with(volume)) {
+            anyhow::bail!("{option}: the volume at {volume} would hide it");
+        }
+        bind::add(&mut image, source, Path::new(target)).context(option)?;
+    }
+    // The files may be secrets, and the index of used images creates the cache with the usual permissions.
+    if let Some(cache) = cache::directory().filter(|cache| cache.exists()) {
+        fs::set_permissions(&cache, fs::Permissions::from_mode(0o700)).with_context(|| cache.display().to_string())?;
+    }
+    Ok(cache::image(&image)?.0)
+}
+
+/// Warns of each `VOLUME` of an image that is in the guest's memory. Docker would keep its data on the disk.
+/// `disks`: the mount points of `--disk`.
+pub fn warn_of_data_in_memory(image: &Tree, mounts: &Mounts, disks: &[String]) -> anyhow::Result<()> {
+    let absolute = |path: &str| Path::new("/").join(path);
+    let named = mounts.named.iter().map(|volume| &volume.directory);
+    let places: Vec<_> = named.chain(mounts.host.iter().map(|files| &files.target)).chain(disks).collect();
+    let is_lost = |volume: &&String| !places.iter().any(|place| absolute(volume).starts_with(absolute(place)));
+    for volume in container::volumes(image)?.iter().filter(is_lost) {
+        let volume = volume.escape_debug();
+        note!("warning: the image's VOLUME {volume} is in memory, and lost when the guest ends: use -v NAME:{volume}");
+    }
+    Ok(())
+}
+
+/// Warns of each `VOLUME` of a root image that is not on the disk, if there is a disk.
+pub(super) fn warn_of_data_off_the_disk(image: &Tree, mount_points: &[String]) -> anyhow::Result<()> {
+    let absolute = |path: &str| Path::new("/").join(path);
+    let is_on_disk = |volume: &str| mount_points.iter().any(|point| absolute(volume).starts_with(absolute(point)));
+    for volume in container::volumes(image)?.iter().filter(|volume| !mount_points.is_empty() && !is_on_disk(volume)) {
+        note!(
+            "warning: the image declares VOLUME {volume}, but the disk is at {}. What the program writes to {volume} \
+             stays in memory, and is lost when the guest ends: use --volume {volume}",
+            mount_points.join(" and ")
+        );
+    }
+    Ok(())
+}
+
+/// The same warning for a VM that an agent will boot. This computer need not have its root image.
+pub fn warn_of_data_in_memory_for(spec: &Spec) -> anyhow::Result<()> {
+    let (Some(guest @ Guest { root: Some(root), .. }), Some(disk)) = (&spec.guest, &spec.disk) else { return Ok(()) };
+    let program = guest.program()?;
+    if program.is_container {
+        return Ok(());
+    }
+    let images = 1 + disk.parse::<DiskSpec>().context("--disk")?.also.len();
+    let mount_points = program.mounts()?.mount_points(images);
+    match lockstep_machine::image::open(Path::new(root)) {
+        Ok((_, files)) => warn_of_data_off_the_disk(&files, &mount_points)?,
+        Err(_) if program.volumes.is_empty() => note!(
+            "the disk will be at {}. {root} cannot be read here: if its program keeps data elsewhere (VOLUME), name \
+             that directory with --volume",
+            mount_points.join(" and ")
+        ),
+        Err(_) => {}
+    }
+    Ok(())
+}

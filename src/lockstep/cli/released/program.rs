@@ -1,0 +1,107 @@
+//! The methods that the options of a Linux program had in release 0.3. [`Program`] does their work, and later settings
+//! need no place here.
+
+use lockstep_cluster::spec::health_check::HealthCheck;
+use lockstep_cluster::spec::mounts::Mounts;
+use lockstep_cluster::spec::program::Program;
+use lockstep_cluster::spec::root_files::warn_of_data_in_memory;
+use lockstep_image::container::Config;
+use lockstep_image::tree::Tree;
+
+use crate::cli::args::container::ContainerArgs;
+use crate::cli::args::health::HealthArgs;
+use crate::cli::args::linux::LinuxArgs;
+
+type KernelSettings = anyhow::Result<Vec<(&'static str, String)>>;
+
+#[doc(hidden)]
+impl LinuxArgs {
+    pub fn options(&self) -> Vec<String> {
+        // Only a volume can be invalid, and its text is passed on.
+        let mut words = LinuxArgs { volume: Vec::new(), ..self.clone() }.program().unwrap_or_default().options();
+        let volumes = self.volume.iter().flat_map(|volume| ["--volume".into(), volume.clone()]);
+        words.splice(2 * self.env.len()..2 * self.env.len(), volumes);
+        words
+    }
+
+    pub fn from_options(words: &[String]) -> anyhow::Result<Self> {
+        let program = Program::from_options(words)?;
+        let mut args = LinuxArgs::default();
+        args.start.set(&program);
+        args.env = program.env.iter().map(ToString::to_string).collect();
+        args.volume = program.volumes.iter().map(ToString::to_string).collect();
+        (args.workdir, args.user, args.strace) = (program.workdir, program.user, program.strace);
+        Ok(args)
+    }
+}
+
+#[doc(hidden)]
+impl ContainerArgs {
+    fn typed(&self) -> Program {
+        LinuxArgs { start: self.clone(), ..LinuxArgs::default() }.program().unwrap_or_default()
+    }
+
+    fn set(&mut self, program: &Program) {
+        let Program { is_container, host_files_in_root, entrypoint, stop_signal, hostname, health, .. } =
+            program.clone();
+        (self.container, self.host_files_in_root) = (is_container, host_files_in_root);
+        (self.entrypoint, self.stop_signal, self.hostname) = (entrypoint, stop_signal, hostname);
+        self.health = HealthArgs {
+            health_cmd: health.command,
+            health_interval: health.interval.map(|time| time.0),
+            health_timeout: health.timeout.map(|time| time.0),
+            health_start_period: health.start_period.map(|time| time.0),
+            health_start_interval: health.start_interval.map(|time| time.0),
+            health_retries: health.retries,
+            no_healthcheck: health.is_disabled,
+        };
+    }
+
+    pub fn options(&self) -> Vec<String> {
+        self.typed().options()
+    }
+
+    pub fn take_option(&mut self, word: &str) -> bool {
+        let Ok(given) = LinuxArgs::from_options(&[word.into()]) else { return false };
+        let mut program = self.typed();
+        let is_taken = !given.start.options().is_empty() && program.change(given.start.typed()).is_ok();
+        self.set(&program);
+        is_taken
+    }
+
+    pub fn program(&self, config: &Config, words: &[String]) -> Vec<String> {
+        self.typed().command(config, words)
+    }
+
+    pub fn user(&self, given: &Option<String>, config: &Config) -> Option<String> {
+        let mut program = self.typed();
+        program.user.clone_from(given);
+        program.user_in(config)
+    }
+
+    pub fn settings(&self, image: &Tree, mounts: &Mounts, directory: &str) -> KernelSettings {
+        self.typed().kernel_settings(image, mounts, directory)
+    }
+
+    pub fn warn_of_data_in_memory(&self, image: &Tree, mounts: &Mounts, disks: &[String]) -> anyhow::Result<()> {
+        if self.is_disposable { Ok(()) } else { warn_of_data_in_memory(image, mounts, disks) }
+    }
+}
+
+#[doc(hidden)]
+impl HealthArgs {
+    pub fn options(&self) -> Vec<String> {
+        ContainerArgs { health: self.clone(), ..ContainerArgs::default() }.options()
+    }
+
+    pub fn take_option(&mut self, word: &str) -> bool {
+        let mut all = ContainerArgs { health: self.clone(), ..ContainerArgs::default() };
+        let is_taken = (word.starts_with("--health-") || word == "--no-healthcheck") && all.take_option(word);
+        *self = all.health;
+        is_taken
+    }
+
+    pub fn settings(&self, config: &Config, uses_image: bool) -> KernelSettings {
+        HealthCheck::from(self).kernel_settings(config, uses_image)
+    }
+}
