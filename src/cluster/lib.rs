@@ -39,6 +39,14 @@
 //! | [`ingress`] | opens the published ports of all VMs on a host |
 //! | [`logs`] | merges a VM's output from the files of all agents |
 //! | [`recovery`] | the records of a new cluster that one host makes of an old one |
+//! | [`look`], [`json`] | reads the state once for a command, and shows it to programs |
+//! | [`locate`], [`console_output`] | finds a VM's console by its name, and reads it |
+//! | [`volumes`] | creates volumes |
+//! | [`recordings`] | finds and fetches the recordings of a VM |
+//! | [`managed`] | writes an order for the agents, and waits for its result |
+//! | [`protect`], [`update`], [`stop`] | these orders |
+//! | `membership` | how hosts join and leave, and the daemon that runs a host's arbiter and agent |
+//! | `supervisor` | starts the child processes of that daemon and of the agent |
 //! | [`agent`] | the daemon that starts and protects the VMs |
 //! | [`health`] | says what is wrong now, and what the next loss would stop |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
@@ -72,6 +80,7 @@ pub mod owners;
 pub mod paths;
 pub mod placement;
 pub mod process;
+pub mod protect;
 pub mod publish;
 pub mod recordings;
 pub mod records;
@@ -79,7 +88,9 @@ pub mod recovery;
 pub mod side;
 pub mod space;
 pub mod spec;
+pub mod stop;
 pub mod tree;
+pub mod update;
 pub mod versions;
 pub mod view;
 pub mod volumes;

@@ -17,12 +17,12 @@ use crate::agent::advice::advice;
 use crate::agent::times::boots;
 use crate::figures::REPLICA_PATIENCE;
 use crate::follow::Following;
-use crate::look;
 use crate::placement::Placement;
 use crate::records::Side;
 use crate::spec::Spec;
 use crate::view::{Condition, Versioned, View, Vm};
 use crate::write::{Writer, Written};
+use crate::{locate, look};
 
 /// How long a VM must be down without an explanation before it is reported as lost.
 const SURE_AFTER: Duration = Duration::from_millis(500);
@@ -35,10 +35,11 @@ const STARTED_AFTER: Duration = Duration::from_secs(1);
 pub struct Managed {
     following: Following,
     location: String,
+    pub(crate) arbiter: ArbiterUri,
     /// Writes orders for the agents.
     pub writer: Writer,
     /// Whether [`wait`](Self::wait) prints nothing.
-    pub is_quiet: bool,
+    pub(crate) is_quiet: bool,
 }
 
 /// What to wait for.
@@ -56,7 +57,7 @@ pub enum Until {
 /// The error of a guest that cannot boot, or has ended by itself before it had run for [`STARTED_AFTER`].
 #[derive(Debug, thiserror::Error)]
 #[error("{what}. {advice}")]
-pub struct NotStarted {
+pub(crate) struct NotStarted {
     /// What has happened.
     pub what: String,
     advice: String,
@@ -90,6 +91,7 @@ impl Managed {
         let managed = Managed {
             following: Following::start(sessions.clone()),
             location,
+            arbiter: arbiter.clone(),
             writer: Writer::new(sessions),
             is_quiet: false,
         };
@@ -162,6 +164,11 @@ impl Managed {
     /// The state of a VM.
     pub fn vm<'a>(&self, view: &'a View, name: &str) -> anyhow::Result<&'a Vm> {
         view.vms.get(name).with_context(|| format!("there is no VM `{name}` in {} (lockstep vms)", self.location))
+    }
+
+    /// The console ports of a VM's hosts. The host that runs it comes first.
+    pub(crate) async fn consoles(&self, name: &str) -> anyhow::Result<Vec<String>> {
+        Ok(locate::follow(name, &self.arbiter).await?.borrow().clone())
     }
 
     /// The specification of a VM, and its placement on hosts.

@@ -1,32 +1,22 @@
 //! `lockstep protect`: lets the cluster's agents manage a VM, or changes its specification.
 
-mod bootable;
 mod change;
-mod defaults;
-mod image;
 mod network;
-mod ownership;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{anyhow, bail};
 use clap::builder::Resettable;
-use lockstep_cluster::agent::filter::{Fitting, Wanted};
-use lockstep_cluster::agent::times::Times;
-use lockstep_cluster::figures::REPLICA_PATIENCE;
-use lockstep_cluster::managed::{Managed, Until, order};
-use lockstep_cluster::placement::Placement;
-use lockstep_cluster::records::{Document, Host, MAX_BYTES};
+use lockstep_cluster::managed::{Until, order};
+use lockstep_cluster::protect::{Change, Mode, NamedRoot, Request};
 use lockstep_cluster::spec::protection::Quorum;
-use lockstep_cluster::spec::root_files::warn_of_data_in_memory_for;
-use lockstep_cluster::spec::{Card, RestartPolicy, Spec};
-use lockstep_cluster::view::{View, Vm};
-use lockstep_cluster::volumes;
-use lockstep_cluster::write::Written;
+use lockstep_cluster::spec::{RestartPolicy, Spec};
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::net::user::publish::Ports;
-use lockstep_hypervisor::status::Role;
 use lockstep_hypervisor::units;
+use lockstep_image::reference::Reference;
+use lockstep_image::store::Pulled;
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_replication::Method;
 
@@ -36,7 +26,7 @@ use super::args::cluster::ClusterArgs;
 use super::args::keep::KeepLimitArgs;
 use super::args::linux::LinuxArgs;
 use super::args::protection::{ReleaseArgs, method};
-use super::args::pull::PullArgs;
+use super::args::pull::{self, Policy, PullArgs};
 
 /// Let the agents start a VM, protect it, and restore its protection after every loss.
 ///
@@ -64,7 +54,7 @@ use super::args::pull::PullArgs;
 pub struct ProtectArgs {
     /// Name of the VM
     #[arg(value_name = "VM")]
-    pub(super) vm: String,
+    vm: String,
     #[command(flatten)]
     pub(super) cluster: ClusterArgs,
     /// The guest: the name of an application in the built-in image (`lockstep run --guest list`), or the path of an ELF
@@ -75,8 +65,6 @@ pub struct ProtectArgs {
     linux: LinuxArgs,
     #[command(flatten)]
     image: PullArgs,
-    #[arg(skip)]
-    prepared: image::Prepared,
     /// Memory of the guest, in MiB; by default 64, or 1024 for a Linux program
     #[arg(short, long, value_name = "MIB", value_parser = units::within(units::mebibytes, 1.., "MiB"))]
     memory: Option<u64>,
@@ -153,12 +141,6 @@ pub struct ProtectArgs {
     #[allow(rustdoc::broken_intra_doc_links, reason = "in `--help`, brackets mean what may be left out")]
     #[arg(long, value_name = "POLICY", num_args = 0..=1, default_missing_value = "yes", value_parser = restart)]
     restart: Option<(bool, Option<RestartPolicy>)>,
-    /// Whether `lockstep update` boots the VM right after this change.
-    #[arg(skip)]
-    pub(super) is_update: bool,
-    /// Whether the options change the previous settings instead of the present ones.
-    #[arg(skip)]
-    pub(super) is_rollback: bool,
     #[command(flatten)]
     keep: KeepLimitArgs,
     /// Remove settings, before the other options take effect
@@ -192,59 +174,6 @@ fn restart(text: &str) -> Result<(bool, Option<RestartPolicy>), String> {
     }
 }
 
-impl ProtectArgs {
-    /// The specification of a VM that was started by hand.
-    async fn as_it_runs(&self, vm: &Vm) -> anyhow::Result<Spec> {
-        ensure!(
-            self.guest.is_none() && self.linux.root.is_none() && self.image.image.is_none(),
-            "`{}` runs already, so its guest cannot be changed (omit IMAGE, --guest and --root)",
-            self.vm
-        );
-        let side = vm.runner().or_else(|| vm.sides.first()).context("no host runs it")?;
-        let status = request::status(&side.control, REPLICA_PATIENCE)
-            .await
-            .context("cannot ask the host that runs it for its settings")?;
-        let memory_mib = status.memory_mib.or(side.memory_mib).context("its memory is not known yet")?;
-        if status.disk.is_some() && self.disk.is_none() {
-            bail!("`{}` has a disk: give the image's path on the backup's host with --disk", self.vm);
-        }
-        let net = status.net.map(|_| Card::default());
-        ensure!(
-            net.is_some() || self.publish.is_empty(),
-            "`{}` runs without a network card, so it has no ports to publish",
-            self.vm
-        );
-        Ok(Spec { memory_mib, net, ..Spec::default() })
-    }
-}
-
-/// Checks whether there are suitable hosts, including those that the user has named, for a VM that does not run yet.
-/// `may_wait`: its backup's host may come later.
-fn check(view: &View, vm: &str, spec: &Spec, may_wait: bool) -> anyhow::Result<()> {
-    // Failures with an earlier specification exclude no host.
-    let mut view = view.clone();
-    if let Some(vm) = view.vms.get_mut(vm) {
-        vm.placement = None;
-    }
-    let times = Times::default();
-    let fitting = Fitting { view: &view, times: &times };
-    let wanted = |other| Wanted { vm, spec, other };
-    for (named, other) in [(&spec.primary, None), (&spec.backup, spec.primary.as_deref())] {
-        if let Some(host) = named {
-            fitting.fits(&wanted(other), host).with_context(|| format!("host {host} cannot run `{vm}`"))?;
-        }
-    }
-    let primary = fitting.choose(&wanted(spec.backup.as_deref()), spec.primary.as_deref());
-    let primary = primary.map_err(|reasons| anyhow::anyhow!("no host can run `{vm}`: {reasons}"))?;
-    if spec.backups > 0
-        && let Err(reasons) = fitting.choose(&wanted(Some(&primary)), spec.backup.as_deref())
-    {
-        ensure!(may_wait, "`{vm}` would boot only with a backup (--backups), and no host can be one: {reasons}");
-        note!("no host can be its backup yet, and its guest starts only with a backup: {reasons}");
-    }
-    Ok(())
-}
-
 /// Runs `lockstep protect`.
 pub fn run(args: ProtectArgs) -> anyhow::Result<ExitCode> {
     if !lockstep_arbiter::is_name(&args.vm) || args.vm.contains('/') {
@@ -254,122 +183,31 @@ pub fn run(args: ProtectArgs) -> anyhow::Result<ExitCode> {
         );
     }
     let until = (!args.no_wait).then_some(Until::AsSpecified);
-    order(&args.cluster.arbiter, &args.vm, until, async |managed| write(&args, managed).await)
+    let request = args.request(if args.boot_anew { Mode::BootAnew } else { Mode::Change })?;
+    order(&args.cluster.arbiter, &args.vm, until, async |managed| request.write(managed).await)
 }
 
-/// Writes the changed specification.
-pub(super) async fn write(args: &ProtectArgs, managed: &Managed) -> anyhow::Result<Written> {
-    let (view, name) = (managed.view()?, &args.vm);
-    ensure!(
-        view.hosts.values().any(|host| host.record.is_some()),
-        "no agent runs in this cluster: start one on each host (lockstep agent)"
-    );
-    let nothing = Vm::default();
-    let vm = view.vms.get(name).unwrap_or(&nothing);
-    let held = vm.register.as_ref().map_or(0, |claim| claim.generation);
-    let runs = vm.runner().is_some() || vm.sides.iter().any(|side| side.role == Role::Waiting);
-    let before = vm.spec.as_ref();
-    let mut running = match before {
-        Some(before) => Some(before.is.clone()),
-        None if runs => Some(args.as_it_runs(vm).await?),
-        None => None,
-    };
-    let mut wanted = running.as_ref().map_or_else(|| args.defaults(&view), Spec::at_next_boot);
-    if running.is_none() {
-        wanted.id = Some(getrandom::u32()?);
+impl ProtectArgs {
+    /// What these options ask of the cluster.
+    pub(super) fn request(&self, mode: Mode) -> anyhow::Result<Request<'_>> {
+        let mut request = Request::new(&self.vm, mode, self);
+        request.root =
+            self.image.name()?.map(NamedRoot::Container).or(self.linux.root.as_ref().map(|_| NamedRoot::File));
+        request.mounts = self.linux.mounts()?;
+        (request.method, request.disk) = (self.protect, self.disk.as_deref());
+        (request.primary, request.backup) = (self.primary.as_deref(), self.backup.as_deref());
+        Ok(request)
     }
-    if args.is_rollback {
-        wanted = wanted.rolled_back().with_context(|| format!("`{name}` has no previous settings to go back to"))?;
-    }
-    let earlier = wanted.guest.clone();
-    args.change(&mut wanted)?;
-    network::check_others(&view, name, &wanted)?;
-    let changes_at_boot = running.as_ref().is_some_and(|now| now.until_boot_of(&wanted).next_boot.is_some());
-    let has_new_disk = running.as_ref().is_none_or(|running| running.at_next_boot().disk != wanted.disk);
-    if has_new_disk || args.boot_anew || (args.is_update && changes_at_boot) {
-        args.check_volumes(&view, &wanted).await?;
-    }
-    if args.choose_image(&view, earlier, &mut wanted).await? == image::Took::Long {
-        return Ok(Written::Overtaken);
-    }
-    warn_of_data_in_memory_for(&wanted)?;
-    // Agents without a port are of releases that know no such policy, and would ignore it.
-    let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());
-    if let Some((_, Some(_))) = args.restart
-        && let Some(old) = agents.find(|agent| agent.control.is_none())
-    {
-        bail!("the agent of {} is too old for --restart {}: upgrade it first", old.name, wanted.restart_name());
-    }
-    let placement = vm.placement.as_ref();
-    let is_to_boot = vm.runner().is_none()
-        && placement
-            .map_or(!runs && held == 0, |placement| placement.is.boot == Some(held) && placement.is.ended.is_none());
-    let mut booted = None;
-    if args.boot_anew && !(is_to_boot && (runs || is_starting(&view, name, vm))) {
-        ensure!(!runs, "`{name}` runs: there is nothing to boot (lockstep vms)");
-        ensure!(wanted.guest.is_some(), "`{name}` has no guest: use --root or --guest");
-        let number = placement.map_or(0, |placement| placement.is.number) + 1;
-        (running, booted) = (None, Some(Placement { number, boot: Some(held), ..Placement::default() }));
-    } else if running.is_none() {
-        if let Some(claim) = &vm.register {
-            bail!(
-                "{} ran `{name}` before (generation {held}), and no host seems to run it now: if this is true, boot \
-                     it with --boot-anew and --root or --guest",
-                claim.host_name
-            );
-        }
-        ensure!(wanted.guest.is_some(), "there is no VM `{name}` yet: name its image, or use --root or --guest");
-    }
-    if running.is_none() || (is_to_boot && !runs) {
-        check(&view, name, &wanted, true)?;
-    } else if args.is_update {
-        // The program must not be stopped for a boot that cannot be. The hosts that its first boot preferred may be gone.
-        let stops = running.as_ref().filter(|now| runs && now.until_boot_of(&wanted).next_boot.is_some());
-        let anywhere = Spec { primary: args.primary.clone(), backup: args.backup.clone(), ..wanted.clone() };
-        check(&view, name, &anywhere, stops.is_none())?;
-        if let Some(running) = stops {
-            let checked = bootable::check(&view, running, &wanted).await;
-            // As text, so that the exit status is that of a failed update and not `run`'s for a missing program.
-            checked
-                .map_err(|why| anyhow!("`{name}` runs on unchanged, because the new version cannot boot: {why:#}"))?;
-        }
-    }
-    if args.is_rollback {
-        bootable::check_unreplaced(&view, &wanted).await?;
-    }
-    let spec = match running {
-        None => before.map_or_else(|| wanted.clone(), |before| before.is.until_boot_of(&wanted).booted()),
-        Some(mut running) => {
-            // Its owner would believe that the VM survives the loss of all its hosts.
-            ensure!(
-                is_to_boot || args.is_update || wanted.log == running.at_next_boot().log,
-                "`{name}` gets or loses a log only when it boots: use --log-quorum together with --boot-anew, when it \
-                     does not run"
-            );
-            if wanted.guest.is_none() {
-                // It was booted by hand, and these options tell its backups where its devices are.
-                (running.disk, running.net) = (wanted.disk.clone(), wanted.net.clone());
-            }
-            if runs && wanted.keep != running.keep {
-                note!("what `{name}` keeps of its run changes only for replicas that start from now on");
-            }
-            running.until_boot_of(&wanted)
-        }
-    };
-    ensure!(spec.to_bytes().len() <= MAX_BYTES, "the specification of `{name}` is longer than {MAX_BYTES} bytes");
-    // Only a volume that is named now is created: an empty one must not take the place of one that was deleted.
-    volumes::provide_replicated(&args.cluster.arbiter, &args.linux.mounts()?.named).await?;
-    let booted = booted.as_ref().map(|booted| (booted, placement.map(|placement| placement.version)));
-    Ok(managed.writer.specify(name, (&spec, before.map(|before| before.version)), booted).await?)
 }
 
-/// Whether an agent may be starting the VM's first primary, which is not listed yet. It would boot the old guest, so
-/// only the agents can put a new specification into effect.
-fn is_starting(view: &View, name: &str, vm: &Vm) -> bool {
-    let Some(placement) = vm.placement.as_ref().map(|placement| &placement.is) else { return false };
-    let agent = placement.primary.as_ref().and_then(|primary| view.hosts.get(primary)?.record.as_ref());
-    let has_failed = |agent: &Host| agent.failed.get(name).is_some_and(|failure| failure.number == placement.number);
-    !placement.asked && agent.is_some_and(|agent| !has_failed(agent))
+impl Change for ProtectArgs {
+    fn apply(&self, spec: &mut Spec) -> anyhow::Result<()> {
+        self.change(spec)
+    }
+
+    fn pull(&self, name: &Reference) -> anyhow::Result<(Pulled, PathBuf)> {
+        self.image.get()?.map_or_else(|| pull::get(name, Policy::Missing), Ok)
+    }
 }
 
 #[doc(hidden)]

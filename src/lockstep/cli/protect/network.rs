@@ -5,7 +5,6 @@ use std::net::Ipv4Addr;
 use anyhow::{Context, bail, ensure};
 use lockstep_cluster::agent::plug::ROUTER;
 use lockstep_cluster::spec::{Card, Link, Spec};
-use lockstep_cluster::view::View;
 use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_hypervisor::net::user::publish::Ports;
 
@@ -78,18 +77,4 @@ impl ProtectArgs {
         ensure!(!is_built_in || !matches!(card.link(), Link::Routed(_)), "a routed address is for a Linux program");
         PublishArgs { publish: spec.ports().collect() }.check(Some(&as_booted(card, card.link() == Link::User)?))
     }
-}
-
-/// Refuses ports and a routed address that another VM has.
-pub(super) fn check_others(view: &View, name: &str, spec: &Spec) -> anyhow::Result<()> {
-    let others = view.vms.iter().filter(|(other, _)| *other != name);
-    for (other, theirs) in others.filter_map(|(other, vm)| Some((other, &vm.spec.as_ref()?.is))) {
-        if let Some(ports) = spec.ports().find(|ports| theirs.ports().any(|theirs| theirs.collides_with(ports))) {
-            bail!("--publish {ports}: `{other}` has this port (lockstep protect {other} --unset publish)");
-        }
-        if let link @ Some(Link::Routed(address)) = spec.net.as_ref().map(Card::link) {
-            ensure!(theirs.net.as_ref().map(Card::link) != link, "`{other}` has the address {address}");
-        }
-    }
-    Ok(())
 }

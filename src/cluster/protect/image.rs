@@ -2,23 +2,17 @@
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 
 use anyhow::Context;
-use lockstep_cluster::images;
-use lockstep_cluster::spec::root_files::{warn_of_data_in_memory, with_host_files};
-use lockstep_cluster::spec::{Guest, Image, Spec};
-use lockstep_cluster::view::View;
 use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_hypervisor::output::progress_bar;
 use lockstep_image::roots::RootId;
 
-use super::ProtectArgs;
-use crate::cli::args::pull::{self, Policy};
-
-/// The image that the hosts have got. A specification may be written in several attempts.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Prepared(OnceLock<Image>);
+use super::{NamedRoot, Request};
+use crate::images;
+use crate::spec::root_files::{warn_of_data_in_memory, with_host_files};
+use crate::spec::{Guest, Image, Spec};
+use crate::view::View;
 
 /// Whether the cluster's state must be read again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,8 +21,8 @@ pub(super) enum Took {
     Long,
 }
 
-impl ProtectArgs {
-    /// Sets the image of `spec`. It stays that of the `earlier` guest, unless the options name an image or files.
+impl Request<'_> {
+    /// Sets the image of `spec`. It stays that of the `earlier` guest, unless the request names an image or files.
     pub(super) async fn choose_image(
         &self,
         view: &View,
@@ -36,15 +30,15 @@ impl ProtectArgs {
         spec: &mut Spec,
     ) -> anyhow::Result<Took> {
         let Some(guest @ Guest { root: Some(_), .. }) = &mut spec.guest else { return Ok(Took::NoTime) };
-        if let Some(image) = self.prepared.0.get() {
+        if let Some(image) = self.sent.get() {
             guest.image = Some(image.clone());
             return Ok(Took::NoTime);
         }
         let program = guest.program()?;
         let mounts = program.mounts()?;
         let files_before = earlier.unwrap_or_default().program()?.mounts()?.host;
-        let has_new_files = !self.linux.mounts()?.host.is_empty() || mounts.host != files_before;
-        if self.image.image.is_none() && self.linux.root.is_none() && !has_new_files {
+        let has_new_files = !self.mounts.host.is_empty() || mounts.host != files_before;
+        if self.root.is_none() && !has_new_files {
             return Ok(Took::NoTime);
         }
         let (mut file, origin) = self.base(guest)?;
@@ -68,19 +62,20 @@ impl ProtectArgs {
         }
         let image = Image { id: RootId::of(&file)?, origin, is_file };
         send(view, &image, &file).await?;
-        let _ = self.prepared.0.set(image);
+        let _ = self.sent.set(image);
         Ok(Took::Long)
     }
 
     /// The guest's root image without files of `-v`, and the container image that it is made of.
     fn base(&self, guest: &Guest) -> anyhow::Result<(PathBuf, Option<String>)> {
-        let earlier =
-            guest.image.as_ref().and_then(|image| image.origin.as_ref()).filter(|_| self.linux.root.is_none());
-        let (pulled, file) = match (self.image.get()?, earlier) {
-            (Some(named), _) => named,
-            (None, Some(origin)) => pull::get(&origin.parse()?, Policy::Missing)?,
-            (None, None) => return Ok((guest.root.clone().unwrap_or_default().into(), None)),
+        let name = match (&self.root, guest.image.as_ref().and_then(|image| image.origin.as_ref())) {
+            (Some(NamedRoot::Container(name)), _) => name.clone(),
+            (None, Some(origin)) => origin.parse()?,
+            (Some(NamedRoot::File), _) | (None, None) => {
+                return Ok((guest.root.clone().unwrap_or_default().into(), None));
+            }
         };
+        let (pulled, file) = self.change.pull(&name)?;
         Ok((file, pulled.pinned().map(|name| name.to_string())))
     }
 }

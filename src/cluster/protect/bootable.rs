@@ -1,21 +1,51 @@
-//! Checks a VM's next guest before `lockstep update` stops the one that runs: its image, and its program.
+//! Checks that a VM can boot: that hosts fit it, and, before an update stops a guest, the next one's image and program.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use lockstep_cluster::files::{self, Directory, image_name};
-use lockstep_cluster::images;
-use lockstep_cluster::spec::boot::{Root, Unkept};
-use lockstep_cluster::spec::program::Program;
-use lockstep_cluster::spec::{Guest, Spec};
-use lockstep_cluster::view::View;
 use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_hypervisor::output::progress_bar;
 use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
 
+use crate::agent::filter::{Fitting, Wanted};
+use crate::agent::times::Times;
+use crate::files::{self, Directory, image_name};
+use crate::images;
+use crate::spec::boot::{Root, Unkept};
+use crate::spec::program::Program;
+use crate::spec::{Guest, Spec};
+use crate::view::View;
+
+/// Checks whether there are suitable hosts, including those that the user has named, for a VM that does not run yet.
+/// `may_wait`: its backup's host may come later.
+pub(super) fn check_hosts(view: &View, vm: &str, spec: &Spec, may_wait: bool) -> anyhow::Result<()> {
+    // Failures with an earlier specification exclude no host.
+    let mut view = view.clone();
+    if let Some(vm) = view.vms.get_mut(vm) {
+        vm.placement = None;
+    }
+    let times = Times::default();
+    let fitting = Fitting { view: &view, times: &times };
+    let wanted = |other| Wanted { vm, spec, other };
+    for (named, other) in [(&spec.primary, None), (&spec.backup, spec.primary.as_deref())] {
+        if let Some(host) = named {
+            fitting.fits(&wanted(other), host).with_context(|| format!("host {host} cannot run `{vm}`"))?;
+        }
+    }
+    let primary = fitting.choose(&wanted(spec.backup.as_deref()), spec.primary.as_deref());
+    let primary = primary.map_err(|reasons| anyhow::anyhow!("no host can run `{vm}`: {reasons}"))?;
+    if spec.backups > 0
+        && let Err(reasons) = fitting.choose(&wanted(Some(&primary)), spec.backup.as_deref())
+    {
+        ensure!(may_wait, "`{vm}` would boot only with a backup (--backups), and no host can be one: {reasons}");
+        note!("no host can be its backup yet, and its guest starts only with a backup: {reasons}");
+    }
+    Ok(())
+}
+
 /// Fails if it is certain that the guest of `next` cannot boot. `running` shows what is known to work.
-pub(super) async fn check(view: &View, running: &Spec, next: &Spec) -> anyhow::Result<()> {
+pub(super) async fn check_guest(view: &View, running: &Spec, next: &Spec) -> anyhow::Result<()> {
     let Some(guest) = &next.guest else { return Ok(()) };
     let program = guest.program()?;
     if let Some(old) = &running.guest
