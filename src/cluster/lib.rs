@@ -89,6 +89,7 @@ pub mod side;
 pub mod space;
 pub mod spec;
 pub mod stop;
+mod supervisor;
 pub mod tree;
 pub mod update;
 pub mod versions;

@@ -3,7 +3,6 @@
 //! them again.
 
 use std::collections::BTreeMap;
-use std::ffi::{CStr, OsStr};
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io;
 use std::io::ErrorKind::{NotFound, StorageFull};
@@ -15,17 +14,18 @@ use std::time::Duration;
 use lockstep_arbiter::names::{escape, unescape};
 use lockstep_hypervisor::console::stored;
 use lockstep_hypervisor::host::exit_report::{ExitReport, write_atomically};
-use lockstep_machine::os::task;
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 
 use super::reconciler::{Here, Process as State, Started};
 use super::{environment, plug};
 use crate::files::Directory;
 use crate::process::Process;
 use crate::spec::program::Variable;
+use crate::supervisor::{Child, Launch, Lifetime, Supervised};
+
+pub use crate::supervisor::installed_program;
 
 /// The environment variable by which a process knows that an agent has started it.
 pub const MANAGED_VARIABLE: &str = "LOCKSTEP_MANAGED";
@@ -37,14 +37,11 @@ const INGRESS: &str = "ports.ingress";
 /// The file in which the ingress reports the ports that it cannot open.
 const CLOSED_PORTS: &str = "ports.ingress.closed";
 
-/// The mode of the processes' logs and records, which may have a guest's last lines.
-const PRIVATE: u32 = 0o600;
-
-/// Time between two starts of one of them.
+/// The shortest time between two starts of one of them.
 const DAEMON_PAUSE: Duration = Duration::from_secs(3);
 
-/// The program that this process runs, even if its file was replaced or deleted.
-const OWN_PROGRAM: &str = "/proc/self/exe";
+/// The mode of the processes' logs and records, which may have a guest's last lines.
+const PRIVATE: u32 = 0o600;
 
 /// Why a process cannot be started or recorded.
 #[derive(Debug, thiserror::Error)]
@@ -123,8 +120,8 @@ pub struct ProcessTable {
     entries: BTreeMap<String, Entry>,
     /// The ids of the VMs that were [identified](Self::identify).
     ids: BTreeMap<String, u32>,
-    /// The processes that belong to no VM, by their files, and when they were started.
-    daemons: BTreeMap<&'static str, (Process, Option<Instant>)>,
+    /// The processes that belong to no VM, by their files.
+    daemons: BTreeMap<&'static str, Supervised>,
     ended: mpsc::UnboundedSender<String>,
     /// While this file is locked, no other agent can use the directory.
     _lock: File,
@@ -145,20 +142,6 @@ pub fn processes_of(directory: &Path) -> io::Result<Vec<u32>> {
         }
     }
     Ok(found)
-}
-
-/// The path by which this process was started. After an upgrade it leads to the new version, whether the file was
-/// replaced or a symbolic link was changed. (`current_exe` follows the old file instead.)
-pub fn installed_program() -> PathBuf {
-    // SAFETY: the kernel's entry is null, or a C string that lasts as long as the process.
-    let path = unsafe {
-        let path = nix::libc::getauxval(nix::libc::AT_EXECFN) as *const nix::libc::c_char;
-        (!path.is_null()).then(|| CStr::from_ptr(path))
-    };
-    let path = path.and_then(|path| std::path::absolute(OsStr::from_bytes(path.to_bytes())).ok());
-    // The name of a file descriptor, or of another process's program, may lead to anything by now.
-    let lasts = |path: &PathBuf| !path.starts_with("/proc") && !path.starts_with("/dev/fd");
-    path.filter(lasts).unwrap_or_else(|| OWN_PROGRAM.into())
 }
 
 fn unless_missing(error: io::Error) -> io::Result<()> {
@@ -183,7 +166,7 @@ impl ProcessTable {
         let read =
             |file| std::fs::read(directory.join(file)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         // Without a record, or with an unreadable one, the node is started. It refuses to share its data.
-        let daemons = [NODE, INGRESS].map(|file| (file, (read(file).unwrap_or_default(), None))).into();
+        let daemons = [NODE, INGRESS].map(|file| (file, Supervised::new(DAEMON_PAUSE, read(file)))).into();
         let mut table = ProcessTable {
             directory: directory.clone(),
             entries: BTreeMap::new(),
@@ -321,7 +304,8 @@ impl ProcessTable {
         std::fs::remove_file(&path)
             .or_else(unless_missing)
             .map_err(|source| ProcessTableError::Write { path, source })?;
-        let process = self.spawn(vm.clone(), self.log(&vm), &own, (arguments, variables), arbiter)?;
+        let job = Job { name: vm.clone(), log: self.log(&vm), temporary: own, arguments, variables, arbiter };
+        let process = job.start(&self.directory, &self.ended)?.process;
         let pid = process.pid;
         let entry = Entry { vm: vm.clone(), number, boot, primary, process, tap, end: None };
         // If this fails, the process can still be found through its record in the ensemble.
@@ -349,76 +333,15 @@ impl ProcessTable {
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
-    fn keep_daemon(
-        &mut self,
-        file: &'static str,
-        arguments: Vec<String>,
-        arbiter: String,
-    ) -> Result<(), ProcessTableError> {
-        let (process, since) = self.daemons.entry(file).or_default();
-        if process.runs_here() || since.is_some_and(|since| since.elapsed() < DAEMON_PAUSE) {
-            return Ok(());
-        }
-        *since = Some(Instant::now());
+    fn keep_daemon(&mut self, file: &str, arguments: Vec<String>, arbiter: String) -> Result<(), ProcessTableError> {
         // `processes_of` looks for the directory with a slash at its end.
         let (log, temporary) = (self.directory.join(format!("{file}.log")), self.directory.join(""));
-        let process = self.spawn(String::new(), log, &temporary, (arguments, &[]), arbiter)?;
-        let bytes = serde_json::to_vec(&process).expect("strings and numbers can be written");
-        self.daemons.entry(file).or_default().0 = process;
+        let job = Job { name: String::new(), log, temporary, arguments, variables: &[], arbiter };
+        let daemon = self.daemons.get_mut(file).expect("the table has both daemons");
+        let Some(process) = daemon.keep(|| job.start(&self.directory, &self.ended))? else { return Ok(()) };
+        let bytes = serde_json::to_vec(process).expect("strings and numbers can be written");
         let path = self.directory.join(file);
         write_atomically(&path, &bytes).map_err(|source| ProcessTableError::Write { path, source })
-    }
-
-    /// Starts the installed program as a process that outlives the agent. `name` is reported when it ends.
-    fn spawn(
-        &self,
-        name: String,
-        log: PathBuf,
-        temporary: &Path,
-        (arguments, variables): (Vec<String>, &[Variable]),
-        arbiter: String,
-    ) -> Result<Process, ProcessTableError> {
-        let output = OpenOptions::new().create(true).append(true).mode(PRIVATE).open(&log).or_else(|error| {
-            note!("cannot write {}: {error}; the messages of that process are lost", log.display());
-            OpenOptions::new().write(true).open("/dev/null")
-        });
-        let output = output.map_err(|source| ProcessTableError::Write { path: log, source })?;
-        let installed = installed_program();
-        let start = |program: &Path| {
-            let mut command = Command::new(program);
-            command.arg0(&installed).args(&arguments).current_dir("/");
-            command.env("LOCKSTEP_ARBITER", &arbiter).env("TMPDIR", temporary).envs(lockstep_transport::environment());
-            if lockstep_image::cache::directory().is_none() {
-                // The agent's port finds the images that its processes use through the cache's index.
-                command.env("XDG_CACHE_HOME", &self.directory);
-            }
-            command.env(MANAGED_VARIABLE, "1");
-            command.env(stored::DIRECTORY_VARIABLE, Directory::Logs(name.clone()).path(&self.directory));
-            command.stdin(environment::as_input(variables)?).stdout(output.try_clone()?).stderr(output.try_clone()?);
-            // SAFETY: between fork and exec, the closure makes one system call, which does not touch the parent's
-            // memory.
-            unsafe {
-                command.pre_exec(|| {
-                    nix::unistd::setsid()?;
-                    Ok(())
-                })
-            };
-            command.spawn()
-        };
-        // During an upgrade the file may be missing, or still being written. A VM must not wait for its backup then.
-        let started = start(&installed).or_else(|error| {
-            note!("cannot start {}: {error}; starting this agent's own version", installed.display());
-            start(Path::new(OWN_PROGRAM))
-        });
-        let mut child = started.map_err(|source| ProcessTableError::Start { path: installed.clone(), source })?;
-        let process = Process::of(child.id().unwrap_or_default());
-        let ended = self.ended.clone();
-        task::spawn(async move {
-            let _ = child.wait().await;
-            // The agent may have ended in the meantime.
-            let _ = ended.send(name);
-        });
-        Ok(process)
     }
 
     /// Records that a process could not be started.
@@ -427,5 +350,45 @@ impl ProcessTable {
         let end = Some(ExitReport::failure(text));
         let entry = Entry { vm: vm.clone(), number, boot, end, ..Entry::default() };
         self.entries.insert(vm, entry);
+    }
+}
+
+/// A process that outlives the agent.
+struct Job<'a> {
+    /// The VM that it belongs to, if any.
+    name: String,
+    log: PathBuf,
+    temporary: PathBuf,
+    arguments: Vec<String>,
+    variables: &'a [Variable],
+    arbiter: String,
+}
+
+impl Job<'_> {
+    /// Starts it for the agent with this directory. `ended` gets its name after its end.
+    fn start(self, directory: &Path, ended: &mpsc::UnboundedSender<String>) -> Result<Child, ProcessTableError> {
+        let Job { name, log, temporary, arguments, variables, arbiter } = self;
+        let output = OpenOptions::new().create(true).append(true).mode(PRIVATE).open(&log).or_else(|error| {
+            note!("cannot write {}: {error}; the messages of that process are lost", log.display());
+            OpenOptions::new().write(true).open("/dev/null")
+        });
+        let output = output.map_err(|source| ProcessTableError::Write { path: log, source })?;
+        let stored_output = Directory::Logs(name.clone()).path(directory);
+        let prepare = |command: &mut Command| {
+            command.env("LOCKSTEP_ARBITER", &arbiter).env("TMPDIR", &temporary).env(MANAGED_VARIABLE, "1");
+            command.env(stored::DIRECTORY_VARIABLE, &stored_output);
+            if lockstep_image::cache::directory().is_none() {
+                // The agent's port finds the images that its processes use through the cache's index.
+                command.env("XDG_CACHE_HOME", directory);
+            }
+            command.stdin(environment::as_input(variables)?).stdout(output.try_clone()?).stderr(output.try_clone()?);
+            Ok(())
+        };
+        let launch =
+            Launch { arguments: &arguments, lifetime: Lifetime::OutlivesParent, is_realtime: false, prepare: &prepare };
+        let ended = ended.clone();
+        // The agent may have ended by then.
+        let started = launch.start(move || _ = ended.send(name));
+        started.map_err(|source| ProcessTableError::Start { path: installed_program(), source })
     }
 }

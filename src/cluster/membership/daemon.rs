@@ -14,22 +14,22 @@ use lockstep_hypervisor::output::messages;
 use lockstep_hypervisor::output::wait::{self, Wait};
 use lockstep_machine::os::task;
 use lockstep_transport::roster::{self, Kind, Member, Roster, SeatState};
-use nix::libc;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::net::TcpListener;
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::local::{self, AGENT_OPTIONS, DATA, MEMBER_PORT, Membership, PEER_PORT, VM_PORTS};
 use super::port::{self, News};
 use super::record::Arbiters;
 use super::report::Reporter;
 use super::{copies, seats};
-use crate::agent::process_table::{installed_program, processes_of};
+use crate::agent::process_table::processes_of;
 use crate::background::Background;
 use crate::host_report::Service;
+use crate::supervisor::{Launch, Lifetime, Supervised, installed_program};
 
 /// Time between two looks at the processes, and at a group of arbiters that is changing.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -68,7 +68,7 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
     let for_newcomers = Arc::new(OnceLock::new());
     let reporter = Reporter::start(Path::new(DATA)).context("cannot start a thread")?;
     task::spawn(port::serve(listener, for_newcomers.clone(), reporter.clone()));
-    let arbiter = Process { is_realtime: true, ..Process::new(Service::Arbiter, &reporter) };
+    let arbiter = Process::new(Service::Arbiter, &reporter);
     let mut processes = Processes { arbiter, agent: Process::new(Service::Agent, &reporter) };
     let work = async {
         if !catch_up(&me.id).await {
@@ -94,8 +94,8 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
         () = async { while !local::is_being_recovered() { sleep(PAUSE).await } } => Ok(End::SteppedAside),
     };
     // The agent needs the arbiters to take its record away.
-    processes.agent.stop().await;
-    processes.arbiter.stop().await;
+    processes.agent.supervised.stop().await;
+    processes.arbiter.supervised.stop().await;
     if matches!(end, Ok(End::Removed)) {
         // The storage node, the published ports, and replicas that were cut off. They can reach nobody any more.
         for pid in processes_of(&Path::new(DATA).join("agent"))? {
@@ -233,15 +233,15 @@ impl Processes {
             let Some(address) = me.address else { return };
             // The others count on an arbiter until it has left their group, whatever the roster says.
             let seat = me.seat.map(|seat| seat.number.to_string());
-            if self.arbiter.runs() && self.arbiter.purpose != seat && !votes(&roster, address).await {
-                self.arbiter.stop().await;
+            if self.arbiter.supervised.runs() && self.arbiter.purpose != seat && !votes(&roster, address).await {
+                self.arbiter.supervised.stop().await;
             }
-            self.arbiter.start(seat, || arbiter_arguments(&roster, me, address));
+            self.arbiter.keep(seat, || arbiter_arguments(&roster, me, address));
             let purpose = (me.kind == Kind::Host).then(|| me.is_leaving.to_string());
-            if self.agent.purpose != purpose {
-                self.agent.stop().await;
+            if self.agent.purpose.is_some() && self.agent.purpose != purpose {
+                self.agent.supervised.stop().await;
             }
-            self.agent.start(purpose, || agent_arguments(name, me, address));
+            self.agent.keep(purpose, || agent_arguments(name, me, address));
             tokio::select! {
                 _ = timeout(PAUSE, changes.changed()) => {}
                 notice = wait.notice() => note!("{notice}"),
@@ -293,65 +293,37 @@ fn agent_arguments(name: &str, me: &Member, address: IpAddr) -> Vec<String> {
     arguments
 }
 
-/// A child that is started again when it ends, and ends with the daemon.
+/// The arbiter or the agent.
 struct Process {
     service: Service,
     reporter: Arc<Reporter>,
-    child: Option<Child>,
+    supervised: Supervised,
     /// What it was started for.
     purpose: Option<String>,
-    started: Option<Instant>,
-    /// It gets the priority of the replicas' I/O threads. They would keep an arbiter from answering them otherwise.
-    is_realtime: bool,
 }
 
 impl Process {
     fn new(service: Service, reporter: &Arc<Reporter>) -> Self {
-        Process { service, reporter: reporter.clone(), child: None, purpose: None, started: None, is_realtime: false }
-    }
-
-    fn runs(&mut self) -> bool {
-        self.child.take_if(|child| !matches!(child.try_wait(), Ok(None)));
-        self.child.is_some()
+        Process { service, reporter: reporter.clone(), supervised: Supervised::new(RESTART_PAUSE, None), purpose: None }
     }
 
     /// Starts it, if there is a purpose for it and it does not run.
-    fn start(&mut self, purpose: Option<String>, arguments: impl FnOnce() -> Vec<String>) {
-        let must_pause = self.purpose == purpose && self.started.is_some_and(|at| at.elapsed() < RESTART_PAUSE);
-        if purpose.is_none() || self.runs() || must_pause {
+    fn keep(&mut self, purpose: Option<String>, arguments: impl FnOnce() -> Vec<String>) {
+        if purpose.is_none() || self.supervised.runs() {
             return;
         }
-        let mut command = Command::new(installed_program());
-        command.args(arguments()).envs(lockstep_transport::environment()).env_remove("LOCKSTEP_ARBITER");
-        // Ctrl-C is for the daemon, which ends its children in order.
-        command.current_dir("/").stdin(Stdio::null()).process_group(0);
-        if let Ok(relay) = self.reporter.relay(self.service) {
-            command.stderr(relay);
-        }
-        let is_realtime = self.is_realtime;
-        // SAFETY: between fork and exec, the closure only makes system calls, which do not touch the parent's memory.
-        unsafe {
-            command.pre_exec(move || {
-                if is_realtime {
-                    // Without the permission, the replicas have no priority either.
-                    libc::sched_setscheduler(0, libc::SCHED_RR, &libc::sched_param { sched_priority: 1 });
-                }
-                Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?)
-            })
-        };
-        let started =
-            command.spawn().inspect_err(|error| note!("cannot start {}: {error}", installed_program().display()));
-        (self.child, self.purpose, self.started) = (started.ok(), purpose, Some(Instant::now()));
-    }
-
-    async fn stop(&mut self) {
-        if let Some(child) = &mut self.child {
-            if let Some(pid) = child.id() {
-                let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM);
+        self.purpose = purpose;
+        let prepare = |command: &mut Command| {
+            command.env_remove("LOCKSTEP_ARBITER").stdin(Stdio::null());
+            if let Ok(relay) = self.reporter.relay(self.service) {
+                command.stderr(relay);
             }
-            // It ends by itself within `process::DEADLINE`.
-            let _ = child.wait().await;
+            Ok(())
+        };
+        let (lifetime, is_realtime) = (Lifetime::EndsWithParent, self.service == Service::Arbiter);
+        let start = || Launch { arguments: &arguments(), lifetime, is_realtime, prepare: &prepare }.start(|| {});
+        if let Err(error) = self.supervised.keep(start) {
+            note!("cannot start {}: {error}", installed_program().display());
         }
-        self.child = None;
     }
 }

@@ -17,8 +17,8 @@ use super::daemon::{self, End};
 use super::local::{self, DATA, Membership};
 use super::record::Arbiters;
 use super::{copies, join_command, port, seats};
-use crate::agent::process_table::installed_program;
 use crate::look::look_through;
+use crate::supervisor::installed_program;
 use crate::volumes::state_of;
 
 const UNIT: &str = "lockstep-cluster.service";
