@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lockstep_machine::os::task;
 use nix::libc;
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use tokio::process::Command;
 use tokio::task::JoinHandle;

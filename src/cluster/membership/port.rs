@@ -8,9 +8,12 @@
 //! server: a `Greeting`
 //! client: with a token, an `Application`
 //! server: the roster that lists the client
-//! client: as a member, it may send `r`
-//! server: a `HostReport`; an earlier release closes the connection instead
+//! client: as a member, from version 2 on, it may send a `Request`
+//! server: a `HostReport`
 //! ```
+//!
+//! The greeting has the server's [`VERSION`]. A client speaks that or its own, whichever is older, and says which. Release
+//! 0.3 has version 1: it sends no such field, and ignores it.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -35,10 +38,12 @@ use super::record::{Arbiters, Record};
 use super::report::Reporter;
 use crate::host_report::{DISK_PATIENCE, HostReport};
 
+/// The version of these messages.
+const VERSION: u32 = 2;
+
 const MAGIC: &[u8; 8] = b"lockstep";
 const BY_TOKEN: u8 = b't';
 const AS_MEMBER: u8 = b'm';
-const WANTS_REPORT: u8 = b'r';
 
 /// Time limit for a connection to be accepted, and for a member's question.
 const ANSWER_TIME: Duration = Duration::from_secs(3);
@@ -55,6 +60,40 @@ impl Hint {
     const UNKNOWN_TOKEN: u8 = 1;
     const NO_MAJORITY: u8 = 2;
     const REMOVED: u8 = 3;
+}
+
+/// A message with the version of its sender.
+#[derive(Serialize, Deserialize)]
+struct Versioned<T> {
+    #[serde(default = "first_version")]
+    version: u32,
+    #[serde(flatten)]
+    message: T,
+}
+
+fn first_version() -> u32 {
+    1
+}
+
+impl<T> Versioned<T> {
+    /// A message for a peer of this version.
+    fn to(peer: u32, message: T) -> Self {
+        Versioned { version: peer.min(VERSION), message }
+    }
+
+    /// The message of a client, if this release can tell what it means.
+    fn known(self) -> anyhow::Result<T> {
+        let version = self.version;
+        ensure!(version <= VERSION, "it knows version {VERSION} of these requests, and not {version}: upgrade it");
+        Ok(self.message)
+    }
+}
+
+/// What a member asks after the greeting.
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "request", rename_all = "snake_case")]
+enum Request {
+    Report,
 }
 
 /// What a host knows.
@@ -115,11 +154,14 @@ async fn answer(mut socket: TcpStream, arbiters: Option<Arbiters>, reporter: &Re
             let is_removed = roster.removed.contains_key(str::from_utf8(id)?);
             socket.write_u8(if is_removed { Hint::REMOVED } else { Hint::GO_ON }).await?;
             let mut stream = enrolment::accept_member(socket)?;
-            send(&mut stream, &Ok(Greeting { roster, time_s: now_s() })).await?;
-            match stream.read_u8().await {
-                Ok(WANTS_REPORT) => send(&mut stream, &Ok(reporter.report().await)).await,
-                Ok(_) | Err(_) => Ok(()),
-            }
+            send(&mut stream, &Ok(greeting(roster))).await?;
+            // Most members only want the roster.
+            let Ok(request) = receive(&mut stream).await else { return Ok(()) };
+            let report = match Versioned::known(request) {
+                Ok(Request::Report) => Ok(reporter.report().await),
+                Err(error) => Err(error.to_string()),
+            };
+            send(&mut stream, &report).await
         }
         Some((&BY_TOKEN, id)) => {
             let read = async { Some((arbiters.clone()?, arbiters?.read_patiently().await.ok()?)) };
@@ -130,13 +172,18 @@ async fn answer(mut socket: TcpStream, arbiters: Option<Arbiters>, reporter: &Re
             socket.write_u8(Hint::GO_ON).await?;
             let mut stream = token.accept(socket)?;
             let text = |error| format!("{error:#}");
-            let greeting = check_token(&record, &token).map(|()| Greeting { roster: record.roster, time_s: now_s() });
+            let greeting = check_token(&record, &token).map(|()| greeting(record.roster));
             send(&mut stream, &greeting.map_err(text)).await?;
-            let application = receive(&mut stream).await?;
-            send(&mut stream, &admit(&arbiters, &token, application).await.map_err(text)).await
+            let application = Versioned::known(receive(&mut stream).await?);
+            let admitted = async { admit(&arbiters, &token, application?).await };
+            send(&mut stream, &admitted.await.map_err(text)).await
         }
         _ => bail!("it is not lockstep"),
     }
+}
+
+fn greeting(roster: Roster) -> Versioned<Greeting> {
+    Versioned::to(VERSION, Greeting { roster, time_s: now_s() })
 }
 
 fn check_token(record: &Record, token: &Token) -> anyhow::Result<()> {
@@ -225,6 +272,8 @@ async fn open(socket: &mut TcpStream, kind: u8, id: &str) -> anyhow::Result<u8> 
 /// A newcomer's connection to a host that has proved to know the token.
 pub struct Applicant {
     stream: Stream,
+    /// The version of that host.
+    version: u32,
     /// The address from which it reaches that host.
     pub address: IpAddr,
     /// What the host knows.
@@ -251,14 +300,15 @@ impl Applicant {
                 _ => bail!("its answer is not one of this release of lockstep"),
             }
             let mut stream = token.connect(socket).await.context("it cannot prove that it knows the token")?;
-            Ok(Applicant { greeting: receive(&mut stream).await?, stream, address })
+            let Versioned { version, message } = receive(&mut stream).await?;
+            Ok(Applicant { greeting: message, version, stream, address })
         };
         timeout(APPLICATION_TIME, greeted).await.context("it does not answer")?
     }
 
     /// Returns the roster that lists the newcomer.
     pub async fn apply(mut self, application: Application) -> anyhow::Result<Roster> {
-        send(&mut self.stream, &Ok(application)).await?;
+        send(&mut self.stream, &Ok(Versioned::to(self.version, application))).await?;
         timeout(APPLICATION_TIME, receive(&mut self.stream)).await.context("it does not answer")?
     }
 }
@@ -272,13 +322,20 @@ pub enum Answer {
     Removed,
 }
 
+/// A member's connection to a host that has greeted it.
+pub struct Greeted {
+    stream: Stream,
+    /// The version of that host.
+    version: u32,
+}
+
 /// Asks a host as the member with this ID.
 pub async fn ask(host: impl ToSocketAddrs, id: &str) -> anyhow::Result<Answer> {
     Ok(greet(host, id).await?.0)
 }
 
 /// The same. After a greeting, it also returns the connection.
-pub async fn greet(host: impl ToSocketAddrs, id: &str) -> anyhow::Result<(Answer, Option<Stream>)> {
+pub async fn greet(host: impl ToSocketAddrs, id: &str) -> anyhow::Result<(Answer, Option<Greeted>)> {
     let asking = async {
         let mut socket = connect(host).await?;
         let hint = open(&mut socket, AS_MEMBER, id).await?;
@@ -290,16 +347,20 @@ pub async fn greet(host: impl ToSocketAddrs, id: &str) -> anyhow::Result<(Answer
         match receive(&mut stream).await {
             // A host that has not heard of this member yet refuses it too, but without the hint.
             Err(error) if hint == Hint::REMOVED && refuses_keys(&error) => Ok((Answer::Removed, None)),
-            greeting => Ok((Answer::Greeting(greeting?), Some(stream))),
+            Err(error) => Err(error),
+            Ok(Versioned { version, message }) => Ok((Answer::Greeting(message), Some(Greeted { stream, version }))),
         }
     };
     timeout(ANSWER_TIME, asking).await.context("no answer")?
 }
 
-/// Asks a host that has greeted for its report. That of an earlier release is empty. `None`: it does not answer.
-pub async fn ask_for_report(mut stream: Stream) -> Option<HostReport> {
+/// Asks a host that has greeted for its report. That of version 1 is empty. `None`: it does not answer.
+pub async fn ask_for_report(Greeted { mut stream, version }: Greeted) -> Option<HostReport> {
+    if version == first_version() {
+        return Some(HostReport::default());
+    }
     let asking = async {
-        stream.write_u8(WANTS_REPORT).await?;
+        send(&mut stream, &Ok(Versioned::to(version, Request::Report))).await?;
         receive(&mut stream).await
     };
     Some(timeout(DISK_PATIENCE + Duration::from_secs(1), asking).await.ok()?.unwrap_or_default())
@@ -440,6 +501,22 @@ mod tests {
                 super::super::seats::is_settled(&newer);
             }
         }
+    }
+
+    #[test]
+    fn release_0_3_ignores_the_version_and_a_later_one_is_refused_by_name() {
+        let of = |version| json(Versioned { version, message: application() });
+        // That release decodes and encodes the messages without their wrapper.
+        assert_eq!(received::<Application>(&of(VERSION)).unwrap().name, "d");
+        assert_eq!(received::<Greeting>(&json(super::greeting(roster("a1")))).unwrap().roster, roster("a1"));
+        let old: Versioned<Greeting> = received(&json(greeting())).unwrap();
+        assert_eq!((old.version, old.message.roster), (1, greeting().roster));
+
+        let known = |version| received::<Versioned<Application>>(&of(version)).unwrap().known();
+        assert!(known(1).is_ok() && known(VERSION).is_ok());
+        assert!(known(VERSION + 1).unwrap_err().to_string().contains(&format!("not {}", VERSION + 1)));
+        let request = json(Versioned::to(VERSION + 1, Request::Report));
+        assert!(matches!(received::<Versioned<Request>>(&request).unwrap().known(), Ok(Request::Report)));
     }
 
     #[test]

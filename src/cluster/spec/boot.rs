@@ -6,7 +6,6 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use lockstep_hypervisor::files;
 use lockstep_image::container::{self, Config};
 use lockstep_image::program::{ProgramError, USUAL_PATH, check};
 use lockstep_image::tree::Tree;

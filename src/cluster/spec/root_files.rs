@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use lockstep_hypervisor::disk::spec::DiskSpec;
-use lockstep_hypervisor::files;
 use lockstep_image::tree::Tree;
-use lockstep_image::{bind, cache, container, host};
+use lockstep_image::{bind, cache, container};
 
 use super::mounts::{HostFiles, Mounts};
 use super::{Guest, Spec};

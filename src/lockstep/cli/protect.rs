@@ -6,13 +6,12 @@ mod network;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{anyhow, bail};
+use anyhow::bail;
 use clap::builder::Resettable;
 use lockstep_cluster::managed::{Until, order};
 use lockstep_cluster::protect::{Change, Mode, NamedRoot, Request};
 use lockstep_cluster::spec::protection::Quorum;
 use lockstep_cluster::spec::{RestartPolicy, Spec};
-use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::units;
 use lockstep_image::reference::Reference;

@@ -11,7 +11,7 @@ use lockstep_cluster::update::update;
 use lockstep_hypervisor::process::{GRACE, runtime};
 use lockstep_hypervisor::units;
 
-use super::protect::{self, ProtectArgs};
+use super::protect::ProtectArgs;
 
 /// Give a VM a new image or setting: says what changes, stops its program, and boots it again.
 ///

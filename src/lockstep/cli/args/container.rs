@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use lockstep_cluster::spec::boot::signal_number;
 use lockstep_hypervisor::files;
-use lockstep_image::container;
 
 use super::health::HealthArgs;
 
