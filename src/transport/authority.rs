@@ -9,7 +9,7 @@ use rcgen::{
     PKCS_ECDSA_P256_SHA256, SanType,
 };
 
-use crate::Role;
+use crate::{Keys, Role};
 
 /// How long an authority's certificate is valid.
 pub const AUTHORITY_TIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -74,11 +74,16 @@ impl Authority {
         self.certificate_for(now..now + AUTHORITY_TIME)
     }
 
-    pub(crate) fn certificate_for(&self, valid: Range<SystemTime>) -> Result<String, IssueError> {
+    fn certificate_for(&self, valid: Range<SystemTime>) -> Result<String, IssueError> {
         let mut parameters = self.parameters.clone();
         parameters.not_before = (valid.start - CLOCK_DIFFERENCE).into();
         parameters.not_after = valid.end.into();
         Ok(parameters.self_signed(self.issuer.key())?.pem())
+    }
+
+    /// Makes keys that trust no other authority.
+    pub fn keys_of_its_own(&self, name: &str, roles: &[Role], valid: Range<SystemTime>) -> Result<Keys, IssueError> {
+        Ok(Keys { pem: self.issue(name, roles, valid.clone(), &self.certificate_for(valid)?)? })
     }
 
     /// Makes a private key and a certificate for `name`, in PEM, and adds `trusted`: the certificates of the

@@ -15,10 +15,11 @@ use tokio::net::TcpStream;
 use crate::authority::{Authority, IssueError};
 use crate::roster::{KEYS_HEADING, Kind};
 use crate::tls::{self, Identity};
-use crate::{Role, Service, Stream};
+use crate::{Keys, Role, Service, Stream};
 
-/// The length of a member's or a token's ID.
-pub const ID_LETTERS: usize = 16;
+#[doc(hidden)]
+pub use crate::Keys as MemberKeys;
+pub use crate::key_file::ID_LETTERS;
 
 /// The service of a host's port for newcomers and members.
 const SERVICE: Service = Service::ArbiterClients;
@@ -48,44 +49,17 @@ pub fn new_id() -> String {
     hex(&random::<{ ID_LETTERS / 2 }>())
 }
 
-/// The keys of a member.
-pub struct MemberKeys {
-    /// The content of their file.
-    pub pem: String,
-}
-
-impl MemberKeys {
-    /// Makes new ones. The private key of their authority signs once, and is forgotten.
+impl Keys {
+    /// Makes the keys of a new member. The private key of their authority signs once, and is forgotten.
     pub fn new(kind: Kind) -> Result<Self, IssueError> {
         let roles: &[Role] = match kind {
             Kind::Host => &Role::ALL,
             Kind::Witness => &[Role::Arbiter, Role::Operator],
             Kind::Operator => &[Role::Operator],
         };
-        let (id, authority) = (new_id(), Authority::new()?);
-        let keys = authority.issue(&format!("member-{id}"), roles, always(), &authority.certificate_for(always())?)?;
-        Ok(MemberKeys { pem: format!("{KEYS_HEADING}{id} {kind:?}\n{keys}") })
-    }
-
-    /// Reads a file of keys. `None`: they are not a member's.
-    pub fn from_pem(pem: String) -> Option<Self> {
-        pem.strip_prefix(KEYS_HEADING)?.get(..ID_LETTERS)?;
-        Some(MemberKeys { pem })
-    }
-
-    /// Their ID.
-    pub fn id(&self) -> &str {
-        &self.pem[KEYS_HEADING.len()..][..ID_LETTERS]
-    }
-
-    /// Whether they were made for this kind of member.
-    pub fn are_for(&self, kind: Kind) -> bool {
-        self.pem.lines().next().is_some_and(|heading| heading.ends_with(&format!(" {kind:?}")))
-    }
-
-    /// The certificate of their authority, in PEM.
-    pub fn authority(&self) -> &str {
-        &self.pem[self.pem.rfind("-----BEGIN CERTIFICATE").unwrap_or(self.pem.len())..]
+        let id = new_id();
+        let Keys { pem } = Authority::new()?.keys_of_its_own(&format!("member-{id}"), roles, always())?;
+        Ok(Keys { pem: format!("{KEYS_HEADING}{id} {kind:?}\n{pem}") })
     }
 }
 
@@ -116,11 +90,9 @@ impl Token {
 
     fn identity(&self) -> io::Result<Identity> {
         let seed = digest(&SHA256, format!("lockstep token key {}", self.0).as_bytes());
-        let issue = || {
-            let authority = Authority::from_der(&[KEY_PREFIX, seed.as_ref()].concat())?;
-            authority.issue("token", &[SERVICE.server()], always(), &authority.certificate_for(always())?)
-        };
-        Identity::new(issue().map_err(io::Error::other)?.as_bytes()).map_err(io::Error::other)
+        let authority = Authority::from_der(&[KEY_PREFIX, seed.as_ref()].concat());
+        let keys = authority.and_then(|authority| authority.keys_of_its_own("token", &[SERVICE.server()], always()));
+        Identity::new(keys.map_err(io::Error::other)?.pem.as_bytes()).map_err(io::Error::other)
     }
 
     /// Begins TLS with a server that must have this token too.

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use crate::Settings;
 use crate::tls::Identity;
+use crate::{Keys, Settings};
 
 /// Why this host cannot prove who it is.
 #[derive(Debug, thiserror::Error)]
@@ -63,7 +63,7 @@ pub fn environment() -> Vec<(&'static str, OsString)> {
 
 /// The file with this process's keys.
 pub fn path() -> PathBuf {
-    let own = || std::env::home_dir().map(|home| home.join(".config/lockstep/keys.pem")).filter(|keys| keys.exists());
+    let own = || Keys::user_path().filter(|keys| keys.exists());
     settings().keys.or_else(own).unwrap_or_else(|| crate::roster::HOST_KEYS.into())
 }
 
@@ -131,7 +131,7 @@ fn read(path: &Path, known: Option<Version>) -> Result<Option<(Version, Arc<Iden
     if file.mode() & 0o004 != 0 {
         return Err(KeysError::Exposed(path.display().to_string()));
     }
-    let pem = std::fs::read(path).map_err(unreadable)?;
-    let identity = Identity::new(&pem).map_err(|reason| KeysError::Invalid { path: path.into(), reason })?;
+    let Keys { pem } = Keys::read(path).map_err(unreadable)?;
+    let identity = Identity::new(pem.as_bytes()).map_err(|reason| KeysError::Invalid { path: path.into(), reason })?;
     Ok(Some((version(&file), Arc::new(identity))))
 }

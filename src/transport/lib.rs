@@ -5,7 +5,7 @@
 //! are plain text: whoever can read them can also read the memory of the processes. There the kernel says who the
 //! client's user is, and a [`Stranger`] needs keys too.
 //!
-//! A process has one identity, because it has one set of keys: a file with its private key, its certificate and the
+//! A process has one identity, because it has one set of [`Keys`]: a file with its private key, its certificate and the
 //! certificate of the site's authority. A new version of the file is used for the next connection. The members of a
 //! [`roster`] trust each other instead of a common authority.
 
@@ -15,12 +15,15 @@ pub mod authority;
 #[cfg(feature = "tls")]
 pub mod enrolment;
 pub mod roster;
+#[cfg(feature = "tls")]
+pub mod site;
 #[cfg(not(feature = "tls"))]
 #[path = "no_tls.rs"]
 mod tls;
 #[cfg(feature = "tls")]
 mod tls;
 
+mod key_file;
 mod keys;
 mod local;
 mod program;
@@ -39,6 +42,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, ToSocketAddrs};
 use tokio::time::timeout;
 
+pub use key_file::Keys;
 pub use keys::{KeysError, check_keys, configure, environment, path as keys_path, settings};
 pub use local::{Stranger, USERS_VARIABLE, check_peer, listening_user, trust_users};
 pub use program::program_version;

@@ -12,7 +12,8 @@ use anyhow::{Context, bail, ensure};
 use lockstep_hypervisor::process::runtime;
 use lockstep_machine::machine::vcpu;
 use lockstep_store::nbd;
-use lockstep_transport::enrolment::{self, MemberKeys, Token};
+use lockstep_transport::Keys;
+use lockstep_transport::enrolment::{self, Token};
 use lockstep_transport::roster::{self, ARBITER_PORT, HOST_KEYS, Kind, Member, Roster, Seat, SeatState};
 
 use super::join_command;
@@ -151,7 +152,7 @@ fn check_clock(theirs_s: u64, ours_s: u64) -> anyhow::Result<()> {
 }
 
 /// Makes and stores new keys. What a former membership has left must not mix with the new one.
-fn new_keys(kind: Kind) -> anyhow::Result<MemberKeys> {
+fn new_keys(kind: Kind) -> anyhow::Result<Keys> {
     if kind != Kind::Operator {
         local::lock_daemon(DAEMON_PATIENCE)?.context("this host's daemon of an earlier cluster still runs: end it")?;
         if Path::new(DATA).exists() {
@@ -161,13 +162,12 @@ fn new_keys(kind: Kind) -> anyhow::Result<MemberKeys> {
         }
     }
     local::forget_cluster()?;
-    let (keys, path) = (MemberKeys::new(kind)?, local::keys_path());
-    roster::write_durably(&path, keys.pem.as_bytes(), 0o600)
-        .with_context(|| format!("cannot write {}", path.display()))?;
+    let (keys, path) = (Keys::new(kind)?, local::keys_path());
+    keys.write(&path).with_context(|| format!("cannot write {}", path.display()))?;
     Ok(keys)
 }
 
-fn entry(keys: &MemberKeys, kind: Kind, address: Option<IpAddr>) -> Member {
+fn entry(keys: &Keys, kind: Kind, address: Option<IpAddr>) -> Member {
     Member { id: keys.id().into(), kind, address, authority: keys.authority().into(), seat: None, is_leaving: false }
 }
 
@@ -212,8 +212,10 @@ pub fn join(contact: Contact, newcomer: &Newcomer, is_witness: bool) -> anyhow::
 
 /// Gives this user an operator's key, and returns its name.
 pub fn login(contact: Contact, name: Option<String>) -> anyhow::Result<String> {
-    let home = || std::env::home_dir().map(|home| home.join(".config/lockstep/keys.pem"));
-    let keys = lockstep_transport::settings().keys.or_else(home).context("there is no home directory: use --keys")?;
+    let keys = lockstep_transport::settings()
+        .keys
+        .or_else(Keys::user_path)
+        .context("there is no home directory: use --keys")?;
     let is_host = Path::new(HOST_KEYS).with_file_name("cluster.json").exists();
     ensure!(
         keys != Path::new(HOST_KEYS) && !(is_host && nix::unistd::geteuid().is_root()),

@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, ensure};
-use lockstep_transport::Settings;
-use lockstep_transport::enrolment::MemberKeys;
 use lockstep_transport::roster::{self, HOST_KEYS, Roster};
+use lockstep_transport::{Keys, Settings};
 
 /// The port of an arbiter, for the other arbiters.
 pub const PEER_PORT: u16 = 7710;
@@ -56,10 +55,10 @@ pub fn keys_path() -> PathBuf {
 }
 
 /// This process's keys. `None`: there are none yet.
-pub fn keys() -> anyhow::Result<Option<MemberKeys>> {
+pub fn keys() -> anyhow::Result<Option<Keys>> {
     let path = keys_path();
-    match std::fs::read_to_string(&path) {
-        Ok(pem) => MemberKeys::from_pem(pem).map(Some).with_context(|| {
+    match Keys::read(&path) {
+        Ok(keys) => Keys::from_pem(keys.pem).map(Some).with_context(|| {
             format!(
                 "{} has keys of a site that was set up by hand (lockstep keys): if nothing uses them any more, move \
                  that file away",

@@ -429,7 +429,7 @@ pub fn heed(known: &Roster, answers: &BTreeMap<String, Answer>) -> anyhow::Resul
 
 #[cfg(test)]
 mod tests {
-    use lockstep_transport::enrolment::MemberKeys;
+    use lockstep_transport::Keys;
     use proptest::prelude::*;
 
     use super::super::seats::tests::roster;
@@ -446,7 +446,7 @@ mod tests {
     }
 
     fn application() -> Application {
-        let keys = MemberKeys::new(Kind::Host).unwrap();
+        let keys = Keys::new(Kind::Host).unwrap();
         let member = roster("d").members.remove("d").unwrap();
         let member = Member { id: keys.id().into(), authority: keys.authority().into(), ..member };
         let application = Application { name: "d".into(), member, ports: vec![PROBES as u16] };

@@ -1,24 +1,14 @@
 //! `lockstep keys`: makes the keys with which hosts prove to each other who they are.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, ensure};
-use lockstep_hypervisor::files;
+use anyhow::Context;
 use lockstep_transport::Role;
-use lockstep_transport::authority::Authority;
-use tempfile::NamedTempFile;
+use lockstep_transport::site::{Site, install};
 
 use super::print;
-
-/// The largest accepted size of a file with keys.
-const MAX_BYTES: u64 = 1 << 20;
-
-/// Installs its input as the host's keys. The old ones stay until the new ones are complete.
-const INSTALL: &str = "umask 077 && mkdir -p /etc/lockstep && cat >/etc/lockstep/keys.new && \
-                       mv /etc/lockstep/keys.new /etc/lockstep/keys.pem";
 
 /// Make the keys with which hosts prove to each other who they are.
 ///
@@ -84,30 +74,17 @@ pub fn run(args: KeysArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn init(directory: &Path) -> anyhow::Result<()> {
-    let authority = Authority::new()?;
-    std::fs::create_dir(directory)
-        .with_context(|| format!("cannot make the directory {} for a new site", directory.display()))?;
-    write(&directory.join("authority.crt"), &authority.certificate(SystemTime::now())?)?;
-    write(&directory.join("authority.key"), &authority.key())?;
+    Site::create(directory)?;
     print(&format!("{} has the authority of a new site. Keep it secret, and keep a copy.\n", directory.display()))?;
     Ok(())
 }
 
 fn issue(args: &IssueArgs) -> anyhow::Result<()> {
-    let read = |name: &str| -> anyhow::Result<String> {
-        let path = args.directory.join(name);
-        let bytes = files::read(&path, MAX_BYTES).context("`lockstep keys init` makes the authority of a site");
-        String::from_utf8(bytes?).with_context(|| format!("{} is no text", path.display()))
-    };
-    let trusted = read("authority.crt")?;
-    let authority = Authority::from_key(&read("authority.key")?)?;
-    let now = SystemTime::now();
+    let (site, now) = (Site::open(&args.directory)?, SystemTime::now());
     let end = now.checked_add(args.valid).filter(|_| args.valid.as_secs() < 100 * 365 * 24 * 3600);
     let end = end.context("--valid is at most 100 years")?;
     for name in &args.names {
-        let keys = authority.issue(name, &args.role, now..end, &trusted)?;
-        let path = args.directory.join(format!("{name}.pem"));
-        write(&path, &keys)?;
+        let (keys, path) = site.issue(name, &args.role, now..end)?;
         if args.install {
             install(name, &keys)?;
         }
@@ -116,26 +93,5 @@ fn issue(args: &IssueArgs) -> anyhow::Result<()> {
         let until = end.split('T').next().unwrap_or_default();
         print(&format!("{}: {name}, {}, until {until}\n", path.display(), roles.join(" and ")))?;
     }
-    Ok(())
-}
-
-/// Writes a file that only its owner can read.
-fn write(path: &Path, text: &str) -> anyhow::Result<()> {
-    let write = || -> anyhow::Result<()> {
-        let mut file = NamedTempFile::new_in(path.parent().context("it has no directory")?)?;
-        file.write_all(text.as_bytes())?;
-        file.persist(path)?;
-        Ok(())
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))
-}
-
-fn install(name: &str, keys: &str) -> anyhow::Result<()> {
-    let mut ssh = Command::new("ssh");
-    let mut ssh =
-        ssh.args([&format!("root@{name}"), INSTALL]).stdin(Stdio::piped()).spawn().context("cannot run ssh")?;
-    // If ssh has ended already, its status says why.
-    let _ = ssh.stdin.take().map(|mut input| input.write_all(keys.as_bytes()));
-    ensure!(ssh.wait()?.success(), "ssh could not install the keys on {name}");
     Ok(())
 }

@@ -12,38 +12,30 @@ pub fn provide() -> anyhow::Result<()> {
 
 #[cfg(feature = "tls")]
 mod with_tls {
-    use std::io::Write;
     use std::path::{Path, PathBuf};
     use std::sync::{Mutex, PoisonError};
     use std::time::{Duration, SystemTime};
 
     use anyhow::Context;
     use lockstep_transport::authority::Authority;
-    use lockstep_transport::{Role, Settings, configure};
+    use lockstep_transport::{Keys, Role, Settings, configure};
     use nix::libc;
     use tempfile::NamedTempFile;
 
-    struct Keys {
-        file: PathBuf,
-        own: String,
-        authority: String,
-    }
-
-    static KEYS: Mutex<Option<Keys>> = Mutex::new(None);
+    /// The keys, and their file.
+    static KEYS: Mutex<Option<(Keys, PathBuf)>> = Mutex::new(None);
 
     /// Gives this process, and those that it starts, keys with all roles. They exist as long as this process.
     pub fn provide() -> anyhow::Result<()> {
         let mut keys = KEYS.lock().unwrap_or_else(PoisonError::into_inner);
         if keys.is_none() {
-            let (site, now) = (Authority::new()?, SystemTime::now());
+            let now = SystemTime::now();
             let valid = now..now + Duration::from_secs(100 * 24 * 3600);
-            let authority = site.certificate(now)?;
-            let own = site.issue("test-bed", &Role::ALL, valid, &authority)?;
-            let mut file = NamedTempFile::new()?;
-            file.write_all(own.as_bytes())?;
-            let file = file.into_temp_path().keep()?;
+            let own = Authority::new()?.keys_of_its_own("test-bed", &Role::ALL, valid)?;
+            let file = NamedTempFile::new()?.into_temp_path().keep()?;
+            std::fs::write(&file, &own.pem)?;
             configure(Settings { keys: Some(file.clone()), insecure_plaintext: false });
-            *keys = Some(Keys { file, own, authority });
+            *keys = Some((own, file));
             // SAFETY: the function may be called at any time, and does not panic.
             unsafe { libc::atexit(remove) };
         }
@@ -52,16 +44,18 @@ mod with_tls {
 
     /// Removes the file when the process ends.
     extern "C" fn remove() {
-        if let Some(keys) = &*KEYS.lock().unwrap_or_else(PoisonError::into_inner) {
-            let _ = std::fs::remove_file(&keys.file);
+        if let Some((_, file)) = &*KEYS.lock().unwrap_or_else(PoisonError::into_inner) {
+            let _ = std::fs::remove_file(file);
         }
     }
 
     /// Writes the same keys to the files that QEMU's programs and libnbd expect in a directory.
     pub fn write_for_qemu(directory: &Path) -> anyhow::Result<()> {
         let keys = KEYS.lock().unwrap_or_else(PoisonError::into_inner);
-        let Keys { own, authority, .. } = keys.as_ref().context("there are no keys yet")?;
-        for (name, text) in [("ca-cert.pem", authority), ("client-cert.pem", own), ("client-key.pem", own)] {
+        let (own, _) = keys.as_ref().context("there are no keys yet")?;
+        for (name, text) in
+            [("ca-cert.pem", own.authority()), ("client-cert.pem", &own.pem), ("client-key.pem", &own.pem)]
+        {
             std::fs::write(directory.join(name), text)?;
         }
         Ok(())
