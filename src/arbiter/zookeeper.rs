@@ -95,19 +95,19 @@ impl Session {
 }
 
 /// A server, and the session that is kept open through it.
-pub struct Link {
+pub struct ServerSession {
     address: String,
     session: watch::Receiver<Option<Session>>,
     health: watch::Receiver<Health>,
 }
 
-impl Link {
+impl ServerSession {
     /// Keeps a session through the server at `address` open, with a task on `io`, until the link is dropped.
     fn keep(io: &Handle, address: String, uri: &EnsembleUri, changes: watch::Sender<()>) -> Arc<Self> {
         let (session_here, session) = watch::channel(None);
         let (health_here, health) = watch::channel(Err(Silence::Connecting));
         io.spawn(task::any(keep(address.clone(), uri.clone(), session_here, health_here, changes)));
-        Arc::new(Link { address, session, health })
+        Arc::new(ServerSession { address, session, health })
     }
 
     /// Returns the session. Waits until there is one.
@@ -134,7 +134,7 @@ impl Link {
     }
 }
 
-impl Server for Link {
+impl Server for ServerSession {
     fn address(&self) -> &str {
         &self.address
     }
@@ -263,7 +263,7 @@ async fn connect(
 
 /// Sessions to the servers of an ensemble, and the path of lockstep's data there.
 pub struct Sessions {
-    ensemble: Ensemble<Link>,
+    ensemble: Ensemble<ServerSession>,
     root: String,
     /// Changes whenever a session was opened.
     opened: watch::Receiver<()>,
@@ -275,7 +275,7 @@ impl Sessions {
         let io = Io::start().map_err(ArbiterError::Thread)?;
         let (changes, opened) = watch::channel(());
         let (handle, linked) = (io.handle().clone(), uri.clone());
-        let link = move |server| Link::keep(&handle, server, &linked, changes.clone());
+        let link = move |server| ServerSession::keep(&handle, server, &linked, changes.clone());
         let named = uri.servers.iter().filter(|_| !uri.is_own_cluster());
         let links = named.map(|server| link(server.to_string())).collect();
         let ensemble = Ensemble::new(io, links, ArbiterUri::ZooKeeper(uri.clone()).to_string());
@@ -286,11 +286,11 @@ impl Sessions {
     }
 
     /// Returns any open session; waits if there is none. Uses the server `but` only if there is no other.
-    pub async fn any(&self, but: Option<&str>) -> (Arc<Link>, Session) {
+    pub async fn any(&self, but: Option<&str>) -> (Arc<ServerSession>, Session) {
         let mut opened = self.opened.clone();
         loop {
             opened.borrow_and_update();
-            let open = |link: &Arc<Link>| link.session.borrow().clone().map(|session| (link.clone(), session));
+            let open = |link: &Arc<ServerSession>| link.session.borrow().clone().map(|session| (link.clone(), session));
             let mut all: Vec<_> = self.ensemble.present().borrow().iter().filter_map(open).collect();
             all.sort_by_key(|(link, _)| Some(link.address()) == but);
             match all.into_iter().next() {
@@ -322,7 +322,7 @@ impl Sessions {
     }
 
     /// One link for each server that the URI names.
-    pub fn links(&self) -> &[Arc<Link>] {
+    pub fn links(&self) -> &[Arc<ServerSession>] {
         self.ensemble.servers()
     }
 }
@@ -515,3 +515,6 @@ impl Node {
         }
     }
 }
+
+#[doc(hidden)]
+pub use self::ServerSession as Link;

@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::view::View;
-use crate::records::Side;
+use crate::records::Replica;
 use crate::view::Vm;
 
 /// How many replicas are asked at the same time. Each needs a connection.
@@ -25,8 +25,8 @@ pub type Figures = BTreeMap<String, Result<Box<Status>, String>>;
 pub async fn ask(view: &View, patience: Duration) -> Figures {
     let places = Arc::new(Semaphore::new(AT_ONCE));
     let mut asking = JoinSet::new();
-    for side in view.vms.values().flat_map(|vm| &vm.sides) {
-        let (address, vm, places) = (side.control.clone(), side.vm.clone(), places.clone());
+    for replica in view.vms.values().flat_map(|vm| &vm.sides) {
+        let (address, vm, places) = (replica.control.clone(), replica.vm.clone(), places.clone());
         asking.spawn(task::any(async move {
             let _place = places.acquire().await;
             let status = request::status(&address, patience).await;
@@ -46,8 +46,8 @@ pub async fn ask(view: &View, patience: Duration) -> Figures {
 pub const REPLICA_PATIENCE: Duration = Duration::from_millis(500);
 
 /// The status of a replica, if its host has answered.
-pub fn status_of<'a>(figures: &'a Figures, side: &Side) -> Option<&'a Status> {
-    figures.get(&side.control)?.as_deref().ok()
+pub fn status_of<'a>(figures: &'a Figures, replica: &Replica) -> Option<&'a Status> {
+    figures.get(&replica.control)?.as_deref().ok()
 }
 
 /// How far its backup is behind, in nanoseconds.

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::agent::advice::advice;
 use crate::figures::{Figures, lag, status_of};
 use crate::health::{Assessment, Observation, Subject};
-use crate::records::Side;
+use crate::records::Replica;
 use crate::spec::Spec;
 use crate::view::{HostView, Versioned, View, Vm};
 
@@ -34,12 +34,12 @@ pub fn assessed_vm_json(seen: &Observation, health: &Assessment, name: &str) -> 
 
 /// A VM's records and figures, for programs.
 pub fn vm_json(view: &View, name: &str, vm: &Vm, figures: &Figures) -> Value {
-    let side = |side: &Side| {
+    let replica = |replica: &Replica| {
         json!({
-            "record": side,
-            "over": vm.is_over(side),
-            "status": status_of(figures, side),
-            "unreachable": figures.get(&side.control).and_then(|answer| answer.as_ref().err()),
+            "record": replica,
+            "over": vm.is_over(replica),
+            "status": status_of(figures, replica),
+            "unreachable": figures.get(&replica.control).and_then(|answer| answer.as_ref().err()),
         })
     };
     let register = vm.register.as_ref().map(|claim| {
@@ -55,19 +55,19 @@ pub fn vm_json(view: &View, name: &str, vm: &Vm, figures: &Figures) -> Value {
         "name": name,
         "condition": vm.condition(),
         "degraded": vm.degraded_volume().is_some(),
-        "volume": vm.runner().and_then(|side| side.volume.as_ref()),
+        "volume": vm.runner().and_then(|replica| replica.volume.as_ref()),
         "generation": vm.generation(),
-        "runs_on": vm.runner().map(|side| &side.host),
-        "backups": vm.backups().map(|side| &side.host).collect::<Vec<_>>(),
+        "runs_on": vm.runner().map(|replica| &replica.host),
+        "backups": vm.backups().map(|replica| &replica.host).collect::<Vec<_>>(),
         "lag_ns": lag(vm, figures),
-        "machine_log": vm.runner().and_then(|side| status_of(figures, side)?.machine_log.as_ref()),
+        "machine_log": vm.runner().and_then(|replica| status_of(figures, replica)?.machine_log.as_ref()),
         "register": register,
         "spec": vm.spec.as_ref().map(|spec| spec.is.at_next_boot().without_secrets()),
         "running_spec": vm.spec.as_ref().filter(|spec| spec.is.next_boot.is_some()).map(running).map(Spec::without_secrets),
         "previous_spec": vm.spec.as_ref().and_then(|spec| spec.is.rolled_back()).map(Spec::without_secrets),
         "placement": vm.placement.as_ref().map(|placement| &placement.is),
         "advice": advice(view, name),
-        "sides": vm.sides.iter().map(side).collect::<Vec<_>>(),
+        "sides": vm.sides.iter().map(replica).collect::<Vec<_>>(),
     })
 }
 

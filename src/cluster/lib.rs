@@ -22,7 +22,7 @@
 //! | [`records`] | the records of replicas and hosts |
 //! | [`process`] | the process that a record belongs to, and whether it still runs |
 //! | [`publish`] | keeps a record in the ensemble while its process runs |
-//! | [`side`] | the record of a primary or a backup |
+//! | [`replica`] | the record of a primary or a backup |
 //! | [`spec`], [`placement`] | what a VM's owner wants, and the hosts of its replicas |
 //! | [`tree`] | reads the nodes once |
 //! | [`view`] | combines the nodes into one view |
@@ -85,7 +85,7 @@ pub mod publish;
 pub mod recordings;
 pub mod records;
 pub mod recovery;
-pub mod side;
+pub mod replica;
 pub mod space;
 pub mod spec;
 pub mod stop;
@@ -96,6 +96,9 @@ pub mod versions;
 pub mod view;
 pub mod volumes;
 pub mod write;
+
+#[doc(hidden)]
+pub use replica as side;
 
 use lockstep_arbiter::ArbiterError;
 use zookeeper_client as zk;

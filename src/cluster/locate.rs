@@ -49,7 +49,7 @@ pub async fn follow(name: &str, uri: &ArbiterUri) -> anyhow::Result<Consoles> {
 
 /// Console ports of a VM's hosts. The host that runs it comes first.
 fn consoles_in(view: &View, name: &str) -> Vec<String> {
-    view.vms.get(name).into_iter().flat_map(|vm| &vm.sides).map(|side| side.control.clone()).collect()
+    view.vms.get(name).into_iter().flat_map(|vm| &vm.sides).map(|replica| replica.control.clone()).collect()
 }
 
 /// Publishes a changed list. An empty list is ignored, because the last known host may be the first to come back.

@@ -18,7 +18,7 @@ use crate::agent::times::boots;
 use crate::figures::REPLICA_PATIENCE;
 use crate::follow::Following;
 use crate::placement::Placement;
-use crate::records::Side;
+use crate::records::Replica;
 use crate::spec::Spec;
 use crate::view::{Condition, Versioned, View, Vm};
 use crate::write::{Writer, Written};
@@ -242,13 +242,13 @@ impl Managed {
 }
 
 /// Whether a replica says that its guest has ended. Its record changes only when the last outputs have left.
-async fn has_ended(runner: &Side) -> bool {
+async fn has_ended(runner: &Replica) -> bool {
     let status = request::status(&runner.control, REPLICA_PATIENCE).await;
     status.is_ok_and(|status| matches!(status.guest, GuestState::Ended(_)))
 }
 
 /// Whether a replica says that its guest has not ended.
-async fn guest_runs(runner: &Side) -> bool {
+async fn guest_runs(runner: &Replica) -> bool {
     let status = request::status(&runner.control, REPLICA_PATIENCE).await;
     status.is_ok_and(|status| !matches!(status.guest, GuestState::Ended(_)))
 }
@@ -300,7 +300,7 @@ fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until, has_run: bool) -> any
     let settled = match (spec.is.backups, vm.runner()) {
         (_, None) => false,
         // The other host may not know yet that it is not wanted.
-        (0, Some(side)) => side.role == Role::Unprotected && vm.backups().next().is_none(),
+        (0, Some(replica)) => replica.role == Role::Unprotected && vm.backups().next().is_none(),
         (_, Some(_)) => vm.condition() == Condition::Protected,
     };
     let placed = placement.is_some_and(|placement| placement.wish.is_none() && placement.leaving.is_none());
@@ -317,15 +317,19 @@ fn describe(view: &View, name: &str, vm: &Vm) -> String {
     let part = |part: Option<&String>| part.map_or("nobody", String::as_str).to_owned();
     let backup = || part(placement.and_then(|placement| placement.backup.as_ref()));
     let text = match (vm.runner(), vm.condition()) {
-        (Some(side), Condition::Protected) => {
-            format!("runs on {}, protected by {}", side.host, part(side.peer.as_ref()))
+        (Some(replica), Condition::Protected) => {
+            format!("runs on {}, protected by {}", replica.host, part(replica.peer.as_ref()))
         }
-        (Some(side), Condition::Joining) => {
-            format!("runs on {}, unprotected; its state is being copied to {}", side.host, part(side.peer.as_ref()))
+        (Some(replica), Condition::Joining) => {
+            format!(
+                "runs on {}, unprotected; its state is being copied to {}",
+                replica.host,
+                part(replica.peer.as_ref())
+            )
         }
-        (Some(side), _) => match placement.and_then(|placement| placement.backup.as_ref()) {
-            Some(backup) => format!("runs on {}, unprotected; a backup starts on {backup}", side.host),
-            None => format!("runs on {}, unprotected", side.host),
+        (Some(replica), _) => match placement.and_then(|placement| placement.backup.as_ref()) {
+            Some(backup) => format!("runs on {}, unprotected; a backup starts on {backup}", replica.host),
+            None => format!("runs on {}, unprotected", replica.host),
         },
         (None, _) if boots(vm) => {
             let on = placement.and_then(|placement| placement.primary.as_ref());

@@ -49,9 +49,9 @@ pub fn named_by<'a>(view: &'a View, volume: &str) -> Option<&'a str> {
     let names = |vm: &Vm| {
         let mut specs = vm.spec.iter().flat_map(|spec| [spec.is.clone(), spec.is.at_next_boot()]);
         // The record of a killed primary names it for its backup, which is about to take over.
-        let is_alive = vm.sides.iter().any(|side| !side.process.is_gone());
+        let is_alive = vm.sides.iter().any(|replica| !replica.process.is_gone());
         specs.any(|spec| volumes(&spec).contains(volume))
-            || (is_alive && vm.sides.iter().flat_map(|side| &side.volume).any(|its| its.name == volume))
+            || (is_alive && vm.sides.iter().flat_map(|replica| &replica.volume).any(|its| its.name == volume))
     };
     view.vms.iter().find(|(_, vm)| names(vm)).map(|(name, _)| name.as_str())
 }

@@ -20,7 +20,7 @@ pub const MAX_BYTES: usize = 64 << 10;
 /// A replica: a process that runs or protects a VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Side {
+pub struct Replica {
     /// Version of the record.
     pub version: u32,
     /// The VM's name.
@@ -176,13 +176,13 @@ pub trait Record: Document {
     fn process(&self) -> &Process;
 }
 
-impl Document for Side {
+impl Document for Replica {
     fn version(&self) -> u32 {
         self.version
     }
 }
 
-impl Record for Side {
+impl Record for Replica {
     fn process(&self) -> &Process {
         &self.process
     }
@@ -200,6 +200,9 @@ impl Record for Host {
     }
 }
 
+#[doc(hidden)]
+pub use self::Replica as Side;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -207,15 +210,16 @@ mod tests {
 
     #[test]
     fn a_record_survives_and_later_versions_may_add_to_it() {
-        let side = Side { version: VERSION, vm: "vm".into(), role: Role::Primary, generation: 3, ..Side::default() };
-        assert_eq!(Side::from_bytes(&side.to_bytes()).unwrap(), side);
-        let read = Side::from_bytes(
+        let side =
+            Replica { version: VERSION, vm: "vm".into(), role: Role::Primary, generation: 3, ..Replica::default() };
+        assert_eq!(Replica::from_bytes(&side.to_bytes()).unwrap(), side);
+        let read = Replica::from_bytes(
             br#"{"version":1,"vm":"vm","role":"backup","colour":"red","process":{"number":"7","x":1}}"#,
         );
         let read = read.unwrap();
         assert_eq!((read.role, read.process.number.as_str(), read.memory_mib), (Role::Backup, "7", None));
         // A state that this program does not know is read as unknown.
-        let read = Side::from_bytes(br#"{"version":1,"vm":"vm","role":"backup","state":"hovering"}"#).unwrap();
+        let read = Replica::from_bytes(br#"{"version":1,"vm":"vm","role":"backup","state":"hovering"}"#).unwrap();
         assert_eq!(read.state, Phase::Unknown);
         let host = Host { version: VERSION, labels: [("rack".into(), "1".into())].into(), ..Host::default() };
         assert_eq!(Host::from_bytes(&host.to_bytes()).unwrap(), host);
@@ -223,16 +227,16 @@ mod tests {
 
     #[test]
     fn what_cannot_be_understood_is_refused() {
-        assert!(matches!(Side::from_bytes(br#"{"version":2}"#), Err(RecordError::Version(2))));
-        assert!(matches!(Side::from_bytes(b"{}"), Err(RecordError::Version(0))));
-        assert!(matches!(Side::from_bytes(b"7"), Err(RecordError::Json(_))));
-        assert!(matches!(Side::from_bytes(&vec![b' '; MAX_BYTES + 1]), Err(RecordError::Long)));
+        assert!(matches!(Replica::from_bytes(br#"{"version":2}"#), Err(RecordError::Version(2))));
+        assert!(matches!(Replica::from_bytes(b"{}"), Err(RecordError::Version(0))));
+        assert!(matches!(Replica::from_bytes(b"7"), Err(RecordError::Json(_))));
+        assert!(matches!(Replica::from_bytes(&vec![b' '; MAX_BYTES + 1]), Err(RecordError::Long)));
     }
 
     proptest! {
         #[test]
         fn any_bytes_are_a_record_or_a_named_error(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = (Side::from_bytes(&bytes).is_ok(), Host::from_bytes(&bytes).is_ok());
+            let _ = (Replica::from_bytes(&bytes).is_ok(), Host::from_bytes(&bytes).is_ok());
         }
     }
 }

@@ -95,9 +95,9 @@ pub fn of_records(view: &View) -> Vec<ProcessVersion> {
     let agents = view.hosts.values().filter_map(|host| host.record.as_ref());
     let mut all: Vec<_> = agents.map(|agent| listed(Kind::Agent, None, &agent.name, &agent.program)).collect();
     for (name, vm) in &view.vms {
-        for side in &vm.sides {
-            let kind = if vm.runner() == Some(side) { Kind::Primary } else { Kind::Backup };
-            all.push(listed(kind, Some(name), &side.host, &side.program));
+        for replica in &vm.sides {
+            let kind = if vm.runner() == Some(replica) { Kind::Primary } else { Kind::Backup };
+            all.push(listed(kind, Some(name), &replica.host, &replica.program));
         }
     }
     all

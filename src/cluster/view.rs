@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::ClusterError;
 use super::paths::{Paths, host_of, node_of, vm_of};
 use super::placement::Placement;
-use super::records::{Document, Host, Side};
+use super::records::{Document, Host, Replica};
 use super::spec::Spec;
 use super::tree::Tree;
 
@@ -63,7 +63,7 @@ pub struct Vm {
     /// The hosts of its replicas, as the agents have agreed.
     pub placement: Option<Versioned<Placement>>,
     /// Its replicas. The one that runs the VM is first.
-    pub sides: Vec<Side>,
+    pub sides: Vec<Replica>,
 }
 
 /// The condition of a VM.
@@ -97,24 +97,24 @@ impl std::fmt::Display for Condition {
 impl Vm {
     /// The newest generation in the register and in all records.
     pub fn generation(&self) -> u64 {
-        let told = self.sides.iter().map(|side| side.generation).max().unwrap_or(0);
+        let told = self.sides.iter().map(|replica| replica.generation).max().unwrap_or(0);
         told.max(self.register.as_ref().map_or(0, |claim| claim.generation))
     }
 
     /// Whether this replica's record is outdated, because another one runs the VM now. A record may remain for some
     /// seconds after its process has ended.
-    pub fn is_over(&self, side: &Side) -> bool {
-        runs(side) && side.generation < self.generation()
+    pub fn is_over(&self, replica: &Replica) -> bool {
+        runs(replica) && replica.generation < self.generation()
     }
 
     /// The replica that runs the VM.
-    pub fn runner(&self) -> Option<&Side> {
-        self.sides.iter().find(|side| runs(side) && !self.is_over(side))
+    pub fn runner(&self) -> Option<&Replica> {
+        self.sides.iter().find(|replica| runs(replica) && !self.is_over(replica))
     }
 
     /// The replicas that protect the VM, or are joining.
-    pub fn backups(&self) -> impl Iterator<Item = &Side> {
-        self.sides.iter().filter(|side| side.role == Role::Backup)
+    pub fn backups(&self) -> impl Iterator<Item = &Replica> {
+        self.sides.iter().filter(|replica| replica.role == Role::Backup)
     }
 
     /// The volume that is its disk, if it has fewer copies than it shall have.
@@ -136,19 +136,19 @@ impl Vm {
     /// The VM's condition.
     pub fn condition(&self) -> Condition {
         match self.runner() {
-            Some(side) if side.role == Role::Primary => Condition::Protected,
-            Some(side) if matches!(side.state, Phase::Transferring | Phase::Joining) => Condition::Joining,
+            Some(replica) if replica.role == Role::Primary => Condition::Protected,
+            Some(replica) if matches!(replica.state, Phase::Transferring | Phase::Joining) => Condition::Joining,
             Some(_) => Condition::Unprotected,
-            None if self.sides.iter().any(|side| side.role == Role::Waiting) => Condition::Waiting,
+            None if self.sides.iter().any(|replica| replica.role == Role::Waiting) => Condition::Waiting,
             None => Condition::Down,
         }
     }
 }
 
-fn runs(side: &Side) -> bool {
+fn runs(replica: &Replica) -> bool {
     // Replicas of earlier releases begin with this record, whatever they are.
-    let is_starting = side.state == Phase::Unknown && side.generation == 0;
-    matches!(side.role, Role::Primary | Role::Unprotected) && !is_starting
+    let is_starting = replica.state == Phase::Unknown && replica.generation == 0;
+    matches!(replica.role, Role::Primary | Role::Unprotected) && !is_starting
 }
 
 impl View {
@@ -220,19 +220,19 @@ impl View {
     pub fn put_together(&mut self) {
         for vm in self.vms.values_mut() {
             let newest = vm.generation();
-            vm.sides.sort_by_key(|side| (!(runs(side) && side.generation == newest), side.host.clone()));
+            vm.sides.sort_by_key(|replica| (!(runs(replica) && replica.generation == newest), replica.host.clone()));
         }
         for (name, vm) in &self.vms {
             let runner = vm.runner();
-            for side in &vm.sides {
-                let host = self.hosts.entry(side.host.clone()).or_default();
-                if runner == Some(side) {
+            for replica in &vm.sides {
+                let host = self.hosts.entry(replica.host.clone()).or_default();
+                if runner == Some(replica) {
                     host.runs.push(name.clone());
-                } else if side.role == Role::Backup {
+                } else if replica.role == Role::Backup {
                     host.protects.push(name.clone());
                 }
-                host.guests_mib += side.memory_mib.unwrap_or(0);
-                host.cpu.get_or_insert_with(|| side.cpu.clone());
+                host.guests_mib += replica.memory_mib.unwrap_or(0);
+                host.cpu.get_or_insert_with(|| replica.cpu.clone());
             }
         }
     }
@@ -242,53 +242,66 @@ impl View {
 mod tests {
     use super::*;
 
-    fn side(host: &str, role: Role, state: Phase, generation: u64) -> Side {
-        Side { host: host.into(), role, state, generation, memory_mib: Some(64), ..Side::default() }
+    fn replica(host: &str, role: Role, state: Phase, generation: u64) -> Replica {
+        Replica { host: host.into(), role, state, generation, memory_mib: Some(64), ..Replica::default() }
     }
 
-    fn vm(register: u64, sides: &[Side]) -> Vm {
+    fn vm(register: u64, sides: &[Replica]) -> Vm {
         let claim = Claim { generation: register, host: 1, host_name: "a".into(), shared_with: None, control: None };
         Vm { register: (register > 0).then_some(claim), sides: sides.to_vec(), ..Vm::default() }
     }
 
     #[test]
     fn a_replica_that_has_not_reported_yet_does_not_run_the_vm() {
-        assert_eq!(vm(0, &[side("b", Role::Unprotected, Phase::Unknown, 0)]).runner(), None);
+        assert_eq!(vm(0, &[replica("b", Role::Unprotected, Phase::Unknown, 0)]).runner(), None);
     }
 
     #[test]
     fn how_a_vm_is() {
-        let protected = side("a", Role::Primary, Phase::Protected, 1);
-        let backup = side("b", Role::Backup, Phase::Following, 1);
+        let protected = replica("a", Role::Primary, Phase::Protected, 1);
+        let backup = replica("b", Role::Backup, Phase::Following, 1);
         for (vm, condition) in [
             (vm(0, &[]), Condition::Down),
-            (vm(3, &[side("a", Role::Retired, Phase::Stopped, 2)]), Condition::Down),
-            (vm(0, &[side("a", Role::Waiting, Phase::Waiting, 0)]), Condition::Waiting),
+            (vm(3, &[replica("a", Role::Retired, Phase::Stopped, 2)]), Condition::Down),
+            (vm(0, &[replica("a", Role::Waiting, Phase::Waiting, 0)]), Condition::Waiting),
             (vm(1, &[protected.clone(), backup.clone()]), Condition::Protected),
-            (vm(1, &[side("a", Role::Unprotected, Phase::Unprotected, 1), backup.clone()]), Condition::Unprotected),
-            (vm(1, &[side("a", Role::Unprotected, Phase::Joining, 1), backup.clone()]), Condition::Joining),
+            (vm(1, &[replica("a", Role::Unprotected, Phase::Unprotected, 1), backup.clone()]), Condition::Unprotected),
+            (vm(1, &[replica("a", Role::Unprotected, Phase::Joining, 1), backup.clone()]), Condition::Joining),
             // The primary died a moment ago, and its record is still there. First no host runs the VM, then the backup
             // does.
-            (vm(2, &[protected.clone(), side("b", Role::Waiting, Phase::Asking, 1)]), Condition::Waiting),
-            (vm(2, &[protected.clone(), side("b", Role::Unprotected, Phase::Unprotected, 2)]), Condition::Unprotected),
-            (vm(0, &[protected.clone(), side("b", Role::Unprotected, Phase::Unprotected, 2)]), Condition::Unprotected),
+            (vm(2, &[protected.clone(), replica("b", Role::Waiting, Phase::Asking, 1)]), Condition::Waiting),
+            (
+                vm(2, &[protected.clone(), replica("b", Role::Unprotected, Phase::Unprotected, 2)]),
+                Condition::Unprotected,
+            ),
+            (
+                vm(0, &[protected.clone(), replica("b", Role::Unprotected, Phase::Unprotected, 2)]),
+                Condition::Unprotected,
+            ),
         ] {
             assert_eq!(vm.condition(), condition, "{vm:?}");
         }
-        let after = vm(2, &[protected, side("b", Role::Unprotected, Phase::Unprotected, 2)]);
-        assert_eq!(after.runner().map(|side| side.host.as_str()), Some("b"));
+        let after = vm(2, &[protected, replica("b", Role::Unprotected, Phase::Unprotected, 2)]);
+        assert_eq!(after.runner().map(|replica| replica.host.as_str()), Some("b"));
         assert!(after.is_over(&after.sides[0]) && !after.is_over(&after.sides[1]));
     }
 
     #[test]
     fn what_is_on_which_host() {
         let mut view = View::default();
-        let over = side("a", Role::Primary, Phase::Protected, 1);
+        let over = replica("a", Role::Primary, Phase::Protected, 1);
         view.vms.insert(
             "one".into(),
-            vm(2, &[over, side("b", Role::Primary, Phase::Protected, 2), side("c", Role::Backup, Phase::Following, 2)]),
+            vm(
+                2,
+                &[
+                    over,
+                    replica("b", Role::Primary, Phase::Protected, 2),
+                    replica("c", Role::Backup, Phase::Following, 2),
+                ],
+            ),
         );
-        view.vms.insert("two".into(), vm(1, &[side("c", Role::Unprotected, Phase::Unprotected, 1)]));
+        view.vms.insert("two".into(), vm(1, &[replica("c", Role::Unprotected, Phase::Unprotected, 1)]));
         view.hosts.insert("d".into(), HostView { record: Some(Host::default()), ..HostView::default() });
         view.put_together();
         let of = |host: &str| {

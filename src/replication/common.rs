@@ -5,7 +5,7 @@
 //! during the change would not notice that it has missed the time-out.
 
 use super::input::Input;
-use super::link::Link;
+use super::link::ChannelState;
 use super::message::{Envelope, Hello, Kind, Message};
 use super::phase::Phase;
 use super::{Identity, Settings};
@@ -18,7 +18,7 @@ pub struct ReplicaCommon {
     /// Heartbeat and time-out are the primary's; a backup takes them from the primary's hello.
     pub(super) settings: Settings,
     /// The connection to the peer.
-    pub link: Link,
+    pub link: ChannelState,
     /// The generation that this replica holds or shares. 0: a primary has not won one yet, or a backup has not received
     /// its primary's hello.
     pub generation: u64,
@@ -65,7 +65,7 @@ impl ReplicaCommon {
         ReplicaCommon {
             me: Arc::new(me),
             settings,
-            link: Link::down(),
+            link: ChannelState::down(),
             generation: 0,
             peer: None,
             guest_clock_ns: 0,

@@ -38,7 +38,7 @@ impl std::hash::Hash for Observed {
 
 /// One connection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Link {
+pub struct ChannelState {
     phase: Phase,
     /// When something was last received, ns.
     received_at: u64,
@@ -52,11 +52,11 @@ pub struct Link {
     pub fenced: Observed,
 }
 
-impl Link {
+impl ChannelState {
     /// No connection.
     pub fn down() -> Self {
         let (heartbeats, fenced) = (Observed(0), Observed(0));
-        Link { phase: Phase::Down, received_at: 0, heartbeat_at: 0, fence: Fence::Unknown, heartbeats, fenced }
+        ChannelState { phase: Phase::Down, received_at: 0, heartbeat_at: 0, fence: Fence::Unknown, heartbeats, fenced }
     }
 
     /// A new connection, which replaces the old one. `fence` says which generations the peer's messages may have.
@@ -147,3 +147,6 @@ impl Link {
         }
     }
 }
+
+#[doc(hidden)]
+pub use self::ChannelState as Link;

@@ -18,7 +18,7 @@ use crate::chain::snapshots::SnapshotError;
 use crate::chain::storage::{BLOCK_BYTES, Change};
 use crate::clock::{boot_clock_ns, random};
 use crate::extents;
-use crate::link::{Link, Outgoing};
+use crate::link::{NodeConnection, Outgoing};
 use crate::volume::{Extent, Volume};
 use crate::wire::{Answer, Answered, Caller, MAX_DATA};
 
@@ -280,7 +280,7 @@ struct Task {
     catalogue: watch::Receiver<Arc<Numbered>>,
     number: u64,
     client: Client,
-    links: BTreeMap<NodeId, Link<Request>>,
+    links: BTreeMap<NodeId, NodeConnection<Request>>,
     /// Told when there is a new connection.
     connected: Arc<Notify>,
     received: mpsc::UnboundedSender<Answering>,
@@ -399,7 +399,7 @@ impl Task {
                 connected.notify_one();
                 Caller::Client { volume }
             };
-            Link::new(address, caller, move |answer| drop(received.send((answer, None))))
+            NodeConnection::new(address, caller, move |answer| drop(received.send((answer, None))))
         });
         link.send(Outgoing::Now(request));
     }

@@ -35,18 +35,18 @@ pub enum Outgoing<T> {
 }
 
 /// See the module. Dropping it ends the connection.
-pub struct Link<T> {
+pub struct NodeConnection<T> {
     queue: mpsc::UnboundedSender<Outgoing<T>>,
     task: AbortHandle,
 }
 
-impl<T> Drop for Link<T> {
+impl<T> Drop for NodeConnection<T> {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl<T: Serialize + Send + Sync + 'static> Link<T> {
+impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
     /// A connection to the node that has the address `address` when it is called. `caller` is asked with the number of
     /// the attempt, and `received` gets the node's answers.
     pub fn new<R: DeserializeOwned + Send + 'static>(
@@ -78,7 +78,7 @@ impl<T: Serialize + Send + Sync + 'static> Link<T> {
                 sleep(PAUSE).await;
             }
         };
-        Link { queue, task: tokio::spawn(keep).abort_handle() }
+        NodeConnection { queue, task: tokio::spawn(keep).abort_handle() }
     }
 
     /// Sends something after everything that was given before.
@@ -197,6 +197,9 @@ async fn talk<T: Serialize, R: DeserializeOwned>(
     }
 }
 
+#[doc(hidden)]
+pub use self::NodeConnection as Link;
+
 #[cfg(test)]
 mod tests {
     use lockstep_transport::Listener;
@@ -212,7 +215,8 @@ mod tests {
         let address = socket.local_addr().unwrap().to_string();
         let listener = Listener::new(socket, Service::Storage).unwrap();
         let is_urgent = |item: &mut u32| *item >= 100;
-        let link = Link::with_overtaking(move || Some(address.clone()), |_| Caller::State, |(): ()| (), is_urgent);
+        let link =
+            NodeConnection::with_overtaking(move || Some(address.clone()), |_| Caller::State, |(): ()| (), is_urgent);
         let (ready, later) = oneshot::channel();
         link.send(Outgoing::Now(1));
         link.send(Outgoing::Later(Box::pin(async { later.await.ok() })));

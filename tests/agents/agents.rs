@@ -25,7 +25,7 @@ use lockstep::agent::times::Times;
 use lockstep::arbiter::Claim;
 use lockstep::cluster::placement::Placement;
 use lockstep::cluster::process::Process;
-use lockstep::cluster::records::{Host, Side};
+use lockstep::cluster::records::{Host, Replica};
 use lockstep::cluster::spec::{Guest, Log, Spec};
 use lockstep::cluster::view::{HostView, Versioned, View, Vm};
 use lockstep::console::status::Role;
@@ -200,8 +200,13 @@ fn a_host_whose_agent_was_gone_is_chosen_as_soon_as_it_is_back() {
         let record = Host { name: name.into(), process, capacity_mib: 1024, cpu: "one kind".into(), ..Host::default() };
         HostView { record: Some(record), ..HostView::default() }
     };
-    let side =
-        Side { host: "a".into(), role: Role::Unprotected, state: Phase::Unprotected, generation: 1, ..Side::default() };
+    let side = Replica {
+        host: "a".into(),
+        role: Role::Unprotected,
+        state: Phase::Unprotected,
+        generation: 1,
+        ..Replica::default()
+    };
     let placement =
         Placement { number: 1, primary: Some("a".into()), backup: Some("b".into()), ..Placement::default() };
     let vm = Vm {

@@ -1,7 +1,7 @@
 //! Tests that agents do not take a VM for lost while its last replica saves the recording of a crash.
 
 use lockstep::agent::times::Times;
-use lockstep::cluster::records::Side;
+use lockstep::cluster::records::Replica;
 use lockstep::cluster::spec::Spec;
 use lockstep::cluster::view::{Versioned, View, Vm};
 use lockstep::console::status::Role;
@@ -10,7 +10,7 @@ use lockstep_hypervisor::keeper::Limits;
 #[test]
 fn a_vm_is_not_lost_however_long_its_recording_takes() {
     let spec = Some(Versioned { is: Spec { keep: Some(Limits::default()), ..Spec::default() }, version: 0 });
-    for (sides, is_lost) in [(vec![Side { role: Role::Retired, ..Side::default() }], false), (Vec::new(), true)] {
+    for (sides, is_lost) in [(vec![Replica { role: Role::Retired, ..Replica::default() }], false), (Vec::new(), true)] {
         let (mut view, mut times) = (View::default(), Times::default());
         view.vms.insert("vm".into(), Vm { spec: spec.clone(), sides, ..Vm::default() });
         times.look(0, &view);

@@ -4,7 +4,7 @@ use lockstep::agent::decide;
 use lockstep::agent::scheduler::Act;
 use lockstep::agent::times::Times;
 use lockstep::cluster::placement::Placement;
-use lockstep::cluster::records::{Host, Side};
+use lockstep::cluster::records::{Host, Replica};
 use lockstep::cluster::spec::Spec;
 use lockstep::cluster::view::{HostView, Versioned, View, Vm};
 use lockstep::console::status::Role;
@@ -22,7 +22,14 @@ fn acts(role: Role, state: Phase) -> Vec<Act> {
     let vm = Vm {
         spec: Some(Versioned { is: Spec::default(), version: 0 }),
         placement: Some(Versioned { is: placement, version: 0 }),
-        sides: vec![Side { host: "b".into(), role, state, generation: 2, peer: Some("a".into()), ..Side::default() }],
+        sides: vec![Replica {
+            host: "b".into(),
+            role,
+            state,
+            generation: 2,
+            peer: Some("a".into()),
+            ..Replica::default()
+        }],
         ..Vm::default()
     };
     view.vms.insert("vm".into(), vm);

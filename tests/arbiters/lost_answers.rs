@@ -9,7 +9,7 @@ use lockstep::cluster::spec::Spec;
 use lockstep::cluster::write::{Writer, Written};
 use lockstep::os::task::Runtime;
 use lockstep::testbed::ensemble::{Arbiters, Kind};
-use lockstep::testbed::proxy::{Link, Proxy};
+use lockstep::testbed::proxy::{Carrier, Proxy};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
 use support::recording::process::{lockstep, text};
@@ -21,7 +21,7 @@ const DELETES: [u8; 8] = [0, 0, 0, 14, 0, 0, 0, 2];
 #[derive(Default)]
 struct LosesAnAnswer(AtomicBool);
 
-impl Link for LosesAnAnswer {
+impl Carrier for LosesAnAnswer {
     fn carry(self: Arc<Self>, mut client: TcpStream, mut server: TcpStream) -> std::io::Result<()> {
         let (mut from, mut to) = (server.try_clone()?, client.try_clone()?);
         std::thread::spawn(move || std::io::copy(&mut from, &mut to));

@@ -13,7 +13,7 @@ use lockstep::arbiter::zookeeper::Sessions;
 use lockstep::cluster::paths::Paths;
 use lockstep::cluster::process::Process;
 use lockstep::cluster::publish::Publication;
-use lockstep::cluster::records::{Document, Host, Side, VERSION};
+use lockstep::cluster::records::{Document, Host, Replica, VERSION};
 use lockstep::console::status::Role;
 use lockstep::testbed::ensemble::{Arbiters, Kind};
 use nix::sys::signal::Signal;
@@ -81,13 +81,13 @@ impl Ensemble {
         R::from_bytes(&found.ok()?.0).ok()
     }
 
-    fn side(&self, host: &str) -> Option<Side> {
+    fn side(&self, host: &str) -> Option<Replica> {
         self.record(&format!("/lockstep/vms/vm/sides/{host}"))
     }
 
     /// Waits until the record of a host's process is as wanted.
     #[track_caller]
-    fn says(&self, host: &str, what: &str, wanted: impl Fn(&Side) -> bool) -> Side {
+    fn says(&self, host: &str, what: &str, wanted: impl Fn(&Replica) -> bool) -> Replica {
         let mut last = None;
         eventually(&format!("{host} is listed as {what}"), || {
             let side = self.side(host);
@@ -209,8 +209,8 @@ fn a_side_that_does_not_answer_is_unreachable_and_still_listed(kind: Kind) {
     ensemble.says("second", "following", |side| side.state.as_str() == "following");
     // Adds a record whose console port has no listener.
     let record = format!("/lockstep/vms/vm/sides/{}", "third");
-    let nobody = Side { control: "127.0.0.1:1".into(), ..ensemble.side("second").unwrap() };
-    let nobody = Side { host: "third".into(), process: Process::default(), ..nobody };
+    let nobody = Replica { control: "127.0.0.1:1".into(), ..ensemble.side("second").unwrap() };
+    let nobody = Replica { host: "third".into(), process: Process::default(), ..nobody };
     let options = zk::CreateMode::Ephemeral.with_acls(zk::Acls::anyone_all());
     ensemble.runtime.block_on(ensemble.client.create(&record, &nobody.to_bytes(), &options)).unwrap();
     let shown = ensemble.prints(&["vms"]);

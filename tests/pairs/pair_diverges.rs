@@ -14,7 +14,7 @@ use lockstep::log::frame::{self, FrameKind};
 use lockstep::log::stream::EntryStream;
 use lockstep::replication::message::ENTRIES_HEAD;
 use lockstep::testbed::pair::Vm;
-use lockstep::testbed::proxy::{Link, Proxy};
+use lockstep::testbed::proxy::{Carrier, Proxy};
 use support::console::{Console, status};
 use support::eventually;
 
@@ -63,7 +63,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream) {
 /// The link of a proxy in the logging channel.
 struct Forger;
 
-impl Link for Forger {
+impl Carrier for Forger {
     fn carry(self: Arc<Self>, backup: TcpStream, primary: TcpStream) -> std::io::Result<()> {
         let (from, to) = (backup.try_clone()?, primary.try_clone()?);
         thread::spawn(move || pass(from, to));

@@ -114,7 +114,7 @@ pub fn durable_redis() -> Vec<String> {
 /// The exit status of a backup that has diverged.
 const DIVERGED: i32 = 3;
 
-/// A VM and the processes on its two hosts. Side 0 has the first primary, and side 1 its backup.
+/// A VM and the processes on its two hosts. Replica 0 has the first primary, and side 1 its backup.
 pub struct Pair {
     sides: [Option<Process>; 2],
     /// Which of them are stopped. They do not answer.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use lockstep::log::frame::{self, Frame, FrameKind};
 use lockstep::os::task::Runtime;
-use lockstep::testbed::proxy::{Link, Proxy};
+use lockstep::testbed::proxy::{Carrier, Proxy};
 use lockstep::testbed::site::Namespace;
 use lockstep_transport::Service;
 
@@ -80,7 +80,7 @@ impl Shared {
     }
 }
 
-impl Link for Shared {
+impl Carrier for Shared {
     /// The relay must read the frames, so it is one end of the encryption if the primary is on another host.
     fn connect(&self, primary: SocketAddr) -> std::io::Result<TcpStream> {
         if primary.ip().is_loopback() {

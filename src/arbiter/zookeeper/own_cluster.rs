@@ -9,7 +9,7 @@ use lockstep_transport::roster::{self, Roster};
 use tokio::time::timeout;
 use zookeeper_client as zk;
 
-use super::{CONNECT_PATIENCE, Link, Session};
+use super::{CONNECT_PATIENCE, ServerSession, Session};
 use crate::ArbiterError;
 use crate::ensemble::{Ensemble, Silence};
 use crate::names::roster_path;
@@ -20,8 +20,8 @@ const FILE_PAUSE: Duration = Duration::from_secs(2);
 
 /// Gives the ensemble a `link` to each arbiter of the roster, from now on.
 pub fn follow_arbiters(
-    ensemble: &Ensemble<Link>,
-    link: impl Fn(String) -> Arc<Link> + Send + 'static,
+    ensemble: &Ensemble<ServerSession>,
+    link: impl Fn(String) -> Arc<ServerSession> + Send + 'static,
 ) -> Result<(), ArbiterError> {
     let (links, mut changes) = (ensemble.present().clone(), roster::changes());
     let update = move |roster: Arc<Roster>| {

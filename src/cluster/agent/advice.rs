@@ -92,8 +92,8 @@ fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Op
         let what = if primary.is_some() { "be its first backup, for which it waits" } else { "boot it" };
         return Some(format!("no host can {what}: {reasons}"));
     }
-    let asking = vm.sides.iter().filter(|side| side.role == Role::Waiting);
-    let asking: Vec<&String> = asking.map(|side| &side.host).collect();
+    let asking = vm.sides.iter().filter(|replica| replica.role == Role::Waiting);
+    let asking: Vec<&String> = asking.map(|replica| &replica.host).collect();
     if !asking.is_empty() && placement.is_some_and(|placement| placement.restore.is_some()) {
         return Some(format!("{} restores it from its log", list(asking)));
     }
@@ -125,14 +125,14 @@ fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Op
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::records::Side;
+    use crate::records::Replica;
     use lockstep_arbiter::Claim;
 
     #[test]
     fn a_vm_that_cannot_fail_over_is_not_passed_over_in_silence() {
-        let side = Side { host: "a".into(), role: Role::Primary, generation: 2, ..Side::default() };
+        let replica = Replica { host: "a".into(), role: Role::Primary, generation: 2, ..Replica::default() };
         let mut view = View::default();
-        view.vms.insert("vm".into(), Vm { sides: vec![side], ..Vm::default() });
+        view.vms.insert("vm".into(), Vm { sides: vec![replica], ..Vm::default() });
         assert!(advice(&view, "vm").is_some_and(|advice| advice.contains("its register is lost")));
         let claim = Claim { generation: 2, host: 1, host_name: "a".into(), shared_with: None, control: None };
         view.vms.get_mut("vm").expect("it is there").register = Some(claim);

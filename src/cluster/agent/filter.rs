@@ -11,7 +11,7 @@ use super::disk;
 use super::times::Times;
 use crate::placement::Why;
 use crate::records::Host;
-use crate::spec::{Card, Link, Spec};
+use crate::spec::{Card, LinkKind, Spec};
 use crate::view::{View, Vm};
 
 /// Why a host cannot run a replica of a VM.
@@ -126,9 +126,9 @@ pub fn on_host<'a>(view: &'a View, host: &str) -> BTreeMap<&'a str, u64> {
     for (name, vm) in &view.vms {
         let placed =
             vm.placement.as_ref().is_some_and(|placement| placement.is.names(host) && placement.is.ended.is_none());
-        let side = vm.sides.iter().find(|side| side.host == host);
-        if placed || side.is_some() {
-            let reported = side.and_then(|side| side.memory_mib);
+        let replica = vm.sides.iter().find(|replica| replica.host == host);
+        if placed || replica.is_some() {
+            let reported = replica.and_then(|replica| replica.memory_mib);
             let wanted = vm.spec.as_ref().map(|spec| spec.is.memory_mib);
             there.insert(name.as_str(), wanted.max(reported).unwrap_or(0));
         }
@@ -170,7 +170,7 @@ impl<'a> Fitting<'a> {
     /// The processor type that a VM needs: that of the host which runs it or is to boot it.
     fn cpu(&self, wanted: &Wanted) -> Option<&'a str> {
         let vm = self.view.vms.get(wanted.vm);
-        let runs = vm.and_then(Vm::runner).map(|side| side.cpu.as_str()).filter(|cpu| !cpu.is_empty());
+        let runs = vm.and_then(Vm::runner).map(|replica| replica.cpu.as_str()).filter(|cpu| !cpu.is_empty());
         runs.or_else(|| wanted.other.and_then(|other| Some(self.agent(other)?.cpu.as_str())))
     }
 
@@ -210,13 +210,13 @@ impl<'a> Fitting<'a> {
             return Err(PlacementError::Label { key: key.clone(), value: value.clone() });
         }
         let link = wanted.spec.net.as_ref().map(Card::link);
-        if link == Some(Link::Bridge) && !agent.bridge {
+        if link == Some(LinkKind::Bridge) && !agent.bridge {
             return Err(PlacementError::NoBridge);
         }
-        if matches!(link, Some(Link::Routed(_))) && agent.routes != Some(true) {
+        if matches!(link, Some(LinkKind::Routed(_))) && agent.routes != Some(true) {
             return Err(PlacementError::NoRoutes);
         }
-        if (link == Some(Link::User) || !wanted.spec.publish.is_empty()) && agent.routes.is_none() {
+        if (link == Some(LinkKind::User) || !wanted.spec.publish.is_empty()) && agent.routes.is_none() {
             return Err(PlacementError::NoPorts);
         }
         if wanted.spec.keep.is_some() && agent.control.is_none() {

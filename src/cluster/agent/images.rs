@@ -94,7 +94,7 @@ impl Images {
             for guest in spec.guest.iter().chain(&next).chain(&previous) {
                 needs.extend(guest.image.as_ref().map(|image| Need { id: image.id, file: own_file(Some(guest)) }));
             }
-            let running = vm.sides.iter().filter_map(|side| side.image);
+            let running = vm.sides.iter().filter_map(|replica| replica.image);
             needs.extend(running.map(|id| Need::of_replica(id, spec.guest.as_ref())));
         }
         self.searches.retain(|need, search| match search.get() {
@@ -136,9 +136,12 @@ impl Images {
         let guest = spec.guest.as_ref();
         let (file, specified) = (own_file(guest), guest.and_then(|guest| guest.image.as_ref()).map(|image| image.id));
         let id = match origin {
-            Origin::Primary { channel } => {
-                vm.sides.iter().find(|side| side.channel == *channel).and_then(|side| side.image).or(specified)
-            }
+            Origin::Primary { channel } => vm
+                .sides
+                .iter()
+                .find(|replica| replica.channel == *channel)
+                .and_then(|replica| replica.image)
+                .or(specified),
             // The file may have been replaced since it was specified. Then the guest boots, or has booted, with the new one.
             Origin::Boot { .. } | Origin::Log { .. } => specified.filter(|_| file.is_none()),
         };

@@ -263,12 +263,7 @@ impl ProcessTable {
     /// The state of each process.
     pub fn here(&self) -> Here {
         let started = |entry: &Entry| {
-            let state = match &entry.end {
-                None => State::Runs,
-                Some(end) if end.crashed => State::Crashed { text: end.summary() },
-                Some(end) if end.exited => State::Exited { text: end.summary() },
-                Some(end) => State::Ended { guest: end.ended, text: end.summary() },
-            };
+            let state = entry.end.as_ref().map_or(State::Runs, State::after);
             let Entry { number, boot, primary, .. } = entry.clone();
             Started { number, boot, primary, pid: entry.process.pid, state }
         };

@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use lockstep_hypervisor::host::exit_report::ExitReport;
 use lockstep_hypervisor::status::Role;
 use lockstep_replication::phase::Phase;
 
 use super::filter::{PlacementError, avoided};
 use super::times::{Times, boots};
 use crate::placement::Placement;
-use crate::records::{Failure, GuestEnd, Host, Side};
+use crate::records::{Failure, GuestEnd, Host, Replica};
 use crate::spec::Spec;
 use crate::view::{View, Vm};
 
@@ -28,7 +29,7 @@ pub struct Started {
     pub state: Process,
 }
 
-/// The state of a process.
+/// The state of a process. [`end`](Self::end) tells its ends apart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Process {
     /// Its guest has ended with status 0, although nobody had asked it to.
@@ -50,6 +51,43 @@ pub enum Process {
         /// How the guest ended, as text.
         text: String,
     },
+}
+
+/// Why the process of a replica has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Cause {
+    /// Its guest has ended with status 0, although nobody had asked it to.
+    GuestCompleted,
+    /// Its guest has failed, although nobody had asked it to end.
+    GuestCrashed,
+    /// Its guest has ended on request.
+    GuestStopped,
+    /// Only the replica has ended. The guest may run elsewhere.
+    ReplicaOnly,
+}
+
+impl Process {
+    /// The state of a process that has left this report.
+    pub(super) fn after(report: &ExitReport) -> Self {
+        let text = report.summary();
+        match report {
+            ExitReport { crashed: true, .. } => Process::Crashed { text },
+            ExitReport { exited: true, .. } => Process::Exited { text },
+            ExitReport { ended, .. } => Process::Ended { guest: *ended, text },
+        }
+    }
+
+    /// Why it has ended, also as text. `None`: it runs.
+    pub fn end(&self) -> Option<(Cause, &str)> {
+        match self {
+            Process::Runs => None,
+            Process::Exited { text } => Some((Cause::GuestCompleted, text)),
+            Process::Crashed { text } => Some((Cause::GuestCrashed, text)),
+            Process::Ended { guest: true, text } => Some((Cause::GuestStopped, text)),
+            Process::Ended { guest: false, text } => Some((Cause::ReplicaOnly, text)),
+        }
+    }
 }
 
 /// The processes on this host that its agent has started, by VM.
@@ -122,33 +160,34 @@ pub enum What {
 }
 
 /// The replicas of a VM on this host.
-fn sides_here<'a>(vm: &'a Vm, me: &str) -> impl Iterator<Item = &'a Side> {
-    vm.sides.iter().filter(move |side| side.host == me)
+fn sides_here<'a>(vm: &'a Vm, me: &str) -> impl Iterator<Item = &'a Replica> {
+    vm.sides.iter().filter(move |replica| replica.host == me)
 }
 
 /// Whether a replica that does not answer can be killed without loss. There are two cases. The replica can never run
 /// the VM again. Or it had found no primary when it last reported, and another replica runs the VM without it. In the
 /// second case it may have become a real backup since; but then the replica that runs the VM has won the next
 /// generation by now, or would still list it as its peer.
-fn is_of_no_use(vm: &Vm, side: &Side) -> bool {
-    let elsewhere = vm.runner().is_some_and(|runner| runner != side && runner.peer.as_deref() != Some(&side.host));
-    has_lost(vm, side) || (side.role == Role::Backup && side.state == Phase::Connecting && elsewhere)
+fn is_of_no_use(vm: &Vm, replica: &Replica) -> bool {
+    let elsewhere =
+        vm.runner().is_some_and(|runner| runner != replica && runner.peer.as_deref() != Some(&replica.host));
+    has_lost(vm, replica) || (replica.role == Role::Backup && replica.state == Phase::Connecting && elsewhere)
 }
 
 /// Whether a replica can never run the VM again: another process has won a later generation, and does not share it with
 /// this one.
-fn has_lost(vm: &Vm, side: &Side) -> bool {
-    let number = u64::from_str_radix(&side.process.number, 16).ok();
+fn has_lost(vm: &Vm, replica: &Replica) -> bool {
+    let number = u64::from_str_radix(&replica.process.number, 16).ok();
     vm.register.as_ref().is_some_and(|claim| {
-        side.generation > 0
-            && claim.generation > side.generation
+        replica.generation > 0
+            && claim.generation > replica.generation
             && number.is_some_and(|number| claim.host != number && claim.shared_with != Some(number))
     })
 }
 
 /// The replica from which a new backup gets the VM's state.
-fn source(vm: &Vm) -> Option<&Side> {
-    let booting = || vm.sides.iter().find(|side| boots(vm) && side.role == Role::Waiting);
+fn source(vm: &Vm) -> Option<&Replica> {
+    let booting = || vm.sides.iter().find(|replica| boots(vm) && replica.role == Role::Waiting);
     vm.runner().or_else(booting)
 }
 
@@ -162,13 +201,13 @@ pub fn reconcile(view: &View, me: &str, here: &Here, times: &Times) -> (Vec<Acti
         let started = here.get(name);
         let case = Case { me, vm, spec: &spec.is, placement: &placement.is, started };
         let mut add = |what| actions.push(Action { vm: name.clone(), version: placement.version, what });
-        for side in sides_here(vm, me).filter(|side| case.is_to_leave(side)) {
-            let pid = side.process.pid;
+        for replica in sides_here(vm, me).filter(|replica| case.is_to_leave(replica)) {
+            let pid = replica.process.pid;
             leaving.push((name.clone(), pid));
-            if times.is_overdue(name, pid) && is_of_no_use(vm, side) {
+            if times.is_overdue(name, pid) && is_of_no_use(vm, replica) {
                 add(What::Kill { pid });
             } else {
-                add(What::Leave { control: side.control.clone() });
+                add(What::Leave { control: replica.control.clone() });
             }
         }
         if let Some(what) = case.start() {
@@ -196,9 +235,9 @@ fn processes_here<'a>(view: &'a View, me: &str, here: &Here) -> BTreeMap<&'a str
     let mut there = BTreeMap::new();
     for (name, vm) in &view.vms {
         let runs = here.get(name).is_some_and(|started| started.state == Process::Runs);
-        let side = sides_here(vm, me).next();
-        if runs || side.is_some() {
-            let reported = side.and_then(|side| side.memory_mib);
+        let replica = sides_here(vm, me).next();
+        if runs || replica.is_some() {
+            let reported = replica.and_then(|replica| replica.memory_mib);
             let wanted = vm.spec.as_ref().map(|spec| spec.is.memory_mib);
             there.insert(name.as_str(), reported.or(wanted).unwrap_or(0));
         }
@@ -245,19 +284,21 @@ impl Case<'_> {
 
     /// Whether a replica on this host is no longer needed. It is only asked to leave: it refuses if it is needed after
     /// all.
-    fn is_to_leave(&self, side: &Side) -> bool {
-        if self.vm.runner() == Some(side) {
+    fn is_to_leave(&self, replica: &Replica) -> bool {
+        if self.vm.runner() == Some(replica) {
             return false;
         }
-        match side.role {
+        match replica.role {
             // It waits for its first backup, but it is not the one that is to boot the guest, or nothing is to be
             // booted any more.
-            Role::Waiting if side.state == Phase::Waiting => !self.is_mine(&self.placement.primary) || self.is_over(),
+            Role::Waiting if replica.state == Phase::Waiting => {
+                !self.is_mine(&self.placement.primary) || self.is_over()
+            }
             // It has found no primary yet, so it has no state to lose.
-            Role::Backup if side.state == Phase::Connecting => {
+            Role::Backup if replica.state == Phase::Connecting => {
                 let moved = source(self.vm).is_some_and(|source| {
                     self.started.is_some_and(|started| {
-                        started.pid == side.process.pid
+                        started.pid == replica.process.pid
                             && !started.primary.is_empty()
                             && started.primary != source.channel
                     })
@@ -266,11 +307,11 @@ impl Case<'_> {
             }
             Role::Backup => {
                 let has_part = self.is_mine(&self.placement.primary) || self.is_mine(&self.placement.backup);
-                !has_part && !self.is_needed_still(side)
+                !has_part && !self.is_needed_still(replica)
             }
             // It may have lost to another replica without knowing it yet, or it may be the one that will run the VM.
-            Role::Waiting => has_lost(self.vm, side) && !self.placement.names(self.me),
-            Role::Primary | Role::Unprotected => self.vm.is_over(side) && has_lost(self.vm, side),
+            Role::Waiting => has_lost(self.vm, replica) && !self.placement.names(self.me),
+            Role::Primary | Role::Unprotected => self.vm.is_over(replica) && has_lost(self.vm, replica),
             Role::Retired => false,
         }
     }
@@ -281,13 +322,13 @@ impl Case<'_> {
     }
 
     /// Whether this backup still protects the VM, because the one that is to replace it has not appeared yet.
-    fn is_needed_still(&self, side: &Side) -> bool {
+    fn is_needed_still(&self, replica: &Replica) -> bool {
         let protects = self
             .vm
             .runner()
-            .is_some_and(|runner| runner.role == Role::Primary && runner.peer.as_deref() == Some(&side.host));
+            .is_some_and(|runner| runner.role == Role::Primary && runner.peer.as_deref() == Some(&replica.host));
         let successor = self.placement.backup.as_ref();
-        protects && successor.is_some_and(|successor| !self.vm.sides.iter().any(|side| side.host == *successor))
+        protects && successor.is_some_and(|successor| !self.vm.sides.iter().any(|replica| replica.host == *successor))
     }
 
     fn start(&self) -> Option<What> {
@@ -332,24 +373,18 @@ pub fn host_record(view: &View, me: &str, here: &Here, before: &Host) -> Host {
         if placement.asked && !there.contains_key(name.as_str()) {
             host.without.insert(name.clone(), placement.number);
         }
-        match started {
-            // Only while it is news: the record's size is limited, and it is for all VMs.
-            Some(Started {
-                boot,
-                state:
-                    state @ (Process::Ended { guest: true, text } | Process::Crashed { text } | Process::Exited { text }),
-                ..
-            }) if *boot == placement.boot && placement.ended.is_none() => {
-                let crashed = matches!(state, Process::Crashed { .. });
-                let exited = matches!(state, Process::Exited { .. });
-                host.ended.insert(name.clone(), GuestEnd { boot: *boot, text: text.clone(), crashed, exited });
+        let Some((Started { number, boot, .. }, (cause, text))) = started.and_then(|it| Some((it, it.state.end()?)))
+        else {
+            continue;
+        };
+        // Only while it is news: the record's size is limited, and it is for all VMs.
+        if cause == Cause::ReplicaOnly {
+            if *number == placement.number {
+                host.failed.insert(name.clone(), Failure { number: *number, text: text.into() });
             }
-            Some(Started { number, state: Process::Ended { guest: false, text }, .. })
-                if *number == placement.number =>
-            {
-                host.failed.insert(name.clone(), Failure { number: *number, text: text.clone() });
-            }
-            _ => {}
+        } else if *boot == placement.boot && placement.ended.is_none() {
+            let (crashed, exited) = (cause == Cause::GuestCrashed, cause == Cause::GuestCompleted);
+            host.ended.insert(name.clone(), GuestEnd { boot: *boot, text: text.into(), crashed, exited });
         }
     }
     host

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::plug;
-use crate::spec::{Card, Link};
+use crate::spec::{Card, LinkKind};
 use crate::view::{View, Vm};
 
 /// How long the command may take.
@@ -50,7 +50,11 @@ struct Route {
 }
 
 fn routed_address(vm: &Vm) -> Option<Ipv4Addr> {
-    if let Link::Routed(address) = vm.spec.as_ref()?.is.net.as_ref().map(Card::link)? { Some(address) } else { None }
+    if let LinkKind::Routed(address) = vm.spec.as_ref()?.is.net.as_ref().map(Card::link)? {
+        Some(address)
+    } else {
+        None
+    }
 }
 
 impl Routes {

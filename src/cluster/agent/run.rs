@@ -29,7 +29,7 @@ use super::images::{Images, Root};
 use super::plug;
 use super::presence::Presence;
 use super::process_table::{ProcessTable, ProcessTableError};
-use super::reconciler::{Action, Process, What, host_record, reconcile};
+use super::reconciler::{Action, What, host_record, reconcile};
 use super::routes::Routes;
 use super::scheduler::{Act, Place, decide};
 use super::times::Times;
@@ -39,7 +39,7 @@ use crate::history;
 use crate::ingress;
 use crate::paths::Paths;
 use crate::placement::Placement;
-use crate::records::{Host, Side};
+use crate::records::{Host, Replica};
 use crate::space::AgentSpace;
 use crate::view::View;
 use crate::write::{Placing, Writer, Written};
@@ -259,7 +259,7 @@ impl Agent {
                 _ = look.tick() => {}
                 _ = ended.recv() => {}
                 Some(Answered { key, answer }) = self.answered.1.recv() => {
-                    tracing::info!(vm = key.0, asked = key.1, answer, "a side has answered");
+                    tracing::info!(vm = key.0, asked = key.1, answer, "a replica has answered");
                     self.asked.insert(key, Instant::now() + ASK_AGAIN);
                 }
             }
@@ -314,11 +314,9 @@ impl Agent {
     async fn step(&mut self) {
         self.keep_storage_node();
         for vm in self.processes.look().await {
-            let text = match self.processes.here().get(&vm).map(|started| started.state.clone()) {
-                Some(Process::Ended { text, .. } | Process::Crashed { text } | Process::Exited { text }) => text,
-                Some(Process::Runs) | None => continue,
-            };
-            note!("the process of `{vm}` has ended: {text}");
+            if let Some((_, text)) = self.processes.here().get(&vm).and_then(|started| started.state.end()) {
+                note!("the process of `{vm}` has ended: {text}");
+            }
         }
         let latest = self.views.borrow_and_update().clone();
         let Seen { view, read_at_ns } = match latest {
@@ -540,10 +538,10 @@ impl Agent {
                 }
                 What::Kill { pid } => {
                     if self.confirmed(&vm, version).await {
-                        let of = |side: &&Side| side.host == self.me() && side.process.pid == pid;
+                        let of = |replica: &&Replica| replica.host == self.me() && replica.process.pid == pid;
                         // Check this last: once the process is gone, its ID may belong to another one.
-                        let side = view.vms[&vm].sides.iter().find(of).filter(|side| !side.process.is_gone());
-                        if side.is_some() {
+                        let replica = view.vms[&vm].sides.iter().find(of).filter(|replica| !replica.process.is_gone());
+                        if replica.is_some() {
                             note!("`{vm}`: process {pid} has lost the machine but does not end: killed it");
                             let pid = nix::unistd::Pid::from_raw(pid as i32);
                             // The process may have ended by itself.
@@ -600,16 +598,17 @@ fn without_ended_replicas(view: Arc<View>, me: &str) -> Arc<View> {
     let gone: BTreeSet<(String, String)> = view
         .vms
         .iter()
-        .flat_map(|(name, vm)| vm.sides.iter().map(move |side| (name, side)))
-        .filter(|(_, side)| side.host == me && side.process.is_gone())
-        .map(|(name, side)| (name.clone(), side.process.number.clone()))
+        .flat_map(|(name, vm)| vm.sides.iter().map(move |replica| (name, replica)))
+        .filter(|(_, replica)| replica.host == me && replica.process.is_gone())
+        .map(|(name, replica)| (name.clone(), replica.process.number.clone()))
         .collect();
     if gone.is_empty() {
         return view;
     }
     let mut view = View::clone(&view);
     for (name, vm) in &mut view.vms {
-        vm.sides.retain(|side| side.host != me || !gone.contains(&(name.clone(), side.process.number.clone())));
+        vm.sides
+            .retain(|replica| replica.host != me || !gone.contains(&(name.clone(), replica.process.number.clone())));
     }
     Arc::new(view)
 }

@@ -26,7 +26,7 @@ use lockstep_replication::phase::Phase;
 use super::filter::{Fitting, Wanted};
 use super::times::{Times, boots, is_somewhere};
 use crate::placement::{Out, Placement, Why};
-use crate::records::{GuestEnd, Host, Side};
+use crate::records::{GuestEnd, Host, Replica};
 use crate::spec::Spec;
 use crate::view::{View, Vm};
 
@@ -66,7 +66,7 @@ pub struct Place {
 /// The host whose agent is responsible for a VM.
 pub fn responsible<'a>(view: &'a View, vm: &Vm) -> Option<&'a str> {
     let has_agent = |host: &&'a String| view.hosts[*host].record.is_some();
-    let runs = vm.runner().and_then(|side| view.hosts.get_key_value(&side.host));
+    let runs = vm.runner().and_then(|replica| view.hosts.get_key_value(&replica.host));
     let runs = runs.map(|(host, _)| host).filter(has_agent);
     runs.or_else(|| view.hosts.keys().find(has_agent)).map(String::as_str)
 }
@@ -105,8 +105,8 @@ struct Case<'a> {
 }
 
 /// The VM's replica on a host.
-fn side_on<'a>(vm: &'a Vm, host: &str) -> Option<&'a Side> {
-    vm.sides.iter().find(|side| side.host == host)
+fn side_on<'a>(vm: &'a Vm, host: &str) -> Option<&'a Replica> {
+    vm.sides.iter().find(|replica| replica.host == host)
 }
 
 impl<'a> Case<'a> {
@@ -121,8 +121,8 @@ impl<'a> Case<'a> {
     fn decide(mut self) -> Option<Act> {
         let switch = match self.vm.runner() {
             // A backup has just gone live. Only its next record says whether the old primary protects it.
-            Some(side) if side.state == Phase::Live => None,
-            Some(side) => self.it_runs(side),
+            Some(replica) if replica.state == Phase::Live => None,
+            Some(replica) => self.it_runs(replica),
             None => {
                 self.is_not_running();
                 None
@@ -131,7 +131,11 @@ impl<'a> Case<'a> {
         let known = self.vm.placement.as_ref();
         if self.next == self.before {
             let version = known?.version;
-            return switch.map(|side| Act::Switch { vm: self.name.into(), control: side.control.clone(), version });
+            return switch.map(|replica| Act::Switch {
+                vm: self.name.into(),
+                control: replica.control.clone(),
+                version,
+            });
         }
         let parts = |of: &Placement| (of.primary.clone(), of.backup.clone(), of.asked, of.boot, of.restore);
         if parts(&self.next) != parts(&self.before) {
@@ -153,29 +157,29 @@ impl<'a> Case<'a> {
         self.fitting.view.hosts.get(host)?.record.as_ref()
     }
 
-    /// Decides for a VM that `side` runs. Returns `side` if it is to hand the VM over to its backup now.
-    fn it_runs(&mut self, side: &'a Side) -> Option<&'a Side> {
+    /// Decides for a VM that `replica` runs. Returns `replica` if it is to hand the VM over to its backup now.
+    fn it_runs(&mut self, replica: &'a Replica) -> Option<&'a Replica> {
         (self.next.ended, self.next.asked, self.next.restore) = (None, false, None);
         self.next.boot_error = None;
         if self.fitting.times.is_stable(self.name, &self.before) {
             (self.next.crashes, self.next.exits) = (0, 0);
         }
-        let protector = side.peer.clone().filter(|_| side.role == Role::Primary);
-        if self.next.primary.as_ref() != Some(&side.host) {
-            self.changed_hands(side, protector.as_ref());
+        let protector = replica.peer.clone().filter(|_| replica.role == Role::Primary);
+        if self.next.primary.as_ref() != Some(&replica.host) {
+            self.changed_hands(replica, protector.as_ref());
         }
         match protector {
-            Some(protector) => self.it_is_protected(side, protector),
+            Some(protector) => self.it_is_protected(replica, protector),
             None => {
-                self.it_is_unprotected(side);
+                self.it_is_unprotected(replica);
                 None
             }
         }
     }
 
-    fn changed_hands(&mut self, side: &Side, protector: Option<&String>) {
-        let before = self.next.primary.replace(side.host.clone());
-        self.next.leaving.take_if(|leaving| *leaving == side.host);
+    fn changed_hands(&mut self, replica: &Replica, protector: Option<&String>) {
+        let before = self.next.primary.replace(replica.host.clone());
+        self.next.leaving.take_if(|leaving| *leaving == replica.host);
         if let Some(protector) = protector {
             // After a planned switch, or for a pair that an operator has started.
             (self.next.backup, self.next.protected, self.next.leaving) = (Some(protector.clone()), true, None);
@@ -186,17 +190,17 @@ impl<'a> Case<'a> {
             self.give_up_wish(format!("{before} was lost"));
         }
         // If another host was about to become the backup, it still is.
-        if self.next.backup.as_ref() == Some(&side.host) {
+        if self.next.backup.as_ref() == Some(&replica.host) {
             (self.next.backup, self.next.protected) = (None, false);
         }
     }
 
-    fn it_is_protected(&mut self, side: &'a Side, protector: String) -> Option<&'a Side> {
+    fn it_is_protected(&mut self, replica: &'a Replica, protector: String) -> Option<&'a Replica> {
         match self.next.backup.clone() {
             Some(backup) if backup == protector => {
                 (self.next.protected, self.next.leaving) = (true, None);
                 // Forget earlier failures of these two hosts: only failures in a row prolong an exclusion.
-                self.next.out.retain(|out| out.host != protector && out.host != side.host);
+                self.next.out.retain(|out| out.host != protector && out.host != replica.host);
             }
             // The reconciler will ask the backup to leave.
             None if self.spec.backups == 0 => return None,
@@ -220,23 +224,23 @@ impl<'a> Case<'a> {
             return None;
         }
         if let Some(wish) = self.next.wish.clone() {
-            let wanted = if wish.primary == side.host { wish.backup.as_ref() } else { Some(&wish.primary) };
+            let wanted = if wish.primary == replica.host { wish.backup.as_ref() } else { Some(&wish.primary) };
             match wanted {
-                Some(wanted) if *wanted == protector && wish.primary == protector => return Some(side),
+                Some(wanted) if *wanted == protector && wish.primary == protector => return Some(replica),
                 Some(wanted) if *wanted != protector => self.replace_backup(wanted, protector),
                 _ => (self.next.wish, self.next.note) = (None, None),
             }
             return None;
         }
-        if self.spec.net.is_none() || !self.fitting.times.is_cut_off(&side.host) {
+        if self.spec.net.is_none() || !self.fitting.times.is_cut_off(&replica.host) {
             return None;
         }
         let reached = |host: &str| self.agent(host).is_some_and(|agent| agent.uplink == Some(true));
         if reached(&protector) {
-            return Some(side);
+            return Some(replica);
         }
         // Neither host reaches the guest's clients. Look for a third one that does.
-        let question = Wanted { vm: self.name, spec: self.spec, other: Some(&side.host) };
+        let question = Wanted { vm: self.name, spec: self.spec, other: Some(&replica.host) };
         if let Some(third) = self.choose(&question, None).filter(|third| reached(third)) {
             self.replace_backup(&third, protector);
         }
@@ -256,7 +260,7 @@ impl<'a> Case<'a> {
         }
     }
 
-    fn it_is_unprotected(&mut self, side: &Side) {
+    fn it_is_unprotected(&mut self, replica: &Replica) {
         if self.next.protected
             && let Some(backup) = self.next.backup.take()
         {
@@ -275,7 +279,8 @@ impl<'a> Case<'a> {
             (self.next.backup, self.next.wish) = (None, None);
         } else if self.next.backup.is_none() {
             let wish = self.next.wish.clone();
-            let named = wish.and_then(|wish| if wish.primary == side.host { wish.backup } else { Some(wish.primary) });
+            let named =
+                wish.and_then(|wish| if wish.primary == replica.host { wish.backup } else { Some(wish.primary) });
             self.choose_backup(named.as_deref());
         }
     }
@@ -353,7 +358,7 @@ impl<'a> Case<'a> {
             return self.it_is_to_boot(booting);
         }
         // A replica is asking the arbiter whether it may run the VM, or is replaying the log.
-        if self.vm.sides.iter().any(|side| side.role == Role::Waiting) {
+        if self.vm.sides.iter().any(|replica| replica.role == Role::Waiting) {
             return;
         }
         if let Some(GuestEnd { text, crashed, exited, .. }) = self.its_end() {

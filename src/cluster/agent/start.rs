@@ -13,7 +13,7 @@ use super::run::Agent;
 use super::{environment, plug};
 use crate::files::Directory;
 use crate::spec::program::Variable;
-use crate::spec::{Card, Link, Spec};
+use crate::spec::{Card, LinkKind, Spec};
 use crate::view::View;
 
 impl Agent {
@@ -47,9 +47,9 @@ impl Agent {
     ) -> anyhow::Result<(Order, Vec<Variable>)> {
         let card = spec.net.as_ref();
         let link = card.map(Card::link);
-        let tap = matches!(link, Some(Link::Bridge | Link::Routed(_))).then(|| plug::device_of(self.me(), vm));
+        let tap = matches!(link, Some(LinkKind::Bridge | LinkKind::Routed(_))).then(|| plug::device_of(self.me(), vm));
         match (&tap, link, &self.settings.bridge) {
-            (Some(device), Some(Link::Routed(_)), _) => plug::plug_routed(device).await?,
+            (Some(device), Some(LinkKind::Routed(_)), _) => plug::plug_routed(device).await?,
             (Some(device), _, Some(bridge)) => plug::plug(device, bridge).await?,
             _ => {}
         }
@@ -79,7 +79,7 @@ impl Agent {
         }
         if let Some(Card { tap: named, settings }) = card {
             let device = tap.as_deref().or(named.as_deref()).unwrap_or_default();
-            let device = if link == Some(Link::User) { "user".into() } else { format!("tap={device}") };
+            let device = if link == Some(LinkKind::User) { "user".into() } else { format!("tap={device}") };
             // Only the primary that boots the guest takes the other settings.
             let boots = matches!(origin, Origin::Boot { .. }) && !settings.is_empty();
             let settings = if boots { format!(",{settings}") } else { String::new() };

@@ -8,7 +8,7 @@ use lockstep_hypervisor::status::Role;
 use lockstep_replication::phase::Phase;
 
 use crate::placement::{Out, Placement};
-use crate::records::Side;
+use crate::records::Replica;
 use crate::view::{Condition, View, Vm};
 
 /// Time limit for a chosen host to begin a transfer (or, if the guest is to boot, for its replica to be ready).
@@ -101,15 +101,15 @@ pub struct Times {
 /// Whether a VM's first primary waits for its backup, and the guest has not started yet.
 pub fn boots(vm: &Vm) -> bool {
     let primary = vm.placement.as_ref().and_then(|placement| placement.is.primary.as_ref());
-    let waits = |side: &Side| matches!(side.state, Phase::Waiting | Phase::Claiming | Phase::Preparing);
-    vm.sides.iter().any(|side| Some(&side.host) == primary && side.role == Role::Waiting && waits(side))
+    let waits = |replica: &Replica| matches!(replica.state, Phase::Waiting | Phase::Claiming | Phase::Preparing);
+    vm.sides.iter().any(|replica| Some(&replica.host) == primary && replica.role == Role::Waiting && waits(replica))
 }
 
 /// Whether a replica of the VM is listed that runs it, or could take it over.
 pub fn is_somewhere(vm: &Vm) -> bool {
-    vm.sides.iter().any(|side| match side.role {
-        Role::Primary | Role::Unprotected => !vm.is_over(side),
-        Role::Backup => side.state != Phase::Connecting,
+    vm.sides.iter().any(|replica| match replica.role {
+        Role::Primary | Role::Unprotected => !vm.is_over(replica),
+        Role::Backup => replica.state != Phase::Connecting,
         Role::Waiting => true,
         Role::Retired => false,
     })
@@ -118,12 +118,12 @@ pub fn is_somewhere(vm: &Vm) -> bool {
 /// Whether a replica may be saving a recording. Its agent learns how the guest has ended only after that.
 fn may_be_saving(vm: &Vm) -> bool {
     vm.spec.as_ref().is_some_and(|spec| spec.is.keep.is_some())
-        && vm.sides.iter().any(|side| side.role == Role::Retired)
+        && vm.sides.iter().any(|replica| replica.role == Role::Retired)
 }
 
 fn stage(vm: &Vm) -> Stage {
     let backup = vm.placement.as_ref().and_then(|placement| placement.is.backup.as_ref());
-    let protector = || vm.runner().and_then(|side| side.peer.as_ref());
+    let protector = || vm.runner().and_then(|replica| replica.peer.as_ref());
     match vm.condition() {
         // The old backup protects the VM until the new one has joined.
         Condition::Protected if backup.is_some() && backup != protector() => Stage::Bare,

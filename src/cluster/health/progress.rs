@@ -82,7 +82,7 @@ impl fmt::Display for Stall {
 pub(super) async fn watch(view: &View, figures: &Figures, patience: Duration) -> BTreeMap<String, Stall> {
     let mut watching = JoinSet::new();
     for (name, vm) in &view.vms {
-        let Some(address) = vm.runner().map(|side| side.control.clone()) else { continue };
+        let Some(address) = vm.runner().map(|replica| replica.control.clone()) else { continue };
         let Some(Ok(first)) = figures.get(&address).cloned() else { continue };
         let name = name.clone();
         watching.spawn(task::any(async move {

@@ -17,7 +17,7 @@ use super::observation::ArbiterMode;
 use super::*;
 use crate::host_report::{Disk, DiskFault, Failure, HostReport, Service};
 use crate::placement::Placement;
-use crate::records::{Host, Side};
+use crate::records::{Host, Replica};
 use crate::spec::{Log, Spec};
 use crate::view::{HostView, Versioned, View, Vm};
 
@@ -68,7 +68,7 @@ fn cluster(hosts: usize) -> Observation {
         [("a", "b", Role::Primary, Phase::Protected), ("b", "a", Role::Backup, Phase::Following)]
     {
         let (peer, control) = (Some(peer.into()), host.into());
-        vm.sides.push(Side { host: host.into(), role, state, generation: 1, peer, control, ..Side::default() });
+        vm.sides.push(Replica { host: host.into(), role, state, generation: 1, peer, control, ..Replica::default() });
         seen.figures.insert(host.into(), Ok(Box::new(Status { role, state, ..Status::default() })));
     }
     view.vms.insert("db".into(), vm);

@@ -16,7 +16,7 @@ use super::survival::{Dependencies, Dependency, Harm, Quorum};
 use crate::agent::advice::advice;
 use crate::agent::filter::{Fitting, Wanted};
 use crate::agent::times::Times;
-use crate::records::Side;
+use crate::records::Replica;
 use crate::view::{Condition, Vm};
 
 /// The state of a VM, the worst first. A [`Condition`] only says which replicas it has.
@@ -124,12 +124,12 @@ struct Case<'a> {
 }
 
 impl Case<'_> {
-    fn status(&self, side: &Side) -> Option<&Status> {
-        self.seen.figures.get(&side.control)?.as_deref().ok()
+    fn status(&self, replica: &Replica) -> Option<&Status> {
+        self.seen.figures.get(&replica.control)?.as_deref().ok()
     }
 
-    fn is_silent(&self, side: &Side) -> bool {
-        self.seen.figures.get(&side.control).is_some_and(Result::is_err)
+    fn is_silent(&self, replica: &Replica) -> bool {
+        self.seen.figures.get(&replica.control).is_some_and(Result::is_err)
     }
 
     /// Whether its guest has ended, and the agents will not boot it again.
@@ -147,13 +147,13 @@ impl Case<'_> {
         !self.is_stopped() && (self.vm.spec.is_some() || self.vm.condition() == Condition::Waiting)
     }
 
-    fn wants_backup(&self, runner: &Side) -> bool {
+    fn wants_backup(&self, runner: &Replica) -> bool {
         let is_of_a_pair = || self.status(runner).is_none_or(|status| status.arbiter.is_some());
         self.vm.spec.as_ref().map_or_else(is_of_a_pair, |spec| spec.is.backups > 0)
     }
 
     /// What does not work although a host runs the VM. Adds to `stopped` if the VM makes no progress.
-    fn outages(&self, runner: &Side, stopped: &mut Vec<Harm>) -> Vec<Problem> {
+    fn outages(&self, runner: &Replica, stopped: &mut Vec<Harm>) -> Vec<Problem> {
         let (host, vm) = (|| runner.host.clone(), || self.name.clone());
         let status = self.status(runner);
         let disk = status.and_then(|status| status.disk.as_ref());
@@ -176,15 +176,15 @@ impl Case<'_> {
     }
 
     /// Why a replica could not win the next generation, which it needs to outlive the other one.
-    fn no_failover(&self, side: &Side) -> Option<Problem> {
-        let arbiter = self.status(side)?.arbiter.as_ref().filter(|arbiter| arbiter.forbids_failover())?;
-        Some(Problem::NoFailover { host: side.host.clone(), arbiter: arbiter.to_string() })
+    fn no_failover(&self, replica: &Replica) -> Option<Problem> {
+        let arbiter = self.status(replica)?.arbiter.as_ref().filter(|arbiter| arbiter.forbids_failover())?;
+        Some(Problem::NoFailover { host: replica.host.clone(), arbiter: arbiter.to_string() })
     }
 
     /// Why the backup on `host` cannot be counted on.
     fn backup_problem(&self, host: &String) -> Option<Problem> {
         let unfit = Problem::BackupUnfit { host: host.clone() };
-        let Some(backup) = self.vm.backups().find(|side| side.host == *host) else {
+        let Some(backup) = self.vm.backups().find(|replica| replica.host == *host) else {
             // A backup that reaches the arbiters has a record there.
             return (!self.seen.arbiters.is_empty()).then_some(unfit);
         };
@@ -196,9 +196,10 @@ impl Case<'_> {
     }
 
     /// The hosts that the VM needs. Adds the problems that keep one of them from being counted.
-    fn dependency(&self, runner: &Side, problems: &mut Vec<Problem>) -> Dependency {
+    fn dependency(&self, runner: &Replica, problems: &mut Vec<Problem>) -> Dependency {
         let is_primary = self.status(runner).map_or(runner.role, |status| status.role) == Role::Primary;
-        let peer = runner.peer.as_ref().or(self.vm.backups().next().map(|side| &side.host)).filter(|_| is_primary);
+        let peer =
+            runner.peer.as_ref().or(self.vm.backups().next().map(|replica| &replica.host)).filter(|_| is_primary);
         let (own, peers) = (self.no_failover(runner), peer.and_then(|host| self.backup_problem(host)));
         let has_register = self.vm.register.is_some() || runner.generation == 0;
         let can_go_on_alone = has_register && own.is_none() && !self.machines.has_broken_disk(&runner.host);

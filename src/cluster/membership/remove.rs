@@ -139,7 +139,7 @@ impl Removal<'_> {
 
     /// Where a VM should go. `None`: it can do without the host as it is.
     fn wish(&self, view: &View, name: &str, vm: &Vm) -> anyhow::Result<Option<Wish>> {
-        let Some(runner) = vm.runner().filter(|_| vm.sides.iter().any(|side| side.host == self.name)) else {
+        let Some(runner) = vm.runner().filter(|_| vm.sides.iter().any(|replica| replica.host == self.name)) else {
             return Ok(None);
         };
         let runs_there = runner.host == self.name;
@@ -154,7 +154,7 @@ impl Removal<'_> {
         others.hosts.remove(self.name);
         let times = Times::default();
         let beside = |other| Fitting { view: &others, times: &times }.choose(&Wanted { vm: name, spec, other }, None);
-        let primary = match vm.backups().find(|side| side.host != self.name) {
+        let primary = match vm.backups().find(|replica| replica.host != self.name) {
             _ if !runs_there => runner.host.clone(),
             Some(backup) => backup.host.clone(),
             None => {
@@ -218,7 +218,7 @@ impl Removal<'_> {
         for (name, vm) in &survey.view.vms {
             let wish = self.wish(&survey.view, name, vm)?;
             let Some((spec, placement)) = vm.spec.as_ref().zip(vm.placement.as_ref()) else { continue };
-            let is_there = vm.sides.iter().any(|side| side.host == self.name);
+            let is_there = vm.sides.iter().any(|replica| replica.host == self.name);
             let is_busy = vm.condition() == Condition::Joining || placement.is.wish.is_some();
             let is_moving = is_busy && (is_there || self.attempts.contains_key(name));
             // It may be taking over there, or booting.

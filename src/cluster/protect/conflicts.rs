@@ -6,7 +6,7 @@ use lockstep_store::catalogue::Known;
 
 use super::Request;
 use crate::owners;
-use crate::spec::{Card, Link, Spec};
+use crate::spec::{Card, LinkKind, Spec};
 use crate::view::View;
 
 impl Request<'_> {
@@ -44,7 +44,7 @@ pub(super) fn check_network(view: &View, name: &str, spec: &Spec) -> anyhow::Res
         if let Some(ports) = spec.ports().find(|ports| theirs.ports().any(|theirs| theirs.collides_with(ports))) {
             bail!("--publish {ports}: `{other}` has this port (lockstep protect {other} --unset publish)");
         }
-        if let link @ Some(Link::Routed(address)) = spec.net.as_ref().map(Card::link) {
+        if let link @ Some(LinkKind::Routed(address)) = spec.net.as_ref().map(Card::link) {
             ensure!(theirs.net.as_ref().map(Card::link) != link, "`{other}` has the address {address}");
         }
     }

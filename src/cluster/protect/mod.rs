@@ -103,7 +103,7 @@ impl<'a> Request<'a> {
         let nothing = Vm::default();
         let vm = view.vms.get(name).unwrap_or(&nothing);
         let held = vm.register.as_ref().map_or(0, |claim| claim.generation);
-        let runs = vm.runner().is_some() || vm.sides.iter().any(|side| side.role == Role::Waiting);
+        let runs = vm.runner().is_some() || vm.sides.iter().any(|replica| replica.role == Role::Waiting);
         let before = vm.spec.as_ref();
         let by_hand = if before.is_none() && runs { Some(StartedByHand::ask(vm).await?) } else { None };
         let mut running = before.map(|before| before.is.clone()).or(by_hand.as_ref().map(StartedByHand::spec));

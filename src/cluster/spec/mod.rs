@@ -181,7 +181,7 @@ pub struct Card {
 
 /// What a [`Card`] is connected to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Link<'a> {
+pub enum LinkKind<'a> {
     /// The agent's bridge.
     Bridge,
     /// This TAP device.
@@ -199,12 +199,12 @@ impl Card {
     }
 
     /// What it is connected to. Without a device, a card has an address of its own only if that is routed.
-    pub fn link(&self) -> Link<'_> {
+    pub fn link(&self) -> LinkKind<'_> {
         let address = |setting: &str| setting.strip_prefix("ip=")?.split('/').next()?.parse().ok();
         match self.tap.as_deref() {
-            None => Link::Bridge,
-            Some("") => self.settings.split(',').find_map(address).map_or(Link::User, Link::Routed),
-            Some(device) => Link::Tap(device),
+            None => LinkKind::Bridge,
+            Some("") => self.settings.split(',').find_map(address).map_or(LinkKind::User, LinkKind::Routed),
+            Some(device) => LinkKind::Tap(device),
         }
     }
 }
@@ -344,6 +344,9 @@ impl Document for Spec {
         self.version
     }
 }
+
+#[doc(hidden)]
+pub use self::LinkKind as Link;
 
 #[cfg(test)]
 mod tests {

@@ -52,7 +52,7 @@ struct Outgoing {
 }
 
 /// The link to one member.
-pub struct Link {
+pub struct PeerConnection {
     outgoing: mpsc::Sender<Outgoing>,
     /// Increases when a connection is made and when it is lost. So it is odd while connected.
     connections: watch::Receiver<u64>,
@@ -60,19 +60,19 @@ pub struct Link {
     task: AbortHandle,
 }
 
-impl Drop for Link {
+impl Drop for PeerConnection {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Link {
+impl PeerConnection {
     fn new<N: Net>(net: N, me: MemberId, to: MemberId, address: String) -> Self {
         let (outgoing, queue) = mpsc::channel(QUEUE);
         let (count, connections) = watch::channel(0);
         let hello = Hello { version: VERSION, from: Some(me), to: Some(to) };
         let task = tokio::spawn(keep_connected(net, hello, address.clone(), queue, count)).abort_handle();
-        Link { outgoing, connections, address, task }
+        PeerConnection { outgoing, connections, address, task }
     }
 
     /// Sends a request and waits for the reply.
@@ -236,7 +236,7 @@ where
 pub struct Links<N> {
     net: N,
     me: MemberId,
-    links: Mutex<BTreeMap<MemberId, Arc<Link>>>,
+    links: Mutex<BTreeMap<MemberId, Arc<PeerConnection>>>,
     /// When each member last answered this one as the leader.
     answered: Mutex<BTreeMap<MemberId, Instant>>,
 }
@@ -248,12 +248,12 @@ impl<N: Net> Links<N> {
     }
 
     /// The link to a member. Creates it if necessary.
-    pub fn to(&self, member: MemberId, address: &Address) -> Arc<Link> {
+    pub fn to(&self, member: MemberId, address: &Address) -> Arc<PeerConnection> {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(link) = links.get(&member).filter(|link| link.address == address.peer) {
             return link.clone();
         }
-        let link = Arc::new(Link::new(self.net.clone(), self.me, member, address.peer.clone()));
+        let link = Arc::new(PeerConnection::new(self.net.clone(), self.me, member, address.peer.clone()));
         links.insert(member, link.clone());
         link
     }
@@ -280,3 +280,6 @@ impl<N> Links<N> {
         self.answered.lock().unwrap_or_else(PoisonError::into_inner).get(&member).map(Instant::elapsed)
     }
 }
+
+#[doc(hidden)]
+pub use self::PeerConnection as Link;

@@ -17,7 +17,7 @@ use crate::log::entry::{self, CodecError};
 use crate::member::{Address, MemberId};
 use crate::net::Net;
 use crate::peer::frame::{self, FrameError, Kind};
-use crate::peer::link::{GreetError, Link, LinkError, Links, greet};
+use crate::peer::link::{GreetError, LinkError, Links, PeerConnection, greet};
 use crate::peer::message::{Hello, VERSION, write_append};
 
 type RpcError = RPCError<MemberId, Address, RaftError<MemberId>>;
@@ -41,7 +41,7 @@ pub struct Peer<N> {
     target: MemberId,
     address: Address,
     links: Arc<Links<N>>,
-    link: Arc<Link>,
+    link: Arc<PeerConnection>,
 }
 
 impl<N: Net> RaftNetworkFactory<Types> for Factory<N> {

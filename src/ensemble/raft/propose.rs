@@ -16,7 +16,7 @@ use crate::core::Core;
 use crate::log::proposal::{Batch, begin_batch};
 use crate::net::Net;
 use crate::peer::frame::Kind;
-use crate::peer::link::Link;
+use crate::peer::link::PeerConnection;
 
 /// The most groups that may wait at the leader, and their bytes. If the queue is full, the sender sends them again.
 const QUEUE: usize = 4096;
@@ -56,7 +56,7 @@ struct Way {
     /// The leader and its term.
     vote: Vote,
     /// The link to the leader; `None`: this member leads.
-    link: Option<(Arc<Link>, watch::Receiver<u64>)>,
+    link: Option<(Arc<PeerConnection>, watch::Receiver<u64>)>,
 }
 
 /// Sends this member's proposals to the leader. Ends when the consensus stops.

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// A connection to the live host, attached.
-pub(super) struct Link {
+pub(super) struct LiveConnection {
     pub address: String,
     pub reader: Reader<ReadHalf<Stream>>,
     pub writer: WriteHalf<Stream>,
@@ -33,14 +33,14 @@ pub(super) enum Note {
 /// What [`Dials::next`] reports.
 pub(super) enum News {
     /// A host has attached the session.
-    Attached(Box<Link>),
+    Attached(Box<LiveConnection>),
     /// An intermediate result of a call.
     Note(Note),
 }
 
 /// Calls to several hosts. Dropping this closes them.
 pub(super) struct Dials {
-    calls: JoinSet<Link>,
+    calls: JoinSet<LiveConnection>,
     notes: mpsc::UnboundedReceiver<Note>,
     note: mpsc::UnboundedSender<Note>,
     /// The first frame of each connection.
@@ -86,7 +86,7 @@ impl Dials {
 }
 
 /// Calls one address until it attaches.
-async fn call(address: String, attach: Vec<u8>, timing: Timing, notes: mpsc::UnboundedSender<Note>) -> Link {
+async fn call(address: String, attach: Vec<u8>, timing: Timing, notes: mpsc::UnboundedSender<Note>) -> LiveConnection {
     let mut pause = timing.retry_min;
     loop {
         let mut parked = false;
@@ -113,7 +113,7 @@ async fn attempt(
     timing: Timing,
     notes: &mpsc::UnboundedSender<Note>,
     parked: &mut bool,
-) -> Result<Link, DialError> {
+) -> Result<LiveConnection, DialError> {
     let (mut reader, mut writer) = open(address, timing.hello).await?;
     let mut out = attach.to_vec();
     let mut patience = timing.hello;
@@ -123,7 +123,7 @@ async fn attempt(
         let message = timeout(patience, reader.server_message()).await.map_err(|_| DialError::Silent)??;
         match message.ok_or(DialError::Closed)? {
             ServerMessage::Attached(attached) => {
-                return Ok(Link { address: address.to_owned(), reader, writer, attached });
+                return Ok(LiveConnection { address: address.to_owned(), reader, writer, attached });
             }
             ServerMessage::NotLive(not_live) => {
                 let _ =

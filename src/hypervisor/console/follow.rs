@@ -14,7 +14,7 @@
 //! stay valid. [`Session`] keeps the counters; [`dial`](super::dial) makes the calls.
 
 use super::client::{ClientError, Event, HostProblem, Keyboard, Lost, Options, What};
-use super::dial::{Dials, Link, News, Note};
+use super::dial::{Dials, LiveConnection, News, Note};
 use super::server::KEEP_ALIVE;
 use super::session::Session;
 use crate::console_port::wire::{self, ClientMessage, DATA_MAX, Purpose, ServerMessage};
@@ -45,7 +45,7 @@ enum Outcome {
     /// The host is lost. The time is when it was last known to be alive.
     Lost(Lost, Instant),
     /// Another host has attached the session. The time is when the old host was last known to be alive.
-    Moved(Box<Link>, Instant),
+    Moved(Box<LiveConnection>, Instant),
 }
 
 impl Core {
@@ -95,7 +95,7 @@ impl Core {
     }
 
     /// Looks for the live host. `None`: the client was dropped.
-    async fn search(&mut self, again: bool) -> Result<Option<Box<Link>>, ClientError> {
+    async fn search(&mut self, again: bool) -> Result<Option<Box<LiveConnection>>, ClientError> {
         /// If a host gives a wrong answer, the other hosts get this long to give a better one.
         const DOUBT: Duration = Duration::from_secs(5);
         self.renew();
@@ -179,8 +179,8 @@ impl Core {
     }
 
     /// Transfers output and input until the host is lost or the guest ends.
-    async fn exchange(&mut self, link: Link, lost_at: Option<Instant>) -> Outcome {
-        let Link { address, mut reader, mut writer, attached } = link;
+    async fn exchange(&mut self, link: LiveConnection, lost_at: Option<Instant>) -> Outcome {
+        let LiveConnection { address, mut reader, mut writer, attached } = link;
         self.learn(attached.peer);
         self.takes_eof.send_replace(Some(reader.was_marked()));
         let mut reported: Option<u64> = None;
@@ -330,7 +330,7 @@ async fn other_hosts(hosts: &mut watch::Receiver<Vec<String>>) -> Vec<String> {
     }
 }
 
-async fn attached_elsewhere(dials: &mut Option<Dials>) -> Box<Link> {
+async fn attached_elsewhere(dials: &mut Option<Dials>) -> Box<LiveConnection> {
     let Some(dials) = dials else { return std::future::pending().await };
     loop {
         if let News::Attached(link) = dials.next().await {

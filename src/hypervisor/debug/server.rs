@@ -78,7 +78,8 @@ impl Server {
             // Without the other thread, no connection comes either.
             let _ = ready.send(());
             let Ok((connection, replays_rest)) = connections.recv() else { return Ok(None) };
-            let stub = GdbStub::builder(Link(BufWriter::new(connection))).packet_buffer_size(PACKET_BYTES).build()?;
+            let stub =
+                GdbStub::builder(GdbConnection(BufWriter::new(connection))).packet_buffer_size(PACKET_BYTES).build()?;
             match stub.run_blocking::<Events>(&mut debugged) {
                 Err(error) if error.is_target_error() => {
                     Err(error.into_target_error().unwrap_or_else(|| anyhow!("the replay failed")))
@@ -158,9 +159,9 @@ pub fn is_readable(socket: &impl AsFd, patience: PollTimeout) -> bool {
 }
 
 /// gdb's connection. Only writes are buffered, so that the main thread sees all that gdb sends.
-struct Link(BufWriter<File>);
+struct GdbConnection(BufWriter<File>);
 
-impl Connection for Link {
+impl Connection for GdbConnection {
     type Error = io::Error;
 
     fn write(&mut self, byte: u8) -> io::Result<()> {
@@ -172,7 +173,7 @@ impl Connection for Link {
     }
 }
 
-impl ConnectionExt for Link {
+impl ConnectionExt for GdbConnection {
     fn read(&mut self) -> io::Result<u8> {
         let mut byte = [0];
         self.0.flush()?;
@@ -190,12 +191,12 @@ enum Events {}
 
 impl BlockingEventLoop for Events {
     type Target = Debugged;
-    type Connection = Link;
+    type Connection = GdbConnection;
     type StopReason = MultiThreadStopReason<u64>;
 
     fn wait_for_stop_reason(
         debugged: &mut Debugged,
-        link: &mut Link,
+        link: &mut GdbConnection,
     ) -> Result<Event<Self::StopReason>, WaitForStopReasonError<anyhow::Error, io::Error>> {
         Connection::flush(link).map_err(WaitForStopReasonError::Connection)?;
         match debugged.obey().map_err(WaitForStopReasonError::Target)? {

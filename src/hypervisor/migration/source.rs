@@ -136,7 +136,7 @@ impl Source {
         let (go_on, may_go_on) = mpsc::channel();
         let not_begun = to.clone();
         let (progress, cancel, began) = (Arc::new(Progress::default()), Arc::new(Cancel::default()), Instant::now());
-        let mut link = Link {
+        let mut link = Copier {
             settings,
             to,
             progress: progress.clone(),
@@ -301,7 +301,7 @@ struct Round {
 }
 
 /// The copying thread's state and its end of the queue.
-struct Link {
+struct Copier {
     settings: Settings,
     to: Sender<Sent>,
     progress: Arc<Progress>,
@@ -316,7 +316,7 @@ struct Link {
     events: Arc<HostEvents>,
 }
 
-impl Link {
+impl Copier {
     fn copy(
         &mut self,
         vm: &VmHandle,
@@ -396,7 +396,7 @@ impl Link {
     }
 }
 
-impl Destination for Link {
+impl Destination for Copier {
     fn runs_on(&mut self, rounds: u32, left_bytes: u64) -> bool {
         let sent = self.progress.sent_bytes.load(SeqCst);
         let before = std::mem::replace(&mut self.round, Round { began: Instant::now(), sent_before: sent, left_bytes });

@@ -17,7 +17,7 @@ use lockstep_store::catalogue::{Known, VolumeRecord};
 use lockstep_store::chain::client::FIRST_OTHER_ID;
 use lockstep_store::chain::message::{Consistency, Request, Wish};
 use lockstep_store::client::ChainVolume;
-use lockstep_store::link::{Link, Outgoing};
+use lockstep_store::link::{NodeConnection, Outgoing};
 use lockstep_store::volume::Volume as _;
 use lockstep_store::wire::{Answer, Answered, Caller};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
@@ -100,9 +100,9 @@ impl Load<'_> {
             let (address, answered) = (format!("{}:7720", self.store.nodes[*node].address), answered.clone());
             let volume = self.record.number;
             let received = move |answer: Answer| drop(answered.send(answer));
-            Link::new(move || Some(address.clone()), move |_| Caller::Client { volume }, received)
+            NodeConnection::new(move || Some(address.clone()), move |_| Caller::Client { volume }, received)
         };
-        let links: Vec<Link<Request>> = nodes.iter().map(link).collect();
+        let links: Vec<NodeConnection<Request>> = nodes.iter().map(link).collect();
         let mut random = Random::new(1);
         let ask = |number: u64, at: u64| {
             let request = Request {

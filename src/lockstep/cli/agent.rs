@@ -11,7 +11,7 @@ use lockstep_cluster::agent::run::{self, Settings};
 use lockstep_cluster::files::Server;
 use lockstep_cluster::process::Process;
 use lockstep_cluster::records::{Host, VERSION};
-use lockstep_cluster::side::own_ip;
+use lockstep_cluster::replica::own_ip;
 use lockstep_cluster::space::{AgentSpace, CountOthers};
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::units;

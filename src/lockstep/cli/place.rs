@@ -75,7 +75,7 @@ fn check(args: &PlaceArgs, view: &View, vm: &Vm) -> anyhow::Result<Wish> {
     let times = Times::default();
     let fitting = Fitting { view, times: &times };
     for host in std::iter::once(&primary).chain(&args.backup) {
-        let has_part = vm.sides.iter().any(|side| side.host == *host);
+        let has_part = vm.sides.iter().any(|replica| replica.host == *host);
         let known = view.hosts.get(host).is_some_and(|host| host.record.is_some());
         if !has_part || !known {
             let wanted = Wanted { vm: name, spec, other: None };

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use lockstep_cluster::side::reachable;
+use lockstep_cluster::replica::reachable;
 use lockstep_cluster::space::{ImagesOfLogs, unneeded_images};
 use lockstep_hypervisor::host::machine_log::replayer::WithImages;
 use lockstep_hypervisor::process::{raise_descriptor_limit, runtime};

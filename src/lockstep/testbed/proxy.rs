@@ -1,5 +1,5 @@
 //! A TCP proxy: a simulated cable that can be cut or connected to another server. Its clients only know the proxy's
-//! address, so they move to another server by a normal reconnection. A [`Link`] decides what happens to the data.
+//! address, so they move to another server by a normal reconnection. A [`Carrier`] decides what happens to the data.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Carries the data of a proxy's connections.
-pub trait Link: Send + Sync + 'static {
+pub trait Carrier: Send + Sync + 'static {
     /// Connects to the server.
     fn connect(&self, server: SocketAddr) -> std::io::Result<TcpStream> {
         TcpStream::connect(server)
@@ -18,7 +18,7 @@ pub trait Link: Send + Sync + 'static {
     /// Starts threads that carry a new connection's data in both directions.
     fn carry(self: Arc<Self>, client: TcpStream, server: TcpStream) -> std::io::Result<()>;
 
-    /// Called when the proxy has closed all connections, and never during [`Link::carry`].
+    /// Called when the proxy has closed all connections, and never during [`Carrier::carry`].
     fn closed(&self) {}
 }
 
@@ -29,7 +29,7 @@ pub struct Delay {
     released: Condvar,
 }
 
-impl Link for Delay {
+impl Carrier for Delay {
     fn carry(self: Arc<Self>, client: TcpStream, server: TcpStream) -> std::io::Result<()> {
         let (from, to, delay) = (client.try_clone()?, server.try_clone()?, self.delay);
         std::thread::spawn(move || copy(from, to, delay, || ()));
@@ -85,7 +85,7 @@ struct State {
 }
 
 /// A simulated cable.
-pub struct Proxy<L: Link = Delay> {
+pub struct Proxy<L: Carrier = Delay> {
     listener: TcpListener,
     link: Arc<L>,
     state: Arc<Mutex<State>>,
@@ -97,7 +97,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Connects a client with the server, unless the cable is cut.
-fn connect<L: Link>(link: &Arc<L>, state: &Mutex<State>, client: TcpStream) -> std::io::Result<()> {
+fn connect<L: Carrier>(link: &Arc<L>, state: &Mutex<State>, client: TcpStream) -> std::io::Result<()> {
     let Some(target) = lock(state).target else { return Ok(()) };
     // Without the lock, because a server that is stopped must not delay a cut.
     let server = link.connect(target)?;
@@ -119,7 +119,7 @@ impl Proxy {
     }
 }
 
-impl<L: Link> Proxy<L> {
+impl<L: Carrier> Proxy<L> {
     /// A proxy at a free port of `address`. It stays in the network namespace of the calling thread.
     pub fn with(address: IpAddr, target: SocketAddr, link: L) -> std::io::Result<Self> {
         let listener = TcpListener::bind((address, 0))?;
@@ -166,7 +166,7 @@ impl<L: Link> Proxy<L> {
     }
 }
 
-impl<L: Link> Drop for Proxy<L> {
+impl<L: Carrier> Drop for Proxy<L> {
     fn drop(&mut self) {
         self.cut();
         // On Linux, this also ends the wait for the next connection.
@@ -178,3 +178,6 @@ impl<L: Link> Drop for Proxy<L> {
         }
     }
 }
+
+#[doc(hidden)]
+pub use self::Carrier as Link;

@@ -145,7 +145,7 @@ async fn of_agent(host: &str, following: &Following) -> Report {
         metrics::of_vm(&mut metrics, name, vm);
     }
     let mut here = View { vms: seen.view.vms.clone(), ..View::default() };
-    here.vms.values_mut().for_each(|vm| vm.sides.retain(|side| side.host == host));
+    here.vms.values_mut().for_each(|vm| vm.sides.retain(|replica| replica.host == host));
     for status in figures::ask(&here, REPLICA_PATIENCE).await.values().flatten() {
         metrics::of_replica(&mut metrics, status);
     }

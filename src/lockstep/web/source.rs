@@ -17,7 +17,7 @@ use lockstep_cluster::json::{assessed_vm_json, event_json, host_json};
 use lockstep_cluster::logs::{Listing, Reader};
 use lockstep_cluster::look::{self, observe};
 use lockstep_cluster::paths::Paths;
-use lockstep_cluster::records::Side;
+use lockstep_cluster::records::Replica;
 use lockstep_cluster::view::{View, Vm};
 use lockstep_hypervisor::console::stored::Piece;
 use lockstep_hypervisor::control::request;
@@ -143,7 +143,7 @@ async fn machine(address: &str) -> anyhow::Result<Arc<View>> {
     {
         statuses.push((peer, status));
     }
-    let sides = statuses.iter().map(|(address, status)| side(address, status)).collect();
+    let sides = statuses.iter().map(|(address, status)| replica(address, status)).collect();
     let mut view = View::default();
     view.vms.insert(name, Vm { register, sides, ..Vm::default() });
     view.put_together();
@@ -151,8 +151,8 @@ async fn machine(address: &str) -> anyhow::Result<Arc<View>> {
 }
 
 /// The record that this replica would have in a cluster.
-fn side(address: &str, status: &Status) -> Side {
-    Side {
+fn replica(address: &str, status: &Status) -> Replica {
+    Replica {
         vm: status.vm.clone(),
         host: status.host.clone(),
         role: status.role,
@@ -164,7 +164,7 @@ fn side(address: &str, status: &Status) -> Side {
         memory_mib: status.memory_mib,
         program: status.program.clone(),
         volume: status.disk.as_ref().and_then(|disk| disk.volume.clone()),
-        ..Side::default()
+        ..Replica::default()
     }
 }
 
@@ -256,7 +256,7 @@ impl Data {
                 }
                 return Ok(Reader::new(name).tail(&listing, lines, LOG_LIMITS.1).await?);
             }
-            let consoles: Vec<String> = vm.sides.iter().map(|side| side.control.clone()).collect();
+            let consoles: Vec<String> = vm.sides.iter().map(|replica| replica.control.clone()).collect();
             anyhow::ensure!(vm.runner().is_some(), "no host runs it");
             Ok(ConsoleOutput::attach(watch::channel(consoles).1, lines).await?.1)
         };
@@ -284,6 +284,6 @@ impl Data {
     /// The console ports of a VM's hosts. The host that runs it comes first.
     pub async fn consoles(&self, vm: &str) -> Result<Vec<String>, String> {
         let view = self.view().await?;
-        Ok(view.vms.get(vm).into_iter().flat_map(|vm| &vm.sides).map(|side| side.control.clone()).collect())
+        Ok(view.vms.get(vm).into_iter().flat_map(|vm| &vm.sides).map(|replica| replica.control.clone()).collect())
     }
 }

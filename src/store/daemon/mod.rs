@@ -50,7 +50,7 @@ use crate::catalogue::{CatalogueError, Known, NodeRecord, Numbered, Register, Vo
 use crate::chain::config::NodeId;
 use crate::client::LocalNode;
 use crate::clock::random;
-use crate::link::Link;
+use crate::link::NodeConnection;
 use crate::machine_log;
 use crate::machine_log::files::FilesError;
 use crate::machine_log::server::Logs;
@@ -146,7 +146,7 @@ pub struct Shared {
 struct Peer {
     /// See [`NodeRecord::process`].
     process: u64,
-    link: Link<ExtendedFrame>,
+    link: NodeConnection<ExtendedFrame>,
 }
 
 /// A frame, and whether its sender has room to spare.
@@ -357,7 +357,8 @@ impl Shared {
                 let (me, address, connections) = (self.me, record.address.clone(), self.connections.clone());
                 let caller = move |_| Caller::Node { node: me, process, connection: connections.fetch_add(1, SeqCst) };
                 let overtake = |(frame, _): &mut ExtendedFrame| overtake(frame);
-                let link = Link::with_overtaking(move || Some(address.clone()), caller, |(): ()| (), overtake);
+                let link =
+                    NodeConnection::with_overtaking(move || Some(address.clone()), caller, |(): ()| (), overtake);
                 Peer { process: record.process, link }
             });
         }

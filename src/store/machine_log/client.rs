@@ -10,7 +10,7 @@ use super::recovery::{self, Recovery};
 use super::upkeep::Upkeep;
 use super::writer::{self, NodeProgress, Settings, Writer};
 use super::{Addresses, Batch, MAX_BATCH_BYTES, NodeId, Token};
-use crate::link::{Link, Outgoing};
+use crate::link::{NodeConnection, Outgoing};
 use crate::wire::Caller;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
@@ -79,7 +79,7 @@ pub(super) enum Event {
 pub(super) struct Connections {
     access: LogAccess,
     begun: Instant,
-    links: BTreeMap<NodeId, Link<Request>>,
+    links: BTreeMap<NodeId, NodeConnection<Request>>,
     events: mpsc::Sender<Event>,
 }
 
@@ -117,7 +117,11 @@ impl Connections {
                 let _ = connected.try_send(Event::Connected(to));
                 Caller::MachineLog { node: to, log }
             };
-            Link::new(move || addresses(to), caller, move |reply| drop(replies.try_send(Event::Reply(to, reply))))
+            NodeConnection::new(
+                move || addresses(to),
+                caller,
+                move |reply| drop(replies.try_send(Event::Reply(to, reply))),
+            )
         });
         link.send(Outgoing::Now(request));
     }

@@ -12,7 +12,7 @@ use super::snapshots::SnapshotRequest;
 use super::snapshots::server::SnapshotServer;
 use super::{Addresses, Batch, MESSAGE_BYTES, NodeId};
 use crate::clock::boot_clock_ns;
-use crate::link::{Link, Outgoing};
+use crate::link::{NodeConnection, Outgoing};
 use crate::wire::{Caller, FrameError, put, read};
 use lockstep_transport::Stream;
 use lockstep_transport::accept::with_write_timeout;
@@ -396,7 +396,7 @@ struct ServedLog {
     connections: BTreeMap<Peer, mpsc::Sender<(Reply, Memory)>>,
     memory: Arc<Semaphore>,
     /// To nodes that have missed entries.
-    links: BTreeMap<NodeId, Link<Request>>,
+    links: BTreeMap<NodeId, NodeConnection<Request>>,
     addresses: Addresses,
 }
 
@@ -520,7 +520,7 @@ impl ServedLog {
         let link = self.links.entry(to).or_insert_with(|| {
             let addresses = addresses.clone();
             // The other node replies to the writer.
-            Link::new(move || addresses(to), move |_| Caller::MachineLog { node: to, log }, |_: Reply| {})
+            NodeConnection::new(move || addresses(to), move |_| Caller::MachineLog { node: to, log }, |_: Reply| {})
         });
         link.send(Outgoing::Now(request));
     }

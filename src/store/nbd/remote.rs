@@ -126,13 +126,13 @@ pub struct Remote {
     /// As the server described it first.
     export: Export,
     read_only: bool,
-    link: Mutex<Link>,
+    link: Mutex<ConnectionState>,
     /// Signalled when the link changes.
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct Link {
+struct ConnectionState {
     client: Option<Arc<Client>>,
     is_connecting: bool,
     is_closed: bool,
@@ -153,7 +153,7 @@ impl Remote {
             // What others have written before has to be durable too.
             client.flush().map_err(|error| ConnectError::Io(io::Error::other(error)))?;
         }
-        let link = Link { client: Some(Arc::new(client)), ..Link::default() };
+        let link = ConnectionState { client: Some(Arc::new(client)), ..ConnectionState::default() };
         Ok(Remote { address, export, read_only, link: Mutex::new(link), changed: Condvar::new() })
     }
 
@@ -274,7 +274,7 @@ impl Remote {
     }
 
     /// Notes why there is no connection. Each new reason is logged.
-    fn report(&self, link: &mut Link, why: String) {
+    fn report(&self, link: &mut ConnectionState, why: String) {
         let (since, before) = link.trouble.take().unwrap_or_else(|| (Instant::now(), String::new()));
         if why != before {
             tracing::warn!("disk requests wait for {}: {why}", self.address);

@@ -10,7 +10,7 @@ use lockstep::agent::reconciler::{Here, Process as State};
 use lockstep::agent::times::Times;
 use lockstep::arbiter::Claim;
 use lockstep::cluster::process::Process;
-use lockstep::cluster::records::{Host, Side, VERSION};
+use lockstep::cluster::records::{Host, Replica, VERSION};
 use lockstep::cluster::spec::Spec;
 use lockstep::cluster::view::{HostView, Versioned, View, Vm};
 use lockstep::console::status::Role;
@@ -186,7 +186,7 @@ impl World {
         proc.ready <= self.round && since + SESSION_ROUNDS >= self.round
     }
 
-    fn side(&self, vm: &str, proc: &Proc) -> Side {
+    fn side(&self, vm: &str, proc: &Proc) -> Replica {
         let host_of = |number: u64| {
             let procs = &self.machines[vm].procs;
             procs.iter().find(|proc| proc.number == number).map(|proc| proc.host.clone())
@@ -203,7 +203,7 @@ impl World {
             Part::Live(None) => (Role::Unprotected, Phase::Unprotected, None),
         };
         let spec = self.machines[vm].vm.spec.as_ref().map(|spec| spec.is.memory_mib);
-        Side {
+        Replica {
             version: VERSION,
             vm: vm.into(),
             host: proc.host.clone(),
@@ -216,7 +216,7 @@ impl World {
             channel: format!("{}:{}", proc.host, proc.number),
             memory_mib: spec,
             cpu: self.nodes[&proc.host].record.cpu.clone(),
-            ..Side::default()
+            ..Replica::default()
         }
     }
 

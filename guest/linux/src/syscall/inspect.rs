@@ -57,16 +57,16 @@ pub fn kcmp(r: &mut Registers) -> Answer {
 }
 
 /// One side of a copy between processes.
-struct Side {
+struct Party {
     memory: Rc<RefCell<Memory>>,
     /// The buffers that are left, the next one last.
     buffers: Vec<(u64, usize)>,
 }
 
-impl Side {
+impl Party {
     fn new(memory: Rc<RefCell<Memory>>, vector: u64, count: u64) -> Answer<Self> {
         let buffers = user::vector(vector, count)?.into_iter().filter(|&(_, bytes)| bytes != 0).rev().collect();
-        Ok(Side { memory, buffers })
+        Ok(Party { memory, buffers })
     }
 
     /// The next bytes that lie in one page.
@@ -82,7 +82,7 @@ impl Side {
 }
 
 /// Copies until a side ends or has a bad address.
-fn copy(mut from: Side, mut to: Side) -> Answer {
+fn copy(mut from: Party, mut to: Party) -> Answer {
     let (own, mut buffer, mut total) = (memory::current(), alloc::vec![0; PAGE as usize], 0);
     while let Some(((source, left), (target, room))) = from.next().zip(to.next()) {
         safepoint();
@@ -104,13 +104,13 @@ fn copy(mut from: Side, mut to: Side) -> Answer {
 }
 
 /// The caller's side and that of the other process.
-fn sides(r: &Registers) -> Answer<(Side, Side)> {
+fn sides(r: &Registers) -> Answer<(Party, Party)> {
     let [id, own, own_count, other, other_count, flags] = r.arguments();
     if flags != 0 {
         return Err(EINVAL);
     }
-    let own = Side::new(memory::current(), own, own_count)?;
-    let mut other = Side::new(memory::current(), other, other_count)?;
+    let own = Party::new(memory::current(), own, own_count)?;
+    let mut other = Party::new(memory::current(), other, other_count)?;
     let process = process::find_by_thread(id as u32)?;
     other.memory = process.try_memory().ok_or(ESRCH)?;
     process.permit_inspection().map(|()| (own, other))

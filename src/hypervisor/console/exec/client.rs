@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::session::Session;
 use crate::console::client::{ClientError, HostProblem, Timing, random_session};
-use crate::console::dial::{Dials, Link, News, Note};
+use crate::console::dial::{Dials, LiveConnection, News, Note};
 use crate::console_port::wire::{Attach, Purpose, ServerMessage, Start};
 
 /// How often a client that has nothing else to say tells the guest that it is there.
@@ -217,7 +217,7 @@ impl Follower {
     }
 
     /// Calls all hosts, until one is live.
-    async fn search(&mut self, limit: Duration) -> Result<Link, ClientError> {
+    async fn search(&mut self, limit: Duration) -> Result<LiveConnection, ClientError> {
         self.attach.search += 1;
         let mut dials = Dials::start([].iter(), self.attach, Purpose::Exec, Timing::default());
         let (mut problems, deadline) = (BTreeMap::new(), Instant::now() + limit);
@@ -255,8 +255,8 @@ impl Follower {
     }
 
     /// Exchanges messages until the session is over. `None`: the host was lost first.
-    async fn exchange(&mut self, link: Link) -> Option<Result<(), ExecError>> {
-        let Link { address, mut reader, mut writer, attached } = link;
+    async fn exchange(&mut self, link: LiveConnection) -> Option<Result<(), ExecError>> {
+        let LiveConnection { address, mut reader, mut writer, attached } = link;
         if reader.purpose() != Purpose::Exec {
             return Some(Err(ExecError::OldHost(address)));
         }

@@ -3,7 +3,7 @@
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::run::debug::{Goal, Milestone, Who};
 
-use super::reverse::Side;
+use super::reverse::KnownValues;
 use super::{Outcome, Place, Reason, Session, Stop};
 use crate::execution::file_log::Pause;
 
@@ -89,7 +89,7 @@ impl Session {
                 let (before, after) = (arrival.unchanged_at.map_or(from, Place::at), self.place.point);
                 self.go_to(&before)?;
                 let values = self.machine.watched_values(&goal.watched);
-                let (start, end) = self.bisect(before.point, after, &goal.watched, Side::Before(values))?;
+                let (start, end) = self.bisect(before.point, after, &goal.watched, KnownValues::Before(values))?;
                 self.go_to(&if start == before.point { before } else { Place::at(start) })?;
                 (goal.false_writes, pause.at) = (u64::MAX, Some(ExecutionPoint::new(end.exits, end.polls + 1)));
                 continue;

@@ -34,7 +34,7 @@ enum Scan {
 }
 
 /// The known side of a change, and the values there.
-pub(super) enum Side {
+pub(super) enum KnownValues {
     Before(Values),
     After(Values),
 }
@@ -130,7 +130,7 @@ impl Session {
                 Scan::Hits(hits) => match hits.last() {
                     Some(Hit::Late(before, after, values)) => {
                         let (start, stop) =
-                            self.bisect(*before, after.point, &goal.watched, Side::After(values.clone()))?;
+                            self.bisect(*before, after.point, &goal.watched, KnownValues::After(values.clone()))?;
                         end = if stop == after.point { after.clone() } else { Place::at(stop) };
                         (skip_to, is_narrow) = (Some(start), true);
                     }
@@ -159,13 +159,13 @@ impl Session {
         mut before: ExecutionPoint,
         mut after: ExecutionPoint,
         watched: &[Range<u64>],
-        known: Side,
+        known: KnownValues,
     ) -> anyhow::Result<(ExecutionPoint, ExecutionPoint)> {
         while after.polls.saturating_sub(before.polls) > FEW_SAFEPOINTS {
             self.go_to(&Place::at(ExecutionPoint::new(before.exits, before.polls.midpoint(after.polls))))?;
             let is_before = match (&known, self.machine.watched_values(watched)) {
-                (Side::Before(old), values) => values == *old,
-                (Side::After(new), values) => values != *new,
+                (KnownValues::Before(old), values) => values == *old,
+                (KnownValues::After(new), values) => values != *new,
             };
             *if is_before { &mut before } else { &mut after } = self.place.point;
         }

@@ -8,8 +8,8 @@ use anyhow::{Context, bail};
 use lockstep_arbiter::Opened;
 use lockstep_cluster::agent::process_table::MANAGED_VARIABLE;
 use lockstep_cluster::process::Process;
-use lockstep_cluster::records::Side;
-use lockstep_cluster::side::{Entry, Listed, reachable};
+use lockstep_cluster::records::Replica;
+use lockstep_cluster::replica::{Entry, Listed, reachable};
 use lockstep_hypervisor::console::buffer::ConsoleBuffer;
 use lockstep_hypervisor::console::server;
 use lockstep_hypervisor::console::stored::{self, Storing};
@@ -121,7 +121,10 @@ impl PairArgs {
             let process = Process::this(number);
             let (vm, cpu) = (vm.into(), cpu.to_string());
             let program = lockstep_transport::program_version().into();
-            Entry { side: Side { vm, host, process, control, channel, cpu, program, ..Side::default() }, sessions }
+            Entry {
+                side: Replica { vm, host, process, control, channel, cpu, program, ..Replica::default() },
+                sessions,
+            }
         });
         let log_settings = LogSettings {
             digest_every_ns: self.digest_interval.saturating_mul(1_000_000),

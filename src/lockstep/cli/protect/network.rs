@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_cluster::agent::plug::ROUTER;
-use lockstep_cluster::spec::{Card, Link, Spec};
+use lockstep_cluster::spec::{Card, LinkKind, Spec};
 use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_hypervisor::net::user::publish::Ports;
 
@@ -74,7 +74,7 @@ impl ProtectArgs {
         // Their network stack knows no router outside of its own network.
         let is_built_in =
             spec.guest.as_ref().is_some_and(|guest| guest.root.is_none() && guest::find(&guest.name).is_some());
-        ensure!(!is_built_in || !matches!(card.link(), Link::Routed(_)), "a routed address is for a Linux program");
-        PublishArgs { publish: spec.ports().collect() }.check(Some(&as_booted(card, card.link() == Link::User)?))
+        ensure!(!is_built_in || !matches!(card.link(), LinkKind::Routed(_)), "a routed address is for a Linux program");
+        PublishArgs { publish: spec.ports().collect() }.check(Some(&as_booted(card, card.link() == LinkKind::User)?))
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use lockstep_cluster::figures::{Figures, lag, status_of};
 use lockstep_cluster::health::{Assessment, Observation, Subject, assess};
 use lockstep_cluster::look::look_and_assess;
-use lockstep_cluster::records::Side;
+use lockstep_cluster::records::Replica;
 use lockstep_cluster::view::{Condition, HostView, View, Vm};
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::{LogStatus, Role, Status, duration};
@@ -28,8 +28,8 @@ fn or_dash(text: String) -> String {
     if text.is_empty() { "-".into() } else { text }
 }
 
-fn unreachable(figures: &Figures, side: &Side) -> bool {
-    figures.get(&side.control).is_some_and(Result::is_err)
+fn unreachable(figures: &Figures, replica: &Replica) -> bool {
+    figures.get(&replica.control).is_some_and(Result::is_err)
 }
 
 /// How much space there is for an entry.
@@ -42,23 +42,23 @@ pub enum Room {
 }
 
 /// The host of a replica, and its problem if there is one.
-fn host_of(figures: &Figures, side: &Side, state: bool, room: Room) -> String {
-    match (state, unreachable(figures, side), room) {
-        (false, false, _) => side.host.clone(),
-        (true, false, _) => format!("{} ({})", side.host, side.state),
-        (_, true, Room::Wide) => format!("{} (unreachable)", side.host),
-        (_, true, Room::Narrow) => format!("{} !", side.host),
+fn host_of(figures: &Figures, replica: &Replica, state: bool, room: Room) -> String {
+    match (state, unreachable(figures, replica), room) {
+        (false, false, _) => replica.host.clone(),
+        (true, false, _) => format!("{} ({})", replica.host, replica.state),
+        (_, true, Room::Wide) => format!("{} (unreachable)", replica.host),
+        (_, true, Room::Narrow) => format!("{} !", replica.host),
     }
 }
 
 /// The host that runs a VM, as text.
 pub fn runs_on(vm: &Vm, figures: &Figures, room: Room) -> String {
     let waits = || -> Vec<String> {
-        let waiting = vm.sides.iter().filter(|side| side.role == Role::Waiting);
-        waiting.map(|side| format!("({})", host_of(figures, side, false, room))).collect()
+        let waiting = vm.sides.iter().filter(|replica| replica.role == Role::Waiting);
+        waiting.map(|replica| format!("({})", host_of(figures, replica, false, room))).collect()
     };
     match (vm.runner(), &vm.register) {
-        (Some(side), _) => host_of(figures, side, false, room),
+        (Some(replica), _) => host_of(figures, replica, false, room),
         (None, Some(claim)) if vm.condition() == Condition::Down => format!("- (last {})", claim.host_name),
         (None, _) => or_dash(waits().join(", ")),
     }
@@ -66,7 +66,7 @@ pub fn runs_on(vm: &Vm, figures: &Figures, room: Room) -> String {
 
 /// The hosts of its backups, as text.
 pub fn backups(vm: &Vm, figures: &Figures, room: Room) -> String {
-    let shown = |side: &Side| host_of(figures, side, side.state != Phase::Following, room);
+    let shown = |replica: &Replica| host_of(figures, replica, replica.state != Phase::Following, room);
     or_dash(vm.backups().map(shown).collect::<Vec<_>>().join(", "))
 }
 
@@ -97,7 +97,7 @@ pub fn assessed_vms_table(view: &View, figures: &Figures, health: &Assessment) -
         "WANTED",
     ]);
     for (name, vm) in &view.vms {
-        let status = vm.runner().and_then(|side| status_of(figures, side));
+        let status = vm.runner().and_then(|replica| status_of(figures, replica));
         let figure = |figure: &dyn Fn(&Status) -> String| status.map_or_else(|| "-".into(), figure);
         table.row([
             name.clone(),

@@ -22,7 +22,7 @@ fn volume(volume: &VolumeUsage) -> String {
 
 /// The figures of the host that runs a VM. `None`: there is no such figure.
 pub fn cells(vm: &Vm, figures: &Figures) -> [Option<String>; 5] {
-    let status = vm.runner().and_then(|side| status_of(figures, side));
+    let status = vm.runner().and_then(|replica| status_of(figures, replica));
     let usage = status.and_then(|status| status.usage);
     let memory = usage.zip(status.and_then(|status| status.memory_mib));
     let volumes = status.and_then(|status| status.disk.as_ref()).map_or(&[][..], |disk| &disk.volumes);

@@ -182,8 +182,8 @@ fn draw_about(frame: &mut Frame, screen: &Screen, area: Rect) {
         return;
     };
     let mut lines = Vec::new();
-    for side in &vm.sides {
-        let answer = match (screen.seen.figures.get(&side.control), status_of(&screen.seen.figures, side)) {
+    for replica in &vm.sides {
+        let answer = match (screen.seen.figures.get(&replica.control), status_of(&screen.seen.figures, replica)) {
             (Some(Err(_)), _) => Span::styled("unreachable", Style::new().fg(Color::Red)),
             (_, Some(status)) => {
                 let up = duration(status.uptime_ms.saturating_mul(1_000_000));
@@ -191,9 +191,9 @@ fn draw_about(frame: &mut Frame, screen: &Screen, area: Rect) {
             }
             (None | Some(Ok(_)), None) => Span::raw(""),
         };
-        let state = if vm.is_over(side) { "over" } else { side.state.as_str() };
-        let text = format!(" {:<12} {:<11} {state:<12} gen {:<3} ", side.host, side.role, side.generation);
-        lines.push(Line::from(vec![Span::raw(text), answer, Span::raw(format!("  {}", side.control))]));
+        let state = if vm.is_over(replica) { "over" } else { replica.state.as_str() };
+        let text = format!(" {:<12} {:<11} {state:<12} gen {:<3} ", replica.host, replica.role, replica.generation);
+        lines.push(Line::from(vec![Span::raw(text), answer, Span::raw(format!("  {}", replica.control))]));
     }
     let cells = usage::HEADINGS.into_iter().zip(usage::cells(&vm, &screen.seen.figures));
     let used: Vec<String> =

@@ -230,14 +230,14 @@ impl Screen {
 pub(super) mod tests {
     use super::*;
     use lockstep_arbiter::Claim;
-    use lockstep_cluster::records::{Host, Side, VERSION};
+    use lockstep_cluster::records::{Host, Replica, VERSION};
     use lockstep_cluster::view::HostView;
     use lockstep_hypervisor::status::Role;
     use lockstep_replication::phase::Phase;
 
     /// A cluster of five VMs, and the answers of their hosts.
     pub fn cluster() -> (View, Figures) {
-        let side = |host: &str, role, state, generation, port| Side {
+        let replica = |host: &str, role, state, generation, port| Replica {
             version: VERSION,
             host: host.into(),
             role,
@@ -246,20 +246,20 @@ pub(super) mod tests {
             control: format!("{host}:{port}"),
             memory_mib: Some(64),
             cpu: "kind".into(),
-            ..Side::default()
+            ..Replica::default()
         };
-        let vm = |generation, sides: &[Side]| {
+        let vm = |generation, sides: &[Replica]| {
             let register = Claim { generation, host: 1, host_name: "alpha".into(), shared_with: None, control: None };
             Vm { register: Some(register), sides: sides.to_vec(), ..Vm::default() }
         };
-        let primary = |port| side("alpha", Role::Primary, Phase::Protected, 1, port);
-        let backup = |port| side("beta", Role::Backup, Phase::Following, 1, port);
+        let primary = |port| replica("alpha", Role::Primary, Phase::Protected, 1, port);
+        let backup = |port| replica("beta", Role::Backup, Phase::Following, 1, port);
         let mut view = View::default();
         view.vms.insert("web".into(), vm(1, &[primary(1), backup(1)]));
         view.vms.insert("db".into(), vm(1, &[primary(2), backup(2)]));
-        view.vms.insert("alone".into(), vm(3, &[side("beta", Role::Unprotected, Phase::Unprotected, 3, 3)]));
+        view.vms.insert("alone".into(), vm(3, &[replica("beta", Role::Unprotected, Phase::Unprotected, 3, 3)]));
         view.vms.insert("gone".into(), vm(7, &[]));
-        view.vms.insert("new".into(), vm(1, &[side("alpha", Role::Waiting, Phase::Waiting, 1, 4)]));
+        view.vms.insert("new".into(), vm(1, &[replica("alpha", Role::Waiting, Phase::Waiting, 1, 4)]));
         let agent = Host { version: VERSION, name: "gamma".into(), capacity_mib: 4096, ..Host::default() };
         view.hosts.insert("gamma".into(), HostView { record: Some(agent), ..HostView::default() });
         view.put_together();

@@ -8,7 +8,7 @@ use lockstep_store::chain::storage::{BLOCK_BYTES, Command, Storage, View};
 use super::disk::Disk;
 use super::{give, open_volume, options, version, write};
 
-/// Copies a volume as its nodes do, and returns the number of steps. `is_released`: the source is of 5b437f14.
+/// Copies a volume as its nodes do, and returns the number of steps. `is_released`: the source is of release 0.2.
 fn copy(from: &StoredVolume, to: &StoredVolume, is_released: bool) -> u64 {
     let (size, mut next, mut steps) = (to.size().unwrap() / BLOCK_BYTES, 0, 0);
     while next < size {

@@ -36,7 +36,7 @@ fn two_nodes_that_return_are_enough_and_the_third_brings_nothing_back() {
         third_was_newer += u64::from(others.iter().all(|node| world.last_record(*node) < world.last_record(late)));
         others.iter().for_each(|node| world.switch_on(*node));
         world.run_for(13 * SECOND);
-        // A manager of `5b437f14` may leave the volume to the late node. That loses nothing.
+        // A manager of release 0.2 may leave the volume to the late node. That loses nothing.
         if seed % 4 != 3 || released == [late] {
             assert_eq!((world.register.copies(), world.register.member(late)), (2, None), "seed {seed}");
             let mut written = others.iter().map(|node| world.last_record(*node));

@@ -75,7 +75,7 @@ impl Owner {
     }
 }
 
-enum Link {
+enum Peering {
     None,
     Listening {
         waiting: VecDeque<Rc<Unix>>,
@@ -95,7 +95,7 @@ pub struct Unix {
     base: Base,
     this: Weak<Unix>,
     name: RefCell<Option<Rc<Name>>>,
-    link: RefCell<Link>,
+    link: RefCell<Peering>,
     inbox: RefCell<Inbox>,
     /// Sockets that wait for room in the inbox, or in the backlog.
     blocked: RefCell<Vec<Weak<Unix>>>,
@@ -124,9 +124,9 @@ pub fn all() -> impl Iterator<Item = Summary> {
     sockets.into_iter().filter_map(|socket| socket.upgrade()).map(|socket| {
         lockstep_runtime::safepoint();
         let (state, queued) = match &*socket.link.borrow() {
-            Link::Listening { waiting, backlog, .. } => (State::Listen, [waiting.len(), *backlog]),
-            Link::Connected { .. } => (State::Established, socket.queued().unwrap_or_default()),
-            Link::None => (State::Closed, socket.queued().unwrap_or_default()),
+            Peering::Listening { waiting, backlog, .. } => (State::Listen, [waiting.len(), *backlog]),
+            Peering::Connected { .. } => (State::Established, socket.queued().unwrap_or_default()),
+            Peering::None => (State::Closed, socket.queued().unwrap_or_default()),
         };
         let name = socket.name.borrow().as_ref().map(|name| name.path.clone()).unwrap_or_default();
         let peer = socket.peer().map(|peer| peer.base.number);
@@ -162,7 +162,7 @@ impl Unix {
             base,
             this: this.clone(),
             name: RefCell::new(None),
-            link: RefCell::new(Link::None),
+            link: RefCell::new(Peering::None),
             inbox: RefCell::default(),
             blocked: RefCell::default(),
             read_closed: Cell::new(false),
@@ -174,15 +174,15 @@ impl Unix {
     }
 
     fn attach(&self, peer: &Unix, owner: Option<Owner>) {
-        self.link.replace(Link::Connected { peer: peer.this.clone(), name: peer.name.borrow().clone(), owner });
+        self.link.replace(Peering::Connected { peer: peer.this.clone(), name: peer.name.borrow().clone(), owner });
     }
 
     fn peer(&self) -> Option<Rc<Unix>> {
-        if let Link::Connected { peer, .. } = &*self.link.borrow() { peer.upgrade() } else { None }
+        if let Peering::Connected { peer, .. } = &*self.link.borrow() { peer.upgrade() } else { None }
     }
 
     fn is_connected(&self) -> bool {
-        matches!(*self.link.borrow(), Link::Connected { .. })
+        matches!(*self.link.borrow(), Peering::Connected { .. })
     }
 
     /// Whether it has connections, which both ends close together.
@@ -192,7 +192,7 @@ impl Unix {
 
     /// Whether it takes datagrams from `sender`.
     fn admits(&self, sender: &Unix) -> bool {
-        !matches!(&*self.link.borrow(), Link::Connected { peer, .. } if !peer.ptr_eq(&sender.this))
+        !matches!(&*self.link.borrow(), Peering::Connected { peer, .. } if !peer.ptr_eq(&sender.this))
     }
 
     /// The memory that its data may take in a receiver's inbox.
@@ -227,18 +227,18 @@ impl Unix {
 
     fn connect_to_listener(&self, listener: &Unix) -> Answer<()> {
         let owner = match &*listener.link.borrow() {
-            Link::Listening { .. } if listener.read_closed.get() => return Err(ECONNREFUSED),
-            Link::Listening { waiting, backlog, .. } if waiting.len() > *backlog => {
+            Peering::Listening { .. } if listener.read_closed.get() => return Err(ECONNREFUSED),
+            Peering::Listening { waiting, backlog, .. } if waiting.len() > *backlog => {
                 self.wait_for(listener);
                 return Err(EAGAIN);
             }
-            Link::Listening { owner, .. } => owner.clone(),
+            Peering::Listening { owner, .. } => owner.clone(),
             _ => return Err(ECONNREFUSED),
         };
         match *self.link.borrow() {
-            Link::None => {}
-            Link::Connected { .. } => return Err(EISCONN),
-            Link::Listening { .. } => return Err(EINVAL),
+            Peering::None => {}
+            Peering::Connected { .. } => return Err(EISCONN),
+            Peering::Listening { .. } => return Err(EINVAL),
         }
         let accepted = Unix::new(Base::new(listener.base.class))?;
         let inherited =
@@ -247,7 +247,7 @@ impl Unix {
         accepted.name.replace(listener.name.borrow().clone());
         accepted.attach(self, Some(Owner::current()));
         self.attach(&accepted, Some(owner));
-        if let Link::Listening { waiting, .. } = &mut *listener.link.borrow_mut() {
+        if let Peering::Listening { waiting, .. } = &mut *listener.link.borrow_mut() {
             waiting.push_back(accepted);
         }
         listener.base.queue.wake();
@@ -261,7 +261,7 @@ impl Unix {
             Some(Destination::Unix(to)) => to.upgrade().ok_or(ECONNREFUSED)?,
             _ if !self.is_connected() => return Err(ENOTCONN),
             _ if self.has_connections() => self.peer().ok_or(EPIPE)?,
-            _ => self.peer().ok_or(ECONNREFUSED).inspect_err(|_| drop(self.link.replace(Link::None)))?,
+            _ => self.peer().ok_or(ECONNREFUSED).inspect_err(|_| drop(self.link.replace(Peering::None)))?,
         };
         match () {
             () if self.write_closed.get() => Err(EPIPE),
@@ -298,7 +298,7 @@ impl Protocol for Unix {
 
     fn connect(&self, to: &Destination) -> Answer<()> {
         let Destination::Unix(to) = to else {
-            self.link.replace(Link::None);
+            self.link.replace(Peering::None);
             return Ok(());
         };
         let to = to.upgrade().ok_or(ECONNREFUSED)?;
@@ -318,7 +318,7 @@ impl Protocol for Unix {
     }
 
     fn peer_name(&self, _any_time: bool) -> Answer<Vec<u8>> {
-        let Link::Connected { peer, name, .. } = &*self.link.borrow() else { return Err(ENOTCONN) };
+        let Peering::Connected { peer, name, .. } = &*self.link.borrow() else { return Err(ENOTCONN) };
         Ok(peer.upgrade().map_or_else(|| name::address(name.as_deref()), |peer| peer.name()))
     }
 
@@ -386,12 +386,12 @@ impl Protocol for Unix {
         let full =
             self.peer().filter(|peer| !write_closed && !has_room(peer)).inspect(|peer| self.wait_for(peer)).is_some();
         let link = self.link.borrow();
-        let waiting = if let Link::Listening { waiting, .. } = &*link { Some(waiting.len()) } else { None };
+        let waiting = if let Peering::Listening { waiting, .. } = &*link { Some(waiting.len()) } else { None };
         Readiness {
             readable: read_closed || self.inbox.borrow().memory() > 0 || waiting > Some(0),
             writable: !full && waiting.is_none(),
             read_closed,
-            closed: read_closed && write_closed || self.has_connections() && matches!(*link, Link::None),
+            closed: read_closed && write_closed || self.has_connections() && matches!(*link, Peering::None),
             failed: self.error.get().is_some(),
         }
     }
@@ -408,9 +408,9 @@ impl Protocol for Unix {
     fn listen(&self, most: usize) -> Answer<()> {
         match &mut *self.link.borrow_mut() {
             _ if !self.has_connections() => return Err(EOPNOTSUPP),
-            Link::Listening { backlog, owner, .. } => (*backlog, *owner) = (most, Owner::current()),
-            link @ Link::None if self.name.borrow().is_some() => {
-                *link = Link::Listening { waiting: VecDeque::new(), backlog: most, owner: Owner::current() };
+            Peering::Listening { backlog, owner, .. } => (*backlog, *owner) = (most, Owner::current()),
+            link @ Peering::None if self.name.borrow().is_some() => {
+                *link = Peering::Listening { waiting: VecDeque::new(), backlog: most, owner: Owner::current() };
             }
             _ => return Err(EINVAL),
         }
@@ -419,12 +419,12 @@ impl Protocol for Unix {
     }
 
     fn is_listening(&self) -> bool {
-        matches!(*self.link.borrow(), Link::Listening { .. })
+        matches!(*self.link.borrow(), Peering::Listening { .. })
     }
 
     fn accept(&self) -> Answer<Rc<dyn Protocol>> {
         let accepted = match &mut *self.link.borrow_mut() {
-            Link::Listening { waiting, .. } => {
+            Peering::Listening { waiting, .. } => {
                 waiting.pop_front().ok_or(if self.read_closed.get() { EINVAL } else { EAGAIN })?
             }
             _ => return Err(if self.has_connections() { EINVAL } else { EOPNOTSUPP }),
@@ -453,9 +453,9 @@ impl Protocol for Unix {
 
     fn option(&self, level: u32, name: u32) -> Answer<Vec<u8>> {
         let owner = match &*self.link.borrow() {
-            Link::Listening { owner, .. } => Some(owner.clone()),
-            Link::Connected { owner, .. } => owner.clone(),
-            Link::None => None,
+            Peering::Listening { owner, .. } => Some(owner.clone()),
+            Peering::Connected { owner, .. } => owner.clone(),
+            Peering::None => None,
         };
         match (level, name, owner) {
             (SOL_SOCKET, SO_PEERCRED, Some(owner)) => Ok(owner.identity.to_bytes()),
@@ -471,7 +471,7 @@ impl Drop for Unix {
     fn drop(&mut self) {
         ALL.borrow_mut().remove(&self.base.number);
         name::release(self);
-        if let Link::Listening { waiting, .. } = self.link.get_mut() {
+        if let Peering::Listening { waiting, .. } = self.link.get_mut() {
             waiting.iter().filter_map(|accepted| accepted.peer()).for_each(|client| client.error.set(Some(ECONNRESET)));
         }
         if let Some(peer) = self.peer().filter(|_| self.has_connections() && self.inbox.borrow().memory() > 0) {

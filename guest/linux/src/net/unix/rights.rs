@@ -13,7 +13,7 @@ use core::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use lockstep_runtime::safepoint;
 use lockstep_runtime::single::Single;
 
-use super::{ALL, Link, Unix};
+use super::{ALL, Peering, Unix};
 use crate::errno::{Answer, ETOOMANYREFS};
 use crate::fs::files::Open;
 use crate::net::socket::Socket;
@@ -80,7 +80,7 @@ fn as_unix(open: &Open) -> Option<&Unix> {
 fn for_held(socket: &Unix, with: &mut dyn FnMut(&Rc<Open>)) {
     safepoint();
     socket.inbox.borrow().rights().flat_map(Rights::files).for_each(&mut *with);
-    if let Link::Listening { waiting, .. } = &*socket.link.borrow() {
+    if let Peering::Listening { waiting, .. } = &*socket.link.borrow() {
         waiting.iter().for_each(|accepted| for_held(accepted, with));
     }
 }
@@ -115,7 +115,7 @@ fn collect_garbage() {
     }
     for socket in sent.values().filter(|(_, others)| others.get() == 0).filter_map(|(open, _)| as_unix(open)) {
         drop(socket.inbox.take());
-        if let Link::Listening { waiting, .. } = &*socket.link.borrow() {
+        if let Peering::Listening { waiting, .. } = &*socket.link.borrow() {
             waiting.iter().for_each(|accepted| drop(accepted.inbox.take()));
         }
     }

@@ -1,4 +1,4 @@
-//! The manager of release 5b437f14, unchanged. While a cluster is upgraded, it works beside the present one.
+//! The manager of release 0.2, unchanged. While a cluster is upgraded, it works beside the present one.
 
 use std::collections::BTreeMap;
 

@@ -13,14 +13,14 @@ use tokio::task::JoinHandle;
 
 use super::paths::Paths;
 use super::publish::Publication;
-use super::records::{Side, VERSION};
+use super::records::{Replica, VERSION};
 
 /// A replica that is to be listed in the cluster.
 pub struct Entry {
     /// Sessions to the ensemble that stores the list.
     pub sessions: Arc<Sessions>,
     /// The constant part of the record.
-    pub side: Side,
+    pub side: Replica,
 }
 
 /// Lists a replica in the cluster until this is dropped.
@@ -53,7 +53,7 @@ impl Listed {
     }
 }
 
-fn record(side: &Side, summary: &Summary) -> Side {
+fn record(side: &Replica, summary: &Summary) -> Replica {
     let Summary { role, state, generation, peer, memory_mib, volume } = summary.clone();
     let protected = match role {
         Role::Primary => true,
@@ -61,7 +61,7 @@ fn record(side: &Side, summary: &Summary) -> Side {
         Role::Unprotected | Role::Waiting | Role::Retired => false,
     };
     let memory_mib = memory_mib.or(side.memory_mib);
-    Side { version: VERSION, role, state, generation, peer, memory_mib, protected, volume, ..side.clone() }
+    Replica { version: VERSION, role, state, generation, peer, memory_mib, protected, volume, ..side.clone() }
 }
 
 /// The address at which other hosts reach a listener on `address` of this host. If it listens on all interfaces, this
