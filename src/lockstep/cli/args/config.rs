@@ -31,8 +31,7 @@ pub fn expand(command: &clap::Command, mut arguments: Vec<OsString>) -> anyhow::
         let option = option.with_context(|| format!("`lockstep {name}` has no option --{key}")).with_context(named)?;
         let source = given.value_source(option.get_id().as_str());
         if !matches!(source, Some(ValueSource::CommandLine | ValueSource::EnvVariable)) {
-            let takes_value = option.get_action().takes_values();
-            more.extend(words(&key, takes_value, value).with_context(named)?);
+            more.extend(words(&key, option, value).with_context(named)?);
         }
     }
     // Arguments after `--` belong to the guest.
@@ -54,14 +53,18 @@ fn read(file: &Path) -> anyhow::Result<Table> {
 }
 
 /// Converts an option to arguments of a command line.
-fn words(key: &str, takes_value: bool, value: Value) -> anyhow::Result<Vec<OsString>> {
+fn words(key: &str, option: &clap::Arg, value: Value) -> anyhow::Result<Vec<OsString>> {
+    let takes_value = option.get_action().takes_values();
+    let needs_value = takes_value && option.get_num_args().is_none_or(|count| count.min_values() > 0);
     let value = match value {
+        // Such an option changes a stored setting, so to leave it out would not turn that off.
+        Value::Boolean(false) if takes_value && !needs_value && !option.is_require_equals_set() => "no".into(),
         Value::Boolean(on) => {
-            ensure!(!takes_value, "`{key}` needs a value, not {on}");
+            ensure!(!needs_value, "`{key}` needs a value, not {on}");
             return Ok(on.then(|| format!("--{key}").into()).into_iter().collect());
         }
         Value::Array(values) => {
-            let words = values.into_iter().map(|value| words(key, takes_value, value));
+            let words = values.into_iter().map(|value| words(key, option, value));
             return Ok(words.collect::<anyhow::Result<Vec<_>>>()?.concat());
         }
         Value::String(text) => text,
@@ -72,4 +75,44 @@ fn words(key: &str, takes_value: bool, value: Value) -> anyhow::Result<Vec<OsStr
     };
     ensure!(takes_value, "`{key}` is true or false");
     Ok(vec![format!("--{key}={value}").into()])
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::cli::Cli;
+
+    /// What `lockstep protect` gets for an option from a file with this text.
+    fn given(text: &str, option: &str) -> anyhow::Result<Option<OsString>> {
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(&file, text)?;
+        let words = ["lockstep", "protect", "vm", "--arbiter", "zk://h", "--config"].map(OsString::from);
+        let words = expand(&Cli::command(), [&words[..], &[file.path().into()]].concat())?;
+        let matches = Cli::command().try_get_matches_from(words)?;
+        let (_, given) = matches.subcommand().expect("a command");
+        Ok(given.get_raw(option).and_then(|mut values| values.next()).map(OsString::from))
+    }
+
+    #[test]
+    fn an_option_whose_value_is_optional_may_be_true_or_false() {
+        for (text, option, value) in [
+            ("restart = true", "restart", Some("yes")),
+            ("restart = false", "restart", Some("no")),
+            ("restart = 'always'", "restart", Some("always")),
+            ("allow-other-cpu = true\nmemory = 300", "allow_other_cpu", Some("yes")),
+            ("allow-other-cpu = false", "allow_other_cpu", Some("no")),
+            ("strace = true", "strace", Some("all")),
+            ("strace = false", "strace", None),
+        ] {
+            assert_eq!(given(text, option).unwrap(), value.map(OsString::from), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_syntax_error_is_one_line_without_the_files_text() {
+        let error = format!("{:#}", given("memory = 300\narbiter = zk://me:secret@h", "memory").unwrap_err());
+        assert!(error.contains("line 2") && !error.contains('\n') && !error.contains("secret"), "{error}");
+    }
 }
