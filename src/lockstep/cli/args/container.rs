@@ -55,7 +55,11 @@ fn host_name(text: &str) -> Result<String, String> {
 
 /// The variables in a file of `--env-file`. As in Docker, a value is the rest of its line, with any quotes.
 fn variables(text: &str) -> anyhow::Result<Vec<String>> {
-    let lines = (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim_start));
+    let text = text.trim_start_matches('\u{feff}');
+    // In a file with line feeds, a carriage return inside a line belongs to its value.
+    let end = if text.trim_end().contains('\n') { '\n' } else { '\r' };
+    let lines = text.split(['\n', end]).map(|line| line.strip_suffix('\r').unwrap_or(line).trim_start());
+    let lines = (1..).zip(lines);
     let variable = |(number, line): (u32, &str)| {
         let name = line.split('=').next().unwrap_or_default();
         // The line is not shown, because it may have a secret.
@@ -95,6 +99,10 @@ mod tests {
     fn a_file_of_variables_is_read_as_docker_does() {
         let read = variables("\u{feff}# note\n  A=\"1\" # kept \r\n\nB\nC=\n").unwrap();
         assert_eq!(read, ["A=\"1\" # kept ", "B", "C="]);
+        for text in ["A=1\r# note\rB=2", "A=1\rB=2\r", "A=1\r\rB=2\n", "A=1\r\nB=2\r\n"] {
+            assert_eq!(variables(text).unwrap(), ["A=1", "B=2"], "{text:?}");
+        }
+        assert_eq!(variables("A=1\r2\nB=3").unwrap(), ["A=1\r2", "B=3"]);
         assert_eq!(variables("A=1\nexport B=2").unwrap_err().to_string(), "line 2 is neither NAME=VALUE nor NAME");
     }
 }
