@@ -96,6 +96,26 @@ fn a_new_volume_is_as_the_image_has_its_directory_and_is_made_only_once() {
 }
 
 #[test]
+fn a_new_disk_gets_the_owner_of_its_directory_and_a_used_one_keeps_its_own() {
+    let directory = files();
+    let at = directory.path();
+    for (disk, options) in [("new", ""), ("used", ""), ("owned", "-E root_owner=5:6"), ("fixed", "")] {
+        let mut make = Command::new("/usr/sbin/mke2fs");
+        make.args(format!("-q -t ext4 {options} {disk} 16M").split_whitespace()).current_dir(at);
+        succeeds(make);
+    }
+    succeeds(script(at, "run --disk used,cache=writeback", "echo >/data/file"));
+    let owner = |disk: &str, place: &str| {
+        succeeds(script(at, &format!("run --disk {disk} --volume {place}"), &format!("$b stat -Lc '%a %u %g' {place}")))
+    };
+    assert_eq!(owner("new,cache=writeback", "/db"), "700 999 998\n");
+    assert_eq!(owner("new,cache=writeback", "/elsewhere"), "700 999 998\n");
+    assert_eq!(owner("used,cache=writeback", "/db"), "755 0 0\n");
+    assert_eq!(owner("owned,cache=writeback", "/db"), "755 5 6\n");
+    assert_eq!(owner("fixed,ro", "/db"), "755 0 0\n");
+}
+
+#[test]
 fn a_volume_grows_while_its_program_runs() {
     let directory = files();
     let at = directory.path();

@@ -205,7 +205,9 @@ fn mount_volumes(root: &Rc<Dentry>, volumes: &[Vec<u8>]) -> Answer<()> {
             (access @ ("rw" | "ro"), directory) => named.push((directory, slot, access == "ro")),
             (sectors, directory) => {
                 let sectors = sectors.parse().map_err(|_| EINVAL)?;
-                fs::volume::mount(disk.part(first, sectors), &mount_point(root, directory)?, false)?;
+                let place = mount_point(root, directory)?;
+                let covered = place.node.attributes();
+                fs::volume::mount(disk.part(first, sectors), &place, false)?.inherit_owner_if_new(&covered)?;
                 first += sectors;
             }
         }

@@ -173,6 +173,20 @@ impl Volume {
         self.hides_lost_and_found.set(true);
     }
 
+    /// Gives a file system that is as `mke2fs` has left it the owner and the mode of the directory that it covers.
+    pub fn inherit_owner_if_new(self: &Rc<Self>, covered: &Attributes) -> Answer<()> {
+        let is_as_made = |it: &Attributes| (it.user, it.group, it.mode & !TYPE) == (0, 0, 0o755);
+        let root = self.node(&mut self.system.lock(), ROOT)?;
+        if self.read_only || is_as_made(covered) || !is_as_made(&root.attributes()) {
+            return Ok(());
+        }
+        if root.entries()?.iter().any(|entry| entry.name != LOST_AND_FOUND) {
+            return Ok(());
+        }
+        let (permissions, user, group) = (Some(covered.mode & !TYPE), Some(covered.user), Some(covered.group));
+        root.change(Change { permissions, user, group, ..Change::default() })
+    }
+
     /// Locks the file system for the running thread.
     pub(super) fn lock(&self) -> Locked<'_, System> {
         let mut system = self.system.lock();
