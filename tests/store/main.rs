@@ -12,6 +12,7 @@ mod outage;
 mod owners;
 mod postgres;
 mod restored_postgres;
+mod s3;
 mod sick_disks;
 mod transfer;
 mod usage;
