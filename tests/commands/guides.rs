@@ -220,6 +220,9 @@ fn with_postgresql() -> (Site, Terminal) {
     let registry = Registry::start();
     registry.push("postgres:17", &Image::postgres());
     let mut site = Site::routed(&registry);
+    for host in HOSTS.iter().filter(|_| std::env::var_os("LOCKSTEP_PICTURE").is_some()) {
+        site.computers.run(host, "echo 'http = \"7780\"' >/etc/lockstep/agent.toml");
+    }
     site.follows("postgresql");
     let session = site.lasting("psql").expect("the guide opens a session");
     (site, session)
@@ -262,6 +265,11 @@ fn postgresql_keeps_its_session_and_its_commits_while_each_host_is_killed() {
     let stored = format!("psql -h host-a -U postgres -Atc 'select count(*) from beats where n <= {seen}'");
     assert_eq!(site.computers.run("you", &stored).trim(), seen.to_string());
     assert!(site.computers.run("you", "lockstep events db").contains("took over from"));
+    if let Ok(picture) = std::env::var("LOCKSTEP_PICTURE") {
+        site.runs("lockstep cluster status", &["The cluster survives the loss of any one host."]);
+        let output = format!("--window-size=1180,912 --screenshot={picture}");
+        site.computers.within(HOSTS[0], || support::web::browse("127.0.0.1:7780/#db", &output));
+    }
 }
 
 #[test]

@@ -3,7 +3,6 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
 
 use lockstep::cluster::view::View;
 use lockstep::testbed::agents::Agents;
@@ -112,23 +111,4 @@ fn every_daemon_tells_how_it_is() {
             (json(site, "/api/cluster")["vms"][0]["condition"] == "protected").then_some(())
         });
     }
-    if let Some(picture) = std::env::var_os("LOCKSTEP_PICTURE") {
-        take_picture(&mut agents, runner, Path::new(&picture));
-    }
-}
-
-/// Makes the picture of `docs/reference/http.md`: three VMs after the loss of `runner`, the host that ran `web`.
-fn take_picture(agents: &mut Agents, runner: &'static str, picture: &Path) {
-    for vm in ["mail", "shop"] {
-        agents.does(&format!("protect {vm} --memory 64 --timeout 1000 --guest transcript -- tick")).unwrap();
-    }
-    agents.kill(runner);
-    agents
-        .sees("all VMs are protected again", |view| {
-            view.vms.values().all(|vm| agents.hosts_of(vm).is_some_and(|hosts| !hosts.contains(&runner))).then_some(())
-        })
-        .unwrap();
-    let survivor = if runner == "alpha" { "beta" } else { "alpha" };
-    let output = format!("--window-size=1180,912 --screenshot={}", picture.display());
-    browse(&format!("{}/#web", site(agents.agent(survivor))), &output);
 }
