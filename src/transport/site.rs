@@ -27,12 +27,12 @@ pub struct Site {
 }
 
 impl Site {
-    /// Makes a new directory with a new authority.
-    pub fn create(directory: &Path) -> anyhow::Result<Self> {
+    /// Makes a new directory with a new authority, which is valid from `now` on.
+    pub fn create(directory: &Path, now: SystemTime) -> anyhow::Result<Self> {
         let authority = Authority::new()?;
         std::fs::create_dir(directory)
             .with_context(|| format!("cannot make the directory {} for a new site", directory.display()))?;
-        let site = Site { directory: directory.into(), trusted: authority.certificate(SystemTime::now())?, authority };
+        let site = Site { directory: directory.into(), trusted: authority.certificate(now)?, authority };
         site.write(TRUSTED, &Keys { pem: site.trusted.clone() })?;
         site.write(PRIVATE_KEY, &Keys { pem: site.authority.key() })?;
         Ok(site)

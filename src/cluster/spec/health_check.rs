@@ -85,7 +85,6 @@ impl HealthCheck {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::spec::program::Program;
 
     fn settings(options: &[&str], image: &str) -> anyhow::Result<Vec<String>> {

@@ -74,7 +74,7 @@ pub fn run(args: KeysArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn init(directory: &Path) -> anyhow::Result<()> {
-    Site::create(directory)?;
+    Site::create(directory, SystemTime::now())?;
     print(&format!("{} has the authority of a new site. Keep it secret, and keep a copy.\n", directory.display()))?;
     Ok(())
 }

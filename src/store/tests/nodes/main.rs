@@ -1,4 +1,5 @@
 //! Tests a store of three nodes with real disks and connections.
+#![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
 mod damage;
 mod holes;
