@@ -7,7 +7,6 @@ use lockstep::cluster::view::Condition;
 use lockstep::disk::metadata::ImageMetadata;
 use lockstep::log::file::{LogError, LogReader};
 use lockstep::log::frame::{self, FrameError, HEADER_BYTES};
-use lockstep::machine::Revision;
 use lockstep::testbed::agents::Agents;
 use lockstep::testbed::site::Site;
 use serde_json::json;
@@ -24,7 +23,7 @@ fn with_each(test: impl Fn(&Stored)) {
 fn logs_and_snapshots_are_listed() {
     with_each(|stored| {
         let revision = LogReader::open(&stored.path("transcript.log")).unwrap().revision();
-        assert_eq!(Some(revision), Revision::of_log_version(stored.release.log_version));
+        assert_eq!(revision, stored.release.revision);
         let typed = stored.json("log --json --only console transcript.log");
         let typed: String = typed.iter().map(|entry| entry["text"].as_str().unwrap()).collect();
         assert_eq!(typed, r"before\none\ntwo\n");

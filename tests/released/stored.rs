@@ -1,9 +1,9 @@
 //! The files of each release, and commands that run among them.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use lockstep::machine::Revision;
 use lockstep::testbed::process::{self, Process};
 use lockstep::testbed::site::Namespace;
 use lockstep_kernels::fnv::Fnv1a;
@@ -13,18 +13,27 @@ use tempfile::TempDir;
 /// A release.
 #[derive(Clone, Copy, Debug)]
 pub struct Release {
-    pub commit: &'static str,
-    /// The version of its logs.
-    pub log_version: u16,
+    pub number: &'static str,
+    /// The revision of its machine.
+    pub revision: Revision,
     /// Whether it had Linux programs, storage nodes and keys.
     pub has_store: bool,
+    /// Whether it had `lockstep cluster`.
+    pub has_roster: bool,
 }
 
 /// All releases, the oldest first.
-pub const RELEASES: [Release; 2] = [
-    Release { commit: "2fd78f2", log_version: 3, has_store: false },
-    Release { commit: "5b437f14", log_version: 4, has_store: true },
+pub const RELEASES: [Release; 3] = [
+    Release { number: "0.1", revision: Revision::V3, has_store: false, has_roster: false },
+    Release { number: "0.2", revision: Revision::V4, has_store: true, has_roster: false },
+    Release { number: "0.3", revision: Revision::V5, has_store: true, has_roster: true },
 ];
+
+/// The numbers and commits of the releases.
+fn table() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let rows = include_str!("../../packaging/releases.tsv").lines().filter(|row| !row.starts_with('#'));
+    rows.filter_map(|row| row.split_once('\t'))
+}
 
 /// A path below the root of the project.
 pub fn in_project(path: &str) -> PathBuf {
@@ -33,12 +42,13 @@ pub fn in_project(path: &str) -> PathBuf {
 
 impl Release {
     pub fn archive(&self) -> PathBuf {
-        in_project(&format!("tests/released/{}.tar.xz", self.commit))
+        let (_, commit) = table().find(|(number, _)| *number == self.number).expect("the release is listed");
+        in_project(&format!("tests/released/{commit}.tar.xz"))
     }
 
     /// A new copy of its files. Commands run in this network namespace, if any.
     pub fn unpack(self, namespace: Option<Namespace>) -> Stored {
-        println!("release {}", self.commit);
+        println!("release {}", self.number);
         let directory = tempfile::tempdir().unwrap();
         let mut tar = Command::new("tar");
         tar.args(["--no-same-owner", "-mxJf"]).arg(self.archive()).current_dir(directory.path());
@@ -97,8 +107,6 @@ pub fn transcript(lines: &[&str]) -> String {
 
 #[test]
 fn no_release_is_forgotten() {
-    let files = fs::read_dir(in_project("tests/released")).unwrap().map(|entry| entry.unwrap().path());
-    for archive in files.filter(|file| file.extension().is_some_and(|kind| kind == "xz")) {
-        assert!(RELEASES.iter().any(|release| release.archive() == archive), "{} is not listed", archive.display());
-    }
+    assert!(table().map(|(number, _)| number).eq(RELEASES.map(|release| release.number)));
+    assert!(RELEASES.iter().all(|release| release.archive().exists()));
 }

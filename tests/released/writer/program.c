@@ -1,7 +1,9 @@
 /* The Linux program in the stored files: prints /greeting, then every line of its input with the number of lines so
- * far. It has no C library, so that the files hold only the project's own code. */
+ * far. With a volume at /data, it adds a mark there at each boot, and prints all marks.
+ * It has no C library, so that the files hold only the project's own code. */
 
-enum { READ = 0, WRITE = 1, OPEN = 2, EXIT = 60 };
+enum { READ = 0, WRITE = 1, OPEN = 2, EXIT = 60, FSYNC = 74 };
+enum { APPEND_OR_CREATE = 02101 };
 
 static long call(long number, long first, long second, long third) {
     __asm__ volatile("syscall" : "+a"(number) : "D"(first), "S"(second), "d"(third) : "rcx", "r11", "memory");
@@ -12,6 +14,12 @@ void _start(void) {
     static char line[256];
     long length = call(READ, call(OPEN, (long)"/greeting", 0, 0), (long)line, sizeof line);
     call(WRITE, 1, (long)line, length);
+    long marks = call(OPEN, (long)"/data/marks", APPEND_OR_CREATE, 0644);
+    if (marks >= 0) {
+        call(WRITE, marks, (long)"booted\n", 7);
+        call(FSYNC, marks, 0, 0);
+        call(WRITE, 1, (long)line, call(READ, call(OPEN, (long)"/data/marks", 0, 0), (long)line, sizeof line));
+    }
     line[0] = '0';
     line[1] = ' ';
     while ((length = call(READ, 0, (long)(line + 2), sizeof line - 2)) > 0) {

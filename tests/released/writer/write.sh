@@ -1,6 +1,7 @@
 #!/bin/sh
-# Has `lockstep` write one small example of everything that it stores, into /stored. scripts/keep-release runs this on
-# the emulated AMD-V, with `program` in the PATH. tests/released expects these contents.
+# Has `lockstep` write one small example of everything that it stores, into /stored; cluster.sh adds the records of
+# clusters. scripts/keep-release runs this on the emulated AMD-V, with `program` in the PATH. tests/released expects these
+# contents.
 set -eu
 mkdir /stored
 cd /stored
@@ -22,7 +23,6 @@ start() {
     shift
     echo "$name"
     lockstep "$@" >"/tmp/$name.said" 2>&1 &
-    started="$started $!"
 }
 # crash PID...: ends these processes at the same moment.
 crash() {
@@ -30,7 +30,6 @@ crash() {
     kill -KILL "$@"
     wait
 }
-started=
 control=127.0.0.1:7701
 # guest NAME ARGUMENT...: the same for a command that runs a guest.
 guest() {
@@ -98,20 +97,6 @@ pair='--name pair --arbiter /stored/registers --disk pair.img,cache=writeback'
         --guest disk -- seed=2 size=65536 operations=30 </dev/null
     wait $backup
 }
-
-# A cluster whose hosts all fail at once: the arbiter's directory with the records of a VM, and those of its agents.
-arbiter=zk://127.0.0.1:2181 started=
-start arbiter arbiter --id 1 --peers 1=127.0.0.1:2888 --client 127.0.0.1:2181 --data arbiter
-waits lockstep hosts --arbiter $arbiter
-for host in alpha beta; do
-    start $host agent --arbiter $arbiter --host $host --address 127.0.0.1 --capacity 256 --label rack=7 \
-        --data /stored/agent-$host
-    waits sh -c "lockstep hosts --arbiter $arbiter | grep $host"
-done
-lockstep protect web --arbiter $arbiter --guest transcript --memory 16 --timeout 5000 --require rack=7 --restart \
-    --primary alpha -- hz=50
-# shellcheck disable=SC2046,SC2086
-crash $started $(grep -rhoE '"pid": ?[0-9]+' agent-* | grep -oE '[1-9][0-9]*')
 
 if has image; then
     mkdir /tmp/root

@@ -1,0 +1,69 @@
+#!/bin/sh
+# Has `lockstep` run two clusters, kills all their processes at once, and copies their files to DIRECTORY. These do not
+# depend on the processor. scripts/keep-release runs this as the first process of new mount, network and PID namespaces.
+#
+#   cluster.sh LOCKSTEP PROGRAM DIRECTORY
+set -eu
+[ $$ = 1 ] || { echo "cluster.sh: this needs namespaces of its own" >&2; exit 1; }
+stored=$3
+mount -t tmpfs tmpfs /run
+mkdir /run/bin /run/layer /run/image /run/stored
+cp "$1" /run/bin/lockstep
+cp "$2" /run/layer/program
+for directory in /etc/lockstep /var/lib/lockstep /home; do
+    mkdir -p $directory
+    mount -t tmpfs tmpfs $directory
+done
+export HOME=/home PATH="/run/bin:$PATH"
+ip link set lo up
+ip link add eth0 up type bridge
+ip address add 10.0.1.1/24 dev eth0
+
+# waits COMMAND...: repeats it until it succeeds.
+waits() {
+    for _ in $(seq 300); do
+        if "$@" >/dev/null 2>&1; then return; fi
+        sleep 0.2
+    done
+    "$@"
+}
+
+# One is set up by hand: an arbiter with the records of a VM, and two agents.
+cd /run/stored
+arbiter=zk://127.0.0.1:2181
+lockstep arbiter --id 1 --peers 1=127.0.0.1:2888 --client 127.0.0.1:2181 --data arbiter >/dev/null 2>&1 &
+waits lockstep hosts --arbiter $arbiter
+for host in alpha beta; do
+    lockstep agent --arbiter $arbiter --host $host --address 127.0.0.1 --capacity 256 --label rack=7 \
+        --data /run/stored/agent-$host >/dev/null 2>&1 &
+    waits sh -c "lockstep hosts --arbiter $arbiter | grep $host"
+done
+lockstep protect web --arbiter $arbiter --guest transcript --memory 16 --timeout 5000 --require rack=7 --restart \
+    --primary alpha -- hz=50
+
+# The other has a roster and one host, with a pulled image, a named volume, and a VM's output.
+cd /run/image
+echo 'from the pulled image' >../layer/greeting
+tar -c -f layer.tar -C ../layer .
+printf '{"os":"linux","architecture":"amd64","config":{"Cmd":["/program"]},"rootfs":{"type":"layers","diff_ids":["sha256:%s"]}}' \
+    "$(sha256sum layer.tar | cut -c -64)" >config.json
+echo '[{"Config":"config.json","Layers":["layer.tar"]}]' >manifest.json
+tar -c -f ../image.tar ./*
+echo '{"version":"0.1","storage":{"inmemory":{}},"http":{"addr":"127.0.0.1:5000"}}' >registry.yml
+docker-registry serve registry.yml >/dev/null 2>&1 &
+waits skopeo --insecure-policy copy --dest-tls-verify=false docker-archive:../image.tar docker://127.0.0.1:5000/program:1
+rm -rf /home/.[!.]*
+
+cd /
+lockstep cluster init --name a --address 10.0.1.1 >/run/init.log 2>&1 &
+waits grep 'cluster join' /run/init.log
+lockstep protect db --backups 0 --restart always -m 272 --cpu x86-64 -v data:/data:size=16M -e KEPT=secret \
+    --hostname kept -p 7000:7000 127.0.0.1:5000/program:1
+waits sh -c 'lockstep logs db | grep booted'
+
+kill -STOP -1
+kill -KILL -1
+wait
+mkdir -p "$stored/cluster"
+cp -a --sparse=always /run/stored/. "$stored"
+cp -a --sparse=always --parents /etc/lockstep /var/lib/lockstep /home "$stored/cluster"
