@@ -64,8 +64,12 @@ impl Launch<'_> {
     /// Starts the child. `ended` is called after its end.
     pub fn start(&self, ended: impl FnOnce() + Send + 'static) -> io::Result<Child> {
         let installed = installed_program();
-        // During an upgrade the file may be missing, or still being written. A VM must not wait for its backup then.
+        // During an upgrade the file may be missing, or still being written. A VM must not wait for its backup then. An
+        // agent must, or it would go on to start the old version.
         let mut child = self.spawn(&installed, &installed).or_else(|error| {
+            if self.lifetime == Lifetime::EndsWithParent {
+                return Err(error);
+            }
             note!("cannot start {}: {error}; starting this process's own version", installed.display());
             self.spawn(Path::new(OWN_PROGRAM), &installed)
         })?;
@@ -134,7 +138,7 @@ impl Supervised {
         Ok(Some(&self.child.insert(start()?).process))
     }
 
-    /// Ends the child, which takes `DEADLINE` at most. The next one need not pause.
+    /// Ends the child, which ends itself if an orderly end takes too long. The next one need not pause.
     #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
     pub async fn stop(&mut self) {
         if let Some(child) = self.child.as_mut().filter(|child| !child.end.is_finished()) {

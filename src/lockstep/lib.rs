@@ -1,8 +1,8 @@
 //! lockstep: a fault-tolerant virtual machine. A backup host replays the guest's execution, and takes over when the
 //! primary host fails.
 //!
-//! It consists of layers. A crate uses only the crates that are listed before it, and a module only the modules that
-//! are listed before it in its crate (`tests/commands/layers.rs` checks this).
+//! It consists of layers. A crate uses only the crates that are listed before it. The same holds for the modules of
+//! this crate, the machine and the hypervisor (`tests/commands/layers.rs` checks this).
 //!
 //! | crate | what it does |
 //! | --- | --- |

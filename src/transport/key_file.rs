@@ -44,12 +44,7 @@ impl Keys {
 
     /// The keys in this text, if they are a member's.
     pub fn from_pem(pem: String) -> Option<Self> {
-        Some(Keys { pem }).filter(Keys::are_a_members)
-    }
-
-    /// Whether they belong to a member of a roster.
-    pub fn are_a_members(&self) -> bool {
-        !self.id().is_empty()
+        Some(Keys { pem }).filter(|keys| !keys.id().is_empty())
     }
 
     /// Their ID in a roster. It is empty if they are a site's.

@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use anyhow::{Context, ensure};
 
 use crate::authority::Authority;
-use crate::{Keys, Role};
+use crate::{Keys, Role, tls};
 
 /// The certificates of the authorities that new keys trust. There are two while the authority is replaced.
 const TRUSTED: &str = "authority.crt";
@@ -46,6 +46,8 @@ impl Site {
             keys.map(|keys| keys.pem).context("`lockstep keys init` makes the authority of a site")
         };
         let trusted = read(TRUSTED)?;
+        // Keys without an authority would cut their host off.
+        ensure!(!tls::roots_of([&*trusted]).is_empty(), "{} has no certificate", directory.join(TRUSTED).display());
         Ok(Site { directory: directory.into(), trusted, authority: Authority::from_key(&read(PRIVATE_KEY)?)? })
     }
 
@@ -72,4 +74,21 @@ pub fn install(name: &str, keys: &Keys) -> anyhow::Result<()> {
     let _ = ssh.stdin.take().map(|mut input| input.write_all(keys.pem.as_bytes()));
     ensure!(ssh.wait()?.success(), "ssh could not install the keys on {name}");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_site_whose_certificate_is_damaged_issues_no_keys() {
+        let files = tempfile::tempdir().unwrap();
+        let directory = files.path().join("site");
+        Site::create(&directory, SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1 << 30)).unwrap();
+        assert!(Site::open(&directory).is_ok());
+        for damaged in [&b""[..], b"\x30\x82\xff"] {
+            std::fs::write(directory.join(TRUSTED), damaged).unwrap();
+            assert!(Site::open(&directory).is_err_and(|error| error.to_string().ends_with("has no certificate")));
+        }
+    }
 }

@@ -7,10 +7,16 @@ use std::process::Stdio;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
 
+use crate::spec::options;
 use crate::spec::program::Variable;
 
-/// The argument with which a replica reads its [input](as_input).
-pub(super) const FROM_INPUT: &str = "--config=/dev/stdin";
+/// Takes the variables out of a replica's arguments, which then expect them as [standard input](as_input).
+pub(super) fn separate(arguments: &mut Vec<String>) -> Vec<Variable> {
+    let of_guest = arguments.split_off(arguments.iter().position(|word| word == "--").unwrap_or(arguments.len()));
+    let variables = options::take_variables(arguments);
+    arguments.extend((!variables.is_empty()).then(|| "--config=/dev/stdin".into()).into_iter().chain(of_guest));
+    variables
+}
 
 /// A standard input that is a configuration file with these variables, and is in no file system.
 pub(super) fn as_input(variables: &[Variable]) -> io::Result<Stdio> {

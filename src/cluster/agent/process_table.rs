@@ -21,7 +21,6 @@ use super::reconciler::{Here, Process as State, Started};
 use super::{environment, plug};
 use crate::files::Directory;
 use crate::process::Process;
-use crate::spec::program::Variable;
 use crate::supervisor::{Child, Launch, Lifetime, Supervised};
 
 pub use crate::supervisor::installed_program;
@@ -277,11 +276,6 @@ impl ProcessTable {
 
     /// Starts a process.
     pub fn start(&mut self, order: Order) -> Result<u32, ProcessTableError> {
-        self.start_with(order, &[])
-    }
-
-    /// The same for one that reads these variables from its [input](environment).
-    pub(super) fn start_with(&mut self, order: Order, variables: &[Variable]) -> Result<u32, ProcessTableError> {
         let Order { vm, number, boot, primary, tap, arguments, arbiter, user } = order;
         let own = self.own_directory(&vm);
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&own);
@@ -298,7 +292,7 @@ impl ProcessTable {
         std::fs::remove_file(&path)
             .or_else(unless_missing)
             .map_err(|source| ProcessTableError::Write { path, source })?;
-        let job = Job { name: vm.clone(), log: self.log(&vm), temporary: own, arguments, variables, arbiter };
+        let job = Job { name: vm.clone(), log: self.log(&vm), temporary: own, arguments, arbiter };
         let process = job.start(&self.directory, &self.ended)?.process;
         let pid = process.pid;
         let entry = Entry { vm: vm.clone(), number, boot, primary, process, tap, end: None };
@@ -330,7 +324,7 @@ impl ProcessTable {
     fn keep_daemon(&mut self, file: &str, arguments: Vec<String>, arbiter: String) -> Result<(), ProcessTableError> {
         // `processes_of` looks for the directory with a slash at its end.
         let (log, temporary) = (self.directory.join(format!("{file}.log")), self.directory.join(""));
-        let job = Job { name: String::new(), log, temporary, arguments, variables: &[], arbiter };
+        let job = Job { name: String::new(), log, temporary, arguments, arbiter };
         let daemon = self.daemons.get_mut(file).expect("the table has both daemons");
         let Some(process) = daemon.keep(|| job.start(&self.directory, &self.ended))? else { return Ok(()) };
         let bytes = serde_json::to_vec(process).expect("strings and numbers can be written");
@@ -348,20 +342,20 @@ impl ProcessTable {
 }
 
 /// A process that outlives the agent.
-struct Job<'a> {
+struct Job {
     /// The VM that it belongs to, if any.
     name: String,
     log: PathBuf,
     temporary: PathBuf,
     arguments: Vec<String>,
-    variables: &'a [Variable],
     arbiter: String,
 }
 
-impl Job<'_> {
+impl Job {
     /// Starts it for the agent with this directory. `ended` gets its name after its end.
     fn start(self, directory: &Path, ended: &mpsc::UnboundedSender<String>) -> Result<Child, ProcessTableError> {
-        let Job { name, log, temporary, arguments, variables, arbiter } = self;
+        let Job { name, log, temporary, mut arguments, arbiter } = self;
+        let variables = environment::separate(&mut arguments);
         let output = OpenOptions::new().create(true).append(true).mode(PRIVATE).open(&log).or_else(|error| {
             note!("cannot write {}: {error}; the messages of that process are lost", log.display());
             OpenOptions::new().write(true).open("/dev/null")
@@ -375,7 +369,7 @@ impl Job<'_> {
                 // The agent's port finds the images that its processes use through the cache's index.
                 command.env("XDG_CACHE_HOME", directory);
             }
-            command.stdin(environment::as_input(variables)?).stdout(output.try_clone()?).stderr(output.try_clone()?);
+            command.stdin(environment::as_input(&variables)?).stdout(output.try_clone()?).stderr(output.try_clone()?);
             Ok(())
         };
         let launch =

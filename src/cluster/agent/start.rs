@@ -7,12 +7,11 @@ use anyhow::Context;
 use lockstep_transport::roster::{self, Kind};
 
 use super::filter::shared_cpu;
+use super::plug;
 use super::process_table::Order;
 use super::reconciler::Origin;
 use super::run::Agent;
-use super::{environment, plug};
 use crate::files::Directory;
-use crate::spec::program::Variable;
 use crate::spec::{Card, LinkKind, Spec};
 use crate::view::View;
 
@@ -27,7 +26,7 @@ impl Agent {
         };
         note!("`{vm}` (placement {number}): starting {what}");
         let started = match self.order(place, origin, spec, view).await {
-            Ok((order, variables)) => self.processes.start_with(order, &variables).map_err(anyhow::Error::from),
+            Ok(order) => self.processes.start(order).map_err(anyhow::Error::from),
             Err(error) => Err(error),
         };
         if let Err(error) = started {
@@ -37,14 +36,13 @@ impl Agent {
         }
     }
 
-    /// The process for a replica, and the variables of its guest's program.
     async fn order(
         &self,
         (vm, number, boot): (&str, u64, Option<u64>),
         origin: &Origin,
         spec: &Spec,
         view: &View,
-    ) -> anyhow::Result<(Order, Vec<Variable>)> {
+    ) -> anyhow::Result<Order> {
         let card = spec.net.as_ref();
         let link = card.map(Card::link);
         let tap = matches!(link, Some(LinkKind::Bridge | LinkKind::Routed(_))).then(|| plug::device_of(self.me(), vm));
@@ -54,7 +52,7 @@ impl Agent {
             _ => {}
         }
         let [control, channel] = self.ports()?;
-        let (mut arguments, mut variables) = (Vec::<String>::new(), Vec::new());
+        let mut arguments: Vec<String> = Vec::new();
         let mut add = |words: &[&str]| arguments.extend(words.iter().map(|word| (*word).to_owned()));
         match origin {
             Origin::Boot { .. } => add(&["primary", "--name", vm]),
@@ -106,12 +104,7 @@ impl Agent {
                 Some(cpu) => add(&["--cpu", &cpu]),
                 None => add(&["--previous-machine"]),
             }
-            let options;
-            (options, variables) = guest.options_and_variables();
-            add(&options.iter().map(String::as_str).collect::<Vec<_>>());
-            if !variables.is_empty() {
-                add(&[environment::FROM_INPUT]);
-            }
+            add(&guest.options.iter().map(String::as_str).collect::<Vec<_>>());
             if let Some(log) = &spec.log {
                 add(&["--log-quorum", &log.quorum]);
             }
@@ -125,7 +118,7 @@ impl Agent {
         let primary = if let Origin::Primary { channel } = origin { channel.clone() } else { String::new() };
         let arbiter = self.settings.arbiter.with_password();
         let user = self.settings.run_as.as_ref().map(|user| user.uid.as_raw());
-        Ok((Order { vm: vm.into(), number, boot, primary, tap, arguments, arbiter, user }, variables))
+        Ok(Order { vm: vm.into(), number, boot, primary, tap, arguments, arbiter, user })
     }
 
     /// Whether this is a cluster with a roster, which lists no other host.

@@ -62,7 +62,7 @@ impl Hint {
     const REMOVED: u8 = 3;
 }
 
-/// A message with the version of its sender.
+/// A message, and the version that its sender speaks.
 #[derive(Serialize, Deserialize)]
 struct Versioned<T> {
     #[serde(default = "first_version")]

@@ -22,7 +22,7 @@ use crate::placement::Placement;
 use crate::records::{Document, Host, MAX_BYTES};
 use crate::spec::mounts::Mounts;
 use crate::spec::root_files::warn_of_data_in_memory_for;
-use crate::spec::{Image, Spec};
+use crate::spec::{Image, RestartPolicy, Spec};
 use crate::view::{View, Vm};
 use crate::volumes;
 use crate::write::Written;
@@ -44,7 +44,7 @@ pub enum Mode {
     Change,
     /// The VM has ended or was lost, and boots again.
     BootAnew,
-    /// [`update`](lockstep::update) boots the VM right afterwards.
+    /// [`update`](crate::update) boots the VM right afterwards.
     Update,
     /// The same, and the change applies to the [previous](Spec::previous) settings.
     Rollback,
@@ -56,7 +56,7 @@ pub enum Mode {
 pub enum NamedRoot {
     /// A container image.
     Container(Reference),
-    /// The file [`Guest::root`](lockstep::spec::Guest::root).
+    /// The file [`Guest::root`](crate::spec::Guest::root).
     File,
 }
 
@@ -73,6 +73,8 @@ pub struct Request<'a> {
     pub method: Option<Method>,
     /// The disk. So does this.
     pub disk: Option<&'a str>,
+    /// The restart policy, which all agents must know.
+    pub restart_policy: Option<RestartPolicy>,
     /// The host of the primary.
     pub primary: Option<&'a str>,
     /// The host of the backup.
@@ -84,8 +86,8 @@ pub struct Request<'a> {
 impl<'a> Request<'a> {
     /// A change of the VM with this name.
     pub fn new(vm: &'a str, mode: Mode, change: &'a dyn Change) -> Self {
-        let (root, mounts, method, disk, primary, backup, sent) = Default::default();
-        Request { vm, mode, change, root, mounts, method, disk, primary, backup, sent }
+        let (root, mounts, method, disk, restart_policy, primary, backup, sent) = Default::default();
+        Request { vm, mode, change, root, mounts, method, disk, restart_policy, primary, backup, sent }
     }
 
     fn is_update(&self) -> bool {
@@ -115,7 +117,7 @@ impl<'a> Request<'a> {
             wanted =
                 wanted.rolled_back().with_context(|| format!("`{name}` has no previous settings to go back to"))?;
         }
-        let (earlier, earlier_policy) = (wanted.guest.clone(), wanted.restart_policy);
+        let earlier = wanted.guest.clone();
         self.change.apply(&mut wanted)?;
         by_hand.iter().try_for_each(|by_hand| by_hand.check(name, &wanted))?;
         if running.is_none() && wanted.log.is_none() && defaults::lacks_hosts_for_a_log(&view, &managed.arbiter) {
@@ -133,8 +135,7 @@ impl<'a> Request<'a> {
         warn_of_data_in_memory_for(&wanted)?;
         // Agents without a port are of releases that know no such policy, and would ignore it.
         let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());
-        if wanted.restart_policy.is_some()
-            && wanted.restart_policy != earlier_policy
+        if self.restart_policy.is_some()
             && let Some(old) = agents.find(|agent| agent.control.is_none())
         {
             bail!("the agent of {} is too old for --restart {}: upgrade it first", old.name, wanted.restart_name());

@@ -6,13 +6,13 @@
 //! | `options` | converts them to the words that records store, and back |
 //! | [`boot`], [`root_files`] | turn them into a root image and the kernel's command line |
 //! | [`protection`] | the quorum of a log, and which methods, logs and disks go together |
-//! | [`difference`] | says how two specifications differ |
+//! | `difference` | says how two specifications differ |
 
 pub mod boot;
-pub mod difference;
+pub(crate) mod difference;
 pub mod health_check;
 pub mod mounts;
-mod options;
+pub(crate) mod options;
 pub mod program;
 pub mod protection;
 pub mod root_files;

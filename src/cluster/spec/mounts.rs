@@ -193,7 +193,7 @@ impl Mounts {
     }
 
     /// The directories of the file systems on a disk of this many images.
-    pub fn mount_points(&self, images: usize) -> Vec<String> {
+    pub(crate) fn mount_points(&self, images: usize) -> Vec<String> {
         let given: Vec<&String> = self.named.iter().map(|volume| &volume.directory).chain(&self.disk).collect();
         let usual = |index: usize| if index == 0 { "/data".into() } else { format!("/data{}", index + 1) };
         (0..images).map(|index| given.get(index).map_or_else(|| usual(index), |given| (*given).clone())).collect()

@@ -18,21 +18,21 @@ pub(super) struct Setting<'a> {
     pub field: &'a mut dyn Field,
     /// Whether `update` may print its value.
     pub is_shown: bool,
-    /// Whether it follows from other options, so that `--unset` does not take it.
-    pub is_derived: bool,
+    /// Whether it makes sense only with other settings, so that `--unset` does not take it alone.
+    pub is_dependent: bool,
 }
 
 impl<'a> Setting<'a> {
     pub fn shown(name: &'static str, field: &'a mut dyn Field) -> Self {
-        Setting { name, field, is_shown: true, is_derived: false }
+        Setting { name, field, is_shown: true, is_dependent: false }
     }
 
     pub fn hidden(name: &'static str, field: &'a mut dyn Field) -> Self {
         Setting { is_shown: false, ..Setting::shown(name, field) }
     }
 
-    pub fn derived(name: &'static str, field: &'a mut dyn Field) -> Self {
-        Setting { is_derived: true, ..Setting::hidden(name, field) }
+    pub fn dependent(name: &'static str, field: &'a mut dyn Field) -> Self {
+        Setting { is_dependent: true, ..Setting::hidden(name, field) }
     }
 }
 
@@ -110,6 +110,14 @@ fn as_variable(option: &[String]) -> Option<Variable> {
     }
 }
 
+/// Takes the variables out of a command line. The other words stay as they are, because the installed program may know
+/// more options than an agent that has not been restarted yet.
+pub(crate) fn take_variables(words: &mut Vec<String>) -> Vec<Variable> {
+    let variables = split(words).filter_map(as_variable).collect();
+    *words = split(words).filter(|option| as_variable(option).is_none()).flatten().cloned().collect();
+    variables
+}
+
 impl Program {
     /// Its settings as words of a command line.
     pub fn options(&self) -> Vec<String> {
@@ -166,13 +174,6 @@ impl Guest {
         };
         self.options = split(&self.options).flat_map(hidden).collect();
     }
-
-    /// Its options without the variables, and the variables. The installed program may know more options than an agent
-    /// that has not been restarted yet, so they are passed on as they are.
-    pub(crate) fn options_and_variables(&self) -> (Vec<String>, Vec<Variable>) {
-        let others = split(&self.options).filter(|option| as_variable(option).is_none());
-        (others.flatten().cloned().collect(), split(&self.options).filter_map(as_variable).collect())
-    }
 }
 
 #[cfg(test)]
@@ -201,10 +202,9 @@ mod tests {
     fn an_option_of_a_later_release_is_named_and_passed_on_and_uncovers_no_secret() {
         let mut later = guest("--env A=secret --later=1 --env B=secret");
         assert!(later.program().unwrap_err().to_string().ends_with("option --later"));
-        assert_eq!(
-            later.options_and_variables(),
-            (vec!["--later=1".into()], vec!["A=secret".into(), "B=secret".into()])
-        );
+        let mut words = later.options.clone();
+        assert_eq!(take_variables(&mut words), ["A=secret".into(), "B=secret".into()]);
+        assert_eq!(words, ["--later=1"]);
         later.hide_values();
         assert_eq!(later, guest("--env A=*** --later=1 --env B=***"));
     }

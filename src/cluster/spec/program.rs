@@ -63,18 +63,18 @@ impl Program {
             Setting::shown("volume", volumes),
             Setting::shown("workdir", workdir),
             Setting::shown("user", user),
-            Setting::derived("container", is_container),
-            Setting::derived("host-files-in-root", host_files_in_root),
+            Setting::dependent("container", is_container),
+            Setting::dependent("host-files-in-root", host_files_in_root),
             Setting::hidden("entrypoint", entrypoint),
             Setting::shown("stop-signal", stop_signal),
             Setting::shown("hostname", hostname),
-            Setting::hidden("health-cmd", command),
-            Setting::hidden("health-interval", interval),
-            Setting::hidden("health-timeout", timeout),
-            Setting::hidden("health-start-period", start_period),
-            Setting::hidden("health-start-interval", start_interval),
-            Setting::hidden("health-retries", retries),
-            Setting::hidden("no-healthcheck", is_disabled),
+            Setting::dependent("health-cmd", command),
+            Setting::dependent("health-interval", interval),
+            Setting::dependent("health-timeout", timeout),
+            Setting::dependent("health-start-period", start_period),
+            Setting::dependent("health-start-interval", start_interval),
+            Setting::dependent("health-retries", retries),
+            Setting::dependent("no-healthcheck", is_disabled),
             Setting::hidden("strace", strace),
         ]
     }
@@ -85,7 +85,7 @@ impl Program {
     }
 
     /// The value that it gives a variable.
-    pub fn variable(&self, name: &str) -> Option<&str> {
+    pub(crate) fn variable(&self, name: &str) -> Option<&str> {
         self.env.iter().rfind(|variable| variable.name == name)?.value.as_deref()
     }
 
@@ -104,7 +104,12 @@ impl Program {
 
     /// The names that [`unset`](Self::unset) takes.
     pub fn setting_names() -> Vec<&'static str> {
-        Program::default().settings().iter().filter(|setting| !setting.is_derived).map(|setting| setting.name).collect()
+        Program::default()
+            .settings()
+            .iter()
+            .filter(|setting| !setting.is_dependent)
+            .map(|setting| setting.name)
+            .collect()
     }
 
     /// Removes the setting whose option has this name.

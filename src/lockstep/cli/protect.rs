@@ -195,6 +195,7 @@ impl ProtectArgs {
         request.mounts = self.linux.mounts()?;
         (request.method, request.disk) = (self.protect, self.disk.as_deref());
         (request.primary, request.backup) = (self.primary.as_deref(), self.backup.as_deref());
+        request.restart_policy = self.restart.and_then(|(_, policy)| policy);
         Ok(request)
     }
 }

@@ -57,8 +57,8 @@ fn words(key: &str, option: &clap::Arg, value: Value) -> anyhow::Result<Vec<OsSt
     let takes_value = option.get_action().takes_values();
     let needs_value = takes_value && option.get_num_args().is_none_or(|count| count.min_values() > 0);
     let value = match value {
-        // Such an option changes a stored setting, so to leave it out would not turn that off.
-        Value::Boolean(false) if takes_value && !needs_value && !option.is_require_equals_set() => "no".into(),
+        // To leave the option out would not turn a stored setting off. One that has no such value refuses this.
+        Value::Boolean(false) if takes_value && !needs_value => "no".into(),
         Value::Boolean(on) => {
             ensure!(!needs_value, "`{key}` needs a value, not {on}");
             return Ok(on.then(|| format!("--{key}").into()).into_iter().collect());
@@ -98,16 +98,16 @@ mod tests {
     #[test]
     fn an_option_whose_value_is_optional_may_be_true_or_false() {
         for (text, option, value) in [
-            ("restart = true", "restart", Some("yes")),
-            ("restart = false", "restart", Some("no")),
-            ("restart = 'always'", "restart", Some("always")),
-            ("allow-other-cpu = true\nmemory = 300", "allow_other_cpu", Some("yes")),
-            ("allow-other-cpu = false", "allow_other_cpu", Some("no")),
-            ("strace = true", "strace", Some("all")),
-            ("strace = false", "strace", None),
+            ("restart = true", "restart", "yes"),
+            ("restart = false", "restart", "no"),
+            ("restart = 'always'", "restart", "always"),
+            ("allow-other-cpu = true\nmemory = 300", "allow_other_cpu", "yes"),
+            ("allow-other-cpu = false", "allow_other_cpu", "no"),
+            ("strace = true", "strace", "all"),
         ] {
-            assert_eq!(given(text, option).unwrap(), value.map(OsString::from), "{text}");
+            assert_eq!(given(text, option).unwrap(), Some(value.into()), "{text}");
         }
+        assert!(given("strace = false", "strace").is_err());
     }
 
     #[test]

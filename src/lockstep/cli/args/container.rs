@@ -56,7 +56,7 @@ fn host_name(text: &str) -> Result<String, String> {
 /// The variables in a file of `--env-file`. As in Docker, a value is the rest of its line, with any quotes.
 fn variables(text: &str) -> anyhow::Result<Vec<String>> {
     let text = text.trim_start_matches('\u{feff}');
-    // In a file with line feeds, a carriage return inside a line belongs to its value.
+    // If line feeds separate the lines, a carriage return inside one belongs to its value.
     let end = if text.trim_end().contains('\n') { '\n' } else { '\r' };
     let lines = text.split(['\n', end]).map(|line| line.strip_suffix('\r').unwrap_or(line).trim_start());
     let lines = (1..).zip(lines);

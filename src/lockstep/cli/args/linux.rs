@@ -68,19 +68,31 @@ impl LinuxArgs {
 
     /// The settings that these options give.
     pub fn program(&self) -> anyhow::Result<Program> {
+        // All fields are named, so that no option can be forgotten here.
+        let LinuxArgs { root: _, add: _, env, workdir, volume, user, start, strace } = self.clone();
+        let ContainerArgs {
+            env_file: _,
+            entrypoint,
+            stop_signal,
+            hostname,
+            health,
+            container,
+            host_files_in_root,
+            is_disposable: _,
+        } = start;
         let mount = |text: &String| text.parse().map_err(|error| anyhow!("--volume {text}: {error}"));
         let mut program = Program::default();
-        program.env = self.env.iter().map(|variable| variable.as_str().into()).collect();
-        program.volumes = self.volume.iter().map(mount).collect::<anyhow::Result<_>>()?;
-        program.workdir.clone_from(&self.workdir);
-        program.user.clone_from(&self.user);
-        program.is_container = self.start.container;
-        program.host_files_in_root = self.start.host_files_in_root;
-        program.entrypoint.clone_from(&self.start.entrypoint);
-        program.stop_signal.clone_from(&self.start.stop_signal);
-        program.hostname.clone_from(&self.start.hostname);
-        program.health = (&self.start.health).into();
-        program.strace.clone_from(&self.strace);
+        program.env = env.iter().map(|variable| variable.as_str().into()).collect();
+        program.volumes = volume.iter().map(mount).collect::<anyhow::Result<_>>()?;
+        program.workdir = workdir;
+        program.user = user;
+        program.is_container = container;
+        program.host_files_in_root = host_files_in_root;
+        program.entrypoint = entrypoint;
+        program.stop_signal = stop_signal;
+        program.hostname = hostname;
+        program.health = (&health).into();
+        program.strace = strace;
         Ok(program)
     }
 

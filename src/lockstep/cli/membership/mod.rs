@@ -145,10 +145,7 @@ pub fn run(args: ClusterCommandArgs) -> anyhow::Result<ExitCode> {
         ClusterCommand::Join { contact, host, witness } => join::join(contact.borrowed(), &host.into(), witness)?,
         ClusterCommand::Login { contact, name } => {
             let name = join::login(contact.borrowed(), name)?;
-            print(&format!(
-                "logged in as {name}: commands on this computer use the cluster now
-"
-            ))?;
+            print(&format!("logged in as {name}: commands on this computer use the cluster now\n"))?;
         }
         ClusterCommand::Token { valid } => {
             let (command, valid) = (join::token(valid)?, humantime::format_duration(valid));

@@ -26,11 +26,12 @@ impl LinuxArgs {
 
     pub fn from_options(words: &[String]) -> anyhow::Result<Self> {
         let program = Program::from_options(words)?;
-        let mut args = LinuxArgs::default();
+        let (mut args, all) = (LinuxArgs::default(), program.options());
         args.start.set(&program);
         args.env = program.env.iter().map(ToString::to_string).collect();
         args.volume = program.volumes.iter().map(ToString::to_string).collect();
         (args.workdir, args.user, args.strace) = (program.workdir, program.user, program.strace);
+        anyhow::ensure!(args.options() == all, "these options have a setting of a later release: use `Program`");
         Ok(args)
     }
 }
