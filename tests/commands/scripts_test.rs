@@ -204,7 +204,7 @@ fn tiers_name_suites_and_modules_that_exist() {
     for row in tiers.lines().filter(|row| !row.is_empty() && !row.starts_with('#')) {
         let words: Vec<&str> = row.split_whitespace().collect();
         assert!(suites.iter().any(|suite| suite == words[0]), "{row}");
-        assert!(words[2..].iter().all(|word| ["kvm", "quick", "long", "ci"].contains(word)), "{row}");
+        assert!(words[2..].iter().all(|word| ["kvm", "minio", "quick", "long", "ci"].contains(word)), "{row}");
         // The suites of other crates are not in this directory.
         if let Ok(main) = std::fs::read_to_string(root().join("tests").join(words[0]).join("main.rs")) {
             assert!(words[1] == "*" || main.contains(&format!("mod {}", words[1].split(':').next().unwrap())), "{row}");

@@ -340,12 +340,12 @@ pub(super) mod tests {
         press(&mut screen, "sk");
         assert_eq!(vm(&screen), "gone", "it is the first by condition");
         press(&mut screen, "G");
-        assert_eq!(vm(&screen), "web");
+        assert_eq!(vm(&screen), "db");
         press(&mut screen, "j");
-        assert_eq!(vm(&screen), "web", "there is nothing below");
+        assert_eq!(vm(&screen), "db", "there is nothing below");
         // The selected VM is removed.
         let (mut view, _) = cluster();
-        view.vms.remove("web");
+        view.vms.remove("db");
         screen.on_view(Ok(Arc::new(view)));
         assert_eq!(vm(&screen), "gone");
         press(&mut screen, "\tj");
