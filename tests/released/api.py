@@ -4,7 +4,8 @@
     api.py DIRECTORY
 
 DIRECTORY has rustdoc's JSON for the release's crates. Unlike `cargo-semver-checks`, this accepts an item that has moved
-to another crate, or whose old path is hidden. It checks no signatures, and no members that have type parameters.
+to another crate, or whose old path is hidden. It checks names, the numbers of parameters, `Send` and `Sync`, but no
+other types, and no members that have type parameters.
 """
 
 import json
@@ -15,15 +16,28 @@ from pathlib import Path
 LEFT_OUT = {"lockstep_accept", "lockstep_protocol", "lockstep_ensemble_workload", "lockstep_fuzz"}
 
 HEAD = """//! The public items of the last release. `scripts/keep-release` writes this file.
-#![allow(unused_imports, deprecated, reason = "they only have to exist")]
+#![allow(unused, deprecated, clippy::all, clippy::restriction, reason = "they only have to compile")]
+
+fn any<T>() -> T {
+    unreachable!()
+}
+
+fn is_shared<T: Send + Sync>() {}
+
+/// Each `x` is a parameter.
+macro_rules! calls {
+    ($first:ident $(:: $part:ident)*: $($name:ident($($x:ident)*))*) => {
+        const _: fn() = || unsafe { use $first$(::$part)* as of; $(let _ = of::$name($({ let $x = (); any() }),*);)* };
+    };
+}
 
 macro_rules! items {
     ($first:ident $(:: $part:ident)*: $($name:ident)*) => { const _: () = { use $first$(::$part)*::{$($name),*}; }; };
 }
 
 macro_rules! members {
-    ($of:ty: $($field:ident)*; $($method:ident)*) => {
-        const _: fn(&$of) = |_value| { $(let _ = &_value.$field;)* $(let _ = <$of>::$method;)* };
+    ($of:ty: $($field:ident)*; $($check:ident)?) => {
+        const _: fn(&$of) = |value| { $(let _ = &value.$field;)* $($check::<$of>();)? };
     };
 }
 """
@@ -35,6 +49,14 @@ def kind(item):
 
 def is_generic(inner):
     return any("lifetime" not in parameter["kind"] for parameter in inner["generics"]["params"])
+
+
+def calls(path, named):
+    """The line for those of these items that are functions without type parameters."""
+    functions = [(name, kind(item)[1]) for name, item in named if item and kind(item)[0] == "function"]
+    words = [f"{name}({' '.join('x' * len(it['sig']['inputs']))})" for name, it in functions if not is_generic(it)]
+    if words:
+        yield f"calls!({path}: {' '.join(words)});"
 
 
 class Crate:
@@ -63,6 +85,7 @@ class Crate:
         children = sorted(self.children(module), key=lambda child: child[0])
         if children:
             yield f"items!({path}: {' '.join(sorted({name for name, _ in children}))});"
+        yield from calls(path, children)
         for name, item in children:
             what, inner = kind(item) if item else (None, None)
             if what == "module":
@@ -77,12 +100,15 @@ class Crate:
             yield f"items!({path}: {' '.join(variants)});"
         shape = inner.get("kind")
         fields = self.public(shape["plain"]["fields"]) if isinstance(shape, dict) and "plain" in shape else []
-        blocks = (kind(self.index[number])[1] for number in inner["impls"])
+        if is_generic(inner):
+            return
+        blocks = [kind(self.index[number])[1] for number in inner["impls"]]
+        traits = {block["trait"]["path"] for block in blocks if block["trait"] and not block["is_negative"]}
+        check = "is_shared" if {"Send", "Sync"} <= traits else ""
+        if fields or check:
+            yield f"members!({path}: {' '.join(field['name'] for field in fields)}; {check});"
         methods = [item for block in blocks if not block["trait"] for item in self.public(block["items"])]
-        methods = [item for item in methods if kind(item)[0] != "function" or not is_generic(kind(item)[1])]
-        if not is_generic(inner) and (fields or methods):
-            names = [" ".join(item["name"] for item in items) for items in (fields, methods)]
-            yield f"members!({path}: {names[0]}; {names[1]});"
+        yield from calls(path, [(item["name"], item) for item in methods])
 
 
 print(HEAD)

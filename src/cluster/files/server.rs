@@ -44,6 +44,10 @@ pub struct Server {
     reporter: Option<Arc<Reporter>>,
 }
 
+// Its callback only counts files, so a panic leaves nothing half changed.
+impl std::panic::UnwindSafe for Server {}
+impl std::panic::RefUnwindSafe for Server {}
+
 impl Server {
     /// Listens for requests for the files in the agent's directory `data`. Without a `port`, it takes
     /// [`DEFAULT_PORT`], or any free one if that is in use.

@@ -8,8 +8,8 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use lockstep_abi::streams::{ERROR, HEADER_BYTES};
@@ -136,8 +136,8 @@ impl Writer {
 /// A thread that stores a console's output while this host runs the guest. The output rule holds for the files too.
 pub struct Storing {
     finish: mpsc::Sender<bool>,
-    /// Closes when the thread ends.
-    ended: mpsc::Receiver<()>,
+    /// Closes when the thread ends. The lock only makes this type `Sync`.
+    ended: Mutex<mpsc::Receiver<()>>,
 }
 
 impl Storing {
@@ -166,14 +166,15 @@ impl Storing {
             }
         };
         std::thread::Builder::new().name("logs".into()).spawn(store)?;
-        Ok(Storing { finish, ended })
+        Ok(Storing { finish, ended: Mutex::new(ended) })
     }
 
     /// Writes the rest. If the guest `has_ended`, a backup stores its output too.
     pub fn finish(self, has_ended: bool) {
         // This fails only after a panic of the thread, which was reported.
         let _ = self.finish.send(has_ended);
-        if self.ended.recv_timeout(LAST_PATIENCE) == Err(RecvTimeoutError::Timeout) {
+        let ended = self.ended.into_inner().unwrap_or_else(PoisonError::into_inner);
+        if ended.recv_timeout(LAST_PATIENCE) == Err(RecvTimeoutError::Timeout) {
             tracing::warn!("the guest's last output is not stored: the disk does not answer");
         }
     }

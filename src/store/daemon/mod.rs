@@ -282,7 +282,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     let exports = watch::Sender::default();
     let mut tasks = JoinSet::new();
     tasks.spawn(known.clone().follow(CATALOGUE_PAUSE));
-    tasks.spawn(serve::serve(plan.listener.0, shared.clone(), exports.subscribe()));
+    tasks.spawn(serve::serve_beside_nbd(plan.listener.0, shared.clone(), exports.subscribe()));
     let asked = shared.clone();
     tasks.spawn(nbd::server::serve_after(plan.nbd.0, exports.subscribe(), move || asked.clone().catch_up()));
     tasks.spawn(shared.disk.clone().watch_progress());
