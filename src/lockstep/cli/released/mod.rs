@@ -95,8 +95,12 @@ pub mod shared {
     }
 
     pub mod volume_args {
-        pub use lockstep_cluster::spec::mounts::{HostFiles, Mount, Mounts, NamedVolume, check_name, merge};
+        pub use lockstep_cluster::spec::mounts::{HostFiles, Mount, Mounts, NamedVolume, check_name};
 
         pub use crate::cli::args::linux::checked_mount as checked;
+
+        pub fn merge(values: &mut Vec<String>, given: &[String]) {
+            lockstep_cluster::spec::mounts::merge(values, given);
+        }
     }
 }
