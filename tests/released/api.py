@@ -27,7 +27,7 @@ fn is_shared<T: Send + Sync>() {}
 /// Each `x` is a parameter.
 macro_rules! calls {
     ($first:ident $(:: $part:ident)*: $($name:ident($($x:ident)*))*) => {
-        const _: fn() = || unsafe { use $first$(::$part)* as of; $(let _ = of::$name($({ let $x = (); any() }),*);)* };
+        const _: fn() = || unsafe { use $first$(::$part)* as of; $(let _result = of::$name($({ let $x = (); any() }),*);)* };
     };
 }
 
