@@ -219,7 +219,9 @@ fn status_predicts_what_mixed_faults_do_and_no_commit_is_lost() {
     run.until("the cluster is whole", |run| readme::has_healed(run.computers));
 
     while !kinds.is_empty() {
+        let left = kinds.len();
         let lacked_room = run.round(&mut kinds);
+        assert!(kinds.len() < left, "a whole cluster cannot have these faults: {kinds:?}");
         if run.tellers.have_failed() {
             let log = computers.run("you", "lockstep logs db");
             assert!(lacked_room && log.contains("No space left on device"), "a connection has broken:\n{log}");

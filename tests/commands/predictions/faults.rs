@@ -2,7 +2,7 @@
 
 use support::Random;
 use support::computers::Computers;
-use support::readme::HOSTS;
+use support::readme::{self, HOSTS};
 
 /// What fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +17,10 @@ pub enum Kind {
     PowerFailure,
     /// A process with this command is killed.
     Kill(&'static str),
+    /// The process that runs the VM is killed.
+    KillPrimary,
+    /// The process that follows it is killed.
+    KillBackup,
     /// The host cannot reach the next one.
     CutLink,
     /// The host cannot reach the operator's computer, where the clients are.
@@ -35,8 +39,8 @@ const DECK: [Kind; 16] = [
     Kind::HungDisk,
     Kind::PowerFailure,
     Kind::CutClients,
-    Kind::Kill("primary"),
-    Kind::Kill("backup"),
+    Kind::KillPrimary,
+    Kind::KillBackup,
     Kind::Kill("store"),
     Kind::Kill("arbiter"),
     Kind::Kill("agent"),
@@ -94,12 +98,12 @@ impl<'a> Faults<'a> {
                 (0..HOSTS.len()).for_each(|host| _ = self.inject(Fault { kind: Kind::Crash, host }));
                 return true;
             }
-            Kind::Kill(command) => {
-                let processes = format!("$(grep -lszx {command} /proc/[0-9]*/cmdline | cut -d / -f 3)");
-                // The list has `grep` itself, which is gone.
-                let kill = format!("for process in {processes}; do kill -KILL $process && exit; done; false");
-                // This needs no repair: the process is started again without an operator.
-                return computers.start(name, &kill).ends().is_ok();
+            Kind::Kill(command) => return self.kill(name, &[command]),
+            Kind::KillPrimary | Kind::KillBackup => {
+                // A replica keeps the command that started it, whatever its role is now.
+                let role = if kind == Kind::KillPrimary { "/runs_on" } else { "/backups/0" };
+                let has_role = readme::database(computers).is_some_and(|vm| vm.pointer(role) == Some(&name.into()));
+                return has_role && self.kill(name, &["primary", "backup", "restore"]);
             }
             Kind::CutLink | Kind::CutClients => self.route("add", fault),
         }
@@ -126,9 +130,19 @@ impl<'a> Faults<'a> {
             }
             Kind::Crash => boot(),
             Kind::CutLink | Kind::CutClients => self.route("delete", fault),
-            Kind::PowerFailure | Kind::Kill(_) => unreachable!("{fault:?} is never open"),
+            Kind::PowerFailure | Kind::Kill(_) | Kind::KillPrimary | Kind::KillBackup => {
+                unreachable!("{fault:?} is never open")
+            }
         }
         self.open.retain(|other| *other != fault);
+    }
+
+    /// Kills a process with one of these commands. That needs no repair: it is started again without an operator.
+    fn kill(&self, host: &str, commands: &[&str]) -> bool {
+        let processes = format!("$(grep -lszx -e {} /proc/[0-9]*/cmdline | cut -d / -f 3)", commands.join(" -e "));
+        // The list has `grep` itself, which is gone.
+        let kill = format!("for process in {processes}; do kill -KILL $process && exit; done; false");
+        self.computers.start(host, &kill).ends().is_ok()
     }
 
     /// Adds or deletes the router's rules that cut a link.
