@@ -5,6 +5,9 @@
 //! the log ends earlier, and so cut off entries at the end of older segments. Segments without needed entries are
 //! removed.
 //!
+//! The last segment has zeros behind its records. A flush of records that overwrite them writes none of the file
+//! system's metadata.
+//!
 //! Only the last segment can end in a record that was not written in full when the host failed. Everything else that
 //! cannot be read is damage, and an error.
 
@@ -29,6 +32,11 @@ pub(super) use sizes::Sizes;
 /// is full.
 const RESERVE_BYTES: usize = 256 << 10;
 const RESERVE: &str = "reserve";
+
+/// The bytes of zeros that follow a record which makes its segment longer.
+const AHEAD_BYTES: u64 = 256 << 10;
+/// A longer record gets none: writing them would cost more than the metadata.
+const SHORT_BYTES: usize = 32 << 10;
 
 /// A log with this file is not opened again.
 const LEFT: &str = "left";
@@ -112,7 +120,9 @@ pub struct LogFiles {
     next_number: u64,
     /// The last segment.
     file: File,
+    /// Bytes of its records, and of the whole file.
     length: u64,
+    allocated: u64,
     /// Bytes of the last segment that survive a power failure.
     flushed: u64,
     state: NodeState,
@@ -163,7 +173,7 @@ impl LogFiles {
             state.log.end = end;
             segment.end = end;
         }
-        let file = OpenOptions::new().append(true).open(&path).map_err(FilesError::io("open", &path))?;
+        let file = OpenOptions::new().write(true).open(&path).map_err(FilesError::io("open", &path))?;
         file.set_len(length).and_then(|()| file.sync_all()).map_err(FilesError::io("cut off", &path))?;
         let mut files = LogFiles {
             directory: directory.to_owned(),
@@ -172,6 +182,7 @@ impl LogFiles {
             next_number: last + 1,
             file,
             length,
+            allocated: length,
             flushed: length,
             state,
             records: 0,
@@ -195,6 +206,7 @@ impl LogFiles {
             next_number: 2,
             file,
             length,
+            allocated: length,
             flushed: length,
             state,
             records: 0,
@@ -255,7 +267,8 @@ impl LogFiles {
     fn append(&mut self, batch: &Batch) -> Result<(), FilesError> {
         let Some(segment) = self.segments.back_mut() else { return Ok(()) };
         let bytes = record::encode(RecordKind::Entries, (batch.first, batch.count), self.flushed, &batch.bytes);
-        if let Err(source) = self.file.write_all(&bytes) {
+        if let Err(source) = self.file.write_all_at(&bytes, self.length) {
+            self.allocated = self.length;
             self.file.set_len(self.length).map_err(FilesError::io("cut off", &segment.path))?;
             return Err(match is_full(&source) {
                 true => FilesError::Full(self.directory.clone()),
@@ -264,10 +277,33 @@ impl LogFiles {
         }
         self.length += bytes.len() as u64;
         segment.end = batch.end();
+        if self.length > self.allocated {
+            self.allocated = self.length;
+            if bytes.len() <= SHORT_BYTES {
+                self.allocate_ahead();
+            }
+        }
         Ok(())
     }
 
+    /// Writes zeros behind the records, as far as they fit. `fallocate` would not do: the first write to each of its
+    /// blocks changes metadata.
+    fn allocate_ahead(&mut self) {
+        let zeros = vec![0; AHEAD_BYTES.min(self.segment_bytes.saturating_sub(self.length)) as usize];
+        // The next record reports whatever is wrong with the disk.
+        self.allocated += self.file.write_at(&zeros, self.length).unwrap_or(0) as u64;
+    }
+
+    /// Gives back the space behind the records.
+    fn trim(&mut self) {
+        // Zeros that stay do no harm.
+        if self.allocated > self.length && self.file.set_len(self.length).is_ok() {
+            self.allocated = self.length;
+        }
+    }
+
     fn begin_segment(&mut self, state: &NodeState) -> Result<(), FilesError> {
+        self.trim();
         // Only the last segment may have an end that is not stable.
         self.file.sync_data().map_err(|error| self.leave(error))?;
         let create = || create_segment(&self.directory, self.next_number, state);
@@ -284,8 +320,7 @@ impl LogFiles {
         };
         self.next_number += 1;
         self.file = file;
-        self.length = length;
-        self.flushed = length;
+        (self.length, self.allocated, self.flushed) = (length, length, length);
         cut(&mut self.segments, state.log.end);
         self.segments.push_back(Segment { path, first: state.log.end, end: state.log.end });
         self.state.clone_from(state);
@@ -439,9 +474,7 @@ fn create_segment(directory: &Path, number: u64, state: &NodeState) -> Result<(P
     let unfinished = path.with_extension("new");
     let bytes = record::encode_state(state);
     let written = || {
-        let mut file = OpenOptions::new().append(true).create(true).open(&unfinished)?;
-        // A failed attempt may have left something.
-        file.set_len(0)?;
+        let mut file = File::create(&unfinished)?;
         file.write_all(&bytes)?;
         file.sync_all()?;
         fs::rename(&unfinished, &path)?;

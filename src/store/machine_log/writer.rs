@@ -3,6 +3,9 @@
 //!
 //! It does not wait for a slow or lost node. Such a node gets what it has missed from another one. So the writer keeps
 //! few entries that are durable, and stalls the machine when too many are not.
+//!
+//! Each message costs a node a flush. So only the nodes that formed the last write quorum get new entries at once. The
+//! others are *spares*: they get them after a short pause, and take the place of a node that they overtake.
 
 mod follower;
 mod kept;
@@ -13,6 +16,10 @@ use super::{Batch, MESSAGE_BYTES, NodeId, Token};
 use follower::Follower;
 use kept::KeptBatches;
 use std::sync::Arc;
+
+/// A spare waits for its next entries this part of [`Settings::retry_ns`]. That is also how long a node of the last
+/// quorum can delay an output, once, when it fails.
+const SPARE_PAUSE_DIVISOR: u64 = 20;
 
 /// The writer's parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -184,7 +191,8 @@ impl Writer {
 
     /// When to call [`on`](Self::on) with [`Input::Tick`] at the latest, ns.
     pub fn next_deadline(&self) -> Option<u64> {
-        self.followers.iter().filter(|_| !self.is_fenced).map(Follower::deadline).min()
+        let deadline = |follower: &Follower| follower.deadline().min(follower.pause_ends(self.log.end));
+        self.followers.iter().filter(|_| !self.is_fenced).map(deadline).min()
     }
 
     /// Handles an event at `now`, and appends the resulting actions in order.
@@ -242,6 +250,9 @@ impl Writer {
             if self.followers[which].deadline() <= now {
                 has_failed |= self.followers[which].ask_again();
                 self.send_to(now, which, out);
+            } else if self.followers[which].pause_ends(self.log.end) <= now {
+                self.followers[which].end_pause();
+                self.send_to(now, which, out);
             }
         }
         let answering = |node| {
@@ -298,6 +309,9 @@ impl Writer {
         if self.durable.is_none_or(|before| before < durable) {
             self.durable = Some(durable);
             out.push(Action::Durable { entries: durable });
+            for follower in &mut self.followers {
+                follower.is_spare = follower.stored < Some(durable);
+            }
         }
         let everywhere = self.followers.iter().map(|follower| follower.stored.unwrap_or(0)).min().unwrap_or(0);
         self.kept.settle(self.durable.unwrap_or(0), everywhere, self.settings.kept_bytes);
@@ -354,6 +368,7 @@ impl Writer {
                 follower::MayBeSent::From(next) if next >= self.log.end => return,
                 // Only with a new beginning does a node leave out what nobody has any more.
                 follower::MayBeSent::From(next) if next < self.log.start => (to, self.beginning()),
+                follower::MayBeSent::From(next) if follower.pauses(now) && self.is_little_behind(next) => return,
                 follower::MayBeSent::From(next) => match self.kept.starting_at(next, MESSAGE_BYTES) {
                     Some(batches) => {
                         let durable = self.durable.unwrap_or(0);
@@ -367,8 +382,16 @@ impl Writer {
                 },
             };
             self.followers[which].on_sent(&body, until);
+            if matches!(body, RequestBody::Append { .. }) {
+                self.followers[which].pause_until(now.saturating_add(self.settings.retry_ns / SPARE_PAUSE_DIVISOR));
+            }
             out.push(Action::Send { to, request: Request { token: self.token(), body } });
         }
+    }
+
+    /// Whether the entries from this number on would not fill a message.
+    fn is_little_behind(&self, entry: u64) -> bool {
+        self.kept.bytes_from(entry) < MESSAGE_BYTES as u64
     }
 
     /// Has another node send an entry that this one cannot read any more.

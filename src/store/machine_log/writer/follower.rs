@@ -20,6 +20,10 @@ pub struct Follower {
     pub stored: Option<u64>,
     /// Its disk was full when it answered last.
     pub is_full: bool,
+    /// The last write quorum was formed without it.
+    pub is_spare: bool,
+    /// As a spare, it gets no entries before this time, ns.
+    paused_until: Option<u64>,
     phase: Phase,
     /// When to ask what it has, unless there is progress, ns.
     again_at: u64,
@@ -66,6 +70,8 @@ impl Follower {
             member,
             stored: None,
             is_full: false,
+            is_spare: false,
+            paused_until: None,
             phase: Phase::Unknown,
             again_at: 0,
             failures: 0,
@@ -80,6 +86,27 @@ impl Follower {
             Phase::Unknown => 0,
             Phase::Asked | Phase::Full | Phase::Sending { .. } => self.again_at,
         }
+    }
+
+    /// As a spare, it gets no more entries before this time, ns.
+    pub fn pause_until(&mut self, until: u64) {
+        self.paused_until = Some(until);
+    }
+
+    /// The time of [`pause_ends`](Self::pause_ends) has come.
+    pub fn end_pause(&mut self) {
+        self.paused_until = None;
+    }
+
+    /// Whether entries for it must wait.
+    pub fn pauses(&self, now: u64) -> bool {
+        self.is_spare && self.paused_until.is_some_and(|until| now < until)
+    }
+
+    /// When it may get the entries that wait for it, if the log ends at `end`, ns. `u64::MAX`: none do.
+    pub fn pause_ends(&self, end: u64) -> u64 {
+        let lacks_entries = matches!(self.may_be_sent(), MayBeSent::From(next) if next < end);
+        self.paused_until.filter(|_| self.is_spare && lacks_entries).unwrap_or(u64::MAX)
     }
 
     /// Its deadline has passed. Returns whether it has failed: it owes an answer.

@@ -157,3 +157,18 @@ fn a_damaged_entry_is_sent_again_by_one_node_after_the_other() {
     };
     assert_eq!([10, 11, 110, 210].map(&mut repairs).concat(), ["Copy 2 to 0 3", "Copy 1 to 0 3", "Copy 2 to 0 3"]);
 }
+
+#[test]
+fn a_spare_gets_its_entries_after_a_pause_and_takes_the_place_of_a_node_that_it_overtakes() {
+    let mut writer = writer(&[0, 1, 2]);
+    append(&mut writer);
+    (0..3).for_each(|node| drop(store(&mut writer, node, 1)));
+    assert_eq!(sent(&append(&mut writer)), ["Append 0 1", "Append 1 1"]);
+    store(&mut writer, 0, 2);
+    let pause = SETTINGS.retry_ns / SPARE_PAUSE_DIVISOR;
+    assert_eq!(writer.next_deadline(), Some(pause));
+    assert_eq!(sent(&on(&mut writer, pause, Input::Tick)), ["Append 2 1"]);
+    assert_eq!(store(&mut writer, 2, 2), [Action::Durable { entries: 2 }]);
+    store(&mut writer, 1, 2);
+    assert_eq!(sent(&append(&mut writer)), ["Append 0 2", "Append 2 2"]);
+}

@@ -34,6 +34,14 @@ fn segments(directory: &Path) -> Vec<PathBuf> {
     found
 }
 
+/// The last segment and its records. Opening a log removes the zeros behind them.
+fn last_records(directory: &Path) -> (PathBuf, Vec<u8>) {
+    drop(LogFiles::open(directory, SEGMENT).unwrap());
+    let path = segments(directory).pop().unwrap();
+    let bytes = fs::read(&path).unwrap();
+    (path, bytes)
+}
+
 fn firsts(files: &mut LogFiles, first: u64, below: u64) -> Vec<(u64, u8)> {
     files.read(first, below, 1 << 20).unwrap().iter().map(|batch| (batch.first, batch.bytes[0])).collect()
 }
@@ -90,11 +98,10 @@ fn segments_that_a_snapshot_covers_are_removed() {
 fn a_record_that_was_not_complete_ends_the_log_before_it() {
     let directory = tempfile::tempdir().unwrap();
     drop(filled(directory.path(), 6));
-    let path = segments(directory.path()).pop().unwrap();
-    let bytes = fs::read(&path).unwrap();
+    let (path, bytes) = last_records(directory.path());
     let record = 140;
-    for cut in 0..=record {
-        fs::write(&path, &bytes[..bytes.len() - cut]).unwrap();
+    for (cut, zeros) in (0..=record).flat_map(|cut| [(cut, 0), (cut, 300)]) {
+        fs::write(&path, [&bytes[..bytes.len() - cut], &vec![0; zeros]].concat()).unwrap();
         let mut files = LogFiles::open(directory.path(), SEGMENT).unwrap();
         let end = if cut == 0 { 6 } else { 4 };
         assert_eq!(files.state().log.end, end, "{cut} bytes less");
@@ -104,14 +111,38 @@ fn a_record_that_was_not_complete_ends_the_log_before_it() {
 }
 
 #[test]
+fn most_records_do_not_change_the_length_of_their_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut files = filled(directory.path(), 2);
+    let length = || fs::metadata(segments(directory.path()).pop().unwrap()).unwrap().len();
+    assert_eq!(length(), SEGMENT);
+    files.write(&Record::Entries(batch(2, 1))).unwrap();
+    assert_eq!(length(), SEGMENT);
+}
+
+/// A disk writes the blocks of one flush in any order.
+#[test]
+fn a_record_behind_one_that_is_missing_never_returns() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut files = filled(directory.path(), 2);
+    files.flush().unwrap();
+    [2, 4].into_iter().for_each(|first| files.write(&Record::Entries(batch(first, 1))).unwrap());
+    let (path, mut bytes) = last_records(directory.path());
+    let end = bytes.len();
+    bytes[end - 280..end - 140].fill(0);
+    fs::write(path, bytes).unwrap();
+    LogFiles::open(directory.path(), SEGMENT).unwrap().write(&Record::Entries(batch(2, 7))).unwrap();
+    assert_eq!(firsts(&mut LogFiles::open(directory.path(), SEGMENT).unwrap(), 0, 99), [(0, 1), (2, 7)]);
+}
+
+#[test]
 fn a_flipped_bit_in_what_was_stable_is_damage_and_not_the_end() {
     let directory = tempfile::tempdir().unwrap();
     let mut files = filled(directory.path(), 6);
     files.flush().unwrap();
     files.write(&Record::Entries(batch(6, 1))).unwrap();
     drop(files);
-    let path = segments(directory.path()).pop().unwrap();
-    let bytes = fs::read(&path).unwrap();
+    let (path, bytes) = last_records(directory.path());
     for at in (0..bytes.len() - 140).step_by(7) {
         let mut damaged = bytes.clone();
         damaged[at] ^= 1 << (at % 8);

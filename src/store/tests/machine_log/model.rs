@@ -200,7 +200,9 @@ impl State {
                 }
                 recovery::Action::Recovered { configuration, log } => {
                     self.compare(&log, log.end, true);
-                    let mut writer = Box::new(Writer::new(configuration, log, Settings::default()));
+                    // The model has no time, so spares get their entries without a pause.
+                    let settings = Settings { retry_ns: 1, ..Settings::default() };
+                    let mut writer = Box::new(Writer::new(configuration, log, settings));
                     let mut out = vec![];
                     writer.on(0, writer::Input::Start, &mut out);
                     self.hosts[host] = Host::Writing(writer);
