@@ -231,8 +231,12 @@ impl Medium for Arc<Volume> {
     }
 
     fn sync(&self) -> io::Result<()> {
-        // Changes of the client that had the volume before may not be on stable storage yet.
-        self.look(|client| async move { client.flush().await })
+        if self.is_synced() { Ok(()) } else { self.look(|client| async move { client.flush().await }) }
+    }
+
+    fn is_synced(&self) -> bool {
+        // This host's claim has made the changes of earlier clients stable, and its own ones are written through.
+        matches!(&*lock(&self.writer), Writer::Owns(_))
     }
 
     fn punch(&self, at: u64, length: u64) -> io::Result<()> {

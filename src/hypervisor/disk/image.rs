@@ -94,6 +94,11 @@ impl Image {
         self.medium.writes_through()
     }
 
+    /// See [`Medium::is_synced`].
+    pub(super) fn is_synced(&self) -> bool {
+        self.medium.is_synced()
+    }
+
     /// See [`Medium::set_timeout`].
     pub fn set_timeout(&self, timeout: Option<Duration>) {
         self.medium.set_timeout(timeout);

@@ -51,6 +51,11 @@ pub trait Medium: Send + Sync {
         false
     }
 
+    /// Whether [`sync`](Self::sync) has nothing to do, and returns at once.
+    fn is_synced(&self) -> bool {
+        false
+    }
+
     /// Makes calls give up that have waited this long for storage nodes, also those that wait already. They fail with
     /// [`Unreachable`](lockstep_store::nbd::remote::Unreachable). `None`, as at first: they wait until the nodes answer.
     fn set_timeout(&self, _timeout: Option<Duration>) {}

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! `submit` makes a read on the vCPU thread if its bytes are in the page cache, because a change of threads would cost
-//! several times more than the read.
+//! several times more than the read. It also completes a flush that has nothing to do.
 
 pub mod copying;
 mod role;
@@ -257,6 +257,11 @@ impl DiskPort {
         }
     }
 
+    /// Whether the guest has asked for changes that are not made yet.
+    pub(crate) fn has_changes_to_make(&self) -> bool {
+        self.shared.state().queue.unexecuted().0 > 0
+    }
+
     /// The current counters.
     pub fn counters(&self) -> DiskStatus {
         let trouble = self.shared.image.trouble();
@@ -314,7 +319,7 @@ impl Disk for DiskPort {
     fn submit(&self, entry: u64, requests: Requests) {
         let at_once =
             |operation: &Operation| matches!(operation, Operation::Read { bytes, .. } if *bytes <= MAX_INLINE);
-        let mut ids = Vec::new();
+        let (mut ids, is_synced) = (Vec::new(), self.shared.image.is_synced());
         let mut state = self.shared.state();
         state.last_entry = state.last_entry.max(entry);
         for request in requests {
@@ -322,7 +327,11 @@ impl Disk for DiskPort {
             if at_once(&request.operation) {
                 ids.push(request.id);
             }
+            let id = request.id;
             state.queue.push(entry, request, false);
+            if is_synced && let Some(flush) = state.queue.begin_flush(id) {
+                self.shared.conclude(&mut state, &flush, Ok(Outcome::Done));
+            }
         }
         drop(state);
         self.read_at_once(&ids);

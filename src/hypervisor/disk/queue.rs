@@ -315,6 +315,13 @@ impl Queue {
         (item.is_read() && self.ready.contains(&number) && self.may_begin(item, 0)).then(|| self.start(number))?
     }
 
+    /// Begins the flush with this id, if it may begin. For a caller that knows it to have nothing to do.
+    pub(super) fn begin_flush(&mut self, id: u64) -> Option<Job> {
+        let number = *self.numbers.get(&id)?;
+        let item = self.items.get(&number)?;
+        (item.is_flush() && self.ready.contains(&number) && self.may_begin(item, 0)).then(|| self.start(number))?
+    }
+
     fn start(&mut self, number: u64) -> Option<Job> {
         let item = self.items.get_mut(&number)?;
         self.ready.remove(&number);

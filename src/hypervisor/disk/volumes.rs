@@ -150,6 +150,10 @@ impl Medium for Volumes {
         self.0.iter().all(|slot| slot.medium.writes_through())
     }
 
+    fn is_synced(&self) -> bool {
+        self.0.iter().all(|slot| slot.medium.is_synced())
+    }
+
     fn set_timeout(&self, timeout: Option<Duration>) {
         self.0.iter().for_each(|slot| slot.medium.set_timeout(timeout));
     }
