@@ -115,6 +115,10 @@ pub trait Server: Send + Sync + 'static {
     fn address(&self) -> &str;
     /// Whether the server can be used; the receiver sees later changes too.
     fn health(&self) -> watch::Receiver<Health>;
+    /// Whether it is known to run on this host. Such a server is not lost with another host.
+    fn is_near(&self) -> bool {
+        false
+    }
 }
 
 /// The thread that runs an ensemble's connections. Dropping this ends them.
@@ -249,12 +253,14 @@ fn no_answer<S: Server>(
     ArbiterError::NoAnswer { location, servers: Unanswered(servers.iter().enumerate().map(of).collect()) }
 }
 
-/// The order in which the servers are asked: healthy ones first, starting with the preferred one.
+/// The order in which the servers are asked: healthy ones first, starting with the near one, then the preferred one.
 fn order<S: Server>(servers: &[Arc<S>], preferred: usize) -> VecDeque<usize> {
     let mut order: Vec<usize> = (0..servers.len()).collect();
     let count = servers.len();
-    order
-        .sort_by_key(|&index| (servers[index].health().borrow().is_err(), (index + count - preferred % count) % count));
+    order.sort_by_key(|&index| {
+        let server = &servers[index];
+        (server.health().borrow().is_err(), !server.is_near(), (index + count - preferred % count) % count)
+    });
     order.into()
 }
 

@@ -154,6 +154,12 @@ pub trait Arbiter: Send + Sync {
     /// Reads the register of `vm`.
     fn read(&self, vm: &str) -> Result<Option<Claim>, ArbiterError>;
 
+    /// Reads the register of `vm` as it was a moment ago, if that costs the arbiter much less than a read. `None`: it
+    /// does not, or there is no answer.
+    fn peek(&self, _vm: &str) -> Option<Claim> {
+        None
+    }
+
     /// Checks that this process could write the register of `vm`, which must hold a claim. Does not change it.
     fn check_writable(&self, _vm: &str) -> Result<(), ArbiterError> {
         Ok(())

@@ -8,6 +8,12 @@ pub trait SharedValue: Send + Sync + 'static {
     /// The newest value and its number, from 1. `None`: there is none.
     fn read(&self) -> Result<Option<(u64, Vec<u8>)>, SharedValueError>;
 
+    /// The number of the newest value, or of one that was the newest a moment ago; 0: there is none. This can be much
+    /// cheaper than [`read`](Self::read), for which the servers of an ensemble write to their disks.
+    fn peek(&self) -> Result<u64, SharedValueError> {
+        Ok(self.read()?.map_or(0, |(number, _)| number))
+    }
+
     /// Sets value `number` durably, if the newest one has the number before it. `false`: it has another one. After an
     /// error, the value may or may not be set.
     fn set(&self, number: u64, value: &[u8]) -> Result<bool, SharedValueError>;

@@ -13,44 +13,25 @@
 //!
 //! The first read of a claim needs no barrier: if it is old, the conditional write fails.
 
+mod lookout;
 mod own_cluster;
+mod server_session;
 mod tunnel;
 pub mod value;
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
 
-use lockstep_machine::os::task;
-use lockstep_transport::Service;
-use tokio::net::lookup_host;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
 use zookeeper_client as zk;
 
-use super::ensemble::{Ensemble, Health, Io, Server, Silence, Trouble};
+pub use self::server_session::ServerSession;
+use self::server_session::{CONNECT_PATIENCE, Pace};
+use super::ensemble::{Ensemble, Io, Server, Silence, Trouble};
 use super::register::{from_text, to_text};
 use super::standing::{Standing, check_claim, check_vm, gone};
-use super::uri::{ArbiterUri, Credentials, EnsembleUri};
+use super::uri::{ArbiterUri, EnsembleUri};
 use super::{Arbiter, ArbiterError, Claim, SharedValue, Verdict, names};
-
-/// The session time-out that lockstep asks for. Its own arbiters grant it; ZooKeeper grants no less than twice its tick
-/// (4 s by default). The ephemeral nodes of a process disappear this long after its last message, so this is also the
-/// time to detect a dead host.
-const SESSION_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The client gives a server 2/5 of the session's time-out for each answer. So while a server is too slow for that, the
-/// time-out is doubled, up to this.
-const LONGEST_SESSION_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// How long opening a session may take, for each second of its time-out.
-const CONNECT_PATIENCE: Duration = Duration::from_millis(1500);
-
-/// Pause between two attempts to open a session: the first and the longest.
-const RECONNECT: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(500)];
-
-/// A session that is lost sooner than this counts as a failed attempt.
-const SHORT_LIVED: Duration = Duration::from_secs(2);
 
 /// An open session.
 #[derive(Clone)]
@@ -94,210 +75,75 @@ impl Session {
     }
 }
 
-/// A server, and the session that is kept open through it.
-pub struct ServerSession {
-    address: String,
-    session: watch::Receiver<Option<Session>>,
-    health: watch::Receiver<Health>,
-}
-
-impl ServerSession {
-    /// Keeps a session through the server at `address` open, with a task on `io`, until the link is dropped.
-    fn keep(io: &Handle, address: String, uri: &EnsembleUri, changes: watch::Sender<()>) -> Arc<Self> {
-        let (session_here, session) = watch::channel(None);
-        let (health_here, health) = watch::channel(Err(Silence::Connecting));
-        io.spawn(task::any(keep(address.clone(), uri.clone(), session_here, health_here, changes)));
-        Arc::new(ServerSession { address, session, health })
-    }
-
-    /// Returns the session. Waits until there is one.
-    pub async fn session(&self) -> Session {
-        let mut session = self.session.clone();
-        while session.wait_for(Option::is_some).await.is_ok() {
-            if let Some(session) = session.borrow().clone() {
-                return session;
-            }
-        }
-        // The task that opens sessions has ended, and its thread is about to.
-        std::future::pending().await
-    }
-
-    /// Runs `work` on the session as soon as there is one, and stops it when the session is lost. Without this, the
-    /// client would hold requests back until it is connected again.
-    pub async fn during<T>(&self, work: impl AsyncFnOnce(&Session) -> Result<T, Trouble>) -> Result<T, Trouble> {
-        let session = self.session().await;
-        tokio::select! {
-            biased;
-            done = work(&session) => done,
-            () = session.gone() => Err(Silence::Lost.into()),
-        }
-    }
-}
-
-impl Server for ServerSession {
-    fn address(&self) -> &str {
-        &self.address
-    }
-
-    fn health(&self) -> watch::Receiver<Health> {
-        self.health.clone()
-    }
-}
-
-async fn keep(
-    address: String,
-    uri: EnsembleUri,
-    session_here: watch::Sender<Option<Session>>,
-    health_here: watch::Sender<Health>,
-    changes: watch::Sender<()>,
-) {
-    let [first, longest] = RECONNECT;
-    let (mut pause, mut session_timeout) = (first, SESSION_TIMEOUT);
-    let opening = async {
-        loop {
-            let opened = async {
-                let session = connect_adapting(&address, uri.credentials.as_ref(), &mut session_timeout).await?;
-                // A command must know the newest members before it hears of their work.
-                Ok::<_, Silence>((own_cluster::RosterWatch::set(&session, &uri).await?, session))
-            };
-            match opened.await {
-                Ok((roster, session)) => {
-                    tracing::debug!(server = address, session = %session.client.session_id(), "a session is open");
-                    let opened_at = Instant::now();
-                    let _ = session_here.send(Some(session.clone()));
-                    let _ = health_here.send(Ok(()));
-                    changes.send_replace(());
-                    tokio::select! {
-                        () = session.gone() => {}
-                        () = roster.follow(&session, &uri) => {}
-                    }
-                    if opened_at.elapsed() >= SHORT_LIVED {
-                        pause = first;
-                    }
-                    let state = session.client.state();
-                    tracing::debug!(server = address, %state, "the session is of no use any more");
-                    let _ = session_here.send(None);
-                    let _ = health_here.send(Err(Silence::Lost));
-                }
-                Err(silence) => {
-                    tracing::debug!(server = address, %silence, "cannot open a session");
-                    let _ = health_here.send(Err(silence));
-                }
-            }
-            sleep(jittered(pause)).await;
-            pause = (pause * 2).min(longest);
-        }
-    };
-    tokio::select! {
-        () = opening => {}
-        () = session_here.closed() => {}
-    }
-}
-
-/// Varies the pause by up to a quarter, so that the hosts of a cluster do not all connect at once.
-fn jittered(pause: Duration) -> Duration {
-    #[allow(clippy::disallowed_methods, reason = "nothing of the protocol depends on it")]
-    let random = getrandom::u64().unwrap_or(0) % 512;
-    pause * (768 + random as u32) / 1024
-}
-
-/// Opens a session, and adapts `session_timeout` to the server's speed. An overloaded server thus gets attempts less often,
-/// and its work on them is not wasted.
-async fn connect_adapting(
-    address: &str,
-    credentials: Option<&Credentials>,
-    session_timeout: &mut Duration,
-) -> Result<Session, Silence> {
-    loop {
-        let (began, answer_time) = (Instant::now(), *session_timeout * 2 / 5);
-        let connected = connect(address, credentials, *session_timeout).await;
-        match &connected {
-            // The server is fast again. With the long time-out, the death of this host would be noticed late.
-            Ok(_) if *session_timeout > SESSION_TIMEOUT && began.elapsed() < SESSION_TIMEOUT / 5 => {
-                *session_timeout = SESSION_TIMEOUT;
-                continue;
-            }
-            Err(Silence::NotServing) if began.elapsed() >= answer_time => {
-                *session_timeout = (*session_timeout * 2).min(LONGEST_SESSION_TIMEOUT);
-            }
-            Ok(_) | Err(_) => {}
-        }
-        return connected;
-    }
-}
-
-async fn connect(
-    address: &str,
-    credentials: Option<&Credentials>,
-    session_timeout: Duration,
-) -> Result<Session, Silence> {
-    let mut is_remote = false;
-    for found in lookup_host(address).await? {
-        is_remote |= lockstep_transport::must_encrypt(found)?;
-        is_remote |= lockstep_transport::shows_keys_to(found, Service::ArbiterClients);
-    }
-    let near = match is_remote {
-        true => {
-            let server = lockstep_transport::connect(address, Service::ArbiterClients, CONNECT_PATIENCE).await?;
-            &tunnel::open(server).await?
-        }
-        false => address,
-    };
-    let mut connector = zk::Client::connector().with_session_timeout(session_timeout).with_fail_eagerly();
-    if let Some(Credentials { user, password }) = credentials {
-        connector = connector.with_auth("digest", format!("{user}:{password}").as_bytes());
-    }
-    let acls = if credentials.is_some() { zk::Acls::creator_all() } else { zk::Acls::anyone_all() };
-    match timeout(CONNECT_PATIENCE.mul_f32(session_timeout.as_secs_f32()), connector.connect(near)).await {
-        Ok(Ok(client)) => Ok(Session { client, acls }),
-        Ok(Err(zk::Error::NoHosts)) if is_remote => Err(Silence::NotServing),
-        // The client does not report the reason. Connect once more to see whether anything listens there.
-        Ok(Err(zk::Error::NoHosts)) => match tokio::net::TcpStream::connect(address).await {
-            Ok(_) => Err(Silence::NotServing),
-            Err(error) => Err(error.into()),
-        },
-        Ok(Err(error)) => Err(Silence::Reported(error.to_string())),
-        Err(_) => Err(Silence::Silent),
-    }
-}
-
 /// Sessions to the servers of an ensemble, and the path of lockstep's data there.
 pub struct Sessions {
     ensemble: Ensemble<ServerSession>,
-    root: String,
-    /// Changes whenever a session was opened.
-    opened: watch::Receiver<()>,
+    uri: EnsembleUri,
+    /// Is told when a session is opened or lost.
+    changes: watch::Sender<()>,
+    /// The links for [`prompt`](Self::prompt), from its first use on.
+    lookout: OnceLock<watch::Receiver<Vec<Arc<ServerSession>>>>,
 }
 
 impl Sessions {
     /// Starts to open a session to each server.
     pub fn open(uri: &EnsembleUri) -> Result<Arc<Self>, ArbiterError> {
-        let io = Io::start().map_err(ArbiterError::Thread)?;
-        let (changes, opened) = watch::channel(());
-        let (handle, linked) = (io.handle().clone(), uri.clone());
-        let link = move |server| ServerSession::keep(&handle, server, &linked, changes.clone());
+        let (io, changes) = (Io::start().map_err(ArbiterError::Thread)?, watch::Sender::new(()));
+        let pace = if uri.is_own_cluster() { Pace::Relaxed } else { Pace::Prompt };
+        let link = linker(io.handle(), uri, pace, &changes);
         let named = uri.servers.iter().filter(|_| !uri.is_own_cluster());
         let links = named.map(|server| link(server.to_string())).collect();
         let ensemble = Ensemble::new(io, links, ArbiterUri::ZooKeeper(uri.clone()).to_string());
         if uri.is_own_cluster() {
             own_cluster::follow_arbiters(&ensemble, link)?;
         }
-        Ok(Arc::new(Sessions { ensemble, root: uri.root.clone(), opened }))
+        Ok(Arc::new(Sessions { ensemble, uri: uri.clone(), changes, lookout: OnceLock::new() }))
     }
 
-    /// Returns any open session; waits if there is none. Uses the server `but` only if there is no other.
+    /// Returns any open session for requests; waits if there is none. Uses the server `but` only if there is no other.
     pub async fn any(&self, but: Option<&str>) -> (Arc<ServerSession>, Session) {
-        let mut opened = self.opened.clone();
-        loop {
-            opened.borrow_and_update();
-            let open = |link: &Arc<ServerSession>| link.session.borrow().clone().map(|session| (link.clone(), session));
-            let mut all: Vec<_> = self.ensemble.present().borrow().iter().filter_map(open).collect();
-            all.sort_by_key(|(link, _)| Some(link.address()) == but);
-            match all.into_iter().next() {
-                Some(found) => return found,
-                None if opened.changed().await.is_ok() => {}
-                None => std::future::pending().await,
+        self.choose(&self.ensemble.present().subscribe(), but).await
+    }
+
+    /// The same for watches and ephemeral nodes: each end of this session soon notices the death of the other.
+    pub async fn prompt(&self, but: Option<&str>) -> (Arc<ServerSession>, Session) {
+        self.choose(self.prompt_links(), but).await
+    }
+
+    /// Waits until the users of a [`prompt`](Self::prompt) session through this link should ask for another one. Their
+    /// session lasts until they drop it.
+    pub async fn superseded(&self, link: &Arc<ServerSession>) {
+        let is_dropped = |links: &Vec<_>| !links.iter().any(|other| Arc::ptr_eq(other, link));
+        if self.prompt_links().clone().wait_for(is_dropped).await.is_err() {
+            std::future::pending().await
+        }
+    }
+
+    fn prompt_links(&self) -> &watch::Receiver<Vec<Arc<ServerSession>>> {
+        self.lookout.get_or_init(|| {
+            let servers = self.ensemble.present().subscribe();
+            if !self.uri.is_own_cluster() {
+                return servers;
             }
+            let link = linker(self.handle(), &self.uri, Pace::Prompt, &self.changes);
+            lookout::start(self.handle(), servers, self.changes.subscribe(), link)
+        })
+    }
+
+    async fn choose(
+        &self,
+        links: &watch::Receiver<Vec<Arc<ServerSession>>>,
+        but: Option<&str>,
+    ) -> (Arc<ServerSession>, Session) {
+        let mut changes = self.changes.subscribe();
+        loop {
+            let open = |link: &Arc<ServerSession>| Some((link.clone(), link.open_session()?));
+            let rank = |(link, _): &(Arc<ServerSession>, _)| (Some(link.address()) == but, !link.is_near());
+            if let Some(found) = links.borrow().iter().filter_map(open).min_by_key(rank) {
+                return found;
+            }
+            // The sender is a field of `self`.
+            let _ = changes.changed().await;
         }
     }
 
@@ -308,7 +154,7 @@ impl Sessions {
 
     /// The path of lockstep's data; empty for the root of the tree.
     pub fn root(&self) -> &str {
-        &self.root
+        &self.uri.root
     }
 
     /// The address of the ensemble, for people.
@@ -325,6 +171,17 @@ impl Sessions {
     pub fn links(&self) -> &[Arc<ServerSession>] {
         self.ensemble.servers()
     }
+}
+
+/// Returns a function that makes a link to the server at an address.
+fn linker(
+    io: &Handle,
+    uri: &EnsembleUri,
+    pace: Pace,
+    changes: &watch::Sender<()>,
+) -> impl Fn(String) -> Arc<ServerSession> + Send + use<> {
+    let (io, uri, changes) = (io.clone(), uri.clone(), changes.clone());
+    move |address| ServerSession::keep(&io, address, (&uri, pace), changes.clone())
 }
 
 /// Registers in a ZooKeeper ensemble.
@@ -380,6 +237,16 @@ impl Arbiter for ZooKeeper {
                 Ok(held.await?.map(|(claim, _)| claim))
             }
         })
+    }
+
+    /// Leaves out the barrier. Only the cluster's own arbiters are known to serve no client without a majority.
+    fn peek(&self, vm: &str) -> Option<Claim> {
+        let register = self.register(vm).ok().filter(|_| self.sessions.uri.is_own_cluster())?;
+        let held = self.sessions.ensemble.ask(move |link| {
+            let register = register.clone();
+            async move { link.during(async |session| register.held(session).await).await }
+        });
+        Some(held.ok()??.0)
     }
 
     /// Writes on a condition that never holds. A server checks the permission first.

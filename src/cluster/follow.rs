@@ -36,8 +36,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub struct Seen {
     /// The view.
     pub view: Arc<View>,
-    /// When the last full read began, on [`boot_clock_ns`]. Later changes are included as far as the watches reported
-    /// them.
+    /// Everything that was written before this time, on [`boot_clock_ns`], is included. Later changes are included as
+    /// far as the watches reported them.
     pub read_at_ns: u64,
 }
 
@@ -80,7 +80,7 @@ impl Drop for Following {
 async fn follow(sessions: Arc<Sessions>, sender: watch::Sender<ViewResult>, renew: Arc<Notify>) {
     let mut but = None;
     loop {
-        let (link, session) = match timeout(PATIENCE, sessions.any(but.as_deref())).await {
+        let (link, session) = match timeout(PATIENCE, sessions.prompt(but.as_deref())).await {
             Ok(found) => found,
             Err(_) => {
                 let _ = sender.send(Err(Arc::new(sessions.no_answer().into())));
@@ -90,6 +90,10 @@ async fn follow(sessions: Arc<Sessions>, sender: watch::Sender<ViewResult>, rene
         let ended = tokio::select! {
             Err(error) = follow_through(&sessions, &session, &sender, &renew) => Some(error),
             () = session.gone() => None,
+            () = sessions.superseded(&link) => {
+                but = None;
+                continue;
+            }
         };
         tracing::debug!(server = link.address(), ?ended, "the cluster is followed through another server");
         let _ = sender.send(Err(Arc::new(ended.unwrap_or_else(|| sessions.no_answer().into()))));
@@ -156,26 +160,30 @@ async fn follow_through(
     let watches = timeout(PATIENCE, Watches::set(session, &paths)).await.map_err(|_| late())?;
     let mut watches = watches.map_err(error)?;
     let every = if watches.is_some() { READ_EVERY } else { READ_EVERY_WITHOUT };
+    let (mut read_at_ns, mut is_routine) = (0, false);
     loop {
-        let read_at_ns = boot_clock_ns();
         let all = async {
-            View::renew(sessions, session).await?;
+            // A barrier costs each arbiter a flush, and the watches have kept this server's answers in step.
+            if !is_routine {
+                read_at_ns = boot_clock_ns();
+                View::renew(sessions, session).await?;
+            }
             Tree::read(sessions, session).await
         };
         let mut tree = timeout(PATIENCE, all).await.map_err(|_| late())??;
         let until = Instant::now() + every;
-        loop {
+        is_routine = loop {
             let view = Arc::new(View::of(&tree, &paths));
             let _ = sender.send(Ok(Seen { view, read_at_ns }));
             let changed = tokio::select! {
                 biased;
-                () = renew.notified() => break,
-                () = tokio::time::sleep_until(until) => break,
+                () = renew.notified() => break false,
+                () = tokio::time::sleep_until(until) => break watches.is_some(),
                 changed = changed(&mut watches) => changed,
             };
             let reread = tree.reread(sessions, session, changed);
             timeout(PATIENCE, reread).await.map_err(|_| late())??;
-        }
+        };
     }
 }
 

@@ -1,6 +1,8 @@
 //! What only a host itself can observe: whether its disks complete writes, why its processes end, and whom it reaches.
 
-use std::io::{self, ErrorKind, Write};
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
@@ -103,6 +105,9 @@ impl Failure {
     }
 }
 
+/// A light probe creates a new file after this time, which shows a lack of inodes or an exceeded quota.
+const NEW_FILE_AFTER: Duration = Duration::from_secs(30);
+
 /// Tests a disk with a small durable write whenever it is asked. The writes have a thread of their own, so a hung disk
 /// blocks nothing else.
 #[derive(Debug)]
@@ -125,10 +130,28 @@ struct ProbeState {
 impl DiskProbe {
     /// Starts the thread for the disk of this directory. It ends when the probe is dropped.
     pub fn start(directory: &Path) -> io::Result<Self> {
-        Self::start_with(directory, write_durably)
+        Self::start_with(directory, |directory| write_durably(&tempfile::tempfile_in(directory)?))
     }
 
-    fn start_with(directory: &Path, write: impl Fn(&Path) -> io::Result<()> + Send + 'static) -> io::Result<Self> {
+    /// The same for a probe that is repeated all the time. It mostly overwrites its last block, because a new file
+    /// costs the disk several more.
+    pub(crate) fn start_light(directory: &Path) -> io::Result<Self> {
+        let mut last: Option<(File, Instant)> = None;
+        Self::start_with(directory, move |directory| {
+            let (file, created) = match last.take().filter(|(_, created)| created.elapsed() < NEW_FILE_AFTER) {
+                Some(last) => last,
+                None => (tempfile::tempfile_in(directory)?, Instant::now()),
+            };
+            write_durably(&file)?;
+            last = Some((file, created));
+            Ok(())
+        })
+    }
+
+    fn start_with(
+        directory: &Path,
+        mut write: impl FnMut(&Path) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<Self> {
         let ((wake, woken), (sender, state)) = (mpsc::sync_channel(1), watch::channel(ProbeState::default()));
         let path = directory.to_owned();
         std::thread::Builder::new().name("disk-probe".into()).spawn(move || {
@@ -159,11 +182,10 @@ impl DiskProbe {
     }
 }
 
-/// Writes a block to a file without a name, which leaves nothing behind.
-fn write_durably(directory: &Path) -> io::Result<()> {
-    let mut file = tempfile::tempfile_in(directory)?;
-    file.write_all(&[1; 4096])?;
-    file.sync_all()
+/// Writes a block to a file. The probes' files have no name, so they leave nothing behind.
+fn write_durably(file: &File) -> io::Result<()> {
+    file.write_all_at(&[1; 4096], 0)?;
+    file.sync_data()
 }
 
 fn examine(directory: &Path, written: io::Result<()>) -> Option<Disk> {

@@ -103,12 +103,22 @@ async fn in_time<T>(request: impl Future<Output = Result<T, zk::Error>>) -> Resu
 impl<R: Record> Publisher<R> {
     async fn run(mut self, sessions: Arc<Sessions>, mut stop: Stop) {
         let (mut but, mut said) = (None, false);
+        // The record must not vanish with its session before the next session has taken it over.
+        let mut superseded = Vec::new();
         loop {
             let (link, session) = tokio::select! {
                 _ = stop.changed() => return,
-                found = sessions.any(but.as_deref()) => found,
+                found = sessions.prompt(but.as_deref()) => found,
             };
-            let pause = match self.keep(&session, &mut stop).await {
+            let end = tokio::select! {
+                end = self.keep(&session, &mut stop, &mut superseded) => end,
+                () = sessions.superseded(&link) => {
+                    superseded.push(session);
+                    but = None;
+                    continue;
+                }
+            };
+            let pause = match end {
                 End::Stopped => return,
                 End::Session => {
                     tracing::debug!(server = link.address(), "the record is to be put again, by another server");
@@ -129,12 +139,13 @@ impl<R: Record> Publisher<R> {
         }
     }
 
-    /// Publishes the record through one session.
-    async fn keep(&mut self, session: &Session, stop: &mut Stop) -> End {
+    /// Publishes the record through one session, and then closes the `superseded` ones.
+    async fn keep(&mut self, session: &Session, stop: &mut Stop, superseded: &mut Vec<Session>) -> End {
         let kept = async {
             loop {
                 let mut node = self.put(session).await?;
                 tracing::debug!(node = node.path, "the record is put");
+                superseded.clear();
                 loop {
                     match self.hold(session, &mut node, stop).await? {
                         Next::Hold => {}

@@ -449,9 +449,14 @@ async fn keep_log_short<N: Net>(core: &Core<N>, log: &LogStore) {
 
 /// Disconnects clients while this member cannot serve them.
 async fn watch_majority<N: Net>(core: Arc<Core<N>>) {
-    let mut looks = looks(Duration::from_millis(20));
+    let mut looks = looks(LOOK);
     loop {
-        looks.tick().await;
+        let has_time = core.contact.heard().led.is_some_and(|led| led.elapsed() + LOOK < core.settings.patience);
+        if has_time && *core.serving.borrow() {
+            looks.tick().await;
+        } else {
+            tokio::time::sleep(LOOK / 5).await;
+        }
         let can = core.can_serve();
         if core.serving.send_if_modified(|serving| std::mem::replace(serving, can) != can) {
             tracing::info!(member = core.me.member.id, serving = can, "clients");

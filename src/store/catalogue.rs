@@ -442,12 +442,18 @@ impl Known {
         Ok(())
     }
 
-    /// Reads the catalogue again and again, with this pause.
+    fn renew_if_changed(&self) -> Result<(), CatalogueError> {
+        let is_known = self.register.peek().map_err(CatalogueError::Register)? == self.newest().number;
+        if is_known { Ok(()) } else { self.renew_blocking() }
+    }
+
+    /// Looks for a newer catalogue again and again, with this pause.
     pub async fn follow(self, pause: Duration) {
         let mut has_failed = false;
         loop {
             sleep(pause).await;
-            let renewed = self.renew().await;
+            let known = self.clone();
+            let renewed = spawn_blocking(move || known.renew_if_changed()).await.expect("reading does not panic");
             if let Err(error) = &renewed
                 && !has_failed
             {

@@ -85,6 +85,13 @@ impl Stream {
         Ok(())
     }
 
+    /// Whether this is an encrypted connection whose two ends have the same address, and so are on one host.
+    pub fn is_within_host(&mut self) -> bool {
+        let State::Tls(stream) = &mut self.0 else { return false };
+        let socket = tls::socket(stream);
+        matches!((socket.local_addr(), socket.peer_addr()), (Ok(own), Ok(peer)) if own.ip() == peer.ip())
+    }
+
     /// Whether the peer has shown a certificate without this role. A peer in plain text shows none.
     pub fn peer_lacks(&self, role: Role) -> bool {
         match &self.0 {

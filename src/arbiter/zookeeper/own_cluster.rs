@@ -9,6 +9,7 @@ use lockstep_transport::roster::{self, Roster};
 use tokio::time::timeout;
 use zookeeper_client as zk;
 
+use super::lookout::relink;
 use super::{CONNECT_PATIENCE, ServerSession, Session};
 use crate::ArbiterError;
 use crate::ensemble::{Ensemble, Silence};
@@ -25,13 +26,7 @@ pub fn follow_arbiters(
 ) -> Result<(), ArbiterError> {
     let (links, mut changes) = (ensemble.present().clone(), roster::changes());
     let update = move |roster: Arc<Roster>| {
-        links.send_if_modified(|links| {
-            let wanted = roster.arbiters();
-            let differs = links.iter().map(|link| &link.address).ne(&wanted);
-            let kept = |address: &String| links.iter().find(|link| link.address == *address).cloned();
-            *links = wanted.into_iter().map(|address| kept(&address).unwrap_or_else(|| link(address))).collect();
-            differs
-        });
+        links.send_if_modified(|links| relink(links, roster.arbiters(), &link));
     };
     update(roster::current().ok_or_else(|| ArbiterError::Storage {
         what: "find a cluster (lockstep cluster init, join or login) in",

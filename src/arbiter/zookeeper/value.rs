@@ -40,6 +40,20 @@ impl SharedValue for Value {
         Ok(held.map(|(bytes, version)| (version as u64 + 1, bytes)))
     }
 
+    fn peek(&self) -> Result<u64, SharedValueError> {
+        let node = self.node();
+        let stat = self.sessions.ensemble.ask(move |link| {
+            let node = node.clone();
+            async move {
+                link.during(async |session| {
+                    session.client.check_stat(&node.path).await.map_err(|error| node.trouble(error))
+                })
+                .await
+            }
+        })?;
+        Ok(stat.map_or(0, |stat| stat.version as u64 + 1))
+    }
+
     fn set(&self, number: u64, value: &[u8]) -> Result<bool, SharedValueError> {
         let (node, value) = (self.node(), Arc::<[u8]>::from(value));
         let version = i32::try_from(number)?;

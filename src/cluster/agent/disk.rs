@@ -31,7 +31,7 @@ pub(super) struct Disk(watch::Receiver<Option<Sickness>>);
 
 impl Disk {
     pub(super) fn watch(directory: &Path) -> io::Result<Self> {
-        let (probe, (sender, sickness)) = (DiskProbe::start(directory)?, watch::channel(None));
+        let (probe, (sender, sickness)) = (DiskProbe::start_light(directory)?, watch::channel(None));
         let name = |fault| match fault {
             DiskFault::Full => Sickness::Full,
             DiskFault::Hung { .. } => Sickness::Hung,

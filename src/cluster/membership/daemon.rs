@@ -35,6 +35,8 @@ use crate::supervisor::{Launch, Lifetime, Supervised, installed_program};
 const PAUSE: Duration = Duration::from_millis(200);
 /// Time between two looks at a cluster in which nothing changes.
 const IDLE_PAUSE: Duration = Duration::from_secs(2);
+/// The same for the upkeep, which has work only after a change of the roster. That ends the pause.
+const SETTLED_PAUSE: Duration = Duration::from_secs(10);
 /// The shortest time between two starts of a process.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// These arbiters share their processors and disks with VMs, and may be far apart. With the default times, a busy
@@ -156,11 +158,11 @@ async fn hear_of_removal(id: &str) {
 async fn tend(arbiters: &Arbiters, id: &str) {
     let (mut changes, mut removals) = (roster::changes(), 0);
     let (mut has_copies, mut mark) = (Path::new(DATA).join(HAS_COPIES).exists(), Background::default());
-    let mut is_marked = has_copies;
+    let (mut is_marked, mut record) = (has_copies, None);
     loop {
         let roster = changes.borrow_and_update().clone().unwrap_or_default();
         let step = async {
-            arbiters.read().await?;
+            arbiters.read_if_changed(&mut record).await?;
             let newcomer = storage_address(&roster, id).filter(|_| !has_copies);
             if let Some(address) = newcomer {
                 has_copies = take_copies(arbiters, address).await?;
@@ -176,8 +178,9 @@ async fn tend(arbiters: &Arbiters, id: &str) {
             let has_stepped = seats::tend(arbiters, &roster, id).await?;
             anyhow::Ok(has_stepped || newcomer.is_some() || roster.members.values().any(is_changing))
         };
-        let is_busy = match step.await {
-            Ok(is_busy) => is_busy,
+        let pause = match step.await {
+            Ok(true) => PAUSE,
+            Ok(false) => SETTLED_PAUSE,
             Err(error) => {
                 tracing::info!("the cluster cannot be tended now: {error:#}");
                 match port::news(&roster, &port::ask_all(&roster, id).await) {
@@ -185,10 +188,10 @@ async fn tend(arbiters: &Arbiters, id: &str) {
                     News::Roster(newer) => roster::adopt(newer),
                     News::None | News::Dispute(_) => {}
                 }
-                false
+                IDLE_PAUSE
             }
         };
-        let _ = timeout(if is_busy { PAUSE } else { IDLE_PAUSE }, changes.changed()).await;
+        let _ = timeout(pause, changes.changed()).await;
     }
 }
 

@@ -101,7 +101,17 @@ impl Arbiters {
         self.change(|record| Ok(record.clone())).await
     }
 
-    /// The same, but it waits while the arbiters elect a leader or change their group.
+    /// The same, unless the record still has the number `known`, which is then updated.
+    pub(super) async fn read_if_changed(&self, known: &mut Option<u64>) -> anyhow::Result<()> {
+        let number = self.ask(Value::peek).await?;
+        if *known != Some(number) || number == 0 {
+            self.read().await?;
+            *known = Some(number);
+        }
+        Ok(())
+    }
+
+    /// Like [`read`](Self::read), but it waits while the arbiters elect a leader or change their group.
     pub async fn read_patiently(&self) -> anyhow::Result<Record> {
         let began = Instant::now();
         loop {

@@ -69,10 +69,11 @@ impl ArbiterClient {
         })?;
         let watched = health.clone();
         thread::Builder::new().name("arbiter's probe".into()).spawn(move || {
+            let mut prober = Prober { arbiter: probed, vm, last: None };
             loop {
                 // Read the expected value before the register: the register's generation may grow meanwhile.
                 let expected = watched.known().expected;
-                if let Ok(held) = watched.time(Caller::Prober, || probe(probed.as_ref(), &vm)) {
+                if let Ok(held) = watched.time(Caller::Prober, || prober.probe()) {
                     watched.compare(expected.map(|expected| expected.compared_with(held.as_ref(), number)));
                 }
                 if stop.recv_timeout(times.probe_every) != Err(RecvTimeoutError::Timeout) {
@@ -140,14 +141,34 @@ impl ArbiterClient {
     }
 }
 
-/// Reads the register, and fails if no claim could replace what it holds.
-fn probe(arbiter: &dyn Arbiter, vm: &str) -> Result<Option<Claim>, ArbiterError> {
-    let held = arbiter.read(vm)?;
-    // An empty register may be a mount point without its storage, where nothing should be written.
-    if held.is_some() {
-        arbiter.check_writable(vm)?;
+/// Finds out whether a claim would get an answer.
+struct Prober {
+    arbiter: Arc<dyn Arbiter>,
+    vm: String,
+    /// What the last whole probe found, and how many peeks have confirmed it since.
+    last: Option<(Claim, u32)>,
+}
+
+impl Prober {
+    /// A whole probe makes each server of an ensemble write to its disk, so this many in a row only peek.
+    const PEEKS: u32 = 9;
+
+    /// Reads the register, and fails if no claim could replace what it holds.
+    fn probe(&mut self) -> Result<Option<Claim>, ArbiterError> {
+        if let Some((claim, peeks)) = self.last.take().filter(|(_, peeks)| *peeks < Self::PEEKS)
+            && self.arbiter.peek(&self.vm).as_ref() == Some(&claim)
+        {
+            self.last = Some((claim.clone(), peeks + 1));
+            return Ok(Some(claim));
+        }
+        let held = self.arbiter.read(&self.vm)?;
+        // An empty register may be a mount point without its storage, where nothing should be written.
+        if let Some(claim) = &held {
+            self.arbiter.check_writable(&self.vm)?;
+            self.last = Some((claim.clone(), 0));
+        }
+        Ok(held)
     }
-    Ok(held)
 }
 
 fn ask(arbiter: &dyn Arbiter, me: &Identity, question: Question, health: &Health) -> Answer {

@@ -141,9 +141,9 @@ impl Store {
             inner.state.contents(volume, row)?
         };
         *blocks += entries.len() as u64;
-        for (_, entry) in &entries {
+        for run in entries.chunk_by(|(_, one), (_, next)| one.slot + 1 == next.slot) {
             // Without this, the cache would answer.
-            let _ = self.blocks.forget(entry.slot * BLOCK_BYTES, BLOCK_BYTES);
+            let _ = self.blocks.forget(run[0].1.slot * BLOCK_BYTES, run.len() as u64 * BLOCK_BYTES);
         }
         let entries: Vec<_> = entries.into_iter().map(|(_, entry)| Some(entry)).collect();
         // Many snapshots can have many contents of the same blocks.

@@ -15,7 +15,7 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::sys::stat::{major, minor};
 use nix::sys::statvfs::statvfs;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
@@ -26,6 +26,8 @@ use crate::wire::DiskHealth;
 
 /// The pause between two probes.
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
+/// The pause is so much longer while the disk is well, and no volume uses it.
+const IDLE_PAUSE: Duration = Duration::from_millis(1500);
 /// The time between two looks at the free space, and at a probe that has not ended.
 const LOOK_PAUSE: Duration = Duration::from_millis(250);
 /// The disk is hung after so many looks without any progress: 4 s. Counting looks leaves out the time in which this
@@ -57,6 +59,7 @@ pub(super) struct Disk {
     /// The kernel's counters for the block device. Some file systems have none.
     counters: Option<PathBuf>,
     observed: watch::Sender<Observed>,
+    used: Notify,
 }
 
 impl Disk {
@@ -64,7 +67,7 @@ impl Disk {
     pub fn open(directory: PathBuf, store: Arc<Store>) -> Result<Arc<Self>, StoreError> {
         let device = fs::metadata(&directory).ok().map(|metadata| metadata.dev());
         let counters = device.map(|device| format!("/sys/dev/block/{}:{}/stat", major(device), minor(device)).into());
-        let disk = Disk { directory, store, counters, observed: watch::Sender::default() };
+        let disk = Disk { directory, store, counters, observed: watch::Sender::default(), used: Notify::new() };
         disk.look_at_space()?;
         Ok(Arc::new(disk))
     }
@@ -85,6 +88,11 @@ impl Disk {
     /// Whether the disk completes writes, as far as they fit.
     pub fn works(&self) -> bool {
         matches!(self.health(), DiskHealth::Ok | DiskHealth::Full)
+    }
+
+    /// A volume uses the disk, and would have to wait if it hung.
+    pub fn note_use(&self) {
+        self.used.notify_one();
     }
 
     /// Whether volumes have no room for writes.
@@ -131,6 +139,9 @@ impl Disk {
                 observed.probes += u64::from(!has_failed);
             });
             sleep(PROBE_PAUSE).await;
+            if self.works() {
+                let _ = timeout(IDLE_PAUSE, self.used.notified()).await;
+            }
         }
     }
 

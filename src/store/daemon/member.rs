@@ -204,6 +204,9 @@ impl Member {
         self.node.on(boot_clock_ns(), input, &mut actions);
         self.history.on_chain(self.node.config());
         let last_command = actions.iter().rposition(|action| matches!(action, Action::Store(_)));
+        if last_command.is_some() {
+            self.shared.disk.note_use();
+        }
         for (index, action) in actions.into_iter().enumerate() {
             match action {
                 Action::Send(to, envelope) => self.send(to, Outgoing::Now(self.frame(Content::Chain(envelope)))),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Shared;
 use crate::blocks::repair::{DamagedBlock, Place};
@@ -17,6 +17,9 @@ use crate::wire::Caller;
 
 /// The pause after each step. So this reads at most 4 MiB/s.
 const PAUSE: Duration = Duration::from_secs(1);
+/// A pass is followed by a rest of a quarter of the node's age, up to this. Otherwise small volumes would be read many
+/// times a minute.
+const LONGEST_REST: Duration = Duration::from_secs(3600);
 /// The most rows of 64 blocks in a step.
 const STEP_ROWS: usize = 16;
 /// How long another node may take to answer.
@@ -26,12 +29,15 @@ const PATIENCE: Duration = Duration::from_secs(2);
 pub async fn repair(shared: Arc<Shared>) {
     let (known, me, runtime) = (shared.known.clone(), shared.me, Handle::current());
     shared.store.repair_from(move |damaged| runtime.block_on(copy_of(damaged, &known, me)));
-    let mut place = Place::default();
+    let (mut place, started) = (Place::default(), Instant::now());
     loop {
         let store = shared.store.clone();
         match spawn_blocking(move || store.scrub(place, STEP_ROWS)).await.expect("reading does not panic") {
             Ok(step) => {
                 step.damaged.iter().for_each(|damaged| tracing::error!("{damaged}, and no other node has it"));
+                if step.next.is_none() {
+                    sleep((started.elapsed() / 4).min(LONGEST_REST)).await;
+                }
                 place = step.next.unwrap_or_default();
             }
             Err(error) => return drop(shared.failures.send(error.into())),

@@ -13,6 +13,9 @@ use tokio::time::Instant;
 
 /// Time between two looks at the snapshots, unless nodes are being replaced.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(10);
+/// The same while all nodes are well and the log has grown by few entries. Each look costs the arbiters flushes.
+const QUIET_SNAPSHOT_PAUSE: Duration = Duration::from_secs(60);
+const FEW_ENTRIES: u64 = 1000;
 /// A node is replaced when it has taken no entries for so long. A host may need some minutes to start again, and then
 /// its node lacks little.
 const PATIENCE: Duration = Duration::from_secs(600);
@@ -28,6 +31,7 @@ impl Upkeep {
     /// Works until the log is not written any more. Other nodes are chosen from those in the catalogue.
     pub async fn run(mut self, known: Known) {
         let (mut idle, mut said, mut looked_at) = (IdleNodes::default(), String::new(), Instant::now());
+        let mut end_then = None;
         while self.state.changed().await.is_ok() {
             let state = self.state.borrow_and_update().clone();
             let lost = idle.lost(Instant::now(), &state, &known.newest().catalogue);
@@ -47,8 +51,12 @@ impl Upkeep {
                     said = text;
                 }
             }
-            if state.configuration.next.is_some() || looked_at.elapsed() >= SNAPSHOT_PAUSE {
-                looked_at = Instant::now();
+            let end = state.nodes.iter().filter_map(|node| node.stored).max();
+            let is_quiet = end < end_then.map(|then| then + FEW_ENTRIES)
+                && state.nodes.iter().all(|node| !node.is_full && !node.is_unreachable);
+            let pause = if is_quiet { QUIET_SNAPSHOT_PAUSE } else { SNAPSHOT_PAUSE };
+            if state.configuration.next.is_some() || looked_at.elapsed() >= pause {
+                (looked_at, end_then) = (Instant::now(), end);
                 self.look_at_snapshots().await;
             }
         }
