@@ -66,6 +66,21 @@ impl Quorum {
     }
 }
 
+/// A quorum, or `none` for a VM without a machine log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogChoice(pub Option<Quorum>);
+
+impl std::str::FromStr for LogChoice {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "none" => Ok(LogChoice(None)),
+            _ => text.parse().map(|quorum| LogChoice(Some(quorum))).map_err(|why| format!("{why}; or `none`")),
+        }
+    }
+}
+
 /// The `--log-quorum` for a VM in a cluster of so many hosts, each with a storage node. `None`: a log would not survive
 /// the loss of a host, or the VM cannot have one.
 pub fn default_quorum(hosts: usize, method: Method, disk: Option<&str>) -> Option<&'static str> {

@@ -10,7 +10,7 @@ use anyhow::bail;
 use clap::builder::Resettable;
 use lockstep_cluster::managed::{Until, order};
 use lockstep_cluster::protect::{Change, Mode, NamedRoot, Request};
-use lockstep_cluster::spec::protection::Quorum;
+use lockstep_cluster::spec::protection::LogChoice;
 use lockstep_cluster::spec::{RestartPolicy, Spec};
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::units;
@@ -110,9 +110,12 @@ pub struct ProtectArgs {
     /// one: W/N, such as 2/3, 3/5, or 4/6 over three sites. Only for a VM that is to boot
     ///
     /// An entry of the log is durable when W of N nodes have it. In a cluster that `lockstep cluster init` has made,
-    /// the default is 2/3 on three or four hosts, and 3/5 on more; `--unset log-quorum` does without.
+    /// the default is 2/3 on three or four hosts, and 3/5 on more.
+    ///
+    /// With `none`, the VM is faster and writes less. It survives the loss of a host all the same. After the loss of
+    /// all its hosts, --restart boots it anew from its volumes, as a server boots after a power failure.
     #[arg(long, value_name = "W/N")]
-    log_quorum: Option<Quorum>,
+    log_quorum: Option<LogChoice>,
     #[command(flatten)]
     release: ReleaseArgs,
     /// The host on which the VM starts

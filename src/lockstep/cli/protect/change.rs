@@ -7,6 +7,7 @@ use anyhow::{Context, bail, ensure};
 use lockstep_cluster::spec::boot::check_memory;
 use lockstep_cluster::spec::mounts::Mount;
 use lockstep_cluster::spec::program::{Program, Variable};
+use lockstep_cluster::spec::protection::LogChoice;
 use lockstep_cluster::spec::{Guest, Log, Spec, protection};
 use lockstep_cluster::volumes;
 use lockstep_hypervisor::disk::spec::DiskSpec;
@@ -264,9 +265,9 @@ impl ProtectArgs {
         spec.keep = self.keep.limits(spec.keep)?;
         spec.backups = self.backups.unwrap_or(spec.backups);
         spec.method = self.protect.unwrap_or(spec.method);
-        if let Some(quorum) = self.log_quorum {
+        if let Some(LogChoice(quorum)) = self.log_quorum {
             let release_on = spec.log.as_ref().map_or(ReleaseOn::Both, |log| log.release_on);
-            spec.log = Some(Log { quorum: quorum.to_string(), release_on });
+            spec.log = quorum.map(|quorum| Log { quorum: quorum.to_string(), release_on });
         }
         if let Some(release_on) = self.release.given() {
             spec.log.as_mut().context("--release-on is for a VM with a log (--log-quorum)")?.release_on = release_on;
@@ -344,6 +345,7 @@ mod tests {
             ("--unset workdir,strace", "--workdir /bin --strace=read", ""),
             ("--unset disk,volume", "--disk /d --volume /db", ""),
             ("--unset net", "--net ip=dhcp", ""),
+            ("--log-quorum none", "--log-quorum 2/3 --release-on quorum", ""),
             ("--unset log-quorum", "--log-quorum 2/3 --release-on quorum", ""),
             ("--unset primary,backup,avoid,require", "--primary a --backup b --avoid x --require rack=1", ""),
         ] {
