@@ -119,9 +119,7 @@ pub async fn health_of(node: &NodeRecord) -> Option<(NodeState, DiskHealth)> {
 
 /// How many clients of a volume are connected to a node. `None`: it does not say, like those of release 0.3.
 pub(crate) async fn clients(node: NodeRecord, volume: u64) -> Option<u64> {
-    let (mut stream, mut hello) = (connect(Some(node.address)).await.ok()?, Vec::new());
-    put(&mut hello, &(Hello { format: FORMAT, caller: Caller::State }, volume));
-    stream.write_all(&hello).await.ok()?;
+    let mut stream = call_extended(Some(node.address), Caller::State, volume).await.ok()?;
     let (state, clients, _) = read_extended::<NodeState, u64>(&mut stream).await.ok()?;
     clients.filter(|_| state.log_node == node.log_node)
 }
@@ -133,9 +131,18 @@ pub async fn ask<T: DeserializeOwned>(address: Option<String>, caller: Caller) -
 
 /// Connects to the node at `address`, and says who calls.
 pub async fn call(address: Option<String>, caller: Caller) -> io::Result<Stream> {
-    let mut stream = connect(address).await?;
+    call_extended(address, caller, ()).await
+}
+
+/// Like [`call`], with an extension behind the [`Hello`].
+pub(crate) async fn call_extended(
+    address: Option<String>,
+    caller: Caller,
+    extension: impl Serialize,
+) -> io::Result<Stream> {
     let mut hello = Vec::new();
-    put(&mut hello, &Hello { format: FORMAT, caller });
+    put(&mut hello, &(Hello { format: FORMAT, caller }, extension));
+    let mut stream = connect(address).await?;
     stream.write_all(&hello).await?;
     Ok(stream)
 }

@@ -11,7 +11,7 @@
 //! | another node | [`NodeFrame`]s; the extension says whether it has room to spare | nothing |
 //! | a client | [`Request`](crate::chain::message::Request)s | [`Answer`]s |
 //! | a host or node that uses the log of a machine | [`Request`](crate::machine_log::message::Request)s | [`Reply`](crate::machine_log::message::Reply)s |
-//! | a host or node that uses the snapshots of a machine | the content of one | [answers](crate::machine_log::snapshots) |
+//! | a host or node that uses the snapshots of a machine; the extension qualifies its request | the content of one | [answers](crate::machine_log::snapshots) |
 //! | whoever asks for the state | | one [`NodeState`], with its [`DiskHealth`] as the extension |
 //! | the same, with a volume's number as the extension | | one [`NodeState`], with the number of that volume's clients as the extension |
 //! | whoever asks for the program's version | | a text |
@@ -229,6 +229,24 @@ pub async fn read<T: DeserializeOwned>(reader: &mut (impl AsyncRead + Unpin)) ->
 pub(crate) async fn read_extended<T: DeserializeOwned, E: DeserializeOwned>(
     reader: &mut (impl AsyncRead + Unpin),
 ) -> Result<(T, Option<E>, u32), FrameError> {
+    let (value, extension, length) = read_with_raw_extension(reader).await?;
+    Ok((value, extension.decode(), length))
+}
+
+/// An extension whose type depends on the value before it.
+pub(crate) struct RawExtension(Bytes);
+
+impl RawExtension {
+    /// `None`: there is none, or one that is not known here.
+    pub(crate) fn decode<E: DeserializeOwned>(&self) -> Option<E> {
+        Some(decode(&self.0).ok()?.0)
+    }
+}
+
+/// Like [`read_extended`], but the caller decodes the extension.
+pub(crate) async fn read_with_raw_extension<T: DeserializeOwned>(
+    reader: &mut (impl AsyncRead + Unpin),
+) -> Result<(T, RawExtension, u32), FrameError> {
     let length = reader.read_u32().await?;
     if length as usize > MAX_PAYLOAD {
         return Err(FrameError::TooLong(length));
@@ -242,10 +260,12 @@ pub(crate) async fn read_extended<T: DeserializeOwned, E: DeserializeOwned>(
     if timeout(TAKING_TIME, rest).await.map_err(io::Error::from)?? != xxh3_64(&payload) {
         return Err(FrameError::Damaged);
     }
-    let config = bincode::config::standard().with_limit::<{ 2 * MAX_PAYLOAD }>();
-    let (value, used) = bincode::serde::decode_from_slice(&payload, config)?;
-    let extension = bincode::serde::decode_from_slice(&payload[used..], config).ok();
-    Ok((value, extension.map(|(extension, _)| extension), length))
+    let (value, used) = decode(&payload)?;
+    Ok((value, RawExtension(Bytes::copy_from_slice(&payload[used..])), length))
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), bincode::error::DecodeError> {
+    bincode::serde::decode_from_slice(bytes, bincode::config::standard().with_limit::<{ 2 * MAX_PAYLOAD }>())
 }
 
 #[cfg(test)]

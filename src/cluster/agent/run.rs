@@ -22,7 +22,7 @@ use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
 use lockstep_machine::os::task;
 use lockstep_store::space::{self, reclaim::Reclaimer};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 use super::disk::{self, Disk, Sickness};
 use super::images::{Images, Root};
@@ -46,6 +46,10 @@ use crate::write::{Placing, Writer, Written};
 
 /// Time between two steps when nothing changes.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// The same when nothing has changed for [`CALM_AFTER`], which is longer than an agent waits before it heals a VM.
+const CALM_LOOK_EVERY: Duration = Duration::from_millis(400);
+const CALM_AFTER: Duration = Duration::from_secs(8);
 
 /// An agent that has not run for this long was suspended.
 const ASLEEP_NS: u64 = 1_000_000_000;
@@ -251,13 +255,18 @@ impl Agent {
     async fn work(&mut self, mut ended: mpsc::UnboundedReceiver<String>) -> Result<(), AgentError> {
         self.wait_for_the_predecessor().await?;
         self.presence = Some(Presence::start(self.sessions.clone(), self.record.subscribe()));
-        let mut look = interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut view, mut changed_at) = (None, Instant::now());
         loop {
+            let latest = self.views.borrow().as_ref().ok().map(|seen| seen.view.clone());
+            if std::mem::replace(&mut view, latest) != view {
+                changed_at = Instant::now();
+            }
+            // Only a look shows that the uplink has failed.
+            let is_calm = changed_at.elapsed() > CALM_AFTER && self.settings.uplink.is_none();
             tokio::select! {
                 changed = self.views.changed() => if changed.is_err() { return Ok(()) },
-                _ = look.tick() => {}
-                _ = ended.recv() => {}
+                () = tokio::time::sleep(if is_calm { CALM_LOOK_EVERY } else { LOOK_EVERY }) => {}
+                _ = ended.recv() => changed_at = Instant::now(),
                 Some(Answered { key, answer }) = self.answered.1.recv() => {
                     tracing::info!(vm = key.0, asked = key.1, answer, "a replica has answered");
                     self.asked.insert(key, Instant::now() + ASK_AGAIN);
@@ -395,6 +404,7 @@ impl Agent {
         let (listen, data) = (self.settings.at(STORE_PORT), store.display().to_string());
         let mut arguments = ["store", "--listen", &listen, "--data", &data, "--site", site].map(str::to_owned).to_vec();
         arguments.push(format!("--images={}", self.images.roots().directory().display()));
+        arguments.push("--prefer-host-snapshots".into());
         let limits = space::limits();
         arguments.extend(limits.reserve.map(|bytes| format!("--keep-free={bytes}")));
         arguments.extend(limits.history.map(|bytes| format!("--history-budget={bytes}")));

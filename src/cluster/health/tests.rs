@@ -183,6 +183,16 @@ fn a_vm_whose_writes_do_not_complete_is_stalled_and_no_loss_is_called_survived()
 }
 
 #[test]
+fn the_progress_of_a_restore_is_shown() {
+    let health = after(|seen| {
+        vm(seen).sides.remove(0);
+        vm(seen).sides[0].state = Phase::GoingLive;
+        status(seen, "b").waits_for = Some("the replay of its log: 75 % of 200 entries".into());
+    });
+    says(&health, Severity::Outage, "it waits for the replay of its log: 75 %");
+}
+
+#[test]
 fn after_the_loss_of_a_host_the_rest_works_and_is_at_risk() {
     let health = after(|seen| [kill_c, drop_c_from_the_chain].iter().for_each(|fault| fault(seen)));
     assert!(health.findings.iter().all(|finding| finding.severity() == Severity::Risk), "{:#?}", health.findings);

@@ -98,6 +98,8 @@ pub(super) fn examine(
             }
             None if case.is_due() => {
                 problems.push(Problem::NotRunning { advice: advice.take() });
+                let successors = vm.sides.iter().filter(|replica| replica.state == Phase::GoingLive);
+                problems.extend(successors.filter_map(|it| case.waits(it)).map(|reason| Problem::Waits { reason }));
                 // One that has ended for good stays down with or without the next loss.
                 dependencies.stopped.extend((!case.has_ended()).then(|| Harm::VmDown(name.clone())));
             }
@@ -126,6 +128,10 @@ struct Case<'a> {
 impl Case<'_> {
     fn status(&self, replica: &Replica) -> Option<&Status> {
         self.seen.figures.get(&replica.control)?.as_deref().ok()
+    }
+
+    fn waits(&self, replica: &Replica) -> Option<String> {
+        Some(format!("it waits for {}", self.status(replica)?.waits_for.as_ref()?))
     }
 
     fn is_silent(&self, replica: &Replica) -> bool {
@@ -157,8 +163,7 @@ impl Case<'_> {
         let (host, vm) = (|| runner.host.clone(), || self.name.clone());
         let status = self.status(runner);
         let disk = status.and_then(|status| status.disk.as_ref());
-        let waits = status.and_then(|status| Some(format!("it waits for {}", status.waits_for.as_ref()?)));
-        let stall = match waits.or_else(|| disk?.trouble.clone()) {
+        let stall = match self.waits(runner).or_else(|| disk?.trouble.clone()) {
             _ if self.is_silent(runner) => Some(Problem::RunnerSilent { host: host() }),
             Some(reason) => Some(Problem::Waits { reason }),
             None => self.seen.stalls.get(self.name).map(|stall| Problem::Stalled { stall: *stall }),

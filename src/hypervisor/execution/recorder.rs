@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::log::entry::{Body, Entry, output_check};
-use lockstep_machine::machine::blocks::{Completion, Completions, Outcome, Requests};
+use lockstep_machine::machine::blocks::{Completion, Completions, Operation, Outcome, Request, Requests};
 use lockstep_machine::machine::digest::Digest;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{
@@ -32,6 +32,8 @@ pub trait Log {
     fn append_deferred(&mut self, entry: &Entry) -> Result<u64, Halt> {
         self.append(entry)
     }
+    /// The guest waits, so no entry follows soon.
+    fn idle(&mut self) {}
     /// The end of the log: an encoder that would write the next entry.
     fn position(&self) -> Encoder;
 }
@@ -274,6 +276,7 @@ impl<L: Log> Recorder<L> {
             if !ready.idle {
                 return Ok(None);
             }
+            self.log.idle();
             self.events.wait(has_input_room, ready.packet_room > 0);
         }
     }
@@ -400,8 +403,9 @@ impl<L: Log> Outputs for Recorder<L> {
     }
 
     fn disk(&mut self, at: ExecutionPoint, requests: &mut Requests) -> Result<(), Halt> {
-        // Only changes to an image that both hosts reach must wait. Everything else is carried out at once.
-        let waits = self.backends.disk.holds_changes() && requests.iter().any(|request| request.operation.changes());
+        // Only changes to an image that both hosts reach must wait. Reads and flushes are carried out at once.
+        let is_output = |request: &Request| request.operation.changes() && request.operation != Operation::Flush;
+        let waits = self.backends.disk.holds_changes() && requests.iter().any(is_output);
         let entry = Entry { at, body: Body::disk_requests(requests) };
         let number = if waits { self.log.append(&entry) } else { self.log.append_deferred(&entry) }?;
         self.backends.disk.submit(number, std::mem::take(requests));

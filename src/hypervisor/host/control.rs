@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use lockstep_machine::log::summary::Total;
 use lockstep_machine::machine::Machine;
@@ -124,6 +124,7 @@ pub struct HostControl {
     requested: Notify,
     live: AtomicBool,
     keeper: OnceLock<Arc<Keeper>>,
+    snapshot_after: OnceLock<Duration>,
 }
 
 /// Maximum number of events that wait for a receiver.
@@ -151,6 +152,7 @@ impl HostControl {
             requested: Notify::new(),
             live: AtomicBool::new(false),
             keeper: OnceLock::new(),
+            snapshot_after: OnceLock::new(),
         })
     }
 
@@ -242,6 +244,17 @@ impl HostControl {
         let (at_ms, host) = (wall_clock_ns() / 1_000_000, status.host.clone());
         // This fails if there is no receiver.
         let _ = self.events.send(Event { at_ms, host, generation: status.generation, ..event });
+    }
+
+    /// While this host runs the machine and writes its machine log, it stores a snapshot whenever the guest has computed
+    /// for this time. Only the first call has an effect.
+    pub fn make_snapshots_after(&self, work: Duration) {
+        let _ = self.snapshot_after.set(work);
+    }
+
+    /// That time. `None`: this host makes no such snapshots.
+    pub(super) fn snapshot_after(&self) -> Option<Duration> {
+        self.snapshot_after.get().copied()
     }
 
     /// The VM's events from now on, as this host sees them.

@@ -8,7 +8,7 @@ use lockstep_machine::log::describe::Kind;
 use lockstep_machine::log::entry::{Body, Entry};
 use lockstep_machine::log::summary::Total;
 use lockstep_machine::machine::interface::Halt;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 use crate::execution::recorder::Log;
 
@@ -35,6 +35,7 @@ pub struct Batch {
 /// Entries and their bytes, in the order of [`Kind::ALL`].
 pub type Totals = [Total; Kind::ALL.len()];
 
+#[derive(Default)]
 struct State {
     encoder: Encoder,
     batch: Batch,
@@ -52,6 +53,53 @@ struct State {
     waits: bool,
     /// See [`Outgoing::set_resting`].
     resting: bool,
+    /// See [`Outgoing::set_gathering`].
+    gathering: Gathering,
+    /// The guest has begun to wait, and there was no entry since.
+    is_idle: bool,
+    /// The number of awaited entries in `batch`, and in the last batch that had any.
+    awaited: u32,
+    awaited_before: u32,
+    /// See [`Outgoing::locate_next`].
+    locator: Option<oneshot::Sender<Place>>,
+}
+
+impl State {
+    /// Whether the channel thread should take the batch now, for its awaited entries.
+    fn is_urgent(&self) -> bool {
+        self.batch.is_awaited
+            && match self.gathering {
+                Gathering::Never => true,
+                Gathering::IfFrequent => self.is_idle || self.awaited_before < 2,
+                Gathering::Always => false,
+            }
+    }
+
+    /// Makes a change. Returns whether the batch has become urgent by it.
+    fn becomes_urgent(&mut self, change: impl FnOnce(&mut Self)) -> bool {
+        let was_urgent = self.is_urgent();
+        change(self);
+        !was_urgent && self.is_urgent()
+    }
+}
+
+/// When awaited entries wait for more of their kind, instead of waking the channel thread.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Gathering {
+    #[default]
+    Never,
+    /// While the guest runs, if the last batch had several of them.
+    IfFrequent,
+    Always,
+}
+
+/// Where an entry is among the batches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Place {
+    /// The number of its batch's first entry.
+    pub batch: u64,
+    /// The bytes of that batch before it.
+    pub skip_bytes: u32,
 }
 
 /// The buffer between the vCPU thread and the channel thread.
@@ -66,8 +114,7 @@ impl Outgoing {
     /// A log that continues after the entries that `encoder` has encoded. The next entry has number `next`.
     pub fn new(encoder: Encoder, next: u64) -> Arc<Self> {
         let batch = Batch { first: next, ..Batch::default() };
-        let (totals, before_cut, cut, stalled, closed, waits, resting) = Default::default();
-        let state = State { encoder, batch, next, totals, before_cut, cut, stalled, closed, waits, resting };
+        let state = State { encoder, batch, next, ..State::default() };
         let (ready, rest_ends) = Default::default();
         Arc::new(Outgoing { state: Mutex::new(state), room: Condvar::new(), ready, rest_ends })
     }
@@ -79,7 +126,7 @@ impl Outgoing {
     /// Returns the entry's number. An entry that something awaits is sent at once. The others are sent with the next
     /// one of these, or at the latest when the horizon timer fires: each frame costs a wake-up and several system calls
     /// on each host.
-    fn append(&self, entry: &Entry, is_awaited: bool) -> Result<u64, Halt> {
+    fn append(&self, entry: &Entry, mut is_awaited: bool) -> Result<u64, Halt> {
         let full = |state: &mut State| {
             state.waits = !state.closed && (state.stalled || state.batch.bytes.len() >= CAPACITY);
             state.waits
@@ -94,14 +141,19 @@ impl Outgoing {
             .encoder
             .encode(entry, &mut state.batch.bytes)
             .map_err(|e| Halt::Failed { what: "encode a log entry", source: Box::new(e) })?;
+        if let Some(locator) = state.locator.take() {
+            is_awaited |= locator.send(Place { batch: state.batch.first, skip_bytes: before as u32 }).is_ok();
+        }
         state.batch.count += 1;
-        state.batch.is_awaited |= is_awaited;
+        (state.batch.is_awaited, state.is_idle) = (state.batch.is_awaited || is_awaited, false);
+        state.awaited += u32::from(is_awaited);
         state.next += 1;
         let total = &mut state.totals[entry.body.kind() as usize];
         total.entries += 1;
         total.bytes += (state.batch.bytes.len() - before) as u64;
         let number = state.next - 1;
-        let wakes = std::mem::take(&mut state.resting) || is_awaited || state.batch.bytes.len() > WORTH_A_FRAME;
+        let is_urgent = is_awaited && state.is_urgent();
+        let wakes = std::mem::take(&mut state.resting) || is_urgent || state.batch.bytes.len() > WORTH_A_FRAME;
         drop(guard);
         if wakes {
             self.ready.notify_one();
@@ -112,6 +164,20 @@ impl Outgoing {
     /// The number of the next entry.
     pub fn next(&self) -> u64 {
         self.state().next
+    }
+
+    /// vCPU thread: tells where the next entry will be. It counts as awaited.
+    pub(super) fn locate_next(&self) -> oneshot::Receiver<Place> {
+        let (locator, place) = oneshot::channel();
+        self.state().locator = Some(locator);
+        place
+    }
+
+    /// Channel thread: sets when awaited entries gather. It must look for entries regularly meanwhile.
+    pub(super) fn set_gathering(&self, gathering: Gathering) {
+        if self.state().becomes_urgent(|state| state.gathering = gathering) {
+            self.ready.notify_one();
+        }
     }
 
     /// What was logged here so far, by kind.
@@ -162,6 +228,9 @@ impl Outgoing {
         }
         let next = Batch { first: state.next, bytes: spare, ..Batch::default() };
         let batch = std::mem::replace(&mut state.batch, next);
+        if batch.is_awaited {
+            state.awaited_before = std::mem::take(&mut state.awaited);
+        }
         let waits = state.waits;
         drop(state);
         if waits {
@@ -235,6 +304,12 @@ impl Log for OutgoingLog {
         self.0.append(entry, false)
     }
 
+    fn idle(&mut self) {
+        if self.0.state().becomes_urgent(|state| state.is_idle = true) {
+            self.0.ready.notify_one();
+        }
+    }
+
     fn position(&self) -> Encoder {
         self.0.state().encoder.clone()
     }
@@ -287,6 +362,47 @@ mod tests {
         assert!(!is_ready(&outgoing) && !outgoing.is_resting());
         log.append(&Entry { at: ExecutionPoint::BOOT, body: Body::Output { length: 1, check: 0 } }).unwrap();
         assert!(is_ready(&outgoing));
+    }
+
+    #[test]
+    fn awaited_entries_that_have_gathered_are_reported_together() {
+        let outgoing = Outgoing::new(Encoder::new(), 0);
+        let output = Entry { at: ExecutionPoint::BOOT, body: Body::Output { length: 1, check: 0 } };
+        outgoing.set_gathering(Gathering::Always);
+        (0..2).for_each(|_| drop(OutgoingLog(outgoing.clone()).append(&output)));
+        assert!(!is_ready(&outgoing));
+        outgoing.set_gathering(Gathering::IfFrequent);
+        assert!(is_ready(&outgoing));
+        assert_eq!(outgoing.take(Vec::new()).map(|batch| (batch.count, batch.is_awaited)), Some((2, true)));
+    }
+
+    #[test]
+    fn only_frequent_outputs_wait_until_the_guest_is_idle() {
+        let outgoing = Outgoing::new(Encoder::new(), 0);
+        let mut log = OutgoingLog(outgoing.clone());
+        let output = Entry { at: ExecutionPoint::BOOT, body: Body::Output { length: 1, check: 0 } };
+        outgoing.set_gathering(Gathering::IfFrequent);
+        for (outputs, is_at_once) in [(1, true), (2, true), (3, false), (1, false), (1, true)] {
+            (0..outputs).for_each(|_| drop(log.append(&output)));
+            assert_eq!(is_ready(&outgoing), is_at_once);
+            log.idle();
+            assert_eq!(is_ready(&outgoing), !is_at_once);
+            outgoing.take(Vec::new()).unwrap();
+        }
+    }
+
+    #[test]
+    fn an_entry_is_located_in_the_batch_that_it_is_sent_with() {
+        let outgoing = Outgoing::new(Encoder::new(), 7);
+        let tick = |exits| Entry { at: ExecutionPoint::new(exits, 0), body: Body::Tick };
+        outgoing.append(&tick(1), false).unwrap();
+        let (skip_bytes, mut place) = (outgoing.state().batch.bytes.len() as u32, outgoing.locate_next());
+        outgoing.append(&tick(2), false).unwrap();
+        assert_eq!(place.try_recv(), Ok(Place { batch: 7, skip_bytes }));
+        let mut place = outgoing.locate_next();
+        assert!(outgoing.take(Vec::new()).unwrap().is_awaited);
+        outgoing.append(&tick(3), false).unwrap();
+        assert_eq!(place.try_recv(), Ok(Place { batch: 9, skip_bytes: 0 }));
     }
 
     /// Without a second report, a vCPU thread that waits for room in the buffer would wait forever.

@@ -1,6 +1,7 @@
 //! The driver of a primary: it runs the guest, sends its log, and transfers its state to a new backup.
 
 mod durability;
+mod gathering;
 mod horizon;
 
 use std::collections::VecDeque;
@@ -27,6 +28,7 @@ use super::control::Reply;
 use super::driver::{self, RoleDriver};
 use super::guest::{Guest, Mode, Recording, VcpuReport};
 use super::machine_log::News;
+use super::machine_log::snapshots::SnapshotThread;
 use super::outgoing::Batch;
 use super::state::{HostState, NextRole, refuse};
 use super::{HostError, log_copy};
@@ -58,6 +60,10 @@ pub(super) struct PrimaryRole {
     when_durable: VecDeque<(u64, Input)>,
     /// The guest is paused at its start until it is protected, because its backup first has to receive its state.
     starts_paused: bool,
+    /// The number after the last awaited entry that was sent.
+    awaited_end: u64,
+    /// Makes the snapshots for the machine log.
+    snapshots: Option<SnapshotThread>,
 }
 
 impl PrimaryRole {
@@ -74,6 +80,8 @@ impl PrimaryRole {
             switch: None,
             when_durable: VecDeque::new(),
             starts_paused: false,
+            awaited_end: 0,
+            snapshots: None,
         }
     }
 }
@@ -194,6 +202,9 @@ impl<'a> Driver<'a> {
         let spare = std::mem::take(&mut self.role.spare);
         let Some(batch) = self.role.recording.outgoing.take(spare) else { return Ok(()) };
         let Batch { first, count, bytes, is_awaited } = batch;
+        if is_awaited {
+            self.role.awaited_end = first + u64::from(count);
+        }
         self.host.rate.add(bytes.len() as u64);
         let log = Bytes::from(bytes);
         if let Some(host_log) = &mut self.host.machine_log {
@@ -372,6 +383,7 @@ impl RoleDriver for Driver<'_> {
     }
 
     fn settle(&mut self) -> Result<(), HostError> {
+        self.gather();
         // Report which outputs have left through the network. The console does not matter: its clients count bytes, and
         // get missing output from the other host.
         let below = self.host.backends.network.as_ref().map_or(u64::MAX, |port| port.left_below());
@@ -423,7 +435,7 @@ impl RoleDriver for Driver<'_> {
                 if let Some(guest) = &mut self.host.guest {
                     guest.mode = Mode::Recording(recording.clone());
                 }
-                self.role.recording = recording;
+                (self.role.recording, self.role.snapshots) = (recording, None);
                 // The protocol may have stalled the log that the guest left.
                 self.stall_or_resume();
                 self.host.operate();
@@ -464,9 +476,7 @@ impl RoleDriver for Driver<'_> {
     fn refresh(&mut self) -> Result<(), HostError> {
         // Without a backup, nothing else takes entries that nobody awaits. The machine log needs them, too.
         self.on_logged()?;
-        if let Some(host_log) = &mut self.host.machine_log {
-            host_log.send_if_due();
-        }
+        self.tend_machine_log();
         // If another host has taken over the image, this host has lost, whatever the protocol knows.
         match self.host.backends.disk.as_ref().and_then(|disk| disk.lost()) {
             Some(newer) => self.feed(Input::Fenced { newer }),

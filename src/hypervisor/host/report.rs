@@ -146,8 +146,9 @@ pub(super) fn backup(host: &mut HostState, protocol: &backup::Backup, transfer: 
             host.peers.join(" or ")
         )),
         State::Taking(_) | State::Asking(_) => Some(arbiter_answer(host)),
-        State::GoingLive if host.machine_log.as_ref().is_some_and(HostLog::waits) => {
-            Some("the storage nodes that keep the machine's log".into())
+        State::GoingLive => {
+            let executed = host.guest.as_ref().and_then(Guest::incoming).map_or(0, |incoming| incoming.executed().0);
+            host.machine_log.as_ref().and_then(|log| log.recovery_waits_for(executed))
         }
         State::Loading
         | State::Receiving
@@ -155,7 +156,6 @@ pub(super) fn backup(host: &mut HostState, protocol: &backup::Backup, transfer: 
         | State::Ready
         | State::Following
         | State::Finishing
-        | State::GoingLive
         | State::Live
         | State::Stopped(_) => None,
     };

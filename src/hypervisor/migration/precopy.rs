@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 
 use lockstep_machine::log::file::LogError;
-use lockstep_machine::machine::pages::{DirtyLog, Pages};
+use lockstep_machine::machine::pages::{DirtyLog, Pages, RestingLog};
 use lockstep_machine::machine::vcpu::KvmError;
 use lockstep_machine::os::host_events::Captured;
 
@@ -83,6 +83,13 @@ pub struct Changes {
     console_from: u64,
 }
 
+impl Changes {
+    /// Keeps the changes of the memory for [`copy_changes`], as long as that costs the guest nothing.
+    pub(crate) fn rest(self) -> RestingLog {
+        self.pages.rest()
+    }
+}
+
 /// The machine while it is paused for the last part.
 pub struct Still<'a> {
     vm: &'a VmHandle,
@@ -143,10 +150,33 @@ pub fn copy<T: Send + 'static>(
 ) -> Result<(T, Changes), CopyError> {
     let disk_copy = disk.as_ref().map(DiskPort::begin_copy);
     let mut changes = Changes { pages: vm.pages.dirty_log()?, disk: disk_copy, left: Vec::new(), console_from: 0 };
+    copy_in_rounds(vm, &mut changes, true, to)?;
+    stop(vm, disk, changes, at_stop)
+}
+
+/// Like [`copy`] without a disk, for a receiver that has the memory of the copy from which `pages` remains.
+pub(crate) fn copy_changes<T: Send + 'static>(
+    vm: &VmHandle,
+    pages: DirtyLog,
+    to: &mut impl Destination,
+    at_stop: impl FnOnce(Still<'_>) -> T + Send + 'static,
+) -> Result<(T, Changes), CopyError> {
+    let mut changes = Changes { pages, disk: None, left: Vec::new(), console_from: 0 };
+    copy_in_rounds(vm, &mut changes, false, to)?;
+    stop(vm, None, changes, at_stop)
+}
+
+/// Copies while the guest runs. `is_blank`: the receiver's memory is all zeros.
+fn copy_in_rounds(
+    vm: &VmHandle,
+    changes: &mut Changes,
+    is_blank: bool,
+    to: &mut impl Destination,
+) -> Result<(), CopyError> {
     let mut copier = Copier::to(to);
     let (mut rounds, mut written) = (0, changes.pages.take()?);
     while copier.to.runs_on(rounds, bytes_of(&written) + changes.disk.as_ref().map_or(0, DiskCopy::left_bytes)) {
-        copier.copy_pages(&vm.pages, &written, rounds == 0)?;
+        copier.copy_pages(&vm.pages, &written, is_blank && rounds == 0)?;
         if let Some(disk) = &changes.disk {
             copier.copy_disk(disk)?;
         }
@@ -154,7 +184,7 @@ pub fn copy<T: Send + 'static>(
         (rounds, written) = (rounds + 1, changes.pages.take()?);
     }
     changes.left = written;
-    stop(vm, disk, changes, at_stop)
+    Ok(())
 }
 
 /// Calls `at_stop` as [`copy`] does, to capture `changes`.

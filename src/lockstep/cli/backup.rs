@@ -17,6 +17,7 @@ use lockstep_replication::Settings;
 use super::args::keep::KeepArgs;
 use super::args::machine::open_disk;
 use super::args::pair::PairArgs;
+use super::args::protection::SnapshotArgs;
 use super::args::publish::PublishArgs;
 use super::launch::replica::{channel_runtime, run_side, with_exit_report};
 
@@ -32,6 +33,8 @@ pub struct BackupArgs {
     pair: PairArgs,
     #[command(flatten)]
     keep: KeepArgs,
+    #[command(flatten)]
+    snapshots: SnapshotArgs,
     /// Name of the VM, the same as on the primary
     #[arg(long)]
     name: String,
@@ -123,6 +126,7 @@ fn backup(args: BackupArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
             config.listener.local_addr()?,
             control.local_addr()?
         );
+        args.snapshots.apply(&config.control);
         run_side(config, control, Start::Backup, listing, keeping).await
     })
 }

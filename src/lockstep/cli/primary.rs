@@ -17,6 +17,7 @@ use lockstep_replication::{Method, Settings};
 use super::args::keep::KeepArgs;
 use super::args::machine::{MachineArgs, TimeArgs, open_disk};
 use super::args::pair::PairArgs;
+use super::args::protection::SnapshotArgs;
 use super::args::protection::{ReleaseArgs, method};
 use super::launch::replica::{channel_runtime, run_side, with_exit_report};
 
@@ -35,6 +36,8 @@ pub struct PrimaryArgs {
     pair: PairArgs,
     #[command(flatten)]
     keep: KeepArgs,
+    #[command(flatten)]
+    snapshots: SnapshotArgs,
     /// Address on which backups connect for the logging channel
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7700")]
     channel: String,
@@ -172,6 +175,7 @@ fn primary(mut args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
                 Start::Primary(Box::new(boot))
             }
         };
+        args.snapshots.apply(&config.control);
         run_side(config, control, start, listing, keeping).await
     })
 }

@@ -22,6 +22,7 @@ use super::args::keep::{KeepArgs, Keeping};
 use super::args::machine::{MachineArgs, TimeArgs, open_disk};
 use super::args::pair::{DEFAULT_CONTROL, PairArgs};
 use super::args::protection::ReleaseArgs;
+use super::args::protection::SnapshotArgs;
 use super::args::publish::PublishArgs;
 use super::launch::replica::{channel_runtime, run_side, with_exit_report};
 use super::launch::solo;
@@ -47,6 +48,8 @@ pub struct RestoreArgs {
     pair: PairArgs,
     #[command(flatten)]
     keep: KeepArgs,
+    #[command(flatten)]
+    snapshots: SnapshotArgs,
     #[command(flatten)]
     release: ReleaseArgs,
     #[command(flatten)]
@@ -168,6 +171,7 @@ fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitR
             config.listener.local_addr()?,
             control.local_addr()?
         );
+        args.snapshots.apply(&config.control);
         run_side(config, control, Start::MachineLog, listing, keeping).await
     })
 }

@@ -79,6 +79,9 @@ pub struct StoreArgs {
     /// agent. If there are none, run `lockstep image show FILE` once on this host.
     #[arg(long, value_name = "SECONDS", value_parser = units::seconds, default_value_t = 60)]
     snapshot_every: u64,
+    /// Make no snapshots of a VM whose host makes them (--snapshot-after of `primary`). Agents start their nodes so
+    #[arg(long)]
+    prefer_host_snapshots: bool,
     /// Directory for the root images that it gets from agents; by default `images` in --data
     #[arg(long, value_name = "DIR")]
     images: Option<PathBuf>,
@@ -172,7 +175,8 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
         }));
         let plan = Plan { id, data, site, archive: args.archive, listener, nbd, register };
         let policy = Policy { every: Duration::from_secs(args.snapshot_every), history: args.history, archive };
-        let snapshots = |known, me| retention.run(known, me, policy, replayer);
+        let snapshots =
+            |known, me| retention.preferring_hosts(args.prefer_host_snapshots).run(known, me, policy, replayer);
         daemon::run(plan, snapshots, async { _ = stopped.await }).await?;
         Ok(ExitCode::SUCCESS)
     })

@@ -8,7 +8,7 @@
 //! KVM's log costs a fault for each page that is written, in each process that maps it. So it is turned off while only
 //! digests need it, and the guest changes much of its memory anyway. A digest then reads all pages in use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -89,6 +89,8 @@ struct Collector {
     was_preempted: bool,
     /// Pages written since the last [`DirtyLog::take`], by the number of the log.
     copiers: BTreeMap<u64, Bitmap>,
+    /// Those of them that [rest](DirtyLog::rest).
+    resting: BTreeSet<u64>,
     /// Number of the next [`DirtyLog`].
     next_copier: u64,
 }
@@ -114,11 +116,32 @@ impl DirtyLog {
         written.resize(self.pages.count().div_ceil(64), 0);
         Ok(written)
     }
+
+    /// The copier has no use for this log for a while, so it is no reason for KVM to go on logging.
+    pub fn rest(self) -> RestingLog {
+        self.pages.collector().resting.insert(self.number);
+        RestingLog(self)
+    }
+}
+
+/// A [`DirtyLog`] that lasts only while KVM logs the written pages anyway.
+pub struct RestingLog(DirtyLog);
+
+impl RestingLog {
+    /// The log, with all pages that were written during its rest. `None`: it has missed some.
+    pub fn resume(self) -> Option<DirtyLog> {
+        let mut collector = self.0.pages.collector();
+        collector.resting.remove(&self.0.number);
+        let is_complete = collector.copiers.contains_key(&self.0.number);
+        drop(collector);
+        is_complete.then_some(self.0)
+    }
 }
 
 impl Drop for DirtyLog {
     fn drop(&mut self) {
         let mut collector = self.pages.collector();
+        collector.resting.remove(&self.number);
         collector.copiers.remove(&self.number);
         if collector.logging && collector.digest.is_none() && collector.copiers.is_empty() && !collector.was_preempted {
             // No copier or digest needs the log any more. If KVM refuses to stop it, the guest is only slower.
@@ -141,6 +164,7 @@ impl Pages {
             used,
             was_preempted,
             copiers: BTreeMap::new(),
+            resting: BTreeSet::new(),
             next_copier: 0,
         });
         Pages { inner: Arc::new(Inner { ram, vm, safepoints, count, collector }) }
@@ -254,11 +278,15 @@ impl Pages {
         let cost = used + self.inner.count / 64;
         let margin = if collector.logging { 1 } else { 2 };
         let is_cheaper = cost <= (changed * READ_FOR_EACH_CHANGE * margin).min(MOST_READ);
-        let is_needed = collector.was_preempted || !collector.copiers.is_empty();
+        let is_needed = collector.was_preempted || collector.copiers.keys().any(|log| !collector.resting.contains(log));
         let logs = is_needed || !is_cheaper || (collector.logging && self.inner.ram.allocated().is_err());
         if logs != collector.logging {
             self.inner.vm.log_written_pages(logs)?;
             (collector.logging, collector.used, collector.stretch) = (logs, None, logs.then(Bitmap::default));
+            if !logs {
+                // All of them rest, and would miss pages from now on.
+                collector.copiers.clear();
+            }
         }
         Ok(())
     }

@@ -22,6 +22,7 @@ use crate::chain::storage::Change;
 use crate::nbd::handshake::Exports;
 use crate::wire::{
     ACCEPTED, Answer, Answered, Caller, Content, FrameError, Hello, MAX_DATA, NodeFrame, put, read, read_extended,
+    read_with_raw_extension,
 };
 
 /// The most connections that are served at a time.
@@ -59,7 +60,7 @@ pub(super) async fn serve_beside_nbd(
     let mut nodes: BTreeMap<NodeId, FromNode> = BTreeMap::new();
     let greet = |stream, _| async move {
         let mut stream = BufReader::new(stream);
-        let (hello, about, _) = read_extended::<Hello, u64>(&mut stream).await.ok()?;
+        let (hello, about, _) = read_with_raw_extension::<Hello>(&mut stream).await.ok()?;
         ACCEPTED.contains(&hello.format).then_some((hello.caller, about, stream))
     };
     loop {
@@ -103,7 +104,7 @@ pub(super) async fn serve_beside_nbd(
                     drop(token);
                 });
             }
-            Caller::State if let Some(volume) = about => {
+            Caller::State if let Some(volume) = about.decode::<u64>() => {
                 // Otherwise this node would count as a client long after its last NBD client has left.
                 export::disconnect(&exports.borrow(), volume);
                 let count = connected.get(&volume).map_or(0, |token| Arc::strong_count(token) as u64 - 1);
@@ -128,7 +129,8 @@ pub(super) async fn serve_beside_nbd(
                         return tracing::debug!(log, "refused a client: no machine has this log");
                     }
                     let (reader, writer) = split(stream);
-                    if let Err(error) = shared.logs.serve_snapshots((node, log), request, reader, writer).await {
+                    let served = shared.logs.serve_qualified((node, log), (request, about.decode()), reader, writer);
+                    if let Err(error) = served.await {
                         tracing::debug!(error = &error as &dyn std::error::Error, log, "a request has failed");
                     }
                 });

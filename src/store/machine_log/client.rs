@@ -197,6 +197,14 @@ pub struct Progress {
     pub fenced: Option<Fenced>,
 }
 
+impl Progress {
+    /// Whether the writer's host may store a snapshot of its machine before this entry. The entries before it are not
+    /// enough: a successor could log another entry next, at an execution point that the snapshot has passed.
+    pub fn allows_snapshot(&self, entry: u64) -> bool {
+        self.durable.is_some_and(|durable| entry < durable)
+    }
+}
+
 /// How far the nodes of a log are.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogState {
@@ -249,6 +257,11 @@ impl MachineLog {
         let (reports, state) = watch::channel(LogState::of(&writer));
         tokio::spawn(write(writer, connections, events, inbox, (told, reports)));
         MachineLog { commands, progress, state, access, configuration, next: recovered.end, recovered }
+    }
+
+    /// Where its nodes and its configuration are.
+    pub fn access(&self) -> &LogAccess {
+        &self.access
     }
 
     /// The log that was recovered.

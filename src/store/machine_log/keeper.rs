@@ -1,5 +1,5 @@
-//! Keeps snapshots of the machine logs on a storage node. It replays each log behind its machine, so the guest never
-//! stops for a snapshot, and the log's digests prove it.
+//! Keeps snapshots of the machine logs on a storage node. It makes those that no host makes, by replaying the log behind
+//! its machine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,15 +72,16 @@ pub trait Replayer {
 /// All nodes of a log do this, but not at the same time: the second waits until a snapshot of the first is overdue. Two
 /// of them do no harm, because a snapshot is the same on whichever node it is made.
 pub async fn keep(known: Known, me: NodeId, policy: Policy, replayer: impl Replayer) {
-    keep_archiving(known, me, policy, replayer, |_| true).await;
+    keep_archiving(known, me, policy, replayer, false, |_| true).await;
 }
 
-/// The same, but only some logs get into the archive.
+/// The same, but only some logs get into the archive. `prefers_hosts`: it makes no snapshots of a machine whose host does.
 pub(super) async fn keep_archiving(
     known: Known,
     me: NodeId,
     policy: Policy,
     replayer: impl Replayer,
+    prefers_hosts: bool,
     is_archived: impl Fn(u64) -> bool,
 ) {
     let (mut looks, mut said) = (BTreeMap::<u64, Look>::new(), BTreeMap::<u64, String>::new());
@@ -90,7 +91,7 @@ pub(super) async fn keep_archiving(
         let logs = newest.catalogue.logs.iter().filter(|(_, log)| !log.has_ended);
         for (vm, log) in logs {
             let Some(rank) = log.configuration.members().position(|member| member.node == me) else { continue };
-            let last = looks.entry(log.number).or_default();
+            let last = looks.entry(log.number).or_insert_with(|| Look { prefers_hosts, ..Look::default() });
             if last.at.is_some_and(|at| at.elapsed() < last.pause(policy.every)) {
                 continue;
             }
@@ -115,6 +116,7 @@ pub(super) async fn keep_archiving(
 /// The last look at a log.
 #[derive(Default)]
 struct Look {
+    prefers_hosts: bool,
     at: Option<Instant>,
     /// Looks in a row that have failed, or have left a snapshot overdue.
     failures: u32,
@@ -149,7 +151,7 @@ impl Look {
         // The log of a machine that stands still does not grow.
         let next = self.entries.max(newest.entry);
         let is_full = Arc::new(AtomicBool::new(false));
-        let is_due = age >= policy.every * (1 + rank);
+        let is_due = age >= policy.every * (1 + rank) && !(self.prefers_hosts && access.host_makes_snapshots().await?);
         let made = if is_due && (self.sooner.is_some() || has_entry(access, next).await?) {
             self.make(access, newest, policy.every, &is_full, replayer).await.context("no new snapshot")
         } else {

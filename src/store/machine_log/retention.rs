@@ -28,7 +28,7 @@ use super::snapshots::{SnapshotFile, SnapshotFiles, SnapshotRecord};
 use super::writer::Settings;
 use crate::blocks::open::{BLOCKS, IMAGES, INDEX, LOGS};
 use crate::catalogue::Known;
-use crate::space::reclaim::{self, Disposable, Holder, Reason, Reclaimer};
+use crate::space::reclaim::{Disposable, Holder, Reason, Reclaimer};
 use crate::space::usage::{Tally, bytes_below};
 use crate::space::{FileSystem, Kind};
 
@@ -50,6 +50,8 @@ struct Snapshots {
     /// Those of all nodes, oldest first, up to the newest one that a write quorum has.
     up_to_safe: Vec<SnapshotRecord>,
     asked_at: Option<Instant>,
+    /// How many answers in a row were the same.
+    repeats: u32,
     has_disk: Option<bool>,
     /// Those up to this entry are to be deleted on all nodes.
     given_up: Option<u64>,
@@ -72,14 +74,20 @@ pub struct Retention {
     directory: PathBuf,
     has_disk: HasDisk,
     logs: Arc<Mutex<BTreeMap<u64, Snapshots>>>,
+    prefers_hosts: bool,
 }
 
 impl Retention {
     /// For the node with the directory `data`. The history gives way while the second result lives.
     pub fn start(data: &Path, has_disk: HasDisk) -> io::Result<(Self, Reclaimer)> {
-        let retention = Retention { directory: data.join(LOGS), has_disk, logs: Arc::default() };
+        let retention = Retention { directory: data.join(LOGS), has_disk, logs: Arc::default(), prefers_hosts: false };
         let history = History { retention: retention.clone(), listed: BTreeMap::new(), largest: 0 };
         Ok((retention, Reclaimer::start(data.join(LOGS), history)?))
+    }
+
+    /// Sets whether the node makes no snapshots of a machine whose host does.
+    pub fn preferring_hosts(self, prefers_hosts: bool) -> Self {
+        Retention { prefers_hosts, ..self }
     }
 
     /// Does its part that needs the other nodes, for ever. It also [makes snapshots](keeper::keep), unless the time
@@ -90,7 +98,8 @@ impl Retention {
             return following.await;
         }
         let is_archived = |log| self.snapshots(log).has_disk != Some(true);
-        tokio::join!(following, keeper::keep_archiving(known.clone(), me, policy, replayer, is_archived));
+        let keeping = keeper::keep_archiving(known.clone(), me, policy, replayer, self.prefers_hosts, is_archived);
+        tokio::join!(following, keeping);
     }
 
     fn logs(&self) -> MutexGuard<'_, BTreeMap<u64, Snapshots>> {
@@ -110,7 +119,8 @@ impl Retention {
         let mut tasks = BTreeMap::<u64, [Option<JoinHandle<()>>; 2]>::new();
         let is_idle = |task: &Option<JoinHandle<()>>| task.as_ref().is_none_or(JoinHandle::is_finished);
         loop {
-            sleep(PAUSE).await;
+            let is_calm = self.logs().values().all(|log| log.repeats > 0);
+            sleep(if is_calm { 4 * PAUSE } else { PAUSE }).await;
             let newest = known.newest();
             tasks.retain(|log, _| newest.catalogue.log(*log).is_ok());
             self.logs().retain(|log, _| tasks.contains_key(log));
@@ -141,7 +151,7 @@ impl Retention {
         let (known_disk, read_disk) = (before.has_disk, self.has_disk);
         let list = move || {
             let here = files.list()?;
-            let has_disk = known_disk.or_else(|| read_disk(&files.path(here.last()?)));
+            let has_disk = known_disk.or_else(|| read_disk(&files.newest_head().ok()??));
             io::Result::Ok((here, has_disk))
         };
         let (here, has_disk) = spawn_blocking(list).await??;
@@ -151,7 +161,8 @@ impl Retention {
         let pause = if here != before.here {
             Duration::ZERO
         } else if is_settled {
-            ASKING_PAUSE
+            // Each question costs the arbiters several flushes, and an idle VM makes no snapshots.
+            ASKING_PAUSE * (1 << before.repeats.min(5))
         } else {
             4 * PAUSE
         };
@@ -166,7 +177,10 @@ impl Retention {
         let safe = access.newest_safe().await?.context("no write quorum has a snapshot")?;
         let mut all = access.snapshots().await?;
         all.retain(|snapshot| snapshot.entry <= safe);
-        self.logs().entry(access.log).or_default().up_to_safe = all;
+        let mut logs = self.logs();
+        let log = logs.entry(access.log).or_default();
+        log.repeats = if is_settled && log.up_to_safe == all { before.repeats.saturating_add(1) } else { 0 };
+        log.up_to_safe = all;
         Ok(())
     }
 
@@ -216,16 +230,15 @@ impl Holder for History {
         for (log, snapshots) in logs.iter().filter(|(_, snapshots)| snapshots.up_to_safe.len() > 1) {
             let directory = self.retention.log_directory(*log);
             let (files, sizes) = (SnapshotFiles::new(&directory), Sizes::of(&directory));
-            let here = files.list().unwrap_or_default();
+            let freed = files.inventory().map(|inventory| inventory.freed_bytes()).unwrap_or_default();
             for (old, next) in snapshots.up_to_safe.iter().zip(&snapshots.up_to_safe[1..]) {
-                let file = here.iter().find(|file| file.record.entry == old.entry);
                 // The entries of a snapshot that was given up are about to go.
                 let is_given_up = Some(old.entry) <= snapshots.given_up;
                 let entries =
                     if is_given_up { 0 } else { sizes.below(next.batch).saturating_sub(sizes.below(old.batch)) };
-                let bytes = entries + file.map_or(0, |file| file.record.bytes);
+                let bytes = entries + freed.get(&old.entry).unwrap_or(&0);
                 if bytes > 0 {
-                    let path = files.path(file.unwrap_or(&SnapshotFile { record: *old, checksum: 0 }));
+                    let path = files.path(&SnapshotFile { record: *old, checksum: 0 });
                     self.listed
                         .insert(path.clone(), Listed { log: *log, entry: old.entry, holds_entries: entries > 0 });
                     found.push(Disposable::new(
@@ -252,7 +265,12 @@ impl Holder for History {
             snapshots.given_up = snapshots.given_up.max(Some(entry));
         }
         match reason {
-            Reason::Shortage => reclaim::remove(&file.path),
+            Reason::Shortage => {
+                // Older ones that free nothing by themselves were not listed.
+                let files = SnapshotFiles::new(&self.retention.log_directory(log));
+                let mut entries = files.list()?.into_iter().map(|snapshot| snapshot.record.entry);
+                entries.try_for_each(|old| if old <= entry { files.delete(old) } else { Ok(()) })
+            }
             Reason::Budget => Ok(()),
         }
     }
@@ -263,12 +281,11 @@ pub fn own_images(data: &Path) -> PathBuf {
     data.join(IMAGES)
 }
 
-/// The file of the newest snapshot of each log on the node with the directory `data`.
+/// The first file of the newest snapshot of each log on the node with the directory `data`.
 pub fn newest_snapshots(data: &Path) -> io::Result<Vec<PathBuf>> {
     let mut newest = Vec::new();
     for (_, log) in files::logs(&data.join(LOGS)).map_err(io::Error::other)? {
-        let files = SnapshotFiles::new(&log);
-        newest.extend(files.list()?.last().map(|snapshot| files.path(snapshot)));
+        newest.extend(SnapshotFiles::new(&log).newest_head()?);
     }
     Ok(newest)
 }
@@ -279,8 +296,9 @@ pub fn count(data: &Path, tally: &mut Tally) -> io::Result<()> {
     let (directory, mut old_snapshots, mut old_entries) = (data.join(LOGS), 0, 0);
     let logs = if directory.exists() { files::logs(&directory).map_err(io::Error::other)? } else { Vec::new() };
     for (_, log) in logs {
-        if let [old @ .., newest] = &SnapshotFiles::new(&log).list()?[..] {
-            old_snapshots += old.iter().map(|snapshot| snapshot.record.bytes).sum::<u64>();
+        let inventory = SnapshotFiles::new(&log).inventory()?;
+        if let Some(newest) = inventory.snapshots().last() {
+            old_snapshots += inventory.freed_bytes().range(..newest.record.entry).map(|(_, bytes)| bytes).sum::<u64>();
             old_entries += Sizes::of(&log).below(newest.record.batch);
         }
     }

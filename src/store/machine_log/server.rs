@@ -8,8 +8,8 @@
 use super::files::{self, LogFiles};
 use super::message::{Reply, ReplyBody, Request, RequestBody, RequestError};
 use super::node::{Action, Input, Node, Peer, Record};
-use super::snapshots::SnapshotRequest;
 use super::snapshots::server::SnapshotServer;
+use super::snapshots::{Qualifier, SnapshotRequest};
 use super::{Addresses, Batch, MESSAGE_BYTES, NodeId};
 use crate::clock::boot_clock_ns;
 use crate::link::{NodeConnection, Outgoing};
@@ -173,6 +173,17 @@ impl Logs {
         &self,
         (node, log): (NodeId, u64),
         request: SnapshotRequest,
+        reader: impl AsyncRead + Unpin,
+        writer: impl AsyncWrite + Unpin,
+    ) -> Result<(), ServeError> {
+        self.serve_qualified((node, log), (request, None), reader, writer).await
+    }
+
+    /// The same for a request that may have a qualifier.
+    pub(crate) async fn serve_qualified(
+        &self,
+        (node, log): (NodeId, u64),
+        request: (SnapshotRequest, Option<Qualifier>),
         mut reader: impl AsyncRead + Unpin,
         mut writer: impl AsyncWrite + Unpin,
     ) -> Result<(), ServeError> {

@@ -2,10 +2,18 @@
 //!
 //! Each request has a connection of its own, whose [`Caller`](crate::wire::Caller) says what it is. An answer is a
 //! [`Result`] with a [`Refusal`]. The content of a file follows in pieces, each a frame.
+//!
+//! A snapshot that begins with the bytes of an earlier one, its *base*, may be sent and stored as an *increment*: only
+//! the rest. Whoever reads it gets the whole snapshot.
 
 mod client;
 #[cfg(feature = "node")]
 mod files;
+#[cfg(feature = "node")]
+mod inventory;
+#[cfg(feature = "node")]
+mod scrub;
+mod series;
 #[cfg(feature = "node")]
 pub(super) mod server;
 
@@ -14,16 +22,21 @@ use crate::wire::{FrameError, put, read};
 use bytes::Bytes;
 use lockstep_transport::accept::{TAKING_TIME, with_write_timeout};
 use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 use tokio::fs::File;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Take};
 use tokio::time::{sleep, timeout};
 use xxhash_rust::xxh3::Xxh3;
 
 pub use client::{Coverage, NodeFault, SnapshotError};
 #[cfg(feature = "node")]
 pub(super) use files::{SnapshotFiles, history_floor};
+pub use series::Series;
+
+/// A host that makes the snapshots of its machine [says so](super::client::LogAccess::announce_snapshots) this often.
+pub const ANNOUNCEMENT_PAUSE: Duration = Duration::from_secs(60);
 
 /// Bytes of a piece.
 const PIECE_BYTES: u64 = 256 << 10;
@@ -108,6 +121,54 @@ pub enum SnapshotRequest {
     },
 }
 
+/// The extension of a [`SnapshotRequest`]. Nodes of release 0.3 ignore it. The first answer of other nodes has an
+/// extension too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Qualifier {
+    /// Of `List`: the caller runs the machine, and makes its snapshots. The extension of every list says whether a host
+    /// has said so lately.
+    HostMakesThem,
+    /// Of `Store`: the content is this increment. The extension of the answer is `true`.
+    Increment(Increment),
+}
+
+/// The part of a snapshot that follows the bytes which it shares with its base.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Increment {
+    /// The entry and the checksum of the base. Two snapshots before the same entry may have different bytes.
+    base: (u64, u64),
+    /// How many of the base's first bytes the snapshot begins with.
+    shared_bytes: u64,
+    /// The XXH3 of the rest.
+    checksum: u64,
+}
+
+/// A snapshot as it is sent to a node, and stored there in one file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Part {
+    snapshot: SnapshotFile,
+    /// `None`: the part is the whole snapshot.
+    increment: Option<Increment>,
+}
+
+impl Part {
+    fn whole(snapshot: SnapshotFile) -> Self {
+        Part { snapshot, increment: None }
+    }
+
+    fn shared_bytes(&self) -> u64 {
+        self.increment.map_or(0, |increment| increment.shared_bytes)
+    }
+
+    fn bytes(&self) -> u64 {
+        self.snapshot.record.bytes.saturating_sub(self.shared_bytes())
+    }
+
+    fn checksum(&self) -> u64 {
+        self.increment.map_or(self.snapshot.checksum, |increment| increment.checksum)
+    }
+}
+
 /// Why a node does not do it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
@@ -145,28 +206,29 @@ pub enum TransferError {
     Damaged,
 }
 
-/// Reads the content of a snapshot, and checks it.
+/// Reads the content of a snapshot or of a part, and checks it.
 struct Content {
-    file: File,
+    files: VecDeque<Take<File>>,
     hash: Xxh3,
-    left: u64,
     checksum: u64,
 }
 
 impl Content {
-    fn new(file: File, snapshot: &SnapshotFile) -> Self {
-        Content { file, hash: Xxh3::new(), left: snapshot.record.bytes, checksum: snapshot.checksum }
+    /// The content consists of so many of the first bytes of each file.
+    fn new(files: impl IntoIterator<Item = (std::fs::File, u64)>, checksum: u64) -> Self {
+        let files = files.into_iter().map(|(file, bytes)| File::from_std(file).take(bytes)).collect();
+        Content { files, hash: Xxh3::new(), checksum }
     }
 
     /// The next piece. `None`: that was all, and its checksum is right.
     async fn next(&mut self) -> Result<Option<Bytes>, TransferError> {
-        if self.left == 0 {
+        self.files.retain(|file| file.limit() > 0);
+        let Some(file) = self.files.front_mut() else {
             return if self.hash.digest() == self.checksum { Ok(None) } else { Err(TransferError::Damaged) };
-        }
-        let mut piece = vec![0; self.left.min(PIECE_BYTES) as usize];
-        self.file.read_exact(&mut piece).await.map_err(TransferError::File)?;
+        };
+        let mut piece = vec![0; file.limit().min(PIECE_BYTES) as usize];
+        file.read_exact(&mut piece).await.map_err(TransferError::File)?;
         self.hash.update(&piece);
-        self.left -= piece.len() as u64;
         Ok(Some(piece.into()))
     }
 }
@@ -182,16 +244,16 @@ async fn send(mut content: Content, writer: impl AsyncWrite) -> Result<(), Trans
     Ok(())
 }
 
-/// Receives the content of a snapshot into an empty file, and checks it. There is a `pause` after each piece.
+/// Receives the content of a part into an empty file, and checks it. There is a `pause` after each piece.
 /// `is_stable`: then it also survives a power failure.
 async fn receive(
     reader: &mut (impl AsyncRead + Unpin),
-    snapshot: &SnapshotFile,
+    part: &Part,
     mut file: File,
     pause: Duration,
     is_stable: bool,
 ) -> Result<(), TransferError> {
-    let (mut hash, mut left, mut unstable) = (Xxh3::new(), snapshot.record.bytes, 0);
+    let (mut hash, mut left, mut unstable) = (Xxh3::new(), part.bytes(), 0);
     while left > 0 {
         let piece = timeout(TAKING_TIME, read::<Bytes>(reader)).await.map_err(io::Error::from);
         let (piece, _) = piece.map_err(FrameError::from)??;
@@ -213,7 +275,7 @@ async fn receive(
         }
     }
     file.flush().await.map_err(TransferError::File)?;
-    if hash.digest() != snapshot.checksum {
+    if hash.digest() != part.checksum() {
         return Err(TransferError::Damaged);
     }
     if is_stable { file.sync_all().await.map_err(TransferError::File) } else { Ok(()) }

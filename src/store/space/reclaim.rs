@@ -15,6 +15,8 @@ use super::{FileSystem, Kind};
 
 /// Time between two looks at the free space. A volume grows by much less than the reserve meanwhile.
 const PAUSE: Duration = Duration::from_millis(100);
+/// No disk fills faster, in bytes for each [`PAUSE`]. So a disk with much room needs fewer looks.
+const FASTEST_GROWTH: u64 = 1 << 30;
 /// Time between two lists of the files, unless a shortage has just begun or the last list has helped against it.
 const LIST_PAUSE: Duration = Duration::from_secs(2);
 
@@ -67,7 +69,7 @@ pub trait Holder: Send + 'static {
 
 /// Deletes a file, unless somebody else has. A VM's process may have replaced its directory by a symbolic link, which is
 /// not followed.
-pub(crate) fn remove(path: &Path) -> io::Result<()> {
+fn remove(path: &Path) -> io::Result<()> {
     let (directory, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
     let directory = open(directory, OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty());
     match directory.and_then(|directory| unlinkat(directory, name, UnlinkatFlags::NoRemoveDir)) {
@@ -88,12 +90,14 @@ impl Reclaimer {
         let (alive, dropped) = mpsc::channel();
         let work = move || {
             let (mut since_list, mut is_exhausted) = (Duration::ZERO, false);
-            while dropped.recv_timeout(PAUSE) == Err(RecvTimeoutError::Timeout) {
+            let mut pause = PAUSE;
+            while dropped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
                 // Whoever uses the directory reports that it has failed.
                 let Ok(disk) = FileSystem::of(&directory) else { continue };
                 let is_short = disk.free < holder.floor(&disk);
                 is_exhausted &= is_short;
-                since_list += PAUSE;
+                since_list += pause;
+                pause = PAUSE * (disk.free.saturating_sub(holder.floor(&disk)) / FASTEST_GROWTH).clamp(1, 10) as u32;
                 if (is_short && !is_exhausted) || since_list >= LIST_PAUSE {
                     is_exhausted = !reclaim(&mut holder, &disk) && is_short;
                     since_list = Duration::ZERO;

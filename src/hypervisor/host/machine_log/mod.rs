@@ -6,6 +6,7 @@
 
 mod error;
 pub mod replayer;
+pub(super) mod snapshots;
 pub mod stream;
 
 #[doc(hidden)]
@@ -88,8 +89,8 @@ const STEPS: usize = 16;
 const RECENT_BYTES: usize = 16 << 20;
 
 /// Entries that nobody waits for are sent to the nodes with the next one that somebody does, or after this time. On
-/// their own they would cost each node a flush, for which the next output would have to wait.
-const SEND_PAUSE: Duration = Duration::from_millis(50);
+/// their own they cost each node a flush, also while the guest is idle.
+const SEND_PAUSE: Duration = Duration::from_secs(2);
 /// The same, from this many bytes on.
 const SEND_BYTES: usize = 64 << 10;
 
@@ -112,6 +113,19 @@ pub struct HostLog {
     /// Bytes of them that the nodes were not sent.
     unsent_bytes: usize,
     sent_at: Instant,
+    recovery: watch::Sender<Recovery>,
+}
+
+/// How far the recovery of a machine is.
+#[derive(Clone, Copy, Debug, Default)]
+enum Recovery {
+    /// The end of its log is not known yet.
+    #[default]
+    Sealing,
+    /// Its snapshot is on its way.
+    Fetching { bytes: u64 },
+    /// The entries from `first` to below `end` are replayed.
+    Replaying { first: u64, end: u64 },
 }
 
 impl HostLog {
@@ -140,6 +154,7 @@ impl HostLog {
             recent_bytes: 0,
             unsent_bytes: 0,
             sent_at: Instant::now(),
+            recovery: watch::Sender::default(),
         }
     }
 
@@ -188,6 +203,8 @@ impl HostLog {
     /// Recovers the log, for the host that has won `generation`. `entries`: this host has the machine and the log below
     /// this number; `None`: it has nothing. [`News::Ready`] follows at the end.
     pub fn recover(&mut self, generation: u64, entries: Option<u64>) {
+        self.recovery = watch::Sender::default();
+        let recovery = self.recovery.clone();
         self.start(move |catalogue, vm, steps| async move {
             let (catalogue, vm) = (&catalogue, &vm);
             let access = persist(move || async move {
@@ -210,12 +227,13 @@ impl HostLog {
             let first = match entries {
                 Some(entries) => entries,
                 None => {
-                    let (file, record) = persist(|| newest_snapshot(&access, end)).await?;
+                    let (file, record) = persist(|| newest_snapshot(&access, end, &recovery)).await?;
                     let entry = record.entry;
                     let _ = steps.send(News::Snapshot(file, record)).await;
                     entry
                 }
             };
+            recovery.send_replace(Recovery::Replaying { first, end });
             let token: Token = log.configuration().token();
             let mut reader = access.read(token, log.configuration(), first, end);
             while first < end
@@ -307,8 +325,7 @@ impl HostLog {
         }
     }
 
-    /// Sends entries that nobody waits for after some time, even if no others follow: a change of the disk waits until
-    /// the completions of reads before it are durable.
+    /// Sends entries that nobody waits for after some time, even if no others follow.
     pub fn send_if_due(&mut self) {
         if self.unsent_bytes >= SEND_BYTES || self.unsent_bytes > 0 && self.sent_at.elapsed() >= SEND_PAUSE {
             self.send();
@@ -336,6 +353,25 @@ impl HostLog {
     /// Whether this host waits for the nodes: to recover the log, or to make entries durable.
     pub fn waits(&self) -> bool {
         self.steps.is_some() || self.log.as_ref().is_some_and(|log| self.durable() < log.next())
+    }
+
+    /// What a host that takes the machine over waits for, when it has executed the entries below this number.
+    pub(super) fn recovery_waits_for(&self, executed: u64) -> Option<String> {
+        match *self.recovery.borrow() {
+            Recovery::Fetching { bytes } => Some(format!("its snapshot of {} MiB", bytes.div_ceil(1 << 20))),
+            Recovery::Replaying { first, end } if executed.max(first) < end => {
+                let per_cent = 100 * executed.saturating_sub(first) / (end - first);
+                Some(format!("the replay of its log: {per_cent} % of {} entries", end - first))
+            }
+            Recovery::Sealing | Recovery::Replaying { .. } => {
+                self.waits().then(|| "the storage nodes that keep the machine's log".into())
+            }
+        }
+    }
+
+    /// The log, if this host writes it.
+    pub(super) fn written(&self) -> Option<&MachineLog> {
+        self.log.as_ref()
     }
 
     /// Entries below this number are durable.
@@ -425,10 +461,15 @@ fn boot_file(boot: &Boot) -> Result<(NamedTempFile, u64), MachineLogError> {
 }
 
 /// Gets the newest snapshot of a machine whose log ends at `end`.
-async fn newest_snapshot(access: &LogAccess, end: u64) -> Result<(NamedTempFile, SnapshotRecord), MachineLogError> {
+async fn newest_snapshot(
+    access: &LogAccess,
+    end: u64,
+    recovery: &watch::Sender<Recovery>,
+) -> Result<(NamedTempFile, SnapshotRecord), MachineLogError> {
     let snapshots = access.snapshots().await?;
     let newest = snapshots.into_iter().filter(|snapshot| snapshot.entry <= end).max_by_key(|snapshot| snapshot.entry);
     let newest = newest.ok_or(MachineLogError::NoSnapshot)?;
+    recovery.send_replace(Recovery::Fetching { bytes: newest.bytes });
     let file = NamedTempFile::new()?;
     let path: &Path = file.path();
     access.fetch_snapshot(newest.entry, path).await?;
@@ -483,6 +524,17 @@ mod tests {
         log.sent_at -= SEND_PAUSE;
         log.send_if_due();
         assert_eq!(log.unsent_bytes, 0);
+    }
+
+    #[tokio::test]
+    async fn a_restore_says_how_far_it_is() {
+        let log = HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap());
+        log.recovery.send_replace(Recovery::Fetching { bytes: 5 << 20 });
+        assert_eq!(log.recovery_waits_for(0).unwrap(), "its snapshot of 5 MiB");
+        log.recovery.send_replace(Recovery::Replaying { first: 100, end: 300 });
+        assert_eq!(log.recovery_waits_for(0).unwrap(), "the replay of its log: 0 % of 200 entries");
+        assert_eq!(log.recovery_waits_for(250).unwrap(), "the replay of its log: 75 % of 200 entries");
+        assert_eq!(log.recovery_waits_for(300), None);
     }
 
     #[tokio::test]

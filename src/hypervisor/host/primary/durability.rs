@@ -1,5 +1,5 @@
 //! The primary's part in the machine log: outputs, a new backup and the guest's end wait until entries are durable on
-//! storage nodes.
+//! storage nodes, and the primary makes the log's snapshots.
 
 use lockstep_replication::common::Replica;
 use lockstep_replication::input::Input;
@@ -8,6 +8,7 @@ use lockstep_store::machine_log::client::Progress;
 
 use super::Driver;
 use crate::host::HostError;
+use crate::host::machine_log::snapshots::SnapshotThread;
 use crate::host::machine_log::{HostLog, News};
 
 impl Driver<'_> {
@@ -64,6 +65,24 @@ impl Driver<'_> {
                 self.feed(Input::Fenced { newer: fenced.newer })
             }
             Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Sends entries that no output waits for, and has snapshots made. Called regularly.
+    pub(super) fn tend_machine_log(&mut self) {
+        let Some(log) = &mut self.host.machine_log else { return };
+        // A change of the disk waits until the completions of the reads before it are durable.
+        if self.host.backends.disk.as_ref().is_some_and(|disk| disk.has_changes_to_make()) {
+            log.send();
+        } else {
+            log.send_if_due();
+        }
+        if self.role.snapshots.is_none()
+            && let Some(after) = self.host.control.snapshot_after()
+            && let Some((vm, log)) = self.host.vm().zip(self.host.machine_log.as_ref().and_then(HostLog::written))
+        {
+            // After an error, the next call tries again.
+            self.role.snapshots = SnapshotThread::start(vm, self.role.recording.outgoing.clone(), log, after).ok();
         }
     }
 

@@ -1,5 +1,9 @@
-//! The options of `primary`, `protect` and `restore` for how a VM is protected.
+//! The options of `primary`, `backup`, `protect` and `restore` for how a VM is protected.
 
+use std::time::Duration;
+
+use lockstep_hypervisor::host::control::HostControl;
+use lockstep_hypervisor::units;
 use lockstep_replication::{Method, ReleaseOn};
 
 /// What the outputs of a VM wait for, if storage nodes keep its log.
@@ -26,8 +30,28 @@ impl ReleaseArgs {
     }
 }
 
+/// When a host makes the snapshots of a VM whose log storage nodes keep.
+#[derive(Clone, Debug, clap::Args)]
+pub(in crate::cli) struct SnapshotArgs {
+    /// If storage nodes keep the VM's log: store a snapshot there whenever the guest has computed for this time; 0: leave
+    /// that to the nodes
+    ///
+    /// A restore replays the log since the last snapshot, which takes about as long. An idle guest gets almost none.
+    #[arg(long, value_name = "TIME", value_parser = units::duration, default_value = "8s")]
+    snapshot_after: Duration,
+}
+
+impl SnapshotArgs {
+    /// Tells the host.
+    pub(in crate::cli) fn apply(&self, host: &HostControl) {
+        if !self.snapshot_after.is_zero() {
+            host.make_snapshots_after(self.snapshot_after);
+        }
+    }
+}
+
 /// Parses `--protect`, whose time may have a unit.
 pub fn method(text: &str) -> Result<Method, &'static str> {
-    let in_ms = text.strip_prefix("checkpoint=").and_then(|time| lockstep_hypervisor::units::milliseconds(time).ok());
+    let in_ms = text.strip_prefix("checkpoint=").and_then(|time| units::milliseconds(time).ok());
     in_ms.map_or_else(|| text.parse(), |ms| format!("checkpoint={ms}").parse())
 }

@@ -1,11 +1,11 @@
 //! Snapshots, as the hosts of a virtual machine use them.
 
-use super::{Content, Refusal, SnapshotFile, SnapshotRecord, SnapshotRequest, TransferError, receive, send};
+use super::{Content, Part, Qualifier, Refusal, Series, SnapshotRecord, SnapshotRequest, TransferError, receive, send};
 use crate::link;
 use crate::machine_log::NodeId;
 use crate::machine_log::client::{LogAccess, RegisterError};
 use crate::machine_log::configuration::{Configuration, Member};
-use crate::wire::{Caller, FrameError, read};
+use crate::wire::{Caller, FrameError, read_extended};
 use lockstep_transport::Stream;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,6 @@ use tokio::fs::File;
 use tokio::io::AsyncRead;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
-use xxhash_rust::xxh3::Xxh3;
 
 /// How long a node may take to answer. It may have to wait for its disk, and for other transfers.
 const ANSWER_TIME: Duration = Duration::from_secs(30);
@@ -135,21 +134,41 @@ impl LogAccess {
     /// Stores a snapshot on the nodes. When this returns, a write quorum has it durably, and the others have had a
     /// little more time. `record.bytes` is not used: the file has its length.
     pub async fn store_snapshot(&self, record: SnapshotRecord, file: &Path) -> Result<(), SnapshotError> {
-        let path = file.to_owned();
-        let summed = spawn_blocking(move || {
-            let (mut file, mut hash) = (std::fs::File::open(path)?, Xxh3::new());
-            Ok((io::copy(&mut file, &mut hash)?, hash.digest()))
-        });
-        let summed = summed.await.expect("reading a file does not panic");
-        let (bytes, checksum) = summed.map_err(|source| SnapshotError::File { path: file.into(), source })?;
-        // Nodes that were away get what they have missed, meanwhile.
+        Series::default().store(self, record, file, 0).await.map(drop)
+    }
+
+    /// Stores the part that is in `file`.
+    pub(super) async fn store_part(&self, part: Part, file: &Path) -> Result<(), SnapshotError> {
+        let (access, path) = (self.clone(), file.to_owned());
+        let stored =
+            self.ask_all(Needed::WriteQuorum, move |node| store(access.clone(), node, part, path.clone())).await;
+        // Nodes that were away get what they have missed. Afterwards, so that they have the base of the next increment.
         if let Ok(lists) = self.list().await {
             self.have_copied(&lists);
         }
-        let snapshot = SnapshotFile { record: SnapshotRecord { bytes, ..record }, checksum };
-        let (access, path) = (self.clone(), file.to_owned());
-        self.ask_all(Needed::WriteQuorum, move |node| store(access.clone(), node, snapshot, path.clone())).await?;
-        Ok(())
+        stored.map(drop)
+    }
+
+    /// Tells the nodes that this host makes the machine's snapshots, so that they need not replay its log.
+    pub async fn announce_snapshots(&self) -> Result<(), SnapshotError> {
+        self.ask_who_makes_snapshots(Some(Qualifier::HostMakesThem)).await.map(drop)
+    }
+
+    /// Whether a host has [announced](Self::announce_snapshots) that lately.
+    pub(in crate::machine_log) async fn host_makes_snapshots(&self) -> Result<bool, SnapshotError> {
+        self.ask_who_makes_snapshots(None).await
+    }
+
+    async fn ask_who_makes_snapshots(&self, qualifier: Option<Qualifier>) -> Result<bool, SnapshotError> {
+        let access = self.clone();
+        let ask = move |node| {
+            let (address, log) = ((access.addresses)(node), access.log);
+            async move {
+                let mut stream = call_qualified(address, (node, log), SnapshotRequest::List, qualifier).await?;
+                Ok(extended_answer::<Vec<SnapshotRecord>>(&mut stream).await?.1)
+            }
+        };
+        Ok(self.ask_all(Needed::ReadQuorum, ask).await?.iter().any(|(_, host_makes_them)| *host_makes_them))
     }
 
     /// The snapshots of which a reachable node has a whole copy, oldest first. At least a read quorum has answered, so
@@ -319,24 +338,48 @@ pub(super) async fn call(
     (node, log): (NodeId, u64),
     request: SnapshotRequest,
 ) -> Result<Stream, NodeFault> {
-    Ok(link::call(address, Caller::Snapshots { node, log, request }).await.map_err(FrameError::from)?)
+    call_qualified(address, (node, log), request, None).await
+}
+
+async fn call_qualified(
+    address: Option<String>,
+    (node, log): (NodeId, u64),
+    request: SnapshotRequest,
+    qualifier: Option<Qualifier>,
+) -> Result<Stream, NodeFault> {
+    let caller = Caller::Snapshots { node, log, request };
+    let called = match qualifier {
+        Some(qualifier) => link::call_extended(address, caller, qualifier).await,
+        None => link::call(address, caller).await,
+    };
+    Ok(called.map_err(FrameError::from)?)
 }
 
 /// Waits for a node's answer.
 pub(super) async fn answer<T: DeserializeOwned>(reader: &mut (impl AsyncRead + Unpin)) -> Result<T, NodeFault> {
-    let answer = timeout(ANSWER_TIME, read::<Result<T, Refusal>>(reader)).await.map_err(io::Error::from);
-    Ok(answer.map_err(FrameError::from)??.0?)
+    Ok(extended_answer(reader).await?.0)
 }
 
-async fn store(access: LogAccess, node: NodeId, snapshot: SnapshotFile, path: PathBuf) -> Result<(), NodeFault> {
-    let request = SnapshotRequest::Store(snapshot);
-    let mut stream = call((access.addresses)(node), (node, access.log), request).await?;
-    if !answer::<bool>(&mut stream).await? {
+/// The same, and whether its extension is `true`.
+async fn extended_answer<T: DeserializeOwned>(reader: &mut (impl AsyncRead + Unpin)) -> Result<(T, bool), NodeFault> {
+    let answer = timeout(ANSWER_TIME, read_extended::<Result<T, Refusal>, bool>(reader)).await;
+    let (answer, extension, _) = answer.map_err(io::Error::from).map_err(FrameError::from)??;
+    Ok((answer?, extension == Some(true)))
+}
+
+async fn store(access: LogAccess, node: NodeId, part: Part, path: PathBuf) -> Result<(), NodeFault> {
+    let (request, qualifier) = (SnapshotRequest::Store(part.snapshot), part.increment.map(Qualifier::Increment));
+    let mut stream = call_qualified((access.addresses)(node), (node, access.log), request, qualifier).await?;
+    let (lacks_it, takes_increment) = extended_answer::<bool>(&mut stream).await?;
+    if !lacks_it {
         return Ok(());
     }
-    let file = File::open(path).await.map_err(TransferError::File)?;
+    if takes_increment != part.increment.is_some() {
+        return Err(Refusal::Failed("its release stores only whole snapshots".into()).into());
+    }
+    let file = File::open(path).await.map_err(TransferError::File)?.into_std().await;
     let (mut reader, writer) = tokio::io::split(stream);
-    match send(Content::new(file, &snapshot), writer).await {
+    match send(Content::new([(file, part.bytes())], part.checksum()), writer).await {
         // The node may have said why it does not take the rest.
         Err(TransferError::Connection(error)) => match answer(&mut reader).await {
             Err(NodeFault::Refused(refusal)) => Err(refusal.into()),
@@ -352,9 +395,9 @@ async fn store(access: LogAccess, node: NodeId, snapshot: SnapshotFile, path: Pa
 async fn fetch(access: &LogAccess, node: NodeId, entry: u64, to: &Path) -> Result<(), NodeFault> {
     let request = SnapshotRequest::Send { entry };
     let mut stream = call((access.addresses)(node), (node, access.log), request).await?;
-    let snapshot = answer(&mut stream).await?;
+    let part = Part::whole(answer(&mut stream).await?);
     let file = File::create(to).await.map_err(TransferError::File)?;
-    let received = receive(&mut stream, &snapshot, file, Duration::ZERO, false).await;
+    let received = receive(&mut stream, &part, file, Duration::ZERO, false).await;
     if received.is_err() {
         // Nobody should take a part for the whole.
         let _ = tokio::fs::remove_file(to).await;

@@ -2,29 +2,27 @@
 
 use super::client::{answer, call};
 use super::files::{SnapshotFiles, Unfinished};
-use super::{Content, Refusal, SnapshotFile, SnapshotRequest, TransferError, receive, send};
+use super::{
+    ANNOUNCEMENT_PAUSE, Part, Qualifier, Refusal, SnapshotFile, SnapshotRequest, TransferError, receive, send,
+};
 use crate::machine_log::files::{FilesError, logs};
 use crate::machine_log::{Addresses, NodeId};
 use crate::wire::{FrameError, put};
 use lockstep_transport::accept::with_write_timeout;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::Instant;
 
 /// The most snapshots that a node sends and receives at a time. Others wait.
 const TRANSFERS: usize = 32;
-/// The pause before all snapshots are read in search of damage.
-const SCRUB_PAUSE: Duration = Duration::from_secs(1);
-/// The pause after each piece of them. So this reads at most 4 MiB/s.
-const PIECE_PAUSE: Duration = Duration::from_micros(62_500);
-
 /// The pause after each piece of a copy from another node. So this takes at most 64 MiB/s, and leaves half of a gigabit
 /// network to the logs.
 const COPY_PAUSE: Duration = Duration::from_millis(4);
@@ -36,6 +34,8 @@ pub struct SnapshotServer {
     transfers: Semaphore,
     /// One copy from another node at a time: the logs need the disk and the network, too.
     copies: Semaphore,
+    /// When the host of each log has said last that it makes the snapshots.
+    announced: Mutex<BTreeMap<u64, Instant>>,
 }
 
 impl From<TransferError> for Refusal {
@@ -55,14 +55,20 @@ impl SnapshotServer {
             SnapshotFiles::new(&log).remove_unfinished().map_err(FilesError::io("clean up", &log))?;
         }
         let (transfers, copies) = (Semaphore::new(TRANSFERS), Semaphore::new(1));
-        Ok(SnapshotServer { directory: directory.to_owned(), addresses, transfers, copies })
+        Ok(SnapshotServer {
+            directory: directory.to_owned(),
+            addresses,
+            transfers,
+            copies,
+            announced: Mutex::default(),
+        })
     }
 
     /// Answers a request that concerns a log.
-    pub async fn serve(
+    pub(crate) async fn serve(
         &self,
         log: u64,
-        request: SnapshotRequest,
+        (request, qualifier): (SnapshotRequest, Option<Qualifier>),
         reader: &mut (impl AsyncRead + Unpin),
         writer: &mut (impl AsyncWrite + Unpin),
     ) -> Result<(), FrameError> {
@@ -72,7 +78,8 @@ impl SnapshotServer {
                 let list = |files: &SnapshotFiles| {
                     Ok(files.list()?.into_iter().map(|snapshot| snapshot.record).collect::<Vec<_>>())
                 };
-                tell(writer, &on_disk(&files, list).await).await
+                let host_makes_them = self.host_makes_them(log, qualifier == Some(Qualifier::HostMakesThem));
+                tell(writer, &(on_disk(&files, list).await, host_makes_them)).await
             }
             SnapshotRequest::Delete { entry } => {
                 tell(writer, &on_disk(&files, move |files| Ok(files.delete(entry)?)).await).await
@@ -80,11 +87,14 @@ impl SnapshotServer {
             SnapshotRequest::Copy { entry, from } => tell(writer, &self.copy(log, &files, entry, from).await).await,
             SnapshotRequest::Store(snapshot) => {
                 let _turn = self.transfers.acquire().await;
-                let begun = begin(&files, snapshot).await;
-                tell(writer, &begun.as_ref().map(Option::is_some)).await?;
+                let increment =
+                    if let Some(Qualifier::Increment(increment)) = qualifier { Some(increment) } else { None };
+                let part = Part { snapshot, increment };
+                let begun = begin(&files, part).await;
+                tell(writer, &(begun.as_ref().map(Option::is_some), increment.is_some())).await?;
                 match begun {
                     Ok(Some(begun)) => {
-                        let stored = store(&files, begun, snapshot, reader, Duration::ZERO).await;
+                        let stored = store(&files, begun, part, reader, Duration::ZERO).await;
                         tell(writer, &stored).await
                     }
                     Ok(None) | Err(_) => Ok(()),
@@ -92,17 +102,13 @@ impl SnapshotServer {
             }
             SnapshotRequest::Send { entry } => {
                 let _turn = self.transfers.acquire().await;
-                let open = move |files: &SnapshotFiles| {
-                    let snapshot = files.find(entry)?;
-                    Ok((snapshot, files.open(&snapshot)?))
-                };
-                let found = on_disk(&files, open).await;
-                tell(writer, &found.as_ref().map(|(snapshot, _)| snapshot)).await?;
-                let Ok((snapshot, (file, inode))) = found else { return Ok(()) };
-                match send(Content::new(File::from_std(file), &snapshot), writer).await {
+                let found = on_disk(&files, move |files| files.open(entry)).await;
+                tell(writer, &found.as_ref().map(|(snapshot, ..)| *snapshot)).await?;
+                let Ok((_, content, (path, inode))) = found else { return Ok(()) };
+                match send(content, writer).await {
                     Err(TransferError::Connection(error)) => Err(error),
                     sent => {
-                        set_aside_if_damaged(sent, &files, snapshot, inode).await;
+                        set_aside_if_damaged(sent, &files, path, inode).await;
                         Ok(())
                     }
                 }
@@ -110,19 +116,17 @@ impl SnapshotServer {
         }
     }
 
-    /// Reads all snapshots again and again.
+    /// Looks for damage in the snapshots, for ever.
     pub async fn scrub(&self) {
-        loop {
-            sleep(SCRUB_PAUSE).await;
-            let directory = self.directory.clone();
-            // Without a list, the requests for snapshots fail, too, and say so.
-            let logs = spawn_blocking(move || logs(&directory)).await.expect("listing does not panic");
-            for files in logs.iter().flatten().map(|(_, log)| SnapshotFiles::new(log)) {
-                for snapshot in on_disk(&files, |files| Ok(files.list()?)).await.into_iter().flatten() {
-                    check(&files, snapshot).await;
-                }
-            }
-        }
+        super::scrub::scrub(&self.directory).await;
+    }
+
+    /// Whether a host has said lately, or `says_so` now, that it makes the snapshots of this log.
+    fn host_makes_them(&self, log: u64, says_so: bool) -> bool {
+        let mut announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
+        announced.retain(|_, at| at.elapsed() < 3 * ANNOUNCEMENT_PAUSE);
+        announced.extend(says_so.then(|| (log, Instant::now())));
+        announced.contains_key(&log)
     }
 
     /// Gets a snapshot from another node.
@@ -131,9 +135,9 @@ impl SnapshotServer {
         let failed = |error: super::NodeFault| Refusal::Failed(format!("the other node has failed: {error}"));
         let request = SnapshotRequest::Send { entry };
         let mut stream = call((self.addresses)(from), (from, log), request).await.map_err(failed)?;
-        let snapshot: SnapshotFile = answer(&mut stream).await.map_err(failed)?;
-        match begin(files, snapshot).await? {
-            Some(begun) => store(files, begun, snapshot, &mut stream, COPY_PAUSE).await,
+        let part = Part::whole(answer::<SnapshotFile>(&mut stream).await.map_err(failed)?);
+        match begin(files, part).await? {
+            Some(begun) => store(files, begun, part, &mut stream, COPY_PAUSE).await,
             None => Ok(()),
         }
     }
@@ -148,62 +152,45 @@ async fn on_disk<T: Send + 'static>(
     spawn_blocking(move || work(&files)).await.expect("work on the disk does not panic")
 }
 
-/// Reads a snapshot slowly, to find damage while other nodes have it.
-async fn check(files: &SnapshotFiles, snapshot: SnapshotFile) {
-    // It may be deleted meanwhile.
-    let Ok((file, inode)) = on_disk(files, move |files| Ok(files.open_on_disk(&snapshot)?)).await else { return };
-    let mut content = Content::new(File::from_std(file), &snapshot);
-    let read = loop {
-        match content.next().await {
-            // A deleted file keeps its space while it is open.
-            Ok(Some(_)) if content.file.metadata().await.is_ok_and(|file| file.nlink() == 0) => return,
-            Ok(Some(_)) => sleep(PIECE_PAUSE).await,
-            Ok(None) => break Ok(()),
-            Err(error) => break Err(error),
-        }
-    };
-    set_aside_if_damaged(read, files, snapshot, inode).await;
-}
-
-/// Has a damaged snapshot replaced: from now on the node lacks it.
-async fn set_aside_if_damaged(
+/// Has a damaged file replaced: from now on the node lacks its snapshot.
+pub(super) async fn set_aside_if_damaged(
     read: Result<(), TransferError>,
     files: &SnapshotFiles,
-    snapshot: SnapshotFile,
+    path: PathBuf,
     inode: u64,
 ) {
     if let Err(error) = read {
-        let path = files.path(&snapshot);
         tracing::error!(error = &error as &dyn std::error::Error, "{} cannot be used any more", path.display());
         // If this fails, the next one who reads it finds the damage again.
-        let _ = on_disk(files, move |files| Ok(files.set_aside(&snapshot, inode)?)).await;
+        let _ = on_disk(files, move |files| Ok(files.set_aside(&path, inode)?)).await;
     }
 }
 
-/// Creates the file of a snapshot. `None`: the node has the snapshot, on stable storage.
-async fn begin(files: &SnapshotFiles, snapshot: SnapshotFile) -> Result<Option<(Unfinished, fs::File)>, Refusal> {
-    let work = move |files: &SnapshotFiles| match files.find(snapshot.record.entry) {
-        // Another connection, or an earlier process, may have given it its name just now.
-        Ok(_) => Ok(files.sync().map(|()| None)?),
-        Err(Refusal::Missing(_)) => files.begin(&snapshot).map(Some),
-        Err(refusal) => Err(refusal),
+/// Creates the file of a part. `None`: the node has the snapshot, on stable storage.
+async fn begin(files: &SnapshotFiles, part: Part) -> Result<Option<(Unfinished, fs::File)>, Refusal> {
+    let work = move |files: &SnapshotFiles| {
+        if files.list()?.iter().any(|snapshot| snapshot.record.entry == part.snapshot.record.entry) {
+            // Another connection, or an earlier process, may have given it its name just now.
+            return Ok(files.sync().map(|()| None)?);
+        }
+        files.begin(&part).map(Some)
     };
     on_disk(files, work).await
 }
 
-/// Receives the content of a snapshot, with a `pause` after each piece.
+/// Receives the content of a part, with a `pause` after each piece.
 async fn store(
     files: &SnapshotFiles,
     (unfinished, file): (Unfinished, fs::File),
-    snapshot: SnapshotFile,
+    part: Part,
     reader: &mut (impl AsyncRead + Unpin),
     pause: Duration,
 ) -> Result<(), Refusal> {
-    let received = receive(reader, &snapshot, File::from_std(file), pause, true).await;
+    let received = receive(reader, &part, File::from_std(file), pause, true).await;
     // Removing the file after an error waits for the disk too.
     let finish = move |files: &SnapshotFiles| {
         received?;
-        Ok(files.finish(unfinished, &snapshot)?)
+        files.finish(unfinished, &part)
     };
     on_disk(files, finish).await
 }

@@ -2,8 +2,8 @@
 //! a simulated world.
 //!
 //! Nothing that was released is missing after a recovery, or has another content. A host releases nothing that the next
-//! recovery has not found. Whoever reads what is durable finds what is released then or later. When the faults are
-//! over, a host goes on, and no node has a damaged entry.
+//! recovery has not found. Whoever reads what is durable finds what is released then or later. No snapshot is ahead
+//! of a later log. When the faults are over, a host goes on, and no node has a damaged entry.
 //!
 //! `LOCKSTEP_SEED=N` runs one schedule and prints it. `LOCKSTEP_SEEDS=N` sets the number of schedules.
 
@@ -64,6 +64,7 @@ fn hundreds_of_schedules_lose_nothing() {
         "a snapshot covers old entries",
         "a reader has to begin with a snapshot",
         "a node copies a snapshot",
+        "a host stores its own snapshot",
         "a change of nodes ends",
         "a change of nodes is taken back",
     ] {
@@ -94,6 +95,9 @@ fn every_injected_bug_is_found() {
         InjectedBug::ReplaceAtOnce,
         InjectedBug::ReplaceWithoutSnapshot,
         InjectedBug::IgnoreEpoch,
+        InjectedBug::SnapshotAtOnce,
+        InjectedBug::SnapshotWithoutNextEntry,
+        InjectedBug::CountSpare,
     ] {
         let is_loss = |broken: &Broken| !matches!(broken, Broken::NoProgress | Broken::NotRepaired);
         // The rarest ones need hundreds of schedules. Their search begins where they were found last.

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,7 +14,9 @@ use lockstep_store::machine_log::archive::{Archive, ArchiveError};
 use lockstep_store::machine_log::catalogue::CreateError;
 use lockstep_store::machine_log::client::{LogAccess, LogState, MachineLog};
 use lockstep_store::machine_log::repair::{RepairError, lost_nodes};
-use lockstep_store::machine_log::snapshots::{Refusal, SnapshotError, SnapshotFile, SnapshotRecord, SnapshotRequest};
+use lockstep_store::machine_log::snapshots::{
+    Refusal, Series, SnapshotError, SnapshotFile, SnapshotRecord, SnapshotRequest,
+};
 use lockstep_store::machine_log::writer::Settings;
 use lockstep_store::wire::{self, Caller};
 use tempfile::TempDir;
@@ -58,6 +61,22 @@ impl Machine {
         fs::write(&path, Self::content(entry)).unwrap();
         let record = SnapshotRecord { entry, batch: entry, skip_bytes: 7, wall_ns: entry * 1000, bytes: 0 };
         self.runtime.block_on(self.access.store_snapshot(record, &path))
+    }
+
+    /// Stores the next snapshot of a series. Each one keeps the first half of what the one before has added.
+    fn continue_series(&self, series: Series, entry: u64) -> Result<Series, SnapshotError> {
+        let path = self.files.path().join("increment");
+        fs::write(&path, Self::content(entry)).unwrap();
+        let record = SnapshotRecord { entry, batch: entry, skip_bytes: 7, wall_ns: entry * 1000, bytes: 0 };
+        self.runtime.block_on(series.store(&self.access, record, &path, BYTES as u64 / 2))
+    }
+
+    /// Whether the last snapshot of such a series is right.
+    fn fetch_series(&self, entries: &[u64]) -> Result<bool, SnapshotError> {
+        let (path, (last, earlier)) = (self.files.path().join("fetched"), entries.split_last().unwrap());
+        self.runtime.block_on(self.access.fetch_snapshot(*last, &path))?;
+        let shared = earlier.iter().flat_map(|entry| Self::content(*entry).into_iter().take(BYTES / 2));
+        Ok(fs::read(path).unwrap().into_iter().eq(shared.chain(Self::content(*last))))
     }
 
     /// Whether a fetched snapshot is right.
@@ -196,6 +215,64 @@ fn snapshots_survive_the_loss_of_a_node_and_reach_it_when_it_is_back() {
     assert_eq!(machine.list(), [10, 30, 40]);
     assert!(matches!(machine.fetch(20), Err(SnapshotError::Missing { entry: 20, .. })));
     assert!(machine.store.nodes.iter().all(|node| machine.files(node).len() == 3));
+}
+
+#[test]
+fn an_increment_keeps_its_bases_until_it_is_deleted_too() {
+    let machine = Machine::start();
+    [10, 20, 30]
+        .into_iter()
+        .try_fold(Series::default(), |series, entry| machine.continue_series(series, entry))
+        .unwrap();
+    assert!(machine.fetch_series(&[10]).unwrap() && machine.fetch_series(&[10, 20]).unwrap());
+    let delete = |entry| machine.runtime.block_on(machine.access.delete_snapshot(entry)).unwrap();
+    [10, 20].into_iter().for_each(delete);
+    assert!(matches!(machine.fetch_series(&[10, 20]), Err(SnapshotError::Missing { entry: 20, .. })));
+    assert!(machine.fetch_series(&[10, 20, 30]).unwrap());
+    delete(30);
+    machine.until("no file is left", || machine.store.nodes.iter().all(|node| machine.files(node).is_empty()));
+}
+
+#[test]
+fn an_increment_counts_only_on_nodes_that_have_its_base() {
+    let mut machine = Machine::start();
+    machine.store.nodes[0].kill();
+    let series = machine.continue_series(Series::default(), 10).unwrap();
+    machine.store.nodes[1].kill();
+    machine.restart(0);
+    let error = machine.continue_series(series, 20).err().unwrap();
+    assert!(matches!(error, SnapshotError::TooFew { done: 1, .. }), "{}", text(&error));
+}
+
+#[test]
+fn a_node_that_has_missed_a_base_or_damaged_it_catches_up_with_the_series() {
+    let mut machine = Machine::start();
+    machine.store.nodes[0].kill();
+    let (mut series, mut entries) = (machine.continue_series(Series::default(), 1).ok(), vec![1]);
+    machine.restart(0);
+    let mut continue_until_all_take_increments = |machine: &Machine| {
+        machine.until("all nodes take the increments", || {
+            let entry = entries.len() as u64 + 1;
+            series = Some(machine.continue_series(series.take().unwrap(), entry).unwrap());
+            entries.push(entry);
+            assert!(machine.fetch_series(&entries).unwrap());
+            let is_newest = |path: &PathBuf| {
+                let name = path.file_name().unwrap().to_str().unwrap();
+                name.ends_with(".increment") && name.split('-').next().unwrap().parse() == Ok(entry)
+            };
+            let is_intact = |path: &PathBuf| fs::read(path).is_ok_and(|content| !content.starts_with(b"damage"));
+            let is_in_step = |files: Vec<PathBuf>| {
+                let mut bases = files.iter().filter(|path| path.extension().unwrap() == "snapshot");
+                files.iter().any(is_newest) && bases.all(is_intact)
+            };
+            machine.store.nodes.iter().all(|node| is_in_step(machine.files(node)))
+        });
+    };
+    continue_until_all_take_increments(&machine);
+    let files = machine.files(&machine.store.nodes[1]);
+    let base = files.iter().find(|path| path.extension().unwrap() == "snapshot").unwrap();
+    fs::File::options().write(true).open(base).unwrap().write_all_at(b"damage", 0).unwrap();
+    continue_until_all_take_increments(&machine);
 }
 
 #[test]

@@ -25,6 +25,8 @@ pub struct Host {
     /// Entries that this host has released.
     pub released: u64,
     pub is_stalled: bool,
+    /// It has taken a snapshot before this entry, and has not stored it yet.
+    pub taken: Option<u64>,
 }
 
 impl Host {

@@ -17,6 +17,8 @@ pub enum Broken {
     ReleasedAfterRecovery,
     /// A read quorum has no snapshot from which the machine can be made.
     NoSnapshot,
+    /// A recovered log lacks the entry after a host's snapshot, whose machine has run up to that entry.
+    SnapshotAhead,
     /// After the end of the faults no host could go on.
     NoProgress,
     /// After the end of the faults a node still has a damaged entry.
@@ -47,4 +49,10 @@ pub enum InjectedBug {
     ReplaceWithoutSnapshot,
     /// The arbiter sets whatever configuration it is sent, in whatever epoch.
     IgnoreEpoch,
+    /// A host stores its snapshot when it has taken it.
+    SnapshotAtOnce,
+    /// A host stores its snapshot when the entries before it are durable.
+    SnapshotWithoutNextEntry,
+    /// A writer takes a node's acknowledgement for that of a spare too.
+    CountSpare,
 }

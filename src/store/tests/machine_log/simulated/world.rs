@@ -81,6 +81,8 @@ pub struct World {
     recovered: BTreeMap<u64, u64>,
     /// The content of all entries before the newest snapshot. The machines say who has it.
     snapshot: Vec<u64>,
+    /// The entry after each snapshot that a host has made, and the host's generation.
+    snapshots_by_hosts: Vec<(u64, u64)>,
     /// Somebody who makes snapshots reads what is durable, like a host of generation 0.
     follower: Reader,
     followed: Vec<u64>,
@@ -125,6 +127,7 @@ impl World {
             told_by: vec![],
             recovered: BTreeMap::new(),
             snapshot: vec![],
+            snapshots_by_hosts: vec![],
             told_at_heal: 0,
             broken: BTreeMap::new(),
             facts: BTreeMap::new(),
@@ -405,7 +408,10 @@ impl World {
         {
             log.history = Generations::default().continued(0, 0, 1);
         }
-        if self.plant == InjectedBug::ReadTooFew && matches!(reply.body, ReplyBody::Sealed(_)) {
+        if matches!(
+            (self.plant, &reply.body),
+            (InjectedBug::ReadTooFew, ReplyBody::Sealed(_)) | (InjectedBug::CountSpare, ReplyBody::Stored { .. })
+        ) {
             // The same reply counts for another node, too.
             let other = self.configuration.members().map(|member| member.node).find(|other| *other != from);
             self.receive(host, other.unwrap(), reply.clone());
@@ -431,8 +437,12 @@ impl World {
         let content: Vec<u64> = (0..count).map(|_| self.random.next_u64()).collect();
         let host = self.hosts.get_mut(&generation).unwrap();
         if host.is_live() && !host.is_stalled {
+            if self.random.one_in(60) {
+                host.taken.get_or_insert(host.log.len() as u64);
+            }
             let batch = host.append(content.into_iter());
-            let snapshot = self.random.one_in(60).then(|| self.hosts[&generation].durable);
+            // A node that replays the log has only what is durable.
+            let snapshot = self.random.one_in(120).then(|| self.hosts[&generation].durable);
             self.tell_host(generation, |role, now, out| {
                 if let Role::Writing(writer, _) = role {
                     writer.on(now, writer::Input::Appended(batch), &mut out.writer);
@@ -441,6 +451,7 @@ impl World {
             if let Some(start) = snapshot {
                 self.take_snapshot(generation, start);
             }
+            self.store_own_snapshot(generation);
             self.release(generation);
         }
         let delay = self.random.range(MS / 2, 12 * MS);

@@ -26,6 +26,7 @@ impl World {
             durable: 0,
             released: 0,
             is_stalled: false,
+            taken: None,
         };
         self.hosts.insert(generation, host);
         self.tell_host(generation, |role, now, out| {
@@ -110,6 +111,8 @@ impl World {
         // A host that was paused may find an old end after others have gone on. It makes nothing durable.
         let earlier = self.told_by.iter().rposition(|by| *by < generation).map_or(0, |last| last as u64 + 1);
         self.expect(earlier <= log.end, Broken::Lost);
+        let is_continued = |(entry, by): &(u64, u64)| *by >= generation || *entry < log.end;
+        self.expect(self.snapshots_by_hosts.iter().all(is_continued), Broken::SnapshotAhead);
         self.recovered.insert(generation, log.end);
         let settings = Settings { window_bytes: 400, kept_bytes: 600, retry_ns: RETRY };
         // What it reads follows from the snapshot: see below.

@@ -3,9 +3,26 @@
 use super::World;
 use crate::simulated::host::Role;
 use crate::simulated::{Broken, InjectedBug};
+use lockstep_store::machine_log::client::Progress;
 use lockstep_store::machine_log::{NodeId, writer};
 
 impl World {
+    /// A host stores the snapshot that it has taken of its running machine, if it may.
+    pub(super) fn store_own_snapshot(&mut self, generation: u64) {
+        let (plant, host) = (self.plant, self.host(generation));
+        let progress = Progress { durable: Some(host.durable), ..Progress::default() };
+        let allowed = host.taken.take_if(|entry| match plant {
+            InjectedBug::SnapshotAtOnce => true,
+            InjectedBug::SnapshotWithoutNextEntry => *entry <= host.durable,
+            _ => progress.allows_snapshot(*entry),
+        });
+        if let Some(entry) = allowed {
+            self.fact("a host stores its own snapshot");
+            self.snapshots_by_hosts.push((entry, generation));
+            self.take_snapshot(generation, entry);
+        }
+    }
+
     /// Some nodes store a snapshot of the machine before entry `start`. If a write quorum has it, older entries may go.
     pub(super) fn take_snapshot(&mut self, generation: u64, start: u64) {
         let log = &self.hosts[&generation].log[..start as usize];

@@ -1,0 +1,190 @@
+//! Makes the snapshots of a machine that runs on this host, and stores them with its log.
+//!
+//! A snapshot is due when the guest has computed for some time, because a restore takes about as long to replay that.
+//! So an idle guest gets almost none. Most snapshots are increments, with only the pages that have changed.
+
+use std::convert::Infallible;
+use std::fs::File;
+use std::io::{self, Seek};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use lockstep_machine::log::file::LogWriter;
+use lockstep_machine::machine::pages::{DirtyLog, RestingLog};
+use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_machine::os::priority::set_ordinary_priority;
+use lockstep_machine::os::task::Runtime;
+use lockstep_store::machine_log::client::{LogAccess, MachineLog, Progress};
+use lockstep_store::machine_log::snapshots::{ANNOUNCEMENT_PAUSE, Series, SnapshotRecord};
+use lockstep_store::space::ScratchWriter;
+use tempfile::NamedTempFile;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep};
+
+use crate::host::outgoing::{Outgoing, Place};
+use crate::migration::VmHandle;
+use crate::migration::precopy::{self, CopyError, Destination, Still};
+
+/// The guest is paused for the last pages when at most this many bytes are left.
+const FEW_BYTES: u64 = 1 << 20;
+/// The guest computes at least so many times as long as its last snapshot took.
+const REST_FACTOR: u32 = 4;
+/// No snapshot counts as longer for that.
+const LONGEST_SNAPSHOT: Duration = Duration::from_secs(30);
+/// The shortest time between two looks at what the guest has computed.
+const LOOK_PAUSE: Duration = Duration::from_millis(100);
+
+/// The thread that makes the snapshots. It ends when this is dropped.
+pub(in crate::host) struct SnapshotThread {
+    _alive: watch::Sender<()>,
+}
+
+impl SnapshotThread {
+    /// Starts it for the machine that logs to `outgoing`. A snapshot is due when its guest has computed for `after`.
+    pub fn start(vm: VmHandle, outgoing: Arc<Outgoing>, log: &MachineLog, after: Duration) -> io::Result<Self> {
+        let (alive, mut dropped) = watch::channel(());
+        let (access, progress) = (log.access().clone(), log.progress());
+        let mut maker = Maker { vm, outgoing, access, progress, dropped: dropped.clone(), previous: None };
+        std::thread::Builder::new().name("snapshots".into()).spawn(move || {
+            set_ordinary_priority();
+            let work = async {
+                tokio::select! {
+                    biased;
+                    _ = dropped.changed() => {}
+                    never = maker.run(after) => match never {},
+                }
+            };
+            match Runtime::single_threaded() {
+                Ok(runtime) => runtime.block_on(work),
+                Err(error) => tracing::warn!(%error, "this host makes no snapshots"),
+            }
+        })?;
+        Ok(SnapshotThread { _alive: alive })
+    }
+}
+
+struct Maker {
+    vm: VmHandle,
+    outgoing: Arc<Outgoing>,
+    access: LogAccess,
+    progress: watch::Receiver<Progress>,
+    dropped: watch::Receiver<()>,
+    /// The snapshots so far, and what has changed since the last one.
+    previous: Option<(Series, RestingLog)>,
+}
+
+/// A snapshot, or an increment, in a file of this host.
+struct Taken {
+    file: NamedTempFile,
+    /// The bytes of the file that are memory. The other state follows.
+    memory_bytes: u64,
+    entry: u64,
+    wall_ns: u64,
+    place: oneshot::Receiver<Place>,
+    changes: RestingLog,
+}
+
+impl Maker {
+    /// How long the guest has computed on this host.
+    fn work(&self) -> Duration {
+        Duration::from_nanos(self.vm.events.now_ns().saturating_sub(self.vm.events.idle_ns()))
+    }
+
+    async fn run(&mut self, after: Duration) -> Infallible {
+        // The host before this one may have been close to its next snapshot.
+        let mut due = self.work() + after / 2;
+        let (mut announced_at, mut problem) = (None::<Instant>, None);
+        loop {
+            // Without announcements, the nodes make the snapshots that this host cannot make.
+            if problem.is_none() && announced_at.is_none_or(|at| at.elapsed() >= ANNOUNCEMENT_PAUSE) {
+                announced_at = self.access.announce_snapshots().await.ok().map(|()| Instant::now());
+            }
+            let left = due.saturating_sub(self.work());
+            if !left.is_zero() {
+                sleep(left.clamp(LOOK_PAUSE, ANNOUNCEMENT_PAUSE)).await;
+                continue;
+            }
+            let (began, work, is_increment) = (Instant::now(), self.work(), self.previous.is_some());
+            let failed = self.make().await.err().map(|error| format!("{error:#}"));
+            if is_increment && let Some(text) = &failed {
+                tracing::debug!("no increment, so the next snapshot is whole: {text}");
+                continue;
+            }
+            // The same problem may last for hours.
+            if let Some(text) = failed.as_ref().filter(|_| failed != problem && !self.vm.events.ended()) {
+                tracing::warn!("no new snapshot: {text}");
+            }
+            // Waiting for sick nodes must not put off the next attempt for long.
+            let rest = after.max(began.elapsed().min(LONGEST_SNAPSHOT) * REST_FACTOR);
+            (problem, due) = (failed, work.saturating_add(rest));
+        }
+    }
+
+    async fn make(&mut self) -> anyhow::Result<()> {
+        let previous = self.previous.take().filter(|(series, _)| !series.is_long());
+        let (series, changes) = previous.and_then(|(series, changes)| Some((series, changes.resume()?))).unzip();
+        let Taken { file, memory_bytes, entry, wall_ns, place, changes } = self.take(changes)?;
+        let Place { batch, skip_bytes } = place.await.context("the log has ended")?;
+        self.progress
+            .wait_for(|progress| progress.allows_snapshot(entry))
+            .await
+            .context("another host writes the log")?;
+        let record = SnapshotRecord { entry, batch, skip_bytes, wall_ns, bytes: 0 };
+        let series = series.unwrap_or_default().store(&self.access, record, file.path(), memory_bytes).await?;
+        self.previous = Some((series, changes));
+        Ok(())
+    }
+
+    /// Writes a snapshot to a file. With `changes`, that is only what continues the memory of the last one.
+    fn take(&self, changes: Option<DirtyLog>) -> anyhow::Result<Taken> {
+        let file = NamedTempFile::new()?;
+        let mut position: &File = file.as_file();
+        let mut log = LogWriter::from_state(ScratchWriter::new(position.try_clone()?), &self.vm.boot)?;
+        let outgoing = self.outgoing.clone();
+        let at_stop =
+            move |still: Still<'_>| Ok::<_, CopyError>((still.take()?, wall_clock_ns(), outgoing.locate_next()));
+        let mut rounds = Rounds { log: &mut log, dropped: &self.dropped, left_before: u64::MAX };
+        let (last, changes) = match changes {
+            None => precopy::copy(&self.vm, None, &mut rounds, at_stop)?,
+            Some(changes) => {
+                // The first snapshot of the series has the log's head.
+                position.rewind()?;
+                precopy::copy_changes(&self.vm, changes, &mut rounds, at_stop)?
+            }
+        };
+        let (last, wall_ns, place) = last?;
+        last.chunks.iter().try_for_each(|chunk| log.put_chunk(chunk, 0))?;
+        let memory_bytes = position.stream_position()?;
+        log.put_state(&last.state.to_bytes(), &last.state.position, 0)?;
+        log.close()?;
+        // Not to 0 before the first write: ext4 would then write the file to the disk when it is closed.
+        let end = position.stream_position()?;
+        position.set_len(end)?;
+        Ok(Taken { file, memory_bytes, entry: last.state.position.entries(), wall_ns, place, changes: changes.rest() })
+    }
+}
+
+/// Writes the memory while the guest runs, in as many rounds as make its pause shorter.
+struct Rounds<'a> {
+    log: &'a mut LogWriter<ScratchWriter>,
+    dropped: &'a watch::Receiver<()>,
+    /// The bytes of the last round.
+    left_before: u64,
+}
+
+impl Destination for Rounds<'_> {
+    fn runs_on(&mut self, rounds: u32, left_bytes: u64) -> bool {
+        let shrinks = left_bytes < std::mem::replace(&mut self.left_before, left_bytes) / 4 * 3;
+        rounds == 0 || (shrinks && left_bytes > FEW_BYTES)
+    }
+
+    fn compresses(&self) -> bool {
+        true
+    }
+
+    fn send(&mut self, chunk: Vec<u8>) -> Result<(), CopyError> {
+        self.dropped.has_changed().map_err(|_| CopyError::Unwanted)?;
+        Ok(self.log.put_chunk(&chunk, 0)?)
+    }
+}
