@@ -157,16 +157,15 @@ fn snapshots(bench: &Bench) -> anyhow::Result<Row> {
     let (mut busy, mut quiet) = (Vec::new(), Vec::new());
     for sample in 1..=samples {
         bench.say(format!("{NAME}: snapshots, {sample} of {samples}"));
-        for (every, seconds) in [(2, &mut busy), (0, &mut quiet)] {
-            // These nodes end with the measurement. Otherwise they would still replay during the next one.
-            let store = &store(&format!("--snapshot-every {every}"))?;
-            let guest = words(&format!("--replace --guest compute -- {rounds} hz=100"));
+        for (after, seconds) in [("2s", &mut busy), ("0", &mut quiet)] {
+            let store = &store("--snapshot-every 0")?;
+            let guest = words(&format!("--replace --snapshot-after {after} --guest compute -- {rounds} hz=100"));
             seconds.push(bench.block_on(computes(logged(store, guest)?.alone()?))?);
         }
     }
     let (busy, quiet) = (median(&busy), median(&quiet));
     let note = format!("a snapshot every 2 s; {busy:.2} s with them, {quiet:.2} s without (medians of {samples})");
-    let row = Row::new(NAME, "compute while storage nodes make snapshots / without", quiet / busy, "");
+    let row = Row::new(NAME, "compute with snapshots / without", quiet / busy, "");
     Ok(row.target(Target::AtLeast(0.98)).note(note))
 }
 

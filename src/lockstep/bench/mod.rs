@@ -9,6 +9,7 @@ mod alone;
 mod arbiter;
 mod basics;
 mod checkpoint;
+mod cluster;
 mod codec;
 mod compile;
 mod compute;
@@ -59,6 +60,31 @@ pub struct Measurement {
 
 /// All measurements, in the order of the table.
 pub const MEASUREMENTS: &[Measurement] = &[
+    Measurement {
+        name: cluster::speed::NAME,
+        about: "PostgreSQL and Redis in the README's cluster, in a guest alone, and natively (only if named; needs root, \
+                postgresql and redis-server)",
+        by_name_only: true,
+        run: cluster::speed::run,
+    },
+    Measurement {
+        name: cluster::speed::SLOW_DISK,
+        about: "PostgreSQL with flushes that take 2 ms longer (only if named; needs root, postgresql and strace)",
+        by_name_only: true,
+        run: cluster::speed::with_slow_disk,
+    },
+    Measurement {
+        name: cluster::idle::NAME,
+        about: "what that cluster uses when it is idle (only if named; needs root and postgresql)",
+        by_name_only: true,
+        run: cluster::idle::run,
+    },
+    Measurement {
+        name: cluster::restore::NAME,
+        about: "its PostgreSQL after the loss of all hosts under load (only if named; needs root and postgresql)",
+        by_name_only: true,
+        run: cluster::restore::run,
+    },
     Measurement {
         name: compute::NAME,
         about: "compute in an unprotected guest and natively",

@@ -28,7 +28,7 @@ const CLIENTS: &str = "8";
 const BRANCHES: &str = "5";
 
 /// The directory of PostgreSQL's programs, which is not in `PATH` on Debian.
-fn programs() -> anyhow::Result<PathBuf> {
+pub fn programs() -> anyhow::Result<PathBuf> {
     let versions = Path::new("/usr/lib/postgresql").read_dir().into_iter().flatten().flatten();
     let newest = versions.map(|version| version.path().join("bin")).filter(|bin| bin.join("pgbench").exists()).max();
     newest.context("there is no PostgreSQL, which is measured: install postgresql")
@@ -59,7 +59,11 @@ pub fn prepare(server: &str) -> anyhow::Result<()> {
 
 /// Runs transactions of a kind (`-S`: they only read) for some seconds. Returns their number and their rate per second.
 pub fn transactions(server: &str, kind: &str, seconds: u64) -> anyhow::Result<(f64, f64)> {
-    let said = pgbench(server, &[kind, "-c", CLIENTS, "-T", &seconds.to_string()])?;
+    figures(&pgbench(server, &[kind, "-c", CLIENTS, "-T", &seconds.to_string()])?)
+}
+
+/// The number of transactions that `pgbench` reports, and their rate per second.
+pub fn figures(said: &str) -> anyhow::Result<(f64, f64)> {
     let figure = |name: &str| {
         let rest = said.lines().find_map(|line| line.strip_prefix(name))?;
         rest.split([' ', '/']).next()?.parse::<f64>().ok()

@@ -10,12 +10,14 @@
 //! | [`proxy`] | a simulated cable for TCP connections |
 //! | [`ensemble`] | arbiters, or Debian's ZooKeeper |
 //! | [`agents`] | hosts with agents, and what the cluster's records say about them |
+//! | `cluster` | the cluster that the README's commands make |
 //! | [`store`] | storage nodes |
 //! | [`keys`] | the keys of its hosts |
 //! | [`load`] | clients that put services under load and check the answers |
 #![allow(clippy::disallowed_methods, reason = "this is the outside world, and measures time")]
 
 pub mod agents;
+pub(crate) mod cluster;
 pub mod ensemble;
 pub mod keys;
 pub mod load;

@@ -188,6 +188,11 @@ impl Process {
         String::from_utf8_lossy(&self.stderr.bytes()).lines().map(str::to_owned).collect()
     }
 
+    /// Both its output streams so far.
+    pub(crate) fn printed(&self) -> String {
+        String::from_utf8_lossy(&[self.stdout.bytes(), self.stderr.bytes()].concat()).into_owned()
+    }
+
     /// Waits until `find` returns a value for a line of its standard error. Fails if the process ends without that.
     pub fn hears<T>(&self, what: &str, find: impl Fn(&str) -> Option<T>) -> anyhow::Result<T> {
         let look = || {

@@ -1,0 +1,8 @@
+//! Measures what the README tells users to type: a [cluster](crate::testbed::cluster) of three hosts, a VM with a volume,
+//! and `lockstep forward`.
+
+pub mod idle;
+pub mod restore;
+mod servers;
+pub mod speed;
+mod usage;

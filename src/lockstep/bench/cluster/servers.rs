@@ -1,0 +1,206 @@
+//! Starts the servers that are compared, and puts them under load from the operator's computer.
+
+use std::net::SocketAddr;
+use std::process::Command;
+
+use anyhow::Context;
+
+use crate::bench::postgres::{figures, programs};
+use crate::testbed::cluster::{Cluster, OPERATOR};
+use crate::testbed::eventually;
+use crate::testbed::load::redis::Connection;
+use crate::testbed::load::redis_benchmark;
+use crate::testbed::process::{Process, lockstep};
+use crate::testbed::site::{Visit, guests_address};
+
+/// Each of pgbench's branches has 100,000 accounts.
+const BRANCHES: &str = "8";
+
+/// Runs what follows as PostgreSQL's user.
+const AS_POSTGRES: &str = "setpriv --reuid postgres --regid postgres --clear-groups";
+
+/// A program that is measured.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Service {
+    Postgres,
+    /// With `appendfsync always`.
+    Redis,
+}
+
+impl Service {
+    /// The script that serves at `port`, with its data in `directory`.
+    fn script(self, directory: &str, port: u16) -> anyhow::Result<String> {
+        Ok(match self {
+            Service::Postgres => {
+                let programs = programs()?.display().to_string();
+                format!(
+                    "mkdir {directory}; chown postgres {directory}; cd /
+                     {AS_POSTGRES} {programs}/initdb -D {directory} -A trust >/dev/null
+                     echo host all all all trust >>{directory}/pg_hba.conf
+                     echo host replication all all trust >>{directory}/pg_hba.conf
+                     exec {AS_POSTGRES} {programs}/postgres -D {directory} -k {directory} -h 0.0.0.0 -p {port}"
+                )
+            }
+            Service::Redis => format!(
+                "mkdir {directory}
+                 exec redis-server --port {port} --dir {directory} --protected-mode no --save '' --appendonly yes \
+                 --appendfsync always"
+            ),
+        })
+    }
+
+    /// Makes its root image from this host's files, and returns the path.
+    pub fn image(self, cluster: &Cluster) -> anyhow::Result<String> {
+        let cache = cluster.directory().join(format!("{self:?}"));
+        let programs = match self {
+            Service::Postgres => [programs()?.join("initdb"), "/usr/bin/setpriv".into()].to_vec(),
+            Service::Redis => ["/usr/bin/redis-server".into()].to_vec(),
+        };
+        let mut command = lockstep(["run"]);
+        for program in programs {
+            command.arg("--add").arg(program);
+        }
+        command.args(["--", "/bin/sh", "-c", ":"]).env("XDG_CACHE_HOME", &cache);
+        Process::start("guest that makes the image", command, None)?.succeeds()?;
+        let files = cache.join("lockstep/images").read_dir()?.flatten().map(|entry| entry.path());
+        let image = files.into_iter().find(|path| path.extension().is_some_and(|end| end == "img"));
+        Ok(image.context("`lockstep run` has kept no image")?.display().to_string())
+    }
+}
+
+/// A running server. Its processes end with its cluster.
+pub struct Server {
+    service: Service,
+    /// Where the operator's computer reaches it.
+    address: SocketAddr,
+    processes: Vec<Process>,
+}
+
+impl Server {
+    /// The server as processes of the first host. PostgreSQL has a synchronous standby on the second one.
+    pub fn native(cluster: &Cluster, service: Service, port: u16) -> anyhow::Result<Self> {
+        let directory = format!("/var/lib/native-{port}");
+        let process = cluster.start_on(0, ["sh", "-ec", &service.script(&directory, port)?])?;
+        let mut server = Self::at(cluster, service, (&guests_address(0), port), process)?;
+        if service == Service::Postgres {
+            let (programs, primary) = (programs()?.display().to_string(), guests_address(0));
+            let follow = format!(
+                "mkdir -m 700 {directory}; chown postgres {directory}; cd /
+                 {AS_POSTGRES} {programs}/pg_basebackup -c fast -h {primary} -p {port} -R -D {directory}
+                 exec {AS_POSTGRES} {programs}/postgres -D {directory} -k {directory} -p {port}"
+            );
+            server.processes.push(cluster.start_on(1, ["sh", "-ec", &follow])?);
+            server.ask(cluster, "alter system set synchronous_standby_names = '*'")?;
+            server.ask(cluster, "select pg_reload_conf()")?;
+            let state = || server.ask(cluster, "select sync_state from pg_stat_replication").ok();
+            eventually("the standby follows", || state().filter(|state| state.trim() == "sync"))?;
+        }
+        Ok(server)
+    }
+
+    /// The server in a guest of the first host, with a volume of that host.
+    pub fn alone(cluster: &Cluster, service: Service, image: &str, port: u16) -> anyhow::Result<Self> {
+        let options = format!("run -p {port}:{port} -v alone-{port}:/data --root {image} -- /bin/sh -ec");
+        let process = cluster.lockstep(0, options.split(' ').chain([&*service.script("/data/own", port)?]))?;
+        Self::at(cluster, service, (&guests_address(0), port), process)
+    }
+
+    /// The server as the README protects it, with more `options`. It is reached through `lockstep forward`.
+    pub fn protected(
+        cluster: &Cluster,
+        service: Service,
+        image: &str,
+        port: u16,
+        options: &str,
+    ) -> anyhow::Result<Self> {
+        let protect = format!("protect vm-{port} -p {port}:{port} -v data-{port}:/data --root {image} {options} --");
+        let words = protect.split_whitespace().chain(["/bin/sh", "-ec"]);
+        cluster.lockstep(0, words.chain([&*service.script("/data/own", port)?]))?.succeeds()?;
+        let forward = cluster.lockstep(OPERATOR, format!("forward vm-{port} {port}").split(' '))?;
+        Self::at(cluster, service, ("127.0.0.1", port), forward)
+    }
+
+    fn at(cluster: &Cluster, service: Service, (ip, port): (&str, u16), process: Process) -> anyhow::Result<Self> {
+        let server = Server { service, address: SocketAddr::new(ip.parse()?, port), processes: vec![process] };
+        eventually(&format!("{service:?} answers"), || server.answers(cluster).then_some(()))
+            .with_context(|| server.processes[0].printed())?;
+        Ok(server)
+    }
+
+    /// Whether it answers a request.
+    pub fn answers(&self, cluster: &Cluster) -> bool {
+        match self.service {
+            Service::Postgres => self.ask(cluster, "select 1").is_ok(),
+            Service::Redis => {
+                let ask = || Connection::open(self.address)?.number("none");
+                cluster.network(OPERATOR).within(ask).is_ok_and(|answer| answer.is_ok())
+            }
+        }
+    }
+
+    /// Runs a client of PostgreSQL, and returns its output.
+    fn client(&self, cluster: &Cluster, program: &str, options: &[&str]) -> anyhow::Result<String> {
+        let mut command = Command::new(programs()?.join(program));
+        command.args(["-h", &self.address.ip().to_string(), "-p", &self.address.port().to_string(), "-U", "postgres"]);
+        command.args(options).arg("postgres");
+        Process::start(program, command, Some(&cluster.network(OPERATOR)))?.succeeds()
+    }
+
+    fn ask(&self, cluster: &Cluster, statement: &str) -> anyhow::Result<String> {
+        self.client(cluster, "psql", &["--no-psqlrc", "--tuples-only", "--command", statement])
+    }
+
+    /// Fills PostgreSQL with pgbench's tables.
+    pub fn fill(self, cluster: &Cluster) -> anyhow::Result<Self> {
+        if self.service == Service::Postgres {
+            self.client(cluster, "pgbench", &["-i", "-q", "-s", BRANCHES])?;
+        }
+        Ok(self)
+    }
+
+    /// Runs a load for about so many seconds. Returns the number of its transactions, and their rate per second.
+    pub fn serve(&self, cluster: &Cluster, load: Load, seconds: u64) -> anyhow::Result<(f64, f64)> {
+        match self.service {
+            Service::Postgres => {
+                let kind = if load.writes { "--builtin=tpcb-like" } else { "--select-only" };
+                let (clients, seconds) = (load.clients.to_string(), seconds.to_string());
+                figures(&self.client(cluster, "pgbench", &["-n", kind, "-c", &clients, "-T", &seconds])?)
+            }
+            Service::Redis => {
+                let _visit = Visit::to(&cluster.network(OPERATOR))?;
+                let (test, requests) = (if load.writes { "set" } else { "get" }, 2000 * seconds as usize);
+                let rates = redis_benchmark::measure(self.address, test, load.clients, 1, requests)?;
+                Ok((requests as f64, rates[0].1))
+            }
+        }
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        // The children of a server keep its output open, and the end of its `Process` would wait for that.
+        for process in &self.processes {
+            let _ = nix::sys::signal::killpg(process.pid(), nix::sys::signal::Signal::SIGKILL);
+        }
+    }
+}
+
+/// What the clients do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Load {
+    pub writes: bool,
+    pub clients: usize,
+}
+
+impl Load {
+    /// The load for which the targets are set.
+    pub const WRITES: Load = Load { writes: true, clients: 8 };
+    pub const READS: Load = Load { writes: false, clients: 8 };
+}
+
+impl std::fmt::Display for Load {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (kind, plural) = (if self.writes { "writes" } else { "reads" }, if self.clients == 1 { "" } else { "s" });
+        write!(f, "{kind}, {} client{plural}", self.clients)
+    }
+}

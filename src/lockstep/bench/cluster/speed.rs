@@ -1,0 +1,136 @@
+//! Compares databases in the cluster, with and without a machine log, with the same guest alone and with what users
+//! would run instead: the database itself, PostgreSQL with a synchronous standby.
+
+use super::servers::{Load, Server, Service};
+use super::usage::Usage;
+use crate::bench::Bench;
+use crate::bench::report::{Row, Target};
+use crate::bench::statistics::median;
+use crate::testbed::cluster::Cluster;
+
+pub const NAME: &str = "cluster";
+pub const SLOW_DISK: &str = "cluster-slow-disk";
+
+/// One sample: transactions a second, and what each of them uses.
+type Sample = (f64, Usage);
+
+/// The samples of one server under one load.
+#[derive(Default)]
+struct Samples(Vec<Sample>);
+
+impl Samples {
+    fn median(&self, figure: impl Fn(&Usage) -> f64) -> f64 {
+        median(&self.0.iter().map(|(_, usage)| figure(usage)).collect::<Vec<_>>())
+    }
+
+    fn rate(&self) -> f64 {
+        median(&self.0.iter().map(|(rate, _)| *rate).collect::<Vec<_>>())
+    }
+
+    /// The processor time of the hosts for a transaction, the busiest first, and that of `forward`.
+    fn cpu(&self) -> String {
+        let mut hosts = [0, 1, 2].map(|host| self.median(|usage| usage.cpu_ms[host]));
+        hosts.sort_by(|one, other| other.total_cmp(one));
+        let ([first, second, third], forward) = (hosts, self.median(Usage::forward_ms));
+        format!("hosts {first:.2}, {second:.2} and {third:.2} ms, `forward` {forward:.2} ms")
+    }
+}
+
+/// The servers that are compared: native, a guest alone, the cluster, and the cluster without a log.
+struct Candidates([Server; 4]);
+
+impl Candidates {
+    fn start(bench: &Bench, cluster: &Cluster, service: Service, port: u16) -> anyhow::Result<Self> {
+        bench.say(format!("{NAME}: {service:?} starts four times"));
+        let image = service.image(cluster)?;
+        Ok(Candidates([
+            Server::native(cluster, service, port)?.fill(cluster)?,
+            Server::alone(cluster, service, &image, port + 1)?.fill(cluster)?,
+            Server::protected(cluster, service, &image, port + 2, "")?.fill(cluster)?,
+            Server::protected(cluster, service, &image, port + 3, "--log-quorum none")?.fill(cluster)?,
+        ]))
+    }
+
+    /// Measures them in turn, several times. A server's first load only warms it up.
+    fn measure(&self, bench: &Bench, cluster: &Cluster, load: Load) -> anyhow::Result<[Samples; 4]> {
+        let (times, seconds) = if load.clients == 1 { (bench.size(1, 3), 3) } else { bench.size((3, 3), (5, 5)) };
+        let mut all = <[Samples; 4]>::default();
+        for time in 0..=times {
+            bench.say(format!("{NAME}: {load}, {time} of {times}"));
+            for (server, samples) in self.0.iter().zip(&mut all) {
+                // A signal ends the measurement here.
+                bench.block_on(std::future::ready(()));
+                let seconds = if time == 0 { 1 } else { seconds };
+                let (usage, (count, rate)) = Usage::of(cluster, || server.serve(cluster, load, seconds))?;
+                samples.0.extend((time > 0).then(|| (rate, usage.per(count))));
+            }
+        }
+        Ok(all)
+    }
+}
+
+/// The rates of all candidates, for a note.
+fn rates(all: &[Samples; 4]) -> String {
+    let [native, alone, logged, unlogged] = all.each_ref().map(Samples::rate);
+    format!("a second: native {native:.0}, alone {alone:.0}, cluster {logged:.0}, without a log {unlogged:.0}")
+}
+
+pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
+    let cluster = &Cluster::start(false)?;
+    let postgres = Candidates::start(bench, cluster, Service::Postgres, 5432)?;
+    let mut rows = Vec::new();
+    for load in [Load::WRITES, Load::READS] {
+        let all = postgres.measure(bench, cluster, load)?;
+        let [native, alone, logged, unlogged] = &all;
+        let row = |what: &str, value| Row::new(NAME, format!("  {what}"), value, "");
+        rows.extend([
+            Row::new(NAME, format!("pgbench, {load}: cluster / guest alone"), logged.rate() / alone.rate(), "")
+                .target(Target::AtLeast(0.4))
+                .note(rates(&all)),
+            row("the same without a log", unlogged.rate() / alone.rate()).target(Target::AtLeast(0.55)),
+            row("cluster / native with a synchronous standby", logged.rate() / native.rate()),
+            Row::new(NAME, "  processor time of all hosts for each", logged.median(Usage::hosts_ms), "ms")
+                .note(logged.cpu()),
+            Row::new(NAME, "  the same without a log", unlogged.median(Usage::hosts_ms), "ms").note(format!(
+                "{}; alone {:.2} ms",
+                unlogged.cpu(),
+                alone.median(Usage::hosts_ms)
+            )),
+        ]);
+        if load.writes {
+            let [flushes, kilobytes]: [fn(&Usage) -> f64; 2] =
+                [|usage| usage.flushes, |usage| usage.written_bytes / 1e3];
+            let others = |figure: fn(&Usage) -> f64| {
+                let [native, alone, unlogged] = [native, alone, unlogged].map(|samples| samples.median(figure));
+                format!("native {native:.1}, alone {alone:.1}, without a log {unlogged:.1}")
+            };
+            rows.extend([
+                row("flushes for each", logged.median(flushes)).target(Target::AtMost(8.0)).note(others(flushes)),
+                Row::new(NAME, "  to disks for each", logged.median(kilobytes), "kB")
+                    .target(Target::AtMost(70.0))
+                    .note(others(kilobytes)),
+            ]);
+        }
+    }
+    for load in [Load::WRITES, Load::READS].map(|load| Load { clients: 1, ..load }) {
+        rows.push(comparison(NAME, &format!("pgbench, {load}"), &postgres.measure(bench, cluster, load)?));
+    }
+    let redis = Candidates::start(bench, cluster, Service::Redis, 6379)?.measure(bench, cluster, Load::WRITES)?;
+    rows.push(comparison(NAME, &format!("Redis with `appendfsync always`, {}", Load::WRITES), &redis));
+    Ok(rows)
+}
+
+fn comparison(name: &'static str, what: &str, all @ [_, alone, logged, _]: &[Samples; 4]) -> Row {
+    Row::new(name, format!("{what}: cluster / guest alone"), logged.rate() / alone.rate(), "").note(rates(all))
+}
+
+pub fn with_slow_disk(bench: &Bench) -> anyhow::Result<Vec<Row>> {
+    let cluster = &Cluster::start(true)?;
+    let all = Candidates::start(bench, cluster, Service::Postgres, 5432)?.measure(bench, cluster, Load::WRITES)?;
+    let [native, _, logged, unlogged] = all.each_ref().map(Samples::rate);
+    Ok(vec![
+        comparison(SLOW_DISK, &format!("pgbench, {}", Load::WRITES), &all),
+        Row::new(SLOW_DISK, "  cluster / native with a synchronous standby", logged / native, ""),
+        Row::new(SLOW_DISK, "  the same without a log", unlogged / native, ""),
+    ])
+}

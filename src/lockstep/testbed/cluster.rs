@@ -1,0 +1,143 @@
+//! The cluster that the README's commands make: three hosts and an operator's computer on a [`Site`]. Each has its own
+//! name, `/etc`, `/var/lib` and `/run`. Their data is in the temporary directory, so they share its disk.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::Context;
+use lockstep_image::reference::{MIRROR_VARIABLE, NO_MIRROR};
+use nix::sys::signal::{Signal, kill};
+use tempfile::TempDir;
+
+use super::eventually;
+use super::process::{Process, program};
+use super::site::{NAMES, Namespace, Site, guests_address};
+
+/// The hosts.
+pub const HOSTS: [usize; 3] = [0, 1, 2];
+/// The operator's computer, where the clients are.
+pub const OPERATOR: usize = 3;
+
+/// Sets up a computer, and keeps its namespaces. $1: its directory, $2: its name.
+const BOOT: &str = r#"cd "$1"
+mkdir -p etc work lib home
+mount -t overlay overlay -o "lowerdir=/etc,upperdir=$1/etc,workdir=$1/work" /etc
+mkdir -p /etc/lockstep
+mount -t tmpfs tmpfs /etc/lockstep
+mount --bind lib /var/lib
+mount -t tmpfs tmpfs /run
+echo "$2" >/proc/sys/kernel/hostname
+echo booted >&2
+exec sleep infinity"#;
+
+/// The words with which a command runs as if each flush of its disk took 2 ms longer.
+const SLOW_DISK: &str = "strace --follow-forks --seccomp-bpf --quiet=all --output=/dev/null --signal=none \
+                         --trace=fsync,fdatasync --inject=fsync,fdatasync:delay_exit=2000";
+
+/// See the module.
+pub struct Cluster {
+    daemons: Vec<Process>,
+    /// The processes that keep the computers' namespaces.
+    computers: Vec<Process>,
+    site: Site,
+    /// After the site, whose end ends all processes.
+    directory: TempDir,
+    has_slow_disk: bool,
+}
+
+impl Cluster {
+    /// Makes the cluster, and logs the operator in. `has_slow_disk`: each flush takes 2 ms longer.
+    pub fn start(has_slow_disk: bool) -> anyhow::Result<Self> {
+        // Servers and VMs run as other users.
+        let directory = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir()?;
+        let site = Site::new(HOSTS.len(), 0)?;
+        let mut cluster = Cluster { daemons: Vec::new(), computers: Vec::new(), site, directory, has_slow_disk };
+        for (computer, name) in NAMES.into_iter().chain(["operator"]).enumerate() {
+            let own = cluster.directory().join(computer.to_string());
+            std::fs::create_dir(&own)?;
+            let mut command = Command::new("unshare");
+            command.args(["--mount", "--uts", "sh", "-ec", BOOT, "sh"]).arg(own).arg(name);
+            let process = Process::start(name, command, Some(&cluster.network(computer)))?;
+            process.hears("that it has booted", |line| (line == "booted").then_some(()))?;
+            cluster.computers.push(process);
+        }
+        let first = cluster.lockstep(0, ["cluster", "init", "--address", &guests_address(0)])?;
+        let token = |line: &str| Some(line.split_once("cluster join ")?.1.split(' ').nth(1)?.to_owned());
+        let token = eventually("the cluster has a token", || first.printed().lines().find_map(token))
+            .with_context(|| first.said().join(" / "))?;
+        cluster.daemons.push(first);
+        for host in HOSTS.into_iter().skip(1) {
+            let daemon = cluster.lockstep(host, ["cluster", "join", &guests_address(0), &token])?;
+            eventually("a host joins", || daemon.printed().contains("is in the cluster").then_some(()))
+                .with_context(|| daemon.said().join(" / "))?;
+            cluster.daemons.push(daemon);
+        }
+        cluster.lockstep(OPERATOR, ["cluster", "login", &guests_address(0), &token])?.succeeds()?;
+        Ok(cluster)
+    }
+
+    /// A directory on the computers' disk.
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
+    }
+
+    /// A computer's network.
+    pub fn network(&self, computer: usize) -> Namespace {
+        if computer == OPERATOR { self.site.client() } else { self.site.host(computer) }
+    }
+
+    /// Starts a program on a computer. Like a service, it has a session of its own.
+    pub fn start_on<'a>(&self, computer: usize, words: impl IntoIterator<Item = &'a str>) -> anyhow::Result<Process> {
+        let mut command = Command::new("setsid");
+        command.args(["nsenter", "--mount", "--uts", "--target", &self.computers[computer].pid().to_string()]);
+        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default()).env(MIRROR_VARIABLE, NO_MIRROR);
+        command.env("HOME", self.directory().join(computer.to_string()).join("home"));
+        command.args(SLOW_DISK.split_whitespace().filter(|_| self.has_slow_disk && computer != OPERATOR));
+        let words: Vec<&str> = words.into_iter().collect();
+        command.args(&words);
+        Process::start(&words[..words.len().min(3)].join(" "), command, Some(&self.network(computer)))
+    }
+
+    /// Starts a command of lockstep on a computer.
+    pub fn lockstep<'a>(&self, computer: usize, words: impl IntoIterator<Item = &'a str>) -> anyhow::Result<Process> {
+        let (program, words) = (program().display().to_string(), Vec::from_iter(words));
+        self.start_on(computer, std::iter::once(program.as_str()).chain(words))
+    }
+
+    /// Kills all processes of all hosts, and starts the hosts again.
+    pub fn restart_hosts(&mut self) -> anyhow::Result<()> {
+        let others = |cluster: &Self| {
+            let all = HOSTS.into_iter().flat_map(|host| cluster.network(host).processes());
+            all.filter(|pid| cluster.computers.iter().all(|computer| computer.pid() != *pid)).collect::<Vec<_>>()
+        };
+        let signal_all = |signal| {
+            let processes = others(self);
+            // One may have ended meanwhile.
+            processes.iter().for_each(|pid| _ = kill(*pid, signal));
+            processes.len()
+        };
+        // All are stopped first, so that none sees the end of another one.
+        signal_all(Signal::SIGSTOP);
+        eventually("the hosts' processes end", || (signal_all(Signal::SIGKILL) == 0).then_some(()))?;
+        self.daemons.clear();
+        for host in HOSTS {
+            self.daemons.push(self.lockstep(host, ["cluster", "start", "--foreground"])?);
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        // A daemon's children keep its output open, and its end waits for that.
+        for computer in HOSTS.into_iter().chain([OPERATOR]) {
+            let network = self.network(computer);
+            let _ = eventually("a computer's processes end", || {
+                network.signal(Signal::SIGKILL);
+                network.processes().is_empty().then_some(())
+            });
+        }
+    }
+}
