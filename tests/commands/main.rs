@@ -18,6 +18,7 @@ mod layers;
 mod limits;
 mod manual;
 mod packaging;
+mod power_failures;
 mod predictions;
 mod recovery;
 mod reference;

@@ -192,6 +192,13 @@ impl Computers {
         self.on_router(&format!("/mnt/bin/site crash {computer}"));
     }
 
+    /// The same for several computers at the same moment.
+    pub fn crash_together(&self, computers: &[&str]) {
+        let names = computers.join(" ");
+        println!("{names} lose their power");
+        self.on_router(&format!("printf '%s\\n' {names} | xargs -P 0 -n 1 /mnt/bin/site crash"));
+    }
+
     /// Fills a computer's disk until only so many bytes are free.
     pub fn leave_room(&self, computer: &str, bytes: u64) {
         self.disk(&format!("fill {computer} {bytes}"));
