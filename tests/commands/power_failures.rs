@@ -57,6 +57,8 @@ fn without_a_log_it_boots_with_every_commit() {
     let (rounds, mut random) = plan();
     let computers = &readme::cluster(&program(), "--log-quorum none --restart always");
     let (mut tellers, mut commits) = (Tellers::begin(computers, &mut random), 0);
+    // The image's entry point does not flush the settings that it writes.
+    computers.run("you", "lockstep exec db -- sync");
     for round in 1..=rounds {
         cut_power(computers, &tellers, &mut random);
         let told = tellers.give_up();
@@ -68,7 +70,7 @@ fn without_a_log_it_boots_with_every_commit() {
         commits = stored.iter().sum();
         // The pause before a restart doubles with each loss in a row.
         if round % 4 == 0 {
-            computers.run("you", "lockstep stop db && lockstep protect db");
+            computers.run("you", "lockstep stop db && lockstep protect db --boot-anew");
             assert_eq!(audit(computers), stored);
         }
         tellers = Tellers::resume(computers, &mut random, Duration::ZERO, &stored);

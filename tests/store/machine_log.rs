@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use lockstep::console::status::LogNodeStatus;
+use lockstep::console::status::{LogNodeStatus, Role};
 use lockstep::testbed::pair::words;
 use lockstep::testbed::process::Process;
 use lockstep::testbed::store::{Store, address};
 use serde_json::Value;
-use support::console::reports;
+use support::console::{Console, reports};
 use support::disk_pair::operations;
 use support::load::{Job, Load, kills};
 use support::pair::Setup;
@@ -118,25 +118,63 @@ fn a_copy_starts_from_an_archived_moment() {
     assert!(said.contains("transcript"), "{said}");
 }
 
-/// The disk is a volume of the same nodes. The guest compares it with what it has written.
+/// A guest whose disk is a volume of the same nodes, and which compares it with what it has written.
+fn disk_stress(options: &str) -> Setup {
+    let stress = format!("disk operations=0 report=200 size=8388608 overlap=1 depth=32 seed={}", seed());
+    Setup { options: words(&format!("--disk chain://v {options}")), ..Setup::of(&stress) }
+}
+
+/// Waits until that guest has reached `goal`, and sets the next one.
+fn goes_on(console: &Console, goal: &mut u64) {
+    console.sees("the stress test goes on", |seen| {
+        let text = seen.text();
+        assert!(!text.contains("WRONG") && seen.ended.is_none(), "{text}");
+        text.lines().filter_map(operations).max().filter(|done| done >= goal).map(|done| *goal = done + 400)
+    });
+}
+
 #[test]
 fn a_restored_vm_finds_its_disk_as_it_left_it() {
     let (_turn, mut store) = nodes::start(None, "16M");
     let mut random = Random::new(seed());
-    let stress = format!("disk operations=0 report=200 size=8388608 overlap=1 depth=32 seed={}", seed());
-    let setup = Setup { options: words("--disk chain://v"), ..Setup::of(&stress) };
-    let mut vm = Logged::start(&store, setup, "");
-    let console = vm.console();
-    let mut goal = 400;
+    let mut vm = Logged::start(&store, disk_stress(""), "");
+    let (console, mut goal) = (vm.console(), 400);
     for _ in 0..=kills(3) {
-        console.sees("the stress test goes on", |seen| {
-            let text = seen.text();
-            assert!(!text.contains("WRONG") && seen.ended.is_none(), "{text}");
-            text.lines().filter_map(operations).max().filter(|done| *done >= goal).map(|done| goal = done + 400)
-        });
+        goes_on(&console, &mut goal);
         let node = random.below(3) as usize;
         store.nodes[node].process.kill();
         vm.loses_all(0);
         store.nodes[node].process.restart().unwrap();
     }
+}
+
+/// The nodes make no snapshots. A backup joins while the primary tracks changed pages for its own.
+#[test]
+fn a_vm_is_restored_from_the_increments_that_its_hosts_have_made() {
+    let (_turn, store) = nodes::start_with(None, "16M", "--snapshot-every 0");
+    let mut vm = Logged::start(&store, disk_stress("--snapshot-after 20ms"), "");
+    let (console, mut goal) = (vm.console(), 400);
+    let increments = || {
+        let logs = store.nodes[0].data.join("logs").read_dir().into_iter().flatten().flatten();
+        let files = logs.flat_map(|log| log.path().join("snapshots").read_dir()).flatten().flatten();
+        BTreeSet::from_iter(files.map(|file| file.path()).filter(|path| path.extension() == Some("increment".as_ref())))
+    };
+    let makes_an_increment = || {
+        let known = increments();
+        eventually("there is a new increment", || (!increments().is_subset(&known)).then_some(()));
+    };
+    for round in 0..kills(2) {
+        makes_an_increment();
+        vm.joins();
+        makes_an_increment();
+        if round % 2 == 1 {
+            vm.loses_the_primary();
+            makes_an_increment();
+        }
+        goes_on(&console, &mut goal);
+        vm.loses_all(0);
+        reports(&vm.hosts[0].1, "the end of the restore", |status| (status.role == Role::Unprotected).then_some(()));
+    }
+    goal += 400;
+    goes_on(&console, &mut goal);
 }

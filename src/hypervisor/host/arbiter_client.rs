@@ -369,6 +369,8 @@ mod tests {
         changed: Condvar,
         fails: AtomicBool,
         holds: Mutex<Option<Claim>>,
+        /// The answer to a peek.
+        shows: Mutex<Option<Claim>>,
     }
 
     impl Slow {
@@ -386,6 +388,10 @@ mod tests {
                 return Err(ArbiterError::Storage { what: "read", path: "/r".into(), source });
             }
             Ok(self.holds.lock().unwrap().clone())
+        }
+
+        fn peek(&self, _: &str) -> Option<Claim> {
+            self.shows.lock().unwrap().clone()
         }
 
         fn compare_and_set(&self, _: &str, _: Option<u64>, _: &Claim) -> Result<Verdict, ArbiterError> {
@@ -442,6 +448,22 @@ mod tests {
         arbiter.hang(false);
         assert_eq!(arbiter_client.answer().await, Answer::Won);
         until(&arbiter_client, "reachable again", |status| status.reachable == Some(true) && status.trouble.is_none());
+    }
+
+    #[test]
+    fn a_peek_replaces_a_few_probes_if_it_confirms_the_last_one() {
+        let claim = |generation| Some(Identity::new("vm", 1, "host", "cpu").unwrap().claim(generation));
+        let arbiter = Arc::new(Slow { holds: claim(1).into(), shows: claim(1).into(), ..Slow::default() });
+        let mut prober = Prober { arbiter: arbiter.clone(), vm: "vm".into(), last: None };
+        assert_eq!(prober.probe().unwrap(), claim(1));
+        arbiter.fails.store(true, SeqCst);
+        assert_eq!((0..100).take_while(|_| prober.probe().is_ok()).count(), Prober::PEEKS as usize);
+        assert!(prober.probe().is_err(), "no peek ends a failure");
+        arbiter.fails.store(false, SeqCst);
+        *arbiter.holds.lock().unwrap() = claim(2);
+        for _ in 0..2 {
+            assert_eq!(prober.probe().unwrap(), claim(2), "an outdated peek does not count");
+        }
     }
 
     #[tokio::test(flavor = "current_thread")]

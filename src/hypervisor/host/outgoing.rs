@@ -396,7 +396,8 @@ mod tests {
         let outgoing = Outgoing::new(Encoder::new(), 7);
         let tick = |exits| Entry { at: ExecutionPoint::new(exits, 0), body: Body::Tick };
         outgoing.append(&tick(1), false).unwrap();
-        let (skip_bytes, mut place) = (outgoing.state().batch.bytes.len() as u32, outgoing.locate_next());
+        let skip_bytes = outgoing.state().batch.bytes.len() as u32;
+        let mut place = outgoing.locate_next();
         outgoing.append(&tick(2), false).unwrap();
         assert_eq!(place.try_recv(), Ok(Place { batch: 7, skip_bytes }));
         let mut place = outgoing.locate_next();
