@@ -38,7 +38,7 @@ impl Service {
                      {AS_POSTGRES} {programs}/initdb -D {directory} -A trust >/dev/null
                      echo host all all all trust >>{directory}/pg_hba.conf
                      echo host replication all all trust >>{directory}/pg_hba.conf
-                     exec {AS_POSTGRES} {programs}/postgres -D {directory} -k {directory} -h 0.0.0.0 -p {port}"
+                     exec {AS_POSTGRES} {programs}/postgres -D {directory} -k '' -h 0.0.0.0 -p {port}"
                 )
             }
             Service::Redis => format!(
@@ -87,7 +87,7 @@ impl Server {
             let follow = format!(
                 "mkdir -m 700 {directory}; chown postgres {directory}; cd /
                  {AS_POSTGRES} {programs}/pg_basebackup -c fast -h {primary} -p {port} -R -D {directory}
-                 exec {AS_POSTGRES} {programs}/postgres -D {directory} -k {directory} -p {port}"
+                 exec {AS_POSTGRES} {programs}/postgres -D {directory} -k '' -p {port}"
             );
             server.processes.push(cluster.start_on(1, ["sh", "-ec", &follow])?);
             server.ask(cluster, "alter system set synchronous_standby_names = '*'")?;
