@@ -32,10 +32,6 @@ echo "$2" >/proc/sys/kernel/hostname
 echo booted >&2
 exec sleep infinity"#;
 
-/// The words with which a command runs as if each flush of its disk took 2 ms longer.
-const SLOW_DISK: &str = "strace --follow-forks --seccomp-bpf --quiet=all --output=/dev/null --signal=none \
-                         --trace=fsync,fdatasync --inject=fsync,fdatasync:delay_exit=2000";
-
 /// See the module.
 pub struct Cluster {
     daemons: Vec<Process>,
@@ -44,16 +40,15 @@ pub struct Cluster {
     site: Site,
     /// After the site, whose end ends all processes.
     directory: TempDir,
-    has_slow_disk: bool,
 }
 
 impl Cluster {
-    /// Makes the cluster, and logs the operator in. `has_slow_disk`: each flush takes 2 ms longer.
-    pub fn start(has_slow_disk: bool) -> anyhow::Result<Self> {
+    /// Makes the cluster, and logs the operator in.
+    pub fn start() -> anyhow::Result<Self> {
         // Servers and VMs run as other users.
         let directory = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir()?;
         let site = Site::new(HOSTS.len(), 0)?;
-        let mut cluster = Cluster { daemons: Vec::new(), computers: Vec::new(), site, directory, has_slow_disk };
+        let mut cluster = Cluster { daemons: Vec::new(), computers: Vec::new(), site, directory };
         for (computer, name) in NAMES.into_iter().chain(["operator"]).enumerate() {
             let own = cluster.directory().join(computer.to_string());
             std::fs::create_dir(&own)?;
@@ -94,7 +89,6 @@ impl Cluster {
         command.args(["nsenter", "--mount", "--uts", "--target", &self.computers[computer].pid().to_string()]);
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default()).env(MIRROR_VARIABLE, NO_MIRROR);
         command.env("HOME", self.directory().join(computer.to_string()).join("home"));
-        command.args(SLOW_DISK.split_whitespace().filter(|_| self.has_slow_disk && computer != OPERATOR));
         let words: Vec<&str> = words.into_iter().collect();
         command.args(&words);
         Process::start(&words[..words.len().min(3)].join(" "), command, Some(&self.network(computer)))

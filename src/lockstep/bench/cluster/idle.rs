@@ -25,7 +25,7 @@ fn idle(bench: &Bench, cluster: &Cluster, what: &str, seconds: u64) -> anyhow::R
 }
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
-    let cluster = &Cluster::start(false)?;
+    let cluster = &Cluster::start()?;
     let empty = idle(bench, cluster, "no VM", bench.size(10, 20))?;
     let image = Service::Postgres.image(cluster)?;
     let server = Server::protected(cluster, Service::Postgres, &image, 5432, "")?;

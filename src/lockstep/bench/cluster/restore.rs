@@ -15,7 +15,7 @@ pub const NAME: &str = "cluster-restore";
 const PART_SECONDS: u64 = 20;
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
-    let mut cluster = Cluster::start(false)?;
+    let mut cluster = Cluster::start()?;
     let image = Service::Postgres.image(&cluster)?;
     let server = Server::protected(&cluster, Service::Postgres, &image, 5432, "")?.fill(&cluster)?;
     let seconds = bench.size(60, 600);

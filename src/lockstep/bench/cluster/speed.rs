@@ -9,7 +9,6 @@ use crate::bench::statistics::median;
 use crate::testbed::cluster::Cluster;
 
 pub const NAME: &str = "cluster";
-pub const SLOW_DISK: &str = "cluster-slow-disk";
 
 /// One sample: transactions a second, and what each of them uses.
 type Sample = (f64, Usage);
@@ -76,7 +75,7 @@ fn rates(all: &[Samples; 4]) -> String {
 }
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
-    let cluster = &Cluster::start(false)?;
+    let cluster = &Cluster::start()?;
     let postgres = Candidates::start(bench, cluster, Service::Postgres, 5432)?;
     let mut rows = Vec::new();
     for load in [Load::WRITES, Load::READS] {
@@ -113,24 +112,13 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         }
     }
     for load in [Load::WRITES, Load::READS].map(|load| Load { clients: 1, ..load }) {
-        rows.push(comparison(NAME, &format!("pgbench, {load}"), &postgres.measure(bench, cluster, load)?));
+        rows.push(comparison(&format!("pgbench, {load}"), &postgres.measure(bench, cluster, load)?));
     }
     let redis = Candidates::start(bench, cluster, Service::Redis, 6379)?.measure(bench, cluster, Load::WRITES)?;
-    rows.push(comparison(NAME, &format!("Redis with `appendfsync always`, {}", Load::WRITES), &redis));
+    rows.push(comparison(&format!("Redis with `appendfsync always`, {}", Load::WRITES), &redis));
     Ok(rows)
 }
 
-fn comparison(name: &'static str, what: &str, all @ [_, alone, logged, _]: &[Samples; 4]) -> Row {
-    Row::new(name, format!("{what}: cluster / guest alone"), logged.rate() / alone.rate(), "").note(rates(all))
-}
-
-pub fn with_slow_disk(bench: &Bench) -> anyhow::Result<Vec<Row>> {
-    let cluster = &Cluster::start(true)?;
-    let all = Candidates::start(bench, cluster, Service::Postgres, 5432)?.measure(bench, cluster, Load::WRITES)?;
-    let [native, _, logged, unlogged] = all.each_ref().map(Samples::rate);
-    Ok(vec![
-        comparison(SLOW_DISK, &format!("pgbench, {}", Load::WRITES), &all),
-        Row::new(SLOW_DISK, "  cluster / native with a synchronous standby", logged / native, ""),
-        Row::new(SLOW_DISK, "  the same without a log", unlogged / native, ""),
-    ])
+fn comparison(what: &str, all @ [_, alone, logged, _]: &[Samples; 4]) -> Row {
+    Row::new(NAME, format!("{what}: cluster / guest alone"), logged.rate() / alone.rate(), "").note(rates(all))
 }
