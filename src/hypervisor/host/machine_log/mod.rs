@@ -114,6 +114,8 @@ pub struct HostLog {
     unsent_bytes: usize,
     sent_at: Instant,
     recovery: watch::Sender<Recovery>,
+    /// When the last recovery began, until somebody has asked how long it took.
+    recovering_since: Option<Instant>,
 }
 
 /// How far the recovery of a machine is.
@@ -155,6 +157,7 @@ impl HostLog {
             unsent_bytes: 0,
             sent_at: Instant::now(),
             recovery: watch::Sender::default(),
+            recovering_since: None,
         }
     }
 
@@ -203,7 +206,7 @@ impl HostLog {
     /// Recovers the log, for the host that has won `generation`. `entries`: this host has the machine and the log below
     /// this number; `None`: it has nothing. [`News::Ready`] follows at the end.
     pub fn recover(&mut self, generation: u64, entries: Option<u64>) {
-        self.recovery = watch::Sender::default();
+        (self.recovery, self.recovering_since) = (watch::Sender::default(), Some(Instant::now()));
         let recovery = self.recovery.clone();
         self.start(move |catalogue, vm, steps| async move {
             let (catalogue, vm) = (&catalogue, &vm);
@@ -367,6 +370,11 @@ impl HostLog {
                 self.waits().then(|| "the storage nodes that keep the machine's log".into())
             }
         }
+    }
+
+    /// The time since the last recovery began; zero if this was asked before.
+    pub(super) fn take_recovery_time(&mut self) -> Duration {
+        self.recovering_since.take().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// The log, if this host writes it.

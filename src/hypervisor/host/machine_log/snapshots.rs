@@ -35,14 +35,29 @@ const LONGEST_SNAPSHOT: Duration = Duration::from_secs(30);
 /// The shortest time between two looks at what the guest has computed.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
 
+/// How long the guest computes before its first snapshot on this host, and before each later one.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::host) struct Schedule {
+    first: Duration,
+    after: Duration,
+}
+
+impl Schedule {
+    /// The host before this one may have been close to its next snapshot. A long `recovery` shows that it was, and each
+    /// further restore would take longer still.
+    pub fn new(after: Duration, recovery: Duration) -> Self {
+        Schedule { first: (after / 2).saturating_sub(recovery), after }
+    }
+}
+
 /// The thread that makes the snapshots. It ends when this is dropped.
 pub(in crate::host) struct SnapshotThread {
     _alive: watch::Sender<()>,
 }
 
 impl SnapshotThread {
-    /// Starts it for the machine that logs to `outgoing`. A snapshot is due when its guest has computed for `after`.
-    pub fn start(vm: VmHandle, outgoing: Arc<Outgoing>, log: &MachineLog, after: Duration) -> io::Result<Self> {
+    /// Starts it for the machine that logs to `outgoing`.
+    pub fn start(vm: VmHandle, outgoing: Arc<Outgoing>, log: &MachineLog, schedule: Schedule) -> io::Result<Self> {
         let (alive, mut dropped) = watch::channel(());
         let (access, progress) = (log.access().clone(), log.progress());
         let mut maker = Maker { vm, outgoing, access, progress, dropped: dropped.clone(), previous: None };
@@ -52,7 +67,7 @@ impl SnapshotThread {
                 tokio::select! {
                     biased;
                     _ = dropped.changed() => {}
-                    never = maker.run(after) => match never {},
+                    never = maker.run(schedule) => match never {},
                 }
             };
             match Runtime::single_threaded() {
@@ -91,9 +106,8 @@ impl Maker {
         Duration::from_nanos(self.vm.events.now_ns().saturating_sub(self.vm.events.idle_ns()))
     }
 
-    async fn run(&mut self, after: Duration) -> Infallible {
-        // The host before this one may have been close to its next snapshot.
-        let mut due = self.work() + after / 2;
+    async fn run(&mut self, Schedule { first, after }: Schedule) -> Infallible {
+        let mut due = self.work().saturating_add(first);
         let (mut announced_at, mut problem) = (None::<Instant>, None);
         loop {
             // Without announcements, the nodes make the snapshots that this host cannot make.
@@ -186,5 +200,16 @@ impl Destination for Rounds<'_> {
     fn send(&mut self, chunk: Vec<u8>) -> Result<(), CopyError> {
         self.dropped.has_changed().map_err(|_| CopyError::Unwanted)?;
         Ok(self.log.put_chunk(&chunk, 0)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_restore_is_followed_by_a_snapshot_at_once() {
+        let first = |recovery| Schedule::new(Duration::from_secs(8), Duration::from_secs(recovery)).first.as_secs();
+        assert_eq!([0, 1, 4, 60].map(first), [4, 3, 0, 0]);
     }
 }

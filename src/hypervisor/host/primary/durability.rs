@@ -8,7 +8,7 @@ use lockstep_store::machine_log::client::Progress;
 
 use super::Driver;
 use crate::host::HostError;
-use crate::host::machine_log::snapshots::SnapshotThread;
+use crate::host::machine_log::snapshots::{Schedule, SnapshotThread};
 use crate::host::machine_log::{HostLog, News};
 
 impl Driver<'_> {
@@ -79,10 +79,13 @@ impl Driver<'_> {
         }
         if self.role.snapshots.is_none()
             && let Some(after) = self.host.control.snapshot_after()
-            && let Some((vm, log)) = self.host.vm().zip(self.host.machine_log.as_ref().and_then(HostLog::written))
+            && let Some(vm) = self.host.vm()
+            && let Some(log) = self.host.machine_log.as_mut().filter(|log| log.written().is_some())
         {
+            let schedule = Schedule::new(after, log.take_recovery_time());
+            let outgoing = self.role.recording.outgoing.clone();
             // After an error, the next call tries again.
-            self.role.snapshots = SnapshotThread::start(vm, self.role.recording.outgoing.clone(), log, after).ok();
+            self.role.snapshots = log.written().and_then(|log| SnapshotThread::start(vm, outgoing, log, schedule).ok());
         }
     }
 
