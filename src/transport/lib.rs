@@ -1,4 +1,4 @@
-//! Connections between hosts, and how servers [`accept`] them.
+//! Connections between hosts, and how servers [`accept`] them, and the [`timer`]s of their pings.
 //!
 //! Both sides prove by a certificate that they belong to the same site, and which [`Role`]s they have there. A
 //! [`Service`] says which role its server has, and which roles may connect. Connections that do not leave this host
@@ -17,6 +17,7 @@ pub mod enrolment;
 pub mod roster;
 #[cfg(feature = "tls")]
 pub mod site;
+pub mod timer;
 #[cfg(not(feature = "tls"))]
 #[path = "no_tls.rs"]
 mod tls;
