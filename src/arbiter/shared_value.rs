@@ -1,5 +1,7 @@
 //! A value at the arbiter that all hosts read and change by compare-and-set.
 
+use std::pin::Pin;
+
 /// An error of the arbiter.
 pub type SharedValueError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -12,6 +14,11 @@ pub trait SharedValue: Send + Sync + 'static {
     /// cheaper than [`read`](Self::read), for which the servers of an ensemble write to their disks.
     fn peek(&self) -> Result<u64, SharedValueError> {
         Ok(self.read()?.map_or(0, |(number, _)| number))
+    }
+
+    /// Waits while the newest value is known to have this number. An arbiter that does not report changes never knows.
+    fn wait_while_at(&self, _number: u64) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(std::future::ready(()))
     }
 
     /// Sets value `number` durably, if the newest one has the number before it. `false`: it has another one. After an

@@ -15,6 +15,7 @@
 
 mod lookout;
 mod own_cluster;
+mod pings;
 mod server_session;
 mod tunnel;
 pub mod value;
@@ -26,7 +27,7 @@ use tokio::sync::watch;
 use zookeeper_client as zk;
 
 pub use self::server_session::ServerSession;
-use self::server_session::{CONNECT_PATIENCE, Pace};
+use self::server_session::{CONNECT_PATIENCE, News, Pace};
 use super::ensemble::{Ensemble, Io, Server, Silence, Trouble};
 use super::register::{from_text, to_text};
 use super::standing::{Standing, check_claim, check_vm, gone};
@@ -79,8 +80,7 @@ impl Session {
 pub struct Sessions {
     ensemble: Ensemble<ServerSession>,
     uri: EnsembleUri,
-    /// Is told when a session is opened or lost.
-    changes: watch::Sender<()>,
+    news: News,
     /// The links for [`prompt`](Self::prompt), from its first use on.
     lookout: OnceLock<watch::Receiver<Vec<Arc<ServerSession>>>>,
 }
@@ -88,16 +88,16 @@ pub struct Sessions {
 impl Sessions {
     /// Starts to open a session to each server.
     pub fn open(uri: &EnsembleUri) -> Result<Arc<Self>, ArbiterError> {
-        let (io, changes) = (Io::start().map_err(ArbiterError::Thread)?, watch::Sender::new(()));
+        let (io, news) = (Io::start().map_err(ArbiterError::Thread)?, News::new());
         let pace = if uri.is_own_cluster() { Pace::Relaxed } else { Pace::Prompt };
-        let link = linker(io.handle(), uri, pace, &changes);
+        let link = linker(io.handle(), uri, pace, &news);
         let named = uri.servers.iter().filter(|_| !uri.is_own_cluster());
         let links = named.map(|server| link(server.to_string())).collect();
         let ensemble = Ensemble::new(io, links, ArbiterUri::ZooKeeper(uri.clone()).to_string());
         if uri.is_own_cluster() {
             own_cluster::follow_arbiters(&ensemble, link)?;
         }
-        Ok(Arc::new(Sessions { ensemble, uri: uri.clone(), changes, lookout: OnceLock::new() }))
+        Ok(Arc::new(Sessions { ensemble, uri: uri.clone(), news, lookout: OnceLock::new() }))
     }
 
     /// Returns any open session for requests; waits if there is none. Uses the server `but` only if there is no other.
@@ -119,14 +119,20 @@ impl Sessions {
         }
     }
 
+    /// The session with the cluster's own arbiter on this host, if it is open.
+    fn near(&self) -> Option<Session> {
+        let links = self.ensemble.present().borrow();
+        links.iter().find(|link| link.is_near() && self.uri.is_own_cluster())?.open_session()
+    }
+
     fn prompt_links(&self) -> &watch::Receiver<Vec<Arc<ServerSession>>> {
         self.lookout.get_or_init(|| {
             let servers = self.ensemble.present().subscribe();
             if !self.uri.is_own_cluster() {
                 return servers;
             }
-            let link = linker(self.handle(), &self.uri, Pace::Prompt, &self.changes);
-            lookout::start(self.handle(), servers, self.changes.subscribe(), link)
+            let link = linker(self.handle(), &self.uri, Pace::Prompt, &self.news);
+            lookout::start(self.handle(), servers, self.news.changes.subscribe(), link)
         })
     }
 
@@ -135,7 +141,7 @@ impl Sessions {
         links: &watch::Receiver<Vec<Arc<ServerSession>>>,
         but: Option<&str>,
     ) -> (Arc<ServerSession>, Session) {
-        let mut changes = self.changes.subscribe();
+        let mut changes = self.news.changes.subscribe();
         loop {
             let open = |link: &Arc<ServerSession>| Some((link.clone(), link.open_session()?));
             let rank = |(link, _): &(Arc<ServerSession>, _)| (Some(link.address()) == but, !link.is_near());
@@ -178,10 +184,10 @@ fn linker(
     io: &Handle,
     uri: &EnsembleUri,
     pace: Pace,
-    changes: &watch::Sender<()>,
+    news: &News,
 ) -> impl Fn(String) -> Arc<ServerSession> + Send + use<> {
-    let (io, uri, changes) = (io.clone(), uri.clone(), changes.clone());
-    move |address| ServerSession::keep(&io, address, (&uri, pace), changes.clone())
+    let (io, uri, news) = (io.clone(), uri.clone(), news.clone());
+    move |address| ServerSession::keep(&io, address, (&uri, pace), news.clone())
 }
 
 /// Registers in a ZooKeeper ensemble.

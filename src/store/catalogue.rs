@@ -447,11 +447,12 @@ impl Known {
         if is_known { Ok(()) } else { self.renew_blocking() }
     }
 
-    /// Looks for a newer catalogue again and again, with this pause.
+    /// Looks for a newer catalogue again and again, with this pause, or a longer one while there is none.
     pub async fn follow(self, pause: Duration) {
         let mut has_failed = false;
         loop {
             sleep(pause).await;
+            self.register.wait_while_at(self.newest().number).await;
             let known = self.clone();
             let renewed = spawn_blocking(move || known.renew_if_changed()).await.expect("reading does not panic");
             if let Err(error) = &renewed

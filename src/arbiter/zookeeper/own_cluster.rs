@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lockstep_machine::os::task;
 use lockstep_transport::roster::{self, Roster};
+use lockstep_transport::timer::Pulse;
 use tokio::time::timeout;
 use zookeeper_client as zk;
 
@@ -34,8 +35,12 @@ pub fn follow_arbiters(
         source: std::io::ErrorKind::NotFound.into(),
     })?);
     ensemble.io().handle().spawn(task::any(async move {
+        let mut pulse = Pulse::default();
         loop {
-            let _ = timeout(FILE_PAUSE, changes.changed()).await;
+            tokio::select! {
+                () = pulse.tick(FILE_PAUSE) => {}
+                _ = changes.changed() => {}
+            }
             if let Some(roster) = roster::current() {
                 update(roster);
             }

@@ -8,7 +8,7 @@ use lockstep_machine::os::task;
 use lockstep_transport::Service;
 use tokio::net::lookup_host;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, sleep, timeout};
 use zookeeper_client as zk;
 
@@ -21,8 +21,8 @@ use crate::uri::{Credentials, EnsembleUri};
 /// time to detect a dead host.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time-out of a session that only carries requests, which have time limits of their own. A client pings a server
-/// six times in each time-out, and at [`SESSION_TIMEOUT`] that is most of an idle cluster's work.
+/// The time-out of a session that only carries requests, which have time limits of their own. A server is pinged five
+/// times in each time-out, and at [`SESSION_TIMEOUT`] that would be most of an idle cluster's work.
 const RELAXED_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The client gives a server 2/5 of the session's time-out for each answer. So while a server is too slow for that, the
@@ -45,6 +45,28 @@ pub(super) enum Pace {
     Relaxed,
 }
 
+/// What the sessions of one ensemble report.
+#[derive(Clone)]
+pub(super) struct News {
+    /// Is told when a session is opened or lost.
+    pub changes: watch::Sender<()>,
+    /// The address of each server with which a prompt session was lost. A relaxed one would notice that seconds later,
+    /// and requests would wait for that server meanwhile.
+    losses: broadcast::Sender<String>,
+}
+
+impl News {
+    pub fn new() -> Self {
+        News { changes: watch::Sender::new(()), losses: broadcast::Sender::new(16) }
+    }
+
+    /// Waits until a prompt session with this server is lost.
+    async fn loss_of(&self, server: &str) {
+        let mut losses = self.losses.subscribe();
+        while losses.recv().await.as_deref() != Ok(server) {}
+    }
+}
+
 /// A server, and the session that is kept open through it.
 pub struct ServerSession {
     address: String,
@@ -61,20 +83,14 @@ struct Keeper {
     session: watch::Sender<Option<Session>>,
     health: watch::Sender<Health>,
     is_near: Arc<AtomicBool>,
-    changes: watch::Sender<()>,
+    news: News,
 }
 
 impl ServerSession {
-    /// Keeps a session through the server at `address` open, with a task on `io`, until the link is dropped. `changes`
-    /// is told when one is opened or lost.
-    pub(super) fn keep(
-        io: &Handle,
-        address: String,
-        (uri, pace): (&EnsembleUri, Pace),
-        changes: watch::Sender<()>,
-    ) -> Arc<Self> {
+    /// Keeps a session through the server at `address` open, with a task on `io`, until the link is dropped.
+    pub(super) fn keep(io: &Handle, address: String, (uri, pace): (&EnsembleUri, Pace), news: News) -> Arc<Self> {
         let (session, health) = (watch::Sender::new(None), watch::Sender::new(Err(Silence::Connecting)));
-        let keeper = Keeper { address, uri: uri.clone(), pace, session, health, is_near: Arc::default(), changes };
+        let keeper = Keeper { address, uri: uri.clone(), pace, session, health, is_near: Arc::default(), news };
         let link = Arc::new(ServerSession {
             address: keeper.address.clone(),
             session: keeper.session.subscribe(),
@@ -156,6 +172,11 @@ impl Keeper {
                     tokio::select! {
                         () = session.gone() => {}
                         () = roster.follow(&session, &self.uri) => {}
+                        () = self.news.loss_of(server), if self.pace == Pace::Relaxed => {}
+                    }
+                    if self.pace == Pace::Prompt {
+                        // There may be no relaxed session.
+                        let _ = self.news.losses.send(server.clone());
                     }
                     if opened_at.elapsed() >= SHORT_LIVED {
                         pause = first;
@@ -176,7 +197,7 @@ impl Keeper {
     fn announce(&self, session: Result<Session, Silence>) {
         let _ = self.session.send(session.as_ref().ok().cloned());
         let _ = self.health.send(session.map(drop));
-        self.changes.send_replace(());
+        self.news.changes.send_replace(());
     }
 
     /// Opens a session, and adapts `session_timeout` to the server's speed. An overloaded server thus gets attempts

@@ -1,5 +1,6 @@
 //! A value as a node of a ZooKeeper ensemble. Its number is one more than the node's version.
 
+use std::pin::Pin;
 use std::sync::Arc;
 
 use crate::{SharedValue, SharedValueError};
@@ -52,6 +53,24 @@ impl SharedValue for Value {
             }
         })?;
         Ok(stat.map_or(0, |stat| stat.version as u64 + 1))
+    }
+
+    /// Only the arbiter on this host is relied on. The death of another host would end the watch seconds later.
+    fn wait_while_at(&self, number: u64) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(async move {
+            let Some(session) = self.sessions.near() else { return };
+            let watch = async {
+                if let Ok((stat, watcher)) = session.client.check_and_watch_stat(&self.path).await
+                    && stat.map_or(0, |stat| stat.version as u64 + 1) == number
+                {
+                    watcher.changed().await;
+                }
+            };
+            tokio::select! {
+                () = watch => {}
+                () = session.gone() => {}
+            }
+        })
     }
 
     fn set(&self, number: u64, value: &[u8]) -> Result<bool, SharedValueError> {
