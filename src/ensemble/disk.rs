@@ -50,6 +50,11 @@ impl Health {
         Writing { health: self, number }
     }
 
+    /// Whether a write has not ended.
+    pub fn is_writing(&self) -> bool {
+        !self.writes().is_empty()
+    }
+
     /// `None`: the disk works, even if slowly.
     pub fn sickness(&self) -> Option<Sickness> {
         let writes = self.writes();

@@ -26,6 +26,8 @@ pub mod core;
 #[cfg(feature = "server")]
 pub mod disk;
 pub mod log;
+#[cfg(feature = "server")]
+mod looks;
 pub mod member;
 pub mod net;
 #[cfg(feature = "server")]

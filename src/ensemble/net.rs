@@ -3,8 +3,10 @@
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use lockstep_transport::accept::GREETING_TIME;
+use lockstep_transport::timer::Pulse;
 use lockstep_transport::{Listener, Service, Stream};
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -31,6 +33,10 @@ pub trait Net: Clone + Send + Sync + 'static {
     }
     /// The address of a listener, with the port that was chosen if it was 0.
     fn local_address(listener: &Self::Listener) -> io::Result<SocketAddr>;
+    /// A timer for periodic tasks. `None`: they use the runtime's clock, which may be simulated.
+    fn pulse(&self) -> Option<Pulse> {
+        None
+    }
 }
 
 /// The real network: TCP, with TLS to other hosts.
@@ -63,5 +69,10 @@ impl Net for Tcp {
 
     fn local_address(listener: &Listener) -> io::Result<SocketAddr> {
         listener.local_addr()
+    }
+
+    /// It ticks when the pings of this host's other processes have arrived, so that the leader hears of them at once.
+    fn pulse(&self) -> Option<Pulse> {
+        Some(Pulse::delayed(Duration::from_millis(5)))
     }
 }

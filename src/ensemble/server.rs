@@ -8,7 +8,7 @@ use std::time::Duration;
 use openraft::SnapshotPolicy;
 use redb::Database;
 use tokio::sync::watch;
-use tokio::time::MissedTickBehavior;
+use tokio::time::Instant;
 
 use crate::client;
 use crate::client::memory::Memory;
@@ -17,6 +17,7 @@ use crate::core::Core;
 use crate::log::database::{self, InFile, Medium};
 use crate::log::proposal::Proposal;
 use crate::log::store::{LogStore, StoreError};
+use crate::looks::{IDLE_LOOK, Looks};
 use crate::member::Address;
 use crate::net::{Net, Tcp};
 use crate::peer;
@@ -330,9 +331,9 @@ fn raft_config(settings: &Settings) -> Arc<openraft::Config> {
 
 /// Sends heartbeats while this member leads.
 async fn beat<N: Net>(core: Arc<Core<N>>) {
-    let mut beats = looks(core.settings.heartbeat);
+    let mut beats = Looks::on(core.links.net());
     loop {
-        beats.tick().await;
+        beats.tick(core.settings.heartbeat).await;
         if core.leads().is_some() && core.raft.trigger().heartbeat().await.is_err() {
             return;
         }
@@ -342,17 +343,30 @@ async fn beat<N: Net>(core: Arc<Core<N>>) {
 /// Interval for periodic tasks that are not urgent.
 const LOOK: Duration = Duration::from_millis(100);
 
-fn looks(every: Duration) -> tokio::time::Interval {
-    let mut looks = tokio::time::interval(every);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    looks
+/// The time between two looks at the sessions. They share the wake-ups of rare heartbeats, unless a session is short.
+fn session_look<N>(core: &Core<N>) -> Duration {
+    let is_long = |timeout_ms: u32| Duration::from_millis(timeout_ms.into()) >= 4 * IDLE_LOOK;
+    let is_rare = core.settings.heartbeat >= IDLE_LOOK
+        && core.replica.state().tree.sessions().all(|(_, session)| is_long(session.timeout_ms));
+    if is_rare { IDLE_LOOK } else { LOOK.min(core.settings.min_session / 4) }
+}
+
+/// Waits until a majority has answered this leader again, or for `patience`.
+async fn next_majority<N>(core: &Core<N>, patience: Duration) {
+    let began = Instant::now();
+    let answers = async {
+        while core.majority_answered().is_none_or(|ago| ago > began.elapsed()) {
+            core.links.next_answer().await;
+        }
+    };
+    let _ = tokio::time::timeout(patience, answers).await;
 }
 
 /// Reports to the leader which sessions have sent something.
 async fn report_heard<N: Net>(core: Arc<Core<N>>) {
-    let mut looks = looks(LOOK.min(core.settings.min_session / 4));
+    let mut looks = Looks::on(core.links.net());
     loop {
-        looks.tick().await;
+        looks.tick(session_look(&core)).await;
         let heard: Vec<i64> = core.replica.heard_sessions().into_iter().collect();
         if heard.is_empty() {
             continue;
@@ -382,10 +396,16 @@ async fn report_heard<N: Net>(core: Arc<Core<N>>) {
 /// Periodic tasks. Every member limits the length of its log and drops links to removed members. The leader also ends
 /// expired sessions and deletes empty containers.
 async fn maintain<N: Net>(core: Arc<Core<N>>, log: LogStore) {
-    let mut looks = looks(LOOK.min(core.settings.min_session / 4));
-    let mut containers_at = tokio::time::Instant::now() + core.settings.container_check;
+    let mut looks = Looks::on(core.links.net());
+    let mut containers_at = Instant::now() + core.settings.container_check;
     loop {
-        let now = looks.tick().await;
+        let period = session_look(&core);
+        looks.tick(period).await;
+        if period == IDLE_LOOK && core.leads().is_some() {
+            // A session's silence counts up to the last answer, and the heartbeat has just left.
+            next_majority(&core, period / 2).await;
+        }
+        let now = Instant::now();
         keep_log_short(&core, &log).await;
         let members: Vec<_> = {
             let metrics = core.raft.server_metrics();
@@ -398,7 +418,7 @@ async fn maintain<N: Net>(core: Arc<Core<N>>, log: LogStore) {
             containers_at = now + core.settings.container_check;
             continue;
         };
-        let answered = core.majority_answered().and_then(|ago| tokio::time::Instant::now().checked_sub(ago));
+        let answered = core.majority_answered().and_then(|ago| Instant::now().checked_sub(ago));
         let silent = answered.map_or_else(Vec::new, |answered| {
             let state = core.replica.state();
             let sessions = state.tree.sessions();
@@ -421,9 +441,9 @@ async fn maintain<N: Net>(core: Arc<Core<N>>, log: LogStore) {
 
 /// While this member leads, completes changes of the members that earlier leaders have begun.
 async fn tend_members<N: Net>(core: Arc<Core<N>>) {
-    let mut looks = looks(5 * LOOK);
+    let mut looks = Looks::on(core.links.net());
     loop {
-        looks.tick().await;
+        looks.tick(2 * IDLE_LOOK).await;
         if core.leads().is_some() {
             group::finish_change(&core).await;
         }
@@ -449,11 +469,11 @@ async fn keep_log_short<N: Net>(core: &Core<N>, log: &LogStore) {
 
 /// Disconnects clients while this member cannot serve them.
 async fn watch_majority<N: Net>(core: Arc<Core<N>>) {
-    let mut looks = looks(LOOK);
+    let mut looks = Looks::on(core.links.net());
     loop {
-        let has_time = core.contact.heard().led.is_some_and(|led| led.elapsed() + LOOK < core.settings.patience);
+        let has_time = core.contact.heard().led.is_some_and(|led| led.elapsed() + IDLE_LOOK < core.settings.patience);
         if has_time && *core.serving.borrow() {
-            looks.tick().await;
+            looks.tick(if core.replica.disk.is_writing() { LOOK } else { IDLE_LOOK }).await;
         } else {
             tokio::time::sleep(LOOK / 5).await;
         }

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::AsyncWriteExt;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
 use super::frame::{self, FrameError, Kind};
 use super::message::{Hello, Refusal, VERSION};
 use crate::log::entry;
+use crate::looks::{IDLE_LOOK, Looks};
 use crate::member::{Address, MemberId};
 use crate::net::Net;
 
@@ -23,7 +24,7 @@ use crate::net::Net;
 const QUEUE: usize = 1024;
 /// Time limit for connecting and greeting.
 const CONNECT_TIME: Duration = Duration::from_millis(1000);
-/// How often the peer is pinged, and the time without an answer after which the connection is closed. With this, a
+/// The times without an answer after which the peer is pinged, and after which the connection is closed. With this, a
 /// repaired network is used again soon. TCP alone would wait longer and longer before it retransmits.
 const PING: Duration = Duration::from_millis(250);
 const SILENCE: Duration = Duration::from_millis(1000);
@@ -127,7 +128,7 @@ async fn keep_connected<N: Net>(
             Ok(Ok((stream, buffer))) => {
                 pause = FIRST_PAUSE;
                 count.send_modify(|count| *count += 1);
-                let end = talk(stream, buffer, &mut queue).await;
+                let end = talk(stream, buffer, &mut queue, Looks::on(&net)).await;
                 count.send_modify(|count| *count += 1);
                 tracing::debug!(%address, reason = &end as &dyn std::error::Error, "connection to a member lost");
                 // Do not send old frames over the next connection.
@@ -170,7 +171,7 @@ pub async fn greet<N: Net>(net: &N, hello: &Hello, address: &str) -> Result<(N::
 }
 
 /// Sends requests and distributes replies, until the connection is lost.
-async fn talk<S>(stream: S, mut buffer: BytesMut, queue: &mut mpsc::Receiver<Outgoing>) -> FrameError
+async fn talk<S>(stream: S, mut buffer: BytesMut, queue: &mut mpsc::Receiver<Outgoing>, mut looks: Looks) -> FrameError
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
 {
@@ -178,17 +179,15 @@ where
     let mut asked: BTreeMap<u64, oneshot::Sender<Result<Bytes, LinkError>>> = BTreeMap::new();
     let mut number = 0;
     let mut out = BytesMut::new();
-    let mut pings = tokio::time::interval(PING);
-    pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut heard = Instant::now();
     loop {
         tokio::select! {
             biased;
-            now = pings.tick() => {
-                if now.duration_since(heard) > SILENCE {
+            () = looks.tick(IDLE_LOOK) => {
+                if heard.elapsed() > SILENCE {
                     return FrameError::Io(std::io::ErrorKind::TimedOut.into());
                 }
-                if out.is_empty() {
+                if out.is_empty() && heard.elapsed() > PING {
                     number += 1;
                     frame::write(&mut out, Kind::Ping, number, &[]);
                 }
@@ -239,12 +238,13 @@ pub struct Links<N> {
     links: Mutex<BTreeMap<MemberId, Arc<PeerConnection>>>,
     /// When each member last answered this one as the leader.
     answered: Mutex<BTreeMap<MemberId, Instant>>,
+    answer: Notify,
 }
 
 impl<N: Net> Links<N> {
     /// The links of the member `me`.
     pub fn new(net: N, me: MemberId) -> Self {
-        Links { net, me, links: Mutex::default(), answered: Mutex::default() }
+        Links { net, me, links: Mutex::default(), answered: Mutex::default(), answer: Notify::new() }
     }
 
     /// The link to a member. Creates it if necessary.
@@ -273,6 +273,12 @@ impl<N> Links<N> {
     /// Records that a member has answered this one as the leader.
     pub fn note_answer(&self, member: MemberId) {
         self.answered.lock().unwrap_or_else(PoisonError::into_inner).insert(member, Instant::now());
+        self.answer.notify_one();
+    }
+
+    /// Waits for such an answer, which may have come a moment ago.
+    pub(crate) async fn next_answer(&self) {
+        self.answer.notified().await;
     }
 
     /// How long ago a member last answered this one as the leader.

@@ -30,7 +30,7 @@ const ANSWERS: usize = 256;
 /// The most requests that may wait for the consensus, which queues them without a limit while it waits for the disk.
 /// Others get no answer, and are sent again when their time is over. (An error would bring them back at once.)
 const BACKLOG: usize = 8;
-/// Time without a frame after which the connection is closed. Members send a ping four times a second.
+/// Time without a frame after which the connection is closed. Members send one at least twice a second.
 const SILENCE: Duration = Duration::from_secs(20);
 /// The most bytes of a snapshot's state.
 const MAX_STATE: u64 = 16 << 30;

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
 use super::Vote;
 use crate::core::Core;
 use crate::log::proposal::{Batch, begin_batch};
+use crate::looks::{IDLE_LOOK, Looks};
 use crate::net::Net;
 use crate::peer::frame::Kind;
 use crate::peer::link::PeerConnection;
@@ -26,7 +27,6 @@ const MAX_BATCH: usize = 1 << 20;
 /// A proposal that was not carried out within this time is sent again. The time doubles up to the second value, because
 /// a leader that is only slow writes each copy to its log.
 const STALLED: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];
-const LOOK: Duration = Duration::from_millis(200);
 
 /// Queued groups, each with its share of the queue's bytes.
 pub type Groups = mpsc::Receiver<(Bytes, OwnedSemaphorePermit)>;
@@ -62,8 +62,7 @@ struct Way {
 /// Sends this member's proposals to the leader. Ends when the consensus stops.
 pub async fn forward<N: Net>(core: Arc<Core<N>>) {
     let mut metrics = core.raft.server_metrics();
-    let mut look = tokio::time::interval(LOOK);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut looks = Looks::on(core.links.net());
     let mut way: Option<Way> = None;
     let (mut oldest, mut patience) = ((None, Instant::now()), STALLED[0]);
     loop {
@@ -87,7 +86,7 @@ pub async fn forward<N: Net>(core: Arc<Core<N>>) {
                     (way, patience) = (new, STALLED[0]);
                 }
             }
-            _ = look.tick() => {
+            () = looks.tick(IDLE_LOOK) => {
                 let now = core.replica.pending().oldest();
                 if now != oldest.0 || now.is_none() {
                     (oldest, patience) = ((now, Instant::now()), STALLED[0]);

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, bail, ensure};
 use lockstep_ensemble::core::Core;
 use lockstep_ensemble::disk;
-use lockstep_ensemble::net::Tcp;
+use lockstep_ensemble::net::{Net, Tcp};
 use lockstep_ensemble::peer::frame::Kind;
 use lockstep_ensemble::peer::message::{ChangeError, Who};
 use lockstep_ensemble::raft::group::{self, Beginning};
@@ -306,8 +306,9 @@ async fn put_aside(data: &Path, damage: &StoredError, id: u32, others: &[(u32, S
 /// In a cluster with a roster, notices each new one, which ends the connections of removed members. Other processes
 /// hear of it from the arbiters.
 async fn follow_roster() {
+    let mut pulse = Tcp.pulse().unwrap_or_default();
     while lockstep_transport::roster::current().is_some() {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        pulse.tick(Duration::from_millis(200)).await;
     }
 }
 
