@@ -14,9 +14,9 @@ use lockstep_hypervisor::host::exit_report::write_atomically;
 use lockstep_hypervisor::net::user::entry::{Entry, Hosts, Open};
 use lockstep_hypervisor::net::user::publish::Scope;
 use lockstep_machine::os::task;
+use lockstep_transport::timer::Pulse;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 use super::background::Background;
 use super::follow::Following;
@@ -107,7 +107,7 @@ impl Ingress {
 pub async fn run(sessions: Arc<Sessions>, report: Option<&Path>, stop: impl Future<Output = ()>) {
     let following = Following::start(sessions);
     let (mut views, mut stop) = (following.views(), pin!(stop));
-    let (mut ingress, mut printed) = (Ingress::default(), None);
+    let (mut ingress, mut printed, mut pulse) = (Ingress::default(), None, Pulse::default());
     let (mut reporting, mut reported, mut has_failed) = (Background::default(), None, false);
     loop {
         let view = views.borrow_and_update().as_ref().ok().map(|seen| seen.view.clone());
@@ -130,7 +130,8 @@ pub async fn run(sessions: Arc<Sessions>, report: Option<&Path>, stop: impl Futu
         }
         tokio::select! {
             () = &mut stop => break,
-            changed = timeout(RETRY, views.changed()) => if matches!(changed, Ok(Err(_))) { break },
+            changed = views.changed() => if changed.is_err() { break },
+            () = pulse.tick(RETRY) => {}
         }
     }
     ingress.keep_only(|_| false);

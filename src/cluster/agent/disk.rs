@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use lockstep_machine::os::task;
+use lockstep_transport::timer::Pulse;
 use tokio::sync::watch;
 
 use crate::host_report::{DiskFault, DiskProbe};
@@ -38,8 +39,9 @@ impl Disk {
             DiskFault::Failing { .. } => Sickness::Failing,
         };
         task::spawn(async move {
+            let mut pulse = Pulse::default();
             while sender.send(probe.check().await.map_or(Some(Sickness::Failing), |it| it.fault.map(name))).is_ok() {
-                tokio::time::sleep(PAUSE).await;
+                pulse.tick(PAUSE).await;
             }
         });
         Ok(Disk(sickness))

@@ -10,19 +10,19 @@ use std::time::Duration;
 use lockstep_arbiter::ensemble::PATIENCE;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_machine::os::task;
+use lockstep_transport::timer::Pulse;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
 
 use crate::paths::{Paths, node_of};
 use crate::publish::Publication;
 use crate::records::{Document, Host};
 
 /// Time between two beats of the agent's thread, and between two looks at them.
-const BEAT: Duration = Duration::from_millis(250);
+const BEAT: Duration = Duration::from_millis(400);
 /// An agent is stuck after this many looks without a beat. Looks are counted, not timed, because a process that was
 /// suspended has missed both.
-const STUCK: u32 = 12;
+const STUCK: u32 = 7;
 
 /// The record's publication. It ends when this is dropped.
 pub(super) struct Presence {
@@ -36,14 +36,15 @@ impl Presence {
         let missed = Arc::new(AtomicU32::new(0));
         let beats = Arc::downgrade(&missed);
         task::spawn(async move {
+            let mut pulse = Pulse::default();
             while beats.upgrade().map(|missed| missed.store(0, Relaxed)).is_some() {
-                sleep(BEAT).await;
+                pulse.tick(BEAT).await;
             }
         });
         let (stop, mut stopped) = oneshot::channel();
         let task = sessions.handle().clone().spawn(task::any(async move {
             let (parent, host) = (Paths::below(sessions.root()).hosts(), record.borrow().name.clone());
-            let mut publication = None;
+            let (mut publication, mut pulse) = (None, Pulse::default());
             loop {
                 if missed.fetch_add(1, Relaxed) < STUCK {
                     let start = || Publication::start(sessions.clone(), parent.clone(), &host, record.clone());
@@ -55,8 +56,9 @@ impl Presence {
                     // The session lives on, so the record would stay if its deletion had failed.
                     let _ = tokio::time::timeout(PATIENCE, delete(&sessions, &parent, &record)).await;
                 }
-                if tokio::time::timeout(BEAT, &mut stopped).await.is_ok() {
-                    break;
+                tokio::select! {
+                    () = pulse.tick(BEAT) => {}
+                    _ = &mut stopped => break,
                 }
             }
             if let Some(publication) = publication {

@@ -21,6 +21,7 @@ use lockstep_hypervisor::output::wait::Wait;
 use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
 use lockstep_machine::os::task;
 use lockstep_store::space::{self, reclaim::Reclaimer};
+use lockstep_transport::timer::Pulse;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -255,7 +256,7 @@ impl Agent {
     async fn work(&mut self, mut ended: mpsc::UnboundedReceiver<String>) -> Result<(), AgentError> {
         self.wait_for_the_predecessor().await?;
         self.presence = Some(Presence::start(self.sessions.clone(), self.record.subscribe()));
-        let (mut view, mut changed_at) = (None, Instant::now());
+        let (mut view, mut changed_at, mut pulse) = (None, Instant::now(), Pulse::default());
         loop {
             let latest = self.views.borrow().as_ref().ok().map(|seen| seen.view.clone());
             if std::mem::replace(&mut view, latest) != view {
@@ -265,7 +266,7 @@ impl Agent {
             let is_calm = changed_at.elapsed() > CALM_AFTER && self.settings.uplink.is_none();
             tokio::select! {
                 changed = self.views.changed() => if changed.is_err() { return Ok(()) },
-                () = tokio::time::sleep(if is_calm { CALM_LOOK_EVERY } else { LOOK_EVERY }) => {}
+                () = pulse.tick(if is_calm { CALM_LOOK_EVERY } else { LOOK_EVERY }) => {}
                 _ = ended.recv() => changed_at = Instant::now(),
                 Some(Answered { key, answer }) = self.answered.1.recv() => {
                     tracing::info!(vm = key.0, asked = key.1, answer, "a replica has answered");

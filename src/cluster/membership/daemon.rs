@@ -14,6 +14,7 @@ use lockstep_hypervisor::output::messages;
 use lockstep_hypervisor::output::wait::{self, Wait};
 use lockstep_machine::os::task;
 use lockstep_transport::roster::{self, Kind, Member, Roster, SeatState};
+use lockstep_transport::timer::Pulse;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::net::TcpListener;
@@ -93,7 +94,7 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
     let end = tokio::select! {
         end = work => end,
         _ = stopped => Ok(End::Stopped),
-        () = async { while !local::is_being_recovered() { sleep(PAUSE).await } } => Ok(End::SteppedAside),
+        () = recovery() => Ok(End::SteppedAside),
     };
     // The agent needs the arbiters to take its record away.
     processes.agent.supervised.stop().await;
@@ -107,6 +108,14 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
         local::forget_cluster()?;
     }
     end
+}
+
+/// Waits until `lockstep cluster recover` needs the host's files.
+async fn recovery() {
+    let mut pulse = Pulse::default();
+    while !local::is_being_recovered() {
+        pulse.tick(PAUSE).await;
+    }
 }
 
 /// Learns the changes that this host has missed, before any of its processes trusts the roster. A majority of the
@@ -143,12 +152,15 @@ async fn catch_up(id: &str) -> bool {
 /// Ends when an arbiter's host says that this one was removed. One that was recovered says so while the old arbiters
 /// may still have a majority, and never hear of it.
 async fn hear_of_removal(id: &str) {
+    let mut pulse = Pulse::default();
     loop {
-        sleep(IDLE_PAUSE).await;
+        pulse.tick(IDLE_PAUSE).await;
         let roster = roster::known().unwrap_or_default();
         let mut asked = Roster::clone(&roster);
         asked.members.retain(|_, member| member.seat.is_some() && member.id != id);
-        if port::news(&roster, &port::ask_all(&asked, id).await) == News::Removed {
+        if port::hints_at_removal(&asked, id).await
+            && port::news(&roster, &port::ask_all(&asked, id).await) == News::Removed
+        {
             return;
         }
     }
@@ -222,7 +234,7 @@ impl Processes {
     /// Keeps them, and the roster's file, in line with the roster. Ends when the host is not in it.
     async fn keep(&mut self, id: &str) {
         let (mut changes, mut stored, mut wait) = (roster::changes(), 0, Wait::default());
-        let mut storing = Background::default();
+        let (mut storing, mut pulse) = (Background::default(), Pulse::default());
         loop {
             let roster = roster::current().unwrap_or_default();
             let newest = roster.clone();
@@ -246,7 +258,8 @@ impl Processes {
             }
             self.agent.keep(purpose, || agent_arguments(name, me, address));
             tokio::select! {
-                _ = timeout(PAUSE, changes.changed()) => {}
+                () = pulse.tick(PAUSE) => {}
+                _ = changes.changed() => {}
                 notice = wait.notice() => note!("{notice}"),
             }
         }

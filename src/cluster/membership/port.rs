@@ -153,6 +153,10 @@ async fn answer(mut socket: TcpStream, arbiters: Option<Arbiters>, reporter: &Re
             let roster = Roster::clone(&*roster::current().context("there is no roster")?);
             let is_removed = roster.removed.contains_key(str::from_utf8(id)?);
             socket.write_u8(if is_removed { Hint::REMOVED } else { Hint::GO_ON }).await?;
+            // Some members only want the hint.
+            if socket.peek(&mut [0]).await? == 0 {
+                return Ok(());
+            }
             let mut stream = enrolment::accept_member(socket)?;
             send(&mut stream, &Ok(greeting(roster))).await?;
             // Most members only want the roster.
@@ -373,6 +377,22 @@ pub async fn ask_all(roster: &Roster, id: &str) -> BTreeMap<String, Answer> {
         async move { Some((name, ask((address, MEMBER_PORT), &id).await.ok()?)) }
     });
     JoinSet::from_iter(asked).join_all().await.into_iter().flatten().collect()
+}
+
+/// Whether a machine of the roster hints that this member was removed. That proves nothing, but needs no handshake, and
+/// no machine answers [`Answer::Removed`] without it.
+pub(super) async fn hints_at_removal(roster: &Roster, id: &str) -> bool {
+    let asked = roster.machines().map(|(.., address)| {
+        let id = id.to_owned();
+        timeout(ANSWER_TIME, async move { open(&mut connect((address, MEMBER_PORT)).await?, AS_MEMBER, &id).await })
+    });
+    let mut asked = JoinSet::from_iter(asked);
+    while let Some(hint) = asked.join_next().await {
+        if matches!(hint, Ok(Ok(Ok(Hint::REMOVED)))) {
+            return true;
+        }
+    }
+    false
 }
 
 /// What follows from the answers of the machines.
