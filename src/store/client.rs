@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use lockstep_transport::timer::Pulse;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -24,6 +25,8 @@ use crate::wire::{Answer, Answered, Caller, MAX_DATA};
 
 /// The time between two looks at the clock.
 const TICK: Duration = Duration::from_millis(50);
+/// The time between two looks at the nodes while no request is open.
+const IDLE_TICK: Duration = Duration::from_secs(2);
 /// A request without an answer is sent again after this time, ns, and then ever more rarely.
 const RETRY_NS: u64 = 300_000_000;
 /// How long a request may take before its caller gets an error. A change may still take effect after that, but not
@@ -293,7 +296,7 @@ impl Task {
     async fn run(mut self, mut asks: mpsc::UnboundedReceiver<Ask>, mut answers: mpsc::UnboundedReceiver<Answering>) {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut is_open = true;
+        let (mut is_open, mut pulse) = (true, Pulse::default());
         while is_open {
             let mut actions = Vec::new();
             tokio::select! {
@@ -317,7 +320,8 @@ impl Task {
                     }
                 },
                 () = self.connected.notified() => self.client.on_connection(),
-                _ = ticks.tick() => {
+                () = pulse.tick(IDLE_TICK) => self.follow_nodes(),
+                _ = ticks.tick(), if self.client.has_work() => {
                     self.follow_nodes();
                     self.client.on_tick(boot_clock_ns(), &mut actions);
                 }

@@ -214,6 +214,11 @@ impl Client {
         }
     }
 
+    /// Whether [`on_tick`](Self::on_tick) has anything to do, now or later.
+    pub(crate) fn has_work(&self) -> bool {
+        !self.waiting.is_empty() || self.pause_ns != self.retry_ns
+    }
+
     /// Sends the requests again that were sent at `late` or before, and with a change all that follow it.
     fn send_again(&mut self, now: u64, late: u64, out: &mut Vec<Action>) {
         let mut changes_are_late = false;

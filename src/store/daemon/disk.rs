@@ -12,12 +12,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_transport::timer::Pulse;
 use nix::errno::Errno;
 use nix::sys::stat::{major, minor};
 use nix::sys::statvfs::statvfs;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::blocks::error::StoreError;
 use crate::blocks::store::Store;
@@ -26,8 +27,9 @@ use crate::wire::DiskHealth;
 
 /// The pause between two probes.
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
-/// The pause is so much longer while the disk is well, and no volume uses it.
-const IDLE_PAUSE: Duration = Duration::from_millis(1500);
+/// The time between two probes, and two looks at the free space, while the disk is well and no volume uses it. The first
+/// use ends it.
+const IDLE_PAUSE: Duration = Duration::from_secs(2);
 /// The time between two looks at the free space, and at a probe that has not ended.
 const LOOK_PAUSE: Duration = Duration::from_millis(250);
 /// The disk is hung after so many looks without any progress: 4 s. Counting looks leaves out the time in which this
@@ -59,7 +61,8 @@ pub(super) struct Disk {
     /// The kernel's counters for the block device. Some file systems have none.
     counters: Option<PathBuf>,
     observed: watch::Sender<Observed>,
-    used: Notify,
+    /// For the probes, and for the looks at the space.
+    used: [Notify; 2],
 }
 
 impl Disk {
@@ -67,7 +70,7 @@ impl Disk {
     pub fn open(directory: PathBuf, store: Arc<Store>) -> Result<Arc<Self>, StoreError> {
         let device = fs::metadata(&directory).ok().map(|metadata| metadata.dev());
         let counters = device.map(|device| format!("/sys/dev/block/{}:{}/stat", major(device), minor(device)).into());
-        let disk = Disk { directory, store, counters, observed: watch::Sender::default(), used: Notify::new() };
+        let disk = Disk { directory, store, counters, observed: watch::Sender::default(), used: Default::default() };
         disk.look_at_space()?;
         Ok(Arc::new(disk))
     }
@@ -92,7 +95,7 @@ impl Disk {
 
     /// A volume uses the disk, and would have to wait if it hung.
     pub fn note_use(&self) {
-        self.used.notify_one();
+        self.used.iter().for_each(Notify::notify_one);
     }
 
     /// Whether volumes have no room for writes.
@@ -116,7 +119,7 @@ impl Disk {
 
     /// Probes the disk for ever.
     pub async fn watch_progress(self: Arc<Self>) {
-        let mut file = None;
+        let (mut file, mut pulse) = (None, Pulse::default());
         loop {
             let directory = self.directory.clone();
             let mut probing = spawn_blocking(move || (probe(&directory, &mut file), file));
@@ -138,17 +141,16 @@ impl Disk {
                 (observed.is_hung, observed.probe_has_failed) = (false, has_failed);
                 observed.probes += u64::from(!has_failed);
             });
-            sleep(PROBE_PAUSE).await;
-            if self.works() {
-                let _ = timeout(IDLE_PAUSE, self.used.notified()).await;
-            }
+            pause(PROBE_PAUSE, self.works().then_some((&self.used[0], &mut pulse))).await;
         }
     }
 
     /// Follows the free space until the store fails.
     pub async fn watch_space(self: Arc<Self>) {
+        let mut pulse = Pulse::default();
         loop {
-            sleep(LOOK_PAUSE).await;
+            let is_well = self.health() == DiskHealth::Ok && self.has_spare_room();
+            pause(LOOK_PAUSE, is_well.then_some((&self.used[1], &mut pulse))).await;
             let disk = self.clone();
             // The node learns of a failure from those who use the store.
             let Ok(Ok(())) = spawn_blocking(move || disk.look_at_space()).await else { return };
@@ -182,6 +184,16 @@ impl Disk {
     /// How many writes the block device has completed, for any process.
     fn device_writes(&self) -> Option<u64> {
         fs::read_to_string(self.counters.as_ref()?).ok()?.split_whitespace().nth(4)?.parse().ok()
+    }
+}
+
+/// Waits until `least` has passed. On a disk that may be `idle`, it also waits for a use, or for the next idle tick.
+async fn pause(least: Duration, idle: Option<(&Notify, &mut Pulse)>) {
+    let Some((used, pulse)) = idle else { return sleep(least).await };
+    let end = Instant::now() + least;
+    tokio::select! {
+        () = pulse.tick(IDLE_PAUSE) => {}
+        () = used.notified() => sleep_until(end).await,
     }
 }
 

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
+use lockstep_transport::timer::Pulse;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::{MissedTickBehavior, interval};
 
+use super::calm::Calm;
 use super::commands::{Commands, Memory};
 use super::history::ChainLogger;
 use super::{ExtendedFrame, Shared};
@@ -30,8 +31,11 @@ use crate::wire::{Answer, Answered, Content, NodeFrame, VolumeState};
 
 /// The time between two looks at the clock.
 const TICK: Duration = Duration::from_millis(50);
-/// The time between two reports to the managers, ns. Changes are reported at once.
-const REPORT_NS: u64 = 200_000_000;
+/// The same while the volume is [calm](Calm).
+const CALM_TICK: Duration = Duration::from_millis(200);
+/// The least time between two pings, and between two reports to the managers, ns. It is a little less than
+/// [`CALM_TICK`], so that each of those ticks has both. Changes are reported at once.
+const REPORT_NS: u64 = 180_000_000;
 
 /// What a volume's task gets.
 pub enum Event {
@@ -76,6 +80,7 @@ pub struct Member {
     node: Node,
     manager: Manager,
     history: ChainLogger,
+    calm: Calm,
     /// An attempt to change the catalogue is under way.
     is_managing: bool,
     storage: Arc<StoredVolume>,
@@ -101,7 +106,8 @@ impl Member {
         events: mpsc::UnboundedSender<Event>,
     ) -> Result<Self, StoreError> {
         let now = boot_clock_ns();
-        let node = Node::new(now, shared.me, Settings::new(storage.size()? / BLOCK_BYTES), storage.contents()?);
+        let settings = Settings { ping_ns: REPORT_NS, ..Settings::new(storage.size()? / BLOCK_BYTES) };
+        let node = Node::new(now, shared.me, settings, storage.contents()?);
         let state = VolumeState { chain: node.config().clone(), status: node.status(now), reads: 0 };
         let manager = Manager::on_node(shared.me, now, volume.nodes.clone(), PATIENCE_NS);
         let newest = shared.known.newest();
@@ -114,6 +120,7 @@ impl Member {
             node,
             manager,
             history,
+            calm: Calm::default(),
             is_managing: false,
             storage,
             commands,
@@ -132,16 +139,19 @@ impl Member {
 
     /// Handles events until [`Event::End`].
     pub async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Event>) {
-        let mut ticks = interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut pulse = Pulse::default();
+        self.on_tick();
         loop {
             let event = tokio::select! {
                 event = inbox.recv() => event,
-                _ = ticks.tick() => {
+                () = pulse.tick(if self.calm.holds() { CALM_TICK } else { TICK }) => {
                     self.on_tick();
                     continue;
                 }
             };
+            if let Some(event) = &event {
+                self.note(event);
+            }
             match event {
                 Some(Event::Message(envelope, memory)) => self.on(Input::Message(envelope), memory),
                 Some(Event::Request(asked)) => self.on_request(asked),
@@ -165,7 +175,32 @@ impl Member {
         }
     }
 
+    /// Everything but the routine of a whole chain ends the calm.
+    fn note(&mut self, event: &Event) {
+        match event {
+            Event::Message(Envelope { from, message: Message::Pong { .. }, .. }, _) => {
+                self.calm.on_pong(boot_clock_ns(), *from);
+            }
+            Event::Message(
+                Envelope { message: Message::Ping { .. } | Message::Ack { .. } | Message::Follow { .. }, .. },
+                _,
+            ) => {}
+            Event::Status(node, status) => self.calm.on_status(boot_clock_ns(), *node, status, self.node.config()),
+            Event::Message(..)
+            | Event::Request(_)
+            | Event::Storage(_)
+            | Event::Chain(_)
+            | Event::Nodes(_)
+            | Event::Managed(_)
+            | Event::Relayed(..)
+            | Event::End => self.calm.end(),
+        }
+    }
+
     fn on_tick(&mut self) {
+        let now = boot_clock_ns();
+        self.calm.on_status(now, self.shared.me, &self.node.status(now), self.node.config());
+        self.calm.on_tick(now, self.shared.me, &self.nodes, self.node.config());
         let disk_works = self.shared.disk.works();
         let mut spare_room = self.shared.spare_room.borrow().clone();
         spare_room.extend(self.shared.disk.has_spare_room().then_some(self.shared.me));
@@ -204,7 +239,7 @@ impl Member {
         self.node.on(boot_clock_ns(), input, &mut actions);
         self.history.on_chain(self.node.config());
         let last_command = actions.iter().rposition(|action| matches!(action, Action::Store(_)));
-        if last_command.is_some() {
+        if last_command.is_some() || actions.iter().any(|action| matches!(action, Action::Read { .. })) {
             self.shared.disk.note_use();
         }
         for (index, action) in actions.into_iter().enumerate() {

@@ -4,6 +4,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `disk` | watches whether the disk completes writes, and has room |
+//! | `calm` | tells when a volume needs few looks at the clock |
 //! | [`member`] | runs one node's part of one volume |
 //! | [`commands`] | carries out the commands to a volume's storage |
 //! | `damage` | puts damaged files aside, so that the node gets new copies |
@@ -20,6 +21,7 @@
 //!  other nodes ◄──── link ◄───────┘ └───────────────────── events ──────────────────────┘
 //! ```
 
+mod calm;
 pub mod commands;
 mod damage;
 mod disk;

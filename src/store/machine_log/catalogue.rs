@@ -83,7 +83,26 @@ impl ConfigurationRegister for Entry {
     }
 }
 
+/// The same, as this process knows it.
+struct KnownEntry(Entry);
+
+impl ConfigurationRegister for KnownEntry {
+    fn read(&self) -> Result<Configuration, RegisterError> {
+        Ok(self.0.known.newest().catalogue.log(self.0.log)?.clone())
+    }
+
+    fn set(&self, next: Configuration) -> Result<Configuration, RegisterError> {
+        self.0.set(next)
+    }
+}
+
 impl LogAccess {
+    /// The same log with the nodes that are `known`, which may be outdated. Otherwise each question costs the arbiters a
+    /// flush. Its answers may only be used to see that there is nothing to do.
+    pub(super) fn as_known(&self, known: &Known) -> Self {
+        LogAccess { register: Arc::new(KnownEntry(Entry { known: known.clone(), log: self.log })), ..self.clone() }
+    }
+
     fn of_store(known: &Known, log: u64, settings: Settings) -> Self {
         let register = Arc::new(Entry { known: known.clone(), log });
         LogAccess { log, addresses: addresses(known), register, settings }

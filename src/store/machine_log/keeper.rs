@@ -98,7 +98,12 @@ pub(super) async fn keep_archiving(
             (last.at, last.failures) = (Some(Instant::now()), last.failures.saturating_add(1));
             let Some(access) = LogAccess::open(&known, vm, Settings::default()) else { continue };
             let policy = Policy { archive: policy.archive.clone().filter(|_| is_archived(log.number)), ..policy };
-            let renewed = last.renew(vm, &access, rank as u32, &policy, &replayer).await;
+            let renewed = if prefers_hosts && has_no_work(&access.as_known(&known), &policy).await {
+                last.failures = 0;
+                Ok(())
+            } else {
+                last.renew(vm, &access, rank as u32, &policy, &replayer).await
+            };
             let problem = renewed.err().map(|error| format!("{error:#}"));
             // The same problem may last for hours.
             match problem {
@@ -111,6 +116,13 @@ pub(super) async fn keep_archiving(
             }
         }
     }
+}
+
+/// Whether the host of a machine makes its snapshots, and none of them is too old.
+async fn has_no_work(access: &LogAccess, policy: &Policy) -> bool {
+    let are_young =
+        |all: Vec<SnapshotRecord>| !all.is_empty() && too_old(&all, wall_clock_ns(), policy.history).is_empty();
+    access.host_makes_snapshots().await.unwrap_or(false) && access.snapshots().await.is_ok_and(are_young)
 }
 
 /// The last look at a log.

@@ -134,9 +134,9 @@ impl Retention {
                     *deleting = Some(tokio::spawn(self.clone().delete(vm.clone(), access.clone(), archive.clone())));
                 }
                 if is_idle(asking) {
-                    let retention = self.clone();
+                    let (retention, glance) = (self.clone(), access.as_known(known));
                     *asking = Some(tokio::spawn(async move {
-                        if let Err(error) = retention.ask(&access).await {
+                        if let Err(error) = retention.ask(&access, &glance).await {
                             tracing::debug!(log = access.log, "the history is not known: {error:#}");
                         }
                     }));
@@ -145,8 +145,8 @@ impl Retention {
         }
     }
 
-    /// Renews what is known about a log's snapshots, if that is due.
-    async fn ask(&self, access: &LogAccess) -> anyhow::Result<()> {
+    /// Renews what is known about a log's snapshots, if that is due. A `glance` is enough to see that nothing has changed.
+    async fn ask(&self, access: &LogAccess, glance: &LogAccess) -> anyhow::Result<()> {
         let (before, files) = (self.snapshots(access.log), SnapshotFiles::new(&self.log_directory(access.log)));
         let (known_disk, read_disk) = (before.has_disk, self.has_disk);
         let list = move || {
@@ -161,7 +161,7 @@ impl Retention {
         let pause = if here != before.here {
             Duration::ZERO
         } else if is_settled {
-            // Each question costs the arbiters several flushes, and an idle VM makes no snapshots.
+            // An idle VM makes no snapshots.
             ASKING_PAUSE * (1 << before.repeats.min(5))
         } else {
             4 * PAUSE
@@ -174,9 +174,8 @@ impl Retention {
             let log = logs.entry(access.log).or_default();
             (log.here, log.has_disk, log.asked_at) = (here, has_disk, Some(Instant::now()));
         }
-        let safe = access.newest_safe().await?.context("no write quorum has a snapshot")?;
-        let mut all = access.snapshots().await?;
-        all.retain(|snapshot| snapshot.entry <= safe);
+        let is_same = is_settled && up_to_safe(glance).await.is_ok_and(|all| all == before.up_to_safe);
+        let all = if is_same { before.up_to_safe } else { up_to_safe(access).await? };
         let mut logs = self.logs();
         let log = logs.entry(access.log).or_default();
         log.repeats = if is_settled && log.up_to_safe == all { before.repeats.saturating_add(1) } else { 0 };
@@ -204,6 +203,14 @@ impl Retention {
             log.up_to_safe.retain(|snapshot| !unwanted.contains(&snapshot.entry));
         }
     }
+}
+
+/// Asks the nodes for [`Snapshots::up_to_safe`].
+async fn up_to_safe(access: &LogAccess) -> anyhow::Result<Vec<SnapshotRecord>> {
+    let safe = access.newest_safe().await?.context("no write quorum has a snapshot")?;
+    let mut all = access.snapshots().await?;
+    all.retain(|snapshot| snapshot.entry <= safe);
+    Ok(all)
 }
 
 /// The history on this node's disk.
