@@ -279,6 +279,7 @@ impl Backup {
                     // At once, because it renews the primary's lease.
                     self.send_ack(out);
                     // The next heartbeat to the primary shares a wake-up there with this answer.
+                    self.common.link.set_slack(0);
                     self.common.link.hasten_heartbeat(now, self.common.settings.heartbeat_ns);
                 }
             }
@@ -475,6 +476,10 @@ impl Backup {
             if self.state == State::Following && !self.reported {
                 self.send_ack(out);
             }
+            // The primary's heartbeats set the pace, so this timer ends after that of an idle primary.
+            let slack_ns =
+                if self.state == State::Following { self.common.settings.idle_slack_ns() * 11 / 10 } else { 0 };
+            self.common.link.set_slack(slack_ns);
         }
     }
 }

@@ -224,7 +224,7 @@ impl std::str::FromStr for Method {
 /// primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Settings {
-    /// Time between two heartbeats, ns.
+    /// Time between two heartbeats, ns. With a time-out of 1 s or more, it grows to 200 ms while the guest is idle.
     pub heartbeat_ns: u64,
     /// Silence after which the peer is suspected to have failed, ns.
     pub timeout_ns: u64,
@@ -270,6 +270,12 @@ impl Settings {
     /// backup joins, and to take over in a planned switch.
     pub fn patience_ns(&self) -> u64 {
         self.timeout_ns.saturating_mul(5)
+    }
+
+    /// How much further apart heartbeats are while the guest is idle, ns. Five of them still fit into the time-out.
+    fn idle_slack_ns(&self) -> u64 {
+        const IDLE_HEARTBEAT_NS: u64 = 200_000_000;
+        if self.timeout_ns >= 5 * IDLE_HEARTBEAT_NS { IDLE_HEARTBEAT_NS.saturating_sub(self.heartbeat_ns) } else { 0 }
     }
 
     /// Whether a pair can work with these times: the heartbeat is above zero, and the time-out has room for two of

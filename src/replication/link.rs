@@ -44,6 +44,8 @@ pub struct ChannelState {
     received_at: u64,
     /// When the next heartbeat is due, ns.
     heartbeat_at: u64,
+    /// How much later it may be sent, ns.
+    slack_ns: u64,
     /// Which generations the peer's messages may have.
     pub(super) fence: Fence,
     /// Heartbeats received over all connections.
@@ -56,7 +58,15 @@ impl ChannelState {
     /// No connection.
     pub fn down() -> Self {
         let (heartbeats, fenced) = (Observed(0), Observed(0));
-        ChannelState { phase: Phase::Down, received_at: 0, heartbeat_at: 0, fence: Fence::Unknown, heartbeats, fenced }
+        ChannelState {
+            phase: Phase::Down,
+            received_at: 0,
+            heartbeat_at: 0,
+            slack_ns: 0,
+            fence: Fence::Unknown,
+            heartbeats,
+            fenced,
+        }
     }
 
     /// A new connection, which replaces the old one. `fence` says which generations the peer's messages may have.
@@ -76,7 +86,7 @@ impl ChannelState {
     /// Starts the heartbeats; the first is due at once.
     pub fn greet(&mut self, now: u64) {
         self.phase = Phase::Greeted;
-        self.heartbeat_at = now;
+        (self.heartbeat_at, self.slack_ns) = (now, 0);
     }
 
     /// The connection is closed. Returns whether there was one.
@@ -85,7 +95,7 @@ impl ChannelState {
         self.phase = Phase::Down;
         // These values mean nothing without a connection. Equal states should compare equal.
         self.received_at = 0;
-        self.heartbeat_at = 0;
+        (self.heartbeat_at, self.slack_ns) = (0, 0);
         self.fence = Fence::Unknown;
         was_up
     }
@@ -123,14 +133,23 @@ impl ChannelState {
 
     /// A heartbeat that is due soon is due at once, so that it needs no wake-up of its own.
     pub fn hasten_heartbeat(&mut self, now: u64, heartbeat_ns: u64) {
-        if self.heartbeat_at <= now.saturating_add(heartbeat_ns / 6) {
-            self.heartbeat_at = self.heartbeat_at.min(now);
+        if self.next_heartbeat() <= now.saturating_add(heartbeat_ns / 6) {
+            self.heartbeat_at = self.heartbeat_at.min(now.saturating_sub(self.slack_ns));
         }
+    }
+
+    /// Heartbeats are this much further apart from now on, ns.
+    pub(super) fn set_slack(&mut self, slack_ns: u64) {
+        self.slack_ns = slack_ns;
+    }
+
+    fn next_heartbeat(&self) -> u64 {
+        self.heartbeat_at.saturating_add(self.slack_ns)
     }
 
     /// Whether a heartbeat is due; if so, the next one is due an interval from now.
     pub fn heartbeat_due(&mut self, now: u64, heartbeat_ns: u64) -> bool {
-        let due = self.phase == Phase::Greeted && now >= self.heartbeat_at;
+        let due = self.phase == Phase::Greeted && now >= self.next_heartbeat();
         if due {
             self.heartbeat_at = now.saturating_add(heartbeat_ns);
         }
@@ -143,7 +162,7 @@ impl ChannelState {
         match self.phase {
             Phase::Down => None,
             Phase::Open => Some(silent_at),
-            Phase::Greeted => Some(silent_at.min(self.heartbeat_at)),
+            Phase::Greeted => Some(silent_at.min(self.next_heartbeat())),
         }
     }
 }

@@ -41,6 +41,7 @@ use switch::Switch;
 mod end;
 mod figures;
 mod log;
+mod pace;
 mod switch;
 mod terms;
 mod transfer;
@@ -60,6 +61,7 @@ pub struct Primary {
     transfer: u64,
     lease: Lease,
     flow: Flow,
+    pace: pace::Pace,
     switch: Switch,
     since_checkpoint: log::SinceCheckpoint,
     /// When a guest that has ended stops waiting for its last outputs to leave, ns.
@@ -166,6 +168,7 @@ impl Primary {
             // After a switch the lease begins with the old primary's first message as the backup.
             lease: Lease::default(),
             flow: Flow::new(&common.settings),
+            pace: pace::Pace::default(),
             switch: Switch::No,
             since_checkpoint: log::SinceCheckpoint::default(),
             patience_ends: None,
@@ -458,7 +461,10 @@ impl Primary {
             | State::Transferring
             | State::Stopped(_) => {}
         }
+        self.set_pace();
         if self.common.link.heartbeat_due(now, self.common.settings.heartbeat_ns) {
+            self.pace.on_heartbeat();
+            self.set_pace();
             let (guest_clock_ns, released) = (self.common.guest_clock_ns, self.released());
             out.push(self.send(Message::Heartbeat { sent_at: now, guest_clock_ns, released }));
         }

@@ -166,10 +166,12 @@ fn is_needed_only_to_go_on_alone(mut arbiter: Arbiter) {
     let mut load = Load::begin(Job::Typing, pair.console(), &mut random);
     load.work_for(Duration::from_millis(50), &mut random);
     (0..3).for_each(|member| arbiter.member(member).kill());
-    let heartbeats = |status: &lockstep::console::status::Status| Some(status.heartbeats_received);
-    let before = pair.says(0, "its heartbeats", heartbeats);
+    let heartbeats = |status: &lockstep::console::status::Status| Some((status.heartbeats_received, status.uptime_ms));
+    let (before, since_ms) = pair.says(0, "its heartbeats", heartbeats);
     load.work_for(Duration::from_millis(200), &mut random);
-    pair.says(0, "more heartbeats", |status| (status.heartbeats_received > before + 100).then_some(()));
+    pair.says(0, "more heartbeats", |status| {
+        (status.heartbeats_received > before + 10 && status.uptime_ms > since_ms + 2000).then_some(())
+    });
     for side in 0..2 {
         let status = pair.status(side).expect("it runs");
         assert_eq!(status.state.as_str(), ["protected", "following"][side], "a healthy pair was disturbed");

@@ -145,20 +145,23 @@ impl ArbiterClient {
 struct Prober {
     arbiter: Arc<dyn Arbiter>,
     vm: String,
-    /// What the last whole probe found, and how many peeks have confirmed it since.
+    /// What the last whole probe found, and how many peeks have confirmed it since the last check.
     last: Option<(Claim, u32)>,
 }
 
 impl Prober {
-    /// A whole probe makes each server of an ensemble write to its disk, so this many in a row only peek.
+    /// A read or a check makes each server of an ensemble write to its disk, so this many probes in a row only peek.
     const PEEKS: u32 = 9;
 
     /// Reads the register, and fails if no claim could replace what it holds.
     fn probe(&mut self) -> Result<Option<Claim>, ArbiterError> {
-        if let Some((claim, peeks)) = self.last.take().filter(|(_, peeks)| *peeks < Self::PEEKS)
+        if let Some((claim, peeks)) = self.last.take()
             && self.arbiter.peek(&self.vm).as_ref() == Some(&claim)
         {
-            self.last = Some((claim.clone(), peeks + 1));
+            if peeks == Self::PEEKS {
+                self.arbiter.check_writable(&self.vm)?;
+            }
+            self.last = Some((claim.clone(), (peeks + 1) % (Self::PEEKS + 1)));
             return Ok(Some(claim));
         }
         let held = self.arbiter.read(&self.vm)?;
@@ -388,6 +391,10 @@ mod tests {
                 return Err(ArbiterError::Storage { what: "read", path: "/r".into(), source });
             }
             Ok(self.holds.lock().unwrap().clone())
+        }
+
+        fn check_writable(&self, vm: &str) -> Result<(), ArbiterError> {
+            self.read(vm).map(drop)
         }
 
         fn peek(&self, _: &str) -> Option<Claim> {

@@ -225,7 +225,12 @@ where
             let Some(connection) = &mut self.host.connection else { return Ok(()) };
             match connection.next_message() {
                 Ok(Some(envelope)) => match self.examine(&envelope) {
-                    Ok(()) => self.feed(Input::Received(envelope))?,
+                    Ok(()) => {
+                        // A backup answers a heartbeat with two messages.
+                        self.host.send_together(matches!(envelope.message, Message::Heartbeat { .. }));
+                        self.feed(Input::Received(envelope))?;
+                        self.host.send_together(false);
+                    }
                     Err(error) => return self.lose(&error),
                 },
                 Ok(None) => return Ok(()),

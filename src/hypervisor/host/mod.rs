@@ -36,7 +36,6 @@ use std::time::Duration;
 
 use lockstep_machine::machine::MachineError;
 use lockstep_machine::machine::interface::{EndReason, Halt};
-use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_replication::StopReason;
 
 use crate::disk::DiskError;
@@ -121,11 +120,6 @@ pub struct LogSettings {
     pub scratch: bool,
     /// Size at which the copy is given up, in bytes.
     pub limit_bytes: u64,
-}
-
-/// Waits until the protocol's clock reaches `deadline_ns`.
-async fn due(deadline_ns: u64) {
-    tokio::time::sleep(Duration::from_nanos(deadline_ns.saturating_sub(boot_clock_ns()))).await;
 }
 
 pub(crate) fn system(what: &'static str) -> impl FnOnce(std::io::Error) -> HostError {

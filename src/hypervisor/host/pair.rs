@@ -112,6 +112,7 @@ pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
         rate: Default::default(),
         kind_rates: Default::default(),
         heartbeats_sent: 0,
+        timer: Default::default(),
         divergence: None,
         stopped: None,
         stop_by: None,

@@ -285,7 +285,13 @@ impl RoleDriver for Driver<'_> {
 
     fn perform(&mut self, action: Action) -> Result<(), HostError> {
         match action {
-            Action::Send(envelope) => self.broken |= !self.host.send(&envelope),
+            Action::Send(mut envelope) => {
+                // The protocol knows the clock of its last tick, which is old if the guest has been idle.
+                if let Message::Heartbeat { guest_clock_ns, .. } = &mut envelope.message {
+                    *guest_clock_ns = self.guest_clock_ns();
+                }
+                self.broken |= !self.host.send(&envelope);
+            }
             Action::SendBoot => {
                 self.set_boot_time();
                 if let Some(machine) = &self.role.unstarted {

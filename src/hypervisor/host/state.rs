@@ -15,7 +15,9 @@ use lockstep_replication::claim::Answer;
 use lockstep_replication::message::{Envelope, Message, Operation, Refusal};
 use lockstep_replication::output_gate::Gated;
 use lockstep_replication::{Identity, Method, ReleaseOn, Settings, StopReason};
+use lockstep_transport::timer::Timer;
 
+use super::LogSettings;
 use super::arbiter_client::ArbiterClient;
 use super::backends::HostBackends;
 use super::channel::{ChannelError, ChannelEvent, Connection, Listener, arrived};
@@ -23,7 +25,6 @@ use super::control::{HostControl, KindRates, Rate, Request};
 use super::guest::{Environment, Guest, VcpuReport, vcpu_report};
 use super::log_copy::{self, LogCopy};
 use super::machine_log::{HostLog, NewLog, News, news};
-use super::{LogSettings, due};
 use crate::migration::{VmHandle, source};
 use crate::status::Role;
 
@@ -33,8 +34,8 @@ pub(super) const STOP_PATIENCE: Duration = Duration::from_secs(5);
 /// Time between two updates of the status, ns. They follow other events, to save wake-ups.
 const REFRESH_NS: u64 = 20_000_000;
 
-/// The same if there are no other events, ns.
-const IDLE_REFRESH_NS: u64 = 100_000_000;
+/// The same if there are no other events, ns. The ticks of an idle guest come sooner.
+const IDLE_REFRESH_NS: u64 = 125_000_000;
 
 /// An event for a host in either role.
 pub(super) enum Event {
@@ -60,6 +61,7 @@ pub(super) struct HostState {
     pub control: Arc<HostControl>,
     /// When the status was updated last, ns.
     pub refreshed_ns: u64,
+    pub timer: Timer,
     pub arbiter_client: ArbiterClient,
     /// Where backups connect. A host that is a backup itself refuses them.
     pub listener: Listener,
@@ -104,7 +106,7 @@ impl HostState {
             result = arrived(&mut self.connection) => Event::Arrived(result),
             report = vcpu_report(&mut self.guest) => Event::Vcpu(report),
             answer = self.arbiter_client.answer() => Event::Answer(answer),
-            () = due(deadline_ns.map_or(refresh_ns, |at| at.min(refresh_ns))) => Event::Time,
+            () = self.timer.until(deadline_ns.map_or(refresh_ns, |at| at.min(refresh_ns))) => Event::Time,
             connection = self.listener.accept() => Event::Accepted(connection),
             request = self.control.requested() => Event::Requested(request),
             news = news(&mut self.machine_log), if has_room => Event::Log(news),

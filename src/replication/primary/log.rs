@@ -70,6 +70,7 @@ impl Primary {
         self.flow.entries(first + u64::from(count), sent_at, log.len() as u64);
         if self.has_a_follower() {
             let (released, is_awaited) = (self.released(), is_awaited || self.flow.is_filling());
+            self.note_frame(is_awaited);
             out.push(self.send(Message::Entries { first, count, log, sent_at, released, is_awaited }));
         }
         self.flow.stall_or_resume(out);
@@ -96,6 +97,7 @@ impl Primary {
         if replays && entries == self.common.entries {
             let sent_at = self.next_sent_at(now);
             self.flow.horizon(sent_at);
+            self.note_frame(false);
             let released = self.released();
             out.push(self.send(Message::Horizon { entries, at, sent_at, released }));
         }

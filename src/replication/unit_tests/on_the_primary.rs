@@ -62,6 +62,25 @@ fn an_output_leaves_when_the_backup_has_acknowledged_its_entry() {
 }
 
 #[test]
+fn heartbeats_are_rare_while_the_guest_is_idle_and_the_time_out_is_long() {
+    let mut primary = Primary::new(identity(1, "alpha"), Settings { timeout_ns: 1000 * MS, ..Settings::default() });
+    let [hello, welcome] = [message_hello(Role::Backup, 0), of(1, Message::Welcome)].map(Input::Received);
+    let [empty, won] = [Answer::Holds(None), Answer::Won].map(Input::Arbiter);
+    for input in [Input::Start, Input::Connected, hello, empty, won, welcome] {
+        on(&mut primary, 0, input);
+    }
+    let beat = |primary: &mut Primary| {
+        let at_ms = primary.next_deadline().unwrap() / MS;
+        assert_eq!(on(primary, at_ms, Input::Tick { guest_clock_ns: 0 }), [heartbeat(1, at_ms)]);
+        at_ms
+    };
+    assert_eq!([(); 2].map(|()| beat(&mut primary)), [200, 400]);
+    append(&mut primary, 401, 1, 10);
+    assert_eq!([(); 3].map(|()| beat(&mut primary)), [420, 440, 460], "an output is a sign of work");
+    assert_eq!(beat(&mut primary), 660);
+}
+
+#[test]
 fn a_horizon_goes_out_unless_entries_have_overtaken_it() {
     let mut primary = protected();
     append(&mut primary, 1, 2, 20);

@@ -93,6 +93,9 @@ const RECENT_BYTES: usize = 16 << 20;
 const SEND_PAUSE: Duration = Duration::from_secs(2);
 /// The same, from this many bytes on.
 const SEND_BYTES: usize = 64 << 10;
+/// Less than a block of the disk, which is all that an idle guest logs, waits this long.
+const BLOCK_BYTES: usize = 4 << 10;
+const IDLE_SEND_PAUSE: Duration = Duration::from_secs(15);
 
 /// The machine log of one host.
 pub struct HostLog {
@@ -330,7 +333,8 @@ impl HostLog {
 
     /// Sends entries that nobody waits for after some time, even if no others follow.
     pub fn send_if_due(&mut self) {
-        if self.unsent_bytes >= SEND_BYTES || self.unsent_bytes > 0 && self.sent_at.elapsed() >= SEND_PAUSE {
+        let pause = if self.unsent_bytes < BLOCK_BYTES { IDLE_SEND_PAUSE } else { SEND_PAUSE };
+        if self.unsent_bytes >= SEND_BYTES || self.unsent_bytes > 0 && self.sent_at.elapsed() >= pause {
             self.send();
         }
     }

@@ -111,7 +111,8 @@ impl Driver<'_> {
         self.on_logged()?;
         // After a cut, some entries may still have to wait.
         let entries = self.protocol.common().entries;
-        if let Some(at) = passed.filter(|&at| self.role.horizon < at && logged <= entries) {
+        let runs = !self.role.recording.outgoing.is_resting();
+        if let Some(at) = passed.filter(|&at| runs && self.role.horizon < at && logged <= entries) {
             self.role.horizon = at;
             self.feed(Input::Horizon { entries, at })?;
         }
