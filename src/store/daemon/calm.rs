@@ -1,4 +1,4 @@
-//! Tells when a volume is *calm*: its chain is whole, its nodes hear each other, and no client uses it. Then no time
+//! Tells when a volume is *calm*: its chain is whole, its nodes hear each other, and no client writes. Then no time
 //! limit is about to end, and a node needs to look at its clock only when it pings.
 
 use std::collections::BTreeMap;

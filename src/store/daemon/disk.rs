@@ -27,8 +27,8 @@ use crate::wire::DiskHealth;
 
 /// The pause between two probes.
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
-/// The time between two probes, and two looks at the free space, while the disk is well and no volume uses it. The first
-/// use ends it.
+/// The time between two probes, and two looks at the free space, while the disk is well and no volume writes. The first
+/// write ends it.
 const IDLE_PAUSE: Duration = Duration::from_secs(2);
 /// The time between two looks at the free space, and at a probe that has not ended.
 const LOOK_PAUSE: Duration = Duration::from_millis(250);

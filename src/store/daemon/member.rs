@@ -185,6 +185,8 @@ impl Member {
                 Envelope { message: Message::Ping { .. } | Message::Ack { .. } | Message::Follow { .. }, .. },
                 _,
             ) => {}
+            // An idle guest reads the size of its disk now and then.
+            Event::Request(Asked { request: Request { wish: Wish::Read { .. }, .. }, .. }) => {}
             Event::Status(node, status) => self.calm.on_status(boot_clock_ns(), *node, status, self.node.config()),
             Event::Message(..)
             | Event::Request(_)
@@ -239,7 +241,7 @@ impl Member {
         self.node.on(boot_clock_ns(), input, &mut actions);
         self.history.on_chain(self.node.config());
         let last_command = actions.iter().rposition(|action| matches!(action, Action::Store(_)));
-        if last_command.is_some() || actions.iter().any(|action| matches!(action, Action::Read { .. })) {
+        if last_command.is_some() {
             self.shared.disk.note_use();
         }
         for (index, action) in actions.into_iter().enumerate() {

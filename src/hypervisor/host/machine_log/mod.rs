@@ -93,9 +93,9 @@ const RECENT_BYTES: usize = 16 << 20;
 const SEND_PAUSE: Duration = Duration::from_secs(2);
 /// The same, from this many bytes on.
 const SEND_BYTES: usize = 64 << 10;
-/// Less than a block of the disk, which is all that an idle guest logs, waits this long.
-const BLOCK_BYTES: usize = 4 << 10;
-const IDLE_SEND_PAUSE: Duration = Duration::from_secs(15);
+/// Fewer bytes than this, which is all that an idle guest logs, wait longer.
+const IDLE_BYTES: usize = 16 << 10;
+const IDLE_SEND_PAUSE: Duration = Duration::from_secs(30);
 
 /// The machine log of one host.
 pub struct HostLog {
@@ -333,7 +333,7 @@ impl HostLog {
 
     /// Sends entries that nobody waits for after some time, even if no others follow.
     pub fn send_if_due(&mut self) {
-        let pause = if self.unsent_bytes < BLOCK_BYTES { IDLE_SEND_PAUSE } else { SEND_PAUSE };
+        let pause = if self.unsent_bytes < IDLE_BYTES { IDLE_SEND_PAUSE } else { SEND_PAUSE };
         if self.unsent_bytes >= SEND_BYTES || self.unsent_bytes > 0 && self.sent_at.elapsed() >= pause {
             self.send();
         }
