@@ -68,6 +68,12 @@ pub const MEASUREMENTS: &[Measurement] = &[
         run: cluster::speed::run,
     },
     Measurement {
+        name: cluster::speed::SLOW_DISK,
+        about: "PostgreSQL with flushes that take 2 ms longer (only if named; needs root, postgresql and gcc)",
+        by_name_only: true,
+        run: cluster::speed::with_slow_disk,
+    },
+    Measurement {
         name: cluster::idle::NAME,
         about: "what that cluster uses when it is idle (only if named; needs root and postgresql)",
         by_name_only: true,

@@ -45,6 +45,26 @@ pub struct Cluster {
 impl Cluster {
     /// Makes the cluster, and logs the operator in.
     pub fn start() -> anyhow::Result<Self> {
+        Self::boot()?.form()
+    }
+
+    /// The same, but each flush on a host takes 2 ms longer.
+    pub fn with_slow_disk() -> anyhow::Result<Self> {
+        let cluster = Self::boot()?;
+        let [source, library] = ["c", "so"].map(|end| cluster.directory().join("slow_flush").with_extension(end));
+        std::fs::write(&source, include_str!("slow_flush.c"))?;
+        let mut command = Command::new("gcc");
+        command.args(["-O2", "-shared", "-fPIC", "-o"]).args([&library, &source]);
+        Process::start("gcc", command, None)?.succeeds()?;
+        let library = library.display().to_string();
+        for host in HOSTS {
+            cluster.start_on(host, ["sh", "-c", "echo \"$0\" >/etc/ld.so.preload", &library])?.succeeds()?;
+        }
+        cluster.form()
+    }
+
+    /// Starts the computers.
+    fn boot() -> anyhow::Result<Self> {
         // Servers and VMs run as other users.
         let directory = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir()?;
         let site = Site::new(HOSTS.len(), 0)?;
@@ -58,19 +78,24 @@ impl Cluster {
             process.hears("that it has booted", |line| (line == "booted").then_some(()))?;
             cluster.computers.push(process);
         }
-        let first = cluster.lockstep(0, ["cluster", "init", "--address", &guests_address(0)])?;
+        Ok(cluster)
+    }
+
+    /// Types the README's commands.
+    fn form(mut self) -> anyhow::Result<Self> {
+        let first = self.lockstep(0, ["cluster", "init", "--address", &guests_address(0)])?;
         let token = |line: &str| Some(line.split_once("cluster join ")?.1.split(' ').nth(1)?.to_owned());
         let token = eventually("the cluster has a token", || first.printed().lines().find_map(token))
             .with_context(|| first.said().join(" / "))?;
-        cluster.daemons.push(first);
+        self.daemons.push(first);
         for host in HOSTS.into_iter().skip(1) {
-            let daemon = cluster.lockstep(host, ["cluster", "join", &guests_address(0), &token])?;
+            let daemon = self.lockstep(host, ["cluster", "join", &guests_address(0), &token])?;
             eventually("a host joins", || daemon.printed().contains("is in the cluster").then_some(()))
                 .with_context(|| daemon.said().join(" / "))?;
-            cluster.daemons.push(daemon);
+            self.daemons.push(daemon);
         }
-        cluster.lockstep(OPERATOR, ["cluster", "login", &guests_address(0), &token])?.succeeds()?;
-        Ok(cluster)
+        self.lockstep(OPERATOR, ["cluster", "login", &guests_address(0), &token])?.succeeds()?;
+        Ok(self)
     }
 
     /// A directory on the computers' disk.

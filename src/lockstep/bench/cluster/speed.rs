@@ -9,6 +9,7 @@ use crate::bench::statistics::median;
 use crate::testbed::cluster::Cluster;
 
 pub const NAME: &str = "cluster";
+pub const SLOW_DISK: &str = "cluster-slow-disk";
 
 /// One sample: transactions a second, and what each of them uses.
 type Sample = (f64, Usage);
@@ -112,13 +113,24 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         }
     }
     for load in [Load::WRITES, Load::READS].map(|load| Load { clients: 1, ..load }) {
-        rows.push(comparison(&format!("pgbench, {load}"), &postgres.measure(bench, cluster, load)?));
+        rows.push(comparison(NAME, &format!("pgbench, {load}"), &postgres.measure(bench, cluster, load)?));
     }
     let redis = Candidates::start(bench, cluster, Service::Redis, 6379)?.measure(bench, cluster, Load::WRITES)?;
-    rows.push(comparison(&format!("Redis with `appendfsync always`, {}", Load::WRITES), &redis));
+    rows.push(comparison(NAME, &format!("Redis with `appendfsync always`, {}", Load::WRITES), &redis));
     Ok(rows)
 }
 
-fn comparison(what: &str, all @ [_, alone, logged, _]: &[Samples; 4]) -> Row {
-    Row::new(NAME, format!("{what}: cluster / guest alone"), logged.rate() / alone.rate(), "").note(rates(all))
+fn comparison(name: &'static str, what: &str, all @ [_, alone, logged, _]: &[Samples; 4]) -> Row {
+    Row::new(name, format!("{what}: cluster / guest alone"), logged.rate() / alone.rate(), "").note(rates(all))
+}
+
+pub fn with_slow_disk(bench: &Bench) -> anyhow::Result<Vec<Row>> {
+    let cluster = &Cluster::with_slow_disk()?;
+    let all = Candidates::start(bench, cluster, Service::Postgres, 5432)?.measure(bench, cluster, Load::WRITES)?;
+    let [native, _, logged, unlogged] = all.each_ref().map(Samples::rate);
+    Ok(vec![
+        comparison(SLOW_DISK, &format!("pgbench, {}", Load::WRITES), &all),
+        Row::new(SLOW_DISK, "  cluster / native with a synchronous standby", logged / native, ""),
+        Row::new(SLOW_DISK, "  the same without a log", unlogged / native, ""),
+    ])
 }
