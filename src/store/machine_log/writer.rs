@@ -5,7 +5,8 @@
 //! few entries that are durable, and stalls the machine when too many are not.
 //!
 //! Each message costs a node a flush. So only the nodes that formed the last write quorum get new entries at once. The
-//! others are *spares*: they get them after a short pause, and take the place of a node that they overtake.
+//! others are *spares*: they get them after a pause, or when the quorum is late, and take the place of a node that they
+//! overtake.
 
 mod follower;
 mod kept;
@@ -17,9 +18,11 @@ use follower::Follower;
 use kept::KeptBatches;
 use std::sync::Arc;
 
-/// A spare waits for its next entries this part of [`Settings::retry_ns`]. That is also how long a node of the last
+/// A spare waits for its next entries this part of [`Settings::retry_ns`].
+const SPARE_PAUSE_DIVISOR: u64 = 2;
+/// The spares get their entries when nothing became durable for this part of it. So that is how long a node of the last
 /// quorum can delay an output, once, when it fails.
-const SPARE_PAUSE_DIVISOR: u64 = 20;
+const LATE_DIVISOR: u64 = 20;
 
 /// The writer's parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -132,6 +135,8 @@ pub struct Writer {
     durable: Option<u64>,
     kept: KeptBatches,
     followers: Vec<Follower>,
+    /// When the write quorum is late, ns. `None`: it has nothing to do, or the spares have got their entries.
+    late_at: Option<u64>,
     /// The arbiter was asked, and has not answered.
     awaits_configuration: bool,
     /// The nodes of a change under way have the newest snapshot, so the machine can be restored from them.
@@ -151,6 +156,7 @@ impl Writer {
             base: log.end,
             durable: None,
             kept: KeptBatches::default(),
+            late_at: None,
             log,
             awaits_configuration: false,
             is_prepared: false,
@@ -192,7 +198,7 @@ impl Writer {
     /// When to call [`on`](Self::on) with [`Input::Tick`] at the latest, ns.
     pub fn next_deadline(&self) -> Option<u64> {
         let deadline = |follower: &Follower| follower.deadline().min(follower.pause_ends(self.log.end));
-        self.followers.iter().filter(|_| !self.is_fenced).map(deadline).min()
+        self.followers.iter().map(deadline).chain(self.late_at).min().filter(|_| !self.is_fenced)
     }
 
     /// Handles an event at `now`, and appends the resulting actions in order.
@@ -206,6 +212,7 @@ impl Writer {
             Input::Appended(batch) => {
                 self.log.end = batch.end();
                 self.kept.push(batch);
+                self.late_at.get_or_insert(now.saturating_add(self.settings.retry_ns / LATE_DIVISOR));
                 self.send_to_all(now, out);
             }
             Input::Received { from, reply } => self.on_reply(now, from, reply, out),
@@ -246,11 +253,12 @@ impl Writer {
 
     fn on_tick(&mut self, now: u64, out: &mut Vec<Action>) {
         let mut has_failed = false;
+        let is_late = self.late_at.take_if(|late_at| *late_at <= now).is_some();
         for which in 0..self.followers.len() {
             if self.followers[which].deadline() <= now {
                 has_failed |= self.followers[which].ask_again();
                 self.send_to(now, which, out);
-            } else if self.followers[which].pause_ends(self.log.end) <= now {
+            } else if is_late || self.followers[which].pause_ends(self.log.end) <= now {
                 self.followers[which].end_pause();
                 self.send_to(now, which, out);
             }
@@ -288,7 +296,12 @@ impl Writer {
                 if let Some(entry) = damaged {
                     self.repair(now, which, entry, out);
                 }
+                let before = self.durable;
                 self.advance(out);
+                if self.durable != before {
+                    let late_at = now.saturating_add(self.settings.retry_ns / LATE_DIVISOR);
+                    self.late_at = (self.durable < Some(self.log.end)).then_some(late_at);
+                }
                 // Others may get what they lack from this node.
                 self.send_to_all(now, out);
             }

@@ -159,15 +159,27 @@ fn a_damaged_entry_is_sent_again_by_one_node_after_the_other() {
 }
 
 #[test]
-fn a_spare_gets_its_entries_after_a_pause_and_takes_the_place_of_a_node_that_it_overtakes() {
+fn a_spare_gets_its_entries_after_a_pause() {
+    let mut writer = writer(&[0, 1, 2]);
+    append(&mut writer);
+    (0..3).for_each(|node| drop(store(&mut writer, node, 1)));
+    append(&mut writer);
+    (0..2).for_each(|node| drop(store(&mut writer, node, 2)));
+    let pause = SETTINGS.retry_ns / SPARE_PAUSE_DIVISOR;
+    assert_eq!(writer.next_deadline(), Some(pause));
+    assert_eq!(sent(&on(&mut writer, pause, Input::Tick)), ["Append 2 1"]);
+}
+
+#[test]
+fn a_spare_gets_its_entries_when_the_quorum_is_late_and_takes_the_place_of_a_node_that_it_overtakes() {
     let mut writer = writer(&[0, 1, 2]);
     append(&mut writer);
     (0..3).for_each(|node| drop(store(&mut writer, node, 1)));
     assert_eq!(sent(&append(&mut writer)), ["Append 0 1", "Append 1 1"]);
     store(&mut writer, 0, 2);
-    let pause = SETTINGS.retry_ns / SPARE_PAUSE_DIVISOR;
-    assert_eq!(writer.next_deadline(), Some(pause));
-    assert_eq!(sent(&on(&mut writer, pause, Input::Tick)), ["Append 2 1"]);
+    let late = SETTINGS.retry_ns / LATE_DIVISOR;
+    assert_eq!(writer.next_deadline(), Some(late));
+    assert_eq!(sent(&on(&mut writer, late, Input::Tick)), ["Append 2 1"]);
     assert_eq!(store(&mut writer, 2, 2), [Action::Durable { entries: 2 }]);
     store(&mut writer, 1, 2);
     assert_eq!(sent(&append(&mut writer)), ["Append 0 2", "Append 2 2"]);
