@@ -35,8 +35,8 @@ const RESERVE: &str = "reserve";
 
 /// The bytes of zeros that follow a record which makes its segment longer.
 const AHEAD_BYTES: u64 = 256 << 10;
-/// A longer record gets none: writing them would cost more than the metadata.
-const SHORT_BYTES: usize = 32 << 10;
+/// None follow while flushes have more bytes than this: writing them would cost more than the metadata.
+const SHORT_BYTES: u64 = 8 << 10;
 
 /// A log with this file is not opened again.
 const LEFT: &str = "left";
@@ -125,6 +125,8 @@ pub struct LogFiles {
     allocated: u64,
     /// Bytes of the last segment that survive a power failure.
     flushed: u64,
+    /// Bytes of the last flush.
+    last_flush_bytes: u64,
     state: NodeState,
     records: u64,
     cursors: VecDeque<Cursor>,
@@ -184,6 +186,7 @@ impl LogFiles {
             length,
             allocated: length,
             flushed: length,
+            last_flush_bytes: 0,
             state,
             records: 0,
             cursors: VecDeque::new(),
@@ -208,6 +211,7 @@ impl LogFiles {
             length,
             allocated: length,
             flushed: length,
+            last_flush_bytes: 0,
             state,
             records: 0,
             cursors: VecDeque::new(),
@@ -233,7 +237,7 @@ impl LogFiles {
     /// could not write. So the log is marked as one that must not be used again.
     pub fn flush(&mut self) -> Result<u64, FilesError> {
         self.file.sync_data().map_err(|error| self.leave(error))?;
-        self.flushed = self.length;
+        self.last_flush_bytes = self.length - std::mem::replace(&mut self.flushed, self.length);
         Ok(self.records)
     }
 
@@ -279,7 +283,7 @@ impl LogFiles {
         segment.end = batch.end();
         if self.length > self.allocated {
             self.allocated = self.length;
-            if bytes.len() <= SHORT_BYTES {
+            if self.last_flush_bytes.max(self.length - self.flushed) <= SHORT_BYTES {
                 self.allocate_ahead();
             }
         }
