@@ -85,6 +85,10 @@ fn touched(bytes: &Range<u64>) -> Range<u64> {
     bytes.start / BLOCK_BYTES..bytes.end.div_ceil(BLOCK_BYTES)
 }
 
+fn is_zeros(block: &[u8; BLOCK_BYTES as usize]) -> bool {
+    *block == [0; BLOCK_BYTES as usize]
+}
+
 /// The bytes of whole blocks.
 fn bytes_of(blocks: &Range<u64>) -> Range<u64> {
     blocks.start * BLOCK_BYTES..blocks.end * BLOCK_BYTES
@@ -184,9 +188,15 @@ impl StoredVolume {
         let written = written.into_iter().filter(|bytes| !bytes.is_empty());
         let contents = written.map(|bytes| Ok((bytes.start / BLOCK_BYTES, self.merged(bytes, data)?)));
         let mut pieces = Vec::from_iter(cleared);
-        for (first, data) in contents.collect::<Result<Vec<_>, StoreError>>()? {
-            let stored = self.store.store(self.number, first, &data)?;
-            pieces.push(Piece { first, count: data.len() as u64 / BLOCK_BYTES, stored });
+        for (mut first, data) in contents.collect::<Result<Vec<_>, StoreError>>()? {
+            // Blocks of zeros get no slot. Databases fill their logs with them in advance, which reserves nothing here:
+            // new content always goes to other slots.
+            for run in data.as_chunks().0.chunk_by(|one, next| is_zeros(one) == is_zeros(next)) {
+                let data = run.as_flattened();
+                let stored = if is_zeros(&run[0]) { Vec::new() } else { self.store.store(self.number, first, data)? };
+                pieces.push(Piece { first, count: run.len() as u64, stored });
+                first += run.len() as u64;
+            }
         }
         Ok(pieces)
     }
