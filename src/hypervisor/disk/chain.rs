@@ -11,12 +11,13 @@
 //! the same VM, or from the one that had it when this host opened it.
 
 mod calls;
+mod last_write;
 mod several;
 
 use std::cmp::Ordering;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,6 +31,7 @@ use lockstep_store::volume::Volume as _;
 use lockstep_store::wire::MAX_DATA;
 
 use self::calls::Calls;
+use self::last_write::LastWrite;
 use self::several::{Other, Several};
 use super::DiskError;
 use super::fence::{Fencing, Right, passed_by};
@@ -59,6 +61,7 @@ struct Volume {
     writer: Mutex<Writer>,
     /// Held while this host claims the volume.
     claiming: Mutex<()>,
+    last_write: LastWrite<ChainVolume>,
     /// The last field: its thread runs the connections.
     calls: Calls,
 }
@@ -225,8 +228,14 @@ impl Medium for Arc<Volume> {
     }
 
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
-        let data = Bytes::copy_from_slice(bytes);
-        self.change(|client| async move { client.write(at, data, true).await })?;
+        let (data, mut owner) = (Bytes::copy_from_slice(bytes), Weak::new());
+        self.change(|client| {
+            owner = Arc::downgrade(&client);
+            let same = self.last_write.take_same(&client, at, &data);
+            let rest = data.slice(same..);
+            async move { client.write(at + same as u64, rest, true).await }
+        })?;
+        self.last_write.set(owner, at, data);
         Ok(bytes.len())
     }
 
@@ -240,10 +249,12 @@ impl Medium for Arc<Volume> {
     }
 
     fn punch(&self, at: u64, length: u64) -> io::Result<()> {
+        self.last_write.forget();
         self.change(|client| async move { client.clear(at, length, true, true).await })
     }
 
     fn zero(&self, at: u64, length: u64) -> io::Result<()> {
+        self.last_write.forget();
         self.change(|client| async move { client.clear(at, length, false, true).await })
     }
 
@@ -408,6 +419,7 @@ fn open_volume(spec: &DiskSpec, vm: &str, name: &str) -> Result<(Arc<Volume>, u6
         reader: Mutex::default(),
         writer: Mutex::default(),
         claiming: Mutex::default(),
+        last_write: LastWrite::default(),
         calls,
     });
     Ok((volume, seen, metadata))
