@@ -454,7 +454,7 @@ impl HostEvents {
         state = self.woken.wait_while(state, nothing).expect("no thread panics while it holds this lock");
         state.idle = false;
         if std::mem::take(&mut state.dozes) {
-            self.reprogrammed.notify_all();
+            self.reprogram(state);
         }
         self.idle_ns.fetch_add(self.now_ns() - since, SeqCst);
         self.idle_since_ns.store(0, SeqCst);

@@ -4,8 +4,8 @@
 //! Alarm and age are words in the safepoint page, of which a replay knows nothing: the alarm is an ordinary tick in the
 //! log, and a read of an old time record an ordinary update of the clock.
 
-use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{MutexGuard, Weak};
 use std::time::Duration;
 
 use lockstep_abi::time::RECENT_NS;
@@ -40,8 +40,10 @@ pub(super) struct Shared {
     alarm_seen_ns: AtomicU64,
     /// The host time of the time record's last update.
     time_given_ns: AtomicU64,
-    /// The time record counts as recent, and the timer thread watches its age. Changes only under the state's lock.
+    /// The timer thread watches the age of the time record. Changes only under the state's lock.
     watches_time: AtomicBool,
+    /// It has marked the record as old, and the guest has not asked for the time since. The same lock applies.
+    has_marked_time: AtomicBool,
 }
 
 impl HostEvents {
@@ -58,10 +60,11 @@ impl HostEvents {
             (true, false) => {}
             (false, false) => self.safepoints.mark_time(true),
             (_, true) => {
-                let _state = self.state();
+                let state = self.state();
                 self.safepoints.mark_time(false);
+                self.timing.has_marked_time.store(false, SeqCst);
                 if !self.timing.watches_time.swap(true, SeqCst) {
-                    self.reprogrammed.notify_all();
+                    self.reprogram(state);
                 }
             }
         }
@@ -73,23 +76,33 @@ impl HostEvents {
         if self.timing.alarm_seen_ns.swap(alarm_ns, SeqCst) != alarm_ns
             && alarm_ns < self.timing.wakes_at_ns.load(SeqCst)
         {
-            let _state = self.state();
-            self.reprogrammed.notify_all();
+            self.reprogram(self.state());
         }
     }
 
-    /// Marks the time record when it has become old. Returns the host time of the next look.
+    /// Wakes the timer thread, after unlocking the state. It may displace this thread, and would then wait for the lock.
+    pub(super) fn reprogram(&self, state: MutexGuard<'_, State>) {
+        drop(state);
+        self.reprogrammed.notify_all();
+    }
+
+    /// Marks the time record when it is nearly old. Returns the host time of the next look. The watch ends only one look
+    /// after that, so a guest that keeps reading the time need not wake this thread for each update.
     fn watch_time(&self, now: u64) -> u64 {
-        let old_at = self.timing.time_given_ns.load(SeqCst) + RECENT_NS;
         if !self.timing.watches_time.load(SeqCst) {
             return u64::MAX;
         }
-        if now < old_at {
+        if self.timing.has_marked_time.load(SeqCst) {
+            self.timing.watches_time.store(false, SeqCst);
+            return u64::MAX;
+        }
+        let old_at = self.timing.time_given_ns.load(SeqCst) + RECENT_NS;
+        if now + RECENT_NS / 2 < old_at {
             return old_at;
         }
-        self.timing.watches_time.store(false, SeqCst);
         self.safepoints.mark_time(true);
-        u64::MAX
+        self.timing.has_marked_time.store(true, SeqCst);
+        now + RECENT_NS
     }
 
     /// Interrupts a guest that has not stopped for its events in time. Returns the host time of the next look.
