@@ -68,7 +68,8 @@ impl HostBackends {
                 if let Some(outgoing) = &outgoing {
                     outgoing.end_rest();
                 }
-                wake.packets_wait()
+                // It is no use to stop a guest for an answer that would wait. The next horizon reminds it.
+                wake.packets_wait() || outgoing.as_ref().is_some_and(|outgoing| outgoing.delays_outputs())
             };
             port.set_waker(Box::new(wake), Box::new(move || remind.remind_of_packets()));
         }

@@ -2,6 +2,7 @@
 //! takes the bytes in batches for the backup and the log copy.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::time::Instant;
 
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::log::describe::Kind;
@@ -10,6 +11,7 @@ use lockstep_machine::log::summary::Total;
 use lockstep_machine::machine::interface::Halt;
 use tokio::sync::{Notify, oneshot};
 
+use super::gathering::{Gathered, Gathering};
 use crate::execution::recorder::Log;
 
 /// Number of bytes that may wait here before the vCPU thread has to wait. Together with one more entry they still fit
@@ -53,44 +55,10 @@ struct State {
     waits: bool,
     /// See [`Outgoing::set_resting`].
     resting: bool,
-    /// See [`Outgoing::set_gathering`].
-    gathering: Gathering,
-    /// The guest has begun to wait, and there was no entry since.
-    is_idle: bool,
-    /// The number of awaited entries in `batch`, and in the last batch that had any.
-    awaited: u32,
-    awaited_before: u32,
+    /// The awaited entries of `batch`.
+    gathered: Gathered,
     /// See [`Outgoing::locate_next`].
     locator: Option<oneshot::Sender<Place>>,
-}
-
-impl State {
-    /// Whether the channel thread should take the batch now, for its awaited entries.
-    fn is_urgent(&self) -> bool {
-        self.batch.is_awaited
-            && match self.gathering {
-                Gathering::Never => true,
-                Gathering::IfFrequent => self.is_idle || self.awaited_before < 2,
-                Gathering::Always => false,
-            }
-    }
-
-    /// Makes a change. Returns whether the batch has become urgent by it.
-    fn becomes_urgent(&mut self, change: impl FnOnce(&mut Self)) -> bool {
-        let was_urgent = self.is_urgent();
-        change(self);
-        !was_urgent && self.is_urgent()
-    }
-}
-
-/// When awaited entries wait for more of their kind, instead of waking the channel thread.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Gathering {
-    #[default]
-    Never,
-    /// While the guest runs, if the last batch had several of them.
-    IfFrequent,
-    Always,
 }
 
 /// Where an entry is among the batches.
@@ -145,14 +113,14 @@ impl Outgoing {
             is_awaited |= locator.send(Place { batch: state.batch.first, skip_bytes: before as u32 }).is_ok();
         }
         state.batch.count += 1;
-        (state.batch.is_awaited, state.is_idle) = (state.batch.is_awaited || is_awaited, false);
-        state.awaited += u32::from(is_awaited);
+        state.batch.is_awaited |= is_awaited;
+        state.gathered.add(is_awaited.then(Instant::now));
         state.next += 1;
         let total = &mut state.totals[entry.body.kind() as usize];
         total.entries += 1;
         total.bytes += (state.batch.bytes.len() - before) as u64;
         let number = state.next - 1;
-        let is_urgent = is_awaited && state.is_urgent();
+        let is_urgent = is_awaited && state.gathered.is_urgent();
         let wakes = std::mem::take(&mut state.resting) || is_urgent || state.batch.bytes.len() > WORTH_A_FRAME;
         drop(guard);
         if wakes {
@@ -175,9 +143,29 @@ impl Outgoing {
 
     /// Channel thread: sets when awaited entries gather. It must look for entries regularly meanwhile.
     pub(super) fn set_gathering(&self, gathering: Gathering) {
-        if self.state().becomes_urgent(|state| state.gathering = gathering) {
+        self.change_gathered(|gathered| gathered.gathering = gathering);
+    }
+
+    /// Makes a change, and wakes the channel thread if the batch has become urgent by it.
+    fn change_gathered(&self, change: impl FnOnce(&mut Gathered)) {
+        let mut state = self.state();
+        let was_urgent = state.gathered.is_urgent();
+        change(&mut state.gathered);
+        let wakes = !was_urgent && state.gathered.is_urgent();
+        drop(state);
+        if wakes {
             self.ready.notify_one();
         }
+    }
+
+    /// Channel thread: whether it should leave the entries here for now, because more outputs are likely to join them.
+    pub(super) fn gathers_on(&self) -> bool {
+        self.state().gathered.goes_on(Instant::now())
+    }
+
+    /// Whether the next output would gather with others.
+    pub(super) fn delays_outputs(&self) -> bool {
+        self.state().gathered.delays_outputs()
     }
 
     /// What was logged here so far, by kind.
@@ -228,9 +216,7 @@ impl Outgoing {
         }
         let next = Batch { first: state.next, bytes: spare, ..Batch::default() };
         let batch = std::mem::replace(&mut state.batch, next);
-        if batch.is_awaited {
-            state.awaited_before = std::mem::take(&mut state.awaited);
-        }
+        state.gathered.leave();
         let waits = state.waits;
         drop(state);
         if waits {
@@ -245,6 +231,7 @@ impl Outgoing {
         let mut state = self.state();
         let next = Batch { first: state.next, ..Batch::default() };
         let batch = std::mem::replace(&mut state.batch, next);
+        state.gathered.leave();
         state.before_cut = (batch.count > 0).then_some(batch);
         state.cut = true;
         drop(state);
@@ -305,9 +292,7 @@ impl Log for OutgoingLog {
     }
 
     fn idle(&mut self) {
-        if self.0.state().becomes_urgent(|state| state.is_idle = true) {
-            self.0.ready.notify_one();
-        }
+        self.0.change_gathered(|gathered| gathered.is_idle = true);
     }
 
     fn position(&self) -> Encoder {
@@ -382,7 +367,7 @@ mod tests {
         let mut log = OutgoingLog(outgoing.clone());
         let output = Entry { at: ExecutionPoint::BOOT, body: Body::Output { length: 1, check: 0 } };
         outgoing.set_gathering(Gathering::IfFrequent);
-        for (outputs, is_at_once) in [(1, true), (2, true), (3, false), (1, false), (1, true)] {
+        for (outputs, is_at_once) in [(1, true), (2, true), (3, false), (1, false)] {
             (0..outputs).for_each(|_| drop(log.append(&output)));
             assert_eq!(is_ready(&outgoing), is_at_once);
             log.idle();

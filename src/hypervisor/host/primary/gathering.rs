@@ -1,16 +1,12 @@
-//! Lets outputs share their way to the backup and the storage nodes.
-//!
-//! Each batch of entries wakes several threads on each host, and costs the nodes a flush. So while one batch with
-//! outputs is under way, the next ones gather, and leave together when it is released. A guest that answers many clients
-//! also gets the time to answer all of them. The next [horizon](super::horizon) takes along what has gathered, so
-//! nothing waits for longer, and a lone output waits for nothing.
+//! The primary's part in the [gathering](crate::host::gathering) of outputs: it knows whether a batch is under way, and
+//! whether a [horizon](super::horizon) will take along what has gathered.
 
 use lockstep_replication::ReleaseOn;
 use lockstep_replication::common::Replica;
 use lockstep_replication::phase::Phase;
 
 use super::Driver;
-use crate::host::outgoing::Gathering;
+use crate::host::gathering::Gathering;
 
 impl Driver<'_> {
     /// Sets when awaited entries gather.

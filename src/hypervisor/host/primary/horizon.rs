@@ -100,6 +100,10 @@ impl Driver<'_> {
 
     /// The timer has fired.
     pub(super) fn on_horizon(&mut self) -> Result<(), HostError> {
+        self.role.recording.events.remind_of_packets();
+        if self.role.recording.outgoing.gathers_on() {
+            return Ok(());
+        }
         if self.role.recording.outgoing.next() == self.protocol.common().entries {
             self.rest_if_idle();
         }
