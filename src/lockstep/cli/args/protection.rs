@@ -37,7 +37,7 @@ pub(in crate::cli) struct SnapshotArgs {
     /// that to the nodes
     ///
     /// A restore replays the log since the last snapshot, which takes about as long. An idle guest gets almost none.
-    #[arg(long, value_name = "TIME", value_parser = units::duration, default_value = "8s")]
+    #[arg(long, value_name = "TIME", value_parser = units::duration, default_value = "20s")]
     snapshot_after: Duration,
 }
 
