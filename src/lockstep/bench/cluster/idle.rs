@@ -12,10 +12,10 @@ pub const NAME: &str = "cluster-idle";
 
 const VMS: usize = 10;
 
-/// What the hosts use in a second, once they have settled.
+/// What the hosts use in a second. They first get as long to settle as the measurement takes.
 fn idle(bench: &Bench, cluster: &Cluster, what: &str, seconds: u64) -> anyhow::Result<Usage> {
     bench.say(format!("{NAME}: {what}"));
-    bench.block_on(pause(Duration::from_secs(10)));
+    bench.block_on(pause(Duration::from_secs(seconds)));
     let (usage, took) = Usage::of(cluster, || {
         let began = Instant::now();
         bench.block_on(pause(Duration::from_secs(seconds)));
@@ -29,6 +29,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let empty = idle(bench, cluster, "no VM", bench.size(10, 20))?;
     let image = Service::Postgres.image(cluster)?;
     let server = Server::protected(cluster, Service::Postgres, &image, 5432, "")?;
+    // A new database is not idle in its first minute, in which it analyses its catalogues.
     let postgres = idle(bench, cluster, "PostgreSQL", bench.size(15, 70))?;
     drop(server);
     cluster.lockstep(0, ["stop", "vm-5432"])?.succeeds()?;
