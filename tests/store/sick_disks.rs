@@ -26,9 +26,9 @@ fn becomes(computers: &Computers, copies: usize, disks: [&str; 3]) {
     });
 }
 
-/// A command that writes a file of so many MiB in the guest, durably.
+/// A command that writes a file of so many MiB in the guest, durably. Zeros would take no room.
 fn write(file: &str, mib: u64) -> String {
-    format!("timeout 120 lockstep exec db /bin/busybox dd if=/dev/zero of=/data/{file} bs=1M count={mib} conv=fsync")
+    format!("timeout 120 lockstep exec db /bin/busybox dd if=/dev/urandom of=/data/{file} bs=1M count={mib} conv=fsync")
 }
 
 #[test]

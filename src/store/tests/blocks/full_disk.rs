@@ -102,3 +102,22 @@ fn a_disk_that_others_fill_stops_writes_before_the_stores_own_records_lack_space
     assert!(store.is_full().unwrap());
     assert_eq!(open_volume(&store, "a").contents().unwrap().last, version(number));
 }
+
+#[test]
+fn blocks_of_zeros_take_no_room_and_replace_what_was_there() {
+    const BYTES: usize = 65536;
+    let store = Disk::new(16 << 20).open(&options()).unwrap();
+    store.create_volume("a", 64 << 20, 0).unwrap();
+    let volume = open_volume(&store, "a");
+    let put = |number, at, data| {
+        let upto = version(number);
+        give(&volume, [write(number, at, data), Command::Commit(upto), Command::Sync { upto }]);
+    };
+    put(1, 0, vec![7; BYTES]);
+    let mut sparse = vec![0; BYTES];
+    sparse[3 * 4096 + 5] = 1;
+    put(2, 0, sparse.clone());
+    // Four times as much as the disk holds.
+    (1..1024).for_each(|piece| put(2 + piece, piece * BYTES as u64, vec![0; BYTES]));
+    assert!(volume.read(0, BYTES as _, View::Committed).unwrap() == sparse);
+}
