@@ -21,6 +21,7 @@ pub mod reference;
 #[cfg(feature = "registry")]
 pub mod registry;
 pub mod roots;
+pub mod scratch;
 pub mod store;
 pub mod tree;
 

@@ -122,22 +122,12 @@ impl Roots {
         super::cache::tidy(&self.directory, |path| needed.iter().any(|id| self.path(*id) == path));
     }
 
-    /// An empty file for [`add`](Self::add). It is locked, so others of its kind are left over from processes that were
-    /// killed, and are deleted.
+    /// An empty [scratch](super::scratch) file for [`add`](Self::add).
     pub fn begin(&self) -> io::Result<NamedTempFile> {
         let begin = || {
             // Images may contain secrets.
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-            for entry in fs::read_dir(&self.directory)?.flatten() {
-                let is_unused = || File::open(entry.path()).is_ok_and(|file| file.try_lock().is_ok());
-                // An empty one may be about to be locked.
-                let has_begun = || entry.metadata().is_ok_and(|file| file.len() > 0);
-                if entry.file_name().to_string_lossy().starts_with(UNFINISHED) && has_begun() && is_unused() {
-                    let _ = fs::remove_file(entry.path());
-                }
-            }
-            let new = NamedTempFile::with_prefix_in(UNFINISHED, &self.directory)?;
-            new.as_file().lock().map(|()| new)
+            super::scratch::create(&self.directory, UNFINISHED)
         };
         begin().map_err(|error| naming(&self.directory, error))
     }

@@ -464,9 +464,14 @@ where
     }
 }
 
+/// An empty file for a snapshot on its way to or from the nodes.
+fn snapshot_file() -> std::io::Result<NamedTempFile> {
+    lockstep_image::scratch::create(&std::env::temp_dir(), ".lockstep-snapshot-")
+}
+
 /// Writes the snapshot of a machine that has not started.
 fn boot_file(boot: &Boot) -> Result<(NamedTempFile, u64), MachineLogError> {
-    let file = NamedTempFile::new()?;
+    let file = snapshot_file()?;
     LogWriter::new(file.reopen()?, boot)?.close()?;
     let bytes = file.as_file().metadata()?.len();
     Ok((file, bytes))
@@ -482,7 +487,7 @@ async fn newest_snapshot(
     let newest = snapshots.into_iter().filter(|snapshot| snapshot.entry <= end).max_by_key(|snapshot| snapshot.entry);
     let newest = newest.ok_or(MachineLogError::NoSnapshot)?;
     recovery.send_replace(Recovery::Fetching { bytes: newest.bytes });
-    let file = NamedTempFile::new()?;
+    let file = snapshot_file()?;
     let path: &Path = file.path();
     access.fetch_snapshot(newest.entry, path).await?;
     Ok((file, newest))
@@ -528,14 +533,16 @@ mod tests {
 
     #[tokio::test]
     async fn entries_that_nobody_waits_for_are_sent_even_if_no_others_follow() {
-        let mut log = HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap());
-        log.append(Batch { first: 0, count: 1, bytes: b"1"[..].into() }, false);
-        log.sent_at = Instant::now();
-        log.send_if_due();
-        assert_eq!(log.unsent_bytes, 1);
-        log.sent_at -= SEND_PAUSE;
-        log.send_if_due();
-        assert_eq!(log.unsent_bytes, 0);
+        for (bytes, pause) in [(1, IDLE_SEND_PAUSE), (IDLE_BYTES, SEND_PAUSE)] {
+            let mut log = HostLog::new("vm", ReleaseOn::Quorum, "/register".parse().unwrap());
+            log.append(Batch { first: 0, count: 1, bytes: vec![0; bytes].into() }, false);
+            log.sent_at = Instant::now();
+            log.send_if_due();
+            assert_eq!(log.unsent_bytes, bytes);
+            log.sent_at -= pause;
+            log.send_if_due();
+            assert_eq!(log.unsent_bytes, 0);
+        }
     }
 
     #[tokio::test]

@@ -11,7 +11,6 @@ use lockstep_store::machine_log::client::LogAccess;
 use lockstep_store::machine_log::keeper::{Due, Replayer};
 use lockstep_store::machine_log::snapshots::{SnapshotError, SnapshotRecord};
 use lockstep_store::space::{FileSystem, ScratchWriter};
-use tempfile::NamedTempFile;
 use tokio::runtime::Handle;
 
 use super::stream;
@@ -54,7 +53,7 @@ impl Replayer for WithImages {
             Due::AtEntry(entry) => When::Entry(entry),
             Due::Every(time) => When::Every { entries: u64::MAX, bytes: u64::MAX, clock_ns: time.as_nanos() as u64 },
         };
-        let start = NamedTempFile::new()?;
+        let start = super::snapshot_file()?;
         let disk = FileSystem::of_file(start.as_file())?;
         disk.ensure_room(newest.bytes, disk.last_reserve())?;
         let reader = stream::open(access, &newest, start.path(), Some(limit)).await?;
@@ -65,7 +64,7 @@ impl Replayer for WithImages {
         let (is_full, has_stored) = (is_full.clone(), Arc::new(AtomicBool::new(false)));
         let stores = has_stored.clone();
         let each = move |snapshot: Snapshot<'_>| {
-            let (file, moment) = (NamedTempFile::new()?, snapshot.moment);
+            let (file, moment) = (super::snapshot_file()?, snapshot.moment);
             if moment.entry > newest.entry {
                 // The replay has read all of it, and the new snapshot may need its space.
                 start.as_file().set_len(0)?;

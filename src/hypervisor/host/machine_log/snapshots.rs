@@ -152,7 +152,7 @@ impl Maker {
 
     /// Writes a snapshot to a file. With `changes`, that is only what continues the memory of the last one.
     fn take(&self, changes: Option<DirtyLog>) -> anyhow::Result<Taken> {
-        let file = NamedTempFile::new()?;
+        let file = super::snapshot_file()?;
         let mut position: &File = file.as_file();
         let mut log = LogWriter::from_state(ScratchWriter::new(position.try_clone()?), &self.vm.boot)?;
         let outgoing = self.outgoing.clone();
