@@ -127,6 +127,9 @@ fn an_agent_keeps_a_storage_node() {
     let another = || Some(cluster.agents.replicas("delta")).filter(|now| now.len() == 1 && *now != node);
     let node = eventually("it runs again", another);
     cluster.agents.agent("delta").kill();
+    // As if it was killed before it had recorded the node.
+    let record = cluster.agents.data("delta").join("storage.node");
+    std::fs::remove_file(&record).unwrap();
     cluster.agents.agent("delta").restart().unwrap();
     cluster.lists("delta");
     let is_back = || cluster.does("volume status v --json").contains(r#""is_reachable":true"#).then_some(());

@@ -142,6 +142,15 @@ pub fn processes_of(directory: &Path) -> io::Result<Vec<u32>> {
     Ok(found)
 }
 
+/// One of the [processes of an agent](processes_of) that runs this command of `lockstep`.
+fn running_command(directory: &Path, command: &str) -> Option<Process> {
+    let runs_it = |pid: &u32| {
+        let words = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        words.split(|byte| *byte == 0).nth(1) == Some(command.as_bytes())
+    };
+    processes_of(directory).ok()?.into_iter().find(runs_it).map(Process::of)
+}
+
 fn unless_missing(error: io::Error) -> io::Result<()> {
     if error.kind() == NotFound { Ok(()) } else { Err(error) }
 }
@@ -161,10 +170,13 @@ impl ProcessTable {
             Err(std::fs::TryLockError::WouldBlock) => return Err(ProcessTableError::Taken(directory)),
             Err(std::fs::TryLockError::Error(source)) => return Err(failed(source)),
         }
-        let read =
-            |file| std::fs::read(directory.join(file)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        // Without a record, or with an unreadable one, the node is started. It refuses to share its data.
-        let daemons = [NODE, INGRESS].map(|file| (file, Supervised::new(DAEMON_PAUSE, read(file)))).into();
+        let inherited = |file, command| {
+            let record = std::fs::read(directory.join(file)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+            // The last agent may have been killed between the start of a daemon and its record.
+            record.filter(Process::runs_here).or_else(|| running_command(&directory, command))
+        };
+        let supervised = |(file, command)| (file, Supervised::new(DAEMON_PAUSE, inherited(file, command)));
+        let daemons = [(NODE, "store"), (INGRESS, "forward")].map(supervised).into();
         let mut table = ProcessTable {
             directory: directory.clone(),
             entries: BTreeMap::new(),
