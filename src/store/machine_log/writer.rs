@@ -255,10 +255,11 @@ impl Writer {
         let mut has_failed = false;
         let is_late = self.late_at.take_if(|late_at| *late_at <= now).is_some();
         for which in 0..self.followers.len() {
+            let is_needed = is_late && self.followers[which].is_spare;
             if self.followers[which].deadline() <= now {
                 has_failed |= self.followers[which].ask_again();
                 self.send_to(now, which, out);
-            } else if is_late || self.followers[which].pause_ends(self.log.end) <= now {
+            } else if is_needed || self.followers[which].pause_ends(self.log.end) <= now {
                 self.followers[which].end_pause();
                 self.send_to(now, which, out);
             }
