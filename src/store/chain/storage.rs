@@ -10,7 +10,7 @@
 //!   content. A block that was never written has [`Version::ZERO`] and reads as zeros.
 //! - **A record changes only blocks whose version is older than its own.** A copied block may be ahead of the records.
 //! - A record may cover a part of a block. The rest of the block stays as its newest version has it.
-//! - A block that was never written may stay so when a record clears it.
+//! - A block that was never written may stay so when a record clears it, or leaves only zeros in it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -80,7 +80,8 @@ impl Run {
             _ => {
                 let numbers = (0..length / 512).map(|_| {
                     self.written += 1;
-                    self.written
+                    // Runs of zeros, some of which cover whole blocks.
+                    if self.written % 100 < 20 { 0 } else { self.written }
                 });
                 Change::Write { at, data: numbers.map(model::sector).collect::<Vec<_>>().concat().into() }
             }

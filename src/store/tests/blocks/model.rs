@@ -34,7 +34,7 @@ fn blocks(data: &[u8]) -> Vec<Block> {
 #[derive(Clone, Debug, PartialEq)]
 struct Uncommitted {
     record: Record,
-    /// The blocks after it. `None`: the whole block is cleared.
+    /// The blocks after it. `None`: the block has only zeros.
     blocks: BTreeMap<usize, Option<Block>>,
 }
 
@@ -107,13 +107,8 @@ impl Volume {
             };
             blocks.entry(number).or_insert(Some(newest[number].1)).as_mut().unwrap()[part] = value;
         }
-        if let Change::Clear { .. } = &record.change {
-            for (number, block) in &mut blocks {
-                let bytes = *number as u64 * BLOCK_BYTES..(*number as u64 + 1) * BLOCK_BYTES;
-                if range.start <= bytes.start && bytes.end <= range.end {
-                    *block = None;
-                }
-            }
+        for block in blocks.values_mut() {
+            block.take_if(|block| *block == Block::default());
         }
         self.uncommitted.push(Uncommitted { record, blocks });
     }
