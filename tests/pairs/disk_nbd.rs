@@ -1,9 +1,10 @@
 //! Tests that a guest on a disk of an NBD server survives the loss of its hosts, and that of the server for a while.
 //! The example in `docs/guide/disks.md` runs.
 
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering::SeqCst};
 
 use support::console::reports;
 use support::disk_pair::{DiskPair, Disks, image};
@@ -18,8 +19,11 @@ struct Export {
     server: Option<Child>,
 }
 
+/// A port that stays free while its server is down: the kernel gives only higher ones to other sockets.
 fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port()
+    static NEXT: AtomicU16 = AtomicU16::new(21_000);
+    let mut ports = std::iter::repeat_with(|| NEXT.fetch_add(1, SeqCst));
+    ports.find(|port| TcpStream::connect(("127.0.0.1", *port)).is_err()).expect("a port")
 }
 
 impl Export {

@@ -4,13 +4,13 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lockstep_store::nbd::client::ConnectError;
@@ -23,22 +23,44 @@ use tokio::task::JoinHandle;
 
 const SIZE: u64 = 4 << 20;
 const BLOCK: usize = 4096;
+const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A port that nobody uses.
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+/// Waits until no other test runs. A child that one of them starts holds the listeners of all until its `exec`, and their
+/// ports could not be bound again.
+fn turn() -> MutexGuard<'static, ()> {
+    static TURN: Mutex<()> = Mutex::new(());
+    TURN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn connect(port: u16, export: &str) -> Result<Remote, ExportError> {
-    Remote::connect(format!("nbd://127.0.0.1:{port}/{export}").parse().unwrap(), false)
+/// An address that stays free while its server is down: the kernel gives this port to no other socket.
+fn free_address() -> SocketAddr {
+    static COUNT: AtomicU8 = AtomicU8::new(1);
+    let [_, _, high, low] = std::process::id().to_be_bytes();
+    ([127, high, low, COUNT.fetch_add(1, SeqCst)], 10808).into()
+}
+
+fn connect(address: SocketAddr, export: &str) -> Result<Remote, ExportError> {
+    Remote::connect(format!("nbd://{address}/{export}").parse().unwrap(), false)
+}
+
+#[track_caller]
+fn wait_until(mut holds: impl FnMut() -> bool) {
+    let begun = Instant::now();
+    while !holds() {
+        assert!(begun.elapsed() < PATIENCE, "it does not happen");
+        sleep(Duration::from_millis(5));
+    }
 }
 
 /// Makes a request until the server has answered it.
 fn again<T>(mut make: impl FnMut() -> io::Result<T>) -> T {
+    let begun = Instant::now();
     loop {
         match make() {
             Ok(done) => return done,
-            Err(error) if error.get_ref().is_some_and(|inner| inner.is::<Unreachable>()) => {}
+            Err(error) if error.get_ref().is_some_and(|inner| inner.is::<Unreachable>()) => {
+                assert!(begun.elapsed() < PATIENCE, "{error}");
+            }
             Err(error) => panic!("{error}"),
         }
     }
@@ -48,13 +70,12 @@ fn again<T>(mut make: impl FnMut() -> io::Result<T>) -> T {
 struct Nbdkit(Child);
 
 impl Nbdkit {
-    fn start(port: u16, arguments: &[&str]) -> Self {
+    fn start(address: SocketAddr, arguments: &[&str]) -> Self {
         let mut command = Command::new("nbdkit");
-        command.args(["--foreground", "--ipaddr=127.0.0.1", "--port", &port.to_string()]).args(arguments);
+        let (ip, port) = (address.ip().to_string(), address.port().to_string());
+        command.args(["--foreground", "--ipaddr", &ip, "--port", &port]).args(arguments);
         let server = Nbdkit(command.stdin(Stdio::null()).spawn().unwrap());
-        while TcpStream::connect(("127.0.0.1", port)).is_err() {
-            sleep(Duration::from_millis(20));
-        }
+        wait_until(|| TcpStream::connect(address).is_ok());
         server
     }
 }
@@ -66,16 +87,16 @@ impl Drop for Nbdkit {
     }
 }
 
-/// Our server in this process. It can start again with another volume, on the same port. What it was doing goes on.
+/// Our server in this process. It can start again with another volume, at the same address. What it was doing goes on.
 struct Server {
     runtime: Runtime,
-    port: u16,
+    address: SocketAddr,
     serving: Option<JoinHandle<()>>,
 }
 
 impl Server {
     fn new() -> Self {
-        Server { runtime: Runtime::new().unwrap(), port: free_port(), serving: None }
+        Server { runtime: Runtime::new().unwrap(), address: free_address(), serving: None }
     }
 
     fn stop(&mut self) {
@@ -87,7 +108,7 @@ impl Server {
 
     fn serves(&mut self, volume: &Arc<impl Volume>) {
         self.stop();
-        let listener = self.runtime.block_on(tokio::net::TcpListener::bind(("127.0.0.1", self.port))).unwrap();
+        let listener = self.runtime.block_on(tokio::net::TcpListener::bind(self.address)).unwrap();
         let exports = watch::channel(Arc::new([("disk".to_string(), volume.clone())].into())).1;
         self.serving = Some(self.runtime.spawn(serve(listener, exports)));
     }
@@ -100,11 +121,12 @@ fn file(path: &Path, size: u64, read_only: bool) -> Arc<File> {
 
 #[test]
 fn nothing_is_lost_when_nbdkit_is_killed_and_started_again() {
+    let _turn = turn();
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().set_len(SIZE).unwrap();
-    let (port, arguments) = (free_port(), ["file", file.path().to_str().unwrap()]);
-    let mut server = Some(Nbdkit::start(port, &arguments));
-    let remote = connect(port, "").unwrap();
+    let (address, arguments) = (free_address(), ["file", file.path().to_str().unwrap()]);
+    let mut server = Some(Nbdkit::start(address, &arguments));
+    let remote = connect(address, "").unwrap();
     assert_eq!(remote.export().size, SIZE);
     let over = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -129,10 +151,8 @@ fn nothing_is_lost_when_nbdkit_is_killed_and_started_again() {
             sleep(Duration::from_millis(200));
             drop(server.take());
             sleep(Duration::from_millis(200));
-            server = Some(Nbdkit::start(port, &arguments));
-            while remote.trouble().is_some() {
-                sleep(Duration::from_millis(20));
-            }
+            server = Some(Nbdkit::start(address, &arguments));
+            wait_until(|| remote.trouble().is_none());
         }
         over.store(true, SeqCst);
         let written: usize = threads.into_iter().map(|thread| thread.join().unwrap()).sum();
@@ -182,17 +202,16 @@ impl Volume for Late {
 
 #[test]
 fn a_write_that_the_server_makes_late_undoes_no_later_one() {
+    let _turn = turn();
     let (mut server, volume) = (Server::new(), Arc::new(Late::default()));
     server.serves(&volume);
-    let remote = connect(server.port, "disk").unwrap();
+    let remote = connect(server.address, "disk").unwrap();
     std::thread::scope(|scope| {
         let guest = scope.spawn(|| {
             again(|| remote.write(&[1; BLOCK], 0));
             again(|| remote.write(&[2; BLOCK], 0));
         });
-        while volume.begun.load(SeqCst) == 0 {
-            sleep(Duration::from_millis(5));
-        }
+        wait_until(|| volume.begun.load(SeqCst) > 0);
         // The connection ends, and the first write goes on.
         server.serves(&volume);
         guest.join().unwrap();
@@ -208,33 +227,33 @@ fn speaks_http(listener: &TcpListener) {
 
 #[test]
 fn an_export_that_cannot_be_a_disk_is_refused_with_the_reason() {
+    let _turn = turn();
     let directory = tempfile::tempdir().unwrap();
     let mut server = Server::new();
-    assert!(matches!(connect(server.port, "disk"), Err(ExportError::Connect(ConnectError::Io(_)))));
+    assert!(matches!(connect(server.address, "disk"), Err(ExportError::Connect(ConnectError::Io(_)))));
     server.serves(&file(&directory.path().join("disk"), SIZE, true));
-    assert!(matches!(connect(server.port, "disk"), Err(ExportError::ReadOnly)));
-    assert!(matches!(connect(server.port, "other"), Err(ExportError::Connect(ConnectError::Refused { .. }))));
+    assert!(matches!(connect(server.address, "disk"), Err(ExportError::ReadOnly)));
+    assert!(matches!(connect(server.address, "other"), Err(ExportError::Connect(ConnectError::Refused { .. }))));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
+    let address = listener.local_addr().unwrap();
     let other = std::thread::spawn(move || speaks_http(&listener));
-    assert!(matches!(connect(port, "disk"), Err(ExportError::Connect(ConnectError::Protocol(_)))));
+    assert!(matches!(connect(address, "disk"), Err(ExportError::Connect(ConnectError::Protocol(_)))));
     other.join().unwrap();
-    let port = free_port();
-    let _serial = Nbdkit::start(port, &["--filter=multi-conn", "memory", "1M", "multi-conn-mode=disable"]);
-    assert!(matches!(connect(port, ""), Err(ExportError::Caches)));
+    let address = free_address();
+    let _serial = Nbdkit::start(address, &["--filter=multi-conn", "memory", "1M", "multi-conn-mode=disable"]);
+    assert!(matches!(connect(address, ""), Err(ExportError::Caches)));
 }
 
 #[test]
 fn a_write_waits_until_its_export_is_there_as_before_and_says_for_what() {
+    let _turn = turn();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("disk");
     let mut server = Server::new();
     server.serves(&file(&path, SIZE, false));
-    let remote = connect(server.port, "disk").unwrap();
+    let remote = connect(server.address, "disk").unwrap();
     let waits_for = |why: &str| {
-        while !remote.trouble().is_some_and(|trouble| trouble.contains(why)) {
-            sleep(Duration::from_millis(20));
-        }
+        wait_until(|| remote.trouble().is_some_and(|trouble| trouble.contains(why)));
     };
     std::thread::scope(|scope| {
         server.stop();
@@ -245,7 +264,7 @@ fn a_write_waits_until_its_export_is_there_as_before_and_says_for_what() {
         server.serves(&file(&path, SIZE, true));
         waits_for("is read-only");
         server.stop();
-        let listener = TcpListener::bind(("127.0.0.1", server.port)).unwrap();
+        let listener = TcpListener::bind(server.address).unwrap();
         speaks_http(&listener);
         waits_for("does not speak NBD");
         drop(listener);
@@ -259,14 +278,15 @@ fn a_write_waits_until_its_export_is_there_as_before_and_says_for_what() {
 
 #[test]
 fn a_server_without_fua_is_told_to_flush_after_each_write() {
+    let _turn = turn();
     let log = tempfile::NamedTempFile::new().unwrap();
-    let port = free_port();
+    let address = free_address();
     let logfile = format!("logfile={}", log.path().display());
     let mut arguments = vec!["--filter=log", "eval", "get_size=echo 1M", "pread=head -c $3 /dev/zero"];
     arguments.extend(["pwrite=cat >/dev/null", "flush=exit 0", "can_write=exit 0", "can_flush=exit 0"]);
     arguments.extend(["can_fua=echo none", "can_multi_conn=exit 0", &logfile]);
-    let _server = Nbdkit::start(port, &arguments);
-    let remote = connect(port, "").unwrap();
+    let _server = Nbdkit::start(address, &arguments);
+    let remote = connect(address, "").unwrap();
     for _ in 0..2 {
         again(|| remote.write(&[1; BLOCK], 0));
     }
