@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io;
 use std::io::ErrorKind::{NotFound, StorageFull};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -148,7 +148,11 @@ fn running_command(directory: &Path, command: &str) -> Option<Process> {
         let words = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         words.split(|byte| *byte == 0).nth(1) == Some(command.as_bytes())
     };
-    processes_of(directory).ok()?.into_iter().find(runs_it).map(Process::of)
+    // In another mount namespace, the same path may be another agent's directory.
+    let inode = |path: &Path| std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    let own = inode(directory)?;
+    let has_it = |pid: &u32| inode(format!("/proc/{pid}/root{}", directory.display()).as_ref()) == Some(own);
+    processes_of(directory).ok()?.into_iter().filter(runs_it).find(has_it).map(Process::of)
 }
 
 fn unless_missing(error: io::Error) -> io::Result<()> {
