@@ -8,8 +8,9 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use lockstep::cluster::agent::process_table::processes_of;
 use lockstep::cluster::view::{Condition, View};
-use lockstep::testbed::process::program;
+use lockstep::testbed::process::{Process, program};
 use lockstep::testbed::store::{Node, address};
 use nix::sys::signal::Signal;
 use support::console::Console;
@@ -326,4 +327,20 @@ fn an_agent_starts_processes_after_its_program_was_replaced() {
     assert!(Command::new("install").args([&new, &installed]).status().unwrap().success());
     gets_another_backup();
     assert!(used.exists(), "the new program was not started");
+}
+
+#[test]
+fn the_same_path_in_another_mount_namespace_is_another_agents_directory() {
+    let directory = tempfile::tempdir().unwrap();
+    let start = |prepare: &str| {
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", &format!("{prepare} && echo ready >&2 && exec sleep infinity")]);
+        command.env("TMPDIR", directory.path().join(""));
+        let process = Process::start("a daemon", command, None).unwrap();
+        process.hears("it is ready", |line| line.contains("ready").then_some(())).unwrap();
+        process
+    };
+    let (own, _foreign) = (start("true"), start("mount -t tmpfs none $TMPDIR"));
+    let found = || Some(processes_of(directory.path()).unwrap()).filter(|found| !found.is_empty());
+    assert_eq!(eventually("a process is found", found), [own.pid().as_raw() as u32]);
 }

@@ -130,12 +130,19 @@ pub struct ProcessTable {
 pub fn processes_of(directory: &Path) -> io::Result<Vec<u32>> {
     let Ok(directory) = directory.canonicalize() else { return Ok(Vec::new()) };
     let wanted = [b"TMPDIR=", directory.as_os_str().as_encoded_bytes(), b"/"].concat();
+    // In another mount namespace, the same path may be another agent's directory.
+    let inode = |path: &Path| std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    let own = inode(&directory);
+    let has_another = |pid| {
+        let theirs = Path::new(&format!("/proc/{pid}/root")).join(directory.strip_prefix("/").unwrap_or(&directory));
+        inode(&theirs).is_some_and(|theirs| Some(theirs) != own)
+    };
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
         let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
         // The process has ended, or belongs to another user. (A zombie's environment is empty.)
         let Ok(environment) = std::fs::read(format!("/proc/{pid}/environ")) else { continue };
-        if environment.split(|byte| *byte == 0).any(|variable| variable.starts_with(&wanted)) {
+        if environment.split(|byte| *byte == 0).any(|variable| variable.starts_with(&wanted)) && !has_another(pid) {
             found.push(pid);
         }
     }
@@ -148,11 +155,7 @@ fn running_command(directory: &Path, command: &str) -> Option<Process> {
         let words = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         words.split(|byte| *byte == 0).nth(1) == Some(command.as_bytes())
     };
-    // In another mount namespace, the same path may be another agent's directory.
-    let inode = |path: &Path| std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-    let own = inode(directory)?;
-    let has_it = |pid: &u32| inode(format!("/proc/{pid}/root{}", directory.display()).as_ref()) == Some(own);
-    processes_of(directory).ok()?.into_iter().filter(runs_it).find(has_it).map(Process::of)
+    processes_of(directory).ok()?.into_iter().find(runs_it).map(Process::of)
 }
 
 fn unless_missing(error: io::Error) -> io::Result<()> {
