@@ -2,12 +2,12 @@
 //! its machine.
 
 use std::collections::BTreeMap;
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use anyhow::Context;
-use tempfile::NamedTempFile;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -270,12 +270,14 @@ pub(super) async fn store_in(
     let _turn = ARCHIVING.acquire().await;
     let archived = archive.list(vm).await?;
     let is_archived = |entry| archived.iter().any(|known| (known.log, known.file.record.entry) == (access.log, entry));
-    let scratch = NamedTempFile::new()?;
+    // It has no name, so that a node that is killed leaves nothing behind.
+    let scratch = tempfile::tempfile()?;
+    let path = format!("/proc/self/fd/{}", scratch.as_raw_fd());
     for (snapshot, next) in snapshots.iter().zip(snapshots.iter().skip(1)) {
         if old.contains(&snapshot.entry) && !is_archived(snapshot.entry) {
-            let disk = FileSystem::of_file(scratch.as_file())?;
+            let disk = FileSystem::of_file(&scratch)?;
             disk.ensure_room(snapshot.bytes, disk.last_reserve())?;
-            archive.store(vm, access, *snapshot, next.entry, scratch.path()).await?;
+            archive.store(vm, access, *snapshot, next.entry, path.as_ref()).await?;
         }
     }
     Ok(())
