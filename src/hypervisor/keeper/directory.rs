@@ -1,9 +1,8 @@
 //! The directory of a VM's recordings: their names, and how many are kept.
 
-use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
-use std::{fmt, io};
+use std::{fmt, fs, io};
 
 use lockstep_machine::machine::incident::{Incident, Kind};
 use tempfile::NamedTempFile;
@@ -63,13 +62,10 @@ impl fmt::Display for Name {
     }
 }
 
-fn entries(directory: &Path) -> impl Iterator<Item = fs::DirEntry> {
-    fs::read_dir(directory).into_iter().flatten().flatten()
-}
-
 /// The recordings in a directory, the oldest first. There are none in one that cannot be read.
 pub fn list(directory: &Path) -> Vec<Name> {
-    let mut names: Vec<Name> = entries(directory).filter_map(|file| Name::parse(file.file_name().to_str()?)).collect();
+    let files = fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut names: Vec<Name> = files.filter_map(|file| Name::parse(file.file_name().to_str()?)).collect();
     names.sort();
     names
 }
@@ -83,15 +79,13 @@ pub(super) fn has_enough(directory: &Path, new: &Name) -> bool {
     list(directory).iter().filter(is_repeat).count() >= most
 }
 
-/// Creates the file for a recording, which only its owner can read. It is locked until it is complete.
+/// Creates the file for a recording, which only its owner can read. Deletes those that killed processes have left.
 pub(super) fn create(directory: &Path) -> io::Result<NamedTempFile> {
-    let file = NamedTempFile::with_prefix_in(UNFINISHED, directory)?;
-    file.as_file().lock()?;
-    Ok(file)
+    lockstep_image::scratch::create(directory, UNFINISHED)
 }
 
-/// Deletes recordings until there are `most`, and what killed processes have left. The oldest of the most frequent
-/// cause goes first, so that one process that crashes in a loop does not displace all others. `new` stays.
+/// Deletes recordings until there are `most`. The oldest of the most frequent cause goes first, so that one process
+/// that crashes in a loop does not displace all others. `new` stays.
 pub(super) fn tidy(directory: &Path, most: usize, new: &Name) {
     let mut names = list(directory);
     while names.len() > most {
@@ -100,13 +94,6 @@ pub(super) fn tidy(directory: &Path, most: usize, new: &Name) {
         let others = (0..names.len()).rev().filter(|&at| names[at] != *new);
         let Some(at) = others.max_by_key(|&at| frequency(&names[at])) else { break };
         let _ = fs::remove_file(directory.join(names.remove(at).to_string()));
-    }
-    for file in entries(directory).filter(|file| file.file_name().to_string_lossy().starts_with(UNFINISHED)) {
-        // An empty one may be about to be locked.
-        let is_left = |found: File| found.metadata().is_ok_and(|found| found.len() > 0) && found.try_lock().is_ok();
-        if File::open(file.path()).is_ok_and(is_left) {
-            let _ = fs::remove_file(file.path());
-        }
     }
 }
 
@@ -156,6 +143,7 @@ mod tests {
             fs::write(directory.join(name.to_string()), "x").unwrap();
         }
         assert!(has_enough(directory, &crash(5, 1, "loop")) && !has_enough(directory, &crash(5, 1, "once")));
+        create(directory).unwrap();
         tidy(directory, 2, &names[3]);
         assert_eq!(list(directory), [names[0].clone(), names[3].clone()]);
         assert!(directory.join("notes.log").exists() && !directory.join(".saving-left").exists());
