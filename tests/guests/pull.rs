@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
-use support::registry::{Image, Layer, digest};
+use support::registry::{Image, Layer, Registry, digest};
 
 use crate::containers::{User, failed, succeeded};
 
@@ -55,10 +55,16 @@ fn shell(user: &User, script: &str) -> String {
     succeeded(Command::new("sh").args(["-ec", script]).current_dir(&user.home).output().unwrap()).0
 }
 
-/// Makes `cert.pem` and `key.pem`, for 127.0.0.1.
+/// Makes `cert.pem` and `key.pem` as the registry's manual does, for 127.0.0.1 and `registry.invalid`.
 fn certificate(user: &User) {
     let request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=test -keyout key.pem -out cert.pem";
-    shell(user, &format!("{request} -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"));
+    shell(user, &format!("{request} -addext subjectAltName=IP:127.0.0.1,DNS:registry.invalid"));
+}
+
+/// Another registry for the user's images, with this certificate for `key.pem`.
+fn with_tls(user: &User, certificate: &str) -> Registry {
+    let file = |name: &str| user.home.path().join(name);
+    user.registry.beside(json!({ "http": { "tls": { "certificate": file(certificate), "key": file("key.pem") } } }))
 }
 
 #[test]
@@ -144,6 +150,41 @@ fn dockers_logins_and_certificates_are_used() {
     succeeded(pull());
     configure(json!({ "credsStore": "absent" }));
     failed(pull(), "cannot start docker-credential-absent");
+
+    configure(json!({}));
+    let auths = json!({ format!("{host}/a"): { "auth": "YTpi" }, format!("{host}/library"): { "auth": LOGIN } });
+    user.write(".config/containers/auth.json", json!({ "auths": auths }).to_string());
+    succeeded(pull());
+}
+
+#[test]
+fn a_certificate_needs_its_name_its_dates_and_to_be_installed_or_signed_by_one_that_is() {
+    let user = User::with("app:1", &version("one"));
+    certificate(&user);
+    shell(
+        &user,
+        "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=authority -keyout ca.key -out ca.pem
+        request='openssl req -x509 -key key.pem -subj /CN=test -addext subjectAltName=IP:127.0.0'
+        $request.1 -addext basicConstraints=CA:FALSE -CA ca.pem -CAkey ca.key -out signed.pem
+        $request.2 -out elsewhere.pem
+        openssl x509 -in cert.pem -key key.pem -days -1 -out expired.pem",
+    );
+    for (served, installed, error) in [
+        ("signed.pem", "ca.pem", None),
+        ("signed.pem", "signed.pem", None),
+        ("cert.pem", "ca.pem", Some("no TLS with")),
+        ("elsewhere.pem", "elsewhere.pem", Some("not valid for name")),
+        ("expired.pem", "expired.pem", Some("xpired")),
+    ] {
+        let registry = with_tls(&user, served);
+        let (host, installed) = (registry.address(), fs::read(user.home.path().join(installed)).unwrap());
+        user.write(&format!(".config/containers/certs.d/{host}/ca.crt"), installed);
+        let pulled = user.run("image pull app:1", &[(MIRROR, &format!("https://{host}"))]);
+        match error {
+            Some(error) => failed(pulled, error),
+            None => drop(succeeded(pulled)),
+        }
+    }
 }
 
 /// As at Docker Hub, a server issues tokens, and blobs come from another one. That one fails in several ways.
@@ -198,19 +239,45 @@ fn a_download_is_resumed_and_its_server_gets_no_token() {
 }
 
 #[test]
-fn a_proxy_is_used() {
+fn a_proxy_gets_plain_requests_and_tunnels_tls() {
     let user = User::with("app:1", &version("one"));
-    let registry = user.registry.address().to_owned();
-    let (proxy, asked) = serve(move |_, mut client| {
-        let mut server = TcpStream::connect(&registry)?;
-        client.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
-        let (mut requests, mut forward) = (client.try_clone()?, server.try_clone()?);
-        std::thread::spawn(move || {
-            io::copy(&mut requests, &mut forward).and_then(|_| forward.shutdown(Shutdown::Write))
-        });
+    certificate(&user);
+    user.write(".docker/certs.d/registry.invalid/ca.crt", fs::read(user.home.path().join("cert.pem")).unwrap());
+    let encrypted = with_tls(&user, "cert.pem");
+    let [plain, tunnelled] = [user.registry.address(), encrypted.address()].map(str::to_owned);
+    let later = Arc::<Mutex<Vec<String>>>::default();
+    let seen = later.clone();
+    let (proxy, first) = serve(move |head, mut client| {
+        let is_tunnel = head.starts_with("CONNECT registry.invalid:443 ");
+        let mut server = TcpStream::connect(if is_tunnel { &tunnelled } else { &plain })?;
+        let (mut requests, mut forward, seen) = (client.try_clone()?, server.try_clone()?, seen.clone());
+        if is_tunnel {
+            client.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
+            std::thread::spawn(move || io::copy(&mut requests, &mut forward).and(forward.shutdown(Shutdown::Write)));
+        } else {
+            write!(server, "{head}\n\n")?;
+            std::thread::spawn(move || {
+                for line in BufReader::new(requests).lines().map_while(Result::ok) {
+                    seen.lock().unwrap().push(line.clone());
+                    writeln!(forward, "{line}")?;
+                }
+                forward.shutdown(Shutdown::Write)
+            });
+        }
         io::copy(&mut server, &mut client).map(drop)
     });
-    let variables = [(MIRROR, "http://registry.invalid"), ("HTTP_PROXY", &proxy), ("NO_PROXY", "other.invalid")];
-    succeeded(user.run("image pull app:1", &variables));
-    assert!(asked.lock().unwrap()[0].starts_with("CONNECT registry.invalid:80 "));
+    let proxy = format!("ann:secret@{proxy}");
+    let pull = |mirror, variable| {
+        let variables = [(MIRROR, mirror), (variable, &*proxy), ("NO_PROXY", "other.invalid")];
+        succeeded(user.run("image pull app:1", &variables));
+        first.lock().unwrap().drain(..).collect::<Vec<_>>().join("\n")
+    };
+    let (first_requests, later) =
+        (pull("http://registry.invalid:5000", "HTTP_PROXY"), later.lock().unwrap().join("\n"));
+    for requests in [first_requests, later] {
+        let count = |text: &str| requests.matches(text).count();
+        let (all, login) = (count(" HTTP/1.1"), format!("Proxy-Authorization: Basic {LOGIN}"));
+        assert!(all > 0 && [count("GET http://registry.invalid:5000/v2/"), count(&login)] == [all; 2], "{requests}");
+    }
+    assert!(pull("https://registry.invalid", "HTTPS_PROXY").starts_with("CONNECT registry.invalid:443 "));
 }

@@ -7,12 +7,16 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use serde::Deserialize;
 use ureq::http::Uri;
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{ConnectProxyConnector, Connector, TcpConnector};
 use ureq::{Agent, Body};
 
 use super::challenge::Challenge;
+use super::forward::Forward;
 use super::login::{self, Login};
 use super::retry::Failure;
 use super::settings::{Endpoint, Security, is_loopback};
+use super::tls::Tls;
 use super::{Progress, Report, proxy};
 use crate::oci::{Digest, printable};
 use crate::reference::Version;
@@ -60,8 +64,9 @@ impl<'a> Client<'a> {
             .timeout_recv_response(Some(2 * PATIENCE))
             .timeout_per_read(Some(PATIENCE))
             .timeout_per_write(Some(PATIENCE))
-            .tls_config(endpoint.tls()?);
-        let agent = config.build().new_agent();
+            .build();
+        let plain = Forward(config.clone()).chain(ConnectProxyConnector::default()).chain(TcpConnector::default());
+        let agent = Agent::with_parts(config, plain.chain(Tls::of(&endpoint)?), DefaultResolver::default());
         let at = |scheme| format!("{scheme}://{}{}/v2/", endpoint.host, endpoint.path);
         let base = match endpoint.security {
             Security::Verified => at("https"),
@@ -131,8 +136,9 @@ impl<'a> Client<'a> {
     }
 
     fn login(&self) -> Option<&Login> {
-        let find = || login::find(&self.endpoint.host).inspect_err(|error| (self.report)(Progress::Warning(error)));
-        self.login.get_or_init(|| find().ok().flatten()).as_ref()
+        let warn = |error: &anyhow::Error| (self.report)(Progress::Warning(error));
+        let find = || login::find(&self.endpoint.host, self.repository).inspect_err(warn).ok().flatten();
+        self.login.get_or_init(find).as_ref()
     }
 
     /// The value of `Authorization` for a challenge. `None`: it needs a login, and there is none.
@@ -186,6 +192,7 @@ impl<'a> Client<'a> {
         let command = login::command(&self.endpoint.host);
         Err(match status.as_u16() {
             408 | 429 | 500 | 502..=504 | 520..=524 => Failure::Transient(anyhow!("it answers {said}"), pause),
+            407 => anyhow!("the proxy needs a login, or refuses the one in HTTP_PROXY ({said})").into(),
             404 => anyhow!("there is no such image ({said})").into(),
             // Registries do not tell strangers which repositories exist.
             401 | 403 if self.login.get().is_some_and(Option::is_some) => {

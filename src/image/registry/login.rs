@@ -1,8 +1,9 @@
 //! Finds the login for a registry where `docker login` or `podman login` has stored it.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
@@ -10,7 +11,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 
-use super::settings::{docker_directory, read_json};
+use super::settings::{configuration, docker_directory, read_json};
 use crate::oci::printable;
 use crate::reference::is_docker_hub;
 
@@ -62,16 +63,20 @@ pub(super) fn command(host: &str) -> String {
     if is_docker_hub(host) { "docker login".into() } else { format!("docker login {host}") }
 }
 
-/// The login for the registry at `HOST[:PORT]`.
-pub(super) fn find(host: &str) -> anyhow::Result<Option<Login>> {
+/// The login for a repository of the registry at `HOST[:PORT]`.
+pub(super) fn find(host: &str, repository: &str) -> anyhow::Result<Option<Login>> {
     let variable = |name| std::env::var_os(name).map(PathBuf::from);
+    let runtime = variable("XDG_RUNTIME_DIR").map(|directory| directory.join("containers"));
+    let runtime = runtime.unwrap_or_else(|| format!("/run/containers/{}", nix::unistd::getuid()).into());
     let files = [
-        variable("REGISTRY_AUTH_FILE"),
-        docker_directory().map(|directory| directory.join("config.json")),
-        variable("XDG_RUNTIME_DIR").map(|directory| directory.join("containers/auth.json")),
+        (variable("REGISTRY_AUTH_FILE"), Some(repository)),
+        (docker_directory().map(|directory| directory.join("config.json")), None),
+        (Some(runtime.join("auth.json")), Some(repository)),
+        (configuration("containers").map(|directory| directory.join("auth.json")), Some(repository)),
     ];
-    for file in files.into_iter().flatten() {
-        let login = read_json::<Config>(&file)?.map(|config| config.login(host)).transpose();
+    for (file, repository) in files {
+        let Some(file) = file else { continue };
+        let login = read_json::<Config>(&file)?.map(|config| config.login(host, repository)).transpose();
         if let Some(login) = login.with_context(|| format!("no login for {host} from {}", file.display()))?.flatten() {
             return Ok(Some(login));
         }
@@ -79,24 +84,31 @@ pub(super) fn find(host: &str) -> anyhow::Result<Option<Login>> {
     Ok(None)
 }
 
-/// The entry for a registry. Keys may be URLs.
-fn entry<T>(entries: Option<BTreeMap<String, T>>, host: &str) -> Option<T> {
-    let is_for_host = |key: &str| {
-        let named = key.split_once("://").map_or(key, |(_, rest)| rest).split('/').next().unwrap_or_default();
-        named.eq_ignore_ascii_case(host) || is_docker_hub(named) && is_docker_hub(host)
+/// The entry for a registry. Keys may be URLs. With a `repository`, a key such as `HOST/team` is only for that part of
+/// the registry, as with Podman, and the longest one counts. Docker ignores the path.
+fn entry<T>(entries: Option<BTreeMap<String, T>>, host: &str, repository: Option<&str>) -> Option<T> {
+    let length_of_match = |key: &str| {
+        let url = key.split_once("://").map(|(_, rest)| rest);
+        let (named, path) = url.unwrap_or(key).split_once('/').unwrap_or((url.unwrap_or(key), ""));
+        let is_for_host = named.eq_ignore_ascii_case(host) || is_docker_hub(named) && is_docker_hub(host);
+        match repository.filter(|_| url.is_none() && !matches!(path, "" | "v1/" | "v2/")) {
+            Some(repository) => (is_for_host && Path::new(repository).starts_with(path)).then_some(path.len()),
+            None => is_for_host.then_some(0),
+        }
     };
-    entries?.into_iter().find(|(key, _)| is_for_host(key)).map(|(_, value)| value)
+    let matches = entries?.into_iter().filter_map(|(key, value)| Some((length_of_match(&key)?, value)));
+    matches.min_by_key(|(length, _)| Reverse(*length)).map(|(_, value)| value)
 }
 
 impl Config {
-    fn login(self, host: &str) -> anyhow::Result<Option<Login>> {
-        let helper = entry(self.cred_helpers, host).unwrap_or(self.creds_store);
+    fn login(self, host: &str, repository: Option<&str>) -> anyhow::Result<Option<Login>> {
+        let helper = entry(self.cred_helpers, host, None).unwrap_or(self.creds_store);
         if !helper.is_empty()
             && let Some(login) = ask_helper(&helper, if is_docker_hub(host) { HUB_KEY } else { host })?
         {
             return Ok(Some(login));
         }
-        let Some(stored) = entry(self.auths, host) else { return Ok(None) };
+        let Some(stored) = entry(self.auths, host, repository) else { return Ok(None) };
         Ok(if !stored.registrytoken.is_empty() {
             Some(Login::RegistryToken(stored.registrytoken))
         } else if !stored.identitytoken.is_empty() {
@@ -150,9 +162,22 @@ mod tests {
     fn a_login_goes_only_to_its_registry() {
         let text =
             r#"{"auths": {"https://index.docker.io/v1/": {"auth": "YTpi"}, "r.example:5000": {"auth": "Yzpk"}}}"#;
-        let basic = |host| serde_json::from_str::<Config>(text).unwrap().login(host).unwrap()?.basic();
+        let basic = |host| serde_json::from_str::<Config>(text).unwrap().login(host, None).unwrap()?.basic();
         assert_eq!(basic("registry-1.docker.io").unwrap(), "Basic YTpi");
         assert_eq!(basic("r.example:5000").unwrap(), "Basic Yzpk");
         assert_eq!([basic("r.example"), basic("evil-docker.io"), basic("r.example:5001")], [None, None, None]);
+    }
+
+    #[test]
+    fn podmans_login_for_the_smallest_part_of_a_registry_counts() {
+        let found = |keys: &[&'static str], repository| {
+            entry(Some(keys.iter().map(|key| (key.to_string(), *key)).collect()), "r.example", repository)
+        };
+        let keys = ["r.example/a", "r.example/team", "r.example/team/app", "s.example/b", "https://r.example/v1/"];
+        assert_eq!(found(&keys, Some("team/app")), Some("r.example/team/app"));
+        assert_eq!(found(&keys, Some("team/application")), Some("r.example/team"));
+        assert_eq!(found(&keys, Some("b/app")), Some("https://r.example/v1/"));
+        assert_eq!(found(&keys[..4], Some("b/app")), None);
+        assert_eq!(found(&keys[..4], None), Some("r.example/a"));
     }
 }

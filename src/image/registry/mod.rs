@@ -5,11 +5,13 @@
 mod blobs;
 mod challenge;
 mod client;
+mod forward;
 mod hash;
 mod login;
 mod proxy;
 mod retry;
 mod settings;
+mod tls;
 
 use std::time::Duration;
 

@@ -6,13 +6,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::CertifiedKey;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use ureq::http::Uri;
-use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
 use crate::reference::{DOCKER_HUB, MIRROR_VARIABLE, NO_MIRROR};
 
@@ -51,6 +47,11 @@ fn home(below: &str) -> Option<PathBuf> {
     Some(PathBuf::from(std::env::var_os("HOME")?).join(below))
 }
 
+/// A program's directory among the user's settings.
+pub(super) fn configuration(program: &str) -> Option<PathBuf> {
+    Some(std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).or_else(|| home(".config"))?.join(program))
+}
+
 /// The directory of Docker's client.
 pub(super) fn docker_directory() -> Option<PathBuf> {
     std::env::var_os("DOCKER_CONFIG").map(PathBuf::from).or_else(|| home(".docker"))
@@ -58,8 +59,7 @@ pub(super) fn docker_directory() -> Option<PathBuf> {
 
 /// The directories with `daemon.json` and `certs.d`: those of rootless Docker, of Docker Desktop, and of the system.
 fn daemon_directories() -> impl Iterator<Item = PathBuf> {
-    let config = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).or_else(|| home(".config"));
-    [config.map(|config| config.join("docker")), docker_directory(), Some("/etc/docker".into())].into_iter().flatten()
+    [configuration("docker"), docker_directory(), Some("/etc/docker".into())].into_iter().flatten()
 }
 
 /// `None`: there is no such file for this user.
@@ -147,46 +147,11 @@ pub(super) fn is_in_network(host: &str, network: &str) -> bool {
 }
 
 impl Endpoint {
-    /// Trusts the system's authorities, and those in `certs.d/HOST/*.crt`. `*.cert` and `*.key` there are the client's.
-    pub(super) fn tls(&self) -> anyhow::Result<TlsConfig> {
-        let (mut authorities, mut own) = (rustls_native_certs::load_native_certs().certs, None);
-        let directories = daemon_directories().map(|directory| directory.join("certs.d").join(&self.host));
-        for file in directories.filter_map(|directory| fs::read_dir(directory).ok()).flatten() {
-            let file = file?.path();
-            match file.extension().and_then(|kind| kind.to_str()) {
-                Some("crt") => authorities.extend(certificates(&file)?),
-                Some("cert") if own.is_none() => own = Some(client_certificate(&file)?),
-                _ => {}
-            }
-        }
-        let config = TlsConfig::builder().root_certs(RootCerts::new_with_certs(&converted(&authorities)));
-        Ok(config.client_cert(own).disable_verification(self.security == Security::Insecure).build())
+    /// The directories in which Docker and Podman look for this server's certificates.
+    pub(super) fn certificate_directories(&self) -> impl Iterator<Item = PathBuf> {
+        let podman = [configuration("containers"), Some("/etc/containers".into())].into_iter().flatten();
+        daemon_directories().chain(podman).map(|directory| directory.join("certs.d").join(&self.host))
     }
-}
-
-fn converted(all: &[CertificateDer]) -> Vec<Certificate<'static>> {
-    all.iter().map(|certificate| Certificate::from_der(certificate).to_owned()).collect()
-}
-
-fn certificates(file: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    let all = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let all = all.with_context(|| format!("cannot read {}", file.display()))?;
-    ensure!(!all.is_empty(), "{} has no certificate in PEM", file.display());
-    Ok(all)
-}
-
-fn client_certificate(file: &Path) -> anyhow::Result<ClientCert> {
-    let (chain, key_file) = (certificates(file)?, file.with_extension("key"));
-    let read = || {
-        let pem = fs::read(&key_file)?;
-        // The HTTP client panics at a key that does not fit.
-        #[allow(deprecated, reason = "it is the provider of the HTTP client")]
-        let provider = rustls::crypto::ring::default_provider();
-        CertifiedKey::from_der(chain.clone(), PrivateKeyDer::from_pem_slice(&pem)?, &provider)?;
-        anyhow::Ok(PrivateKey::from_pem(&pem)?)
-    };
-    let key = read().with_context(|| format!("{} is not the key of {}", key_file.display(), file.display()))?;
-    Ok(ClientCert::new_with_certs(&converted(&chain), key))
 }
 
 #[cfg(test)]
