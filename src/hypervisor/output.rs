@@ -15,8 +15,16 @@ pub mod wait;
 
 /// Implements `note!`. Errors are ignored, because there is no other place to report them.
 pub fn print_note(text: fmt::Arguments<'_>) {
+    // Messages quote foreign text, such as the names of files in an image.
+    let lines: Vec<String> = text.to_string().split('\n').map(visible).collect();
     // Write all at once, because other processes may write to the same terminal.
-    let _ = messages::Messages.write_all(format!("lockstep: {text}\n").as_bytes());
+    let _ = messages::Messages.write_all(format!("lockstep: {}\n", lines.join("\n")).as_bytes());
+}
+
+/// A foreign text with its control characters escaped, so that it stays on its line and a terminal does not obey it.
+pub fn visible(text: &str) -> String {
+    let shown = |letter: char| if letter.is_control() { letter.escape_debug().to_string() } else { letter.into() };
+    text.chars().map(shown).collect()
 }
 
 /// Writes lines of the guest's kernel to standard error.

@@ -1,9 +1,10 @@
 //! Unpacks tar archives, optionally with gzip or zstd, into a [`Tree`]. File contents stay in the archive until the
 //! image is written; only names and attributes are in memory.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, BufWriter, Read};
+use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
@@ -17,8 +18,13 @@ use super::tree::{Data, Kind, MAX_NAME, MAX_PATH, Node, Part, Tree};
 
 /// The largest file name or set of extended attributes, bytes.
 const MOST_BYTES: u64 = 1 << 20;
+/// The length of an archive without entries: two blocks.
+const LEAST_BYTES: u64 = 1024;
 /// The most layers of an image. Each keeps a file open. Docker has at most 127.
 const MOST_LAYERS: usize = 256;
+
+/// The name of the entry that hides all that lower layers have in its directory.
+const OPAQUE: &[u8] = b".wh..wh..opq";
 
 /// What the archives of one image may still take. A few compressed bytes could otherwise fill the disk or the memory.
 #[derive(Clone, Copy, Debug)]
@@ -93,38 +99,54 @@ pub enum ArchiveError {
     Unsupported(PathBuf, &'static str),
 }
 
-/// An uncompressed archive.
-struct Plain {
+/// An uncompressed archive. A compressed one is unpacked only as far as it is read, so that a file that is too large is
+/// refused by its header.
+struct Plain<'a> {
     file: Arc<File>,
     offset: u64,
     length: u64,
+    /// What `file` still lacks.
+    rest: Option<Box<dyn Read + 'a>>,
 }
 
-impl Plain {
-    /// Compressed data is unpacked to an unnamed file in `scratch`, up to `most` bytes.
-    fn of(data: &Data, scratch: &Path, most: u64) -> Result<Self, ArchiveError> {
-        let (_, reader) = data.open().map_err(ArchiveError::Read)?;
+impl<'a> Plain<'a> {
+    /// Compressed data is unpacked to an unnamed file in `scratch`.
+    fn of(data: &'a Data, scratch: &Path, budget: &mut Budget) -> Result<Self, ArchiveError> {
+        let (length, reader) = data.open().map_err(ArchiveError::Read)?;
         let mut start = Vec::new();
         reader.take(Compression::MAGIC_BYTES).read_to_end(&mut start).map_err(ArchiveError::Read)?;
-        let Some(compression) = Compression::of(&start).map_err(ArchiveError::Compression)? else {
-            return match data {
-                Data::Part { file, offset, length } => {
-                    Ok(Plain { file: file.clone(), offset: *offset, length: *length })
-                }
-                Data::File(path) => {
-                    let file = File::open(path).map_err(ArchiveError::Read)?;
-                    let length = file.metadata().map_err(ArchiveError::Read)?.len();
-                    Ok(Plain { file: file.into(), offset: 0, length })
-                }
-                Data::Bytes(_) => Err(ArchiveError::Format),
-            };
+        if let Some(compression) = Compression::of(&start).map_err(ArchiveError::Compression)? {
+            let file = tempfile::tempfile_in(scratch).map_err(ArchiveError::Read)?.into();
+            let rest = Some(compression.decoder(data.open().map_err(ArchiveError::Read)?.1));
+            return Ok(Plain { file, offset: 0, length: 0, rest });
+        }
+        budget.spend(Budget { bytes: length, ..NOTHING })?;
+        let (file, offset) = match data {
+            Data::Part { file, offset, .. } => (file.clone(), *offset),
+            Data::File(path) => (File::open(path).map_err(ArchiveError::Read)?.into(), 0),
+            Data::Bytes(_) => return Err(ArchiveError::Format),
         };
-        let unpack = || {
-            let mut file = BufWriter::with_capacity(1 << 20, tempfile::tempfile_in(scratch)?);
-            let length = io::copy(&mut compression.decoder(data.open()?.1).take(most), &mut file)?;
-            Ok(Plain { file: file.into_inner()?.into(), offset: 0, length })
-        };
-        unpack().map_err(ArchiveError::Read)
+        Ok(Plain { file, offset, length, rest: None })
+    }
+
+    /// Unpacks the bytes before `end`, and the header after them.
+    fn reach(&mut self, end: u64, budget: &mut Budget) -> Result<(), ArchiveError> {
+        const STEP: u64 = 1 << 20;
+        let missing = end.saturating_add(LEAST_BYTES).saturating_sub(self.length);
+        let Some(rest) = self.rest.as_mut().filter(|_| missing > 0) else { return Ok(()) };
+        budget.clone().spend(Budget { bytes: missing, ..NOTHING })?;
+        let mut file = BufWriter::with_capacity(STEP as usize, &*self.file);
+        let bytes = io::copy(&mut rest.take(missing.max(STEP)), &mut file).map_err(ArchiveError::Read)?;
+        file.flush().map_err(ArchiveError::Read)?;
+        self.length += bytes;
+        budget.spend(Budget { bytes, ..NOTHING })
+    }
+
+    /// Reads what follows the last entry, since the checksum of compressed data is at its end.
+    fn finish(self, budget: &mut Budget) -> Result<(), ArchiveError> {
+        let Some(rest) = self.rest else { return Ok(()) };
+        let bytes = io::copy(&mut rest.take(budget.bytes + 1), &mut io::sink()).map_err(ArchiveError::Read)?;
+        budget.spend(Budget { bytes, ..NOTHING })
     }
 }
 
@@ -149,19 +171,29 @@ pub(crate) fn unpack_within(
     scratch: &Path,
     budget: &mut Budget,
 ) -> Result<(), ArchiveError> {
-    let archive = Plain::of(data, scratch, budget.bytes.saturating_add(1))?;
-    budget.spend(Budget { bytes: archive.length, ..NOTHING })?;
+    let mut archive = Plain::of(data, scratch, budget)?;
+    archive.reach(0, budget)?;
     if is_layer && archive.length == 0 {
         return Ok(());
     }
-    let entries = read(&archive, budget)?;
+    let entries = read(&mut archive, budget)?;
+    archive.finish(budget)?;
     // A layer only removes files of lower layers, never its own, regardless of the order in the archive.
     let (hidden, entries): (Vec<_>, Vec<_>) =
         entries.into_iter().partition(|(path, _)| is_layer && name(path).starts_with(b".wh."));
+    // A directory that replaces a symbolic link does so first. Otherwise its whiteouts would hit the link's target.
+    let is_directory = |entry: &Entry| matches!(entry, Entry::Node(Node { kind: Kind::Directory(_), .. }, _));
+    let opaque = hidden.iter().filter(|(path, _)| name(path) == OPAQUE).filter_map(|(path, _)| path.parent());
+    let listed = entries.iter().filter(|(_, entry)| !hidden.is_empty() && is_directory(entry));
+    for directory in BTreeSet::from_iter(opaque.chain(listed.map(|(path, _)| path.as_path()))) {
+        if tree.find(directory).is_some_and(|id| matches!(tree.node(id).kind, Kind::Link(_))) {
+            tree.insert(directory, Node::directory());
+        }
+    }
     for (path, _) in hidden {
         let directory = path.parent().unwrap_or(Path::new(""));
         match name(&path) {
-            b".wh..wh..opq" => tree.clear(directory),
+            OPAQUE => tree.clear(directory),
             // Metadata of the file system on which the layer was made.
             other if other.starts_with(b".wh..wh.") => {}
             b".wh." | b".wh.." | b".wh..." => return Err(ArchiveError::Unsupported(path, "a whiteout of no file")),
@@ -193,8 +225,9 @@ fn name(path: &Path) -> &[u8] {
 
 /// Reads all entries of an archive. Long names and attributes before a file's header are read here, because the crate
 /// does not limit their length.
-fn read(archive: &Plain, budget: &mut Budget) -> Result<Vec<(PathBuf, Entry)>, ArchiveError> {
-    let mut reader = Archive::new(Part::new(&archive.file, archive.offset, archive.length));
+fn read(archive: &mut Plain, budget: &mut Budget) -> Result<Vec<(PathBuf, Entry)>, ArchiveError> {
+    let (file, most) = (archive.file.clone(), if archive.rest.is_some() { u64::MAX } else { archive.length });
+    let mut reader = Archive::new(Part::new(&file, archive.offset, most));
     let mut entries = Vec::new();
     let mut ahead = Ahead::default();
     let mut last = PathBuf::from("its beginning");
@@ -206,6 +239,7 @@ fn read(archive: &Plain, budget: &mut Budget) -> Result<Vec<(PathBuf, Entry)>, A
         };
         let (kind, size) = (entry.header().entry_type(), entry.size());
         let offset = entry.raw_file_position();
+        archive.reach(offset.saturating_add(size), budget)?;
         if offset.checked_add(size).is_none_or(|end| end > archive.length) {
             return Err(ArchiveError::CutShort(PathBuf::from(OsStr::from_bytes(&entry.path_bytes()))));
         }
@@ -273,7 +307,7 @@ fn read(archive: &Plain, budget: &mut Budget) -> Result<Vec<(PathBuf, Entry)>, A
         last.clone_from(&path);
         entries.push((path, Entry::Node(node, ahead.extended)));
     }
-    if entries.is_empty() && archive.length < 1024 { Err(ArchiveError::Format) } else { Ok(entries) }
+    if entries.is_empty() && archive.length < LEAST_BYTES { Err(ArchiveError::Format) } else { Ok(entries) }
 }
 
 /// The path relative to the root, without `.`. Fails if it contains `..`.

@@ -162,7 +162,10 @@ fn layers() -> [Vec<u8>; 2] {
 
 /// An archive like that of `docker save`.
 fn docker(config: &str) -> Vec<u8> {
-    let [one, two] = layers();
+    saved(config, layers())
+}
+
+fn saved(config: &str, [one, two]: [Vec<u8>; 2]) -> Vec<u8> {
     let manifest = br#"[{"Config":"c.json","RepoTags":["web:1"],"Layers":["1/layer.tar","2/layer.tar"]}]"#;
     archive(&[("manifest.json", manifest), ("c.json", config.as_bytes()), ("1/layer.tar", &one), ("2/layer.tar", &two)])
 }
@@ -218,6 +221,56 @@ fn a_container_image_has_its_layers_one_on_the_other_and_its_configuration() {
         ["program      /bin/serve --port 80", "directory    /data", "port         80/tcp", "environment  COLOUR=blue"]
     {
         assert!(shown.contains(line), "no `{line}` in {shown}");
+    }
+}
+
+#[test]
+fn the_whiteouts_of_a_directory_spare_the_target_of_the_link_that_it_replaces() {
+    let directory = tempfile::tempdir().unwrap();
+    let from = directory.path().join("saved.tar");
+    let lower = archive(&[("run/lock/keep", b""), ("run/lock/sub/keep", b""), ("var/lock -> /run/lock", b"")]);
+    for upper in [
+        &["var/lock/", "var/lock/.wh..wh..opq", "var/lock/sub/"][..],
+        &["var/lock/.wh..wh..opq", "var/lock/sub/"],
+        &["var/lock/.wh.keep", "var/lock/sub/.wh..wh..opq", "var/lock/sub/", "var/lock/"],
+    ] {
+        let entries: Vec<(&str, &[u8])> = upper.iter().map(|path| (*path, &b""[..])).collect();
+        fs::write(&from, saved(CONFIG, [lower.clone(), archive(&entries)])).unwrap();
+        let found = paths(&files(&from).1);
+        let kept = ["/run/lock/keep", "/run/lock/sub", "/run/lock/sub/keep", "/var", "/var/lock", "/var/lock/sub"];
+        assert_eq!(found[found.len() - kept.len()..], kept, "{upper:?}");
+    }
+}
+
+#[test]
+fn a_file_that_is_too_large_is_refused_by_its_header() {
+    let directory = tempfile::tempdir().unwrap();
+    let (from, mut header) = (directory.path().join("large.tgz"), Header::new_gnu());
+    header.set_size(100 << 30);
+    header.set_cksum();
+    fs::write(&from, gzip(header.as_bytes())).unwrap();
+    assert!(refused(&from).contains("more than 32 GiB"));
+    // The checksum of an archive counts although it comes long after the last file.
+    let mut damaged = gzip(&[archive(&[("file", b"")]), vec![0; 3 << 20]].concat());
+    let checksum = damaged.len() - 8;
+    damaged[checksum] ^= 1;
+    fs::write(&from, damaged).unwrap();
+    assert!(refused(&from).contains("checksum"));
+}
+
+#[test]
+fn no_control_character_of_an_image_reaches_the_terminal() {
+    let directory = tempfile::tempdir().unwrap();
+    let from = directory.path().join("saved.tar");
+    let layer = archive(&[("\x1b[2J/\u{9b}\n", b"1"), ("link -> \x07", b"")]);
+    fs::write(&from, saved(&CONFIG.replace("blue", "\\u001b"), [layer, Vec::new()])).unwrap();
+    let listed = files(&from).1;
+    assert!(listed.contains(r"/\u{1b}[2J/\u{9b}\n"), "{listed}");
+    let shown = text(&lockstep!("image", "show", from.with_extension("img")).stdout);
+    let outside = directory.path().join("outside.tar");
+    fs::write(&outside, archive(&[("../\x1b[2J", b"")])).unwrap();
+    for output in [listed, shown, refused(&outside)] {
+        assert!(output.contains(r"\u{1b}") && !output.replace('\n', "").contains(char::is_control), "{output:?}");
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use lockstep_hypervisor::output::visible;
 use lockstep_image::cache;
 use lockstep_image::container::{self, Config};
 use lockstep_image::reference::Reference;
@@ -120,7 +121,7 @@ fn show(path: &Path, all: bool) -> anyhow::Result<String> {
         for (path, id) in tree.walk().skip(1) {
             let node = tree.node(id);
             let target = match &node.kind {
-                Kind::Link(target) => format!(" -> {}", String::from_utf8_lossy(target)),
+                Kind::Link(target) => format!(" -> {}", visible(&String::from_utf8_lossy(target))),
                 _ => String::new(),
             };
             text += &format!(
@@ -129,7 +130,7 @@ fn show(path: &Path, all: bool) -> anyhow::Result<String> {
                 node.user,
                 node.group,
                 size(&tree, id),
-                path.display()
+                visible(&path.to_string_lossy())
             );
         }
         return Ok(text);
@@ -144,7 +145,7 @@ fn show(path: &Path, all: bool) -> anyhow::Result<String> {
     }
     let mut largest: Vec<(u64, PathBuf)> = directories.into_iter().map(|(path, bytes)| (bytes, path)).collect();
     largest.sort_by(|a, b| b.cmp(a));
-    let mut line = |name: &str, value: &str| text += &format!("{name:<12} {value}\n");
+    let mut line = |name: &str, value: &str| text += &format!("{name:<12} {}\n", visible(value));
     line("size", &format!("{:.1} MiB", id.bytes as f64 / f64::from(1 << 20)));
     line("digest", &format!("{:032x}", id.digest));
     line("files", &files.to_string());
@@ -160,7 +161,7 @@ fn show(path: &Path, all: bool) -> anyhow::Result<String> {
     container::volumes(&tree)?.iter().for_each(|value| line("volume", value));
     config.env.iter().flatten().for_each(|value| line("environment", value));
     for (bytes, path) in largest.into_iter().take(DIRECTORIES).filter(|(bytes, _)| *bytes > 0) {
-        text += &format!("{:>8.1} MiB {}\n", bytes as f64 / f64::from(1 << 20), path.display());
+        text += &format!("{:>8.1} MiB {}\n", bytes as f64 / f64::from(1 << 20), visible(&path.to_string_lossy()));
     }
     Ok(text)
 }

@@ -18,7 +18,7 @@ impl<const N: usize> Table<N> {
 
     /// Adds a row.
     pub fn row(&mut self, cells: [String; N]) {
-        self.rows.push(cells);
+        self.rows.push(cells.map(|cell| lockstep_hypervisor::output::visible(&cell)));
     }
 
     /// Whether there are no rows below the heading.
@@ -56,5 +56,7 @@ mod tests {
         assert!(table.is_empty());
         table.row(["größer".into(), "x".into(), String::new()]);
         assert_eq!(table.to_string(), "A       LONG  C\ngrößer  x\n");
+        table.row(["\x1b\n".into(), "y".into(), String::new()]);
+        assert!(table.to_string().ends_with("größer    x\n\\u{1b}\\n  y\n"), "{table}");
     }
 }
