@@ -22,6 +22,7 @@ mod exec;
 mod failover;
 mod fencing;
 mod health;
+mod host_network;
 mod join_any_time;
 mod join_during_snapshot;
 mod keep_last;

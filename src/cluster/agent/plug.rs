@@ -45,9 +45,12 @@ pub async fn plug(device: &str, bridge: &str) -> Result<(), PlugError> {
     unplug(device).await;
     // A bridge takes the smallest MTU of its members, and drops longer packets.
     let mtu = tap::mtu(bridge).map_or_else(String::new, |mtu| format!("mtu {mtu}"));
+    // Unless it was given one, it also takes their lowest MAC address, which would then be the host's.
+    let [a, b, c, d, ..] = xxhash_rust::xxh3::xxh3_64(device.as_bytes()).to_le_bytes();
+    let mac = format!("fe:ff:{a:02x}:{b:02x}:{c:02x}:{d:02x}");
     let lines = format!(
-        "tuntap add dev {device} mode tap\nlink set dev {device} addrgenmode none {mtu}\nlink set dev {device} master \
-             {bridge} up\n"
+        "tuntap add dev {device} mode tap\nlink set dev {device} addrgenmode none address {mac} {mtu}\nlink set dev \
+         {device} master {bridge} up\n"
     );
     match ip(&lines).await {
         Ok(None) => Ok(()),

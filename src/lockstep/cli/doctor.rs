@@ -72,7 +72,8 @@ pub fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     };
     let kvm = host::kvm();
     let has_kvm = kvm.verdict != Verdict::Failed;
-    for finding in [kvm, host::kernel(), host::processor(), host::priority(), host::network(), host::keys()] {
+    let always = [kvm, host::kernel(), host::processor(), host::priority(), host::network(), host::keys()];
+    for finding in always.into_iter().chain(host::firewall()) {
         found(finding)?;
     }
     for (check, trial) in [("replay", trial::replay as fn() -> anyhow::Result<String>), ("failover", trial::failover)] {

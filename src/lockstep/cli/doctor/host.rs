@@ -2,6 +2,7 @@
 
 use std::fs::OpenOptions;
 use std::io::ErrorKind;
+use std::process::Command;
 
 use caps::{CapSet, Capability};
 use lockstep_abi::cpu::host;
@@ -103,6 +104,28 @@ pub(super) fn network() -> Finding {
     }
     let remedy = "Make one as root: ip tuntap add tap0 mode tap user $USER. Agents run as root.";
     Finding::warning("network", "this user cannot make TAP devices", remedy)
+}
+
+/// Whether a firewall like Docker's keeps packets from routed and bridged guests. `None`: there is none, or this user
+/// cannot see it.
+pub(super) fn firewall() -> Option<Finding> {
+    const DROPS: &str = "the chain FORWARD of iptables drops packets by default";
+    const ADMIT: &str = "For routed guests: iptables -I FORWARD -i ls+ -j ACCEPT, and the same with -o. For a bridge: \
+                         iptables -I FORWARD -i br0 -o br0 -j ACCEPT.";
+    let rules = String::from_utf8(Command::new("iptables").arg("--list-rules").output().ok()?.stdout).ok()?;
+    rules.lines().find(|rule| *rule == "-P FORWARD DROP")?;
+    let is_dockers = |bridge: &str| bridge.starts_with("docker") || bridge.starts_with("br-") && bridge.len() == 15;
+    let admitted = rules.lines().filter_map(|rule| match Vec::from_iter(rule.split(' '))[..] {
+        ["-A", _, "-o", "ls+", "-j", "ACCEPT"] => Some("routed guests"),
+        ["-A", _, "-i", from, "-o", to, "-j", "ACCEPT"] if from == to && !is_dockers(from) => Some(from),
+        _ => None,
+    });
+    Some(match Vec::from_iter(admitted).join(", ") {
+        none if none.is_empty() => {
+            Finding::warning("firewall", format!("{DROPS}, also those of routed and bridged guests"), ADMIT)
+        }
+        admitted => Finding::ok("firewall", format!("{DROPS}, and has rules for {admitted}")),
+    })
 }
 
 /// Whether this host can prove to others who it is.
