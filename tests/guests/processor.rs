@@ -61,6 +61,22 @@ fn registers_survive_preemptions_and_signals_at_every_level() {
     }
 }
 
+/// Its function has no unwind table, and data before it that looks like `rdtsc`. Only a pointer leads to it.
+const UNLISTED: &str = r#"
+#include <stdio.h>
+__asm__(".text; .p2align 4; data: .byte 0x0f, 0x31, 0x06; .p2align 4; now: rdtsc; ret");
+extern const volatile unsigned short data;
+unsigned now(void), (*volatile timer)(void) = now;
+int main(void) { printf("%x %u", data, timer()); }"#;
+
+#[test]
+fn code_without_an_unwind_table_replays_and_its_data_stays() {
+    let directory = tempfile::tempdir().unwrap();
+    let (program, log) = (compiled(directory.path(), UNLISTED), directory.path().join("log"));
+    let said = recorded_and_replayed(&log, &program.each_ref().map(String::as_str));
+    assert!(said.starts_with("310f "), "{said}");
+}
+
 const FEATURES: &str = r#"
 #include <stdio.h>
 int main(void) {

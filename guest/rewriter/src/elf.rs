@@ -2,6 +2,7 @@
 
 use alloc::vec::Vec;
 use core::fmt;
+use core::ops::Range;
 
 /// Why a file cannot be rewritten.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -10,11 +11,11 @@ pub enum Error {
     Format,
     /// Headers refer to data outside the file or the address space, or to the same bytes many times.
     Headers,
-    /// The jump tables overlap more than those of a compiler.
+    /// Never returned, since jump tables may overlap in any way. Programs may still name it.
     JumpTables,
     /// The image is larger than the range of a jump (2 GiB).
     Size,
-    /// A Go program's table of functions has an unknown format.
+    /// A Go program's table of functions has an unknown format, and no code was found without it.
     GoTable,
 }
 
@@ -46,6 +47,7 @@ impl Segment<'_> {
     }
 }
 
+#[derive(Default)]
 pub struct Image<'a> {
     pub segments: Vec<Segment<'a>>,
     /// The first address after all segments.
@@ -56,6 +58,13 @@ pub struct Image<'a> {
     pub go_table: Option<u64>,
     /// Address of `.go.module`, where the runtime of Go 1.26 and later finds its code.
     pub go_module: Option<u64>,
+    /// Whether Go's linker has made it.
+    pub is_go: bool,
+    /// The parts of the code's segments that have instructions, sorted and without overlaps.
+    pub instructions: Vec<Range<u64>>,
+    entry: u64,
+    /// The contents of `.symtab` and `.dynsym`.
+    symbol_tables: [&'a [u8]; 2],
     dynamic: Option<u64>,
 }
 
@@ -64,6 +73,10 @@ const DYNAMIC: u32 = 2;
 const GNU_EH_FRAME: u32 = 0x6474_e550;
 const EXECUTE: u32 = 1;
 const WRITE: u32 = 2;
+/// Types of sections, and a flag.
+const SYMBOLS: u32 = 2;
+const DYNAMIC_SYMBOLS: u32 = 11;
+const INSTRUCTIONS: u64 = 4;
 const ADDRESS_LIMIT: u64 = 1 << 47;
 
 pub fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
@@ -89,8 +102,7 @@ impl<'a> Image<'a> {
         if size != 56 {
             return Err(Error::Headers);
         }
-        let mut image =
-            Image { segments: Vec::new(), end: 0, unwind_table: None, go_table: None, go_module: None, dynamic: None };
+        let mut image = Image { entry: u64_at(file, 24).unwrap_or(0), ..Image::default() };
         let mut unwind_header = None;
         let mut loaded = 0;
         for index in 0..usize::from(count) {
@@ -123,11 +135,17 @@ impl<'a> Image<'a> {
             return Err(Error::Headers);
         }
         image.find_tables(file, unwind_header);
+        image.instructions.sort_unstable_by_key(|range| range.start);
+        image.instructions.dedup_by(|next, before| next.start < before.end);
+        if image.instructions.is_empty() {
+            let code = image.segments.iter().filter(|segment| segment.code && !segment.bytes.is_empty());
+            image.instructions = code.map(|segment| segment.address..segment.end()).collect();
+        }
         Ok(image)
     }
 
     /// Finds the tables of functions. Static programs have no header for `.eh_frame`, only a section.
-    fn find_tables(&mut self, file: &[u8], unwind_header: Option<u64>) -> Option<()> {
+    fn find_tables(&mut self, file: &'a [u8], unwind_header: Option<u64>) -> Option<()> {
         if let Some(at) = unwind_header
             && let Some(header) = self.from(at)
             && let Some([1, 0x1b]) = array(header, 0)
@@ -143,6 +161,14 @@ impl<'a> Image<'a> {
             let name =
                 names.checked_add(u32_at(&header, 0)? as usize).and_then(|at| file.get(at..)).unwrap_or_default();
             let address = u64_at(&header, 16);
+            let [flags, start, offset, size] = [8, 16, 24, 32].map(|at| u64_at(&header, at).unwrap_or(0));
+            if let kind @ (SYMBOLS | DYNAMIC_SYMBOLS) = u32_at(&header, 4)? {
+                let table = file.get(offset as usize..).and_then(|rest| rest.get(..size as usize));
+                self.symbol_tables[usize::from(kind == SYMBOLS)] = table.unwrap_or_default();
+            } else if flags & INSTRUCTIONS != 0 && self.code(start).is_some_and(|code| size <= code.len() as u64) {
+                self.instructions.extend((size > 0).then_some(start..start + size));
+            }
+            self.is_go |= name.starts_with(b".go.buildinfo\0") || name.starts_with(b".note.go.buildid\0");
             if name.starts_with(b".eh_frame\0") {
                 self.unwind_table = self.unwind_table.or(address);
             } else if name.starts_with(b".gopclntab\0") || name.starts_with(b".data.rel.ro.gopclntab\0") {
@@ -163,10 +189,29 @@ impl<'a> Image<'a> {
     }
 
     /// Address range of the symbol table, which ends where the table of names begins.
-    pub fn symbols(&self) -> core::ops::Range<u64> {
+    pub fn symbols(&self) -> Range<u64> {
         const STRINGS: u64 = 5;
         const SYMBOLS: u64 = 6;
         self.dynamic(SYMBOLS).unwrap_or(0)..self.dynamic(STRINGS).unwrap_or(0)
+    }
+
+    /// The entry point, and the addresses of the functions that have symbols.
+    pub fn function_symbols(&self) -> impl Iterator<Item = u64> {
+        const FUNCTION: u8 = 2;
+        let symbols = self.symbol_tables.iter().flat_map(|table| table.chunks_exact(24));
+        let defined = symbols.filter(|symbol| symbol[4] & 15 == FUNCTION && symbol[6..8] != [0, 0]);
+        defined.filter_map(|symbol| u64_at(symbol, 8)).chain([self.entry])
+    }
+
+    /// The address of the first segment.
+    pub fn start(&self) -> u64 {
+        self.segments.first().map_or(0, |segment| segment.address)
+    }
+
+    /// Whether an address is in one of the [parts with instructions](Self::instructions).
+    pub fn has_instructions(&self, address: u64) -> bool {
+        let before = &self.instructions[..self.instructions.partition_point(|range| range.start <= address)];
+        before.last().is_some_and(|range| address < range.end)
     }
 
     /// The relocations that do not depend on other files: where the dynamic linker writes, and the address that it

@@ -3,6 +3,7 @@
 
 use crate::elf::{Image, array, u32_at, u64_at};
 use alloc::vec::Vec;
+use core::ops::Range;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Function {
@@ -20,6 +21,20 @@ impl Function {
 pub fn index_of(functions: &[Function], address: u64) -> Option<usize> {
     let index = functions.partition_point(|function| function.start <= address).checked_sub(1)?;
     functions[index].contains(address).then_some(index)
+}
+
+/// The parts of some ranges that none of these functions covers. Both are sorted.
+pub fn gaps(ranges: impl Iterator<Item = Range<u64>>, functions: impl Iterator<Item = Function>) -> Vec<Function> {
+    let (mut gaps, mut functions, mut start) = (Vec::new(), functions.peekable(), 0);
+    for range in ranges {
+        start = range.start.max(start);
+        while let Some(function) = functions.next_if(|function| function.start < range.end) {
+            gaps.extend((start < function.start).then_some(Function { start, end: function.start }));
+            start = start.max(function.end);
+        }
+        gaps.extend((start < range.end).then_some(Function { start, end: range.end }));
+    }
+    gaps
 }
 
 /// All functions, sorted and without overlaps. Each is within the code of one segment.
@@ -141,9 +156,27 @@ fn pointer_encoding(entry: &[u8]) -> Option<u8> {
     Some(0)
 }
 
+/// The table of a Go program that has no section for it, as after linking by the C linker. Another program that is
+/// embedded in this one has a table too, but nothing points to that.
+fn search_go_table(image: &Image) -> Option<u64> {
+    /// Bounds the time for damaged files.
+    const MOST_TABLES: usize = 16;
+    let words = || {
+        image.segments.iter().filter(|_| image.is_go).flat_map(|segment| {
+            let first = segment.address.next_multiple_of(8);
+            let words = segment.bytes.get((first - segment.address) as usize..).unwrap_or_default().as_chunks::<8>().0;
+            (first..).step_by(8).zip(words)
+        })
+    };
+    let tables = words().filter(|(_, word)| matches!(word, [0xf0 | 0xf1 | 0xfa | 0xfb, 0xff, 0xff, 0xff, 0, 0, 1, 8]));
+    tables.map(|(at, _)| at).take(MOST_TABLES).find(|&at| {
+        image.relocations().any(|(_, to)| to == at) || words().any(|(_, word)| u64::from_le_bytes(*word) == at)
+    })
+}
+
 /// Reads `.gopclntab`: the starts of all functions of a Go program, and the end of the last one.
 fn from_go_table(image: &Image, functions: &mut Vec<Function>) -> Option<()> {
-    let at = image.go_table?;
+    let at = image.go_table.or_else(|| search_go_table(image))?;
     let table = image.from(at)?;
     let header: [u8; 8] = array(table, 0)?;
     if header[4..] != [0, 0, 1, 8] {

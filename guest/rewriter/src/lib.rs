@@ -14,8 +14,7 @@
 //! code or data refer to (`targets`). A site without room for a jump stays unchanged: a `syscall` there traps, and a
 //! loop has no safepoint. [`Statistics`] counts these sites.
 //!
-//! Only the functions in the file's unwind tables count as code (`functions`). Data between functions is never
-//! decoded.
+//! Code is what the file's tables of functions list (`functions`), and what can be found without them (`explore`).
 //!
 //! # What the kernel has to do
 //! Map the image, write the [patches](Rewritten::patches) over it, and map the [stubs](Rewritten::stubs) at their
@@ -41,7 +40,9 @@
 
 extern crate alloc;
 
+mod anchors;
 mod elf;
+mod explore;
 mod functions;
 mod interpreter;
 mod liveness;
@@ -58,6 +59,7 @@ mod trapped;
 use alloc::vec::Vec;
 use core::cell::OnceCell;
 pub use elf::Error;
+use functions::Function;
 pub use trapped::Trapped;
 
 /// Addresses that the rewritten code uses. All but the doorbell are below 2 GiB.
@@ -229,7 +231,7 @@ impl Patch {
 pub struct Statistics {
     /// Functions in the file.
     pub functions: u32,
-    /// Functions that contain data. They stay unchanged.
+    /// Functions that contain data. They count as unlisted.
     pub unreadable_functions: u32,
     /// `syscall` instructions that became jumps.
     pub system_calls: u32,
@@ -241,10 +243,14 @@ pub struct Statistics {
     pub safepoints: u32,
     /// Sites that need a safepoint, but have no room for it.
     pub safepoints_left: u32,
+    /// Functions that are in no table.
+    pub unlisted_functions: u32,
+    /// Ranges that are not known to be code, but have the bytes of an instruction that must trap.
+    pub suspects: u32,
 }
 
 /// Rewrites an ELF file for x86-64. `file` is the whole file. The result depends only on the arguments, and is valid at
-/// any load address. Returns `None` if the file has no table of functions, because then it is not known what is code.
+/// any load address. Returns `None` if no code is found.
 ///
 /// # Errors
 /// The file is no such ELF file, or is damaged.
@@ -258,11 +264,46 @@ pub fn rewrite(file: &[u8], targets: &Targets) -> Result<Option<Rewritten>, Erro
 /// As for [`rewrite`].
 pub fn rewrite_with(file: &[u8], targets: &Targets, machine: &Machine) -> Result<Option<Rewritten>, Error> {
     let image = elf::Image::read(file)?;
-    let functions = functions::find(&image);
-    if functions.is_empty() {
+    let listed = functions::find(&image);
+    let mut found = scan::scan(&image, &listed, machine.progress)?;
+    let mut recursive = recursion::find(&listed, &found);
+    add_unlisted(&image, &listed, &mut found, &mut recursive, machine.progress)?;
+    if found.statistics.functions == 0 {
         return if image.go_table.is_some() { Err(Error::GoTable) } else { Ok(None) };
     }
-    let mut found = scan::scan(&image, &functions, machine.progress)?;
-    let recursive = recursion::find(&functions, &found);
     Ok(Some(sites::rewrite(&image, &mut found, &recursive, targets, machine)?))
+}
+
+/// Adds the code that the tables do not list, and returns it. Unless that is nearly all of the file, it is hand-written,
+/// and may jump to addresses that it computes. Then only its trapped instructions change, which stay in their place.
+fn add_unlisted(
+    image: &elf::Image,
+    listed: &[Function],
+    found: &mut scan::Found,
+    recursive: &mut Vec<scan::PatchSite>,
+    progress: &dyn Fn() -> bool,
+) -> Result<Vec<Function>, Error> {
+    let readable = listed.iter().filter(|function| found.unreadable.binary_search(&function.start).is_err());
+    let mut gaps = functions::gaps(image.instructions.iter().cloned(), readable.copied());
+    let bytes = |functions: &[Function]| functions.iter().map(|function| function.end - function.start).sum::<u64>();
+    let is_compiled = bytes(&gaps) > 10 * bytes(listed);
+    let code = |gap: &Function| &image.code(gap.start).unwrap_or_default()[..(gap.end - gap.start) as usize];
+    gaps.retain(|gap| is_compiled || Trapped::may_be_in(code(gap)));
+    if gaps.is_empty() {
+        return Ok(gaps);
+    }
+    let unlisted = explore::find(image, &gaps, found, progress)?;
+    let unknown = functions::gaps(gaps.iter().map(|gap| gap.start..gap.end), unlisted.iter().copied());
+    found.statistics.suspects = unknown.iter().filter(|rest| Trapped::may_be_in(code(rest))).count() as u32;
+    found.statistics.unlisted_functions = unlisted.len() as u32;
+    let listed_sites = core::mem::take(&mut found.sites);
+    scan::scan_more(image, &unlisted, found, progress)?;
+    let may_move = if is_compiled { anchors::find(image, &unlisted, &found.calls) } else { Vec::new() };
+    let has_room = |site: &scan::PatchSite| {
+        functions::index_of(&unlisted, site.address).is_some_and(|index| may_move.get(index) == Some(&true))
+    };
+    recursive.extend(recursion::find(&unlisted, found).into_iter().filter(has_room));
+    let sites = core::mem::replace(&mut found.sites, listed_sites);
+    found.sites.extend(sites.into_iter().filter(has_room));
+    Ok(unlisted)
 }

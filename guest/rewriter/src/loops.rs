@@ -89,7 +89,8 @@ pub fn find(
     (0..functions.len() as u32).map(|function| root(&mut parents, function)).collect()
 }
 
-fn root(parents: &mut [u32], mut member: u32) -> u32 {
+/// The member that represents a set of a union-find structure.
+pub fn root(parents: &mut [u32], mut member: u32) -> u32 {
     while parents[member as usize] != member {
         let next = parents[parents[member as usize] as usize];
         parents[member as usize] = next;

@@ -48,11 +48,14 @@ pub struct Call {
 pub struct Found {
     pub targets: JumpTargets,
     pub sites: Vec<PatchSite>,
+    /// Those of the functions that were scanned last.
     pub calls: Vec<Call>,
-    /// For each function, the index of the one that represents all its parts.
+    /// For each of them, the index of the one that represents all its parts.
     pub whole: Vec<u32>,
     /// Patches for trapped instructions.
     pub patches: Vec<Patch>,
+    /// The starts of the functions that contain data, in ascending order.
+    pub unreadable: Vec<u64>,
     pub statistics: Statistics,
 }
 
@@ -63,8 +66,21 @@ pub fn scan(image: &Image, functions: &[Function], progress: &dyn Fn() -> bool) 
         calls: Vec::new(),
         whole: Vec::new(),
         patches: Vec::new(),
-        statistics: Statistics { functions: functions.len() as u32, ..Default::default() },
+        unreadable: Vec::new(),
+        statistics: Statistics::default(),
     };
+    scan_more(image, functions, &mut found, progress).map(|()| found)
+}
+
+/// Adds further functions.
+pub fn scan_more(
+    image: &Image,
+    functions: &[Function],
+    found: &mut Found,
+    progress: &dyn Fn() -> bool,
+) -> Result<(), Error> {
+    found.calls.clear();
+    found.statistics.functions += functions.len() as u32;
     let mut branches = Vec::new();
     for segment in image.segments.iter().filter(|segment| segment.code) {
         let mut decoder = Decoder::with_ip(64, segment.bytes, segment.address, DecoderOptions::NONE);
@@ -78,9 +94,10 @@ pub fn scan(image: &Image, functions: &[Function], progress: &dyn Fn() -> bool) 
                 continue;
             }
             decoder.set_ip(function.start);
-            if !found.function(image, &mut decoder, index as u32, function, &mut branches)? {
+            if !found.function(image, &mut decoder, index as u32, function, &mut branches) {
                 // The function contains data, so none of it can be trusted to be code.
                 found.statistics.unreadable_functions += 1;
+                found.unreadable.push(function.start);
                 found.sites.truncate(before.0);
                 found.calls.truncate(before.1);
                 branches.truncate(before.2);
@@ -89,9 +106,10 @@ pub fn scan(image: &Image, functions: &[Function], progress: &dyn Fn() -> bool) 
         }
     }
     found.statistics.trapped = found.patches.len() as u32;
+    found.targets.read_tables(image);
     found.whole = loops::find(image, functions, &branches, &found.targets, &mut found.sites);
     found.sites.sort_unstable_by_key(|site| site.address);
-    Ok(found)
+    Ok(())
 }
 
 impl Found {
@@ -103,7 +121,7 @@ impl Found {
         index: u32,
         function: &Function,
         branches: &mut Vec<Branch>,
-    ) -> Result<bool, Error> {
+    ) -> bool {
         let mut instruction = Instruction::default();
         let mut before = 0;
         let first_branch = branches.len();
@@ -113,7 +131,7 @@ impl Found {
             decoder.decode_out(&mut instruction);
             let (address, next) = (instruction.ip(), instruction.next_ip());
             if instruction.is_invalid() || next > function.end {
-                return Ok(false);
+                return false;
             }
             starts.push(address);
             let flow = instruction.flow_control();
@@ -121,7 +139,7 @@ impl Found {
                 FlowControl::Next => {
                     match instruction.code() {
                         Code::Lea_r64_m if instruction.is_ip_rel_memory_operand() => {
-                            self.targets.taken(image, instruction.ip_rel_memory_address())?;
+                            self.targets.taken(image, instruction.ip_rel_memory_address());
                         }
                         Code::Mov_r32_imm32 | Code::Mov_rm64_imm32 => {
                             self.targets.indirect.insert(instruction.immediate32().into());
@@ -189,13 +207,13 @@ impl Found {
                 && let Err(next) = starts.binary_search(&target)
                 && !(starts[next - 1] == target - 1 && has_lock(target - 1))
             {
-                return Ok(false);
+                return false;
             }
             if branch.to == (To::Indirect { compiled: true }) {
                 branch.to = To::Indirect { compiled };
             }
         }
-        Ok(true)
+        true
     }
 }
 

@@ -56,8 +56,7 @@ pub fn rewrite(
     }
     rewriter.stubs.finish();
     let Rewriter { mut patches, mut detours, stubs, statistics, .. } = rewriter;
-    let start = image.segments.first().map_or(0, |segment| segment.address);
-    if i32::try_from(stubs.next() - start).is_err() {
+    if i32::try_from(stubs.next() - image.start()).is_err() {
         return Err(Error::Size);
     }
     patches.sort_unstable();

@@ -4,9 +4,11 @@
 //! Exception handlers need not be included. They are reached through their own tables, and always follow an instruction
 //! after which execution does not continue.
 
-use crate::elf::{Error, Image};
+use crate::elf::Image;
+use crate::functions::Function;
 use alloc::vec;
 use alloc::vec::Vec;
+use core::ops::Range;
 
 /// A set of code addresses: one bit for each byte.
 pub struct AddressSet {
@@ -38,6 +40,29 @@ impl AddressSet {
             }
         })
     }
+
+    /// Adds or removes a range within one segment.
+    pub fn set(&mut self, range: Range<u64>, is_in: bool) {
+        let area = self.areas.iter_mut().find(|(start, end, _)| (*start..*end).contains(&range.start));
+        let Some((start, end, bits)) = area else { return };
+        for index in (range.start - *start) as usize..(range.end.min(*end) - *start) as usize {
+            bits[index / 64] = bits[index / 64] & !(1 << (index % 64)) | u64::from(is_in) << (index % 64);
+        }
+    }
+
+    /// The first address of a range within one segment that is in the set, or that is not.
+    pub fn find(&self, range: Range<u64>, is_in: bool) -> Option<u64> {
+        let (start, _, bits) = self.areas.iter().find(|(start, end, _)| (*start..*end).contains(&range.start))?;
+        let mut index = range.start - start;
+        while start + index < range.end {
+            let word = *bits.get(index as usize / 64)?;
+            match if is_in { word } else { !word } >> (index % 64) {
+                0 => index = (index + 1).next_multiple_of(64),
+                rest => return Some(start + index + u64::from(rest.trailing_zeros())).filter(|&at| at < range.end),
+            }
+        }
+        None
+    }
 }
 
 /// All jump targets.
@@ -46,16 +71,15 @@ pub struct JumpTargets {
     pub direct: AddressSet,
     /// Targets that are in data, or that code computes.
     pub indirect: AddressSet,
-    /// How many more entries of jump tables are read. Bounds the time for damaged files, whose tables may overlap.
-    budget: usize,
+    /// The jump tables that have not been read yet.
+    tables: Vec<u64>,
 }
 
 impl JumpTargets {
     pub fn new(image: &Image) -> Self {
-        let budget = image.segments.iter().map(|segment| segment.bytes.len()).sum();
         let mut indirect = AddressSet::new(image);
         from_data(image, &mut indirect);
-        JumpTargets { direct: AddressSet::new(image), indirect, budget }
+        JumpTargets { direct: AddressSet::new(image), indirect, tables: Vec::new() }
     }
 
     pub fn contains(&self, address: u64) -> bool {
@@ -64,27 +88,44 @@ impl JumpTargets {
 
     /// Handles an address that code loads. It may be in the code, or be a jump table as compilers make it for `switch`:
     /// distances from the table to the targets, 4 bytes each.
-    pub fn taken(&mut self, image: &Image, address: u64) -> Result<(), Error> {
+    pub fn taken(&mut self, image: &Image, address: u64) {
         self.indirect.insert(address);
-        let table = image.from(address).unwrap_or_default();
-        for distance in table.as_chunks().0 {
-            let distance = i32::from_le_bytes(*distance);
-            if !self.indirect.insert(address.wrapping_add_signed(distance.into())) {
-                break;
-            }
-            self.budget = self.budget.checked_sub(1).ok_or(Error::JumpTables)?;
-        }
-        Ok(())
+        self.tables.extend(entries(image, address).next().map(|_| address));
     }
+
+    /// Adds the targets of the jump tables. Nothing says where one ends, so it is read on into the next ones, in case
+    /// that code has loaded an address in its middle. That takes quadratic time, and so has a budget.
+    pub fn read_tables(&mut self, image: &Image) {
+        let mut tables = core::mem::take(&mut self.tables);
+        tables.sort_unstable();
+        tables.dedup();
+        let mut budget: usize = image.segments.iter().map(|segment| segment.bytes.len()).sum();
+        for (index, &table) in tables.iter().enumerate() {
+            let own = tables.get(index + 1).map_or(usize::MAX, |next| (next - table).div_ceil(4) as usize);
+            let targets = entries(image, table).take(own.saturating_add(budget));
+            let read = targets.map(|target| self.indirect.insert(target)).count();
+            budget -= read.saturating_sub(own);
+        }
+    }
+}
+
+/// The targets of what may be a jump table.
+fn entries(image: &Image, table: u64) -> impl Iterator<Item = u64> {
+    let distances = image.from(table).unwrap_or_default().as_chunks().0.iter();
+    let targets = distances.map(move |distance| table.wrapping_add_signed(i32::from_le_bytes(*distance).into()));
+    targets.take_while(|&target| image.code(target).is_some())
 }
 
 /// Adds pointers in data, and those that the dynamic linker writes. Skips the symbol table, which is only for other
 /// files.
 fn from_data(image: &Image, targets: &mut AddressSet) {
     let symbols = image.symbols();
-    for segment in image.segments.iter().filter(|segment| !segment.code) {
-        let first = segment.address.next_multiple_of(8);
-        let words = segment.bytes.get((first - segment.address) as usize..).unwrap_or_default().as_chunks().0;
+    // Older linkers put constants into the segment of the code.
+    let segments = image.segments.iter().map(|segment| segment.address..segment.end());
+    let instructions = image.instructions.iter().map(|range| Function { start: range.start, end: range.end });
+    for data in crate::functions::gaps(segments, instructions) {
+        let first = data.start.next_multiple_of(8).min(data.end);
+        let words = image.from(first).unwrap_or_default()[..(data.end - first) as usize].as_chunks().0;
         for (address, word) in (first..).step_by(8).zip(words) {
             if !symbols.contains(&address) {
                 targets.insert(u64::from_le_bytes(*word));

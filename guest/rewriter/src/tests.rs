@@ -4,6 +4,7 @@ extern crate std;
 
 use crate::elf::Image;
 use crate::functions::{self, Function};
+use crate::scan::Found;
 use crate::{Patch, Rewritten, Targets, Trapped, rewrite};
 use alloc::vec::Vec;
 use iced_x86::{Decoder, DecoderOptions, FlowControl, Instruction};
@@ -36,14 +37,40 @@ fn check(name: &str) -> Option<Rewritten> {
         std::println!("{name} is not here");
         return None;
     };
-    let image = Image::read(&file).expect("a good file");
-    let functions = functions::find(&image);
+    Some(check_file(name, &file))
+}
+
+/// All functions of an image, and what is found in them.
+fn analyse(image: &Image) -> (Vec<Function>, Found) {
+    let mut functions = functions::find(image);
+    let mut found = crate::scan::scan(image, &functions, &|| true).expect("a good file");
+    let unreadable = found.unreadable.clone();
+    let unlisted = crate::add_unlisted(image, &functions, &mut found, &mut Vec::new(), &|| true).expect("a good file");
+    functions.retain(|function| !unreadable.contains(&function.start));
+    functions.extend(unlisted);
+    functions.sort_unstable();
+    (functions, found)
+}
+
+/// The same file without its unwind tables.
+fn without_tables(file: &[u8]) -> Vec<u8> {
+    let (mut file, image) = (file.to_vec(), Image::read(file).expect("a good file"));
+    let offset =
+        |table| image.from(table).expect("a table").as_ptr() as usize - image.segments[0].bytes.as_ptr() as usize;
+    if let Some(table) = image.unwind_table {
+        file[offset(table)..][..4].fill(0);
+    }
+    file
+}
+
+fn check_file(name: &str, file: &[u8]) -> Rewritten {
+    let image = Image::read(file).expect("a good file");
+    let (functions, Found { targets, .. }) = analyse(&image);
     let machine = crate::Machine { components: 3, cpuid: Some(TARGETS.syscall), progress: &|| true };
-    let rewrite = || crate::rewrite_with(&file, &TARGETS, &machine);
+    let rewrite = || crate::rewrite_with(file, &TARGETS, &machine);
     let rewritten = rewrite().expect("a good file").expect("functions");
     assert!(rewrite() == Ok(Some(rewritten.clone())), "{name}: the same file, another result");
     let Rewritten { patches, stubs_at, stubs, statistics, .. } = &rewritten;
-    let targets = crate::scan::scan(&image, &functions, &|| true).expect("a good file").targets;
     let in_stubs = |address: u64| (*stubs_at..stubs_at + stubs.len() as u64).contains(&address);
     let end = |patch: &Patch| patch.address + patch.bytes().len() as u64;
     assert!(patches.windows(2).all(|pair| end(&pair[0]) <= pair[1].address), "{name}: patches overlap");
@@ -100,7 +127,7 @@ fn check(name: &str) -> Option<Rewritten> {
     }
     assert_eq!(met, patches.len(), "{name}: patches outside of instructions");
     std::println!("{name}: {statistics:?}");
-    Some(rewritten)
+    rewritten
 }
 
 /// Compares the instructions in a stub with the originals from `start` on. Returns the end of the originals.
@@ -172,6 +199,47 @@ fn real_files() {
             assert!(statistics.safepoints > 5 * statistics.safepoints_left, "{name}: {statistics:?}");
         }
     }
+}
+
+/// The tables tell whether the code that is found without them is the real one. `FILES` names other files.
+#[test]
+fn files_without_unwind_tables() {
+    let usual = "/bin/bash /lib/x86_64-linux-gnu/libc.so.6 /usr/lib/x86_64-linux-gnu/libcrypto.so.3";
+    for name in std::env::var("FILES").unwrap_or(usual.into()).split_whitespace() {
+        let file = fs::read(name).expect("a file");
+        let (image, bare) = (Image::read(&file).expect("a good file"), without_tables(&file));
+        let (real, found) = analyse(&image);
+        let explored = analyse(&Image::read(&bare).expect("a good file")).0;
+        let starts = |functions: &[Function]| -> Vec<u64> {
+            functions.iter().flat_map(|function| instructions(&image, function)).map(|one| one.ip()).collect()
+        };
+        let (real_starts, explored_starts) = (starts(&real), starts(&explored));
+        let (right, wrong): (Vec<u64>, Vec<u64>) = explored_starts
+            .into_iter()
+            .filter(|&address| functions::index_of(&real, address).is_some())
+            .partition(|address| real_starts.binary_search(address).is_ok());
+        assert!(wrong.is_empty(), "{name}: no instructions: {wrong:x?}");
+        assert!(right.len() * 100 >= real_starts.len() * 98, "{name}: {} of {}", right.len(), real_starts.len());
+        let rewritten = check_file(name, &bare);
+        let mut trapped = found.patches.iter().filter(|patch| rewritten.patches.binary_search(patch).is_err());
+        assert_eq!(trapped.next(), None, "{name}: it is not trapped");
+        let outside = rewritten.patches.iter().find(|patch| functions::index_of(&real, patch.address).is_none());
+        assert_eq!(outside, None, "{name}: this may be data");
+        for patch in rewritten.patches.iter().filter(|patch| patch.bytes().len() == 5) {
+            let mut overwritten = patch.address + 1..patch.address + 5;
+            assert!(!overwritten.any(|address| found.targets.direct.contains(address)), "{name}: {patch:x?}");
+        }
+    }
+}
+
+/// A program that the C linker has linked has no section for its table.
+#[test]
+fn go_program_without_a_section() {
+    let Ok(file) = fs::read("/usr/bin/etcd") else { return std::println!("etcd is not here") };
+    let mut image = Image::read(&file).expect("a good file");
+    let expected = functions::find(&image);
+    image.go_table = None;
+    assert!(functions::find(&image) == expected);
 }
 
 /// A Go program has its own table of functions.

@@ -68,6 +68,13 @@ impl Trapped {
         ([INVALID, kind | (length as u8) << 4, register], length.min(3))
     }
 
+    /// Whether these bytes contain the opcode of a trapped instruction. It may be a part of another one, or data.
+    pub(crate) fn may_be_in(code: &[u8]) -> bool {
+        (0..code.len()).filter(|&at| code[at] == 0x0f).any(|at| {
+            matches!(code[at + 1..], [0x31 | 0x33 | 0xa2, ..] | [0x01, 0xd0 | 0xf9, ..] | [0xc7, 0xf0..=0xff, ..])
+        })
+    }
+
     /// `rdtsc` or `rdtscp` itself at the start of these bytes, and its length.
     pub fn decode_clock(code: &[u8]) -> Option<(Trapped, usize)> {
         match code {

@@ -31,7 +31,14 @@ fn compare(sandbox: &Sandbox, program: &Path, arguments: &[&str]) {
 fn compiled_programs() {
     let folder = folder("compiled_programs");
     let sandbox = Sandbox::new(&folder.join("copies"));
-    for options in [&["-O0"][..], &["-O2"], &["-O3", "-march=x86-64-v2"], &["-Os", "-no-pie"], &["-O2", "-fno-plt"]] {
+    for options in [
+        &["-O0"][..],
+        &["-O2"],
+        &["-O3", "-march=x86-64-v2"],
+        &["-Os", "-no-pie"],
+        &["-O2", "-fno-plt"],
+        &["-O2", "-fno-asynchronous-unwind-tables"],
+    ] {
         let program = folder.join(format!("program{}", options.concat()));
         compile("program.c", options, &program);
         compare(&sandbox, &program, &["3000"]);
