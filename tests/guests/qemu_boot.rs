@@ -90,7 +90,8 @@ fn exceptions_are_reported() {
 
 #[test]
 fn interrupts_wait_while_they_are_off() {
-    let (said, code) = Qemu::builtin("probe-irqoff 3").finish();
+    // The guest also counts a tick that comes just before or after the stretch without interrupts.
+    let (said, code) = Qemu::with_counted_time("probe-irqoff 3").finish();
     assert_eq!(said.matches(": 1 tick taken").count(), 3, "{said}");
     assert_eq!(code, 0);
 }

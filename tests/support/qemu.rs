@@ -26,17 +26,22 @@ pub struct Qemu {
 impl Qemu {
     /// Boots `image` without a network.
     pub fn boot(image: &[u8], command_line: &str) -> Self {
-        Self::start(image, command_line, None, None)
+        Self::start(image, command_line, None, None, &[])
+    }
+
+    /// Boots the built-in guest with a clock that counts its instructions. So this machine's load moves no tick.
+    pub fn with_counted_time(command_line: &str) -> Self {
+        Self::start(guest::IMAGE, command_line, None, None, &["-icount", "shift=3,sleep=off"])
     }
 
     /// Boots the built-in guest with a network card that has these options, connected to QEMU's back end `netdev`.
     pub fn networked(command_line: &str, netdev: &str, options: &[&str]) -> Self {
-        Self::start(guest::IMAGE, command_line, Some((netdev, options)), None)
+        Self::start(guest::IMAGE, command_line, Some((netdev, options)), None, &[])
     }
 
     /// Boots the built-in guest with this raw image as its disk.
     pub fn with_disk(command_line: &str, disk: &Path) -> Self {
-        Self::start(guest::IMAGE, command_line, None, Some(disk))
+        Self::start(guest::IMAGE, command_line, None, Some(disk), &[])
     }
 
     /// Kills QEMU, as a simulated power failure.
@@ -45,7 +50,13 @@ impl Qemu {
         self.process.wait().expect("its own child");
     }
 
-    fn start(image: &[u8], command_line: &str, network: Option<(&str, &[&str])>, disk: Option<&Path>) -> Self {
+    fn start(
+        image: &[u8],
+        command_line: &str,
+        network: Option<(&str, &[&str])>,
+        disk: Option<&Path>,
+        more: &[&str],
+    ) -> Self {
         let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
         file.write_all(image).expect("writing the image");
         let mut command = Command::new("qemu-system-x86_64");
@@ -55,7 +66,8 @@ impl Qemu {
             .args(["-device", "isa-debug-exit,iobase=0xf4,iosize=4"])
             .arg("-kernel")
             .arg(file.path())
-            .args(["-append", command_line]);
+            .args(["-append", command_line])
+            .args(more);
         if network.is_some() || disk.is_some() {
             // Without ACPI, the virtio slots' interrupts are on the PICs, as on a lockstep machine.
             command.args(["-M", "acpi=off", "-global", "virtio-mmio.force-legacy=false"]);
