@@ -114,7 +114,15 @@ impl Vm {
 
     /// The replicas that protect the VM, or are joining.
     pub fn backups(&self) -> impl Iterator<Item = &Replica> {
-        self.sides.iter().filter(|replica| replica.role == Role::Backup)
+        self.sides.iter().filter(|replica| replica.role == Role::Backup && !self.is_replaced(replica))
+    }
+
+    /// Whether another backup protects the VM, in a later generation. The record of a dead one remains for a while.
+    fn is_replaced(&self, backup: &Replica) -> bool {
+        self.runner().is_some_and(|runner| {
+            let has_other = runner.peer.as_ref().is_some_and(|peer| *peer != backup.host);
+            runner.role == Role::Primary && has_other && (1..runner.generation).contains(&backup.generation)
+        })
     }
 
     /// The volume that is its disk, if it has fewer copies than it shall have.
@@ -228,7 +236,7 @@ impl View {
                 let host = self.hosts.entry(replica.host.clone()).or_default();
                 if runner == Some(replica) {
                     host.runs.push(name.clone());
-                } else if replica.role == Role::Backup {
+                } else if vm.backups().any(|backup| backup == replica) {
                     host.protects.push(name.clone());
                 }
                 host.guests_mib += replica.memory_mib.unwrap_or(0);
@@ -284,6 +292,17 @@ mod tests {
         let after = vm(2, &[protected, replica("b", Role::Unprotected, Phase::Unprotected, 2)]);
         assert_eq!(after.runner().map(|replica| replica.host.as_str()), Some("b"));
         assert!(after.is_over(&after.sides[0]) && !after.is_over(&after.sides[1]));
+    }
+
+    #[test]
+    fn a_backup_that_was_replaced_protects_nothing() {
+        let primary = Replica { peer: Some("c".into()), ..replica("a", Role::Primary, Phase::Protected, 2) };
+        let backup = |host, generation| replica(host, Role::Backup, Phase::Following, generation);
+        let mut view = View::default();
+        view.vms.insert("vm".into(), vm(2, &[primary, backup("b", 1), backup("c", 2)]));
+        view.put_together();
+        assert_eq!(view.vms["vm"].backups().map(|backup| backup.host.as_str()).collect::<Vec<_>>(), ["c"]);
+        assert_eq!(["b", "c"].map(|host| view.hosts[host].protects.len()), [0, 1]);
     }
 
     #[test]
