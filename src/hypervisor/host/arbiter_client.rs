@@ -151,7 +151,7 @@ struct Prober {
 
 impl Prober {
     /// A read or a check makes each server of an ensemble write to its disk, so this many probes in a row only peek.
-    const PEEKS: u32 = 9;
+    const PEEKS: u32 = 29;
 
     /// Reads the register, and fails if no claim could replace what it holds.
     fn probe(&mut self) -> Result<Option<Claim>, ArbiterError> {
