@@ -37,6 +37,10 @@ use super::ArbiterError;
 /// gets the reason for a failure.
 pub const PATIENCE: Duration = Duration::from_millis(1800);
 
+/// For how long a command repeats a request while the servers may be electing a leader. A cluster's own arbiters begin
+/// up to 1.5 s after their leader fell silent, and may need a second round.
+pub const ELECTION: Duration = Duration::from_secs(5);
+
 /// Delay before the next server is asked as well.
 pub const HEDGE: Duration = Duration::from_millis(30);
 
@@ -81,6 +85,24 @@ impl From<io::Error> for Silence {
 /// The last error of each server of an ensemble, when none answered.
 #[derive(Clone, Debug)]
 pub struct Unanswered(Vec<(String, Silence)>);
+
+impl Unanswered {
+    /// Whether any server may be running.
+    pub(crate) fn may_be_electing(&self) -> bool {
+        self.0.iter().any(|(_, silence)| !matches!(silence, Silence::Connect(_)))
+    }
+}
+
+/// Repeats a request for up to [`ELECTION`], while an election may be why it gets no answer.
+pub fn despite_election<T>(request: impl Fn() -> Result<T, ArbiterError>) -> Result<T, ArbiterError> {
+    let until = Instant::now() + ELECTION;
+    loop {
+        match request() {
+            Err(error) if error.may_be_election() && Instant::now() < until => {}
+            answer => return answer,
+        }
+    }
+}
 
 impl fmt::Display for Unanswered {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -145,6 +145,13 @@ pub enum ArbiterError {
     },
 }
 
+impl ArbiterError {
+    /// Whether servers that may be running gave no answer, as while they elect a leader.
+    pub fn may_be_election(&self) -> bool {
+        matches!(self, ArbiterError::NoAnswer { servers, .. } if servers.may_be_electing())
+    }
+}
+
 /// Holds one register for each VM.
 ///
 /// Calls may block for as long as the storage does (for ever with a dead NFS server). Callers therefore use a thread of

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lockstep_arbiter::Arbiter;
+use lockstep_arbiter::ensemble::despite_election;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_hypervisor::control::local_vms;
@@ -38,7 +39,8 @@ pub async fn follow(name: &str, uri: &ArbiterUri) -> anyhow::Result<Consoles> {
         return Ok(consoles);
     }
     let (arbiter, _) = lockstep_arbiter::open(uri).with_context(|| format!("cannot ask {uri} where `{name}` runs"))?;
-    let claim = arbiter.read(name)?.with_context(|| format!("there is no VM `{name}` in {uri}"))?;
+    let claim =
+        despite_election(|| arbiter.read(name))?.with_context(|| format!("there is no VM `{name}` in {uri}"))?;
     let control = claim.control.with_context(|| format!("{uri} has no address of it on host {}", claim.host_name))?;
     let (sender, consoles) = watch::channel(vec![control]);
     let name = name.to_owned();

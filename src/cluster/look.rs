@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockstep_arbiter::ensemble::PATIENCE;
+use lockstep_arbiter::ensemble::{ELECTION, PATIENCE};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
 use tokio::time::{Instant, sleep, timeout};
@@ -36,19 +36,23 @@ pub async fn read(sessions: &Sessions, session: &Session) -> Result<View, Cluste
     }
 }
 
-/// Asks a server, and another one if that fails meanwhile.
+/// Asks a server, and another one if that fails meanwhile. Outlasts an election.
 async fn through_any<T, F: Future<Output = Result<T, ClusterError>>>(
     sessions: &Sessions,
     ask: impl Fn(Session) -> F,
 ) -> Result<T, ClusterError> {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + ELECTION;
     loop {
-        match ask(session(sessions).await?).await {
-            Err(ClusterError::Read { source, .. }) if is_transient(&source) && Instant::now() < until => {
-                sleep(Duration::from_millis(20)).await
-            }
-            answer => return answer,
+        let answer = async { ask(session(sessions).await?).await }.await;
+        let may_pass = match &answer {
+            Err(ClusterError::Read { source, .. }) => is_transient(source),
+            Err(ClusterError::Arbiter(error)) => error.may_be_election(),
+            _ => false,
+        };
+        if !may_pass || Instant::now() >= until {
+            return answer;
         }
+        sleep(Duration::from_millis(20)).await;
     }
 }
 

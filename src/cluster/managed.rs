@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use lockstep_arbiter::ensemble::PATIENCE;
+use lockstep_arbiter::ensemble::ELECTION;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::output::wait::Wait;
@@ -92,12 +92,12 @@ impl Managed {
             following: Following::start(sessions.clone()),
             location,
             arbiter: arbiter.clone(),
-            writer: Writer::new(sessions),
+            writer: Writer::new(sessions).patient(),
             is_quiet: false,
         };
         let mut views = managed.following.views();
         let ready = async { while views.borrow_and_update().is_err() && views.changed().await.is_ok() {} };
-        timeout(PATIENCE, ready).await.with_context(|| format!("no answer from {}", managed.location))?;
+        timeout(ELECTION, ready).await.with_context(|| format!("no answer from {}", managed.location))?;
         Ok(managed)
     }
 
@@ -115,7 +115,7 @@ impl Managed {
         let now_ns = lockstep_machine::os::clock::boot_clock_ns();
         self.following.renew();
         let renewed = views.wait_for(|latest| latest.as_ref().is_ok_and(|seen| seen.read_at_ns >= now_ns));
-        timeout(PATIENCE, renewed).await.with_context(|| format!("no answer from {}", self.location))??;
+        timeout(ELECTION, renewed).await.with_context(|| format!("no answer from {}", self.location))??;
         Ok(())
     }
 

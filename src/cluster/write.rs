@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockstep_arbiter::ensemble::{PATIENCE, Server};
+use lockstep_arbiter::ensemble::{ELECTION, PATIENCE, Server};
 use lockstep_arbiter::register::from_text;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
 use tokio::time::{Instant, timeout};
@@ -51,6 +51,8 @@ pub struct Placing<'a> {
 pub struct Writer {
     sessions: Arc<Sessions>,
     paths: Paths,
+    /// Time limit for a write.
+    patience: Duration,
 }
 
 /// Whether an error of an operation in a transaction means [`Written::Overtaken`].
@@ -71,7 +73,12 @@ impl Writer {
     /// Writes through these sessions.
     pub fn new(sessions: Arc<Sessions>) -> Self {
         let paths = Paths::below(sessions.root());
-        Writer { sessions, paths }
+        Writer { sessions, paths, patience: PATIENCE }
+    }
+
+    /// Lets each write outlast an election. An agent has other work, and decides anew instead.
+    pub(crate) fn patient(self) -> Self {
+        Writer { patience: ELECTION, ..self }
     }
 
     /// Asks one server after the other until one answers.
@@ -80,7 +87,7 @@ impl Writer {
         path: &str,
         work: impl AsyncFn(&Session) -> Result<T, zk::Error>,
     ) -> Result<T, ClusterError> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + self.patience;
         let mut but: Option<String> = None;
         let mut last = None;
         loop {

@@ -1,4 +1,5 @@
-//! Tests that lockstep's client waits longer for an overloaded arbiter, instead of connecting again and again.
+//! Tests that lockstep's client waits longer for an overloaded arbiter, instead of connecting again and again,
+//! and that commands outlast an election.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -6,9 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use lockstep::arbiter::ensemble::PATIENCE;
 use lockstep::arbiter::uri::ArbiterUri;
 use lockstep::arbiter::zookeeper::Sessions;
 use lockstep::testbed::ensemble::{Arbiters, Kind};
+use lockstep::testbed::process::Process;
+use nix::sys::signal::Signal;
 use support::eventually;
 
 /// Longer than a client with the shortest session waits.
@@ -59,4 +63,15 @@ fn sessions_are_longer_while_an_arbiter_is_slow() {
         clients.lock().unwrap().drain(..).for_each(|client| drop(client.shutdown(Shutdown::Both)));
         is_short.then_some(())
     });
+}
+
+/// While they elect a leader, the arbiters accept connections and open no session.
+#[test]
+fn a_command_outlasts_a_silence_that_a_single_request_does_not() {
+    let mut arbiter = Arbiters::start(Kind::Lockstep, 1).unwrap();
+    arbiter.member(0).signal(Signal::SIGSTOP);
+    let command = Process::lockstep("hosts", None, ["hosts", "--arbiter", &arbiter.uri("/lockstep")]).unwrap();
+    std::thread::sleep(PATIENCE + DELAY);
+    arbiter.member(0).signal(Signal::SIGCONT);
+    command.succeeds().unwrap();
 }

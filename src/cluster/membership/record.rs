@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use lockstep_arbiter::SharedValue;
+use lockstep_arbiter::ensemble::ELECTION;
 use lockstep_arbiter::names::roster_path;
 use lockstep_arbiter::uri::OWN_CLUSTER;
 use lockstep_arbiter::zookeeper::Sessions;
@@ -24,9 +25,6 @@ use crate::look;
 const TOKENS: usize = 64;
 /// The most requests to the arbiters at a time. Each takes a thread, and strangers can cause them.
 const REQUESTS: usize = 8;
-
-/// How long the arbiters may be silent although they have a majority.
-const ELECTION_TIME: Duration = Duration::from_secs(5);
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,7 +114,7 @@ impl Arbiters {
         let began = Instant::now();
         loop {
             match self.read().await {
-                Err(_) if began.elapsed() < ELECTION_TIME => sleep(Duration::from_millis(100)).await,
+                Err(_) if began.elapsed() < ELECTION => sleep(Duration::from_millis(100)).await,
                 result => return result,
             }
         }

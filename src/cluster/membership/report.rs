@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use lockstep_transport::roster::{self, Roster};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 
 use super::local::{MEMBER_PORT, Membership, now_s};
 use super::port::{self, Answer};
@@ -108,20 +107,11 @@ pub async fn ask_daemons(roster: Arc<Roster>) -> BTreeMap<String, Daemon> {
     }
 }
 
-/// For how long the records are asked for again, because the arbiters may be electing a leader.
-const ELECTION_TIME: Duration = Duration::from_secs(3);
-
 /// Asks all processes of this computer's cluster, also if its arbiters have no majority.
 pub async fn observe() -> anyhow::Result<Observation> {
     let (me, arbiters) = (Membership::required()?, Arbiters::open()?);
     let id = me.id.as_str();
-    let began = Instant::now();
-    let view = loop {
-        match look_through(&arbiters.sessions).await {
-            Err(_) if began.elapsed() < ELECTION_TIME => sleep(Duration::from_millis(100)).await,
-            view => break view.map(Arc::new).map_err(|error| format!("{error:#}")),
-        }
-    };
+    let view = look_through(&arbiters.sessions).await.map(Arc::new).map_err(|error| format!("{error:#}"));
     let mut answers = BTreeMap::new();
     let kept = &mut answers;
     let ask_daemons = |roster: Arc<Roster>| async move {

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::builder::Resettable;
+use lockstep_arbiter::ensemble::despite_election;
 use lockstep_cluster::spec::protection::{self, Quorum};
 use lockstep_cluster::volumes;
 use lockstep_hypervisor::control::request;
@@ -106,7 +107,8 @@ fn primary(mut args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
         let name = &args.machine.name;
         let plugged = (args.machine.port()?, disk);
         let opened = args.pair.open_arbiter(name)?;
-        let register = opened.0.read(name).context("cannot ask the arbiter for the VM's generation")?;
+        let register =
+            despite_election(|| opened.0.read(name)).context("cannot ask the arbiter for the VM's generation")?;
         let held = register.as_ref().map_or(0, |claim| claim.generation);
         match (&register, args.only_after) {
             (Some(claim), None) if !args.replace && !args.pair.rejoin => {

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use lockstep_arbiter::ensemble::despite_election;
 use lockstep_arbiter::{Claim, Verdict};
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::process::runtime;
@@ -62,7 +63,7 @@ pub fn run(args: RegisterArgs) -> anyhow::Result<ExitCode> {
         }
         let (vm, claim) = lost.context("no host is named")?;
         let (arbiter, _) = lockstep_arbiter::open(uri).with_context(|| format!("{uri} cannot be used"))?;
-        if let Verdict::Lost(holder) = arbiter.compare_and_set(&vm, None, &claim)? {
+        if let Verdict::Lost(holder) = despite_election(|| arbiter.compare_and_set(&vm, None, &claim))? {
             bail!(
                 "{uri} already has a register of `{vm}`: host {} holds generation {}",
                 holder.host_name,

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use lockstep_arbiter::catalogue;
+use lockstep_arbiter::ensemble::despite_election;
 use lockstep_cluster::spec::protection;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::spec::DiskSpec;
@@ -120,7 +121,8 @@ fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitR
     channel_runtime()?.block_on(async {
         let plugged = (args.publish.plug_in(&args.net, &args.pcap)?, disk);
         let opened = args.pair.open_arbiter(name)?;
-        let register = opened.0.read(name).context("cannot ask the arbiter for the VM's generation")?;
+        let register =
+            despite_election(|| opened.0.read(name)).context("cannot ask the arbiter for the VM's generation")?;
         let Some(claim) = register else { bail!("{} has no VM `{name}`", args.pair.arbiter) };
         match args.only_after {
             Some(wanted) if wanted != claim.generation => bail!(
