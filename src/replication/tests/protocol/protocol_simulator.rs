@@ -86,6 +86,7 @@ fn thousands_of_schedules_keep_every_promise() {
         "a host goes on from a checkpoint",
         "an output need not be repeated",
         "an output may be missing and is repeated",
+        "an idle primary leaves out heartbeats",
         "a guest ends",
     ] {
         let times = facts.get(fact).copied().unwrap_or(0);
@@ -185,6 +186,11 @@ fn the_checker_finds_a_primary_without_a_lease() {
 #[test]
 fn the_checker_finds_a_lease_that_runs_from_when_the_backup_was_heard() {
     finds(InjectedBug::LeaseFromArrival, &Broken::LeftAfterTheSurvivor);
+}
+
+#[test]
+fn the_checker_finds_an_idle_primary_that_is_silent_for_too_long() {
+    finds(InjectedBug::RareHeartbeats, &Broken::Needless);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use lockstep_replication::input::Input;
 use lockstep_replication::lease::Lease;
 use lockstep_replication::message::{Envelope, Head, Kind, Message, Refusal};
 use lockstep_replication::output_gate::HeldOutputs;
-use lockstep_replication::{Settings, StopReason, Suspicion, backup, primary};
+use lockstep_replication::{StopReason, Suspicion, backup, primary};
 
 impl World {
     pub(super) fn deliver(&mut self, side: Side, input: In) {
@@ -142,7 +142,7 @@ impl World {
         if let Machine::Primary(_) = self.host(side).machine {
             let ack = matches!(message, Message::Ack { .. });
             if self.bug == InjectedBug::LeaseFromArrival && (ack || matches!(message, Message::Heartbeat { .. })) {
-                let timeout_ns = Settings::default().timeout_ns;
+                let timeout_ns = self.settings.timeout_ns;
                 self.host(side).lease_until_ns = self.clock(side) + timeout_ns - Lease::margin_ns(timeout_ns);
             }
             if ack {
@@ -234,7 +234,7 @@ impl World {
             (Side::A, InjectedBug::IgnoreTimeJump) => self.hosts[A as usize].slept_ns,
             _ => 0,
         };
-        self.now + self.clocks[side as usize] - slept_ns
+        self.clocks[side as usize] + (self.now - slept_ns) * self.clock_rate
     }
 
     fn do_primary(&mut self, side: Side, action: primary::Action) {
@@ -426,7 +426,12 @@ impl World {
 
     fn schedule_tick(&mut self, side: Side, deadline: Option<u64>) {
         let Some(deadline) = deadline else { return };
-        let deadline = self.now + deadline.saturating_sub(self.clock(side));
+        let mut wait = deadline.saturating_sub(self.clock(side));
+        if wait > self.settings.heartbeat_ns && self.host(side).primary_state() == Some(&primary::State::Protected) {
+            self.fact("an idle primary leaves out heartbeats");
+            wait += if self.bug == InjectedBug::RareHeartbeats { self.settings.timeout_ns } else { 0 };
+        }
+        let deadline = self.now + wait.div_ceil(self.clock_rate);
         if self.host(side).tick_at.is_none_or(|at| deadline < at) {
             self.host(side).tick_at = Some(deadline);
             let late =

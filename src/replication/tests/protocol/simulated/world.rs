@@ -36,6 +36,8 @@ pub enum InjectedBug {
     AckAfterSuspicion,
     /// The primary's clock does not advance while the primary is stopped.
     IgnoreTimeJump,
+    /// The heartbeats of an idle guest are further apart than the time-out.
+    RareHeartbeats,
     /// The backup goes live without replaying all received entries.
     ForgetTail,
     /// Outputs are released while the primary asks the arbiter.
@@ -185,6 +187,9 @@ pub struct World {
     pub(super) lives: u64,
     /// How far the hosts' clocks are ahead of the simulated time.
     pub(super) clocks: [u64; 2],
+    /// How many times as fast they run. The same faults then test longer time-outs, with which an idle guest has
+    /// fewer heartbeats.
+    pub(super) clock_rate: u64,
     /// The captured states.
     pub(super) states: Vec<Guest>,
     pub(super) connections: u64,
@@ -237,11 +242,16 @@ impl World {
         let mut random = Random::new(mix(seed));
         let method =
             if random.one_in(4) { Method::Checkpoint { every_ms: random.range(5, 100) } } else { Method::Replay };
+        let (clock_rate, usual) = (if seed % 5 == 4 { 5 } else { 1 }, Settings::default());
         let settings = Settings {
+            heartbeat_ns: clock_rate * usual.heartbeat_ns,
+            timeout_ns: clock_rate * usual.timeout_ns,
+            retry_ns: clock_rate * usual.retry_ns,
+            lag_limit_ns: clock_rate * usual.lag_limit_ns,
             window_bytes: if random.one_in(4) { 20 * Entry::BYTES as u64 } else { 1 << 20 },
             start_alone: random.one_in(3) || method != Method::Replay,
             method,
-            ..Settings::default()
+            ..usual
         };
         let register = random.one_in(3).then(|| Claim {
             generation: 6,
@@ -265,6 +275,7 @@ impl World {
                 Process::new(2, 2, Machine::Backup(Backup::new(identity(2), settings))),
             ],
             lives: 2,
+            clock_rate,
             clocks: [random.range(0, 10_000 * MS), random.range(0, 10_000 * MS)],
             states: Vec::new(),
             connections: 0,
@@ -289,7 +300,7 @@ impl World {
             },
             lose_verdicts: random.one_in(5),
             guest_ends: random.one_in(8),
-            guest_idles: random.one_in(6),
+            guest_idles: random.one_in(if clock_rate > 1 { 2 } else { 6 }),
             slow_writes: random.one_in(4),
             faultless: true,
             guest_started: false,
