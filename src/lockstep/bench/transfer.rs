@@ -1,4 +1,4 @@
-//! Measures the transfer of a running guest's state to a new backup, and planned switch-overs. The guest has 256 MiB of
+//! Measures the transfer of a running guest's state to a new backup, and planned switch-overs. The guest has 272 MiB of
 //! memory and runs redis-server. Much of its memory is filled with incompressible data. It is measured first idle, then
 //! under load.
 
@@ -25,7 +25,7 @@ use crate::testbed::{LOOK_EVERY, PATIENCE};
 
 pub const NAME: &str = "transfer";
 
-const MEMORY_MIB: u64 = 256;
+const MEMORY_MIB: u64 = 272;
 const FILLED_MIB: u64 = 96;
 const CLIENTS: usize = 8;
 /// The speed of a data centre's link. The virtual cable itself is as fast as memory.
