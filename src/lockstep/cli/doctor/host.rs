@@ -21,9 +21,12 @@ pub(super) fn kvm() -> Finding {
         Ok(Vcpu::new(memory::map(memory::MIN)?, None, &cpuid::template(&vcpu::host_cpuid()?), true)?)
     };
     let error = match made() {
-        Ok(_) if processors::host_kind() & host::SOFTWARE == 0 => return Finding::ok("kvm", "hardware virtualisation"),
+        Ok(_) if processors::host_kind() & host::SOFTWARE == 0 => {
+            let bits = std::fs::read_to_string("/sys/module/kvm_intel/parameters/eptad").unwrap_or_default();
+            return Finding::ok("kvm", describe_hardware(&bits));
+        }
         Ok(_) => {
-            let detail = "no hardware virtualisation (PVM): a backup diverges if generated code executes `rdtsc`";
+            let detail = "no hardware virtualisation (PVM): generated code with `rdtsc` needs the slower safe mode";
             return Finding::warning(
                 "kvm",
                 detail,
@@ -44,6 +47,16 @@ pub(super) fn kvm() -> Finding {
         _ => "Stop other hypervisors, such as VirtualBox, and look at `dmesg`.",
     };
     Finding::failed("kvm", format!("{error:#}"), remedy)
+}
+
+/// `eptad`: that parameter of `kvm_intel`. With it, the processor's walks count as writes to the guest's page tables.
+fn describe_hardware(eptad: &str) -> &'static str {
+    match eptad.trim() {
+        "Y" => {
+            "hardware virtualisation; preemptions and checkpoints also carry each page table in use (kvm_intel.eptad)"
+        }
+        _ => "hardware virtualisation",
+    }
 }
 
 /// Whether the kernel is recent enough, and has no known fault.
@@ -162,6 +175,11 @@ pub(super) fn keys() -> Finding {
 mod tests {
     use super::super::Verdict;
     use super::*;
+
+    #[test]
+    fn the_accessed_and_dirty_bits_of_ept_are_named() {
+        assert_eq!(["Y\n", "N\n", ""].map(|eptad| describe_hardware(eptad).contains("eptad")), [true, false, false]);
+    }
 
     #[test]
     fn kernels_are_judged_by_their_numbers() {
