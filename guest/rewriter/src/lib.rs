@@ -6,6 +6,7 @@
 //! | `syscall` | a jump into the kernel, which is in the same address space |
 //! | `rdtsc`, `cpuid`, … : their results are not in the log | an invalid opcode of the same length: [`Trapped`] |
 //! | `xsave` | the same, and then its header marks all saved components as in use |
+//! | `fnstenv`, `fnsave`, `fxsave` | the same, and then the x87 instruction and data pointers are zero |
 //! | backward jumps, indirect jumps, calls that may recurse | the same, with a *safepoint* before them |
 //!
 //! No instruction changes its address. Nothing is pushed on the stack, because programs use the 128 bytes below it. At
@@ -55,6 +56,7 @@ mod targets;
 #[cfg(test)]
 mod tests;
 mod trapped;
+pub mod unrewritten;
 
 use alloc::vec::Vec;
 use core::cell::OnceCell;

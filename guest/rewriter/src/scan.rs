@@ -23,6 +23,8 @@ pub enum Kind {
     SystemCall,
     /// `xsave`.
     SaveState,
+    /// An instruction that stores the x87 pointers.
+    SaveEnvironment,
     /// `cpuid`, and the address after it.
     Cpuid(u64),
     /// A direct jump or call, and the address after it.
@@ -34,6 +36,15 @@ pub enum Kind {
     Place {
         compiled: bool,
     },
+}
+
+/// Where this instruction stores the pointers to the last x87 instruction and its operand, as offsets in its own operand.
+pub fn x87_pointers(code: Code) -> Option<core::ops::Range<u32>> {
+    match code {
+        Code::Fnstenv_m28byte | Code::Fnsave_m108byte => Some(12..26),
+        Code::Fxsave_m512byte | Code::Fxsave64_m512byte => Some(6..24),
+        _ => None,
+    }
 }
 
 /// A call, or a jump into another function.
@@ -147,6 +158,11 @@ impl Found {
                         Code::Xsave_mem | Code::Xsave64_mem => {
                             self.sites.push(PatchSite { address, kind: Kind::SaveState, before });
                             // No other patch may move it.
+                            before = 0;
+                            continue;
+                        }
+                        code if x87_pointers(code).is_some() => {
+                            self.sites.push(PatchSite { address, kind: Kind::SaveEnvironment, before });
                             before = 0;
                             continue;
                         }

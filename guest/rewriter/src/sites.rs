@@ -2,7 +2,7 @@
 
 use crate::elf::{Error, Image};
 use crate::liveness::Liveness;
-use crate::scan::{Found, Kind, PatchSite};
+use crate::scan::{Found, Kind, PatchSite, x87_pointers};
 use crate::stubs::Stubs;
 use crate::targets::{AddressSet, JumpTargets};
 use crate::{Machine, Patch, Rewritten, Statistics, Targets, Trapped};
@@ -68,6 +68,7 @@ pub fn rewrite(
 /// Whether a copy of this instruction will do, because it needs no patch of its own.
 fn is_plain(instruction: &Instruction) -> bool {
     !matches!(instruction.code(), Code::INVALID | Code::Xsave_mem | Code::Xsave64_mem)
+        && x87_pointers(instruction.code()).is_none()
         && Trapped::of(instruction).is_none()
 }
 
@@ -82,6 +83,7 @@ impl Rewriter<'_> {
                 return;
             }
             Kind::SaveState => return self.save_state(site, machine.components),
+            Kind::SaveEnvironment => return self.save_environment(site),
             Kind::Jump { target, next } => {
                 target < site.address && self.unroll(target, next)
                     || next - site.address >= JUMP && self.redirect(target, next)
@@ -127,6 +129,32 @@ impl Rewriter<'_> {
             && self.relocate(start, end)
             && self.stubs.mark_in_use(&instruction, components)
         {
+            self.stubs.jump(end);
+            self.targets.direct.insert(end);
+            self.detour(start, stub);
+        }
+    }
+
+    /// Moves an instruction that stores the x87 pointers into a stub, which clears them. AMD's processors lose them
+    /// whenever the host switches threads. The instruction is short, so those before or after it move too.
+    fn save_environment(&mut self, site: &PatchSite) {
+        let Some(code) = self.image.code(site.address) else { return };
+        let mut decoder = Decoder::with_ip(64, code, site.address, DecoderOptions::NONE);
+        let instruction = decoder.decode();
+        let (after, Some(pointers)) = (instruction.next_ip(), x87_pointers(instruction.code())) else { return };
+        let start = self.places(site).find(|start| after - start >= JUMP).unwrap_or(site.address);
+        while decoder.ip() - start < JUMP {
+            let next = decoder.decode();
+            if next.flow_control() != FlowControl::Next || !is_plain(&next) || self.targets.contains(next.ip()) {
+                return;
+            }
+        }
+        let end = decoder.ip();
+        if !self.may_change(start, end) {
+            return;
+        }
+        let stub = self.stubs.begin();
+        if self.relocate(start, after) && self.stubs.clear(&instruction, pointers) && self.relocate(after, end) {
             self.stubs.jump(end);
             self.targets.direct.insert(end);
             self.detour(start, stub);

@@ -218,6 +218,23 @@ impl Stubs {
         true
     }
 
+    /// Follows an instruction that has written to memory: clears these bytes of its operand, at least eight. Returns
+    /// false unless that is a register and a displacement.
+    pub fn clear(&mut self, instruction: &Instruction, bytes: core::ops::Range<u32>) -> bool {
+        let base = instruction.memory_base();
+        if !base.is_gpr64() || instruction.memory_index() != Register::None || instruction.has_segment_prefix() {
+            return false;
+        }
+        let base = base.number() as u8;
+        // The last store may overlap the one before.
+        for offset in bytes.clone().step_by(8).map(|offset| offset.min(bytes.end - 8)) {
+            self.code.extend([0x48 | base >> 3, 0xc7, 0x84, 0x20 | base & 7]); // mov qword [base + displacement], 0
+            self.code.extend(instruction.memory_displacement32().wrapping_add(offset).to_le_bytes());
+            self.code.extend([0; 4]);
+        }
+        true
+    }
+
     /// Restores the register and flags for the program. If it does not need them, sets them to a fixed state.
     fn restore(&mut self, means: Means) {
         match means {
