@@ -56,6 +56,8 @@ pub struct Options {
     pub unsent_low_water: u32,
     /// Sends only full segments, for up to 200 ms.
     pub cork: bool,
+    /// An urgent byte is read with the others.
+    pub urgent_inline: bool,
     /// Closing resets the connection.
     pub reset_on_close: bool,
     /// Probes a silent peer.
@@ -113,6 +115,7 @@ impl Default for Options {
             receive_low_water: 1,
             unsent_low_water: u32::MAX,
             cork: false,
+            urgent_inline: false,
             reset_on_close: false,
             keep_alive: false,
             keep_idle_s: 7200,

@@ -172,8 +172,12 @@ impl Stack {
         let Role::Connection(connection) = &socket.role else {
             return Err(socket.error.take().unwrap_or(Error::NotConnected));
         };
-        if connection.unread() > offset || to.is_empty() {
-            return Ok(connection.receiver.unread.copy(offset, to));
+        let skipped = connection.skipped(socket.options.urgent_inline);
+        if connection.unread() > skipped + offset || to.is_empty() {
+            // A read ends before an urgent byte.
+            let before_mark = connection.before_mark().filter(|&bytes| bytes > 0);
+            let most = before_mark.map_or(to.len(), |bytes| bytes.saturating_sub(offset).min(to.len()));
+            return Ok(connection.receiver.unread.copy(skipped + offset, &mut to[..most]));
         }
         if connection.receiver.has_ended() {
             return Ok(0);
@@ -187,7 +191,7 @@ impl Stack {
         let count = self.peek(id, 0, to)?;
         if count > 0 {
             let (connection, context) = self.parts(id);
-            connection.receiver.consume(count);
+            connection.consume(connection.skipped(context.options.urgent_inline) + count);
             connection.offer_room(context);
             if connection.owed.acks > 0 { self.settle(id) } else { self.charge(id) }
         }

@@ -6,6 +6,7 @@ use super::receiver::{Receiver, SCALE};
 use super::round_trip::RoundTrip;
 use super::segment::{HEADER, Offer, STAMPS, Stamps};
 use super::timers::Timer;
+use super::urgent::Mark;
 use super::{MAX_BUFFER, SMALL_BUFFER};
 use crate::buffer::Buffer;
 use crate::{Device, Error, MILLISECOND, NEVER, Options, Readiness, Route};
@@ -153,6 +154,8 @@ pub(crate) struct Connection {
     pub(super) written: u64,
     /// Whether a FIN follows `written`.
     pub(super) write_closed: bool,
+    /// The position after the last urgent byte that was written.
+    pub(super) urgent_end: u64,
     /// The program has announced more data.
     pub(super) more: bool,
     /// The end of the peer's window, and the position of the segment that has told it.
@@ -171,6 +174,7 @@ pub(crate) struct Connection {
     pub(super) repeated: u32,
 
     pub(super) receiver: Receiver,
+    pub(super) mark: Option<Mark>,
     pub(super) read_closed: bool,
     /// The position that was last acknowledged to the peer.
     pub(super) told: u64,
@@ -231,6 +235,7 @@ impl Connection {
             sent: 1,
             written: 1,
             write_closed: false,
+            urgent_end: 0,
             more: false,
             window_end: 1,
             window_told_at: 0,
@@ -243,6 +248,7 @@ impl Connection {
             tail_probe: None,
             repeated: 0,
             receiver: Receiver::new(),
+            mark: None,
             read_closed: false,
             told: 1,
             owed: Owed { syn: true, ..Owed::default() },
@@ -333,7 +339,7 @@ impl Connection {
         let writable = over || !self.state.is_opening() && (self.write_closed || self.has_room(options, short));
         self.starved |= !writable;
         Readiness {
-            readable: read_closed || self.unread() >= enough.max(1),
+            readable: read_closed || self.unread() - self.skipped(options.urgent_inline) >= enough.max(1),
             writable,
             read_closed,
             closed: over || read_closed && self.write_closed,

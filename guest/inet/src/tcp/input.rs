@@ -90,6 +90,7 @@ impl Connection {
             // Nothing will read these data.
             return Verdict::Abort;
         }
+        self.follow_urgent(segment, start);
         self.receive_data(start, data, segment.fin, context);
         Verdict::Nothing
     }

@@ -31,6 +31,7 @@ mod receiver;
 mod round_trip;
 mod segment;
 mod timers;
+mod urgent;
 
 pub(crate) use connection::Connection;
 pub use connection::{Metrics, State};

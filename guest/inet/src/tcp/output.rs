@@ -28,6 +28,8 @@ impl Connection {
         // SACK blocks go in segments of their own, so that the room for data is always the same.
         let reports = self.receiver.has_gap() || self.receiver.duplicate.is_some();
         if !(self.state.is_opening() || reports && self.owed.acks > 0) {
+            // A card that divides a segment would copy its urgent pointer into each part.
+            let burst = if self.urgent_end > self.acked { 0 } else { burst };
             let burst = (burst - burst % self.segment).max(self.segment);
             if let Some(range) = self.next_repeated(burst, context.now).or_else(|| self.next_new(burst, context)) {
                 return Some(self.data(range, context));
@@ -111,7 +113,8 @@ impl Connection {
 
     fn data(&mut self, range: Range<u64>, context: Context) -> Output {
         let header = self.header(range.start, context);
-        let segment = Segment { fin: range.end > self.written, push: range.end >= self.written, ..header };
+        let urgent = self.urgent_pointer(range.start);
+        let segment = Segment { fin: range.end > self.written, push: range.end >= self.written, urgent, ..header };
         (segment, (range.start - self.acked) as usize..(range.end.min(self.written) - self.acked) as usize)
     }
 

@@ -39,6 +39,8 @@ pub(super) struct Segment {
     pub reset: bool,
     pub push: bool,
     pub window: u16,
+    /// The distance from `seq` to the end of the urgent data.
+    pub urgent: Option<u16>,
     pub stamps: Option<Stamps>,
     pub sacks: [Option<(u32, u32)>; 3],
 }
@@ -58,6 +60,7 @@ impl Segment {
     pub fn parse<'a>(packet: &Packet<'a>) -> Option<([u16; 2], Segment, &'a [u8])> {
         let (from, to) = (packet.header.from.into(), packet.header.to.into());
         let tcp = TcpPacket::new_checked(packet.payload).ok()?;
+        let urgent = Some(tcp.urgent_at()).filter(|&pointer| tcp.urg() && pointer > 0);
         let tcp = TcpRepr::parse(&tcp, &from, &to, &ChecksumCapabilities::ignored()).ok()?;
         let offer = Offer { max_segment: tcp.max_seg_size, scale: tcp.window_scale, sack: tcp.sack_permitted };
         let segment = Segment {
@@ -68,6 +71,7 @@ impl Segment {
             reset: tcp.control == TcpControl::Rst,
             push: tcp.control == TcpControl::Psh,
             window: tcp.window_len,
+            urgent,
             stamps: tcp.timestamp.map(|stamps| Stamps { value: stamps.tsval, echo: stamps.tsecr }),
             sacks: tcp.sack_ranges,
         };
@@ -92,10 +96,10 @@ impl Segment {
             to[length..length + 4].copy_from_slice(&word.to_be_bytes());
             length += 4;
         };
-        let flags = [self.fin, self.syn.is_some(), self.reset, self.push, self.ack.is_some()];
+        let flags = [self.fin, self.syn.is_some(), self.reset, self.push, self.ack.is_some(), self.urgent.is_some()];
         let flags = flags.iter().rev().fold(0, |flags, &set| flags << 1 | u32::from(set));
         let ports = u32::from(ports[0]) << 16 | u32::from(ports[1]);
-        [ports, self.seq, self.ack.unwrap_or(0), flags << 16 | u32::from(self.window), 0]
+        [ports, self.seq, self.ack.unwrap_or(0), flags << 16 | u32::from(self.window), self.urgent.unwrap_or(0).into()]
             .into_iter()
             .for_each(&mut put);
         if let Some(offer) = self.syn {
