@@ -10,6 +10,7 @@ mod console_bad_input;
 mod console_cli;
 mod console_input;
 mod console_wire;
+mod divergence;
 mod documentation;
 mod guides;
 mod health;

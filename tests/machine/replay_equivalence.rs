@@ -217,6 +217,30 @@ fn late_and_odd_interrupts_replay_to_the_same_end() {
     assert!(totals.ticks > 100, "{totals:?}");
 }
 
+/// These guests read and write ports and the paravirtual page, halt, and keep their interrupts off.
+#[test]
+fn recordings_in_safe_mode_replay_to_the_same_end() {
+    const GUESTS: [&str; 5] = ["probe-irqoff 2", "probe-flags 2000", "probe-unclaimed", "probe-pv", "mix 3 1"];
+    let totals = try_rounds("safe", 5, |seed, index| {
+        let typist = (index == 4).then_some(seed);
+        let how = Recording { typist, typed_bytes: 100, is_safe: true, ..round(seed, index).how };
+        Round { command_line: GUESTS[index as usize].into(), how }
+    });
+    assert!(totals.digests > 0 && totals.inputs > 0, "{totals:?}");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for end in ["triple", "null"] {
+        let recorded = record(
+            &boot(&format!("probe-crash {end}")),
+            file.path(),
+            Recording { is_safe: true, ..Recording::default() },
+        );
+        let (_, entries) = read_log(file.path());
+        compare(&recorded, &replay(file.path()), digests(&entries)).unwrap();
+        let states = entries.iter().filter(|entry| matches!(&entry.body, Body::Preemption(part) if part.is_last));
+        assert!(states.count() as u64 >= recorded.at.exits);
+    }
+}
+
 /// Events must change the execution of `mix`. Otherwise the equal replays above would prove nothing.
 #[test]
 fn the_end_of_mix_depends_on_what_happened_to_it() {

@@ -48,6 +48,7 @@ mod postgres;
 mod power_failure;
 mod preemption;
 mod reprotection;
+mod safe_mode;
 mod top;
 mod two_hosts;
 mod vm_names;

@@ -1,5 +1,5 @@
 //! Tests a backup that diverges from its primary. The backup detects it, reports the position, keeps the log and stops.
-//! The primary continues unprotected, and console clients notice nothing. A proxy in the logging channel causes the
+//! The primary continues in safe mode, and console clients notice nothing. A proxy in the logging channel causes the
 //! divergence: it changes the check value of one output and corrects all checksums.
 
 use std::io::{Read, Write};
@@ -98,4 +98,17 @@ fn a_backup_that_diverges_stops_and_keeps_the_log_and_the_primary_goes_on() {
     });
     client.type_bytes(b"after it\r");
     client.shows("after it sum=");
+
+    // The next backup gets states, also after the roles have changed.
+    let next = vm.backup(&vm.hosts[1], &channel, &[]).unwrap();
+    let consoles = [console.clone(), next.control().unwrap()];
+    let client = Console::attach(&consoles, None);
+    for (at, line) in consoles.iter().zip(["in safe mode", "after a switch"]) {
+        eventually("it is protected in safe mode", || {
+            status(at, None).filter(|status| status.state.as_str() == "protected")?.safe_mode().map(drop)
+        });
+        client.type_bytes(format!("{line}\r").as_bytes());
+        client.shows(&format!("{line} sum="));
+        assert!(Command::new(env!("CARGO_BIN_EXE_lockstep")).args(["switch", at]).status().unwrap().success());
+    }
 }

@@ -84,3 +84,49 @@ pub fn busybox_image(directory: &Path, name: &str, files: &[(&str, &str)]) -> St
     process::Process::start("image", make, None).and_then(process::Process::succeeds).unwrap();
     image
 }
+
+/// Makes a root image in `directory` with this C program, linked statically, as `/program`.
+pub fn compiled_image(directory: &Path, code: &str) -> String {
+    let [root, source, image] = ["root", "program.c", "image"].map(|name| directory.join(name));
+    fs::create_dir(&root).expect("a directory");
+    fs::write(&source, code).expect("a file");
+    let mut gcc = std::process::Command::new("gcc");
+    assert!(gcc.args(["-O", "-static", "-o"]).args([&root.join("program"), &source]).status().expect("gcc").success());
+    let made = process::lockstep(["image", "make"]).args([&image, &root]).output().expect("lockstep runs");
+    assert!(made.status.success(), "{made:?}");
+    image.display().to_string()
+}
+
+/// Whether KVM has no hardware virtualisation here, and so cannot trap `rdtsc`.
+pub fn is_pvm() -> bool {
+    Path::new("/sys/module/kvm_pvm").exists()
+}
+
+/// `program WHEN LINES` prints a chain of numbers: each line begins with the last one of the line before. They come
+/// from generated code, which has `rdtsc` when it first runs (`at-once`), only `later`, or `never`. 0 lines: no end.
+pub const UNREPLAYABLE: &str = r#"
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <unistd.h>
+int main(int count, char **words) {
+    unsigned (*code)(void) = mmap(0, 4096, PROT_READ | PROT_WRITE | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    memcpy(code, "\xb8\x0f\x31\0\0\xc3", 6);
+    if (strcmp(words[1], "at-once")) code();
+    if (strcmp(words[1], "never")) memcpy(code, "\x0f\x31\xc3", 3);
+    for (unsigned lines = 0, before = 0, now; ++lines - 1 != atoi(words[2]) || !atoi(words[2]); before = now) {
+        printf("%u %u\n", before, now = code());
+        fflush(stdout);
+        usleep(20000);
+    }
+}"#;
+
+/// The number of lines in the output of [`UNREPLAYABLE`]. Panics if one contradicts the one before.
+#[track_caller]
+pub fn chain_length(output: &str) -> usize {
+    let whole = output.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+    let links: Vec<(&str, &str)> = whole.filter_map(|line| line.trim().split_once(' ')).collect();
+    assert!(links.windows(2).all(|pair| pair[0].1 == pair[1].0), "the chain is broken:\n{output}");
+    links.len()
+}

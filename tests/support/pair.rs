@@ -125,7 +125,7 @@ pub struct Pair {
     /// The number of processes that were started.
     pub started: u64,
     /// Words in the report of a divergence that the test causes on purpose.
-    pub(crate) expected_divergence: Option<&'static str>,
+    pub expected_divergence: Option<&'static str>,
     pub vm: Vm,
     /// Only one pair of a test process runs at a time: two pairs on two processors would mostly test the scheduler.
     _turn: MutexGuard<'static, ()>,

@@ -229,6 +229,13 @@ pub mod streams {
     pub const HAS_EXEC: u64 = 32;
     /// Offset of the guest's [`Health`] (u64); 0 if it has no health check.
     pub const HEALTH: u64 = 40;
+    /// Offset of a word (u64) that is not 0 while programs may run code that cannot be replayed. From the guest's next
+    /// exit on, a machine that logs then logs its state at every exit. Older machines ignore it.
+    pub const UNCHECKED: u64 = 48;
+    /// Offset of a text, padded with zeros: the program that the kernel would blame for a divergence, and why.
+    pub const SUSPECT: u64 = 56;
+    /// Size of that text in bytes.
+    pub const SUSPECT_BYTES: usize = 200;
     /// Offset of the input ring.
     pub const INPUT: u64 = 4096;
     /// Size of the input ring in bytes.
@@ -388,8 +395,10 @@ pub mod thread {
     /// The kernel is about to read a frame that may have a program's code.
     pub const READS_CODE: u64 = 8;
 
-    /// The kernel's addresses, the same in every address space.
+    /// The low addresses that any release of the kernel keeps for itself, the same in every address space.
     pub const KERNEL: core::ops::Range<u64> = 256 << 20..4 << 30;
+    /// The part of them that has the kernel's image. Programs may have code in the rest.
+    pub const KERNEL_IMAGE: core::ops::Range<u64> = 256 << 20..512 << 20;
 
     /// Offsets of the general registers (u64 each) in the order of their numbers in instruction encodings: `rax`,
     /// `rcx`, `rdx`, `rbx`, `rsp`, `rbp`, `rsi`, `rdi`, and `r8` to `r15`.

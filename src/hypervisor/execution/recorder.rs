@@ -373,6 +373,10 @@ impl<L: Log> Inputs for Recorder<L> {
     fn is_overdue(&mut self) -> bool {
         self.events.is_overdue()
     }
+
+    fn is_live(&self) -> bool {
+        true
+    }
 }
 
 impl<L: Log> Outputs for Recorder<L> {

@@ -171,6 +171,10 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> Inputs for RoleSwitch<S, L, T> {
     fn is_overdue(&mut self) -> bool {
         if let Mode::Recording(live) = &mut self.mode { live.is_overdue() } else { false }
     }
+
+    fn is_live(&self) -> bool {
+        matches!(self.mode, Mode::Recording(_))
+    }
 }
 
 impl<S: Source, L: Log, T: RoleChange<S, L>> Outputs for RoleSwitch<S, L, T> {

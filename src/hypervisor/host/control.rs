@@ -123,6 +123,8 @@ pub struct HostControl {
     requests: Mutex<VecDeque<Request>>,
     requested: Notify,
     live: AtomicBool,
+    /// The loss of the other host, which the next change of the phase shows, is an event already.
+    has_reported_loss: AtomicBool,
     keeper: OnceLock<Arc<Keeper>>,
     snapshot_after: OnceLock<Duration>,
 }
@@ -151,6 +153,7 @@ impl HostControl {
             requests: Mutex::default(),
             requested: Notify::new(),
             live: AtomicBool::new(false),
+            has_reported_loss: AtomicBool::new(false),
             keeper: OnceLock::new(),
             snapshot_after: OnceLock::new(),
         })
@@ -195,7 +198,8 @@ impl HostControl {
             let differs = summary.follow(&status);
             let at_ms = wall_clock_ns() / 1_000_000;
             let events = [Event::between, Event::of_volume].map(|event| event(&before, summary, &status.host, at_ms));
-            for event in events.into_iter().flatten() {
+            let is_new = |event: &Event| event.what != What::PeerLost || !self.has_reported_loss.swap(false, SeqCst);
+            for event in events.into_iter().flatten().filter(is_new) {
                 // This fails if there is no receiver.
                 let _ = self.events.send(event);
             }
@@ -236,6 +240,13 @@ impl HostControl {
             output: report.output.clone(),
             ..Event::default()
         });
+    }
+
+    /// Reports that the backup has diverged. `asks`: it has counted as a backup, so this host now asks the arbiter.
+    pub(super) fn report_divergence(&self, cause: String, asks: bool) {
+        self.has_reported_loss.store(asks, SeqCst);
+        let peer = self.summary.borrow().peer.clone();
+        self.report(Event { what: What::PeerLost, peer, reason: Some(cause), ..Event::default() });
     }
 
     /// Reports an event that happens now, on this host.

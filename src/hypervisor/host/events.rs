@@ -30,7 +30,7 @@ pub struct Event {
     /// The name of the recording that this host has saved.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recording: Option<String>,
-    /// Why the VM has ended or was lost, or why a recording was saved.
+    /// Why the VM has ended, was lost or has diverged, or why a recording was saved.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// The last lines of a guest that has ended: its console and its kernel's reports.
@@ -46,7 +46,7 @@ pub enum What {
     Started,
     /// The VM runs on this host, and from now on the other host protects it.
     Protected,
-    /// This host has given up the other one, and asks the arbiter.
+    /// This host has given up the other one, and asks the arbiter. With a `reason`: the other one has diverged.
     PeerLost,
     /// The VM continues on this host without its backup.
     Alone,
@@ -128,6 +128,7 @@ impl fmt::Display for Event {
         match self.what {
             What::Started => f.write_str("started, unprotected"),
             What::Protected => write!(f, "protected by {peer}"),
+            What::PeerLost if self.reason.is_some() => write!(f, "diverged on {peer}: {reason}"),
             What::PeerLost => write!(f, "lost {peer}; asking the arbiter for permission to continue"),
             What::Alone => write!(f, "continues without {peer}, unprotected"),
             What::TookOver if self.peer.is_none() => f.write_str("restored from its log, unprotected"),

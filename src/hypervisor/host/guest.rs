@@ -17,6 +17,7 @@ use lockstep_machine::machine::Machine;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{EndReason, Halt};
 use lockstep_machine::machine::pages::Pages;
+use lockstep_machine::machine::safe_mode::SafeMode;
 use lockstep_machine::machine::safepoint::Safepoints;
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::clock::boot_clock_ns;
@@ -123,6 +124,7 @@ pub struct Guest {
     pub mode: Mode,
     /// Why the guest has ended, once the driver knows.
     pub ended: Option<EndReason>,
+    pub(super) safe_mode: SafeMode,
     position: Option<Encoder>,
     shared: Arc<Shared>,
     thread: Option<VcpuThread<()>>,
@@ -195,6 +197,7 @@ impl Guest {
         });
         let (sender, reports) = mpsc::unbounded_channel();
         let (boot, safepoints, pages) = (machine.boot().clone(), machine.safepoints(), machine.pages());
+        let safe_mode = machine.safe_mode();
         let role_change =
             HostRoleChange { shared: shared.clone(), safepoints: safepoints.clone(), sender: sender.clone() };
         let thread = {
@@ -219,7 +222,18 @@ impl Guest {
             })
             .map_err(system("start the vCPU thread"))?
         };
-        Ok(Guest { boot, safepoints, pages, mode, ended: None, position: None, shared, thread: Some(thread), reports })
+        Ok(Guest {
+            boot,
+            safepoints,
+            pages,
+            mode,
+            ended: None,
+            safe_mode,
+            position: None,
+            shared,
+            thread: Some(thread),
+            reports,
+        })
     }
 
     /// Takes the circumstances of the guest's end.

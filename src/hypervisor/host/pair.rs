@@ -14,7 +14,7 @@ use lockstep_arbiter::Arbiter;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::machine::Machine;
-use lockstep_machine::machine::divergence::Divergence;
+use lockstep_machine::machine::divergence::{Divergence, possible_cause};
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::host_events::HostEvents;
 use lockstep_machine::os::task;
@@ -120,7 +120,8 @@ pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
         me,
     };
     host.use_machine_log(settings.machine_log);
-    let result = run_roles(&mut host, start, rejoin).await;
+    let mut restores = matches!(start, Start::MachineLog);
+    let result = run_roles(&mut host, start, rejoin, &mut restores).await;
     if let Some((network_task, network)) = network_task.zip(host.backends.network.as_ref()) {
         if result.is_err() {
             // The other host need not wait for the clients of this one.
@@ -131,10 +132,11 @@ pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
         network_task.abort();
     }
     relief.inspect(|relief| relief.abort());
-    finish(host, result).await
+    finish(host, result, restores).await
 }
 
-async fn run_roles(host: &mut HostState, start: Start, rejoin: bool) -> Result<(), HostError> {
+/// Clears `restores` when the first role is followed by another.
+async fn run_roles(host: &mut HostState, start: Start, rejoin: bool, restores: &mut bool) -> Result<(), HostError> {
     let mut next_role = match start {
         Start::Backup => backup::Driver::new(host).drive().await?,
         Start::MachineLog => backup::Driver::from_machine_log(host).drive().await?,
@@ -165,7 +167,8 @@ async fn run_roles(host: &mut HostState, start: Start, rejoin: bool) -> Result<(
                 backup::Driver::new(host).drive().await?
             }
             NextRole::Over => return Ok(()),
-        }
+        };
+        *restores = false;
     }
 }
 
@@ -182,8 +185,17 @@ fn prepare(host: &HostState, boot: &Boot) -> Result<(Machine, Recording), HostEr
     Ok((machine, Recording { events, outgoing }))
 }
 
-/// Stops the vCPU thread and closes all files.
-async fn finish(mut host: HostState, result: Result<(), HostError>) -> Result<PairEnd, HostError> {
+/// The report of a host that cannot restore its guest, if no other host could either.
+fn loss(host: &HostState) -> Option<ExitReport> {
+    let guest =
+        host.guest.as_ref().filter(|guest| host.divergence.is_some() && possible_cause(&guest.boot).is_none())?;
+    let cause = guest.safe_mode.suspect().map(|suspect| format!(" ({suspect})")).unwrap_or_default();
+    let text = format!("the guest is lost, because the replay of its log diverges{cause}");
+    Some(ExitReport { ended: true, crashed: true, ..ExitReport::failure(text) })
+}
+
+/// Stops the vCPU thread and closes all files. `restores`: this host was still restoring the guest.
+async fn finish(mut host: HostState, result: Result<(), HostError>, restores: bool) -> Result<PairEnd, HostError> {
     if result.is_err() {
         host.backends.not_live(Role::Retired);
         host.control.set_live(false);
@@ -193,6 +205,7 @@ async fn finish(mut host: HostState, result: Result<(), HostError>) -> Result<Pa
     let outcome = outcome(&host);
     let report = ExitReport::of(&outcome, &host.guest.as_ref().map(Guest::take_circumstances).unwrap_or_default());
     host.control.report_end(&report);
+    let report = loss(&host).filter(|_| restores).unwrap_or(report);
     if let Some(guest) = host.guest.take() {
         guest.stop().await;
     }

@@ -1,13 +1,15 @@
 //! The driver of a primary: it runs the guest, sends its log, and transfers its state to a new backup.
 
+mod divergence;
 mod durability;
 mod gathering;
 mod horizon;
 
 use std::collections::VecDeque;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use divergence::BackOff;
 use horizon::HorizonTimer;
 use lockstep_machine::log::boot::encode_boot;
 use lockstep_machine::machine::Machine;
@@ -49,8 +51,7 @@ pub(super) struct PrimaryRole {
     horizon_timer: HorizonTimer,
     /// Sends the guest's state to a new backup.
     source: Option<Source>,
-    /// A transfer that begins as soon as the guest runs here again. After a cancelled switch it does not run for a
-    /// moment.
+    /// A transfer that has to wait: after a divergence, or until the guest runs here again after a cancelled switch.
     transfer_to_come: Option<u64>,
     /// The guest has been asked to pause for a switch, and does not run here (again) yet.
     leaves: bool,
@@ -64,6 +65,9 @@ pub(super) struct PrimaryRole {
     awaited_end: u64,
     /// Makes the snapshots for the machine log.
     snapshots: Option<SnapshotThread>,
+    /// The machine log has no snapshot from after the last divergence yet.
+    needs_snapshot: bool,
+    back_off: BackOff,
 }
 
 impl PrimaryRole {
@@ -82,6 +86,8 @@ impl PrimaryRole {
             starts_paused: false,
             awaited_end: 0,
             snapshots: None,
+            needs_snapshot: false,
+            back_off: BackOff::default(),
         }
     }
 }
@@ -131,11 +137,12 @@ impl<'a> Driver<'a> {
     /// Begins the pending transfer if the guest runs here. A guest that pauses for a switch would take the request for
     /// its state with it.
     fn begin_transfer(&mut self) {
-        if self.role.leaves {
+        if self.role.transfer_to_come.is_none() || self.role.leaves || self.join_waits_for().is_some() {
             return;
         }
         let Some(vm) = self.host.vm() else { return };
         let Some(transfer) = self.role.transfer_to_come.take() else { return };
+        self.role.back_off.joins(Instant::now());
         // If there is an earlier transfer, it was complete. End it before the next one begins.
         drop(self.role.source.take());
         let (outgoing, backends) = (self.role.recording.outgoing.clone(), self.host.backends.clone());
@@ -382,6 +389,7 @@ impl RoleDriver for Driver<'_> {
                     source.cancel();
                 }
                 tracing::warn!("lost the backup: {suspicion}");
+                self.on_suspicion(&suspicion);
             }
             Action::Stop(reason) => self.host.stop(reason),
         }
@@ -483,6 +491,7 @@ impl RoleDriver for Driver<'_> {
         // Without a backup, nothing else takes entries that nobody awaits. The machine log needs them, too.
         self.on_logged()?;
         self.tend_machine_log();
+        self.begin_transfer();
         // If another host has taken over the image, this host has lost, whatever the protocol knows.
         match self.host.backends.disk.as_ref().and_then(|disk| disk.lost()) {
             Some(newer) => self.feed(Input::Fenced { newer }),
@@ -492,7 +501,8 @@ impl RoleDriver for Driver<'_> {
 
     fn report(&mut self) {
         let progress = self.role.source.as_ref().map(Source::status);
-        super::report::primary(self.host, &self.protocol, progress);
+        let join_waits_for = self.join_waits_for();
+        super::report::primary(self.host, &self.protocol, progress, join_waits_for);
     }
 
     /// Only outputs that no other host can contradict may still leave.

@@ -6,7 +6,7 @@ use super::log_copy::LogCopy;
 use super::machine_log::HostLog;
 use super::outgoing::Totals;
 use super::state::HostState;
-use crate::status::{GuestState, LogKindStatus, Role, Status, TransferStatus};
+use crate::status::{GuestState, LogKindStatus, Role, SAFE_MODE, Status, TransferStatus};
 use lockstep_machine::log::describe::Kind;
 use lockstep_machine::log::summary::Total;
 use lockstep_machine::os::clock::boot_clock_ns;
@@ -14,10 +14,10 @@ use lockstep_replication::common::{Replica, ReplicaCommon};
 use lockstep_replication::{backup, primary};
 
 /// The kinds of which there are entries.
-fn kinds(totals: Totals, rates: Totals) -> Vec<LogKindStatus> {
+fn kinds(totals: Totals, rates: Totals, is_safe: bool) -> Vec<LogKindStatus> {
     let all = Kind::ALL.iter().zip(totals).zip(rates).filter(|((_, total), _)| total.entries > 0);
     let status = |((kind, total), rate): ((&Kind, Total), Total)| LogKindStatus {
-        kind: kind.name().into(),
+        kind: if is_safe && *kind == Kind::Preemption { SAFE_MODE } else { kind.name() }.into(),
         entries: total.entries,
         bytes: total.bytes,
         entries_per_s: rate.entries,
@@ -49,7 +49,9 @@ fn common<'a>(host: &mut HostState, replica: &'a ReplicaCommon, counts: bool) ->
     let log_copy_given_up = host.log_copy.as_ref().and_then(LogCopy::given_up).map(str::to_owned);
     let memory_mib = host.guest.as_ref().map(|guest| guest.boot.memory_bytes >> 20);
     let logged = host.guest.as_ref().and_then(Guest::recording).map(|recording| recording.outgoing.totals());
-    let log_kinds = logged.map(|totals| kinds(totals, host.kind_rates.per_second(&totals))).unwrap_or_default();
+    let is_safe = host.guest.as_ref().is_some_and(|guest| guest.safe_mode.is_on());
+    let log_kinds =
+        logged.map(|totals| kinds(totals, host.kind_rates.per_second(&totals), is_safe)).unwrap_or_default();
     let machine_log = host.machine_log.as_ref().and_then(HostLog::status);
     let now = boot_clock_ns();
     move |status| {
@@ -99,16 +101,20 @@ fn how_to_connect(host: &HostState) -> String {
 }
 
 /// Updates the status of a primary.
-pub(super) fn primary(host: &mut HostState, protocol: &primary::Primary, transfer: Option<TransferStatus>) {
+pub(super) fn primary(
+    host: &mut HostState,
+    protocol: &primary::Primary,
+    transfer: Option<TransferStatus>,
+    join_waits_for: Option<String>,
+) {
     use primary::State;
     let waits_for = match protocol.state() {
         State::Waiting => Some(format!("a backup, to start the guest: {}", how_to_connect(host))),
         State::Claiming(_) | State::Asking(_) => Some(arbiter_answer(host)),
+        // The event log has already explained how to protect it.
+        State::Unprotected | State::Transferring => join_waits_for,
         State::Preparing
         | State::Protected
-        // The event log has already explained how to protect it.
-        | State::Unprotected
-        | State::Transferring
         | State::Joining { .. }
         | State::HandingOver { .. }
         | State::HandedOver

@@ -164,6 +164,10 @@ impl<I: Inputs> Inputs for Tapped<'_, I> {
     fn is_overdue(&mut self) -> bool {
         self.inner.is_overdue()
     }
+
+    fn is_live(&self) -> bool {
+        self.inner.is_live()
+    }
 }
 
 #[deny(clippy::missing_trait_methods, reason = "a default would not reach the inner interface")]

@@ -245,7 +245,15 @@ pub struct Status {
     pub console: ConsoleStatus,
 }
 
+/// The kind that preemptions have in [`Status::log_kinds`] while the guest runs in safe mode.
+pub(crate) const SAFE_MODE: &str = "safe-mode";
+
 impl Status {
+    /// What the [safe mode](lockstep_machine::machine::safe_mode) logs, if the guest runs in it on this host.
+    pub fn safe_mode(&self) -> Option<&LogKindStatus> {
+        self.log_kinds.iter().find(|kind| kind.kind == SAFE_MODE)
+    }
+
     /// The phase, if it says more than the role.
     fn phase(&self) -> Option<Phase> {
         Some(self.state).filter(|phase| *phase != Phase::Unknown && phase.as_str() != self.role.to_string())
@@ -321,7 +329,10 @@ impl fmt::Display for Status {
         }
         if let Some(arbiter) = &self.arbiter {
             rows.insert(4, ("arbiter", arbiter.to_string()));
-            rows.insert(2, ("protection", self.method.to_string()));
+            let safe = |log: &LogKindStatus| {
+                format!("safe mode, which logs {} states/s in {} B/s", log.entries_per_s, log.bytes_per_s)
+            };
+            rows.insert(2, ("protection", self.safe_mode().map_or_else(|| self.method.to_string(), safe)));
         }
         if let Some(waits_for) = &self.waits_for {
             rows.insert(3, ("waits for", waits_for.clone()));

@@ -15,6 +15,7 @@ use super::ram::Ram;
 use super::revision::Revision;
 use super::root_image;
 use super::run::{Access, Machine, MachineError, Tracking};
+use super::safe_mode::SafeMode;
 use super::safepoint::{PAGE, Safepoints};
 use super::snapshot::{Boot, MachineState, STATE_VERSION, StateError};
 use super::system_calls::CallNames;
@@ -135,6 +136,7 @@ impl Blank {
         let mut machine = Machine {
             vcpu: self.vcpu,
             safepoints: self.safepoints,
+            safe_mode: SafeMode::new(self.memory.clone()),
             memory: self.memory,
             devices,
             at: ExecutionPoint::BOOT,

@@ -195,6 +195,10 @@ pub trait Inputs {
     fn is_overdue(&mut self) -> bool {
         false
     }
+    /// Whether the inputs come from this host now, and not from a log.
+    fn is_live(&self) -> bool {
+        false
+    }
 }
 
 /// The receiver of everything that goes out.

@@ -23,6 +23,7 @@ mod ram;
 pub mod revision;
 pub mod root_image;
 pub mod run;
+pub mod safe_mode;
 pub mod safepoint;
 pub mod snapshot;
 pub mod system_calls;

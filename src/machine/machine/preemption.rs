@@ -3,17 +3,19 @@
 //! A replay cannot find such a place. So the log has the state there: the pages that the guest has written since its
 //! last execution point (or more), its processor, and its interrupt controller. No other device can change without an
 //! exit. A replay runs up to that execution point, and takes this state instead of running the stretch after it.
+//! In [safe mode](super::safe_mode), every stretch is logged in this way.
 
 use bincode::{Decode, Encode};
 
 use super::devices::pic::Pic;
 use super::safepoint::PAGE;
+use super::vcpu::RepeatedExit;
 use super::vcpu_state::{VcpuState, XSAVE_BYTES};
 
 /// A page in a part: its number, then its bytes.
 const RECORD: usize = size_of::<u32>() + PAGE as usize;
-/// The most bytes of an encoded [`Processor`].
-const PROCESSOR_BYTES: usize = 2 * XSAVE_BYTES;
+/// The most bytes of an encoded [`Processor`] and [`Arrival`]. The data of an exit are at most a page.
+const PROCESSOR_BYTES: usize = 2 * XSAVE_BYTES + PAGE as usize;
 
 /// The state of a preempted guest, or a part of it: one entry of the log. A state counts only when its last part is
 /// there, because a log may end after any entry.
@@ -36,6 +38,27 @@ pub(super) struct Processor {
     pub pic: Pic,
 }
 
+/// In safe mode: where the guest has stopped. It follows the processor.
+#[derive(Clone, Debug, Encode, Decode)]
+pub(super) struct Arrival {
+    /// The safepoints that it has passed since its boot.
+    pub polls: u64,
+    pub stop: Stop,
+    /// A host has forced the safe mode.
+    pub is_forced: bool,
+}
+
+/// Why a guest in safe mode has stopped.
+#[derive(Clone, Debug, Encode, Decode)]
+pub(super) enum Stop {
+    /// It was preempted.
+    Preempted,
+    /// Its next instruction reads from a device. A replay executes that one, to put the answer where it belongs.
+    BeforeRead,
+    /// It has completed the instruction that has made this exit.
+    After(RepeatedExit),
+}
+
 /// The contents of a part are not what it says.
 #[derive(Debug, thiserror::Error)]
 #[error("the log has an invalid state for a preempted guest: {0}")]
@@ -46,6 +69,8 @@ pub(super) struct Contents {
     records: Vec<u8>,
     /// In the last part.
     pub processor: Option<Processor>,
+    /// Likewise, in safe mode.
+    pub arrival: Option<Arrival>,
 }
 
 impl Contents {
@@ -66,7 +91,7 @@ impl Part {
     pub(super) fn pack<'a>(
         index: u32,
         pages: impl ExactSizeIterator<Item = (u32, &'a [u8])>,
-        processor: Option<&Processor>,
+        last: Option<(&Processor, Option<&Arrival>)>,
     ) -> Part {
         let count = pages.len();
         let mut plain = Vec::with_capacity(count * RECORD + PROCESSOR_BYTES);
@@ -74,13 +99,16 @@ impl Part {
             plain.extend_from_slice(&number.to_le_bytes());
             plain.extend_from_slice(bytes);
         }
-        if let Some(processor) = processor {
+        if let Some((processor, arrival)) = last {
             bincode::encode_into_std_write(processor, &mut plain, config()).expect("a Vec takes everything");
+            if let Some(arrival) = arrival {
+                bincode::encode_into_std_write(arrival, &mut plain, config()).expect("a Vec takes everything");
+            }
         }
         let mut bytes = vec![0; lz4_flex::block::get_maximum_output_size(plain.len())];
         let length = lz4_flex::block::compress_into(&plain, &mut bytes).expect("there is room for the worst case");
         bytes.truncate(length);
-        Part { index, is_last: processor.is_some(), pages: count as u8, bytes }
+        Part { index, is_last: last.is_some(), pages: count as u8, bytes }
     }
 
     /// Decompresses and decodes the contents.
@@ -88,18 +116,16 @@ impl Part {
         let pages = usize::from(self.pages) * RECORD;
         let mut records = vec![0; pages + PROCESSOR_BYTES];
         let length = lz4_flex::block::decompress_into(&self.bytes, &mut records).map_err(|_| InvalidPart("no LZ4"))?;
-        let rest = records.get(pages..length).ok_or(InvalidPart("too few pages"))?;
-        let (processor, used) = match self.is_last {
-            true => bincode::decode_from_slice(rest, config())
-                .map(|(processor, used)| (Some(processor), used))
-                .map_err(|_| InvalidPart("no processor"))?,
-            false => (None, 0),
-        };
-        if used != rest.len() {
+        let mut rest = records.get(pages..length).ok_or(InvalidPart("too few pages"))?;
+        let processor = self.is_last.then(|| bincode::decode_from_std_read(&mut rest, config()));
+        let processor = processor.transpose().map_err(|_| InvalidPart("no processor"))?;
+        let arrival = (self.is_last && !rest.is_empty()).then(|| bincode::decode_from_std_read(&mut rest, config()));
+        let arrival = arrival.transpose().map_err(|_| InvalidPart("no exit"))?;
+        if !rest.is_empty() {
             return Err(InvalidPart("too many bytes"));
         }
         records.truncate(pages);
-        Ok(Contents { records, processor })
+        Ok(Contents { records, processor, arrival })
     }
 }
 

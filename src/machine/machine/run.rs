@@ -14,6 +14,8 @@
 //!                                      ──► signal: call `interrupted`     ──► KVM_RUN
 //!                                      ──► signal, and an event is overdue: log the state, exits += 1 ──► settle
 //! ```
+//!
+//! In [safe mode](super::safe_mode), the state is also logged before each exit and doorbell is handled.
 
 use std::sync::Arc;
 
@@ -29,11 +31,12 @@ use super::pages::Pages;
 use super::processors;
 use super::revision::Revision;
 use super::root_image::RootImageError;
+use super::safe_mode::SafeMode;
 use super::safepoint::{NO_LIMIT, Safepoints};
 use super::snapshot::{Boot, StateError};
 use super::system_calls::{CallNames, Tracer};
 use super::threads::Shown;
-use super::vcpu::{Exit, KvmError, Vcpu, traps};
+use super::vcpu::{Exit, KvmError, RepeatedExit, Vcpu, traps};
 use super::vcpu_state::VcpuState;
 use crate::machine::devices::pv::describe_cpu;
 use crate::machine::devices::{Devices, streams};
@@ -44,6 +47,8 @@ mod discard;
 mod incident;
 mod preempt;
 mod state;
+
+use preempt::Next;
 
 /// Why a machine cannot be created.
 #[derive(Debug, thiserror::Error)]
@@ -99,6 +104,7 @@ pub struct Machine {
     pub(super) memory: Memory,
     pub(super) devices: Devices,
     pub(super) safepoints: Safepoints,
+    pub(super) safe_mode: SafeMode,
     pub(super) at: ExecutionPoint,
     /// The last exit was `hlt` and no interrupt has come since.
     pub(super) halted: bool,
@@ -178,6 +184,11 @@ impl Machine {
     /// The handle to the guest's safepoint page.
     pub fn safepoints(&self) -> Safepoints {
         self.safepoints.clone()
+    }
+
+    /// The handle to its safe mode.
+    pub fn safe_mode(&self) -> SafeMode {
+        self.safe_mode.clone()
     }
 
     /// The current execution point.
@@ -282,7 +293,11 @@ impl Machine {
                         return Ok(Some(EndReason::Stopped));
                     }
                 }
-                Some(Event::Preemption(parts)) => self.skip_to_preemption(&parts)?,
+                Some(Event::Preemption(parts)) => {
+                    if self.skip_to_preemption(&parts)? == Next::Exit {
+                        return Ok(None);
+                    }
+                }
                 Some(Event::Capture) => self.capture(interface)?,
                 Some(Event::Digest) => {
                     let digest = self.digest().map_err(failed("take a digest"))?;
@@ -339,6 +354,7 @@ impl Machine {
         let least_count = self.least_count();
         let description = *self.vcpu.description();
         self.devices.preemption.is_preempted = false;
+        let mut is_safe = self.begin_in_safe_mode(interface)?;
         loop {
             self.set_traps().map_err(failed("set breakpoints"))?;
             let exit = self.vcpu.run();
@@ -351,7 +367,7 @@ impl Machine {
             match exit {
                 Exit::Interrupted => {
                     interface.interrupted(self.at).inspect_err(|_| self.between_points = true)?;
-                    if interface.is_overdue() && self.preempt(interface)? {
+                    if interface.is_overdue() && self.preempt(interface, is_safe)? {
                         return Ok(None);
                     }
                     continue;
@@ -359,6 +375,26 @@ impl Machine {
                 Exit::InterruptWindow => {
                     self.access = Access::None;
                     self.deliver_interrupt().map_err(failed("inject an interrupt"))?;
+                    continue;
+                }
+                // This is no execution point, because it depends on what the host wants to see.
+                Exit::MmioWrite { address, data }
+                    if address == pv::BASE + pv::THREAD && self.revision >= Revision::V4 =>
+                {
+                    let shown = data.try_into().map_or(0, u64::from_le_bytes);
+                    self.access = Access::Pending;
+                    if self.debug.is_some() {
+                        return Err(self.debugger_sees(shown));
+                    }
+                    if let Some(line) = self.thread_shown(shown) {
+                        interface.report(&line);
+                    }
+                    continue;
+                }
+                _ if is_safe => {
+                    is_safe = false;
+                    let exit = RepeatedExit::of(&exit);
+                    self.log_exit(interface, exit, least_count)?;
                     continue;
                 }
                 Exit::MmioWrite { address, .. } if address == pv::BASE + pv::DOORBELL => {
@@ -376,20 +412,7 @@ impl Machine {
                     self.safepoints.set_exits(self.at.exits);
                     return Ok(None);
                 }
-                // These are no execution points either, because they depend on what the host wants to see.
-                Exit::MmioWrite { address, data }
-                    if address == pv::BASE + pv::THREAD && self.revision >= Revision::V4 =>
-                {
-                    let shown = data.try_into().map_or(0, u64::from_le_bytes);
-                    self.access = Access::Pending;
-                    if self.debug.is_some() {
-                        return Err(self.debugger_sees(shown));
-                    }
-                    if let Some(line) = self.thread_shown(shown) {
-                        interface.report(&line);
-                    }
-                    continue;
-                }
+                // A debugger's breakpoint is no execution point.
                 Exit::PortWrite { port: traps::PORT, .. } if self.debug.is_some() => return Err(self.trapped()),
                 _ => {}
             }

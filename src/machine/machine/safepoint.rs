@@ -59,6 +59,8 @@ struct Inner {
     shown: Mutex<Shown>,
     /// The host has marked the time record as old.
     time_is_old: AtomicBool,
+    /// No replay may run the safepoints that the guest passes now.
+    is_skipped: AtomicBool,
 }
 
 impl Safepoints {
@@ -72,6 +74,7 @@ impl Safepoints {
                 stop_at_next: Mutex::new(false),
                 shown: Mutex::new(Shown { level: 0, events: u64::MAX, subjects: Subjects::ALL }),
                 time_is_old: AtomicBool::new(false),
+                is_skipped: AtomicBool::new(false),
             }),
         }
     }
@@ -226,12 +229,24 @@ impl Safepoints {
     }
 
     /// A recent execution point up to which all events have been delivered; `None` if the guest passes no safepoints,
-    /// or made an exit during this call. It is one safepoint before the current count, because an event may still be
-    /// delivered at the current one.
+    /// runs in safe mode, or made an exit during this call. It is one safepoint before the current count, because an
+    /// event may still be delivered at the current one.
     pub fn passed(&self) -> Option<ExecutionPoint> {
         let exits = self.exits();
         let polls = self.count().checked_sub(1)?;
-        (self.exits() == exits).then_some(ExecutionPoint::new(exits, polls))
+        // After the count: if the flag is clear by now, the log has the state that leads past it.
+        let is_skipped = self.inner.is_skipped.load(Ordering::SeqCst);
+        (!is_skipped && self.exits() == exits).then_some(ExecutionPoint::new(exits, polls))
+    }
+
+    /// vCPU thread: sets whether a replay will skip what the guest runs from now on.
+    pub(super) fn set_skipped(&self, is_skipped: bool) {
+        self.inner.is_skipped.store(is_skipped, Ordering::SeqCst);
+    }
+
+    /// vCPU thread, in a replay that skips safepoints: sets their count.
+    pub(super) fn set_count(&self, count: u64) {
+        self.word(COUNT).into_iter().for_each(|word| word.store(count, Ordering::SeqCst));
     }
 
     /// vCPU thread: sets the number of exits.

@@ -21,8 +21,11 @@ use super::root_image::RootImage;
 use super::snapshot::CpuidLeaf;
 use super::vcpu_state::{self, VcpuState};
 
+mod repeat;
 pub mod traps;
 mod virtual_memory;
+
+pub(super) use repeat::RepeatedExit;
 
 /// The ioctl that `kvm-ioctls` has no wrapper for.
 mod ioctl {
@@ -280,6 +283,11 @@ pub struct Vcpu {
     vm: Arc<Vm>,
     /// Completing an access led to another exit, which [`run`](Self::run) has not returned yet.
     exit_unreported: bool,
+    /// What [`run`](Self::run) returns next, if it `repeats` an exit.
+    repeated: RepeatedExit,
+    repeats: bool,
+    /// The host has written pages that may be page tables, since the guest has last run.
+    has_stale_translations: bool,
     traps: Option<traps::Traps>,
     description: Description,
 }
@@ -326,7 +334,16 @@ impl Vcpu {
         let fd = vm.fd.create_vcpu(0).map_err(failed("KVM_CREATE_VCPU"))?;
         let leaves = cpuid::to_kvm(cpu).ok_or(KvmError::Missing("room for the guest's CPUID leaves"))?;
         fd.set_cpuid2(&leaves).map_err(failed("KVM_SET_CPUID2"))?;
-        let vcpu = Vcpu { fd, vm, exit_unreported: false, traps: None, description: Description::of(cpu) };
+        let vcpu = Vcpu {
+            fd,
+            vm,
+            exit_unreported: false,
+            repeated: RepeatedExit::Halt,
+            repeats: false,
+            has_stale_translations: false,
+            traps: None,
+            description: Description::of(cpu),
+        };
         if vcpu.description.has_xsave() {
             vcpu.set_xcr0(vcpu.description.components.into())?;
         }
@@ -357,10 +374,22 @@ impl Vcpu {
         self.fd.set_regs(&regs).map_err(failed("KVM_SET_REGS"))
     }
 
+    /// Has all [translations forgotten](Vm::forget_translations) before the guest runs again. That is costly, and in
+    /// safe mode a replayed guest rarely runs.
+    pub(super) fn forget_translations_later(&mut self) {
+        self.has_stale_translations = true;
+    }
+
     /// Runs the guest to its next exit.
     pub fn run(&mut self) -> Result<Exit<'_>, KvmError> {
         if std::mem::take(&mut self.exit_unreported) {
             return self.unreported_exit();
+        }
+        if std::mem::take(&mut self.repeats) {
+            return Ok(self.repeated.as_exit());
+        }
+        if std::mem::take(&mut self.has_stale_translations) {
+            self.vm.forget_translations()?;
         }
         let run: *const kvm_run = self.fd.get_kvm_run();
         // SAFETY: `run` points to the mapped `kvm_run` of this vCPU, which lives as long as `self.fd`; only called
@@ -597,9 +626,8 @@ impl Vcpu {
             state.msrs.iter().map(|&(index, data)| kvm_msr_entry { index, data, ..Default::default() }).collect();
         let msrs = Msrs::from_entries(&entries).map_err(|_| KvmError::Missing("room for the guest's MSRs"))?;
         // Otherwise the next run would complete the last access, in the new state.
-        while !self.complete_access()? {
-            self.exit_unreported = false;
-        }
+        self.finish_instruction()?;
+        self.repeats = false;
         self.fd.set_sregs(&state.sregs()).map_err(failed("KVM_SET_SREGS"))?;
         self.fd.set_regs(&state.regs()).map_err(failed("KVM_SET_REGS"))?;
         if self.description.has_xsave() {

@@ -112,11 +112,19 @@ pub struct Recording {
     pub typed_bytes: u64,
     /// The time after which the guest is asked to stop, and then given up.
     pub deadline: Duration,
+    /// Whether the machine runs in safe mode.
+    pub is_safe: bool,
 }
 
 impl Default for Recording {
     fn default() -> Self {
-        Recording { digest_every: Duration::from_millis(10), typist: None, typed_bytes: 600, deadline: DEADLINE }
+        Recording {
+            digest_every: Duration::from_millis(10),
+            typist: None,
+            typed_bytes: 600,
+            deadline: DEADLINE,
+            is_safe: false,
+        }
     }
 }
 
@@ -161,6 +169,9 @@ pub fn record_with(
 ) -> Ran {
     let mut machine = Machine::new(boot, Tracking::On).expect("a machine");
     let world = HostEvents::new(machine.safepoints(), 0, 0);
+    if how.is_safe {
+        machine.safe_mode().force();
+    }
     let disk = disk(&world);
     let terminal = Arc::new(Terminal::default());
     let log = FileLog::new(LogWriter::create(file, boot).expect("a log file"));

@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Seek};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -34,25 +35,35 @@ const REST_FACTOR: u32 = 4;
 const LONGEST_SNAPSHOT: Duration = Duration::from_secs(30);
 /// The shortest time between two looks at what the guest has computed.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
+/// The time between two attempts at an urgent snapshot.
+const URGENT_PAUSE: Duration = Duration::from_secs(2);
 
 /// How long the guest computes before its first snapshot on this host, and before each later one.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::host) struct Schedule {
     first: Duration,
     after: Duration,
+    /// The first one is repeated until it is stored, even if the guest is idle.
+    is_urgent: bool,
 }
 
 impl Schedule {
     /// The host before this one may have been close to its next snapshot. A long `recovery` shows that it was, and each
     /// further restore would take longer still.
     pub fn new(after: Duration, recovery: Duration) -> Self {
-        Schedule { first: (after / 2).saturating_sub(recovery), after }
+        Schedule { first: (after / 2).saturating_sub(recovery), after, is_urgent: false }
+    }
+
+    /// The first snapshot is due at once.
+    pub fn urgent(after: Duration) -> Self {
+        Schedule { first: Duration::ZERO, after, is_urgent: true }
     }
 }
 
 /// The thread that makes the snapshots. It ends when this is dropped.
 pub(in crate::host) struct SnapshotThread {
     _alive: watch::Sender<()>,
+    has_stored: Arc<AtomicBool>,
 }
 
 impl SnapshotThread {
@@ -60,7 +71,16 @@ impl SnapshotThread {
     pub fn start(vm: VmHandle, outgoing: Arc<Outgoing>, log: &MachineLog, schedule: Schedule) -> io::Result<Self> {
         let (alive, mut dropped) = watch::channel(());
         let (access, progress) = (log.access().clone(), log.progress());
-        let mut maker = Maker { vm, outgoing, access, progress, dropped: dropped.clone(), previous: None };
+        let has_stored = Arc::new(AtomicBool::new(false));
+        let mut maker = Maker {
+            vm,
+            outgoing,
+            access,
+            progress,
+            dropped: dropped.clone(),
+            previous: None,
+            has_stored: has_stored.clone(),
+        };
         std::thread::Builder::new().name("snapshots".into()).spawn(move || {
             set_ordinary_priority();
             let work = async {
@@ -75,7 +95,12 @@ impl SnapshotThread {
                 Err(error) => tracing::warn!(%error, "this host makes no snapshots"),
             }
         })?;
-        Ok(SnapshotThread { _alive: alive })
+        Ok(SnapshotThread { _alive: alive, has_stored })
+    }
+
+    /// Whether a write quorum has one of its snapshots.
+    pub fn has_stored(&self) -> bool {
+        self.has_stored.load(SeqCst)
     }
 }
 
@@ -87,6 +112,7 @@ struct Maker {
     dropped: watch::Receiver<()>,
     /// The snapshots so far, and what has changed since the last one.
     previous: Option<(Series, RestingLog)>,
+    has_stored: Arc<AtomicBool>,
 }
 
 /// A snapshot, or an increment, in a file of this host.
@@ -106,7 +132,7 @@ impl Maker {
         Duration::from_nanos(self.vm.events.now_ns().saturating_sub(self.vm.events.idle_ns()))
     }
 
-    async fn run(&mut self, Schedule { first, after }: Schedule) -> Infallible {
+    async fn run(&mut self, Schedule { first, after, is_urgent }: Schedule) -> Infallible {
         let mut due = self.work().saturating_add(first);
         let (mut announced_at, mut problem) = (None::<Instant>, None);
         loop {
@@ -129,6 +155,11 @@ impl Maker {
             if let Some(text) = failed.as_ref().filter(|_| failed != problem && !self.vm.events.ended()) {
                 tracing::warn!("no new snapshot: {text}");
             }
+            if is_urgent && !self.has_stored.load(SeqCst) {
+                problem = failed;
+                sleep(URGENT_PAUSE).await;
+                continue;
+            }
             // Waiting for sick nodes must not put off the next attempt for long.
             let rest = after.max(began.elapsed().min(LONGEST_SNAPSHOT) * REST_FACTOR);
             (problem, due) = (failed, work.saturating_add(rest));
@@ -147,6 +178,7 @@ impl Maker {
         let record = SnapshotRecord { entry, batch, skip_bytes, wall_ns, bytes: 0 };
         let series = series.unwrap_or_default().store(&self.access, record, file.path(), memory_bytes).await?;
         self.previous = Some((series, changes));
+        self.has_stored.store(true, SeqCst);
         Ok(())
     }
 

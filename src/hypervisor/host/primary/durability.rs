@@ -1,6 +1,8 @@
 //! The primary's part in the machine log: outputs, a new backup and the guest's end wait until entries are durable on
 //! storage nodes, and the primary makes the log's snapshots.
 
+use std::time::Duration;
+
 use lockstep_replication::common::Replica;
 use lockstep_replication::input::Input;
 use lockstep_replication::phase::Phase;
@@ -77,12 +79,21 @@ impl Driver<'_> {
         } else {
             log.send_if_due();
         }
+        if self.role.needs_snapshot && self.role.snapshots.as_ref().is_some_and(SnapshotThread::has_stored) {
+            self.role.needs_snapshot = false;
+            self.role.snapshots.take_if(|_| self.host.control.snapshot_after().is_none());
+        }
+        // The nodes cannot make the first snapshot after a divergence.
+        let after = self.host.control.snapshot_after().or(self.role.needs_snapshot.then_some(Duration::MAX));
         if self.role.snapshots.is_none()
-            && let Some(after) = self.host.control.snapshot_after()
+            && let Some(after) = after
             && let Some(vm) = self.host.vm()
             && let Some(log) = self.host.machine_log.as_mut().filter(|log| log.written().is_some())
         {
-            let schedule = Schedule::new(after, log.take_recovery_time());
+            let schedule = match self.role.needs_snapshot {
+                true => Schedule::urgent(after),
+                false => Schedule::new(after, log.take_recovery_time()),
+            };
             let outgoing = self.role.recording.outgoing.clone();
             // After an error, the next call tries again.
             self.role.snapshots = log.written().and_then(|log| SnapshotThread::start(vm, outgoing, log, schedule).ok());

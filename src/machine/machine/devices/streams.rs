@@ -4,7 +4,7 @@
 use bincode::{Decode, Encode};
 use lockstep_abi::streams::{
     ERROR, HAS_EXEC, HEADER_BYTES, HEALTH, INPUT, INPUT_BYTES, INPUT_ENDED, INPUT_READ, INPUT_WRITTEN, OUTPUT,
-    OUTPUT_BYTES, OUTPUT_LENGTH, SIZE,
+    OUTPUT_BYTES, OUTPUT_LENGTH, SIZE, SUSPECT, SUSPECT_BYTES, UNCHECKED,
 };
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 
@@ -56,6 +56,21 @@ impl Streams {
         let shown = self.word(HEALTH, memory);
         let health = [Health::Starting, Health::Healthy, Health::Unhealthy].into_iter().find(|&is| is as u64 == shown);
         KernelState { exec_room: exec.room(memory), health }
+    }
+
+    /// Whether programs run code that cannot be replayed, as far as the guest's kernel knows.
+    pub(in crate::machine) fn has_unchecked_code(&self, memory: &Memory) -> bool {
+        self.are_registered() && self.word(UNCHECKED, memory) != 0
+    }
+
+    /// The text at [`SUSPECT`], with `?` for all but printable ASCII.
+    pub(in crate::machine) fn suspect(&self, memory: &Memory) -> Option<String> {
+        let mut bytes = [0; SUSPECT_BYTES];
+        if self.are_registered() {
+            memory.read_slice(&mut bytes, GuestAddress(self.address + SUSPECT)).expect(CHECKED);
+        }
+        let text = bytes.iter().take_while(|&&byte| byte != 0);
+        (bytes[0] != 0).then(|| text.map(|&byte| if matches!(byte, b' '..=b'~') { byte.into() } else { '?' }).collect())
     }
 
     fn word(&self, offset: u64, memory: &Memory) -> u64 {

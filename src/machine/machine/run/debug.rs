@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use lockstep_abi::safepoint;
-use lockstep_abi::thread::KERNEL;
+use lockstep_abi::thread::KERNEL_IMAGE;
 
 use super::{Access, Machine, MachineError, failed};
 use crate::machine::blank::Blank;
@@ -230,7 +230,7 @@ impl Machine {
     /// The general registers of the running program, in the order of
     /// [`REGISTER_NAMES`](crate::machine::digest::REGISTER_NAMES).
     pub fn program_registers(&mut self) -> Result<[u64; 18], Halt> {
-        match (KERNEL.contains(&self.instruction_pointer()?), self.running_shown()) {
+        match (KERNEL_IMAGE.contains(&self.instruction_pointer()?), self.running_shown()) {
             (true, Some(thread)) => Ok(thread.registers()),
             _ => self.vcpu.registers().map_err(failed("read the registers")),
         }

@@ -1,16 +1,28 @@
-//! Stops a guest that reaches no execution point by itself, and takes that state in a replay: see
+//! Logs the state of a guest that reaches no execution point by itself, or runs in
+//! [safe mode](crate::machine::safe_mode), and takes that state in a replay: see
 //! [`preemption`](crate::machine::preemption).
 
 use super::{Access, Machine, failed};
 use crate::machine::execution_point::ExecutionPoint;
-use crate::machine::interface::{Halt, Outputs};
-use crate::machine::preemption::{InvalidPart, Part, Processor};
+use crate::machine::interface::{Halt, Inputs, Outputs};
+use crate::machine::preemption::{Arrival, InvalidPart, Part, Processor, Stop};
 use crate::machine::revision::Revision;
+use crate::machine::vcpu::RepeatedExit;
+use crate::machine::vcpu_state::VcpuState;
+
+/// What follows in a replay that has taken a state.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Next {
+    /// The events of an execution point.
+    Events,
+    /// The exit that the recorded guest has made there.
+    Exit,
+}
 
 impl Machine {
     /// Makes the place where a signal has interrupted the guest an execution point. Returns false if that is not
-    /// possible here: the guest runs on, and is interrupted again.
-    pub(super) fn preempt(&mut self, interface: &mut impl Outputs) -> Result<bool, Halt> {
+    /// possible here: the guest runs on, and is interrupted again. `is_safe`: it runs in safe mode.
+    pub(super) fn preempt(&mut self, interface: &mut impl Outputs, is_safe: bool) -> Result<bool, Halt> {
         if self.revision < Revision::V5 || !self.devices.preemption.allows(self.vcpu.instruction_pointer()) {
             return Ok(false);
         }
@@ -20,32 +32,82 @@ impl Machine {
         if vcpu.has_event_in_flight() || polls < self.at.polls {
             return Ok(false);
         }
-        self.at.polls = polls;
-        if interface.logs_preemptions() {
-            let pages = self.pages.take_for_preemption().map_err(failed("preempt the guest"))?;
-            let processor = Processor { vcpu, pic: self.devices.pic };
-            let bytes = |number: u32| self.pages.ram().page(number as usize).expect("it was written");
-            let parts = pages.len().div_ceil(Part::MAX_PAGES).max(1);
-            for index in 0..parts {
-                let numbers = pages.iter().skip(index * Part::MAX_PAGES).take(Part::MAX_PAGES);
-                let last = (index + 1 == parts).then_some(&processor);
-                let part = Part::pack(index as u32, numbers.map(|&number| (number, bytes(number))), last);
-                interface.preempted(self.at, part)?;
-            }
+        if is_safe {
+            self.log_arrival(interface, vcpu, polls, Stop::Preempted)?;
+        } else if interface.logs_preemptions() {
+            self.log_state(interface, ExecutionPoint::new(self.at.exits, polls), vcpu, None)?;
         }
-        self.arrive_preempted();
+        self.arrive_preempted(polls);
         Ok(true)
     }
 
-    /// Takes the state in which the recorded guest was preempted after this execution point.
-    pub(super) fn skip_to_preemption(&mut self, parts: &[Part]) -> Result<(), Halt> {
+    /// Whether the guest runs to its next execution point in safe mode.
+    pub(super) fn begin_in_safe_mode<D: Inputs + Outputs>(&mut self, interface: &D) -> Result<bool, Halt> {
+        let is_replayed = self.digest.is_some() && interface.logs_preemptions();
+        let is_possible = is_replayed && interface.is_live() && self.revision >= Revision::V5;
+        // An instruction that has read from a device makes its other accesses in the replay too.
+        let is_safe = self.safe_mode.decide(self.devices.streams, is_possible)
+            && self.complete_access().map_err(failed("complete an access"))?;
+        self.safepoints.set_skipped(is_safe);
+        Ok(is_safe)
+    }
+
+    /// Logs the state at the last exit, which the next run returns again. `None`: that exit is a read.
+    pub(super) fn log_exit(
+        &mut self,
+        interface: &mut impl Outputs,
+        exit: Option<RepeatedExit>,
+        least_count: u64,
+    ) -> Result<(), Halt> {
+        if matches!(exit, Some(RepeatedExit::PortWrite { .. } | RepeatedExit::MmioWrite { .. })) {
+            self.vcpu.finish_instruction().map_err(failed("complete an access"))?;
+        }
+        let vcpu = self.vcpu.state().map_err(failed("log the guest's state"))?;
+        let polls = self.safepoints.count_or(least_count);
+        self.log_arrival(interface, vcpu, polls, exit.clone().map_or(Stop::BeforeRead, Stop::After))?;
+        match exit {
+            Some(exit) => self.vcpu.repeat(exit),
+            None => self.vcpu.repeat_read(),
+        }
+        Ok(())
+    }
+
+    fn log_arrival(&self, interface: &mut impl Outputs, vcpu: VcpuState, polls: u64, stop: Stop) -> Result<(), Halt> {
+        let arrival = Arrival { polls, stop, is_forced: self.safe_mode.is_forced() };
+        self.log_state(interface, self.at, vcpu, Some(&arrival))?;
+        self.safepoints.set_skipped(false);
+        Ok(())
+    }
+
+    /// Logs the state that a replay takes at `at`.
+    fn log_state(
+        &self,
+        interface: &mut impl Outputs,
+        at: ExecutionPoint,
+        vcpu: VcpuState,
+        arrival: Option<&Arrival>,
+    ) -> Result<(), Halt> {
+        let pages = self.pages.take_for_preemption().map_err(failed("log the guest's state"))?;
+        let processor = Processor { vcpu, pic: self.devices.pic };
+        let bytes = |number: u32| self.pages.ram().page(number as usize).expect("it was written");
+        let parts = pages.len().div_ceil(Part::MAX_PAGES).max(1);
+        (0..parts).try_for_each(|index| {
+            let numbers = pages.iter().skip(index * Part::MAX_PAGES).take(Part::MAX_PAGES);
+            let last = (index + 1 == parts).then_some((&processor, arrival));
+            interface.preempted(at, Part::pack(index as u32, numbers.map(|&number| (number, bytes(number))), last))
+        })
+    }
+
+    /// Takes the state in which the recorded guest has stopped after this execution point.
+    pub(super) fn skip_to_preemption(&mut self, parts: &[Part]) -> Result<Next, Halt> {
         if parts.is_empty() {
-            return Ok(());
+            return Ok(Next::Events);
         }
         let invalid = |source: InvalidPart| Halt::Failed { what: "replay the log", source: Box::new(source) };
         self.clear_traps().map_err(failed("remove breakpoints"))?;
         // Completing the last access may write to memory.
         self.complete_access().map_err(failed("skip to a preemption"))?;
+        let mut arrival = None;
         for part in parts {
             let contents = part.unpack().map_err(invalid)?;
             for (number, bytes) in contents.pages().filter(|(number, _)| Some(*number) != self.pages.safepoint_page()) {
@@ -62,19 +124,34 @@ impl Machine {
                 self.devices.pic = pic;
                 self.vcpu.set_state(&vcpu).map_err(failed("skip to a preemption"))?;
             }
+            arrival = contents.arrival;
         }
-        self.vcpu.vm().forget_translations().map_err(failed("skip to a preemption"))?;
+        self.vcpu.forget_translations_later();
         self.pages.expect_preemptions();
         self.debugger_skips();
-        self.arrive_preempted();
-        Ok(())
+        let Some(Arrival { polls, stop, is_forced }) = arrival else {
+            self.arrive_preempted(self.at.polls);
+            return Ok(Next::Events);
+        };
+        self.safe_mode.set_forced(is_forced);
+        self.safepoints.set_count(polls);
+        match stop {
+            Stop::Preempted => {
+                self.arrive_preempted(polls);
+                return Ok(Next::Events);
+            }
+            Stop::BeforeRead => self.vcpu.request_window(false),
+            Stop::After(exit) => self.vcpu.repeat(exit),
+        }
+        (self.halted, self.waiting, self.access) = (false, false, Access::None);
+        Ok(Next::Exit)
     }
 
     /// A preemption counts as an exit, so that it has an execution point of its own.
-    fn arrive_preempted(&mut self) {
+    fn arrive_preempted(&mut self, polls: u64) {
         (self.halted, self.waiting, self.access) = (false, false, Access::None);
         self.devices.preemption.is_preempted = true;
-        self.at = ExecutionPoint::new(self.at.exits + 1, self.at.polls);
+        self.at = ExecutionPoint::new(self.at.exits + 1, polls);
         self.safepoints.set_exits(self.at.exits);
     }
 }

@@ -49,6 +49,7 @@ impl Machine {
         self.vcpu.set_state(&self.power_on_state).map_err(failed("reset the processor"))?;
         self.access = Access::None;
         self.safepoints.forget_page();
+        self.safe_mode.set_forced(false);
         // The host has written it without a record.
         self.pages.mark([self.devices.pv.safepoint_page; 2]);
         let reload = || -> Result<u64, Box<dyn std::error::Error + Send + Sync>> {

@@ -4,7 +4,7 @@
 use std::mem::offset_of;
 
 use lockstep_abi::inquiry::{self, AREA, AUXILIARY, COPIES, FILE_PAGE, MARK, ORIGIN, THREAD_WORDS, THREADS};
-use lockstep_abi::thread::{KERNEL, NUMBER, PAGE_MAP, PROGRAM};
+use lockstep_abi::thread::{KERNEL_IMAGE, NUMBER, PAGE_MAP, PROGRAM};
 
 use super::{Machine, failed};
 use crate::machine::interface::Halt;
@@ -198,7 +198,7 @@ impl Machine {
         let Some(saved) = self.thread_at(thread.address) else { return Ok(None) };
         let mut registers = Registers { general: saved.registers(), xmm: saved.bytes(0), float: None, bases: None };
         if self.running_thread() == thread.task.thread {
-            let is_in_program = !KERNEL.contains(&self.instruction_pointer()?);
+            let is_in_program = !KERNEL_IMAGE.contains(&self.instruction_pointer()?);
             let state = self.vcpu.state().map_err(failed("read the registers"))?;
             if is_in_program {
                 registers.general = state.registers;

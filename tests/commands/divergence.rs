@@ -1,0 +1,48 @@
+//! Tests a cluster whose guest cannot be replayed, although its kernel does not know that.
+
+use serde_json::Value;
+use support::computers::Computers;
+use support::eventually;
+use support::linux::{UNREPLAYABLE, chain_length, compiled_image, is_pvm};
+
+const HOSTS: [&str; 3] = ["a", "b", "c"];
+
+#[test]
+fn it_survives_a_power_failure_after_its_divergence_and_restarts_if_none_was_noticed() {
+    let directory = tempfile::tempdir_in(support::scratch()).unwrap();
+    let image = compiled_image(directory.path(), UNREPLAYABLE);
+    let computers = Computers::cluster(&["a", "b", "c", "you"], 3);
+    let ask = |command: &str| computers.start("you", &format!("lockstep {command} 2>/dev/null")).ends().ok();
+    let vm = |name: &str| {
+        let vms = ask("vms --json")?;
+        vms.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()).find(|vm| vm["name"] == name)
+    };
+    let goes_on = || {
+        let before = eventually("its output", || ask("logs noticed").map(|output| chain_length(&output)));
+        eventually("more output", || (chain_length(&ask("logs noticed")?) > before + 10).then_some(()));
+    };
+    for options in ["noticed", "unnoticed --backups 0 --restart always"] {
+        computers.run("you", &format!("lockstep protect {options} -m 272 --root {image} -- /program later 0"));
+    }
+    let divergences = || Some(ask("events noticed")?.matches(": program[1] runs generated code").count());
+    let generation = eventually("it is protected again", || {
+        let vm = vm("noticed").filter(|_| divergences() == Some(is_pvm().into()))?;
+        vm["generation"]
+            .as_u64()
+            .filter(|&generation| vm["condition"] == "protected" && generation > u64::from(is_pvm()))
+    });
+    goes_on();
+    assert_eq!(vm("noticed").unwrap()["generation"], generation, "no other backup was needed");
+
+    computers.crash_together(&HOSTS);
+    for booting in HOSTS.map(|host| computers.start(host, "true")) {
+        booting.ends().unwrap();
+    }
+    for (name, restarts) in [("noticed", 0), ("unnoticed", u64::from(is_pvm()))] {
+        let runs = |vm: &Value| vm["generation"].as_u64() > Some(generation.min(1)) && vm["runs_on"].is_string();
+        let vm =
+            eventually("it runs again", || vm(name).filter(runs).filter(|vm| vm["placement"]["restore"].is_null()));
+        assert_eq!(vm["placement"]["restarts"].as_u64().unwrap_or(0), restarts, "{vm}");
+    }
+    goes_on();
+}
