@@ -1,12 +1,12 @@
 //! Tests the processor that Linux programs get, and that a guest takes its ticks wherever it is.
 
 use std::path::Path;
-use std::process::Command;
 
 use lockstep::guest::write_stress_image;
 use lockstep::log::entry::Body;
 use lockstep::machine::cpu::Cpu;
 use lockstep::machine::{cpuid, vcpu};
+use support::linux::{UNREPLAYABLE, compiled_image, is_pvm};
 use support::recording::machine::{read_log, write_log};
 use support::recording::process::{lockstep, path, start, text};
 
@@ -30,19 +30,7 @@ fn recorded_and_replayed(log: &Path, arguments: &[&str]) -> String {
 
 /// Compiles a static C program, and returns the options that run it.
 fn compiled(directory: &Path, code: &str) -> [String; 4] {
-    let [root, source, image] = ["root", "program.c", "image"].map(|name| directory.join(name));
-    std::fs::create_dir(&root).unwrap();
-    std::fs::write(&source, code).unwrap();
-    assert!(
-        Command::new("gcc")
-            .args(["-O", "-static", "-o"])
-            .args([&root.join("program"), &source])
-            .status()
-            .unwrap()
-            .success()
-    );
-    assert!(lockstep(&["image", "make", path(&image), path(&root)]).status.success());
-    ["--root", path(&image), "--", "/program"].map(str::to_owned)
+    ["--root", &compiled_image(directory, code), "--", "/program"].map(str::to_owned)
 }
 
 /// Without hardware virtualisation, its generated code uses AVX at every level.
@@ -52,7 +40,7 @@ fn registers_survive_preemptions_and_signals_at_every_level() {
     let (image, log) = (directory.path().join("image"), directory.path().join("log"));
     write_stress_image(&image).unwrap();
     // Only hardware virtualisation can trap `rdtsc` in generated code.
-    let clock = if Path::new("/sys/module/kvm_pvm").exists() { &[][..] } else { &["rdtsc"] };
+    let clock = if is_pvm() { &[][..] } else { &["rdtsc"] };
     for cpu in [Cpu::BASELINE, offered()].map(|cpu| cpu.to_string()) {
         let arguments = ["--cpu", &cpu, "--root", path(&image), "--", "/stress", "2"];
         let said = recorded_and_replayed(&log, &[&arguments, clock].concat());
@@ -75,6 +63,42 @@ fn code_without_an_unwind_table_replays_and_its_data_stays() {
     let (program, log) = (compiled(directory.path(), UNLISTED), directory.path().join("log"));
     let said = recorded_and_replayed(&log, &program.each_ref().map(String::as_str));
     assert!(said.starts_with("310f "), "{said}");
+}
+
+#[test]
+fn generated_code_that_reads_the_clock_is_named_and_replays() {
+    let directory = tempfile::tempdir().unwrap();
+    let (program, log) = (compiled(directory.path(), UNREPLAYABLE), directory.path().join("log"));
+    let record = |how| {
+        let options = ["record", "--overwrite", "--memory", "272", "--digest-interval", "20", "--log", path(&log)];
+        let said = text(&lockstep(&[&options[..], &program.each_ref().map(String::as_str), &[how, "5"]].concat()));
+        assert!(text(&lockstep(&["replay", path(&log)])).contains("stdout: equivalent"), "{how}: {said}");
+        said.contains("program[1] has `rdtsc` in generated code")
+    };
+    assert_eq!(record("at-once"), is_pvm());
+    assert!(!record("never"), "the same bytes in a constant cost nothing");
+}
+
+const ENVIRONMENT: &str = r#"
+#include <stdio.h>
+static unsigned char env[28], all[512] __attribute__((aligned(16)));
+__attribute__((noinline)) void save(void *env, void *all) {
+    __asm__ volatile("fld1; fsqrt; fnstenv (%0); fldenv (%0); nop; fxsave64 (%1); nop; nop; fstp %%st" :: "r"(env), "r"(all) : "memory");
+}
+int main(void) {
+    int pointers = 0;
+    save(env, all);
+    for (int at = 12; at < 26; at++) pointers |= env[at];
+    for (int at = 6; at < 24; at++) pointers |= all[at];
+    printf("%x %x %d", *(unsigned short *)env, *(unsigned short *)all, pointers);
+}"#;
+
+/// AMD's processors lose them whenever the host switches threads.
+#[test]
+fn the_x87_pointers_are_stored_as_zeros() {
+    let directory = tempfile::tempdir().unwrap();
+    let (program, log) = (compiled(directory.path(), ENVIRONMENT), directory.path().join("log"));
+    assert_eq!(recorded_and_replayed(&log, &program.each_ref().map(String::as_str)), "37f 37f 0");
 }
 
 const FEATURES: &str = r#"

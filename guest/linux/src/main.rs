@@ -245,6 +245,7 @@ fn mount() -> Answer<Rc<Dentry>> {
     }
     root.child(b"proc")?.mount(procfs::proc());
     make(&root, b"sys", directory, 0)?.mount(procfs::sys());
+    root.child(b"sys")?.child(b"fs")?.child(b"cgroup")?.mount(procfs::cgroup());
     let devices = root.child(b"dev")?;
     devices.mount(fs::memory::new(fs::system::DEVICES, None, 0o755));
     let devices = root.child(b"dev")?;

@@ -6,7 +6,7 @@ use lockstep_runtime::safepoint;
 use crate::arch::entry::{self, Registers};
 use crate::errno::{EACCES, ENOMEM, ENXIO};
 use crate::exec::emulate::{self, emulate};
-use crate::exec::{text, vdso};
+use crate::exec::{generated, text, vdso};
 use crate::memory::fault::{self, Intent};
 use crate::memory::page_map::is_program;
 use crate::memory::{self, Code};
@@ -71,6 +71,9 @@ fn page_fault(registers: &mut Registers, address: u64, error: u64) {
     let (signal, code) = match fault::resolve(&memory::current(), address, intent) {
         Ok(stale) => {
             stale.flush(true);
+            if intent == Intent::Execute {
+                generated::check(registers.rip, address);
+            }
             return pressure::relieve();
         }
         // The program tries again, unless it is the one that is killed.

@@ -69,3 +69,5 @@ void sockets(void);
 void network(void);
 void times(void);
 void terminals(void);
+void filters(void);
+void corners(void);

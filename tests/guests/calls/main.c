@@ -32,5 +32,7 @@ int main(int count, char **arguments) {
     part("network", network);
     part("times", times);
     part("terminals", terminals);
+    part("filters", filters);
+    part("corners", corners);
     return 0;
 }

@@ -7,7 +7,7 @@ use core::cell::{Cell, RefCell};
 use linux_raw_sys::general::{
     DN_ACCESS, DN_ATTRIB, DN_CREATE, DN_DELETE, DN_MODIFY, DN_MULTISHOT, DN_RENAME, F_OWNER_PGRP, F_OWNER_PID,
     F_OWNER_TID, FASYNC, IN_ACCESS, IN_ATTRIB, IN_CREATE, IN_DELETE, IN_MODIFY, IN_MOVED_FROM, IN_MOVED_TO, POLL_IN,
-    POLL_MSG, POLL_OUT, POLLHUP, POLLIN, POLLMSG, POLLOUT, POLLRDNORM, POLLWRBAND, POLLWRNORM, SIGIO,
+    POLL_MSG, POLL_OUT, POLLHUP, POLLIN, POLLMSG, POLLOUT, POLLPRI, POLLRDNORM, POLLWRBAND, POLLWRNORM, SIGIO, SIGURG,
 };
 
 use super::inotify::Inotify;
@@ -39,8 +39,7 @@ impl Owner {
         })
     }
 
-    /// Names who gets the signals.
-    pub fn set(&self, [kind, id]: [u32; 2]) -> Answer {
+    fn set(&self, [kind, id]: [u32; 2]) -> Answer {
         let exists = match kind {
             F_OWNER_TID | F_OWNER_PID => process::find(id).is_ok() || process::find_thread(id).is_ok(),
             F_OWNER_PGRP => process::all().iter().any(|process| process.group.get() == id || process.id == id),
@@ -73,6 +72,10 @@ impl Owner {
             0 => Sent::by_kernel(SIGIO),
             signal => Sent { code: reason as i32, words: [band.into(), descriptor, 0, 0], ..Sent::by_kernel(signal) },
         };
+        self.deliver(sent);
+    }
+
+    fn deliver(&self, sent: Sent) {
         let sender = self.sender.borrow().clone();
         let may = |process: &Rc<Process>| {
             let who = process.credentials.borrow();
@@ -94,6 +97,31 @@ impl Owner {
             }
         }
     }
+}
+
+/// Watches a socket that has an owner, who gets `SIGURG` for each urgent byte.
+struct Urgency {
+    open: Weak<Open>,
+    was_urgent: Cell<bool>,
+}
+
+impl Watcher for Urgency {
+    fn notify(self: Rc<Self>) {
+        let Some(open) = self.open.upgrade() else { return };
+        let is_urgent = open.file.ready() & POLLPRI != 0;
+        if !self.was_urgent.replace(is_urgent) && is_urgent {
+            Owner::of(&open).deliver(Sent::by_kernel(SIGURG));
+        }
+    }
+}
+
+/// Names who gets the signals of an open file.
+pub fn set_owner(open: &Rc<Open>, target: [u32; 2]) -> Answer {
+    let is_socket = open.attributes().mode & TYPE == mode::SOCKET;
+    if let Some(queue) = open.file.queue().filter(|_| is_socket && open.attached::<Urgency>().is_none()) {
+        queue.add_watch(&open.attach(Rc::new(Urgency { open: Rc::downgrade(open), was_urgent: Cell::new(false) })));
+    }
+    Owner::of(open).set(target)
 }
 
 /// Watches a file that has `O_ASYNC`.

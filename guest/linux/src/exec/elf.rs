@@ -11,7 +11,7 @@ use crate::fs::Dentry;
 use crate::memory::frames::PAGE;
 use crate::memory::page_map::HIGHEST;
 use crate::memory::pages::Pages;
-use crate::memory::{Area, Backing, Code, MappedFile, Memory, Protection, user};
+use crate::memory::{Area, Backing, Code, MappedFile, Memory, Protection, Traits, user};
 
 /// `Elf64_Phdr`
 #[repr(C)]
@@ -189,7 +189,8 @@ impl Elf {
                 };
                 let backing = Backing::Pages(pages.clone(), s.offset / PAGE);
                 let (name, file) = (self.name.clone(), Some(self.file.clone()));
-                let area = Area { backing, code, name, file, ..memory.anonymous(protection) };
+                let traits = Traits { not_rewritten: self.text.is_none(), ..Traits::default() };
+                let area = Area { backing, code, name, file, traits, ..memory.anonymous(protection) };
                 memory.map(Some((at, true)), file_end - at, area)?;
             }
             let file_pages_end = if s.file_bytes > 0 { file_end.next_multiple_of(PAGE) } else { at };

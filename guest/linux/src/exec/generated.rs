@@ -1,13 +1,23 @@
 //! Code that programs generate at run time, such as Java or JavaScript. The rewriter has not seen it, so it may contain
-//! instructions whose results depend on the host. Programs execute these only when they start.
+//! instructions whose results depend on the host. JIT compilers execute these only when they start, and only `cpuid`.
+//!
+//! On PVM, the others cannot be trapped. So each page is checked when it is first executed, and a find turns on the
+//! machine's safe mode. What a program writes to the page later is not checked: JIT compilers would pay for that.
 
+use alloc::format;
 use alloc::rc::Rc;
+use alloc::string::String;
 
-use lockstep_runtime::pv;
+use lockstep_rewriter::unrewritten;
 use lockstep_runtime::single::Single;
+use lockstep_runtime::{pv, report};
 
 use crate::clock;
+use crate::memory::frames::PAGE;
+use crate::memory::{self, user};
+use crate::process::thread;
 use crate::sched::{self, Timer};
+use crate::tty::line;
 
 /// For this long after a program has got memory for code, its code counts as new.
 const NEW_NS: u64 = 2_000_000_000;
@@ -36,4 +46,72 @@ fn wait() {
         *UNTIL_NS.borrow_mut() = None;
         pv::write(lockstep_abi::pv::NEW_CODE, 0);
     }
+}
+
+/// How much is known against the program that the host was shown.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Evidence {
+    None,
+    /// It runs code that the rewriter has not seen.
+    Unseen,
+    /// That code cannot be replayed.
+    Found,
+}
+
+static EVIDENCE: Single<Evidence> = Single::new(Evidence::None);
+
+/// Shows the host the running program as the cause of a divergence, unless another one is more suspect.
+fn blame(evidence: Evidence, why: &str) -> String {
+    let process = &thread::current().process;
+    let text = format!("{}[{}] {why}", user::text(&process.program.borrow().name), process.id);
+    let known = &mut *EVIDENCE.borrow_mut();
+    if evidence >= *known {
+        *known = evidence;
+        line::show_suspect(&text);
+    }
+    text
+}
+
+/// The running process is the first one, and has loaded a program.
+pub fn main_program_starts() {
+    blame(Evidence::None, "is the main program, and no cause is known");
+}
+
+/// Keeps the safe mode on while an address space has it.
+struct Unchecked;
+
+impl Drop for Unchecked {
+    fn drop(&mut self) {
+        line::count_unchecked(-1);
+        *EVIDENCE.borrow_mut() = Evidence::Unseen;
+    }
+}
+
+/// The running program has got a fault at `address` for its instruction at `rip`, and the page is mapped now.
+pub fn check(rip: u64, address: u64) {
+    let memory = memory::current();
+    let area = memory.borrow().area_at(address).map(|(_, area)| area.clone());
+    let Some(area) = area.filter(|area| area.is_checked_at_fetch()) else { return };
+    let page = address & !(PAGE - 1);
+    let start = rip.min(page);
+    // Reading may wait for the disk, and other threads may change the area meanwhile. Then the fault comes again.
+    let Ok(code) = user::input(start, (page + PAGE - start) as usize) else { return };
+    if !memory.borrow().area_at(address).is_some_and(|(_, area)| area.protection.execute) {
+        return;
+    }
+    let (found, what) = match area.traits.not_rewritten {
+        true => (unrewritten::may_have(code), format!("{}, which is not rewritten", user::text(&area.name))),
+        false => (unrewritten::reaches(code, (rip - start) as usize), "generated code".into()),
+    };
+    match found.filter(|_| memory.borrow().unchecked.is_none()) {
+        Some(instruction) => {
+            memory.borrow_mut().unchecked = Some(Rc::new(Unchecked));
+            line::count_unchecked(1);
+            let text = blame(Evidence::Found, &format!("has `{instruction}` in {what}"));
+            // This is an exit, so the safe mode begins before the code runs.
+            report!("linux: {text}. That cannot be replayed here, so a log has the guest's state until it ends");
+        }
+        None => drop(blame(Evidence::Unseen, &format!("runs {what}"))),
+    }
+    memory.borrow().allow_execution(address);
 }

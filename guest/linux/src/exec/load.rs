@@ -129,6 +129,9 @@ pub fn execute(
         environment: environment.into(),
         auxiliary,
     });
+    if process.id == crate::process::FIRST {
+        super::generated::main_program_starts();
+    }
     thread::current().show_start_of_program();
     Ok(Registers::start(crate::memory::page_map::program_address(start), stack))
 }

@@ -48,9 +48,10 @@ pub mod system {
     pub const SYS: u64 = 250;
     /// The files of `memfd_create`.
     pub const NAMELESS: u64 = 251;
+    pub const CGROUP: u64 = 252;
 
     /// The names of their types.
-    pub const KINDS: [&str; 4] = ["sysfs", "tmpfs", "proc", "ext4"];
+    pub const KINDS: [&str; 5] = ["sysfs", "tmpfs", "proc", "cgroup2", "ext4"];
 }
 
 /// A file's attributes, as for `stat`.
@@ -74,7 +75,8 @@ pub struct Attributes {
     pub size: u64,
     /// Allocated space, in units of 512 bytes.
     pub blocks: u64,
-    /// Times of the last access, modification and attribute change, in nanoseconds since 1970 UTC.
+    /// Times of the last access, modification and attribute change, in nanoseconds since 1970 UTC. Earlier ones are
+    /// in two's complement.
     pub times_ns: [u64; 3],
 }
 

@@ -265,7 +265,7 @@ impl Volume {
             device: device_number(a.device),
             size: a.size,
             blocks: a.sectors,
-            times_ns: [a.accessed, a.modified, a.changed].map(|time| time.max(0) as u64),
+            times_ns: [a.accessed, a.modified, a.changed].map(|time| time as u64),
         })
     }
 

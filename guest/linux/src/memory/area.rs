@@ -74,6 +74,8 @@ pub struct Traits {
     pub not_inherited: bool,
     /// A child process gets zeros (`MADV_WIPEONFORK`).
     pub wiped_in_child: bool,
+    /// It is a part of a program or library that could not be rewritten.
+    pub not_rewritten: bool,
 }
 
 /// A range of addresses with the same properties. The map of areas has its start as key.

@@ -6,7 +6,7 @@ use core::ops::Range;
 
 use lockstep_runtime::safepoint;
 
-use super::{Area, Backing, Memory, Protection, STACK_GUARD, limits};
+use super::{Area, Backing, Code, Memory, Protection, STACK_GUARD, limits};
 use crate::arch::cpu;
 use crate::errno::{ABSENT, Answer, EACCES, EFAULT, ENOMEM, ENXIO};
 use crate::memory::frames::{self, Frame, PAGE};
@@ -89,7 +89,13 @@ impl Area {
             (false, true) => Access::Read,
             (false, false) => Access::None,
         };
-        Mapping { frame, access, execute }
+        Mapping { frame, access, execute: execute && !self.is_checked_at_fetch() }
+    }
+
+    /// Whether its pages are executable only after [`Memory::allow_execution`]. Other hosts than PVM trap what would
+    /// not replay.
+    pub fn is_checked_at_fetch(&self) -> bool {
+        self.code == Code::Program && !cpu::get().is_hardware()
     }
 }
 
@@ -121,6 +127,12 @@ impl Memory {
             (None, Backing::Zero) => self.fault_in_anonymous(start, area, page, write),
             (None, Backing::Pages(pages, first)) => self.fault_in_file(start, area, page, (pages, *first), write),
         }
+    }
+
+    /// Lets the program execute the page at `address`, for which it has just got a fault.
+    pub fn allow_execution(&self, address: u64) {
+        let page = address & !(PAGE - 1);
+        self.map.change(page..page + PAGE, |_, old| Some(Mapping { execute: true, ..old }));
     }
 
     /// Maps the start of each file in a new address space, which saves its program a fault for each.
@@ -166,7 +178,10 @@ impl Memory {
             }
         }
         // When the other process of a `fork` has ended, the neighbours have only one user again, too.
-        self.map.change(around(page, AROUND, &(start..area.end)), |at, old| Some(area.mapping(at - start, old.frame)));
+        self.map.change(around(page, AROUND, &(start..area.end)), |at, old| {
+            let new = area.mapping(at - start, old.frame);
+            Some(Mapping { execute: new.execute || old.execute, ..new })
+        });
         Ok(Stale::Rights)
     }
 

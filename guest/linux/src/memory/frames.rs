@@ -80,6 +80,7 @@ pub(super) fn init(reclaim: fn()) {
     let high = ram().find(|&(start, _)| start >= root_image::BASE);
     let sizes = [low_end, kernel_end - low_end, high.map_or(0, |(start, end)| end - start)];
     let kernel_start = (tables + sizes.map(Zone::table_bytes).iter().sum::<u64>()).next_multiple_of(BLOCK_BYTES);
+    assert!(kernel_start <= lockstep_abi::thread::KERNEL_IMAGE.end, "every address space has the tables of the zones");
     // SAFETY: the RAM between the boot heap and the kernel's zone was never used.
     let mut zone = |start, end| unsafe { Zone::new(start, block_down(end), &mut tables) };
     let pool = &mut *POOL.borrow_mut();
@@ -213,12 +214,12 @@ pub(super) fn take_for_heap(count: u64, alignment: u64) -> Option<u64> {
         };
         let is_ample = low.empty + kernel.empty >= *reserve + blocks;
         let in_either = |in_empty| {
-            find(kernel, in_empty).map(|first| (first, 0)).or_else(|| Some((find(low, in_empty)?, DIRECT_MAP)))
+            find(kernel, in_empty).map(|first| (first, false)).or_else(|| Some((find(low, in_empty)?, true)))
         };
-        let (first, base) = in_either(is_ample).or_else(|| in_either(blocks == 1))?;
-        let zone = if base == 0 { kernel } else { low };
+        let (first, is_low) = in_either(is_ample).or_else(|| in_either(blocks == 1))?;
+        let zone = if is_low { low } else { kernel };
         zone.take(first, count);
-        Some(base + zone.start + first * PAGE)
+        Some(DIRECT_MAP + zone.start + first * PAGE)
     })
 }
 

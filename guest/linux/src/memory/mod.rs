@@ -14,6 +14,7 @@ mod zone;
 use alloc::collections::BTreeMap;
 use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
+use core::any::Any;
 use core::cell::RefCell;
 use core::ops::Range;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -73,6 +74,8 @@ pub struct Memory {
     anonymous: Rc<[u8]>,
     /// `mlockall(MCL_FUTURE)`: new areas are locked. The value says whether their pages are mapped at once.
     pub locks_new: Option<bool>,
+    /// It has code that cannot be replayed. This lasts as long as it, or a copy of it.
+    pub unchecked: Option<Rc<dyn Any>>,
 }
 
 /// The current address space.
@@ -160,6 +163,7 @@ impl Memory {
             searched: (top, 0),
             anonymous: Rc::from(*b""),
             locks_new: None,
+            unchecked: None,
         })
     }
 
@@ -541,7 +545,7 @@ impl Memory {
         };
         let mut copies_left = 4 * fault::SMALL_DATA;
         let mut new = Memory::new(self.top)?;
-        (new.brk, new.anonymous) = (self.brk.clone(), self.anonymous.clone());
+        (new.brk, new.anonymous, new.unchecked) = (self.brk.clone(), self.anonymous.clone(), self.unchecked.clone());
         let (mut result, mut changed) = (Ok(()), false);
         for (start, area) in self.areas().filter(|(_, area)| !area.traits.not_inherited) {
             if is_short() {

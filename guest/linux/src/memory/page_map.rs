@@ -1,12 +1,12 @@
-//! Page tables of one address space. The kernel's part is the same in all address spaces: its image and heap, the
-//! devices, and the direct map. The rest belongs to the program.
+//! Page tables of one address space. The kernel's part is the same in all address spaces: its image, the
+//! devices, and the direct map with its heap. The rest belongs to the program.
 
 use core::cell::Cell;
 use core::mem::ManuallyDrop;
 use core::ops::Range;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use lockstep_abi::thread::KERNEL;
+use lockstep_abi::thread::KERNEL_IMAGE;
 use lockstep_runtime::safepoint;
 
 use crate::arch::entry;
@@ -31,9 +31,15 @@ const PAGE_SHIFT: u32 = 12;
 pub const LOWEST: u64 = 64 << 10;
 /// The first address that programs cannot use.
 pub const HIGHEST: u64 = 0x7fff_ffff_f000;
+/// One entry of the level 3 table, which has the devices.
+const DEVICES: Range<u64> = 3 << 30..4 << 30;
 /// The ranges of addresses for programs, from the top down.
-pub const PROGRAM: [Range<u64>; 3] =
-    [DIRECT_MAP + DIRECT_MAP_BYTES..HIGHEST, KERNEL.end..DIRECT_MAP, LOWEST..KERNEL.start];
+pub const PROGRAM: [Range<u64>; 4] = [
+    DIRECT_MAP + DIRECT_MAP_BYTES..HIGHEST,
+    DEVICES.end..DIRECT_MAP,
+    KERNEL_IMAGE.end..DEVICES.start,
+    LOWEST..KERNEL_IMAGE.start,
+];
 
 /// Whether this whole range is in the program's part of the address space.
 pub fn is_program(start: u64, bytes: u64) -> bool {
@@ -128,10 +134,10 @@ pub fn flush() {
     entry::enter_page_map(CURRENT.load(Relaxed));
 }
 
-/// Makes the direct map, with pages of 2 MiB. Its tables come from the kernel's zone, which needs no direct map.
+/// Makes the direct map, with pages of 2 MiB. Its tables lie near the image, where the boot's map reaches them.
 pub(super) fn init() {
     let table = || {
-        let table = frames::take_for_heap(1, 1).expect("there is RAM for the direct map") as *mut u64;
+        let table = (frames::take_for_heap(1, 1).expect("there is RAM for the direct map") - DIRECT_MAP) as *mut u64;
         // SAFETY: a frame that nothing else uses.
         unsafe { table.write_bytes(0, 512) };
         table
@@ -175,12 +181,10 @@ impl PageMap {
         let level2 = map.table_in(slot(level3, 0))?;
         let kernel_level3 = read(slot(kernel, 0));
         let kernel_level2 = read(slot(kernel_level3, 0));
-        for index in KERNEL.start >> 21..512 {
+        for index in KERNEL_IMAGE.start >> 21..KERNEL_IMAGE.end >> 21 {
             write(slot(level2, index), read(slot(kernel_level2, index)));
         }
-        for index in 1..KERNEL.end >> 30 {
-            write(slot(level3, index), read(slot(kernel_level3, index)));
-        }
+        write(slot(level3, DEVICES.start >> 30), read(slot(kernel_level3, DEVICES.start >> 30)));
         Ok(map)
     }
 
@@ -324,7 +328,7 @@ fn release(table: Frame, shift: u32, base: u64) {
     safepoint();
     for index in 0..512 {
         let (entry, start) = (read(slot(table.0, index)), base + (index << shift));
-        if entry == 0 || KERNEL.contains(&start) || start == DIRECT_MAP {
+        if entry == 0 || KERNEL_IMAGE.contains(&start) || DEVICES.contains(&start) || start == DIRECT_MAP {
             continue;
         }
         let frame = Frame(entry & ADDRESS);

@@ -6,7 +6,7 @@ use core::any::Any;
 use core::cell::{Cell, RefCell};
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use linux_raw_sys::general::{POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP, POLLRDNORM, POLLWRNORM};
+use linux_raw_sys::general::{POLLERR, POLLHUP, POLLIN, POLLOUT, POLLPRI, POLLRDHUP, POLLRDNORM, POLLWRNORM};
 use linux_raw_sys::ioctl::{FIONREAD, SIOCATMARK, TIOCOUTQ};
 use linux_raw_sys::net::SOCK_STREAM;
 use lockstep_inet::{Endpoint, Options, Readiness};
@@ -162,6 +162,14 @@ pub trait Protocol: Any {
     /// The bytes that the next read could get, and those that the peer has not got yet.
     fn queued(&self) -> Answer<[usize; 2]>;
 
+    /// Whether an urgent byte can be taken.
+    fn has_urgent(&self) -> bool {
+        false
+    }
+    /// Whether the urgent byte is the next one in the stream.
+    fn is_at_mark(&self) -> bool {
+        false
+    }
     fn listen(&self, _backlog: usize) -> Answer<()> {
         Err(EOPNOTSUPP)
     }
@@ -218,6 +226,7 @@ impl File for Socket {
             (read_closed, POLLRDHUP),
             (closed, POLLHUP),
             (failed, POLLERR),
+            (self.0.has_urgent(), POLLPRI),
         ];
         bits.iter().filter(|(set, _)| *set).map(|(_, bits)| bits).sum()
     }
@@ -246,8 +255,7 @@ impl File for Socket {
         let number = match request {
             FIONREAD => self.0.queued()?[0],
             TIOCOUTQ => self.0.queued()?[1],
-            // Urgent data stay in the stream (RFC 6093), so there is no mark.
-            SIOCATMARK if self.0.base().is_stream() => 0,
+            SIOCATMARK if self.0.base().is_stream() => self.0.is_at_mark().into(),
             SIOCATMARK => return Err(ENOTTY),
             _ => return interfaces::control(request, argument),
         };

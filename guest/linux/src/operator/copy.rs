@@ -84,7 +84,7 @@ fn send(file: &Rc<Dentry>, name: &[u8], to: &Open, buffer: &mut [u8]) -> Answer<
         name_bytes: name.len() as u8,
         target_bytes: target.len() as u16,
         is_implied: false,
-        modified_ns: found.times_ns[1],
+        modified_ns: (found.times_ns[1] as i64).max(0) as u64,
     };
     let contents =
         (file.kind() == mode::REGULAR).then(|| open_dentry(file.clone(), O_RDONLY | O_NONBLOCK)).transpose()?;

@@ -10,6 +10,7 @@ use linux_raw_sys::general::{
 
 use crate::errno::{Answer, EPERM};
 use crate::fs::Attributes;
+use crate::process::filter::Confinement;
 use crate::process::thread;
 
 /// All capabilities.
@@ -126,6 +127,8 @@ pub struct Credentials {
     pub secure_bits: u32,
     /// Whether no program can give it more rights (`PR_SET_NO_NEW_PRIVS`).
     pub no_new_privileges: bool,
+    /// Its filters of system calls.
+    pub confinement: Confinement,
 }
 
 /// Sets of capabilities, one bit for each.

@@ -3,6 +3,7 @@
 pub mod credentials;
 pub mod descriptors;
 pub mod family;
+pub mod filter;
 pub mod futex;
 pub mod ids;
 pub mod incident;
@@ -104,6 +105,8 @@ pub struct Process {
     pub usage: Usage,
     /// Resource limits.
     pub limits: Limits,
+    /// The scheduling of its first thread, once that has ended.
+    pub last_scheduling: Cell<scheduling::Scheduling>,
     /// When it started.
     pub started_ns: u64,
 }
@@ -221,6 +224,7 @@ impl Process {
             timers: Timers::default(),
             usage: Usage::default(),
             limits: Limits::default(),
+            last_scheduling: Cell::default(),
             started_ns: 0,
         }
     }

@@ -316,6 +316,9 @@ impl Thread {
         }
         process.threads.borrow_mut().retain(|other| !Rc::ptr_eq(other, &thread));
         ids::THREADS.borrow_mut().remove(&thread.id);
+        if thread.id == process.id {
+            process.last_scheduling.set(thread.scheduling.get());
+        }
         thread.ended.wake();
         if process.threads.borrow().is_empty() {
             process.finish();

@@ -19,7 +19,10 @@ pub const RELEASE: &str = "5.16.0-lockstep";
 /// The unit of times in `/proc`: a hundredth of a second.
 pub const TICK_NS: u64 = 10_000_000;
 
+const CGROUPS: &str = "#subsys_name\thierarchy\tnum_cgroups\tenabled\ncpuset\t0\t1\t1\ncpu\t0\t1\t1\ncpuacct\t0\t1\t1\nmemory\t0\t1\t1\npids\t0\t1\t1\n";
+
 pub const FILES: Table = &[
+    ("cgroups", Fixed(CGROUPS)),
     // The command line has the first program's environment, which other users must not see.
     ("cmdline", Fixed("\n")),
     ("cpuinfo", Text(|| cpu::get().describe())),

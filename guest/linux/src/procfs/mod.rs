@@ -1,6 +1,7 @@
 //! `/proc` and `/sys`: files about processes and the kernel, generated when they are read. To add one, add a line to
 //! the table of its subject.
 
+mod cgroup;
 mod ipc;
 mod kernel;
 mod memory;
@@ -86,4 +87,9 @@ pub fn proc() -> Rc<dyn Node> {
 /// The root directory of `/sys`.
 pub fn sys() -> Rc<dyn Node> {
     ProcNode::top(system::SYS, &[sysfs::FILES], None)
+}
+
+/// The root directory of `/sys/fs/cgroup`.
+pub fn cgroup() -> Rc<dyn Node> {
+    ProcNode::top(system::CGROUP, &[cgroup::FILES], None)
 }

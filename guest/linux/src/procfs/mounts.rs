@@ -26,8 +26,9 @@ pub fn list(info: bool) -> String {
         (system::DEVICES, "/dev", "tmpfs"),
         (system::PROC, "/proc", "proc"),
         (system::SYS, "/sys", "sysfs"),
+        (system::CGROUP, "/sys/fs/cgroup", "cgroup2"),
     ];
-    let fixed = fixed.map(|(number, place, kind)| line(number, place, kind, false));
+    let fixed = fixed.map(|(number, place, kind)| line(number, place, kind, number == system::CGROUP));
     let volumes = volume::mounts().into_iter().map(|(number, place, read_only)| {
         // Spaces separate the fields, so they are escaped in paths.
         line(number, &user::text(&place).replace(' ', "\\040"), "ext4", read_only)

@@ -9,7 +9,7 @@ use core::any::Any;
 use core::cell::RefCell;
 use core::sync::atomic::Ordering::Relaxed;
 
-use linux_raw_sys::general::{O_ACCMODE, O_CLOEXEC, O_RDONLY, PROC_SUPER_MAGIC, SYSFS_MAGIC};
+use linux_raw_sys::general::{CGROUP2_SUPER_MAGIC, O_ACCMODE, O_CLOEXEC, O_RDONLY, PROC_SUPER_MAGIC, SYSFS_MAGIC};
 
 use super::{Content, OF_PROCESS, Subject, Table};
 use crate::clock;
@@ -239,7 +239,11 @@ impl Node for ProcNode {
     }
 
     fn space(&self) -> Answer<Option<Space>> {
-        let magic = if self.system == system::PROC { PROC_SUPER_MAGIC } else { SYSFS_MAGIC };
+        let magic = match self.system {
+            system::PROC => PROC_SUPER_MAGIC,
+            system::CGROUP => CGROUP2_SUPER_MAGIC,
+            _ => SYSFS_MAGIC,
+        };
         Ok(Some(Space { magic: magic.into(), block_bytes: PAGE, blocks: [0; 3], files: [0; 2] }))
     }
 

@@ -23,7 +23,7 @@ use crate::tty::terminal::{self, Terminal};
 
 pub const FILES: Table = &[
     ("auxv", SecretOf(|of| of.process.program.borrow().auxiliary.clone())),
-    ("cgroup", Fixed("")),
+    ("cgroup", Fixed("0::/\n")),
     ("cmdline", BytesOf(|of| joined(&of.process.program.borrow().arguments))),
     ("comm", SettingOf(|of| name(of) + "\n", set_name)),
     ("cwd", PlaceOf(|of| Some(of.process.context.borrow().directory.borrow().clone()))),
@@ -125,7 +125,7 @@ fn status(of: &Subject) -> String {
          Gid:\t{}\nFDSize:\t{}\nGroups:\t{}\n{}Threads:\t{}\nSigQ:\t{}/{}\n\
          SigPnd:\t{own:016x}\nShdPnd:\t{shared:016x}\n\
          SigBlk:\t{blocked:016x}\nSigIgn:\t{ignored:016x}\nSigCgt:\t{caught:016x}\nCapInh:\t{:016x}\n\
-         CapPrm:\t{:016x}\nCapEff:\t{:016x}\nCapBnd:\t{:016x}\nCapAmb:\t{:016x}\nNoNewPrivs:\t{}\nSeccomp:\t0\n\
+         CapPrm:\t{:016x}\nCapEff:\t{:016x}\nCapBnd:\t{:016x}\nCapAmb:\t{:016x}\nNoNewPrivs:\t{}\nSeccomp:\t{}\n\
          Cpus_allowed:\t1\nCpus_allowed_list:\t0\n\
          Mems_allowed:\t1\nMems_allowed_list:\t0\nvoluntary_ctxt_switches:\t{waits}\n\
          nonvoluntary_ctxt_switches:\t{preemptions}\n",
@@ -149,6 +149,7 @@ fn status(of: &Subject) -> String {
         who.capabilities.bounding,
         who.capabilities.ambient,
         u8::from(who.no_new_privileges),
+        who.confinement.mode(),
     )
 }
 

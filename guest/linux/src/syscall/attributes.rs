@@ -28,7 +28,7 @@ fn put_stat(at: u64, a: Attributes) -> Answer {
     (s.st_dev, s.st_ino, s.st_nlink, s.st_mode) = (a.system, a.number, a.links.into(), a.mode);
     (s.st_uid, s.st_gid, s.st_rdev) = (a.user, a.group, a.device);
     (s.st_size, s.st_blksize, s.st_blocks) = (a.size as i64, 4096, a.blocks as i64);
-    let [accessed, modified, changed] = a.times_ns.map(clock::timespec);
+    let [accessed, modified, changed] = a.times_ns.map(|ns| split(ns).map(|part| part as u64));
     [s.st_atime, s.st_atime_nsec] = accessed;
     [s.st_mtime, s.st_mtime_nsec] = modified;
     [s.st_ctime, s.st_ctime_nsec] = changed;
@@ -94,7 +94,8 @@ pub fn statx(r: &mut Registers) -> Answer {
     let time = |ns: u64| {
         // SAFETY: integers only.
         let zero: statx_timestamp = unsafe { core::mem::zeroed() };
-        statx_timestamp { tv_sec: (ns / 1_000_000_000) as i64, tv_nsec: (ns % 1_000_000_000) as u32, ..zero }
+        let [seconds, rest] = split(ns);
+        statx_timestamp { tv_sec: seconds, tv_nsec: rest as u32, ..zero }
     };
     [s.stx_atime, s.stx_mtime, s.stx_ctime] = a.times_ns.map(time);
     (s.stx_rdev_major, s.stx_rdev_minor) =
@@ -206,10 +207,15 @@ pub fn fchownat(r: &mut Registers) -> Answer {
     change_owner(&*named(directory, path, flags)?, user, group)
 }
 
+/// A file's time in seconds and nanoseconds.
+fn split(ns: u64) -> [i64; 2] {
+    [(ns as i64).div_euclid(1_000_000_000), (ns as i64).rem_euclid(1_000_000_000)]
+}
+
 /// The times of access and modification as `utimensat` takes them.
 type Times = [[i64; 2]; 2];
 
-/// `None` stands for the present. Times before 1970 become 1970, as on file systems that cannot store them.
+/// `None` stands for the present.
 fn change_times(directory: u64, path: u64, times: Option<Times>, flags: u64) -> Answer {
     const NOW: i64 = UTIME_NOW as i64;
     const OMIT: i64 = UTIME_OMIT as i64;
@@ -225,7 +231,7 @@ fn change_times(directory: u64, path: u64, times: Option<Times>, flags: u64) -> 
     let [accessed, modified] = times.map(|[s, ns]| match ns {
         NOW => Ok(Some(now)),
         OMIT => Ok(None),
-        0..1_000_000_000 => Ok(Some(s.saturating_mul(1_000_000_000).saturating_add(ns).max(0) as u64)),
+        0..1_000_000_000 => Ok(Some(s.saturating_mul(1_000_000_000).saturating_add(ns) as u64)),
         _ => Err(EINVAL),
     });
     let new = Change { accessed_ns: accessed?, modified_ns: modified?, ..Change::default() };

@@ -113,6 +113,9 @@ pub fn vfork(r: &mut Registers) -> Answer {
 /// Checks all that can fail before anything is created.
 fn check(this: &Thread, request: &Request) -> Answer<()> {
     let has = |flags: u32| request.has(flags);
+    if has(NAMESPACES) {
+        super::dispatch::report_missing("namespaces");
+    }
     let invalid = has(NAMESPACES)
         || has(CLONE_THREAD) && (!has(CLONE_SIGHAND) || has(CLONE_PIDFD))
         || has(CLONE_SIGHAND) && !has(CLONE_VM)
@@ -218,6 +221,9 @@ pub fn unshare(r: &mut Registers) -> Answer {
     const FIXED: u32 = CLONE_THREAD | CLONE_SIGHAND | CLONE_VM;
     let (this, has) = (thread::current(), |flags: u32| r.rdi & u64::from(flags) != 0);
     let process = &this.process;
+    if has(NAMESPACES) {
+        super::dispatch::report_missing("namespaces");
+    }
     if has(NAMESPACES & !CLONE_NEWUSER) {
         credentials::require(CAP_SYS_ADMIN)?;
     }

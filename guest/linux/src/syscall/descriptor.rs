@@ -102,10 +102,10 @@ pub fn fcntl(r: &mut Registers) -> Answer {
         }),
         F_SETOWN => match number as i32 {
             i32::MIN => Err(EINVAL),
-            id => Owner::of(&open).set([if id < 0 { F_OWNER_PGRP } else { F_OWNER_PID }, id.unsigned_abs()]),
+            id => sigio::set_owner(&open, [if id < 0 { F_OWNER_PGRP } else { F_OWNER_PID }, id.unsigned_abs()]),
         },
         F_GETOWN_EX => user::put(argument, Owner::of(&open).target.get()).map(|()| 0),
-        F_SETOWN_EX => Owner::of(&open).set(user::get(argument)?),
+        F_SETOWN_EX => sigio::set_owner(&open, user::get(argument)?),
         F_GETSIG => Ok(Owner::of(&open).signal.get().into()),
         F_SETSIG if number <= 64 => {
             Owner::of(&open).signal.set(number);

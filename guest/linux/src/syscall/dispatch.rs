@@ -1,5 +1,9 @@
 //! The entry point of system calls.
 
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::String;
+
 use lockstep_abi::safepoint::{CALLS as SHOW_CALLS, THREADS as SHOW_THREADS};
 use lockstep_abi::thread;
 use lockstep_runtime::report;
@@ -37,9 +41,10 @@ pub extern "C" fn system_call(registers: &mut Registers) -> bool {
     let number = registers.number;
     show_event(SHOW_CALLS, shown, thread::BEGINS_CALL, Some(number));
     sched::begin_call();
-    let answer = match CALLS.get(number as usize).copied().flatten() {
-        Some(serve) => serve(registers),
-        None => {
+    let answer = match (seccomp::refusal(registers), CALLS.get(number as usize).copied().flatten()) {
+        (Some(result), _) => Ok(result),
+        (None, Some(serve)) => serve(registers),
+        (None, None) => {
             report_unknown(number);
             Err(ENOSYS)
         }
@@ -57,16 +62,34 @@ pub extern "C" fn system_call(registers: &mut Registers) -> bool {
     replaced || delivered
 }
 
-/// Reports an unsupported system call, once for each program.
+/// Reports an unsupported system call.
 fn report_unknown(number: u64) {
-    static SAID: Single<alloc::collections::BTreeSet<(u64, alloc::vec::Vec<u8>)>> =
-        Single::new(alloc::collections::BTreeSet::new());
+    let call = syscalls::Sysno::new(number as usize).map_or("unknown", |call| call.name());
+    let why = match call {
+        "mount" | "umount2" | "pivot_root" | "fsopen" | "open_tree" | "move_mount" => needs_linux("mounts"),
+        "setns" => needs_linux("namespaces"),
+        _ => String::new(),
+    };
+    report_once(format!("called unsupported system call {number} ({call}){why}"));
+}
+
+/// Reports that the running program has asked for a feature that this kernel leaves to Linux.
+pub(super) fn report_missing(features: &str) {
+    report_once(format!("was refused{}", needs_linux(features)));
+}
+
+fn needs_linux(features: &str) -> String {
+    format!(": {features} are not part of lockstep's kernel, and need a stock Linux")
+}
+
+/// Reports what the running program did, once for each program.
+fn report_once(text: String) {
+    static SAID: Single<BTreeSet<String>> = Single::new(BTreeSet::new());
     /// Programs choose the numbers and their names, and must not fill the kernel's memory with them.
     const MOST_REPORTS: usize = 1000;
-    let name = crate::process::current().program.borrow().name.clone();
+    let text = format!("linux: {} {text}", user::text(&crate::process::current().program.borrow().name));
     let said = &mut *SAID.borrow_mut();
-    if said.len() < MOST_REPORTS && said.insert((number, name.clone())) {
-        let call = syscalls::Sysno::new(number as usize).map_or("unknown", |call| call.name());
-        report!("linux: {} called unsupported system call {number} ({call})", user::text(&name));
+    if said.len() < MOST_REPORTS && said.insert(text.clone()) {
+        report!("{text}");
     }
 }

@@ -162,12 +162,14 @@ fn map(
     is_loader: bool,
 ) -> Answer<()> {
     let (start, is_code) = (place.0, area.protection.execute);
+    let is_library = library.is_some();
     let mut text = library.and_then(|(elf, at)| Some((elf.text?, start.wrapping_sub(at))));
     let end = start.saturating_add(length);
     if text.take_if(|(text, moved)| !text.fits(memory, *moved, end, is_loader)).is_some() && is_code {
         report!("linux: {} is not rewritten: the addresses after it are in use", user::text(&area.name));
     }
     let Some((text, moved)) = text else {
+        area.traits.not_rewritten = is_library && is_code;
         return memory.map(Some(place), length, area).map(|_| is_code.then(generated::announce)).map(drop);
     };
     area.code = text.code(moved);

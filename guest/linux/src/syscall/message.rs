@@ -129,8 +129,9 @@ pub fn send(open: &Open, socket: &dyn Protocol, parts: &[Part], mut message: Out
 
 /// Receives into a program's buffers.
 pub fn receive(open: &Open, socket: &dyn Protocol, parts: &[Part], flags: u32) -> Answer<Received> {
-    // The queue of errors is never waited for.
-    let flags = if flags & MSG_ERRQUEUE != 0 || !open.waits() { flags | MSG_DONTWAIT } else { flags };
+    // The queue of errors and urgent data are never waited for.
+    let is_urgent = flags & linux_raw_sys::net::MSG_OOB != 0 && socket.base().is_stream();
+    let flags = if flags & MSG_ERRQUEUE != 0 || is_urgent || !open.waits() { flags | MSG_DONTWAIT } else { flags };
     if socket.base().is_stream() {
         return receive_stream(open, socket, parts, flags);
     }

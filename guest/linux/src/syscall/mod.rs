@@ -20,6 +20,7 @@ pub mod open;
 pub mod prctl;
 pub mod process;
 pub mod schedule;
+pub mod seccomp;
 mod set_time;
 pub mod signals;
 pub mod socket;

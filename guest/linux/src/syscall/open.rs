@@ -53,7 +53,11 @@ pub fn creat(r: &mut Registers) -> Answer {
 
 pub fn openat(r: &mut Registers) -> Answer {
     let [directory, path, flags, mode, ..] = r.arguments();
-    open_path(directory, path, valid(flags), mode as u32, 0)
+    let opened = open_path(directory, path, valid(flags), mode as u32, 0);
+    if opened.is_err() && user::input(path, 13) == Ok(b"/dev/net/tun\0") {
+        super::dispatch::report_missing("TUN devices");
+    }
+    opened
 }
 
 /// The flags that count. Linux's older calls drop the others, and programs rely on that.

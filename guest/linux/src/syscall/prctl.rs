@@ -6,10 +6,10 @@ use linux_raw_sys::general::{CAP_LAST_CAP, CAP_SETPCAP};
 use linux_raw_sys::prctl::{
     PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL, PR_CAP_AMBIENT_IS_SET, PR_CAP_AMBIENT_LOWER, PR_CAP_AMBIENT_RAISE,
     PR_CAPBSET_DROP, PR_CAPBSET_READ, PR_GET_CHILD_SUBREAPER, PR_GET_DUMPABLE, PR_GET_KEEPCAPS, PR_GET_NAME,
-    PR_GET_NO_NEW_PRIVS, PR_GET_PDEATHSIG, PR_GET_SECUREBITS, PR_GET_THP_DISABLE, PR_GET_TID_ADDRESS,
+    PR_GET_NO_NEW_PRIVS, PR_GET_PDEATHSIG, PR_GET_SECCOMP, PR_GET_SECUREBITS, PR_GET_THP_DISABLE, PR_GET_TID_ADDRESS,
     PR_GET_TIMERSLACK, PR_GET_TIMING, PR_GET_TSC, PR_SET_CHILD_SUBREAPER, PR_SET_DUMPABLE, PR_SET_KEEPCAPS,
-    PR_SET_NAME, PR_SET_NO_NEW_PRIVS, PR_SET_PDEATHSIG, PR_SET_SECUREBITS, PR_SET_THP_DISABLE, PR_SET_TIMERSLACK,
-    PR_SET_TIMING, PR_SET_TSC, PR_TSC_ENABLE,
+    PR_SET_NAME, PR_SET_NO_NEW_PRIVS, PR_SET_PDEATHSIG, PR_SET_SECCOMP, PR_SET_SECUREBITS, PR_SET_THP_DISABLE,
+    PR_SET_TIMERSLACK, PR_SET_TIMING, PR_SET_TSC, PR_TSC_ENABLE,
 };
 
 use crate::arch::entry::Registers;
@@ -46,6 +46,9 @@ pub fn prctl(r: &mut Registers) -> Answer {
         }),
         (PR_GET_THP_DISABLE, [0, 0, 0, 0]) => return Ok(process.no_huge_pages.get().into()),
         (PR_SET_THP_DISABLE, [_, 0, 0, 0]) => process.no_huge_pages.set(a != 0),
+        (PR_GET_SECCOMP, _) => return Ok(credentials::current().confinement.mode().into()),
+        (PR_SET_SECCOMP, [1, ..]) => return super::seccomp::set_strict(),
+        (PR_SET_SECCOMP, [2, program, ..]) => return super::seccomp::add_filter(0, program),
         (PR_GET_TID_ADDRESS, _) => user::put(a, thread.clear_at_exit.get())?,
         // Time is sampled, and `rdtsc` always works.
         (PR_GET_TIMING, _) | (PR_SET_TIMING, [0, ..]) | (PR_SET_TSC, [1, ..]) => {}

@@ -2,6 +2,7 @@
 
 use alloc::rc::Rc;
 use alloc::vec::Vec;
+use core::cell::Cell;
 
 use linux_raw_sys::general::{
     CAP_SYS_ADMIN, CAP_SYS_NICE, PRIO_PGRP, PRIO_PROCESS, PRIO_USER, RLIMIT_NICE, RLIMIT_RTPRIO, SCHED_BATCH,
@@ -14,25 +15,55 @@ use crate::clock::timespec;
 use crate::errno::{Answer, E2BIG, EACCES, EINVAL, EPERM, ESRCH};
 use crate::memory::frames::PAGE;
 use crate::memory::user;
-use crate::process::credentials::{self, may};
+use crate::process::credentials::{self, Credentials, may};
 use crate::process::scheduling::Scheduling;
 use crate::process::thread::{self, Thread};
-use crate::process::{self, ids};
+use crate::process::{self, Process, ids};
 use crate::sched;
 
+/// A thread that a call names. The first thread of a process has its number until the parent has waited for it.
+enum Subject {
+    Thread(Rc<Thread>),
+    Zombie(Rc<Process>),
+}
+
+impl Subject {
+    fn process(&self) -> &Process {
+        match self {
+            Subject::Thread(thread) => &thread.process,
+            Subject::Zombie(process) => process,
+        }
+    }
+
+    fn credentials(&self) -> Rc<Credentials> {
+        match self {
+            Subject::Thread(thread) => thread.credentials.borrow().clone(),
+            Subject::Zombie(process) => process.credentials.borrow().clone(),
+        }
+    }
+
+    fn scheduling(&self) -> &Cell<Scheduling> {
+        match self {
+            Subject::Thread(thread) => &thread.scheduling,
+            Subject::Zombie(process) => &process.last_scheduling,
+        }
+    }
+}
+
 /// The thread with this number; 0 is the running one.
-fn thread(id: u64) -> Answer<Rc<Thread>> {
-    if id as u32 == 0 { Ok(thread::current()) } else { process::find_thread(id as u32) }
+fn thread(id: u64) -> Answer<Subject> {
+    let found = if id as u32 == 0 { Ok(thread::current()) } else { process::find_thread(id as u32) };
+    found.map(Subject::Thread).or_else(|_| process::find(id as u32).map(Subject::Zombie))
 }
 
 /// The same, but negative numbers give EINVAL.
-fn thread_by_number(id: u64) -> Answer<Rc<Thread>> {
+fn thread_by_number(id: u64) -> Answer<Subject> {
     if (id as i32) < 0 { Err(EINVAL) } else { thread(id) }
 }
 
 /// Checks that the running thread may change how another one is scheduled.
-fn permit(thread: &Thread) -> Answer<()> {
-    let (who, other) = (credentials::current(), thread.credentials.borrow());
+fn permit(thread: &Subject) -> Answer<()> {
+    let (who, other) = (credentials::current(), thread.credentials());
     let is_owner = [other.real_user, other.user].contains(&who.user);
     if is_owner && other.capabilities.permitted & !who.capabilities.permitted == 0 {
         return Ok(());
@@ -41,8 +72,8 @@ fn permit(thread: &Thread) -> Answer<()> {
 }
 
 /// Whether a thread's limit allows this nice value.
-fn allows_nice(thread: &Thread, nice: i32) -> bool {
-    (20 - nice) as u64 <= thread.process.limits.soft(RLIMIT_NICE)
+fn allows_nice(thread: &Subject, nice: i32) -> bool {
+    (20 - nice) as u64 <= thread.process().limits.soft(RLIMIT_NICE)
 }
 
 pub fn sched_yield(_: &mut Registers) -> Answer {
@@ -63,7 +94,7 @@ pub fn sched_getaffinity(r: &mut Registers) -> Answer {
 pub fn sched_setaffinity(r: &mut Registers) -> Answer {
     let [id, bytes, mask, ..] = r.arguments();
     let wanted = if bytes as u32 == 0 { 0 } else { user::get::<u8>(mask)? };
-    permit(&*thread(id)?)?;
+    permit(&thread(id)?)?;
     if wanted & 1 == 0 { Err(EINVAL) } else { Ok(0) }
 }
 
@@ -90,13 +121,13 @@ pub fn sched_get_priority_min(r: &mut Registers) -> Answer {
 }
 
 /// Changes a thread's policy and priorities, if they are valid and allowed.
-fn set(thread: &Thread, new: Scheduling) -> Answer {
+fn set(thread: &Subject, new: Scheduling) -> Answer {
     let priorities = if has_priorities(new.policy.into())? { 1..=99 } else { 0..=0 };
     if new.policy == SCHED_DEADLINE || !priorities.contains(&new.priority) {
         return Err(EINVAL);
     }
     permit(thread)?;
-    let (old, most) = (thread.scheduling.get(), thread.process.limits.soft(RLIMIT_RTPRIO));
+    let (old, most) = (thread.scheduling().get(), thread.process().limits.soft(RLIMIT_RTPRIO));
     let rises = new.nice < old.nice || old.policy == SCHED_IDLE && new.policy != SCHED_IDLE;
     let needs_privilege = rises && !allows_nice(thread, new.nice)
         || new.is_real_time() && new.policy != old.policy && most == 0
@@ -105,12 +136,12 @@ fn set(thread: &Thread, new: Scheduling) -> Answer {
     if needs_privilege {
         credentials::require(CAP_SYS_NICE)?;
     }
-    thread.scheduling.set(new);
+    thread.scheduling().set(new);
     Ok(0)
 }
 
 /// The thread and the priority that a call names.
-fn thread_and_priority(id: u64, parameters: u64) -> Answer<(Rc<Thread>, u32)> {
+fn thread_and_priority(id: u64, parameters: u64) -> Answer<(Subject, u32)> {
     if parameters == 0 || (id as i32) < 0 {
         return Err(EINVAL);
     }
@@ -124,16 +155,16 @@ pub fn sched_setscheduler(r: &mut Registers) -> Answer {
     }
     let (thread, priority) = thread_and_priority(r.rdi, r.rdx)?;
     let (policy, resets_on_fork) = (r.rsi as u32 & !SCHED_RESET_ON_FORK, r.rsi as u32 & SCHED_RESET_ON_FORK != 0);
-    set(&thread, Scheduling { policy, priority, resets_on_fork, ..thread.scheduling.get() })
+    set(&thread, Scheduling { policy, priority, resets_on_fork, ..thread.scheduling().get() })
 }
 
 pub fn sched_setparam(r: &mut Registers) -> Answer {
     let (thread, priority) = thread_and_priority(r.rdi, r.rsi)?;
-    set(&thread, Scheduling { priority, ..thread.scheduling.get() })
+    set(&thread, Scheduling { priority, ..thread.scheduling().get() })
 }
 
 pub fn sched_getscheduler(r: &mut Registers) -> Answer {
-    let settings = thread_by_number(r.rdi)?.scheduling.get();
+    let settings = thread_by_number(r.rdi)?.scheduling().get();
     Ok((settings.policy | if settings.resets_on_fork { SCHED_RESET_ON_FORK } else { 0 }).into())
 }
 
@@ -154,7 +185,7 @@ pub fn sched_setattr(r: &mut Registers) -> Answer {
     if flags & !u64::from(SCHED_FLAG_RESET_ON_FORK | SCHED_FLAG_KEEP_POLICY | SCHED_FLAG_KEEP_PARAMS) != 0 {
         return Err(EINVAL);
     }
-    let mut new = thread.scheduling.get();
+    let mut new = thread.scheduling().get();
     if !has(SCHED_FLAG_KEEP_POLICY) {
         (new.policy, new.resets_on_fork) = ((policy >> 32) as u32, has(SCHED_FLAG_RESET_ON_FORK));
     }
@@ -172,7 +203,7 @@ pub fn sched_getattr(r: &mut Registers) -> Answer {
     if at == 0 || !(ATTRIBUTES[0]..=PAGE as u32).contains(&(room as u32)) || flags as u32 != 0 {
         return Err(EINVAL);
     }
-    let (settings, bytes) = (thread_by_number(id)?.scheduling.get(), ATTRIBUTES[1].min(room as u32));
+    let (settings, bytes) = (thread_by_number(id)?.scheduling().get(), ATTRIBUTES[1].min(room as u32));
     let nice = if settings.is_real_time() { 0 } else { settings.nice as u32 };
     let mut words = [0; 14];
     words[..6].copy_from_slice(&[bytes, settings.policy, settings.resets_on_fork.into(), 0, nice, settings.priority]);
@@ -183,11 +214,11 @@ pub fn sched_getparam(r: &mut Registers) -> Answer {
     if r.rsi == 0 {
         return Err(EINVAL);
     }
-    user::put(r.rsi, thread_by_number(r.rdi)?.scheduling.get().priority).map(|()| 0)
+    user::put(r.rsi, thread_by_number(r.rdi)?.scheduling().get().priority).map(|()| 0)
 }
 
 pub fn sched_rr_get_interval(r: &mut Registers) -> Answer {
-    let ns = match thread_by_number(r.rdi)?.scheduling.get().policy {
+    let ns = match thread_by_number(r.rdi)?.scheduling().get().policy {
         SCHED_FIFO => 0,
         SCHED_RR => 100_000_000,
         _ => 4_000_000,
@@ -196,17 +227,17 @@ pub fn sched_rr_get_interval(r: &mut Registers) -> Answer {
 }
 
 /// The threads of a process (or one thread), a group or a user; 0 is the caller's own.
-fn threads(which: u32, who: u64) -> Answer<Vec<Rc<Thread>>> {
+fn threads(which: u32, who: u64) -> Answer<Vec<Subject>> {
     let this = process::current();
     let who = who as u32;
     let own = |own: u32| if who == 0 { own } else { who };
-    let all = || ids::all_threads().into_iter();
-    let found: Vec<Rc<Thread>> = match which {
+    let all = || ids::all_threads().into_iter().map(Subject::Thread);
+    let found: Vec<Subject> = match which {
         PRIO_PROCESS => alloc::vec![thread(who.into())?],
-        PRIO_PGRP => all().filter(|thread| thread.process.group.get() == own(this.group.get())).collect(),
+        PRIO_PGRP => all().filter(|thread| thread.process().group.get() == own(this.group.get())).collect(),
         PRIO_USER => {
             let user = own(credentials::current().real_user);
-            all().filter(|thread| thread.credentials.borrow().real_user == user).collect()
+            all().filter(|thread| thread.credentials().real_user == user).collect()
         }
         _ => return Err(EINVAL),
     };
@@ -215,18 +246,18 @@ fn threads(which: u32, who: u64) -> Answer<Vec<Rc<Thread>>> {
 
 /// Returns 20 minus the lowest nice value of all selected threads.
 pub fn getpriority(r: &mut Registers) -> Answer {
-    let best = threads(r.rdi as u32, r.rsi)?.iter().map(|thread| 20 - thread.scheduling.get().nice).max();
+    let best = threads(r.rdi as u32, r.rsi)?.iter().map(|thread| 20 - thread.scheduling().get().nice).max();
     best.map(|best| best as u64).ok_or(ESRCH)
 }
 
 pub fn setpriority(r: &mut Registers) -> Answer {
     let nice = (r.rdx as i32).clamp(-20, 19);
-    let set = |thread: &Rc<Thread>| {
+    let set = |thread: &Subject| {
         permit(thread)?;
-        if nice < thread.scheduling.get().nice && !allows_nice(thread, nice) && !may(CAP_SYS_NICE) {
+        if nice < thread.scheduling().get().nice && !allows_nice(thread, nice) && !may(CAP_SYS_NICE) {
             return Err(EACCES);
         }
-        thread.scheduling.update(|old| Scheduling { nice, ..old });
+        thread.scheduling().update(|old| Scheduling { nice, ..old });
         Ok(0)
     };
     threads(r.rdi as u32, r.rsi)?.iter().map(set).fold(Ok(0), Answer::and)
@@ -241,7 +272,7 @@ const IO_IDLE: u16 = 3;
 
 /// Returns the highest priority of all selected threads.
 pub fn ioprio_get(r: &mut Registers) -> Answer {
-    let of = |thread: &Rc<Thread>| thread.scheduling.get().io_priority;
+    let of = |thread: &Subject| thread.scheduling().get().io_priority;
     threads((r.rdi as u32).wrapping_sub(1), r.rsi)?.iter().map(of).min().map(u64::from).ok_or(ESRCH)
 }
 
@@ -254,7 +285,7 @@ pub fn ioprio_set(r: &mut Registers) -> Answer {
     }
     for thread in threads((r.rdi as u32).wrapping_sub(1), r.rsi)? {
         permit(&thread)?;
-        thread.scheduling.update(|old| Scheduling { io_priority, ..old });
+        thread.scheduling().update(|old| Scheduling { io_priority, ..old });
     }
     Ok(0)
 }

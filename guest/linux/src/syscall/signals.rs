@@ -101,11 +101,14 @@ fn send_to_thread(process: Option<u64>, id: u64, sent: Sent) -> Answer {
     if id as i32 <= 0 || process.is_some_and(|process| process as i32 <= 0) {
         return Err(EINVAL);
     }
-    let thread = process::find_thread(id as u32)?;
-    if process.is_some_and(|process| process as u32 != thread.process.id) {
+    let (owner, thread) = (process::find_by_thread(id as u32)?, process::find_thread(id as u32).ok());
+    if process.is_some_and(|process| process as u32 != owner.id) {
         return Err(ESRCH);
     }
-    send(&thread.process, Some(&thread), sent)
+    // A first thread that has ended keeps its number, and takes no signal.
+    let sent =
+        if thread.is_some() { sent } else { Sent { signal: if sent.signal > 64 { sent.signal } else { 0 }, ..sent } };
+    send(&owner, thread.as_ref(), sent)
 }
 
 pub fn tkill(r: &mut Registers) -> Answer {

@@ -58,6 +58,9 @@ fn open(class: Class) -> Answer<Rc<dyn Protocol>> {
 }
 
 pub fn socket(r: &mut Registers) -> Answer {
+    if r.rdi as u32 == linux_raw_sys::net::AF_PACKET {
+        super::dispatch::report_missing("packet sockets");
+    }
     Files::add(as_file(open(class(r)?)?, r.rsi))
 }
 

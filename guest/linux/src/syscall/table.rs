@@ -266,6 +266,7 @@ system_calls! {
     314 sched_setattr(id attributes flags) schedule::sched_setattr, "no SCHED_DEADLINE";
     315 sched_getattr(id result bytes flags) schedule::sched_getattr;
     316 renameat2(from_directory from to_directory to flags) directory::renameat2, "no RENAME_WHITEOUT";
+    317 seccomp(operation flags argument) seccomp::seccomp, "no notifications; a filter confines no attacker";
     318 getrandom(buffer bytes flags) system::getrandom;
     319 memfd_create(name flags) open::memfd_create, "no huge pages";
     322 execveat(directory path arguments environment flags) process::execveat;

@@ -4,7 +4,7 @@
 use alloc::vec::Vec;
 use core::cell::UnsafeCell;
 use core::mem::offset_of;
-use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use core::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
 
 use lockstep_abi::exec::Header;
 use lockstep_abi::pv::{STREAMS, STREAMS_FLUSH};
@@ -30,7 +30,9 @@ struct Shared {
     output_length: AtomicU64,
     has_exec: AtomicU64,
     health: AtomicU64,
-    padding: [u8; streams::INPUT as usize - 48],
+    unchecked: AtomicU64,
+    suspect: [AtomicU8; streams::SUSPECT_BYTES],
+    padding: [u8; (streams::INPUT - streams::SUSPECT) as usize - streams::SUSPECT_BYTES],
     input: UnsafeCell<[u8; INPUT_BYTES]>,
     output: UnsafeCell<[u8; OUTPUT_BYTES]>,
 }
@@ -45,6 +47,8 @@ const _: () = assert!(
         && offset_of!(Shared, output_length) as u64 == streams::OUTPUT_LENGTH
         && offset_of!(Shared, has_exec) as u64 == streams::HAS_EXEC
         && offset_of!(Shared, health) as u64 == streams::HEALTH
+        && offset_of!(Shared, unchecked) as u64 == streams::UNCHECKED
+        && offset_of!(Shared, suspect) as u64 == streams::SUSPECT
         && offset_of!(Shared, output) as u64 == streams::OUTPUT
         && size_of::<Shared>() == streams::SIZE
 );
@@ -176,4 +180,15 @@ pub fn send_message(header: Header, payload: &[u8]) {
     output[start..][..Header::BYTES].copy_from_slice(&header.to_bytes());
     output[start + Header::BYTES..][..payload.len()].copy_from_slice(payload);
     EXEC.output_length.store((start + length) as u64, Relaxed);
+}
+
+/// Changes the number of address spaces with [unchecked code](streams::UNCHECKED).
+pub fn count_unchecked(change: i64) {
+    SHARED.unchecked.fetch_add(change as u64, Relaxed);
+}
+
+/// Shows the host which program [is to blame](streams::SUSPECT) for a divergence.
+pub fn show_suspect(text: &str) {
+    let padded = text.bytes().chain(core::iter::repeat(0));
+    SHARED.suspect.iter().zip(padded).for_each(|(to, byte)| to.store(byte, Relaxed));
 }

@@ -242,6 +242,14 @@ impl Terminal {
         }
     }
 
+    /// Input no longer comes in lines. As on Linux, a Ctrl-D that was not read yet becomes a zero byte: a read without
+    /// bytes would now mean that the terminal has hung up.
+    fn end_lines(&self) {
+        let end = self.ended.replace(false).then_some(0);
+        self.ready.borrow_mut().extend(end.into_iter().chain(self.line.borrow_mut().drain(..)));
+        self.queue.wake();
+    }
+
     fn forget_input(&self) {
         self.ready.borrow_mut().clear();
         self.line.borrow_mut().clear();
@@ -301,6 +309,9 @@ impl Terminal {
             TCGETS | TCGETS2 | TCGETA => self.settings.get().put(request, argument)?,
             _ if sets => {
                 self.settings.set(self.settings.get().changed(request, argument)?);
+                if self.settings.get().local & ICANON == 0 {
+                    self.end_lines();
+                }
                 if flushes {
                     self.forget_input();
                 }

@@ -12,10 +12,10 @@ use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use linux_raw_sys::general::{CAP_NET_BIND_SERVICE, CAP_NET_RAW};
 use linux_raw_sys::net::{
-    AF_INET, AF_INET6, AF_UNSPEC, MSG_DONTWAIT, MSG_ERRQUEUE, MSG_MORE, MSG_OOB, MSG_PEEK, SO_LINGER, SOCK_DGRAM,
-    SOCK_RAW, SOCK_STREAM, SOL_ICMPV6, SOL_IP, SOL_IPV6, SOL_RAW, SOL_SOCKET, SOL_TCP, SOL_UDP,
+    AF_INET, AF_INET6, AF_UNSPEC, MSG_DONTROUTE, MSG_DONTWAIT, MSG_ERRQUEUE, MSG_MORE, MSG_OOB, MSG_PEEK, SO_DONTROUTE,
+    SO_LINGER, SOCK_DGRAM, SOCK_RAW, SOCK_STREAM, SOL_ICMPV6, SOL_IP, SOL_IPV6, SOL_RAW, SOL_SOCKET, SOL_TCP, SOL_UDP,
 };
-use lockstep_inet::{self as inet, Envelope, Error, Id, Options, Readiness, State, Summary};
+use lockstep_inet::{self as inet, Envelope, Error, Hop, Id, Options, Readiness, State, Summary};
 
 pub use self::options::tcp_info;
 use super::network::{self, call, inspect};
@@ -136,6 +136,13 @@ impl Internet {
         }
     }
 
+    /// Refuses a destination behind a router, if the socket or the flags of a message ask for that.
+    fn permit_route(&self, to: core::net::IpAddr, flags: u32) -> Answer<()> {
+        let is_direct = flags & MSG_DONTROUTE != 0 || self.base.is_on(SOL_SOCKET, SO_DONTROUTE);
+        let hop = || inspect(|stack| stack.route(to)).map(|route| route.hop);
+        if is_direct && matches!(hop(), Ok(Hop::Neighbour(hop)) if hop != to) { Err(ENETUNREACH) } else { Ok(()) }
+    }
+
     fn send_datagram(&self, bytes: &[u8], envelope: &Envelope) -> Answer<()> {
         let send = || call(|stack| stack.send_datagram(self.id, bytes, envelope)).map_err(errno);
         match send() {
@@ -202,7 +209,10 @@ impl Protocol for Internet {
 
     fn connect(&self, to: &Destination) -> Answer<()> {
         match *to {
-            Destination::Internet(to) => call(|stack| stack.connect(self.id, to)).map_err(errno)?,
+            Destination::Internet(to) => {
+                self.permit_route(to.ip, 0)?;
+                call(|stack| stack.connect(self.id, to)).map_err(errno)?;
+            }
             _ => call(|stack| stack.disconnect(self.id)),
         }
         Ok(())
@@ -219,14 +229,22 @@ impl Protocol for Internet {
     }
 
     fn send(&self, bytes: &[u8], message: &mut Outgoing) -> Answer<usize> {
-        if message.flags & (MSG_OOB | FAST_OPEN) != 0 {
+        let (more, is_urgent) = (message.flags & MSG_MORE != 0, message.flags & MSG_OOB != 0);
+        if message.flags & FAST_OPEN != 0 || is_urgent && !self.base.is_stream() {
             return Err(EOPNOTSUPP);
         }
-        let more = message.flags & MSG_MORE != 0;
         if self.base.is_stream() {
-            return call(|stack| stack.send(self.id, bytes, more)).map_err(errno);
+            let send = |stack: &mut inet::Stack| {
+                let count = stack.send(self.id, bytes, more && !is_urgent)?;
+                if is_urgent && count > 0 && count == bytes.len() {
+                    stack.mark_urgent(self.id);
+                }
+                Ok(count)
+            };
+            return call(send).map_err(errno);
         }
         let to = if let Some(Destination::Internet(to)) = message.to { Some(to) } else { None };
+        to.map_or(Ok(()), |to| self.permit_route(to.ip, message.flags))?;
         let envelope = Envelope { to, ..control::envelope(&message.controls)? };
         self.send_joined(bytes, envelope, more || self.base.is_on(SOL_UDP, UDP_CORK)).map(|()| bytes.len())
     }
@@ -241,11 +259,14 @@ impl Protocol for Internet {
         }
         if self.base.is_stream() {
             if flags & MSG_OOB != 0 {
-                return Err(EINVAL);
+                let byte = inspect(|stack| stack.take_urgent(self.id, peek)).map_err(errno)?;
+                // Whoever watches for urgent data must know that the next byte is a new one.
+                self.base.queue.wake();
+                return Ok(Received { stops: true, ..Received::copy(&[byte], to) });
             }
             let length = call(|stack| if peek { stack.peek(self.id, seen, to) } else { stack.read(self.id, to) })
                 .map_err(errno)?;
-            return Ok(Received { length, whole: length, ..Received::default() });
+            return Ok(Received { length, whole: length, stops: !peek && self.is_at_mark(), ..Received::default() });
         }
         let Some(datagram) = call(|stack| stack.receive_datagram(self.id, peek)).map_err(errno)? else {
             return if flags & MSG_DONTWAIT != 0 { Err(EAGAIN) } else { Ok(Received::default()) };
@@ -264,6 +285,14 @@ impl Protocol for Internet {
             Summary { protocol: inet::Protocol::Tcp, unread, unacknowledged, .. } => Ok([unread, unacknowledged]),
             _ => Ok([inspect(|stack| stack.next_datagram_length(self.id)).unwrap_or(0), 0]),
         }
+    }
+
+    fn has_urgent(&self) -> bool {
+        inspect(|stack| stack.has_urgent(self.id))
+    }
+
+    fn is_at_mark(&self) -> bool {
+        inspect(|stack| stack.is_at_mark(self.id))
     }
 
     fn listen(&self, backlog: usize) -> Answer<()> {

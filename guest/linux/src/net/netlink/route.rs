@@ -8,8 +8,8 @@ use linux_raw_sys::netlink::{
     IFA_ADDRESS, IFA_BROADCAST, IFA_F_PERMANENT, IFA_LABEL, IFA_LOCAL, IFLA_ADDRESS, IFLA_BROADCAST, IFLA_IFNAME,
     IFLA_MTU, IFLA_OPERSTATE, IFLA_STATS, IFLA_STATS64, IFLA_TXQLEN, NDA_DST, NDA_LLADDR, NUD_INCOMPLETE,
     NUD_REACHABLE, RTM_DELADDR, RTM_GETADDR, RTM_GETLINK, RTM_GETNEIGH, RTM_GETQDISC, RTM_GETROUTE, RTM_GETRULE,
-    RTM_NEWADDR, RTM_NEWLINK, RTM_NEWNEIGH, RTM_NEWROUTE, RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR, RTN_LOCAL,
-    RTN_UNICAST, RTPROT_BOOT, RTPROT_KERNEL, rt_class_t, rt_scope_t, rtattr_type_t,
+    RTM_NEWADDR, RTM_NEWLINK, RTM_NEWNEIGH, RTM_NEWROUTE, RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR, RTN_BROADCAST,
+    RTN_LOCAL, RTN_UNICAST, RTPROT_BOOT, RTPROT_KERNEL, rt_class_t, rt_scope_t, rtattr_type_t,
 };
 use lockstep_inet::{Address, Counters, Device, Hop};
 
@@ -81,6 +81,24 @@ fn route(route: &Route, device: Device) -> Message {
         .with(rtattr_type_t::RTA_OIF as u32, &index(device).to_le_bytes())
 }
 
+/// The routes of the table `local` for one of the machine's addresses.
+fn local_routes(one: &Interface, address: &Address) -> impl Iterator<Item = Message> {
+    let (ip, whole) = (address.ip, 8 * octets(address.ip).len() as u8);
+    let table = rt_class_t::RT_TABLE_LOCAL as u32;
+    let host = if ip.is_ipv4() { rt_scope_t::RT_SCOPE_HOST } else { rt_scope_t::RT_SCOPE_UNIVERSE };
+    let network = (ip.is_ipv4() && ip.is_loopback()).then(|| (address.network(), address.prefix, RTN_LOCAL, host));
+    let broadcast = one.broadcast(address).map(|to| (to, whole, RTN_BROADCAST, rt_scope_t::RT_SCOPE_LINK));
+    let device = index(one.device);
+    network.into_iter().chain([(ip, whole, RTN_LOCAL, host)]).chain(broadcast).map(move |(to, prefix, kind, scope)| {
+        let fixed = [family(ip) as u8, prefix, 0, 0, table as u8, RTPROT_KERNEL as u8, scope as u8, kind as u8];
+        Message::new(RTM_NEWROUTE as u32, &[&fixed, &[0; 4]])
+            .with(rtattr_type_t::RTA_TABLE as u32, &table.to_le_bytes())
+            .with(rtattr_type_t::RTA_DST as u32, &octets(to))
+            .with_any(rtattr_type_t::RTA_PREFSRC as u32, ip.is_ipv4().then(|| octets(ip)))
+            .with(rtattr_type_t::RTA_OIF as u32, &device.to_le_bytes())
+    })
+}
+
 /// The route to the one destination that a request names.
 fn look_up(request: &Request) -> Answer<Message> {
     let to = request.attribute(12, rtattr_type_t::RTA_DST as u32).ok_or(EINVAL)?;
@@ -126,6 +144,10 @@ pub fn answer(request: &Request, send: &mut dyn FnMut(Message)) -> Answer<()> {
                 .iter()
                 .filter(|one| is_asked(one.network))
                 .for_each(|one| send(route(one, Device::Card)));
+            for one in &interfaces::all() {
+                let asked = one.addresses.iter().filter(|address| is_asked(address.ip));
+                asked.flat_map(|address| local_routes(one, address)).for_each(&mut *send);
+            }
         }
         false if is(RTM_GETROUTE as u32) => send(look_up(request)?),
         true if is(RTM_GETNEIGH as u32) => {
