@@ -61,6 +61,10 @@ impl World {
         self.members.iter_mut().for_each(|member| member.holds = None);
         let away = self.random.range(10 * MS, 900 * MS);
         self.after(away, Event::RegisterReturns);
+        // Only a host that has lost its peer makes a claim.
+        if self.random.one_in(2) {
+            self.break_connection(false);
+        }
     }
 
     pub(super) fn register_returns(&mut self) {

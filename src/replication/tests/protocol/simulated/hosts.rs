@@ -239,6 +239,8 @@ impl World {
 
     fn do_primary(&mut self, side: Side, action: primary::Action) {
         match action {
+            primary::Action::Send(Envelope { message: Message::Heartbeat { .. }, .. })
+                if self.bug == InjectedBug::RareHeartbeats && self.clock_rate > 1 && !self.random.one_in(8) => {}
             primary::Action::Send(envelope) => {
                 self.send(side, &envelope);
                 match (self.bug, &envelope.message) {
@@ -426,10 +428,9 @@ impl World {
 
     fn schedule_tick(&mut self, side: Side, deadline: Option<u64>) {
         let Some(deadline) = deadline else { return };
-        let mut wait = deadline.saturating_sub(self.clock(side));
+        let wait = deadline.saturating_sub(self.clock(side));
         if wait > self.settings.heartbeat_ns && self.host(side).primary_state() == Some(&primary::State::Protected) {
             self.fact("an idle primary leaves out heartbeats");
-            wait += if self.bug == InjectedBug::RareHeartbeats { self.settings.timeout_ns } else { 0 };
         }
         let deadline = self.now + wait.div_ceil(self.clock_rate);
         if self.host(side).tick_at.is_none_or(|at| deadline < at) {

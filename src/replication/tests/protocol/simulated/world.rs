@@ -36,7 +36,7 @@ pub enum InjectedBug {
     AckAfterSuspicion,
     /// The primary's clock does not advance while the primary is stopped.
     IgnoreTimeJump,
-    /// The heartbeats of an idle guest are further apart than the time-out.
+    /// A primary whose time-out is long enough to leave out heartbeats leaves out too many.
     RareHeartbeats,
     /// The backup goes live without replaying all received entries.
     ForgetTail,
