@@ -117,8 +117,9 @@ fn a_file_of_options_counts_less_than_the_command_line() {
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
     // An invalid value is used, so that the error shows which setting had priority.
-    assert!(run("memory = 7\ndetached = true", &["run"]).contains("7 MiB"));
-    assert!(run("memory = 7\ndetached = true", &["run", "--memory", "5"]).contains("5 MiB"));
+    assert!(run("memory = 'seven'\ndetached = true", &["run"]).contains("'seven'"));
+    assert!(run("memory = 'seven'\ndetached = true", &["run", "--memory", "five"]).contains("'five'"));
+    assert!(run("memory = -7", &["run"]).contains("'-7'"));
     // Options after `--` are for the guest.
     assert!(run("memory = 8", &["run", "--", "--memory=9"]).contains("the guest `shell` has no argument `--memory`"));
     assert!(run("memori = 7", &["run"]).contains("options.toml: `lockstep run` has no option --memori"));
