@@ -8,6 +8,9 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use lockstep::testbed::process::{Process, lockstep};
+use lockstep::testbed::site::Site;
+
 const CALLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/guests/calls");
 
 /// Builds the program, statically linked.
@@ -46,4 +49,40 @@ fn system_calls_answer_as_on_linux() {
     let different: Vec<_> = pairs.take(20).map(|(linux, guest)| format!("Linux: {linux}\nguest: {guest}\n")).collect();
     assert!(different.is_empty(), "{}", different.join("\n"));
     assert_eq!(linux.lines().count(), guest.lines().count(), "the program has come to its end");
+}
+
+/// What shows in no answer, or needs a router.
+const ASIDE: &str = r#"
+#include <arpa/inet.h>
+#include <errno.h>
+#include <linux/filter.h>
+#include <linux/seccomp.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+static void judge(int flags, int call, unsigned verdict) {
+    struct sock_filter code[] = {BPF_STMT(BPF_LD | BPF_W | BPF_ABS, 0), BPF_JUMP(BPF_JMP | BPF_JEQ, call, 0, 1),
+                                 BPF_STMT(BPF_RET, verdict), BPF_STMT(BPF_RET, SECCOMP_RET_ALLOW)};
+    syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, flags, &(struct sock_fprog){4, code});
+    syscall(call);
+}
+int main(void) {
+    judge(0, SYS_getuid, SECCOMP_RET_LOG);
+    judge(0, SYS_getgid, SECCOMP_RET_ERRNO | 1);
+    judge(SECCOMP_FILTER_FLAG_LOG, SYS_getppid, SECCOMP_RET_ERRNO | 1);
+    int udp = socket(AF_INET, SOCK_DGRAM, 0);
+    if (connect(udp, (void *)&(struct sockaddr_in){AF_INET, htons(9), {inet_addr("192.0.2.1")}}, 16)) return 1;
+    return send(udp, "", 0, MSG_DONTROUTE) == -1 && errno == ENETUNREACH ? 0 : 2;
+}"#;
+
+#[test]
+fn filters_log_what_they_are_asked_to_and_a_direct_datagram_takes_no_router() {
+    let (site, directory) = (Site::new(1, 0).unwrap(), tempfile::tempdir().unwrap());
+    let image = support::linux::compiled_image(directory.path(), ASIDE);
+    let card = "tap=tap0,ip=10.9.0.40/24,gw=10.9.0.1";
+    let guest = lockstep(["run", "--net", card, "--root", &image, "--", "/program"]);
+    let output = Process::start("guest", guest, Some(&site.host(0))).and_then(Process::output).unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    let logged: Vec<_> = said.lines().filter_map(|line| Some(line.split_once("seccomp: program[1], ")?.1)).collect();
+    assert_eq!(logged, ["system call 102: 0x7ffc0000", "system call 110: 0x50001"], "{said}");
+    assert_eq!(output.status.code(), Some(0), "{said}");
 }

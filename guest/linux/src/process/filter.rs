@@ -31,6 +31,8 @@ pub const ACTION: u32 = 0xffff_0000;
 #[derive(Debug)]
 pub struct Filter {
     program: Vec<Instruction>,
+    /// The calls that it does not allow are reported.
+    logs: bool,
     before: Option<Rc<Filter>>,
 }
 
@@ -57,7 +59,7 @@ impl Confinement {
     }
 
     /// Adds a filter.
-    pub fn with(&self, program: Vec<Instruction>) -> Answer<Self> {
+    pub fn with(&self, program: Vec<Instruction>, logs: bool) -> Answer<Self> {
         let before = match self {
             Confinement::None => None,
             Confinement::Strict => return Err(EINVAL),
@@ -67,7 +69,7 @@ impl Confinement {
         if !program.iter().enumerate().all(is_valid) || program.last().is_none_or(|last| last.code & 7 != 6) {
             return Err(EINVAL);
         }
-        let filter = Filter { program, before };
+        let filter = Filter { program, logs, before };
         let fits = filter.all().map(|one| one.program.len() + 4).sum::<usize>() <= MOST_IN_ALL;
         fits.then(|| Confinement::Filter(Rc::new(filter))).ok_or(ENOMEM)
     }
@@ -87,9 +89,10 @@ impl Filter {
         core::iter::successors(Some(self), |filter| filter.before.as_deref())
     }
 
-    /// The strictest verdict of all filters; of equal ones, that of the newest.
-    pub fn verdict(&self, call: &Call) -> u32 {
-        self.all().map(|filter| run(&filter.program, call)).min_by_key(|verdict| (verdict & ACTION) as i32).unwrap_or(0)
+    /// The strictest verdict of all filters (of equal ones, that of the newest), and whether its filter logs.
+    pub fn verdict(&self, call: &Call) -> (u32, bool) {
+        let verdicts = self.all().map(|filter| (run(&filter.program, call), filter.logs));
+        verdicts.min_by_key(|(verdict, _)| (verdict & ACTION) as i32).unwrap_or_default()
     }
 }
 

@@ -67,7 +67,7 @@ pub(super) fn add_filter(flags: u32, at: u64) -> Answer {
     let read = |index: u16| user::get::<Instruction>(start.wrapping_add(8 * u64::from(index)));
     let program = (0..length).map(read).collect::<Answer<_>>()?;
     let (this, own) = (thread::current(), credentials::current());
-    let confinement = own.confinement.with(program)?;
+    let confinement = own.confinement.with(program, flags & SECCOMP_FILTER_FLAG_LOG != 0)?;
     if flags & SECCOMP_FILTER_FLAG_TSYNC != 0 {
         let threads = this.process.threads.borrow();
         if let Some(other) = threads.iter().find(|one| !one.credentials.borrow().confinement.leads_to(&confinement)) {
@@ -98,7 +98,7 @@ fn judge(registers: &Registers) -> Option<u64> {
     /// `SYS_SECCOMP`
     const FROM_FILTER: i32 = 1;
     let (number, error) = (registers.number, |error: u32| Some(u64::from(error).wrapping_neg()));
-    let verdict = match &credentials::current().confinement {
+    let (verdict, logs) = match &credentials::current().confinement {
         Confinement::None => return None,
         // read, write, rt_sigreturn, exit
         Confinement::Strict if matches!(number, 0 | 1 | 15 | 60) => return None,
@@ -111,6 +111,13 @@ fn judge(registers: &Registers) -> Option<u64> {
             filter.verdict(&call)
         }
     };
+    // A kill has a report of its own.
+    let is_refusal = matches!(verdict & ACTION, SECCOMP_RET_ERRNO | SECCOMP_RET_TRACE | SECCOMP_RET_TRAP);
+    if verdict & ACTION == SECCOMP_RET_LOG || logs && is_refusal {
+        let this = thread::current();
+        let name = this.name();
+        report!("linux: seccomp: {}[{}], system call {number}: {verdict:#x}", user::text(&name), this.id);
+    }
     match verdict & ACTION {
         SECCOMP_RET_ALLOW | SECCOMP_RET_LOG => None,
         SECCOMP_RET_ERRNO => error((verdict & !ACTION).min(4095)),

@@ -244,7 +244,8 @@ impl Protocol for Internet {
             return call(send).map_err(errno);
         }
         let to = if let Some(Destination::Internet(to)) = message.to { Some(to) } else { None };
-        to.map_or(Ok(()), |to| self.permit_route(to.ip, message.flags))?;
+        let peer = || self.summary().remote.filter(|_| message.flags & MSG_DONTROUTE != 0);
+        to.or_else(peer).map_or(Ok(()), |to| self.permit_route(to.ip, message.flags))?;
         let envelope = Envelope { to, ..control::envelope(&message.controls)? };
         self.send_joined(bytes, envelope, more || self.base.is_on(SOL_UDP, UDP_CORK)).map(|()| bytes.len())
     }
