@@ -13,9 +13,11 @@ use lockstep::log::entry::Body;
 use lockstep::log::frame::{self, FrameKind};
 use lockstep::log::stream::EntryStream;
 use lockstep::replication::message::ENTRIES_HEAD;
-use lockstep::testbed::pair::Vm;
+use lockstep::testbed::pair::{Vm, words};
+use lockstep::testbed::process::{Process, lockstep};
 use lockstep::testbed::proxy::{Carrier, Proxy};
-use support::console::{Console, status};
+use lockstep::testbed::store::Store;
+use support::console::{Console, reports, status};
 use support::eventually;
 
 /// The index of the changed output.
@@ -72,20 +74,48 @@ impl Carrier for Forger {
     }
 }
 
-#[test]
-fn a_backup_that_diverges_stops_and_keeps_the_log_and_the_primary_goes_on() {
-    let vm = Vm::loopback("--timeout 1000 --guest transcript").unwrap();
-    let primary = vm.primary(&vm.hosts[0], &[]).unwrap();
-    let (channel, console) = (primary.channel().unwrap(), primary.control().unwrap());
-    let forger = Proxy::with(Ipv4Addr::LOCALHOST.into(), channel.parse().unwrap(), Forger).expect("a port");
+/// Lets a backup follow the primary until it has diverged. Returns it, and a client of the primary's console.
+fn diverges(vm: &Vm, primary: &Process) -> (Process, Console) {
+    let channel = primary.channel().unwrap().parse().unwrap();
+    let forger = Proxy::with(Ipv4Addr::LOCALHOST.into(), channel, Forger).expect("a port");
     let mut backup = vm.backup(&vm.hosts[1], &forger.address().to_string(), &[]).unwrap();
-
-    let client = Console::attach(std::slice::from_ref(&console), None);
+    let client = Console::attach(&[primary.control().unwrap()], None);
     client.shows("transcript\r\n");
     for _ in 0..FORGED {
         client.type_bytes(b"a line\r");
     }
     assert_eq!(backup.ends().unwrap().code(), Some(3), "{:?}", backup.said());
+    (backup, client)
+}
+
+#[test]
+fn a_primary_that_cannot_write_the_next_snapshot_says_so_and_gets_a_backup_once_it_can() {
+    let store = Store::start(None, tempfile::tempdir_in(support::scratch()).unwrap(), "16M").unwrap();
+    let mut vm = Vm::loopback("").unwrap();
+    vm.arbiter = store.arbiter.clone();
+    let temporary = store.files.path().join("temporary");
+    std::fs::create_dir(&temporary).unwrap();
+    let mut command = lockstep(["primary", "--name", "vm", "--arbiter", &vm.arbiter]);
+    command.args(words("--host alpha --control 127.0.0.1:0 --channel 127.0.0.1:0 --log-quorum 2/3"));
+    command.args(words("--timeout 1000 --guest transcript")).env("LOCKSTEP_LOG", "lockstep=info");
+    command.env("TMPDIR", &temporary);
+    let primary = Process::start("primary", command, None).unwrap();
+    reports(&primary, "its log", |status| status.machine_log.as_ref().map(drop));
+    std::fs::remove_dir_all(&temporary).unwrap();
+
+    diverges(&vm, &primary);
+    reports(&primary, "the reason", |status| status.waits_for.as_ref()?.contains("No such file").then_some(()));
+    std::fs::create_dir(&temporary).unwrap();
+    let _next = vm.backup(&vm.hosts[1], &primary.channel().unwrap(), &[]).unwrap();
+    reports(&primary, "protection", |status| (status.state.as_str() == "protected").then_some(()));
+}
+
+#[test]
+fn a_backup_that_diverges_stops_and_keeps_the_log_and_the_primary_goes_on() {
+    let vm = Vm::loopback("--timeout 1000 --guest transcript").unwrap();
+    let primary = vm.primary(&vm.hosts[0], &[]).unwrap();
+    let (channel, console) = (primary.channel().unwrap(), primary.control().unwrap());
+    let (backup, client) = diverges(&vm, &primary);
     backup.hears("what differs", |line| line.contains("diverged at entry").then_some(())).unwrap();
     let log = backup.hears("where the log is", |line| Some(line.split_once("lockstep replay ")?.1.to_owned())).unwrap();
     let replayed = Command::new(env!("CARGO_BIN_EXE_lockstep")).args(["replay", &log]).output().expect("lockstep");

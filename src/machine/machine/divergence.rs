@@ -41,11 +41,16 @@ pub fn possible_cause(boot: &Boot) -> Option<String> {
     cpuid::difference(&boot.cpuid, vcpu::last_host_cpuid()?)
 }
 
+impl Divergence {
+    /// How the text of each divergence begins, in every release.
+    pub const PREFIX: &str = "diverged at entry ";
+}
+
 impl std::error::Error for Divergence {}
 
 impl fmt::Display for Divergence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "diverged at entry {}, execution point {}: ", self.entry, self.at)?;
+        write!(f, "{}{}, execution point {}: ", Self::PREFIX, self.entry, self.at)?;
         match &self.difference {
             Difference::Kind { logged, found } => write!(f, "the log has {logged}; this machine: {found}"),
             Difference::Digest { logged, found } => write!(f, "{}", describe(logged, found).join("; ")),

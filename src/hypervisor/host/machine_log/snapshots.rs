@@ -7,7 +7,6 @@ use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Seek};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -63,7 +62,16 @@ impl Schedule {
 /// The thread that makes the snapshots. It ends when this is dropped.
 pub(in crate::host) struct SnapshotThread {
     _alive: watch::Sender<()>,
-    has_stored: Arc<AtomicBool>,
+    first: watch::Receiver<First>,
+}
+
+/// What has become of a thread's first snapshot.
+enum First {
+    Pending,
+    /// The last attempt has failed, for this reason.
+    Failed(String),
+    /// A write quorum has it.
+    Stored,
 }
 
 impl SnapshotThread {
@@ -71,16 +79,9 @@ impl SnapshotThread {
     pub fn start(vm: VmHandle, outgoing: Arc<Outgoing>, log: &MachineLog, schedule: Schedule) -> io::Result<Self> {
         let (alive, mut dropped) = watch::channel(());
         let (access, progress) = (log.access().clone(), log.progress());
-        let has_stored = Arc::new(AtomicBool::new(false));
-        let mut maker = Maker {
-            vm,
-            outgoing,
-            access,
-            progress,
-            dropped: dropped.clone(),
-            previous: None,
-            has_stored: has_stored.clone(),
-        };
+        let (outcome, first) = watch::channel(First::Pending);
+        let mut maker =
+            Maker { vm, outgoing, access, progress, dropped: dropped.clone(), previous: None, first: outcome };
         std::thread::Builder::new().name("snapshots".into()).spawn(move || {
             set_ordinary_priority();
             let work = async {
@@ -95,12 +96,17 @@ impl SnapshotThread {
                 Err(error) => tracing::warn!(%error, "this host makes no snapshots"),
             }
         })?;
-        Ok(SnapshotThread { _alive: alive, has_stored })
+        Ok(SnapshotThread { _alive: alive, first })
     }
 
     /// Whether a write quorum has one of its snapshots.
     pub fn has_stored(&self) -> bool {
-        self.has_stored.load(SeqCst)
+        matches!(*self.first.borrow(), First::Stored)
+    }
+
+    /// Why an urgent snapshot is not stored yet, if an attempt has failed.
+    pub fn problem(&self) -> Option<String> {
+        if let First::Failed(text) = &*self.first.borrow() { Some(text.clone()) } else { None }
     }
 }
 
@@ -112,7 +118,7 @@ struct Maker {
     dropped: watch::Receiver<()>,
     /// The snapshots so far, and what has changed since the last one.
     previous: Option<(Series, RestingLog)>,
-    has_stored: Arc<AtomicBool>,
+    first: watch::Sender<First>,
 }
 
 /// A snapshot, or an increment, in a file of this host.
@@ -155,7 +161,9 @@ impl Maker {
             if let Some(text) = failed.as_ref().filter(|_| failed != problem && !self.vm.events.ended()) {
                 tracing::warn!("no new snapshot: {text}");
             }
-            if is_urgent && !self.has_stored.load(SeqCst) {
+            if let Some(text) = failed.as_ref().filter(|_| is_urgent && !matches!(*self.first.borrow(), First::Stored))
+            {
+                self.first.send_replace(First::Failed(text.clone()));
                 problem = failed;
                 sleep(URGENT_PAUSE).await;
                 continue;
@@ -178,7 +186,7 @@ impl Maker {
         let record = SnapshotRecord { entry, batch, skip_bytes, wall_ns, bytes: 0 };
         let series = series.unwrap_or_default().store(&self.access, record, file.path(), memory_bytes).await?;
         self.previous = Some((series, changes));
-        self.has_stored.store(true, SeqCst);
+        self.first.send_replace(First::Stored);
         Ok(())
     }
 

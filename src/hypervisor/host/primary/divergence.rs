@@ -3,11 +3,13 @@
 
 use std::time::{Duration, Instant};
 
+use lockstep_machine::machine::divergence::Divergence;
 use lockstep_replication::Suspicion;
 use lockstep_replication::common::Replica;
 use lockstep_replication::phase::Phase;
 
 use super::Driver;
+use crate::host::machine_log::snapshots::SnapshotThread;
 
 /// The pause after the second failed join in a row. It doubles with each further one.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
@@ -44,7 +46,9 @@ impl Driver<'_> {
     /// The backup is lost.
     pub(super) fn on_suspicion(&mut self, suspicion: &Suspicion) {
         let Some(safe_mode) = self.host.guest.as_ref().map(|guest| guest.safe_mode.clone()) else { return };
-        let has_diverged = matches!(suspicion, Suspicion::Diverged { .. });
+        // A backup whose disk has failed sends the same message, and only the text tells them apart.
+        let has_diverged =
+            matches!(suspicion, Suspicion::Diverged { text, .. } if text.starts_with(Divergence::PREFIX));
         // A backup of an earlier release ends at the first entry of the safe mode.
         if has_diverged || safe_mode.is_on() {
             self.role.back_off.fails(Instant::now());
@@ -63,7 +67,9 @@ impl Driver<'_> {
     /// What a new backup has to wait for before it gets the guest's state.
     pub(super) fn join_waits_for(&self) -> Option<String> {
         if self.role.needs_snapshot {
-            return Some("the storage nodes to take a snapshot, because the log before it cannot be replayed".into());
+            let problem = self.role.snapshots.as_ref().and_then(SnapshotThread::problem);
+            let why = problem.unwrap_or_else(|| "the log before it cannot be replayed".into());
+            return Some(format!("a new snapshot from this host: {why}"));
         }
         let back_off = &self.role.back_off;
         back_off.lasts(Instant::now()).then(|| format!("a pause, because {} backups have failed", back_off.failures))
