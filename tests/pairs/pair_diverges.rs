@@ -75,12 +75,14 @@ impl Carrier for Forger {
 }
 
 /// Lets a backup follow the primary until it has diverged. Returns it, and a client of the primary's console.
-fn diverges(vm: &Vm, primary: &Process) -> (Process, Console) {
+/// `before` is called when the guest runs.
+fn diverges(vm: &Vm, primary: &Process, before: impl FnOnce()) -> (Process, Console) {
     let channel = primary.channel().unwrap().parse().unwrap();
     let forger = Proxy::with(Ipv4Addr::LOCALHOST.into(), channel, Forger).expect("a port");
     let mut backup = vm.backup(&vm.hosts[1], &forger.address().to_string(), &[]).unwrap();
     let client = Console::attach(&[primary.control().unwrap()], None);
     client.shows("transcript\r\n");
+    before();
     for _ in 0..FORGED {
         client.type_bytes(b"a line\r");
     }
@@ -100,10 +102,7 @@ fn a_primary_that_cannot_write_the_next_snapshot_says_so_and_gets_a_backup_once_
     command.args(words("--timeout 1000 --guest transcript")).env("LOCKSTEP_LOG", "lockstep=info");
     command.env("TMPDIR", &temporary);
     let primary = Process::start("primary", command, None).unwrap();
-    reports(&primary, "its log", |status| status.machine_log.as_ref().map(drop));
-    std::fs::remove_dir_all(&temporary).unwrap();
-
-    diverges(&vm, &primary);
+    diverges(&vm, &primary, || std::fs::remove_dir_all(&temporary).unwrap());
     reports(&primary, "the reason", |status| status.waits_for.as_ref()?.contains("No such file").then_some(()));
     std::fs::create_dir(&temporary).unwrap();
     let _next = vm.backup(&vm.hosts[1], &primary.channel().unwrap(), &[]).unwrap();
@@ -115,7 +114,7 @@ fn a_backup_that_diverges_stops_and_keeps_the_log_and_the_primary_goes_on() {
     let vm = Vm::loopback("--timeout 1000 --guest transcript").unwrap();
     let primary = vm.primary(&vm.hosts[0], &[]).unwrap();
     let (channel, console) = (primary.channel().unwrap(), primary.control().unwrap());
-    let (backup, client) = diverges(&vm, &primary);
+    let (backup, client) = diverges(&vm, &primary, || ());
     backup.hears("what differs", |line| line.contains("diverged at entry").then_some(())).unwrap();
     let log = backup.hears("where the log is", |line| Some(line.split_once("lockstep replay ")?.1.to_owned())).unwrap();
     let replayed = Command::new(env!("CARGO_BIN_EXE_lockstep")).args(["replay", &log]).output().expect("lockstep");
