@@ -54,9 +54,14 @@ pub struct Following {
 impl Following {
     /// Starts to follow. Until the first view is read, the result is the error for "no answer".
     pub fn start(sessions: Arc<Sessions>) -> Self {
+        Self::reading_every(sessions, READ_EVERY)
+    }
+
+    /// The same, with another time between two reads of everything.
+    pub(crate) fn reading_every(sessions: Arc<Sessions>, every: Duration) -> Self {
         let (sender, views) = watch::channel::<ViewResult>(Err(Arc::new(sessions.no_answer().into())));
         let renew = Arc::new(Notify::new());
-        let task = sessions.handle().clone().spawn(task::any(follow(sessions, sender, renew.clone())));
+        let task = sessions.handle().clone().spawn(task::any(follow(sessions, sender, renew.clone(), every)));
         Following { views, renew, task }
     }
 
@@ -77,7 +82,7 @@ impl Drop for Following {
     }
 }
 
-async fn follow(sessions: Arc<Sessions>, sender: watch::Sender<ViewResult>, renew: Arc<Notify>) {
+async fn follow(sessions: Arc<Sessions>, sender: watch::Sender<ViewResult>, renew: Arc<Notify>, every: Duration) {
     let mut but = None;
     loop {
         let (link, session) = match timeout(PATIENCE, sessions.prompt(but.as_deref())).await {
@@ -88,7 +93,7 @@ async fn follow(sessions: Arc<Sessions>, sender: watch::Sender<ViewResult>, rene
             }
         };
         let ended = tokio::select! {
-            Err(error) = follow_through(&sessions, &session, &sender, &renew) => Some(error),
+            Err(error) = follow_through(&sessions, &session, &sender, &renew, every) => Some(error),
             () = session.gone() => None,
             () = sessions.superseded(&link) => {
                 but = None;
@@ -152,6 +157,7 @@ async fn follow_through(
     session: &Session,
     sender: &watch::Sender<ViewResult>,
     renew: &Notify,
+    every: Duration,
 ) -> Result<std::convert::Infallible, ClusterError> {
     let paths = Paths::below(sessions.root());
     let error = |source| ClusterError::Read { location: sessions.location().into(), path: paths.vms(), source };
@@ -159,7 +165,7 @@ async fn follow_through(
     // Set the watches first, so that changes during the read are reported.
     let watches = timeout(PATIENCE, Watches::set(session, &paths)).await.map_err(|_| late())?;
     let mut watches = watches.map_err(error)?;
-    let every = if watches.is_some() { READ_EVERY } else { READ_EVERY_WITHOUT };
+    let every = if watches.is_some() { every } else { READ_EVERY_WITHOUT };
     let (mut read_at_ns, mut is_routine) = (0, false);
     loop {
         let all = async {

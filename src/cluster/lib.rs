@@ -6,6 +6,7 @@
 //! ROOT/vms/VM/events           the latest events of the VM (persistent; JSON; changed by compare-and-set)
 //! ROOT/vms/VM/spec             what the VM's owner wants (persistent; JSON)
 //! ROOT/vms/VM/placement        the hosts of its replicas (persistent; JSON; changed by compare-and-set)
+//! ROOT/networks                the names of the networks between VMs (persistent; JSON; changed by compare-and-set)
 //! ROOT/hosts/HOST              a host whose agent runs (ephemeral; a JSON record)
 //! ROOT/reservations/HOST       changes with every placement on a host, so that two agents cannot place there at once
 //!                              without noticing (persistent)
@@ -44,6 +45,7 @@
 //! | [`volumes`] | creates volumes |
 //! | [`recordings`] | finds and fetches the recordings of a VM |
 //! | [`managed`] | writes an order for the agents, and waits for its result |
+//! | [`networks`] | the networks between VMs, and the addresses of their members |
 //! | [`protect`], [`update`], [`stop`] | these orders |
 //! | `membership` | how hosts join and leave, and the daemon that runs a host's arbiter and agent |
 //! | `supervisor` | starts the child processes of that daemon and of the agent |
@@ -76,6 +78,7 @@ pub mod look;
 pub mod managed;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
 pub mod membership;
+pub mod networks;
 pub mod owners;
 pub mod paths;
 pub mod placement;

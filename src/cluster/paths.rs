@@ -59,6 +59,11 @@ impl Paths {
         format!("{}/{}", self.reservations(), node_of(host))
     }
 
+    /// The node with the networks between VMs.
+    pub fn networks(&self) -> String {
+        format!("{}/networks", self.root)
+    }
+
     /// The parent of the hosts' nodes.
     pub fn hosts(&self) -> String {
         format!("{}/hosts", self.root)

@@ -108,6 +108,14 @@ pub struct Host {
     pub without: BTreeMap<String, u64>,
 }
 
+impl Host {
+    /// Whether its release has networks between VMs.
+    pub(crate) fn has_networks(&self) -> bool {
+        let mut numbers = self.program.split('.').map(|number| number.parse::<u32>().unwrap_or(0));
+        (numbers.next(), numbers.next()) >= (Some(0), Some(4))
+    }
+}
+
 /// A replica that the host was asked to start and could not.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -17,7 +17,7 @@ use super::paths::Paths;
 use super::placement::Placement;
 use super::records::Document;
 use super::spec::Spec;
-use super::view::Vm;
+use super::view::{Versioned, Vm};
 
 /// Time limit for one request to one server.
 const EACH: Duration = Duration::from_millis(600);
@@ -58,6 +58,20 @@ pub struct Writer {
 /// Whether an error of an operation in a transaction means [`Written::Overtaken`].
 fn is_overtaken(error: &zk::Error) -> bool {
     matches!(error, zk::Error::BadVersion | zk::Error::NodeExists | zk::Error::NoNode | zk::Error::NotEmpty)
+}
+
+/// Adds the write of a node over the version `instead_of` (`None`: there is none yet).
+fn put(
+    transaction: &mut zk::MultiWriter<'_>,
+    session: &Session,
+    path: &str,
+    bytes: &[u8],
+    instead_of: Option<i32>,
+) -> Result<(), zk::Error> {
+    match instead_of {
+        Some(version) => transaction.add_set_data(path, bytes, Some(version)),
+        None => transaction.add_create(path, bytes, &session.persistent()),
+    }
 }
 
 async fn commit(transaction: zk::MultiWriter<'_>) -> Result<Written, zk::Error> {
@@ -129,19 +143,11 @@ impl Writer {
         let bytes = placing.placement.to_bytes();
         let note = format!("{} (placement {})", placing.vm, placing.placement.number);
         self.ask(&path, async |session| {
-            let options = session.persistent();
             let mut transaction = session.client.new_multi_writer();
             transaction.add_check_version(&self.paths.spec(placing.vm), placing.spec_version)?;
-            match placing.instead_of {
-                Some(version) => transaction.add_set_data(&path, &bytes, Some(version))?,
-                None => transaction.add_create(&path, &bytes, &options)?,
-            }
+            put(&mut transaction, session, &path, &bytes, placing.instead_of)?;
             for (host, version) in &placing.added {
-                let path = self.paths.reservation(host);
-                match version {
-                    Some(version) => transaction.add_set_data(&path, note.as_bytes(), Some(*version))?,
-                    None => transaction.add_create(&path, note.as_bytes(), &options)?,
-                }
+                put(&mut transaction, session, &self.paths.reservation(host), note.as_bytes(), *version)?;
             }
             commit(transaction).await
         })
@@ -164,8 +170,19 @@ impl Writer {
     pub async fn specify(
         &self,
         vm: &str,
+        spec: (&Spec, Option<i32>),
+        placement: Option<(&Placement, Option<i32>)>,
+    ) -> Result<Written, ClusterError> {
+        self.specify_with(vm, spec, placement, None).await
+    }
+
+    /// The same, and so is the record of the networks.
+    pub(crate) async fn specify_with(
+        &self,
+        vm: &str,
         (spec, instead_of): (&Spec, Option<i32>),
         placement: Option<(&Placement, Option<i32>)>,
+        networks: Option<(Vec<u8>, Option<i32>)>,
     ) -> Result<Written, ClusterError> {
         let path = self.paths.spec(vm);
         self.ask(&path, async |session| {
@@ -177,12 +194,38 @@ impl Writer {
             let mut transaction = client.new_multi_writer();
             let mut nodes = vec![(path.clone(), spec.to_bytes(), instead_of)];
             nodes.extend(placement.map(|(is, instead_of)| (self.paths.placement(vm), is.to_bytes(), instead_of)));
+            nodes.extend(networks.clone().map(|(bytes, instead_of)| (self.paths.networks(), bytes, instead_of)));
             for (path, bytes, instead_of) in nodes {
-                match instead_of {
-                    Some(version) => transaction.add_set_data(&path, &bytes, Some(version))?,
-                    None => transaction.add_create(&path, &bytes, &options)?,
-                }
+                put(&mut transaction, session, &path, &bytes, instead_of)?;
             }
+            commit(transaction).await
+        })
+        .await
+    }
+
+    /// Reads the newest record of the networks.
+    pub(crate) async fn read_networks<D: Document>(&self) -> Result<Option<Versioned<D>>, ClusterError> {
+        let path = self.paths.networks();
+        let read = async |session: &Session| {
+            session.barrier(self.sessions.root()).await?;
+            match session.client.get_data(&path).await {
+                Err(zk::Error::NoNode) => Ok(None),
+                read => read.map(Some),
+            }
+        };
+        let Some((bytes, stat)) = self.ask(&path, read).await? else { return Ok(None) };
+        let location = self.sessions.location().into();
+        let is = D::from_bytes(&bytes).map_err(|source| ClusterError::Record { location, path, source })?;
+        Ok(Some(Versioned { is, version: stat.version }))
+    }
+
+    /// Writes that record over the version `instead_of`.
+    pub(crate) async fn write_networks(&self, bytes: &[u8], instead_of: Option<i32>) -> Result<Written, ClusterError> {
+        self.prepare().await?;
+        let path = self.paths.networks();
+        self.ask(&path, async |session| {
+            let mut transaction = session.client.new_multi_writer();
+            put(&mut transaction, session, &path, bytes, instead_of)?;
             commit(transaction).await
         })
         .await

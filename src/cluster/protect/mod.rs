@@ -18,11 +18,12 @@ use lockstep_replication::Method;
 
 use self::by_hand::StartedByHand;
 use crate::managed::Managed;
+use crate::networks::Reading;
 use crate::placement::Placement;
 use crate::records::{Document, Host, MAX_BYTES};
 use crate::spec::mounts::Mounts;
 use crate::spec::root_files::warn_of_data_in_memory_for;
-use crate::spec::{Image, RestartPolicy, Spec};
+use crate::spec::{Card, Image, RestartPolicy, Spec};
 use crate::view::{View, Vm};
 use crate::volumes;
 use crate::write::Written;
@@ -124,6 +125,10 @@ impl<'a> Request<'a> {
             note!("fewer than three hosts run, so `{name}` gets no log: it ends if both its hosts are lost");
         }
         conflicts::check_network(&view, name, &wanted)?;
+        let networks = match wanted.net.as_ref().and_then(Card::membership) {
+            Some(_) => Some(Reading::of(managed).await?.admit(name, &mut wanted)?),
+            None => None,
+        };
         let changes_at_boot = running.as_ref().is_some_and(|now| now.until_boot_of(&wanted).next_boot.is_some());
         let has_new_disk = running.as_ref().is_none_or(|running| running.at_next_boot().disk != wanted.disk);
         if has_new_disk || boots_anew || (is_update && changes_at_boot) {
@@ -206,7 +211,7 @@ impl<'a> Request<'a> {
         // Only a volume that is named now is created: an empty one must not take the place of one that was deleted.
         volumes::provide_replicated(&managed.arbiter, &self.mounts.named).await?;
         let booted = booted.as_ref().map(|booted| (booted, placement.map(|placement| placement.version)));
-        Ok(managed.writer.specify(name, (&spec, before.map(|before| before.version)), booted).await?)
+        Ok(managed.writer.specify_with(name, (&spec, before.map(|before| before.version)), booted, networks).await?)
     }
 }
 

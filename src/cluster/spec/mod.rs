@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use lockstep_hypervisor::keeper;
+use lockstep_hypervisor::net::user::membership::Membership;
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_image::roots::RootId;
 use lockstep_replication::{Method, ReleaseOn};
@@ -196,6 +197,16 @@ impl Card {
     /// A card with user-mode networking.
     pub fn user() -> Self {
         Card { tap: Some(String::new()), settings: String::new() }
+    }
+
+    /// The same for a member of networks between VMs.
+    pub fn member(membership: &Membership) -> Self {
+        Card { settings: membership.to_string(), ..Card::user() }
+    }
+
+    /// Its place in networks between VMs.
+    pub fn membership(&self) -> Option<Membership> {
+        self.settings.parse().ok()
     }
 
     /// What it is connected to. Without a device, a card has an address of its own only if that is routed.

@@ -12,17 +12,21 @@ use lockstep_store::chain::storage::BLOCK_BYTES;
 use super::DEFAULT_BYTES;
 use crate::spec::mounts::{NamedVolume, check_name};
 
+/// The directory in which this user keeps `what`: in `$XDG_DATA_HOME/lockstep`, or `~/.local/share/lockstep`.
+pub(crate) fn data_directory(what: &str) -> anyhow::Result<PathBuf> {
+    let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let data = absolute("XDG_DATA_HOME").or_else(|| Some(absolute("HOME")?.join(".local/share")));
+    let data = data.with_context(|| format!("nowhere to keep {what}: neither XDG_DATA_HOME nor HOME is set"))?;
+    Ok(data.join("lockstep").join(what))
+}
+
 /// The volumes of this user on this host: a sparse file for each.
 pub struct Local(PathBuf);
 
 impl Local {
     /// Those in `$XDG_DATA_HOME/lockstep/volumes`, or `~/.local/share/lockstep/volumes`.
     pub fn open() -> anyhow::Result<Self> {
-        let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-        let data = absolute("XDG_DATA_HOME").or_else(|| Some(absolute("HOME")?.join(".local/share")));
-        Ok(Local(
-            data.context("nowhere to keep volumes: neither XDG_DATA_HOME nor HOME is set")?.join("lockstep/volumes"),
-        ))
+        data_directory("volumes").map(Local)
     }
 
     /// Their directory, which may not exist yet.

@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::spec::mounts::NamedVolume;
 
+pub(crate) use self::local::data_directory;
 pub use local::Local;
 
 /// The number of copies, if the user does not name the nodes.

@@ -40,8 +40,8 @@ mod exec;
 /// The most clients attached to one host at a time. (For connections that have not attached, the limit is
 /// [`GREETINGS`](lockstep_transport::accept::GREETINGS).)
 pub const ATTACHED_MAX: usize = 64;
-/// The most tunnels of one host.
-const TUNNELS_MAX: usize = 256;
+/// The most tunnels of one host. Each VM that sends to this one has two.
+const TUNNELS_MAX: usize = 1024;
 /// A server that has nothing else to send sends a keep-alive at this interval.
 pub const KEEP_ALIVE: Duration = Duration::from_millis(50);
 /// A client must send a whole message at least this often (keep-alives count).

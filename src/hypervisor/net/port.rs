@@ -32,6 +32,7 @@ use super::received::Received;
 use super::replayed::Replayed;
 use super::spec::Backend;
 use super::user::publish::Listener;
+use super::user::router::Directory;
 use super::user::service::Service;
 use super::user::switch::Switch;
 use super::wire::Wire;
@@ -152,6 +153,11 @@ impl Port {
     /// Has [`run`](Self::run) lead the clients of these sockets to the guest, on whichever host of its pair it runs.
     pub fn publish(&self, listeners: Vec<Listener>) {
         self.service.publish(listeners);
+    }
+
+    /// Tells [`run`](Self::run) where to find the guest's neighbours, if it is a member of a network.
+    pub fn set_directory(&self, directory: Directory) {
+        *lock(&self.service.directory) = Some(directory);
     }
 
     /// Adopts the card and the addresses of the guest that this host is to run.

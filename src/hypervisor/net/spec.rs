@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use lockstep_machine::machine::snapshot::NicConfig;
 
+use super::user::membership::Membership;
 use super::{tap, user};
 
 /// The link of a network card, and the addresses that the guest is told.
@@ -78,6 +79,16 @@ impl NetSpec {
         NetSpec { backend: Backend::User, mac: None, ip, gateway, mtu: None, offloads: true }
     }
 
+    /// The same for a member of a network. It has no other address on its link, so all its packets go to the gateway.
+    pub fn member(membership: &Membership) -> Self {
+        NetSpec { ip: Some(format!("{}/32", membership.address)), ..NetSpec::user() }
+    }
+
+    /// Whether it is the card of a member.
+    pub fn is_member(&self) -> bool {
+        self.backend == Backend::User && self.ip != NetSpec::user().ip
+    }
+
     /// The network card of the VM `vm`, as the guest sees it.
     pub fn card(&self, vm: &str) -> NicConfig {
         let mac = self.mac.unwrap_or_else(|| {
@@ -105,6 +116,12 @@ impl FromStr for NetSpec {
     type Err = SpecError;
 
     fn from_str(text: &str) -> Result<Self, SpecError> {
+        // An agent writes this form. Members pass each other's packets on unchanged, so their cards have no settings.
+        if let Some(Ok(membership)) = text.strip_prefix("user,").map(str::parse::<Membership>)
+            && text == format!("user,{membership}")
+        {
+            return Ok(NetSpec::member(&membership));
+        }
         let (mut backend, mut mac, mut ip, mut gateway, mut mtu, mut offloads) = (None, None, None, None, None, None);
         for setting in text.split(',') {
             if setting == "user" {

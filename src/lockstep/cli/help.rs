@@ -19,7 +19,7 @@ pub const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Commands to run a cluster",
-        &["cluster", "keys", "arbiter", "agent", "store", "volume", "hosts", "vms", "top", "df", "versions"],
+        &["cluster", "keys", "arbiter", "agent", "store", "volume", "network", "hosts", "vms", "top", "df", "versions"],
     ),
     ("Commands to try and install lockstep", &["doctor", "demo", "bench", "completions", "man"]),
 ];

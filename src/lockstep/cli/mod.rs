@@ -32,6 +32,7 @@ pub mod logs;
 mod man;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
 pub mod membership;
+mod network;
 pub mod pause;
 pub mod place;
 pub mod primary;
@@ -127,6 +128,7 @@ enum Command {
     #[cfg(feature = "store")]
     Store(store::StoreArgs),
     Volume(volume::VolumeArgs),
+    Network(network::NetworkArgs),
     #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
     Cluster(membership::ClusterCommandArgs),
     Agent(agent::AgentArgs),
@@ -246,6 +248,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         #[cfg(feature = "store")]
         Command::Store(args) => store::run(args),
         Command::Volume(args) => volume::run(args),
+        Command::Network(args) => network::run(args),
         #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
         Command::Cluster(args) => membership::run(args),
         Command::Agent(args) => agent::run(args),

@@ -82,6 +82,9 @@ pub fn run(args: PrimaryArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn primary(mut args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
+    if !args.machine.image.networks.networks()?.is_empty() {
+        bail!("--network NAME is for `lockstep protect` and `lockstep run`: only agents know where each VM runs");
+    }
     args.machine.resolve()?;
     let creates_volumes = args.machine.use_replicated_volumes()?;
     let keeping = args.pair.begin(args.machine.disk.as_ref(), &args.keep, &args.machine.name)?;

@@ -30,12 +30,13 @@ struct Settings {
     address: Option<&'static str>,
     gateway: Option<&'static str>,
     name_servers: Vec<&'static str>,
+    domains: Vec<&'static str>,
 }
 
 static SETTINGS: Single<Option<Settings>> = Single::new(None);
 
 impl Settings {
-    /// Reads `ip=`, `gw=` and any number of `dns=`.
+    /// Reads `ip=`, `gw=` and any number of `dns=` and `search=`.
     fn new(args: &Args) -> Self {
         let values = |name: &'static str| {
             let settings = args.line().split_ascii_whitespace().take_while(|word| *word != "--");
@@ -45,6 +46,7 @@ impl Settings {
             address: values("ip=").next().filter(|address| *address != "dhcp"),
             gateway: values("gw=").next(),
             name_servers: values("dns=").collect(),
+            domains: values("search=").collect(),
         }
     }
 
@@ -90,7 +92,9 @@ pub fn set_up(root: &Rc<Dentry>) -> Answer<()> {
         }
     }
     if named {
-        set_name_servers(&settings.name_servers, None);
+        // A neighbour's name comes before the same name in a search domain.
+        let search = format!("{}\noptions ndots:0", settings.domains.join(" "));
+        set_name_servers(&settings.name_servers, Some(search.as_str()).filter(|_| !settings.domains.is_empty()));
     }
     warn("/etc/hosts", add_own_name());
     Ok(())

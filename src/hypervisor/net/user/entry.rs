@@ -5,6 +5,8 @@
 //! passed an output gate.
 
 mod hosts;
+pub(super) mod neighbour;
+mod outbox;
 mod route;
 
 use std::io;
@@ -103,21 +105,21 @@ impl Entry {
         if self.connections.is_closed() {
             return;
         }
-        self.barrier().await;
+        barrier(&self.route).await;
         self.route.borrow().peer.iter().for_each(|peer| peer.end());
         if self.route.borrow().peer.is_some() {
             let _ = timeout(FLUSH_TIME, self.connections.closed()).await;
         }
         self.connections.send_replace(());
         self.connections.closed().await;
-        self.barrier().await;
+        barrier(&self.route).await;
     }
+}
 
-    /// Waits until the packets of both directions have arrived.
-    async fn barrier(&self) {
-        self.route.send_modify(|route| route.barrier += 1);
-        let _ = timeout(BARRIER_TIME, self.route.subscribe().wait_for(Route::has_passed_barrier)).await;
-    }
+/// Waits until the packets of both directions have arrived.
+async fn barrier(route: &watch::Sender<Route>) {
+    route.send_modify(|route| route.barrier += 1);
+    let _ = timeout(BARRIER_TIME, route.subscribe().wait_for(Route::has_passed_barrier)).await;
 }
 
 impl Drop for Entry {

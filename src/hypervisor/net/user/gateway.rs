@@ -15,11 +15,12 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::packet::{Flow, ICMP, Ip, TCP, UDP};
+use super::membership::{Neighbours, is_member};
+use super::packet::{self, Flow, ICMP, Ip, TCP, UDP};
 use super::peer::{Peer, Socket};
 use super::relay::{DESCRIPTORS, FLUSH_TIME, relay};
 use super::switch::{News, Plug, State};
-use super::{GATEWAY, GUEST, NAME_SERVERS};
+use super::{GATEWAY, GUEST, NAME_SERVERS, names};
 
 /// The most connections at a time, of TCP and UDP together.
 const MOST: usize = 16384;
@@ -27,6 +28,8 @@ const DNS_PORT: u16 = 53;
 /// Silence after which a UDP socket is closed (RFC 4787), and the same for the one question to a name server.
 pub const UDP_IDLE: Duration = Duration::from_secs(120);
 const DNS_IDLE: Duration = Duration::from_secs(10);
+/// How long a member's first packets wait for the names of its neighbours.
+const DIRECTORY_TIME: Duration = Duration::from_secs(3);
 
 /// The name servers in the text of resolv.conf(5).
 fn name_servers(text: &str) -> Vec<IpAddr> {
@@ -48,6 +51,12 @@ fn destination(remote: SocketAddrV4, resolv_conf: impl FnOnce() -> String) -> Op
     (!is_special).then_some(remote.into())
 }
 
+/// The answer to a packet that asks a name server about a neighbour.
+fn own_answer(ip: &Ip, neighbours: &Neighbours) -> Option<(Flow, Vec<u8>)> {
+    let flow = ip.flow().filter(|flow| flow.remote.port() == DNS_PORT && NAME_SERVERS.contains(&ip.to))?;
+    Some((flow, names::answer(ip.datagram()?, neighbours)?))
+}
+
 /// The connections of one time in which the guest runs here.
 struct Session {
     peer: Arc<Peer>,
@@ -57,27 +66,33 @@ struct Session {
 }
 
 impl Session {
-    fn new(mtu: u16, most: usize) -> std::io::Result<Self> {
-        let peer = Peer::new(GATEWAY, GUEST, mtu)?;
-        peer.with(|inner| inner.stack.stand_in_for_all_but(GUEST));
+    fn new(guest: Ipv4Addr, mtu: u16, most: usize) -> std::io::Result<Self> {
+        let peer = Peer::new(GATEWAY, guest, mtu)?;
+        peer.with(|inner| inner.stack.stand_in_for_all_but(guest));
         Ok(Session { peer, open: BTreeSet::new(), tasks: JoinSet::new(), most })
     }
 
-    fn receive(&mut self, packets: &Packets) {
+    /// Takes packets of the guest. Returns the answers to its questions about its neighbours.
+    fn receive(&mut self, packets: &Packets, neighbours: Option<&Neighbours>) -> Packets {
         while let Some(Ok(ended)) = self.tasks.try_join_next() {
             self.open.remove(&ended);
         }
+        let mut answers = Packets::new();
         for packet in packets.iter() {
-            if Ip::of(packet).is_none_or(|ip| self.admit(&ip, packet)) {
+            let ip = Ip::of(packet);
+            if let Some((flow, answer)) = ip.as_ref().zip(neighbours).and_then(|(ip, known)| own_answer(ip, known)) {
+                packet::push_datagram(&mut answers, self.peer.guest, flow, &answer);
+            } else if ip.is_none_or(|ip| self.admit(&ip, packet)) {
                 self.peer.with(|inner| inner.receive(packet));
             }
         }
+        answers
     }
 
     /// Opens the connection that a packet begins. Returns whether the stack gets the packet now. It refuses what
     /// belongs to no connection.
     fn admit(&mut self, ip: &Ip, packet: &[u8]) -> bool {
-        let Some(flow) = ip.flow().filter(|_| ip.from == GUEST && (ip.protocol == UDP || ip.is_syn())) else {
+        let Some(flow) = ip.flow().filter(|_| ip.from == self.peer.guest && (ip.protocol == UDP || ip.is_syn())) else {
             // The stack would answer an echo request in the name of any address.
             return ip.protocol != ICMP || ip.to == GATEWAY;
         };
@@ -152,9 +167,14 @@ pub async fn run(plug: Plug, mut stop: watch::Receiver<()>) -> std::io::Result<(
     // The guest must leave descriptors for its clients.
     let most = MOST.min(DESCRIPTORS.available_permits() / 2);
     let (mut states, mut state) = (plug.states(), State::default());
+    let mut neighbours = plug.neighbours();
     loop {
         let epoch = |state: &State| state.live.map(|live| live.epoch);
-        let (current, mut session) = (epoch(&state), Session::new(state.mtu.max(576), most)?);
+        let guest = state.address.unwrap_or(GUEST);
+        let (current, mut session) = (epoch(&state), Session::new(guest, state.mtu.max(576), most)?);
+        if current.is_some() && is_member(guest) {
+            let _ = timeout(DIRECTORY_TIME, neighbours.wait_for(Option::is_some)).await;
+        }
         let peer = session.peer.clone();
         let mut sending = pin!(async {
             loop {
@@ -169,7 +189,11 @@ pub async fn run(plug: Plug, mut stop: watch::Receiver<()>) -> std::io::Result<(
                 news = plug.next(&mut states) => match news {
                     News::State(new) => state = new,
                     News::Packets(packets) if current.is_some() => {
-                        session.receive(&packets);
+                        let known = neighbours.borrow().clone();
+                        let answers = session.receive(&packets, known.as_deref());
+                        if !answers.is_empty() {
+                            plug.send(&answers).await;
+                        }
                         tokio::task::yield_now().await;
                     }
                     News::Packets(_) => {}

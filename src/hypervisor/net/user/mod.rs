@@ -3,7 +3,8 @@
 //! ```text
 //!  clients ──► entry ══ tunnel ══► switch ◄──► output gate ◄──► the guest's card
 //!                ╚═════ tunnel ══► (backup)  │
-//!  servers ◄────────────────────── gateway ◄─┘
+//!  servers ◄────────────────────── gateway ◄─┤
+//!  another VM's switch ◄══ tunnel ══ router ◄┘
 //! ```
 //!
 //! An entry is one end of its clients' connections to the guest. It may be on any machine, and the hosts only carry its
@@ -18,7 +19,9 @@
 //! | `switch` | takes the guest's packets to entries and the gateway, and theirs to the guest |
 //! | `flows` | the guest's connections, to reset those whose other end is gone |
 //! | `gateway` | outgoing connections and DNS |
-//! | `service` | the thread on which a VM's process runs its gateway and its entry |
+//! | [`membership`] | networks between VMs: their members, and whom each may reach |
+//! | [`router`], `names` | takes a member's packets to its neighbours; answers for their names |
+//! | `service` | the thread on which a VM's process runs its gateway, its router and its entry |
 //! | `peer`, `relay` | a stack that talks to the guest; copies between its sockets and those of the host |
 //! | `packet` | reads and writes headers |
 
@@ -26,10 +29,13 @@ mod datagrams;
 pub mod entry;
 mod flows;
 mod gateway;
+pub mod membership;
+mod names;
 mod packet;
 mod peer;
 pub mod publish;
 mod relay;
+pub mod router;
 pub(super) mod service;
 pub(super) mod switch;
 pub mod tunnel;
@@ -39,7 +45,7 @@ use std::net::Ipv4Addr;
 // All addresses are from 198.18.0.0/15 (RFC 2544). They hide no network that the guest may need, and servers do not
 // trust them as they trust private ones. Running guests and snapshots depend on them.
 
-/// The guest's address.
+/// The guest's address, unless it is a [member](membership) of a network.
 pub const GUEST: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
 /// The length of its network's prefix.
 pub const PREFIX: u8 = 30;
@@ -52,6 +58,12 @@ pub const NAME_SERVERS: [Ipv4Addr; 3] =
 const ENTRIES: [u8; 2] = [198, 19];
 /// The MTU of the guest's card. No real link has to carry these packets, and each one costs time.
 pub const MTU: u16 = 16384;
+
+/// The settings that give a member's kernel the search domains of this host.
+pub fn search_domains() -> String {
+    let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    names::search_domains(&text).iter().map(|domain| format!(" search={domain}")).collect()
+}
 
 fn is_entry(address: Ipv4Addr) -> bool {
     address.octets().starts_with(&ENTRIES)

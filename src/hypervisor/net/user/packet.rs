@@ -60,6 +60,11 @@ impl<'a> Ip<'a> {
         Some(Flow { remote, guest_port: u16::from_be_bytes([a, b]) })
     }
 
+    /// The data of a UDP packet.
+    pub fn datagram(&self) -> Option<&'a [u8]> {
+        self.payload.get(8..).filter(|_| self.protocol == UDP)
+    }
+
     fn tcp(&self) -> Option<&[u8; 20]> {
         self.payload.first_chunk().filter(|_| self.protocol == TCP)
     }
@@ -110,15 +115,26 @@ pub fn address_to_guest(packet: &mut [u8], mac: [u8; 6], trusts: bool) {
     packet[at..at + 2].copy_from_slice(&sum);
 }
 
-/// Adds the packet that resets a connection of the guest, which expects the sequence number `next`.
-pub fn push_reset(packets: &mut Packets, guest: Ipv4Addr, flow: Flow, next: u32) {
-    let mut ip =
-        [&[0x45, 0, 0, 40, 0, 0, 0x40, 0, 64, TCP, 0, 0][..], &flow.remote.ip().octets(), &guest.octets()].concat();
+/// Adds a packet for a connection of the guest. `rest`: what follows the two ports.
+fn push(packets: &mut Packets, guest: Ipv4Addr, flow: Flow, protocol: u8, rest: &[u8]) {
+    let [high, low] = (24 + rest.len() as u16).to_be_bytes();
+    let fixed = [0x45, 0, high, low, 0, 0, 0x40, 0, 64, protocol, 0, 0];
+    let mut ip = [&fixed[..], &flow.remote.ip().octets(), &guest.octets()].concat();
     let sum = checksum(&[&ip]);
     ip[10..12].copy_from_slice(&sum);
     let ports = [flow.remote.port(), flow.guest_port].map(u16::to_be_bytes).concat();
-    let rest = [0, 0, 0, 0, 5 << 4, RST, 0, 0, 0, 0, 0, 0];
-    packets.push(&[&[0; IP_AT - 2][..], &IPV4, &ip, &ports, &next.to_be_bytes(), &rest].concat());
+    packets.push(&[&[0; IP_AT - 2][..], &IPV4, &ip, &ports, rest].concat());
+}
+
+/// Adds the packet that resets a connection of the guest, which expects the sequence number `next`.
+pub fn push_reset(packets: &mut Packets, guest: Ipv4Addr, flow: Flow, next: u32) {
+    let rest = [&next.to_be_bytes()[..], &[0, 0, 0, 0, 5 << 4, RST, 0, 0, 0, 0, 0, 0]].concat();
+    push(packets, guest, flow, TCP, &rest);
+}
+
+/// Adds a short datagram for the guest, without a checksum.
+pub fn push_datagram(packets: &mut Packets, guest: Ipv4Addr, flow: Flow, data: &[u8]) {
+    push(packets, guest, flow, UDP, &[&(8 + data.len() as u16).to_be_bytes(), &[0, 0], data].concat());
 }
 
 /// Whether a frame asks for a neighbour's Ethernet address.

@@ -1,4 +1,5 @@
-//! The thread on which a VM's process runs its gateway and its entry. However busy they are, heartbeats do not wait.
+//! The thread on which a VM's process runs its gateway, its router and its entry. However busy they are, heartbeats do
+//! not wait.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -9,6 +10,7 @@ use tokio::sync::watch;
 
 use super::entry::{Entry, Hosts};
 use super::publish::Listener;
+use super::router::{self, Directory};
 use super::switch::Plug;
 use super::{GATEWAY, gateway};
 use crate::net::port::{Port, lock};
@@ -17,6 +19,7 @@ use crate::net::port::{Port, lock};
 #[derive(Default)]
 pub struct Service {
     listeners: Mutex<Vec<Listener>>,
+    pub directory: Mutex<Option<Directory>>,
     /// A change stops the thread, which then drops its receivers.
     stop: watch::Sender<()>,
 }
@@ -40,7 +43,7 @@ impl Service {
         let listeners = std::mem::take(&mut *lock(&self.listeners));
         let plug = port.switch.has_gateway.then(|| Plug::new(port.clone(), GATEWAY, 0)).flatten();
         if plug.is_some() || !listeners.is_empty() {
-            let (port, stop) = (port.clone(), self.stop.subscribe());
+            let (port, stop, directory) = (port.clone(), self.stop.subscribe(), lock(&self.directory).take());
             std::thread::Builder::new().name("user network".into()).spawn(move || {
                 confine_thread(ThreadKind::General);
                 let gateway = async {
@@ -49,8 +52,14 @@ impl Service {
                         None => Ok(()),
                     }
                 };
-                let both = async { tokio::try_join!(gateway, publish(port, listeners, stop.clone())) };
-                if let Err(error) = Runtime::single_threaded().and_then(|runtime| runtime.block_on(both)) {
+                let router = async {
+                    match port.switch.has_gateway {
+                        true => router::run(port.clone(), directory, stop.clone()).await,
+                        false => Ok(()),
+                    }
+                };
+                let all = async { tokio::try_join!(router, gateway, publish(port.clone(), listeners, stop.clone())) };
+                if let Err(error) = Runtime::single_threaded().and_then(|runtime| runtime.block_on(all)) {
                     tracing::error!(%error, "user-mode networking has failed");
                 }
             })?;

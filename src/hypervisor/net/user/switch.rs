@@ -1,7 +1,7 @@
-//! Takes the guest's packets to the entries and the gateway, and theirs to the guest. It is behind the output gate, and
-//! beside the link if there is one.
+//! Takes the guest's packets to the entries, the router and the gateway, and theirs to the guest. It is behind the output
+//! gate, and beside the link if there is one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -15,6 +15,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::flows::Flows;
+use super::membership::{self, MEMBERS, Neighbours, is_member};
 use super::packet::{self, Flow, Ip, SWITCH_MAC};
 use super::peer::KEEP_IDLE_S;
 use super::{GATEWAY, GUEST, is_entry};
@@ -87,6 +88,10 @@ struct Inner {
     flows: Flows,
     /// Connections that are to be reset.
     abandoned: BTreeMap<Flow, u32>,
+    /// The guest is a member of a network.
+    is_member: bool,
+    /// The members' addresses to which it has sent something, live or in a replay.
+    partners: BTreeSet<Ipv4Addr>,
 }
 
 /// The switch of a [`Port`].
@@ -97,11 +102,16 @@ pub struct Switch {
     state: watch::Sender<State>,
     /// The address that the guest was last seen to use.
     learned: AtomicU32,
+    /// The VMs that a member may reach, and that may reach it. `None`: they are not known yet.
+    pub(super) neighbours: watch::Sender<Option<Arc<Neighbours>>>,
+    /// Notified when [`has_sent_to`](Self::has_sent_to) holds for another address.
+    pub(super) has_new_partner: Notify,
 }
 
 impl Switch {
     pub fn new(has_gateway: bool) -> Self {
-        Switch { has_gateway, inner: Mutex::default(), state: watch::Sender::default(), learned: AtomicU32::new(0) }
+        let (inner, state, learned, neighbours, has_new_partner) = Default::default();
+        Switch { has_gateway, inner, state, learned, neighbours, has_new_partner }
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) {
@@ -118,13 +128,15 @@ impl Switch {
             command_line.split(' ').take_while(|word| *word != "--").find_map(|word| word.strip_prefix(name))
         };
         let fixed: Option<Ipv4Addr> = setting("ip=").and_then(|text| text.split('/').next()?.parse().ok());
-        match (fixed == Some(GUEST), self.has_gateway) {
+        // A real network may use the members' addresses too.
+        let is_member = fixed.is_some_and(is_member) && setting("gw=") == Some(&GATEWAY.to_string());
+        match (fixed == Some(GUEST) || is_member, self.has_gateway) {
             (true, false) => return Err(NetError::NeedsUser),
             (false, true) => return Err(NetError::NeedsLink),
             _ => {}
         }
         let mut inner = lock(&self.inner);
-        (inner.mac, inner.has_fixed_address) = (card.mac, fixed.is_some());
+        (inner.mac, inner.has_fixed_address, inner.is_member) = (card.mac, fixed.is_some(), is_member);
         let lacks_route = fixed.is_some() && setting("gw=").is_none();
         self.change(|state| {
             (state.address, state.mtu, state.lacks_route) = (fixed.or(state.address), card.mtu, lacks_route)
@@ -138,6 +150,23 @@ impl Switch {
         if self.learned.swap(bits, Relaxed) != bits && !lock(&self.inner).has_fixed_address {
             self.change(|state| state.address = address);
         }
+    }
+
+    /// Waits until the guest is known to be a member of a network, and returns its address.
+    pub(super) async fn member_address(&self) -> Ipv4Addr {
+        let mut states = self.state.subscribe();
+        loop {
+            let address = states.borrow_and_update().address;
+            if let Some(address) = address.filter(|_| lock(&self.inner).is_member) {
+                return address;
+            }
+            let _ = states.changed().await;
+        }
+    }
+
+    /// Whether the guest has sent something to this member.
+    pub(super) fn has_sent_to(&self, address: Ipv4Addr) -> bool {
+        lock(&self.inner).partners.contains(&address)
     }
 
     pub fn set_peer(&self, console: Option<&str>) {
@@ -177,6 +206,13 @@ impl Switch {
     /// Notes a packet of the guest. Returns the address of the plug that it is for; `None`: it is for the link.
     fn route(&self, inner: &mut Inner, packet: &[u8]) -> Option<Ipv4Addr> {
         let Some(ip) = Ip::of(packet) else { return self.has_gateway.then_some(GATEWAY) };
+        // No failover ends a connection between two members, so it is no flow to reset.
+        if inner.is_member && is_member(ip.to) {
+            if inner.partners.insert(ip.to) {
+                self.has_new_partner.notify_one();
+            }
+            return Some(MEMBERS);
+        }
         let to = match (is_entry(ip.to), self.has_gateway) {
             (true, _) if inner.jacks.contains_key(&ip.to) || inner.absent.contains_key(&ip.to) => ip.to,
             (true, true) => {
@@ -252,6 +288,16 @@ impl Switch {
         port.offer(batch).await;
     }
 
+    /// Passes on the packets that come from the member with this address and token, if that is a neighbour.
+    async fn send_from_member(&self, port: &Port, packets: &Packets, from: Ipv4Addr, token: u64) {
+        let neighbours = self.neighbours.borrow().clone().unwrap_or_default();
+        if neighbours.get(from).is_some_and(|member| membership::token(&member.vm) == token) {
+            let own = self.state.borrow().address;
+            self.send(port, packets, |packet| Ip::of(packet).is_some_and(|ip| (ip.from, Some(ip.to)) == (from, own)))
+                .await;
+        }
+    }
+
     /// Waits for a limited time until the guest's packets have left all queues.
     pub async fn drain(&self) {
         let is_idle = |jack: &Arc<Jack>| {
@@ -307,7 +353,7 @@ pub enum News {
     Packets(Packets),
 }
 
-/// Connects an entry or the gateway with the switch, until it is dropped.
+/// Connects an entry, the gateway, the router or another VM's router with the switch, until it is dropped.
 pub struct Plug {
     port: Arc<Port>,
     address: Ipv4Addr,
@@ -328,6 +374,16 @@ impl Plug {
             inner.absent.remove(&address);
         }
         Some(Plug { port, address, jack })
+    }
+
+    /// That of another VM's router. It gets no packets: they take this VM's own router.
+    pub(super) fn of_member(port: Arc<Port>, address: Ipv4Addr, token: u64) -> Self {
+        Plug { port, address, jack: Arc::new(Jack { token, queue: Mutex::default(), has_packets: Notify::new() }) }
+    }
+
+    /// The VMs that the guest may reach, once they are known.
+    pub(super) fn neighbours(&self) -> watch::Receiver<Option<Arc<Neighbours>>> {
+        self.port.switch.neighbours.subscribe()
     }
 
     /// The states for [`next`](Self::next).
@@ -361,6 +417,9 @@ impl Plug {
 
     /// Sends packets to the guest, if it runs here. Waits while it has too many.
     pub async fn send(&self, packets: &Packets) {
+        if is_member(self.address) {
+            return self.port.switch.send_from_member(&self.port, packets, self.address, self.jack.token).await;
+        }
         if let Some(jacks) = lock(&self.port.switch.inner).jacks.get_mut(&self.address) {
             // The tunnel that the entry uses is certain to work.
             jacks.sort_by_key(|jack| Arc::ptr_eq(jack, &self.jack));
@@ -402,6 +461,38 @@ mod tests {
         packets.clear();
         packets.push(&packet);
         packets
+    }
+
+    #[test]
+    fn a_member_gets_only_what_a_neighbour_sends_under_its_own_address() {
+        use crate::execution::Network;
+        use crate::net::user::membership::tests::member;
+
+        let all = [member("db", 1, "back"), member("web", 2, "back front"), member("proxy", 3, "front")];
+        let [db, web, proxy] = all.each_ref().map(|member| member.membership.address);
+        let port = Port::open(&Backend::User).unwrap();
+        let net: NetSpec = format!("user,{}", all[0].membership).parse().unwrap();
+        port.switch.configure(net.card("db"), &net.arguments()).unwrap();
+        port.switch.neighbours.send_replace(Some(Arc::new(Neighbours::of("db", db, &all))));
+        port.go_live(lockstep_replication::output_gate::Protection::Unprotected);
+        let runtime = lockstep_machine::os::task::Runtime::single_threaded().unwrap();
+        let arrives = |vm: &str, tunnel: Ipv4Addr, from: Ipv4Addr, to: Ipv4Addr| {
+            let mut packets = Packets::new();
+            packet::push_reset(
+                &mut packets,
+                to,
+                Flow { remote: std::net::SocketAddrV4::new(from, 1), guest_port: 2 },
+                0,
+            );
+            runtime.block_on(Plug::of_member(port.clone(), tunnel, membership::token(vm)).send(&packets));
+            port.take(1).is_some()
+        };
+        assert!(arrives("web", web, web, db));
+        assert!(!arrives("proxy", proxy, proxy, db), "it shares no network");
+        assert!(!arrives("proxy", web, web, db), "the address is that of another VM");
+        assert!(
+            !arrives("web", web, proxy, db) && !arrives("web", web, GATEWAY, db) && !arrives("web", web, web, GUEST)
+        );
     }
 
     #[test]

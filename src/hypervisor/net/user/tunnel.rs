@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::is_entry;
+use super::membership::is_member;
 use super::switch::{News, Plug, State};
 use crate::console_port::wire::{ClientMessage, Command, Reader, Refusal, ServerMessage, WireError};
 use crate::console_port::{self, DialError};
@@ -63,7 +64,7 @@ impl TunnelError {
 pub(super) enum Message {
     /// From the entry, before all others: this tunnel is to lead to the other host of the pair.
     Relay,
-    /// The entry's first message: its address, and a random number.
+    /// The entry's first message: its address, and a random number. A router shows its VM's address and token.
     Hello {
         address: Ipv4Addr,
         token: u64,
@@ -150,6 +151,9 @@ pub(crate) async fn serve_for(
         match (Message::read(&mut reader).await?, vm.zip(port.switch.peer())) {
             (Message::Hello { address, token }, _) if is_entry(address) => {
                 Ok(exchange(Plug::new(port, address, token), reader, writer).await?)
+            }
+            (Message::Hello { address, token }, _) if is_member(address) => {
+                Ok(exchange(Some(Plug::of_member(port, address, token)), reader, writer).await?)
             }
             (Message::Relay, Some((vm, peer))) => relay(&vm, &peer, reader, writer).await,
             _ => Err(DialError::NotLockstep.into()),

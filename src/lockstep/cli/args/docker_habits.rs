@@ -27,7 +27,7 @@ const LACKING: [(&str, &str); 17] = [
     ("--init", "the program is the guest's first process: name an init of the image with --entrypoint"),
     ("--ulimit --sysctl --pids-limit --oom-kill-disable", "set limits in the entry script"),
     ("--dns --ip --mac-address", "these are settings of --net"),
-    ("--add-host --link --network-alias", "give the guest a file of hosts with -v /PATH:/etc/hosts:ro"),
+    ("--add-host --link", "put both VMs into a network (--network), or give the guest -v /PATH:/etc/hosts:ro"),
     ("-P --publish-all --expose", "name each port with -p"),
     ("-l --label --log-driver --log-opt --cidfile -a --attach", "it has nothing like it"),
     ("--stop-timeout", "use `lockstep stop --grace`"),

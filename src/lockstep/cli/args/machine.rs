@@ -8,6 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail, ensure};
 use clap::error::ErrorKind;
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::networks::{self, local::Joined};
 use lockstep_cluster::spec::boot::check_memory;
 use lockstep_cluster::volumes::{self, Local};
 use lockstep_hypervisor::disk::open::Owner;
@@ -27,6 +28,8 @@ use super::linux::LinuxArgs;
 use super::publish::PublishArgs;
 use super::pull::PullArgs;
 use crate::guest;
+
+const DEFAULT_NAME: &str = "lockstep";
 
 /// The times of a pair.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -82,7 +85,7 @@ pub struct MachineArgs {
     #[arg(long, conflicts_with = "cpu")]
     pub previous_machine: bool,
     /// Name of the VM. Both hosts of a pair and the arbiter identify the VM by it
-    #[arg(long, default_value = "lockstep")]
+    #[arg(long, default_value = DEFAULT_NAME)]
     pub name: String,
     // Before `net`, whose value clap removes when it fills that field.
     #[command(flatten)]
@@ -196,6 +199,19 @@ impl MachineArgs {
         Ok(())
     }
 
+    /// Joins the networks of `--network` on this host. Call this in the process that runs the guest.
+    pub(in crate::cli) fn join_local_networks(&mut self) -> anyhow::Result<Option<Joined>> {
+        let networks = self.image.networks.networks()?;
+        if networks.is_empty() {
+            return Ok(None);
+        }
+        // Several VMs may have the default name, but a member needs one of its own.
+        let others = (2..).take_while(|_| self.name == DEFAULT_NAME).map(|number| format!("{DEFAULT_NAME}-{number}"));
+        let joined = networks::local::Local::open()?.join([self.name.clone()].into_iter().chain(others), networks)?;
+        (self.name, self.net) = (joined.vm().into(), Some(NetSpec::member(&joined.membership)));
+        Ok(Some(joined))
+    }
+
     /// The chosen guest, or the default one.
     fn guest(&self) -> &str {
         self.guest.as_deref().unwrap_or("shell")
@@ -244,6 +260,10 @@ impl MachineArgs {
         let root = linux.as_ref().map(|linux| linux.root);
         if self.name_servers.0.is_empty() && net.as_ref().is_some_and(|net| net.backend == Backend::User) {
             addresses.extend(user::NAME_SERVERS.map(|server| format!(" dns={server}")));
+        }
+        if net.as_ref().is_some_and(NetSpec::is_member) {
+            ensure!(root.is_some(), "--network is for a Linux program");
+            addresses += &user::search_domains();
         }
         let memory_mib = self.memory.unwrap_or(if root.is_some() { 1024 } else { 64 });
         if root.is_some() {

@@ -14,6 +14,7 @@ pub mod limits;
 pub mod linux;
 pub mod listen;
 pub mod machine;
+pub mod networks;
 pub mod overwrite;
 pub mod own_cluster;
 pub mod pair;

@@ -7,6 +7,8 @@ use lockstep_image::host;
 use lockstep_image::reference::Reference;
 use lockstep_image::store::{Pulled, Store};
 
+use super::networks::NetworkChoiceArgs;
+
 /// The ID of the argument.
 pub const IMAGE: &str = "image_name";
 
@@ -36,9 +38,8 @@ pub struct PullArgs {
     /// As in Docker, but there is only one platform
     #[arg(long, value_name = "PLATFORM", value_parser = ["linux/amd64"], requires = IMAGE)]
     platform: Option<String>,
-    /// `none`: give the IMAGE no network card. `bridge` is the default: the network without root
-    #[arg(long, value_name = "MODE", value_parser = ["bridge", "none"], requires = IMAGE, conflicts_with = "net")]
-    network: Option<String>,
+    #[command(flatten)]
+    pub(in crate::cli) networks: NetworkChoiceArgs,
 }
 
 impl PullArgs {
@@ -62,7 +63,7 @@ impl PullArgs {
 
     /// Whether the user wants no network card.
     pub fn is_offline(&self) -> bool {
-        self.network.as_deref() == Some("none")
+        self.networks.is_offline()
     }
 }
 

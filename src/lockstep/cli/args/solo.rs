@@ -1,5 +1,9 @@
 //! The options of `run` and `record` besides those of the machine.
 
+use std::sync::{Arc, Mutex};
+
+use lockstep_cluster::networks::local::Joined;
+
 use super::http::HttpArgs;
 use super::keep::{KeepArgs, Keeping};
 use super::limits::LimitArgs;
@@ -43,4 +47,7 @@ pub struct DockerArgs {
     /// Do not warn that a VOLUME of the IMAGE without -v is lost at the end. Nothing else of a VM remains anyway
     #[arg(long)]
     pub rm: bool,
+    /// The VM's place in the networks of this host, until its card takes it.
+    #[arg(skip)]
+    pub(in crate::cli) joined: Arc<Mutex<Option<Joined>>>,
 }

@@ -116,6 +116,9 @@ impl PairArgs {
         let me = Identity::new(vm, number, &host, &cpu.to_string())?.at(addresses[0].clone());
         let me = me.allowing_other_cpu(self.allow_other_cpu);
         let advice = format!("lockstep backup --name {vm} --arbiter {} --primary {}", self.arbiter, addresses[1]);
+        if let (Some(port), Some(sessions)) = (&plugged.0, &sessions) {
+            port.set_directory(lockstep_cluster::networks::directory(vm, sessions.clone()));
+        }
         let entry = sessions.map(|sessions| {
             let [control, channel] = addresses;
             let process = Process::this(number);

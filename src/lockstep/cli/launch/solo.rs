@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, stderr, stdin, stdout};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context;
 use lockstep_hypervisor::console::buffer::ConsoleBuffer;
@@ -46,6 +46,7 @@ impl SoloArgs {
             self.detached = true;
             background::enter()?;
         }
+        self.docker.joined = Arc::new(Mutex::new(machine.join_local_networks()?));
         self.keeping = self.keep.prepare(&machine.name, &self.limits)?;
         let recordings = self.keeping.as_ref().map(Keeping::directory);
         self.limits.begin(Writes { disk: machine.disk.as_ref(), recordings, ..Writes::default() })
@@ -164,6 +165,10 @@ pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
             choice.overwrite.check(pcap)?;
         }
         let network = args.port()?;
+        let joined = choice.docker.joined.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let (Some(port), Some(joined)) = (&network, joined) {
+            port.set_directory(joined.announce(&address).context("cannot join the network")?);
+        }
         if let (Some(port), Some(card)) = (&network, machine.boot().net) {
             // With a snapshot, the card is that of the snapshot.
             anyhow::ensure!(

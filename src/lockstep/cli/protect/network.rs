@@ -6,6 +6,7 @@ use anyhow::{Context, bail, ensure};
 use lockstep_cluster::agent::plug::ROUTER;
 use lockstep_cluster::spec::{Card, LinkKind, Spec};
 use lockstep_hypervisor::net::spec::NetSpec;
+use lockstep_hypervisor::net::user::membership::Membership;
 use lockstep_hypervisor::net::user::publish::Ports;
 
 use super::ProtectArgs;
@@ -32,7 +33,7 @@ fn card(text: &str) -> anyhow::Result<Card> {
         }
         _ => bail!("at most one of `user`, tap=NAME and routed=IP is possible"),
     }
-    as_booted(&card, links == ["user"])?;
+    ensure!(!as_booted(&card, links == ["user"])?.is_member(), "use --network NAME to join a network");
     Ok(card)
 }
 
@@ -43,10 +44,16 @@ fn as_booted(card: &Card, is_user: bool) -> anyhow::Result<NetSpec> {
 }
 
 impl ProtectArgs {
-    /// Applies `--net` and `--publish`. A container image has a network by default.
+    /// Applies `--net`, `--network` and `--publish`. A container image has a network by default.
     pub(super) fn change_network(&self, spec: &mut Spec) -> anyhow::Result<()> {
         if let Some(net) = &self.net {
             spec.net = Some(card(net).context("--net")?);
+        }
+        let networks = self.image.networks.networks()?;
+        if !networks.is_empty() {
+            spec.net = Some(Card::member(&Membership::new(&self.vm, networks)));
+        } else if self.image.networks.is_bridge() {
+            spec.net.take_if(|card| card.membership().is_some());
         }
         if self.image.is_offline() {
             ensure!(self.publish.is_empty(), "--publish needs a network: omit `--network none`");
@@ -75,6 +82,8 @@ impl ProtectArgs {
         let is_built_in =
             spec.guest.as_ref().is_some_and(|guest| guest.root.is_none() && guest::find(&guest.name).is_some());
         ensure!(!is_built_in || !matches!(card.link(), LinkKind::Routed(_)), "a routed address is for a Linux program");
+        let is_linux = spec.guest.as_ref().is_some_and(|guest| guest.root.is_some());
+        ensure!(is_linux || card.membership().is_none(), "--network is for a Linux program that the agents boot");
         PublishArgs { publish: spec.ports().collect() }.check(Some(&as_booted(card, card.link() == LinkKind::User)?))
     }
 }

@@ -211,17 +211,18 @@ async fn write(
 ) -> Result<Infallible, TunnelError> {
     let (mut told, mut beat_at) = (0, Instant::now() + HEARTBEAT);
     loop {
-        let (peer, barrier) = {
+        let (source, barrier) = {
             let route = route.borrow_and_update();
             if route.identity != identity {
                 return Err(TunnelError::Taken);
             }
-            (route.peer.clone().filter(|_| route.host() == Some(host)), route.barrier)
+            ((route.host() == Some(host)).then(|| (route.peer.clone(), route.outbox.clone())), route.barrier)
         };
         let output = async {
-            match &peer {
-                Some(peer) => peer.output().await,
-                None => std::future::pending().await,
+            match &source {
+                Some((Some(peer), _)) => peer.output().await,
+                Some((None, Some(outbox))) => outbox.next().await,
+                Some((None, None)) | None => std::future::pending().await,
             }
         };
         let message = tokio::select! {

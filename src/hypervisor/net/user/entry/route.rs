@@ -5,6 +5,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use super::outbox::Outbox;
 use crate::net::user::ENTRIES;
 use crate::net::user::peer::Peer;
 use crate::net::user::switch::{Live, State};
@@ -50,6 +51,8 @@ pub struct Route {
     current: Option<(String, Live)>,
     /// There is one from the moment when the guest is first found.
     pub peer: Option<Arc<Peer>>,
+    /// A router has this instead: the packets of its own guest.
+    pub outbox: Option<Arc<Outbox>>,
     /// The number for heartbeats, and the highest that a host has repeated.
     pub barrier: u64,
     pub passed: u64,
@@ -58,8 +61,8 @@ pub struct Route {
 impl Route {
     pub fn new() -> io::Result<Self> {
         let (identity, hosts) = (Identity::random()?, BTreeMap::new());
-        let (relayed, silent) = Default::default();
-        Ok(Route { identity, vm: None, hosts, relayed, silent, current: None, peer: None, barrier: 0, passed: 0 })
+        let (vm, relayed, silent, current, peer, outbox) = Default::default();
+        Ok(Route { identity, vm, hosts, relayed, silent, current, peer, outbox, barrier: 0, passed: 0 })
     }
 
     /// The host that gets the packets.
@@ -137,10 +140,12 @@ impl Route {
             return Ok(());
         };
         let current = Some((host, live));
-        match &self.peer {
-            Some(peer) if peer.guest == guest && self.current == current => {}
-            Some(peer) if peer.guest == guest => peer.resume(),
-            Some(_) | None => {
+        match (&self.outbox, &self.peer) {
+            (Some(_), _) if self.current == current => {}
+            (Some(outbox), _) => outbox.repeat(),
+            (None, Some(peer)) if peer.guest == guest && self.current == current => {}
+            (None, Some(peer)) if peer.guest == guest => peer.resume(),
+            (None, _) => {
                 let peer = Peer::new(self.identity.address, guest, mtu.max(576))?;
                 self.peer.replace(peer).into_iter().for_each(|old| old.end());
             }

@@ -1,0 +1,62 @@
+//! The tunnels from a member's process to the hosts of one neighbour. They follow that VM as an entry's do, but carry
+//! the guest's own packets, and in one direction.
+
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use lockstep_machine::machine::packets::Packets;
+use lockstep_machine::os::task;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::outbox::Outbox;
+use super::route::{Identity, Route};
+use super::{BARRIER_TIME, Hosts, barrier, hosts};
+use crate::net::user::membership::{self, Member};
+
+pub struct Tunnels {
+    vm: String,
+    consoles: watch::Sender<Vec<String>>,
+    outbox: Arc<Outbox>,
+    route: watch::Sender<Route>,
+    following: JoinHandle<()>,
+}
+
+impl Tunnels {
+    /// Starts to follow `neighbour`, for the VM with this name and address.
+    pub fn start(vm: &str, address: Ipv4Addr, neighbour: &Member) -> io::Result<Self> {
+        let (outbox, mut route) = (Arc::new(Outbox::default()), Route::new()?);
+        (route.identity, route.outbox) = (Identity { address, token: membership::token(vm) }, Some(outbox.clone()));
+        let (route, (consoles, addresses)) = (watch::Sender::new(route), watch::channel(neighbour.consoles.clone()));
+        let hosts = Hosts::Consoles { addresses, vm: Some(neighbour.vm.clone()) };
+        let following = task::spawn(hosts::follow(hosts, route.clone()));
+        Ok(Tunnels { vm: neighbour.vm.clone(), consoles, outbox, route, following })
+    }
+
+    /// Takes the newest hosts of the neighbour. `false`: its address belongs to another VM now.
+    pub fn follow(&self, neighbour: &Member) -> bool {
+        let now = &neighbour.consoles;
+        self.consoles.send_if_modified(|before| std::mem::replace(before, now.clone()) != *now);
+        self.vm == neighbour.vm
+    }
+
+    pub fn send(&self, packets: Packets) {
+        self.outbox.push(packets);
+    }
+
+    /// Waits for a limited time until the neighbour's host has all packets.
+    pub async fn finish(self) {
+        if !self.outbox.is_empty() {
+            let _ = timeout(BARRIER_TIME, self.route.subscribe().wait_for(|route| route.host().is_some())).await;
+        }
+        barrier(&self.route).await;
+    }
+}
+
+impl Drop for Tunnels {
+    fn drop(&mut self) {
+        self.following.abort();
+    }
+}

@@ -1,0 +1,127 @@
+//! Takes a member's packets to the live hosts of its neighbours.
+//!
+//! The two guests are the only ends of their connections. A router only carries packets that have passed the output
+//! gate, so its loss costs a retransmission at most. A backup opens the same tunnels as its primary, because it sees the
+//! replayed packets, and so needs no new connection after a failover.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use lockstep_machine::machine::packets::Packets;
+use lockstep_machine::os::task::{self, AnyFuture};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::entry::neighbour::Tunnels;
+use super::membership::{MEMBERS, Member, Neighbours};
+use super::packet::Ip;
+use super::switch::{News, Plug};
+use crate::net::port::Port;
+
+/// Where a VM's process learns who is in which network.
+pub struct Directory {
+    vm: String,
+    follow: Box<dyn FnOnce(Listed) -> AnyFuture<()> + Send>,
+}
+
+/// Takes all members of all networks, whenever they may have changed.
+pub type Listed = Box<dyn Fn(&[Member]) + Send + Sync>;
+
+impl Directory {
+    /// That of the VM with this name. `follow` runs for ever, but only if the guest is a member.
+    pub fn new<F: Future<Output = ()> + Send + 'static>(
+        vm: &str,
+        follow: impl FnOnce(Listed) -> F + Send + 'static,
+    ) -> Self {
+        Directory { vm: vm.into(), follow: Box::new(|listed| task::any(follow(listed))) }
+    }
+}
+
+struct Router {
+    vm: String,
+    address: Ipv4Addr,
+    port: Arc<Port>,
+    tunnels: BTreeMap<Ipv4Addr, Tunnels>,
+}
+
+impl Router {
+    /// Keeps tunnels to those neighbours to which the guest has sent something.
+    fn follow(&mut self) -> io::Result<()> {
+        let Some(neighbours) = self.port.switch.neighbours.borrow().clone() else { return Ok(()) };
+        self.tunnels.retain(|address, tunnels| neighbours.get(*address).is_some_and(|member| tunnels.follow(member)));
+        for member in neighbours.iter() {
+            let address = member.membership.address;
+            if !self.tunnels.contains_key(&address) && self.port.switch.has_sent_to(address) {
+                self.tunnels.insert(address, Tunnels::start(&self.vm, self.address, member)?);
+            }
+        }
+        Ok(())
+    }
+
+    fn forward(&mut self, packets: &Packets) -> io::Result<()> {
+        let mut batches = BTreeMap::<_, Packets>::new();
+        for packet in packets.iter() {
+            if let Some(ip) = Ip::of(packet).filter(|ip| ip.from == self.address) {
+                batches.entry(ip.to).or_default().push(packet);
+            }
+        }
+        if batches.keys().any(|to| !self.tunnels.contains_key(to)) {
+            self.follow()?;
+        }
+        for (to, batch) in batches {
+            self.tunnels.get(&to).into_iter().next().inspect(|tunnels| tunnels.send(batch));
+        }
+        Ok(())
+    }
+}
+
+/// Runs the router until `stop`, if the guest is a member. Then the neighbours get its last packets.
+pub(super) async fn run(
+    port: Arc<Port>,
+    directory: Option<Directory>,
+    mut stop: watch::Receiver<()>,
+) -> io::Result<()> {
+    let Some(plug) = Plug::new(port.clone(), MEMBERS, 0) else { return Ok(()) };
+    let address = tokio::select! {
+        address = port.switch.member_address() => address,
+        _ = stop.changed() => return Ok(()),
+    };
+    let Some(Directory { vm, follow }) = directory else {
+        note!("warning: the guest reaches no other VM, because this process is in none of its networks");
+        port.switch.neighbours.send_replace(Some(Arc::default()));
+        return Ok(());
+    };
+    let (name, shared) = (vm.clone(), port.clone());
+    let mut following = follow(Box::new(move |all| {
+        let new = Some(Arc::new(Neighbours::of(&name, address, all)));
+        if *shared.switch.neighbours.borrow() != new {
+            if new.as_ref().is_some_and(|new| new.get(address).is_none()) {
+                tracing::warn!("the guest reaches no other VM, because no network lists `{name}` at {address}");
+            }
+            shared.switch.neighbours.send_replace(new);
+        }
+    }));
+    let (mut states, mut neighbours) = (plug.states(), port.switch.neighbours.subscribe());
+    let mut router = Router { vm, address, port: port.clone(), tunnels: BTreeMap::new() };
+    loop {
+        tokio::select! {
+            biased;
+            () = &mut following => following = task::any(std::future::pending()),
+            _ = neighbours.changed() => router.follow()?,
+            () = port.switch.has_new_partner.notified() => router.follow()?,
+            // The first packets wait in the switch until their receivers are known.
+            news = plug.next(&mut states), if port.switch.neighbours.borrow().is_some() => {
+                if let News::Packets(packets) = news {
+                    router.forward(&packets)?;
+                    tokio::task::yield_now().await;
+                }
+            }
+            _ = stop.changed() => break,
+        }
+    }
+    let finishing: JoinSet<()> = router.tunnels.into_values().map(|tunnels| task::any(tunnels.finish())).collect();
+    finishing.join_all().await;
+    Ok(())
+}

@@ -1,0 +1,103 @@
+//! `lockstep network`: creates, lists and removes the networks between VMs.
+
+use std::process::ExitCode;
+
+use anyhow::ensure;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::managed::Managed;
+use lockstep_cluster::networks::local::Local;
+use lockstep_cluster::networks::{self, Network};
+use lockstep_hypervisor::process::runtime;
+
+use super::tables::Table;
+
+/// Manage networks, in which VMs reach each other by name (--network NAME).
+///
+/// On a member of a cluster, these are the networks of `lockstep protect`. Elsewhere they are those of `lockstep run`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct NetworkArgs {
+    /// The ensemble that is the arbiter of the cluster's VMs
+    #[arg(long, value_name = "URI", env = "LOCKSTEP_ARBITER", hide_env_values = true, global = true)]
+    arbiter: Option<ArbiterUri>,
+    /// The networks of `lockstep run` on this host, even if it is in a cluster
+    #[arg(long, global = true)]
+    local: bool,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+enum Command {
+    /// Create a network
+    Create {
+        /// Its name
+        name: String,
+    },
+    /// List the networks and their VMs
+    #[command(visible_alias = "ls")]
+    List {
+        /// Print one JSON object for each network
+        #[arg(long)]
+        json: bool,
+    },
+    /// Remove networks that no VM is in
+    #[command(visible_alias = "rm")]
+    Remove {
+        /// Their names
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+    },
+}
+
+fn table(all: &[Network]) -> Table<4> {
+    let mut table = Table::new(["NETWORK", "VM", "ADDRESS", "ALIASES"]);
+    for Network { name, members, .. } in all {
+        if members.is_empty() {
+            table.row([name.clone(), "-".into(), String::new(), String::new()]);
+        }
+        for member in members {
+            let aliases = Vec::from_iter(member.aliases.iter().cloned()).join(",");
+            table.row([name.clone(), member.vm.clone(), member.address.to_string(), aliases]);
+        }
+    }
+    table
+}
+
+/// Runs `lockstep network`.
+pub fn run(NetworkArgs { arbiter, local, command }: NetworkArgs) -> anyhow::Result<ExitCode> {
+    runtime()?.block_on(async {
+        let cluster = match arbiter.filter(|_| !local) {
+            Some(arbiter) => Some(Managed::open(&arbiter).await?),
+            None => None,
+        };
+        match command {
+            Command::Create { name } => {
+                let is_new = match &cluster {
+                    Some(managed) => networks::create(managed, &name).await?,
+                    None => Local::open()?.create(&name)?,
+                };
+                ensure!(is_new, "there is a network `{name}` already");
+                super::print(&format!("{name}: created\n"))?;
+            }
+            Command::List { json } => {
+                let all = match &cluster {
+                    Some(managed) => networks::list(managed).await?,
+                    None => Local::open()?.list()?,
+                };
+                let lines = || all.iter().map(|network| serde_json::to_string(network).map(|line| line + "\n"));
+                super::print(&if json { lines().collect::<Result<_, _>>()? } else { table(&all).to_string() })?;
+            }
+            Command::Remove { names } => {
+                for name in names {
+                    let has_existed = match &cluster {
+                        Some(managed) => networks::remove(managed, &name).await?,
+                        None => Local::open()?.remove(&name)?,
+                    };
+                    ensure!(has_existed, "there is no network {name:?} (lockstep network list)");
+                    super::print(&format!("{name}: removed\n"))?;
+                }
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}
