@@ -109,10 +109,10 @@ pub struct Host {
 }
 
 impl Host {
-    /// Whether its release has networks between VMs.
-    pub(crate) fn has_networks(&self) -> bool {
+    /// Whether it runs this release, or a later one.
+    pub(crate) fn has_release(&self, major: u32, minor: u32) -> bool {
         let mut numbers = self.program.split('.').map(|number| number.parse::<u32>().unwrap_or(0));
-        (numbers.next(), numbers.next()) >= (Some(0), Some(4))
+        (numbers.next(), numbers.next()) >= (Some(major), Some(minor))
     }
 }
 

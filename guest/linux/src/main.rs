@@ -191,7 +191,7 @@ fn make(parent: &Rc<Dentry>, name: &[u8], kind: u32, device: u64) -> Answer<Rc<D
 
 /// Mounts the file systems on the machine's disk. `volumes`, in their order on the disk: sectors, a colon, a directory.
 /// A named volume has `rw` or `ro` in place of the sectors. Must be called from a thread, because it waits for the disk.
-fn mount_volumes(root: &Rc<Dentry>, volumes: &[Vec<u8>]) -> Answer<()> {
+fn mount_volumes(root: &Rc<Dentry>, volumes: &[Vec<u8>], others: &mut container::Mounts) -> Answer<()> {
     if volumes.is_empty() {
         return Ok(());
     }
@@ -215,6 +215,7 @@ fn mount_volumes(root: &Rc<Dentry>, volumes: &[Vec<u8>]) -> Answer<()> {
     // A volume must not cover one that is below it.
     named.sort_unstable();
     for &(directory, slot, read_only) in &named {
+        others.mount_before(root, Some(directory))?;
         let mounted = mount_point(root, directory).and_then(|place| fs::named::mount(&disk, slot, &place, read_only));
         mounted.inspect_err(|_| report!("linux: no volume at {}", user::text(directory)))?;
     }
@@ -293,8 +294,9 @@ fn start(
     let process = Process::first(Memory::new(0)?, Files::default(), context);
     let thread = thread::Thread::new(&process, process::FIRST, entry::Registers::start(0, 0), None);
     sched::begin(thread.clone());
-    container.protect_files(&root)?;
-    mount_volumes(&root, &volumes)?;
+    let mut mounts = container.protect_files(&root)?;
+    mount_volumes(&root, &volumes, &mut mounts)?;
+    mounts.mount_before(&root, None)?;
     let console = open_dentry(paths::find(&root, b"/dev/console", true)?, O_RDWR)?;
     for stream in streams {
         process.files.borrow().add_from(0, stream.unwrap_or_else(|| console.clone()), 0)?;

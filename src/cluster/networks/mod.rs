@@ -154,10 +154,6 @@ impl Reading {
         if let Some(name) = membership.networks.keys().find(|name| !record.names.contains(*name)) {
             bail!("there is no network `{name}`: lockstep network create {name}");
         }
-        let mut agents = self.view.hosts.values().filter_map(|host| host.record.as_ref());
-        if let Some(old) = agents.find(|agent| !agent.has_networks()) {
-            bail!("the agent of {} is too old for --network: upgrade it first", old.name);
-        }
         let addresses = |is_own: bool| {
             let vms = self.view.vms.iter().filter(move |(name, _)| (*name == vm) == is_own);
             vms.filter_map(|(_, vm)| vm.spec.as_ref()).flat_map(|spec| memberships(&spec.is)).map(|it| it.address)

@@ -93,8 +93,8 @@ pub(super) async fn check_unreplaced(view: &View, spec: &Spec) -> anyhow::Result
 
 /// Whether the settings that decide which file is the program are the same.
 fn finds_program_alike(old: &Program, new: &Program) -> bool {
-    (old.variable("PATH"), &old.workdir, &old.entrypoint, &old.volumes)
-        == (new.variable("PATH"), &new.workdir, &new.entrypoint, &new.volumes)
+    (old.variable("PATH"), &old.workdir, &old.entrypoint, &old.volumes, &old.tmpfs)
+        == (new.variable("PATH"), &new.workdir, &new.entrypoint, &new.volumes, &new.tmpfs)
 }
 
 /// Whether a host has this file, or one of them does not say.

@@ -1,4 +1,4 @@
-//! Refuses what another VM has: a volume, a port or a routed address.
+//! Refuses what another VM has: a volume, a port or a routed address. And what an agent is too old for.
 
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
@@ -6,7 +6,7 @@ use lockstep_store::catalogue::Known;
 
 use super::Request;
 use crate::owners;
-use crate::spec::{Card, LinkKind, Spec};
+use crate::spec::{Card, Guest, LinkKind, Spec};
 use crate::view::View;
 
 impl Request<'_> {
@@ -34,6 +34,20 @@ impl Request<'_> {
             }
         }
         Ok(())
+    }
+}
+
+/// Refuses what an agent of release 0.3 could not start.
+pub(super) fn check_releases(view: &View, spec: &Spec) -> anyhow::Result<()> {
+    let program = spec.guest.as_ref().map(Guest::program).transpose()?.unwrap_or_default();
+    let is_new = program.is_new_in_0_4() || spec.net.as_ref().and_then(Card::membership).is_some();
+    let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());
+    match agents.find(|agent| is_new && !agent.has_release(0, 4)) {
+        Some(old) => bail!(
+            "the agent of {} is too old for networks, Compose, --tmpfs and files inside volumes: upgrade it first",
+            old.name
+        ),
+        None => Ok(()),
     }
 }
 

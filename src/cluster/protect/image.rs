@@ -10,7 +10,8 @@ use lockstep_image::roots::RootId;
 
 use super::{NamedRoot, Request};
 use crate::images;
-use crate::spec::root_files::{warn_of_data_in_memory, with_host_files};
+use crate::spec::program::Program;
+use crate::spec::root_files::{stashed, warn_of_data_in_memory, with_host_files};
 use crate::spec::{Guest, Image, Spec};
 use crate::view::View;
 
@@ -22,13 +23,8 @@ pub(super) enum Took {
 }
 
 impl Request<'_> {
-    /// Sets the image of `spec`. It stays that of the `earlier` guest, unless the request names an image or files.
-    pub(super) async fn choose_image(
-        &self,
-        view: &View,
-        earlier: Option<Guest>,
-        spec: &mut Spec,
-    ) -> anyhow::Result<Took> {
+    /// Sets the image of `spec`. It stays that of the `earlier` one, unless the request names an image or files.
+    pub(super) async fn choose_image(&self, view: &View, earlier: Spec, spec: &mut Spec) -> anyhow::Result<Took> {
         let Some(guest @ Guest { root: Some(_), .. }) = &mut spec.guest else { return Ok(Took::NoTime) };
         if let Some(image) = self.sent.get() {
             guest.image = Some(image.clone());
@@ -36,8 +32,20 @@ impl Request<'_> {
         }
         let program = guest.program()?;
         let mounts = program.mounts()?;
-        let files_before = earlier.unwrap_or_default().program()?.mounts()?.host;
-        let has_new_files = !self.mounts.host.is_empty() || mounts.host != files_before;
+        let disk = spec.disk.as_ref().map(|disk| disk.parse::<DiskSpec>()).transpose().context("--disk")?;
+        let images = disk.map_or(0, |disk| 1 + disk.also.len());
+        let covered = program.covered(images)?;
+        // A new volume changes where the image must have the files inside it.
+        let places = |program: &Program, images: usize| {
+            let (mounts, covered) = (program.mounts()?, program.covered(images)?);
+            anyhow::Ok(Vec::from_iter(
+                mounts.host.iter().map(|files| (files.clone(), stashed(files, &mounts, &covered))),
+            ))
+        };
+        let disk_before = earlier.disk.and_then(|disk| disk.parse::<DiskSpec>().ok());
+        let before =
+            places(&earlier.guest.unwrap_or_default().program()?, disk_before.map_or(0, |it| 1 + it.also.len()))?;
+        let has_new_files = !self.mounts.host.is_empty() || places(&program, images)? != before;
         if self.root.is_none() && !has_new_files {
             return Ok(Took::NoTime);
         }
@@ -48,16 +56,13 @@ impl Request<'_> {
             guest.image = None;
             return Ok(Took::NoTime);
         }
-        let disk = spec.disk.as_ref().map(|disk| disk.parse::<DiskSpec>()).transpose().context("--disk")?;
-        let images = disk.filter(|_| mounts.named.is_empty()).map_or(0, |disk| 1 + disk.also.len());
-        let disks = mounts.mount_points(images);
         if program.is_container || !is_file {
             let (_, files) = lockstep_machine::image::open(&file)?;
             if program.is_container {
-                warn_of_data_in_memory(&files, &mounts, &disks)?;
+                warn_of_data_in_memory(&files, &mounts, &covered)?;
             }
             if !mounts.host.is_empty() {
-                file = with_host_files(files, &mounts, &disks)?;
+                file = with_host_files(files, &mounts, &covered)?;
             }
         }
         let image = Image { id: RootId::of(&file)?, origin, is_file };

@@ -118,13 +118,14 @@ impl<'a> Request<'a> {
             wanted =
                 wanted.rolled_back().with_context(|| format!("`{name}` has no previous settings to go back to"))?;
         }
-        let earlier = wanted.guest.clone();
+        let earlier = wanted.clone();
         self.change.apply(&mut wanted)?;
         by_hand.iter().try_for_each(|by_hand| by_hand.check(name, &wanted))?;
         if running.is_none() && wanted.log.is_none() && defaults::lacks_hosts_for_a_log(&view, &managed.arbiter) {
             note!("fewer than three hosts run, so `{name}` gets no log: it ends if both its hosts are lost");
         }
         conflicts::check_network(&view, name, &wanted)?;
+        conflicts::check_releases(&view, &wanted)?;
         let networks = match wanted.net.as_ref().and_then(Card::membership) {
             Some(_) => Some(Reading::of(managed).await?.admit(name, &mut wanted)?),
             None => None,

@@ -14,16 +14,18 @@ use lockstep_machine::machine::root_image;
 use lockstep_machine::machine::snapshot::RootImageId;
 use nix::sys::signal::Signal;
 
-use super::mounts::Mounts;
+use super::mounts::{FileAccess, HostFiles, Mounts};
 use super::program::{Program, Variable};
-use super::root_files::{warn_of_data_in_memory, warn_of_data_off_the_disk, with_host_files};
+use super::root_files::{stashed, warn_of_data_in_memory, warn_of_data_off_the_disk, with_host_files};
 
 /// The environment variables that a program of this host gets. Others may contain secrets, and every log would contain
 /// them.
 const KEPT: [&str; 10] = ["HOME", "LANG", "LANGUAGE", "LOGNAME", "PATH", "SHELL", "TERM", "TZ", "USER", "COLORTERM"];
 
 /// The least memory of a machine that runs a Linux program, in MiB: its kernel is loaded at 256 MiB.
-const LEAST_MIB: u64 = 272;
+pub(crate) const LEAST_MIB: u64 = 272;
+/// The default memory of a Linux program, in MiB.
+pub const DEFAULT_MIB: u64 = 1024;
 
 /// Refuses a machine that is too small for a Linux program.
 pub fn check_memory(mebibytes: u64) -> anyhow::Result<()> {
@@ -89,8 +91,11 @@ impl Program {
         let path = start.environment.iter().find_map(|variable| variable.strip_prefix("PATH="));
         // The disk's contents are unknown here, so paths on it are not checked.
         let mounts = self.mounts()?;
-        let volumes = mounts.mount_points(disk.len());
-        let is_on_disk = |path: &Path| volumes.iter().any(|volume| path.starts_with(volume));
+        let (volumes, covered) = (mounts.mount_points(disk.len()), self.covered(disk.len())?);
+        let is_on_disk = |path: &Path| {
+            let is_given = |files: &HostFiles| path.starts_with(&files.target) && files.is_below(&covered);
+            volumes.iter().any(|volume| path.starts_with(volume)) || mounts.host.iter().any(is_given)
+        };
         ensure!(mounts.named.len() <= disk.len(), "the guest's disk lacks its volumes (--volume)");
         ensure!(
             mounts.disk.len() <= disk.len(),
@@ -99,8 +104,12 @@ impl Program {
             mounts.disk[disk.len()..].join(", "),
             disk.len()
         );
+        for tmpfs in self.tmpfs.iter().filter(|_| mounts.named.is_empty()) {
+            let hidden = volumes.iter().find(|volume| Path::new(volume).starts_with(tmpfs.to_string()));
+            ensure!(hidden.is_none(), "--tmpfs {tmpfs} would hide the file system of --disk");
+        }
         if !mounts.host.is_empty() && !self.host_files_in_root {
-            (root, files) = lockstep_machine::image::open(&with_host_files(files, &mounts, &volumes)?)?;
+            (root, files) = lockstep_machine::image::open(&with_host_files(files, &mounts, &covered)?)?;
         }
         let directory = Path::new(&start.directory);
         if !is_on_disk(&directory.join(name)) {
@@ -112,11 +121,11 @@ impl Program {
             start.directory
         );
         match (self.is_container, unkept) {
-            (true, Unkept::Warn) => warn_of_data_in_memory(&files, &mounts, &volumes)?,
+            (true, Unkept::Warn) => warn_of_data_in_memory(&files, &mounts, &covered)?,
             (false, _) if is_image => warn_of_data_off_the_disk(&files, &volumes)?,
             (true, Unkept::Accept) | (false, _) => {}
         }
-        let settings = self.kernel_settings(&files, &mounts, &start.directory)?;
+        let settings = self.settings_below(&files, &mounts, &start.directory, &covered)?;
         let settings: String = settings.iter().map(|(name, value)| format!("{name}={} ", encode(value))).collect();
         Ok(LinuxBoot { root, command_line: settings + &self.command_line(&start, &mounts, disk) })
     }
@@ -214,6 +223,17 @@ impl Program {
         mounts: &Mounts,
         directory: &str,
     ) -> anyhow::Result<Vec<(&'static str, String)>> {
+        self.settings_below(image, mounts, directory, &self.covered(mounts.named.len().max(mounts.disk.len()))?)
+    }
+
+    /// The same for a guest whose volumes and tmpfs are at the directories `covered`.
+    fn settings_below(
+        &self,
+        image: &Tree,
+        mounts: &Mounts,
+        directory: &str,
+        covered: &[String],
+    ) -> anyhow::Result<Vec<(&'static str, String)>> {
         let mut settings = Vec::from_iter(self.hostname.iter().map(|name| ("hostname", name.clone())));
         if let Some(signal) =
             self.stop_signal.clone().or(Config::of(image)?.stop_signal.filter(|name| !name.is_empty()))
@@ -222,7 +242,16 @@ impl Program {
             settings.push(("stop", number.to_string()));
         }
         settings.extend(self.health.kernel_settings(&Config::of(image)?, self.is_container)?);
-        settings.extend(mounts.host.iter().map(|files| ("readonly", files.target.clone())));
+        for files in &mounts.host {
+            // An image of release 0.3 has no stash.
+            let stashed = stashed(files, mounts, covered).filter(|place| image.resolve(Path::new(place)).is_some());
+            settings.extend(stashed.iter().map(|_| ("bind", files.target.clone())));
+            let place = stashed.unwrap_or_else(|| files.target.clone());
+            let access = self.file_access.iter().filter(|access| access.target == files.target);
+            settings.extend(access.map(|it| ("access", FileAccess { target: place.clone(), ..*it }.to_string())));
+            settings.push(("readonly", place));
+        }
+        settings.extend(self.tmpfs.iter().map(|directory| ("tmpfs", directory.to_string())));
         if self.is_container {
             settings
                 .extend(container::volumes(image)?.into_iter().chain([directory.into()]).map(|path| ("mkdir", path)));

@@ -17,6 +17,8 @@ const DEFAULTS: [u64; 5] = [30 * SECOND_NS, 30 * SECOND_NS, 0, 5 * SECOND_NS, 3]
 pub struct HealthCheck {
     /// The command, which the guest's shell runs.
     pub command: Option<String>,
+    /// Instead of that, a program and its arguments.
+    pub words: Vec<String>,
     /// The time between two checks.
     pub interval: Option<Nanoseconds>,
     /// A check that takes longer has failed.
@@ -55,6 +57,9 @@ impl HealthCheck {
         if given.is_disabled || (self.is_disabled && *given != HealthCheck::default()) {
             *self = HealthCheck::default();
         }
+        if given.command.is_some() || !given.words.is_empty() {
+            (self.command, self.words) = Default::default();
+        }
     }
 
     /// The settings for the kernel's health check. `uses_image`: whether the image's own check counts.
@@ -65,6 +70,7 @@ impl HealthCheck {
         let times = [self.interval, self.timeout, self.start_period, self.start_interval].map(|time| Some(time?.0));
         let given = [times[0], times[1], times[2], times[3], self.retries];
         let words = match (self.command.clone().filter(|command| !command.is_empty()), own.test.split_first()) {
+            _ if !self.words.is_empty() => self.words.clone(),
             (Some(command), _) => [shell, vec![command]].concat(),
             (None, Some((form, words))) if form == "CMD" && !words.is_empty() => words.to_vec(),
             (None, Some((form, words))) if form == "CMD-SHELL" && !words.is_empty() => [&shell, words].concat(),

@@ -9,6 +9,8 @@ use lockstep_store::chain::storage::BLOCK_BYTES;
 
 /// The size of the smallest volume on which a guest makes a file system, in bytes.
 const LEAST_BYTES: u64 = 16 << 20;
+/// The guest's kernel has so many numbers for file systems in memory.
+const MOST_TMPFS: usize = 100;
 
 /// A value of `-v`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,6 +45,65 @@ pub struct HostFiles {
     pub target: String,
     /// Whether `:ro` was given.
     pub read_only: bool,
+}
+
+impl HostFiles {
+    /// Whether it is inside one of these directories.
+    pub(crate) fn is_below(&self, directories: &[String]) -> bool {
+        let target = Path::new(&self.target);
+        directories.iter().any(|directory| target.starts_with(directory) && target != Path::new(directory))
+    }
+}
+
+/// A value of `--tmpfs`, in the form of [`NamedVolume::directory`].
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Directory(String);
+
+impl FromStr for Directory {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if let Some((_, options)) = text.split_once(':') {
+            return Err(format!("a tmpfs takes no options (`{options}`): the guest's memory limits it (--memory)"));
+        }
+        absolute(text).map(Directory)
+    }
+}
+
+impl std::fmt::Display for Directory {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// The owner and the mode of a file of the host in the guest: `[USER]:[GROUP]:[MODE]:PATH`, with decimal numbers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileAccess {
+    /// User, group and permissions. `None`: as on the host.
+    pub(crate) numbers: [Option<u32>; 3],
+    /// See [`HostFiles::target`].
+    pub(crate) target: String,
+}
+
+impl FromStr for FileAccess {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let wrong = || "write [USER]:[GROUP]:[MODE]:PATH".to_owned();
+        let [user, group, mode, target] = text.splitn(4, ':').collect::<Vec<_>>()[..] else { return Err(wrong()) };
+        let number = |text: &str| (!text.is_empty()).then(|| text.parse().map_err(|_| wrong())).transpose();
+        let mode = number(mode)?.map(|mode: u32| mode & 0o7777);
+        Ok(FileAccess { numbers: [number(user)?, number(group)?, mode], target: absolute(target)? })
+    }
+}
+
+impl std::fmt::Display for FileAccess {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.numbers
+            .iter()
+            .try_for_each(|number| write!(f, "{}:", number.map(|it| it.to_string()).unwrap_or_default()))?;
+        f.write_str(&self.target)
+    }
 }
 
 impl Mount {
@@ -199,6 +260,20 @@ impl Mounts {
         (0..images).map(|index| given.get(index).map_or_else(|| usual(index), |given| (*given).clone())).collect()
     }
 
+    /// Whether a new volume starts with these files, because they are at its very place.
+    pub(crate) fn is_seed(&self, files: &HostFiles) -> bool {
+        self.named.iter().any(|volume| volume.directory == files.target)
+    }
+
+    pub(super) fn check_tmpfs(&self, tmpfs: &[Directory]) -> anyhow::Result<()> {
+        anyhow::ensure!(tmpfs.len() <= MOST_TMPFS, "a guest has at most {MOST_TMPFS} of --tmpfs");
+        for Directory(place) in tmpfs {
+            let mut places = self.named.iter().map(|it| &it.directory).chain(self.host.iter().map(|it| &it.target));
+            anyhow::ensure!(!places.any(|other| other == place), "{place} is given twice (--tmpfs, --volume)");
+        }
+        Ok(())
+    }
+
     pub(super) fn sorted(all: impl IntoIterator<Item = Mount>) -> anyhow::Result<Self> {
         let mut mounts = Mounts::default();
         for mount in all {
@@ -212,7 +287,7 @@ impl Mounts {
             anyhow::bail!("the volume `{name}` is given twice (--volume)");
         }
         let places = mounts.named.iter().map(|volume| &volume.directory);
-        if let Some(place) = repeated(places.chain(mounts.host.iter().map(|files| &files.target))) {
+        if let Some(place) = repeated(places).or(repeated(mounts.host.iter().map(|files| &files.target))) {
             anyhow::bail!("{place} is given twice (--volume)");
         }
         if let (Some(directory), Some(volume)) = (mounts.disk.first(), mounts.named.first()) {

@@ -11,7 +11,7 @@ use std::str::FromStr;
 use lockstep_machine::machine::system_calls::CallNames;
 
 use super::health_check::HealthCheck;
-use super::mounts::{self, Mounts, WrittenMount};
+use super::mounts::{self, Directory, FileAccess, Mounts, WrittenMount};
 use super::options::Setting;
 
 /// How a Linux program is started. What is not set comes from its image.
@@ -22,6 +22,10 @@ pub struct Program {
     pub env: Vec<Variable>,
     /// Its volumes, and files of the host.
     pub volumes: Vec<WrittenMount>,
+    /// Directories that start empty, in memory.
+    pub tmpfs: Vec<Directory>,
+    /// Other owners and modes for files of the host.
+    pub file_access: Vec<FileAccess>,
     /// Its working directory.
     pub workdir: Option<String>,
     /// `USER[:GROUP]`, by name or number.
@@ -40,6 +44,8 @@ pub struct Program {
     pub health: HealthCheck,
     /// The system calls that are printed.
     pub strace: Option<CallNames>,
+    /// The Compose service that it is: `PROJECT/SERVICE`.
+    pub service: Option<String>,
 }
 
 impl Program {
@@ -48,6 +54,8 @@ impl Program {
         let Program {
             env,
             volumes,
+            tmpfs,
+            file_access,
             workdir,
             user,
             is_container,
@@ -55,12 +63,16 @@ impl Program {
             entrypoint,
             stop_signal,
             hostname,
-            health: HealthCheck { command, interval, timeout, start_period, start_interval, retries, is_disabled },
+            health:
+                HealthCheck { command, words, interval, timeout, start_period, start_interval, retries, is_disabled },
             strace,
+            service,
         } = self;
         vec![
             Setting::hidden("env", env),
             Setting::shown("volume", volumes),
+            Setting::shown("tmpfs", tmpfs),
+            Setting::dependent("file-access", file_access),
             Setting::shown("workdir", workdir),
             Setting::shown("user", user),
             Setting::dependent("container", is_container),
@@ -69,6 +81,7 @@ impl Program {
             Setting::shown("stop-signal", stop_signal),
             Setting::shown("hostname", hostname),
             Setting::dependent("health-cmd", command),
+            Setting::dependent("health-word", words),
             Setting::dependent("health-interval", interval),
             Setting::dependent("health-timeout", timeout),
             Setting::dependent("health-start-period", start_period),
@@ -76,12 +89,29 @@ impl Program {
             Setting::dependent("health-retries", retries),
             Setting::dependent("no-healthcheck", is_disabled),
             Setting::hidden("strace", strace),
+            Setting::dependent("compose-service", service),
         ]
     }
 
     /// Its volumes, by kind. Fails if they contradict each other.
     pub fn mounts(&self) -> anyhow::Result<Mounts> {
-        Mounts::sorted(self.volumes.iter().map(|volume| volume.mount().clone()))
+        let mounts = Mounts::sorted(self.volumes.iter().map(|volume| volume.mount().clone()))?;
+        mounts.check_tmpfs(&self.tmpfs).map(|()| mounts)
+    }
+
+    /// The directories at which a file system covers the root image. `images`: how many its disk has.
+    pub(crate) fn covered(&self, images: usize) -> anyhow::Result<Vec<String>> {
+        let tmpfs = self.tmpfs.iter().map(ToString::to_string);
+        Ok(self.mounts()?.mount_points(images).into_iter().chain(tmpfs).collect())
+    }
+
+    /// Whether an agent of release 0.3 could not start it.
+    pub(crate) fn is_new_in_0_4(&self) -> bool {
+        let has_covered_files = |mounts: Mounts| {
+            let covered = self.covered(mounts.named.len().max(mounts.disk.len())).unwrap_or_default();
+            mounts.host.iter().any(|files| files.is_below(&covered))
+        };
+        !self.tmpfs.is_empty() || self.service.is_some() || self.mounts().is_ok_and(has_covered_files)
     }
 
     /// The value that it gives a variable.
@@ -98,8 +128,11 @@ impl Program {
             }
         }
         mounts::merge(&mut self.volumes, &std::mem::take(&mut given.volumes));
+        self.tmpfs.retain(|directory| !given.tmpfs.contains(directory));
         self.health.make_way_for(&given.health);
-        self.add_options(&given.options())
+        self.add_options(&given.options())?;
+        self.tmpfs.sort();
+        Ok(())
     }
 
     /// The names that [`unset`](Self::unset) takes.

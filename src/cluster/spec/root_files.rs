@@ -12,23 +12,35 @@ use lockstep_image::{bind, cache, container};
 use super::mounts::{HostFiles, Mounts};
 use super::{Guest, Spec};
 
-/// Makes a root image of `image` and the host's files of `-v`. `disks`: the mount points of `--disk`.
+/// Where the root image has the host's files that a volume or a tmpfs would hide. The guest's kernel mounts them from
+/// there. At their own places, a new volume would get copies of them.
+const STASH: &str = "/.lockstep";
+
+/// The place of these files in the stash, if they need one. `covered`: the directories of volumes and of `--tmpfs`.
+pub(crate) fn stashed(files: &HostFiles, mounts: &Mounts, covered: &[String]) -> Option<String> {
+    (files.is_below(covered) && !mounts.is_seed(files)).then(|| format!("{STASH}{}", files.target))
+}
+
+/// Makes a root image of `image` and the host's files of `-v`. `disks`: the mount points of `--disk` and `--tmpfs`.
 pub fn with_host_files(mut image: Tree, mounts: &Mounts, disks: &[String]) -> anyhow::Result<PathBuf> {
     let mut all: Vec<&HostFiles> = mounts.host.iter().collect();
     // A directory comes before what is put into it.
     all.sort_by_key(|files| &files.target);
-    for HostFiles { source, target, read_only } in all {
+    let covered: Vec<String> = mounts.named.iter().map(|volume| &volume.directory).chain(disks).cloned().collect();
+    for files @ HostFiles { source, target, read_only } in all {
         let option = format!("--volume {}:{target}", source.display());
         ensure!(
             read_only,
             "{option}: a guest cannot write to the host's files. Add `:ro` to give it a copy, or use -v NAME:{target} \
              to keep what it writes"
         );
-        let mut volumes = mounts.named.iter().map(|volume| &volume.directory).chain(disks);
-        if let Some(volume) = volumes.find(|volume| Path::new(target).starts_with(volume)) {
-            anyhow::bail!("{option}: the volume at {volume} would hide it");
+        if mounts.is_seed(files) {
+            ensure!(!source.is_file(), "{option}: a volume can only start with the contents of a directory");
+        } else {
+            ensure!(!covered.contains(target), "{option}: the disk at {target} would hide it");
         }
-        bind::add(&mut image, source, Path::new(target)).context(option)?;
+        let place = stashed(files, mounts, &covered).unwrap_or_else(|| target.clone());
+        bind::add(&mut image, source, Path::new(&place)).context(option)?;
     }
     // The files may be secrets, and the index of used images creates the cache with the usual permissions.
     if let Some(cache) = cache::directory().filter(|cache| cache.exists()) {

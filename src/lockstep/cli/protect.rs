@@ -148,8 +148,8 @@ pub struct ProtectArgs {
     /// Remove settings, before the other options take effect
     ///
     /// `program` (then the image's entry point runs), `entrypoint`, `env=NAME`, `env` (all variables), `workdir`,
-    /// `user`, `hostname`, `stop-signal`, `health`, `volume=DIR`, `volume` (all), `strace`, `cpu`, `disk`, `net`,
-    /// `publish`, `log-quorum`, `keep-last`, `primary`, `backup`, `avoid` or `require`.
+    /// `user`, `hostname`, `stop-signal`, `health`, `volume=DIR`, `volume` (all), `tmpfs`, `strace`, `cpu`, `disk`,
+    /// `net`, `publish`, `log-quorum`, `keep-last`, `primary`, `backup`, `avoid` or `require`.
     #[arg(long, value_name = "SETTING,…", value_delimiter = ',')]
     unset: Vec<Setting>,
     /// Boot the guest again after it has ended or was lost. You must be sure that none of its hosts still runs it

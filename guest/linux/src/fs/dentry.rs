@@ -54,8 +54,12 @@ impl Dentry {
 
     /// The root of the file system with this number: this one, or a mounted one.
     pub fn file_system(self: &Rc<Self>, number: u64) -> Option<Rc<Dentry>> {
-        let mounts = MOUNTS.borrow_mut();
-        mounts.iter().map(|(root, _)| root).chain([self]).find(|root| root.node.attributes().system == number).cloned()
+        [self.clone()].into_iter().chain(Self::mounts()).find(|root| root.node.attributes().system == number)
+    }
+
+    /// The roots of all that is mounted.
+    pub fn mounts() -> Vec<Rc<Dentry>> {
+        MOUNTS.borrow_mut().iter().map(|(root, _)| root.clone()).collect()
     }
 
     fn known_child(&self, name: &[u8]) -> Option<Rc<Dentry>> {

@@ -45,6 +45,8 @@ pub mod system {
     pub const PROC: u64 = 3;
     /// The other volumes follow it.
     pub const FIRST_VOLUME: u64 = 4;
+    /// The file systems of `tmpfs=`.
+    pub const TMPFS: core::ops::Range<u64> = 150..250;
     pub const SYS: u64 = 250;
     /// The files of `memfd_create`.
     pub const NAMELESS: u64 = 251;

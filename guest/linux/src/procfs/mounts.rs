@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use crate::fs::{system, volume};
+use crate::fs::{Dentry, system, volume};
 use crate::memory::user;
 
 /// `/proc/filesystems`
@@ -29,9 +29,13 @@ pub fn list(info: bool) -> String {
         (system::CGROUP, "/sys/fs/cgroup", "cgroup2"),
     ];
     let fixed = fixed.map(|(number, place, kind)| line(number, place, kind, number == system::CGROUP));
-    let volumes = volume::mounts().into_iter().map(|(number, place, read_only)| {
-        // Spaces separate the fields, so they are escaped in paths.
-        line(number, &user::text(&place).replace(' ', "\\040"), "ext4", read_only)
+    // Spaces separate the fields, so they are escaped in paths.
+    let shown = |place: &[u8]| user::text(place).replace(' ', "\\040");
+    let volumes =
+        volume::mounts().into_iter().map(|(number, place, read_only)| line(number, &shown(&place), "ext4", read_only));
+    let tmpfs = Dentry::mounts().into_iter().filter_map(|root| {
+        let number = root.node.attributes().system;
+        system::TMPFS.contains(&number).then(|| line(number, &shown(&root.path()), "tmpfs", false))
     });
-    fixed.into_iter().chain(volumes).collect()
+    fixed.into_iter().chain(volumes).chain(tmpfs).collect()
 }

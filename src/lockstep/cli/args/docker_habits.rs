@@ -19,7 +19,7 @@ const LACKING: [(&str, &str); 17] = [
     ),
     ("--cpus --cpu-shares -c --cpuset-cpus --cpu-quota --cpu-period", "a guest has one processor"),
     (
-        "--shm-size --tmpfs --memory-swap --memory-reservation",
+        "--shm-size --memory-swap --memory-reservation",
         "all files outside of volumes are in the guest's memory (--memory)",
     ),
     ("--mount --volumes-from --volume-driver", "use -v NAME:DIR, or -v /PATH:DIR:ro"),

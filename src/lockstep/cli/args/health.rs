@@ -11,6 +11,9 @@ pub struct HealthArgs {
     /// Check the program's health with this command, which the guest's shell runs. `status` and `events` show the result
     #[arg(long, value_name = "COMMAND")]
     pub(in crate::cli) health_cmd: Option<String>,
+    /// Instead of that, one word of a command that needs no shell. This is how agents start a service of Compose.
+    #[arg(long, hide = true, conflicts_with = "health_cmd")]
+    pub(in crate::cli) health_word: Vec<String>,
     /// The time between two health checks [default: the image's, or 30s]
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub(in crate::cli) health_interval: Option<u64>,
@@ -43,6 +46,7 @@ impl From<&HealthArgs> for HealthCheck {
     fn from(args: &HealthArgs) -> Self {
         let mut check = HealthCheck::default();
         check.command.clone_from(&args.health_cmd);
+        check.words.clone_from(&args.health_word);
         check.interval = args.health_interval.map(Nanoseconds);
         check.timeout = args.health_timeout.map(Nanoseconds);
         check.start_period = args.health_start_period.map(Nanoseconds);

@@ -10,6 +10,7 @@ use lockstep_machine::machine::root_image;
 use lockstep_machine::machine::system_calls::CallNames;
 
 use super::container::ContainerArgs;
+use super::extras::ExtraArgs;
 
 /// The Linux program in the guest, and its files.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -39,6 +40,8 @@ pub struct LinuxArgs {
     /// `NAME:DIR[:ro,size=SIZE]`: a new volume gets 10G or this size, and the owner, mode and contents that the root
     /// image has at DIR. In a pair, storage nodes keep it; otherwise it is a file in ~/.local/share/lockstep/volumes.
     /// `lockstep volume resize` makes it larger while the program runs.
+    ///
+    /// `/PATH:DIR:ro` may be inside a volume. At a volume's own DIR, it is what a new volume starts with.
     ///
     /// `DIR`: by default /data. With several images, the second one is at the second DIR (by default /data2), and so on.
     #[arg(short, long, value_name = "[SOURCE:]DIR", value_parser = checked_mount)]
@@ -100,18 +103,28 @@ impl LinuxArgs {
     /// Linux program. `disk`: the number of sectors of each disk image. If the first argument is a setting (`hz=1000`),
     /// the arguments are for the built-in guest; any other first argument is a program.
     pub fn boot(&self, guest: Option<&str>, words: &[String], disk: &[u64]) -> anyhow::Result<Option<LinuxBoot>> {
+        self.boot_with(&ExtraArgs::default(), guest, words, disk)
+    }
+
+    pub(super) fn boot_with(
+        &self,
+        extras: &ExtraArgs,
+        guest: Option<&str>,
+        words: &[String],
+        disk: &[u64],
+    ) -> anyhow::Result<Option<LinuxBoot>> {
+        let program = extras.added_to(self.program()?);
         let root = match (&self.root, words.first()) {
             (Some(path), _) => Root::Image(path),
             (None, Some(name)) if guest.is_none() && !name.contains('=') => Root::ThisHost(&self.add),
-            (None, _) => return self.refuse_for_other_guest(!disk.is_empty()).map(|()| None),
+            (None, _) => return self.refuse_for_other_guest(program, !disk.is_empty()).map(|()| None),
         };
         let unkept = if self.start.is_disposable { Unkept::Accept } else { Unkept::Warn };
-        self.program()?.boot(root, words, disk, unkept).map(Some)
+        program.boot(root, words, disk, unkept).map(Some)
     }
 
     /// Refuses the options that a guest without a Linux program would ignore.
-    fn refuse_for_other_guest(&self, has_disk: bool) -> anyhow::Result<()> {
-        let mut program = self.program()?;
+    fn refuse_for_other_guest(&self, mut program: Program, has_disk: bool) -> anyhow::Result<()> {
         if has_disk {
             program.volumes.retain(|volume| !matches!(volume.mount(), Mount::Disk(_)));
         }

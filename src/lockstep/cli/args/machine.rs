@@ -255,8 +255,12 @@ impl MachineArgs {
         let mut addresses = net.as_ref().map(NetSpec::arguments).unwrap_or_default();
         addresses.extend(self.name_servers.0.iter().map(|server| format!(" dns={server}")));
         let arguments = self.arguments.join(" ") + &addresses;
-        let linux =
-            self.linux.boot(self.guest.as_deref(), &self.arguments, disk.as_ref().map_or(&[], |disk| disk.parts()))?;
+        let linux = self.linux.boot_with(
+            &self.image.extras,
+            self.guest.as_deref(),
+            &self.arguments,
+            disk.as_ref().map_or(&[], |disk| disk.parts()),
+        )?;
         let root = linux.as_ref().map(|linux| linux.root);
         if self.name_servers.0.is_empty() && net.as_ref().is_some_and(|net| net.backend == Backend::User) {
             addresses.extend(user::NAME_SERVERS.map(|server| format!(" dns={server}")));

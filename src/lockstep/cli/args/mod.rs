@@ -5,6 +5,7 @@ pub mod cluster;
 pub mod config;
 pub mod container;
 pub mod docker_habits;
+pub mod extras;
 pub mod health;
 pub mod hosts;
 #[cfg_attr(not(feature = "http"), path = "no_http.rs")]

@@ -7,6 +7,7 @@ use lockstep_image::host;
 use lockstep_image::reference::Reference;
 use lockstep_image::store::{Pulled, Store};
 
+use super::extras::ExtraArgs;
 use super::networks::NetworkChoiceArgs;
 
 /// The ID of the argument.
@@ -40,6 +41,8 @@ pub struct PullArgs {
     platform: Option<String>,
     #[command(flatten)]
     pub(in crate::cli) networks: NetworkChoiceArgs,
+    #[command(flatten)]
+    pub(in crate::cli) extras: ExtraArgs,
 }
 
 impl PullArgs {

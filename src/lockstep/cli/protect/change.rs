@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use lockstep_cluster::spec::boot::check_memory;
+use lockstep_cluster::spec::boot::{DEFAULT_MIB, check_memory};
 use lockstep_cluster::spec::mounts::Mount;
 use lockstep_cluster::spec::program::{Program, Variable};
 use lockstep_cluster::spec::protection::LogChoice;
@@ -15,9 +15,6 @@ use lockstep_replication::{ReleaseOn, Settings};
 
 use super::ProtectArgs;
 use crate::guest;
-
-/// The default memory of a Linux program, in MiB.
-const LINUX_MIB: u64 = 1024;
 
 /// A setting that `--unset` removes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -146,7 +143,7 @@ impl ProtectArgs {
                 *value = format!("{}/{value}", here.context("give --volume an absolute path without `:`")?);
             }
         }
-        let mut given = given.program()?;
+        let mut given = self.image.extras.added_to(given.program()?);
         given.env = given.env.into_iter().filter_map(with_value).collect();
         Ok(given)
     }
@@ -172,7 +169,7 @@ impl ProtectArgs {
             ensure!(self.guest.is_none(), "--root and --guest exclude each other");
             let earlier = spec.guest.take().filter(|guest| guest.root.is_some());
             if earlier.is_none() && check_memory(spec.memory_mib).is_err() {
-                spec.memory_mib = LINUX_MIB;
+                spec.memory_mib = DEFAULT_MIB;
             }
             spec.guest = Some(Guest { root: Some(root), ..earlier.unwrap_or_default() });
         } else if let Some(name) = &self.guest {

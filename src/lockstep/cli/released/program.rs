@@ -49,6 +49,7 @@ impl ContainerArgs {
         (self.entrypoint, self.stop_signal, self.hostname) = (entrypoint, stop_signal, hostname);
         self.health = HealthArgs {
             health_cmd: health.command,
+            health_word: health.words,
             health_interval: health.interval.map(|time| time.0),
             health_timeout: health.timeout.map(|time| time.0),
             health_start_period: health.start_period.map(|time| time.0),
