@@ -46,9 +46,10 @@
 //! | [`recordings`] | finds and fetches the recordings of a VM |
 //! | [`managed`] | writes an order for the agents, and waits for its result |
 //! | [`networks`] | the networks between VMs, and the addresses of their members |
-//! | [`protect`], [`update`], [`stop`] | these orders |
+//! | [`protect`], [`update`], [`stop`], [`lifecycle`] | these orders |
 //! | `membership` | how hosts join and leave, and the daemon that runs a host's arbiter and agent |
 //! | `supervisor` | starts the child processes of that daemon and of the agent |
+//! | `compose` | gives those orders for the services of a Compose project |
 //! | [`agent`] | the daemon that starts and protects the VMs |
 //! | [`health`] | says what is wrong now, and what the next loss would stop |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
@@ -59,6 +60,8 @@ extern crate lockstep_hypervisor;
 
 pub mod agent;
 pub mod background;
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+pub mod compose;
 pub mod console_output;
 #[cfg(all(test, feature = "arbiter", feature = "store", feature = "tls"))]
 #[path = "../../tests/support/damage.rs"]
@@ -72,6 +75,7 @@ pub mod host_report;
 pub mod images;
 pub mod ingress;
 pub mod json;
+pub mod lifecycle;
 pub mod locate;
 pub mod logs;
 pub mod look;

@@ -1,11 +1,15 @@
 //! Reads a VM's output from all agents, and merges it: each host has [stored](lockstep_hypervisor::console::stored) what
 //! it knew while it ran the guest.
 
+pub mod show;
+
 use std::collections::BTreeMap;
 use std::io::{Read, Seek};
+use std::ops::Range;
 use std::time::Duration;
 
-use lockstep_hypervisor::console::stored::{MAX_FILE_BYTES, Piece, Segment};
+use lockstep_hypervisor::console::stored::{MAX_FILE_BYTES, MAX_TIMES_BYTES, Piece, Segment};
+use lockstep_hypervisor::console::times::Times;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -70,12 +74,21 @@ pub struct Reader {
     end: (u64, u64),
     /// The copies of the group that was read last.
     last: Vec<Copy>,
+    /// The times of the copies in the last answer, each with its boot and positions. `None`: they are not wanted.
+    times: Option<Vec<(u64, Range<u64>, Times)>>,
 }
 
 impl Reader {
     /// A reader at the start.
     pub fn new(vm: &str) -> Self {
-        Reader { vm: vm.into(), end: (0, 0), last: Vec::new() }
+        Reader { vm: vm.into(), end: (0, 0), last: Vec::new(), times: None }
+    }
+
+    /// When a byte of the last answer was written. That is the earliest time at which a host saw it.
+    fn time_at(&self, boot: u64, position: u64) -> Option<u64> {
+        let copies =
+            self.times.iter().flatten().filter(|(of, positions, _)| *of == boot && positions.contains(&position));
+        copies.filter_map(|(.., times)| times.at(position)).min()
     }
 
     /// The output of the next group that has something new. `None`: the listing has no more.
@@ -85,6 +98,7 @@ impl Reader {
             if *copies == self.last {
                 continue;
             }
+            self.times.iter_mut().for_each(Vec::clear);
             let pieces = merge(self.fetch(copies).await?, &mut self.end);
             self.last.clone_from(copies);
             if !pieces.is_empty() {
@@ -111,22 +125,30 @@ impl Reader {
         Ok(pieces)
     }
 
-    async fn fetch(&self, copies: &[Copy]) -> Result<Vec<Piece>, FilesError> {
+    async fn fetch(&mut self, copies: &[Copy]) -> Result<Vec<Piece>, FilesError> {
         let mut pieces = Vec::new();
         for Copy { address, segment, .. } in copies {
-            let (mut file, mut bytes) = (tempfile::tempfile()?, Vec::new());
-            match files::fetch(address, (Directory::Logs(self.vm.clone()), &segment.name()), 0, &file, |_, _| ()).await
-            {
-                // It was old, and has just been deleted.
-                Err(FilesError::Missing) => continue,
-                fetched => fetched?,
-            };
-            file.rewind()?;
-            file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
-            pieces.extend(segment.pieces(&bytes));
+            let own = segment.pieces(&read(address, &self.vm, &segment.name(), MAX_FILE_BYTES).await?);
+            if let (Some(all), Some(last)) = (&mut self.times, own.last()) {
+                let times = Times::from_bytes(&read(address, &self.vm, &segment.times_name(), MAX_TIMES_BYTES).await?);
+                all.push((segment.boot, segment.start..last.end(), times));
+            }
+            pieces.extend(own);
         }
         Ok(pieces)
     }
+}
+
+/// The start of a file with a VM's output. One that is missing was old, and has just been deleted.
+async fn read(address: &str, vm: &str, name: &str, most_bytes: u64) -> Result<Vec<u8>, FilesError> {
+    let (mut file, mut bytes) = (tempfile::tempfile()?, Vec::new());
+    match files::fetch(address, (Directory::Logs(vm.into()), name), 0, &file, |_, _| ()).await {
+        Err(FilesError::Missing) => return Ok(bytes),
+        fetched => fetched?,
+    };
+    file.rewind()?;
+    file.take(most_bytes).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 /// Each byte of the pieces that comes after `end`, once and in order. Moves `end` behind them.

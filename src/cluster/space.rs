@@ -97,10 +97,11 @@ impl Holder for AgentSpace {
             found.extend(unneeded_images(&Roots::at(Directory::Images.path(&self.data)), &needed));
         }
         for directory in self.of_vms(OUTPUT) {
-            let mut segments = files_in(&directory, Kind::Output, |name| Segment::parse(name).is_some());
+            let mut segments = files_in(&directory, Kind::Output, |name| Segment::of_file(name).is_some());
+            let segment_of = |file: &Disposable| Segment::of_file(file.path.file_name()?.to_str()?);
             // The newest one is being written, or has the guest's last words.
-            segments.sort_by(|a, b| a.path.cmp(&b.path));
-            segments.pop();
+            let newest = segments.iter().filter_map(segment_of).max();
+            segments.retain(|file| segment_of(file) != newest);
             found.extend(segments);
         }
         found

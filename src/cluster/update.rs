@@ -64,7 +64,7 @@ pub async fn update(
 }
 
 /// Stops the VM, and reads the state after that.
-async fn stop_quietly(managed: &mut Managed, name: &str, grace: Duration) -> anyhow::Result<ExitCode> {
+pub(crate) async fn stop_quietly(managed: &mut Managed, name: &str, grace: Duration) -> anyhow::Result<ExitCode> {
     // The advice for a VM that is down would mislead.
     managed.is_quiet = true;
     let status = stop(name, managed, grace).await?;

@@ -95,6 +95,24 @@ impl std::fmt::Display for Condition {
 }
 
 impl Vm {
+    /// Whether the agents have recorded the end of its guest.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.placement.as_ref().is_some_and(|placement| placement.is.ended.is_some())
+    }
+
+    /// The same, and they are not to boot it again.
+    pub(crate) fn stays_down(&self) -> bool {
+        let both = self.spec.as_ref().zip(self.placement.as_ref());
+        self.has_ended() && both.is_some_and(|(spec, placement)| !spec.is.restarts_after(&placement.is))
+    }
+
+    /// Whether it was lost with all its replicas, and has neither a log nor a restart policy to bring it back.
+    pub(crate) fn is_lost_for_good(&self) -> bool {
+        let Some((spec, placement)) = self.spec.as_ref().zip(self.placement.as_ref()) else { return false };
+        let is_lost = placement.is.lost == Some(self.generation()) && placement.is.boot != placement.is.lost;
+        is_lost && self.sides.is_empty() && !self.has_ended() && spec.is.log.is_none() && !spec.is.restarts()
+    }
+
     /// The newest generation in the register and in all records.
     pub fn generation(&self) -> u64 {
         let told = self.sides.iter().map(|replica| replica.generation).max().unwrap_or(0);

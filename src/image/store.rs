@@ -122,6 +122,15 @@ impl Store {
         Ok(())
     }
 
+    /// Adds the image in an archive, such as that of `docker save`. `digest` stands for it, as a registry's would.
+    pub fn import(&self, name: &Reference, digest: Digest, archive: &Path) -> anyhow::Result<Pulled> {
+        let (_held, roots) = (self.hold()?, self.roots());
+        let mut file = roots.begin()?;
+        super::erofs::write(&super::files(archive, roots.directory())?, file.as_file_mut())?;
+        let image = Pulled { name: name.to_string(), digest, blobs: Vec::new(), root: roots.add(file, None)? };
+        self.add(&image).map(|()| image)
+    }
+
     fn lock_file(&self) -> io::Result<File> {
         let path = self.directory.join("lock");
         File::options().read(true).append(true).create(true).open(&path).map_err(|error| naming(&path, error))

@@ -49,6 +49,10 @@ pub enum Mode {
     Update,
     /// The same, and the change applies to the [previous](Spec::previous) settings.
     Rollback,
+    /// The VM is new, and does not boot yet.
+    Create,
+    /// As [`Change`](Self::Change), but the VM may also get or lose its log at its next boot.
+    NextBoot,
 }
 
 /// A root image that a change names.
@@ -166,6 +170,8 @@ impl<'a> Request<'a> {
                 );
             }
             ensure!(wanted.guest.is_some(), "there is no VM `{name}` yet: name its image, or use --root or --guest");
+            booted = (self.mode == Mode::Create)
+                .then(|| Placement { ended: Some("created".into()), ..Placement::default() });
         }
         if running.is_none() || (is_to_boot && !runs) {
             bootable::check_hosts(&view, name, &wanted, true)?;
@@ -194,7 +200,7 @@ impl<'a> Request<'a> {
             Some(mut running) => {
                 // Its owner would believe that the VM survives the loss of all its hosts.
                 ensure!(
-                    is_to_boot || is_update || wanted.log == running.at_next_boot().log,
+                    is_to_boot || is_update || self.mode == Mode::NextBoot || wanted.log == running.at_next_boot().log,
                     "`{name}` gets or loses a log only when it boots: use --log-quorum together with --boot-anew, when it \
                      does not run"
                 );

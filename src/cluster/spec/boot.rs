@@ -24,6 +24,8 @@ const KEPT: [&str; 10] = ["HOME", "LANG", "LANGUAGE", "LOGNAME", "PATH", "SHELL"
 
 /// The least memory of a machine that runs a Linux program, in MiB: its kernel is loaded at 256 MiB.
 pub(crate) const LEAST_MIB: u64 = 272;
+/// The longest host name on Linux, in bytes.
+pub const MAX_HOST_NAME: usize = 64;
 /// The default memory of a Linux program, in MiB.
 pub const DEFAULT_MIB: u64 = 1024;
 
@@ -34,6 +36,17 @@ pub fn check_memory(mebibytes: u64) -> anyhow::Result<()> {
         "a Linux program needs at least {LEAST_MIB} MiB of memory, not {mebibytes} (--memory)"
     );
     Ok(())
+}
+
+/// Whether a host name can have this letter.
+pub fn is_in_host_name(letter: char) -> bool {
+    letter.is_ascii_alphanumeric() || "-._".contains(letter)
+}
+
+/// Checks a guest's host name.
+pub fn check_host_name(text: &str) -> Result<(), String> {
+    let is_valid = (1..=MAX_HOST_NAME).contains(&text.len()) && text.chars().all(is_in_host_name);
+    is_valid.then_some(()).ok_or_else(|| format!("use up to {MAX_HOST_NAME} letters, digits, `-`, `.` and `_`"))
 }
 
 /// A Linux program that is ready to start, and its files.

@@ -1,5 +1,6 @@
-//! Creates volumes, on storage nodes or as [files](Local) of this user. The guest makes their file systems.
+//! Creates and deletes volumes, on storage nodes or as [files](Local) of this user. The guest makes their file systems.
 
+mod delete;
 mod local;
 
 use std::time::Duration;
@@ -16,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use crate::spec::mounts::NamedVolume;
 
 pub(crate) use self::local::data_directory;
+pub use delete::delete;
 pub use local::Local;
 
 /// The number of copies, if the user does not name the nodes.

@@ -15,10 +15,11 @@ use super::input::{InputError, InputTable};
 use super::pacing::Pacing;
 use super::state::{ConsoleState, MAX_OUTPUT};
 use super::stored::Piece;
+use super::times::Times;
 use crate::console_port::wire::Ended;
 use crate::status::{ConsoleStatus, Health, Role};
 use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Stream};
-use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
 use lockstep_replication::output_gate::{Gated, OutputGate, Protection};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -53,6 +54,7 @@ struct Inner {
     role: Role,
     peer: Option<String>,
     history: Scrollback,
+    times: Times,
     /// Position of the first output byte that this host's own live machine wrote.
     live_from_byte: u64,
     input: InputTable,
@@ -90,6 +92,7 @@ impl ConsoleBuffer {
                 role: Role::Backup,
                 peer: None,
                 history: Scrollback::new(history_bytes),
+                times: Times::default(),
                 live_from_byte: 0,
                 input: InputTable::default(),
                 ended: None,
@@ -225,6 +228,7 @@ impl ConsoleBuffer {
     pub fn restore(&self, state: &ConsoleState, entries: u64) {
         let mut inner = self.lock();
         inner.history.restore(state.start, &state.output);
+        inner.times = Times::default();
         for error in state.errors.iter().filter(|error| error.end <= state.end()) {
             inner.history.mark_error(error.clone());
         }
@@ -311,6 +315,11 @@ impl ConsoleBuffer {
         matches!(read, Read::Bytes(_)).then_some(Piece { boot: inner.boot, position, stream, bytes })
     }
 
+    /// When this host saw the bytes of a piece.
+    pub(super) fn times_of(&self, piece: &Piece) -> Times {
+        self.lock().times.of(piece.position..piece.end())
+    }
+
     pub(super) fn takes_eof(&self) -> bool {
         self.lock().takes_eof
     }
@@ -378,6 +387,7 @@ impl Inner {
     /// Notes an output that is about to be appended.
     fn note_output(&mut self, entry: u64, stream: Stream, bytes: &[u8]) {
         self.entries = entry + 1;
+        self.times.note(self.history.produced(), wall_clock_ns());
         if stream == Stream::Error {
             let start = self.history.produced();
             self.history.mark_error(start..start + bytes.len() as u64);

@@ -27,6 +27,7 @@ pub mod session;
 pub mod state;
 pub mod stored;
 pub mod terminal;
+pub mod times;
 
 #[doc(hidden)]
 pub use crate::{console_port::wire, control::request as control, status, status::histogram};

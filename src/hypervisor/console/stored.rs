@@ -2,8 +2,10 @@
 //!
 //! A file is a *segment*: output without a gap, named by the guest's boot time and its first position. It has records as
 //! the [streams](lockstep_abi::streams) have them. All hosts begin new segments at the same positions, so a reader can
-//! merge those of several hosts one [`Segment::group`] at a time.
+//! merge those of several hosts one [`Segment::group`] at a time. A second file has the segment's
+//! [times](super::times).
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -16,6 +18,7 @@ use lockstep_abi::streams::{ERROR, HEADER_BYTES};
 use lockstep_machine::machine::interface::Stream;
 
 use super::buffer::ConsoleBuffer;
+use super::times::Times;
 
 /// The environment variable by which an agent names the directory to a replica.
 pub const DIRECTORY_VARIABLE: &str = "LOCKSTEP_LOGS";
@@ -23,6 +26,10 @@ pub const DIRECTORY_VARIABLE: &str = "LOCKSTEP_LOGS";
 const SEGMENT_BYTES: u64 = 256 << 10;
 /// The size of the largest file: each byte may be a record.
 pub const MAX_FILE_BYTES: u64 = SEGMENT_BYTES * (1 + HEADER_BYTES as u64);
+/// The same for the file with its times.
+pub const MAX_TIMES_BYTES: u64 = SEGMENT_BYTES * Times::MARK_BYTES as u64;
+/// The end of that file's name.
+const TIMES: &str = ".times";
 /// How many segments of a VM a host keeps.
 const KEPT_SEGMENTS: usize = 64;
 /// The time between two looks at the console.
@@ -74,6 +81,16 @@ impl Segment {
         format!("{:016x}-{:016x}", self.boot, self.start)
     }
 
+    /// The name of the file with its times. Release 0.3 writes none.
+    pub fn times_name(self) -> String {
+        self.name() + TIMES
+    }
+
+    /// The segment that a file with either name belongs to.
+    pub fn of_file(name: &str) -> Option<Self> {
+        Self::parse(name.strip_suffix(TIMES).unwrap_or(name))
+    }
+
     /// Only segments of one group overlap.
     pub fn group(self) -> (u64, u64) {
         (self.boot, self.start / SEGMENT_BYTES)
@@ -98,8 +115,8 @@ impl Segment {
 /// Writes segments.
 struct Writer {
     directory: PathBuf,
-    /// The newest file, and the boot and position at which it ends.
-    file: Option<File>,
+    /// The newest segment and its times, and the boot and position at which it ends.
+    file: Option<[File; 2]>,
     end: (u64, u64),
 }
 
@@ -110,26 +127,30 @@ impl Writer {
         while let Some(piece) = console.released_after(self.end, room) {
             let continues = (piece.boot, piece.position) == self.end && !piece.position.is_multiple_of(SEGMENT_BYTES);
             // After an error, a new segment follows.
-            let mut file = match self.file.take().filter(|_| continues) {
+            let [mut file, mut times] = match self.file.take().filter(|_| continues) {
                 Some(file) => file,
                 None => self.begin(Segment { boot: piece.boot, start: piece.position })?,
             };
             let header = piece.bytes.len() as u32 | if piece.stream == Stream::Error { ERROR } else { 0 };
+            times.write_all(&console.times_of(&piece).to_bytes())?;
             file.write_all(&[&header.to_le_bytes()[..], &piece.bytes].concat())?;
-            (self.file, self.end) = (Some(file), (piece.boot, piece.end()));
+            (self.file, self.end) = (Some([file, times]), (piece.boot, piece.end()));
         }
         Ok(())
     }
 
-    fn begin(&self, segment: Segment) -> io::Result<File> {
+    fn begin(&self, segment: Segment) -> io::Result<[File; 2]> {
         fs::create_dir_all(&self.directory)?;
-        let names = fs::read_dir(&self.directory)?.flatten().map(|entry| entry.file_name());
-        let mut others: Vec<Segment> = names.filter_map(|name| Segment::parse(name.to_str()?)).collect();
-        others.sort_unstable();
-        for old in others.iter().rev().filter(|other| **other != segment).skip(KEPT_SEGMENTS - 1) {
-            fs::remove_file(self.directory.join(old.name()))?;
+        let mut others = BTreeMap::<Segment, Vec<PathBuf>>::new();
+        for entry in fs::read_dir(&self.directory)?.flatten() {
+            if let Some(other) = entry.file_name().to_str().and_then(Segment::of_file).filter(|it| *it != segment) {
+                others.entry(other).or_default().push(entry.path());
+            }
         }
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(self.directory.join(segment.name()))
+        others.values().rev().skip(KEPT_SEGMENTS - 1).flatten().try_for_each(fs::remove_file)?;
+        let create =
+            |name| File::options().write(true).create(true).truncate(true).mode(0o600).open(self.directory.join(name));
+        Ok([create(segment.name())?, create(segment.times_name())?])
     }
 }
 
@@ -196,8 +217,10 @@ mod tests {
             writer.catch_up(&console).unwrap();
         }
         let names = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        let mut segments: Vec<Segment> = names.map(|name| Segment::parse(&name).unwrap()).collect();
+        let mut segments: Vec<Segment> = names.map(|name| Segment::of_file(&name).unwrap()).collect();
+        assert_eq!(segments.len(), 2 * KEPT_SEGMENTS);
         segments.sort();
+        segments.dedup();
         assert_eq!(segments.len(), KEPT_SEGMENTS);
         let mut position = segments[0].start;
         for segment in segments {

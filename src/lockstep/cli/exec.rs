@@ -23,6 +23,18 @@ use super::args::hosts::{Hosts, LookupArgs};
 /// and 137 if the VM ends first. When this client ends, the command gets SIGHUP.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ExecArgs {
+    #[command(flatten)]
+    options: CommandArgs,
+    #[command(flatten)]
+    arbiter: LookupArgs,
+    /// Name of the VM, or the console ports of its hosts: HOST:PORT[,HOST:PORT]. Then the command and its arguments
+    #[arg(value_names = ["VM|ADDR", "COMMAND"], required = true, num_args = 2.., trailing_var_arg = true)]
+    words: Vec<OsString>,
+}
+
+/// How a command is run in a guest.
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct CommandArgs {
     /// Pass standard input on to the command
     #[arg(short, long)]
     interactive: bool,
@@ -40,40 +52,49 @@ pub struct ExecArgs {
     workdir: Option<OsString>,
     #[command(flatten)]
     patience: PatienceArgs,
-    #[command(flatten)]
-    arbiter: LookupArgs,
-    /// Name of the VM, or the console ports of its hosts: HOST:PORT[,HOST:PORT]. Then the command and its arguments
-    #[arg(value_names = ["VM|ADDR", "COMMAND"], required = true, num_args = 2.., trailing_var_arg = true)]
-    words: Vec<OsString>,
 }
 
 /// Runs `lockstep exec`.
 pub fn run(args: ExecArgs) -> anyhow::Result<ExitCode> {
-    let mut words = args.words.into_iter().peekable();
-    let hosts: Hosts = args.arbiter.hosts(&words.next().unwrap_or_default().to_string_lossy())?;
-    words.next_if(|word| word == "--");
-    anyhow::ensure!(words.peek().is_some(), "name a command after the VM");
-    let with_value = |variable: OsString| match variable.as_encoded_bytes().contains(&b'=') {
-        true => Some(variable),
-        false => std::env::var_os(&variable).map(|value| [variable, value].join("=".as_ref())),
-    };
-    let variables =
-        args.tty.then(|| "TERM=xterm".into()).into_iter().chain(args.env.into_iter().filter_map(with_value));
-    let fields = (words.map(|word| (field::ARGUMENT, word)))
-        .chain(variables.map(|variable| (field::VARIABLE, variable)))
-        .chain(args.user.map(|user| (field::USER, user)))
-        .chain(args.workdir.map(|directory| (field::DIRECTORY, directory)))
-        .chain(args.tty.then(|| (field::TERMINAL, OsString::new())));
-    let fields = fields.map(|(letter, value)| (letter, value.into_vec())).collect();
-    let request = Request { fields, is_raw: args.tty && args.interactive };
-    in_guest::run(&hosts, &args.patience, request, move |input, output| {
-        if args.interactive {
-            std::thread::Builder::new().spawn(move || pass_input(input, args.tty))?;
-        } else {
-            drop(input);
-        }
-        show(output)
-    })
+    let mut words = args.words.into_iter();
+    let hosts = args.arbiter.hosts(&words.next().unwrap_or_default().to_string_lossy())?;
+    args.options.run(&hosts, words)
+}
+
+impl CommandArgs {
+    /// The same with standard input, and with a terminal if `has_terminal`.
+    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    pub fn interactive(self, has_terminal: bool) -> Self {
+        CommandArgs { interactive: true, tty: self.tty || has_terminal, ..self }
+    }
+
+    /// Runs the command with these words.
+    pub fn run(self, hosts: &Hosts, words: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode> {
+        let mut words = words.peekable();
+        words.next_if(|word| word == "--");
+        anyhow::ensure!(words.peek().is_some(), "name a command after the VM");
+        let with_value = |variable: OsString| match variable.as_encoded_bytes().contains(&b'=') {
+            true => Some(variable),
+            false => std::env::var_os(&variable).map(|value| [variable, value].join("=".as_ref())),
+        };
+        let variables =
+            self.tty.then(|| "TERM=xterm".into()).into_iter().chain(self.env.into_iter().filter_map(with_value));
+        let fields = (words.map(|word| (field::ARGUMENT, word)))
+            .chain(variables.map(|variable| (field::VARIABLE, variable)))
+            .chain(self.user.map(|user| (field::USER, user)))
+            .chain(self.workdir.map(|directory| (field::DIRECTORY, directory)))
+            .chain(self.tty.then(|| (field::TERMINAL, OsString::new())));
+        let fields = fields.map(|(letter, value)| (letter, value.into_vec())).collect();
+        let request = Request { fields, is_raw: self.tty && self.interactive };
+        in_guest::run(hosts, &self.patience, request, move |input, output| {
+            if self.interactive {
+                std::thread::Builder::new().spawn(move || pass_input(input, self.tty))?;
+            } else {
+                drop(input);
+            }
+            show(output)
+        })
+    }
 }
 
 /// An error means that the command has ended, or ends its input.

@@ -8,13 +8,16 @@ use clap::Command;
 pub const GROUPS: [(&str, &[&str]); 7] = [
     ("Commands to run a guest on one host", &["run", "image", "snapshot"]),
     ("Commands to record, replay and debug", &["record", "replay", "debug", "save", "log"]),
-    ("Commands to protect a VM in a cluster", &["protect", "update", "place", "unprotect", "forget"]),
+    (
+        "Commands to protect a VM in a cluster",
+        &["protect", "compose", "update", "start", "restart", "place", "unprotect", "forget", "rm"],
+    ),
     ("Commands to protect a VM by hand", &["primary", "backup", "restore", "history"]),
     (
         "Commands to operate a VM",
         &[
             "console", "logs", "exec", "cp", "forward", "status", "events", "switch", "pause", "resume", "reset",
-            "stop", "register",
+            "stop", "kill", "register",
         ],
     ),
     (

@@ -10,6 +10,8 @@ mod args;
 pub mod backup;
 pub mod bench;
 mod completions;
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+mod compose;
 pub mod console;
 pub mod cp;
 pub mod debug;
@@ -27,6 +29,7 @@ pub mod image;
 #[cfg(feature = "tls")]
 pub mod keys;
 mod launch;
+mod lifecycle;
 pub mod log;
 pub mod logs;
 mod man;
@@ -134,6 +137,12 @@ enum Command {
     Agent(agent::AgentArgs),
     Protect(protect::ProtectArgs),
     Update(update::UpdateArgs),
+    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    Compose(compose::ComposeArgs),
+    Start(lifecycle::StartArgs),
+    Restart(lifecycle::RestartArgs),
+    Kill(lifecycle::KillArgs),
+    Rm(lifecycle::RmArgs),
     Unprotect(unprotect::UnprotectArgs),
     Forget(forget::ForgetArgs),
     Place(place::PlaceArgs),
@@ -253,6 +262,12 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Cluster(args) => membership::run(args),
         Command::Agent(args) => agent::run(args),
         Command::Protect(args) => protect::run(args),
+        #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+        Command::Compose(args) => compose::run(args),
+        Command::Start(args) => lifecycle::start(args),
+        Command::Restart(args) => lifecycle::restart(args),
+        Command::Kill(args) => lifecycle::kill(args),
+        Command::Rm(args) => lifecycle::rm(args),
         Command::Unprotect(args) => unprotect::run(args),
         Command::Forget(args) => forget::run(args),
         Command::Place(args) => place::run(args),

@@ -26,10 +26,12 @@ pub struct StopArgs {
 
 /// Runs `lockstep stop`.
 pub fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
-    if let Some((name, arbiter @ ArbiterUri::ZooKeeper(_))) = args.hosts.named()? {
-        let stopping = async { stop::stop(name, &Managed::open(arbiter).await?, args.grace).await };
-        return runtime()?.block_on(stopping);
+    runtime()?.block_on(stop(&args.hosts, args.grace))
+}
+
+pub(super) async fn stop(hosts: &Hosts, grace: Duration) -> anyhow::Result<ExitCode> {
+    if let Some((name, arbiter @ ArbiterUri::ZooKeeper(_))) = hosts.named()? {
+        return stop::stop(name, &Managed::open(arbiter).await?, grace).await;
     }
-    runtime()?.block_on(async { stop_at(&args.hosts.addresses().await?, args.grace).await })?;
-    Ok(ExitCode::SUCCESS)
+    stop_at(&hosts.addresses().await?, grace).await.map(|()| ExitCode::SUCCESS)
 }

@@ -3,15 +3,13 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
-use lockstep_cluster::spec::boot::signal_number;
+use lockstep_cluster::spec::boot::{MAX_HOST_NAME, check_host_name, is_in_host_name, signal_number};
 use lockstep_hypervisor::files;
 
 use super::health::HealthArgs;
 
 /// The largest file with variables, bytes. The kernel's command line has no room for more.
 const LARGEST_ENV_FILE: u64 = 1 << 20;
-/// The longest host name on Linux, bytes.
-const MAX_HOST_NAME: usize = 64;
 
 /// Options for the program of an image.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -28,7 +26,7 @@ pub struct ContainerArgs {
     #[arg(long, value_name = "SIGNAL", value_parser = |text: &str| signal_number(text).map(|_| text.to_owned()))]
     pub stop_signal: Option<String>,
     /// The guest's host name; by default the VM's name for an IMAGE, and otherwise that in /etc/hostname
-    #[arg(long, value_name = "NAME", value_parser = host_name)]
+    #[arg(long, value_name = "NAME", value_parser = |text: &str| check_host_name(text).map(|()| text.to_owned()))]
     pub hostname: Option<String>,
     #[command(flatten)]
     #[allow(missing_docs, reason = "clap would take it for the help of the whole command")]
@@ -42,15 +40,6 @@ pub struct ContainerArgs {
     /// Whether the user has said that what is in no volume may be lost.
     #[arg(skip)]
     pub is_disposable: bool,
-}
-
-fn is_in_host_name(letter: char) -> bool {
-    letter.is_ascii_alphanumeric() || "-._".contains(letter)
-}
-
-fn host_name(text: &str) -> Result<String, String> {
-    let is_valid = (1..=MAX_HOST_NAME).contains(&text.len()) && text.chars().all(is_in_host_name);
-    is_valid.then(|| text.into()).ok_or_else(|| format!("use up to {MAX_HOST_NAME} letters, digits, `-`, `.` and `_`"))
 }
 
 /// The variables in a file of `--env-file`. As in Docker, a value is the rest of its line, with any quotes.

@@ -38,13 +38,9 @@ const LACKING: [(&str, &str); 17] = [
 ];
 
 /// Commands of Docker that have another name here.
-const COMMANDS: [(&str, &str); 11] = [
+const COMMANDS: [(&str, &str); 7] = [
     ("ls container port", "`lockstep vms` lists the VMs, and with --json their settings"),
     ("inspect", "use `lockstep status VM`, or `lockstep vms --json`"),
-    ("start", "use `lockstep protect VM --boot-anew`"),
-    ("restart", "use `lockstep stop VM`, and then `lockstep protect VM --boot-anew`"),
-    ("rm", "use `lockstep stop VM`, and then `lockstep forget VM`"),
-    ("kill", "use `lockstep stop VM --grace 0`"),
     ("attach", "use `lockstep console VM`"),
     ("stats", "use `lockstep top`"),
     ("unpause", "use `lockstep resume VM`"),
@@ -128,9 +124,9 @@ mod tests {
 
     #[test]
     fn a_command_of_docker_leads_to_ours() {
-        let arguments = ["lockstep", "restart", "db"].map(OsString::from);
+        let arguments = ["lockstep", "attach", "db"].map(OsString::from);
         let error = Cli::command().try_get_matches_from(&arguments).unwrap_err();
-        assert!(other_command(&Cli::command(), &arguments, &error).unwrap().contains("--boot-anew"));
+        assert!(other_command(&Cli::command(), &arguments, &error).unwrap().contains("lockstep console"));
     }
 
     #[test]

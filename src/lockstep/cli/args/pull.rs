@@ -88,8 +88,9 @@ pub fn get(name: &Reference, policy: Policy) -> anyhow::Result<(Pulled, PathBuf)
     Ok((image, path))
 }
 
+/// Asks the registry, and shows the progress.
 #[cfg(feature = "registry")]
-fn pull(store: &Store, name: &Reference) -> anyhow::Result<Pulled> {
+pub fn pull(store: &Store, name: &Reference) -> anyhow::Result<Pulled> {
     use lockstep_image::registry::{self, Progress};
 
     let bar = lockstep_hypervisor::output::progress_bar(0);
@@ -111,7 +112,8 @@ fn pull(store: &Store, name: &Reference) -> anyhow::Result<Pulled> {
     pulled
 }
 
+/// Fails.
 #[cfg(not(feature = "registry"))]
-fn pull(_: &Store, name: &Reference) -> anyhow::Result<Pulled> {
+pub fn pull(_: &Store, name: &Reference) -> anyhow::Result<Pulled> {
     bail!("cannot pull {name}: this lockstep was built without the feature `registry`")
 }

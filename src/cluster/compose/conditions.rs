@@ -1,0 +1,74 @@
+//! Waits until services run, are healthy, or have done their jobs.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use lockstep_compose::{Condition, Service};
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::output::wait::Wait;
+use lockstep_hypervisor::status::Health;
+
+use super::Stack;
+use crate::figures::REPLICA_PATIENCE;
+
+/// The time between two looks at a VM.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+impl Stack<'_> {
+    /// Waits for those dependencies of a service that are `started`.
+    pub(super) async fn await_dependencies(&self, service: &Service, started: &[String]) -> anyhow::Result<()> {
+        for (other, dependency) in service.depends_on.iter().filter(|(other, _)| started.contains(other)) {
+            // It was started in an earlier round.
+            if dependency.condition == Condition::Started {
+                continue;
+            }
+            match self.await_condition(&self.vm_of(other)?, dependency.condition).await {
+                Err(error) if !dependency.is_required => note!("warning: `{}` starts although {error}", service.name),
+                result => result.with_context(|| format!("`{}` does not start", service.name))?,
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn await_condition(&self, vm: &str, condition: Condition) -> anyhow::Result<()> {
+        let mut wait = Wait::default();
+        wait.set(Some(match condition {
+            Condition::Started => format!("`{vm}` to run"),
+            Condition::Healthy => format!("`{vm}` to be healthy"),
+            Condition::CompletedSuccessfully => format!("`{vm}` to end"),
+        }));
+        while !self.meets(vm, condition).await? {
+            tokio::select! {
+                () = tokio::time::sleep(LOOK_EVERY) => {}
+                word = wait.notice() => note!("{word}"),
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if it will not meet the condition.
+    async fn meets(&self, name: &str, condition: Condition) -> anyhow::Result<bool> {
+        // The arbiters may be electing a leader.
+        let Ok(view) = self.managed.view() else { return Ok(false) };
+        let vm = self.managed.vm(&view, name)?;
+        let placement = vm.placement.as_ref().map(|placement| &placement.is);
+        if placement.is_some_and(|placement| placement.exits > 0) && condition != Condition::Healthy {
+            return Ok(true);
+        }
+        if let Some(end) = placement.and_then(|placement| placement.ended.as_ref()).filter(|_| vm.stays_down()) {
+            bail!("`{name}` no longer runs: {end}");
+        }
+        if vm.is_lost_for_good() {
+            bail!("`{name}` was lost with its hosts");
+        }
+        let Some(runner) = vm.runner().filter(|_| condition != Condition::CompletedSuccessfully) else {
+            return Ok(false);
+        };
+        let Ok(status) = request::status(&runner.control, REPLICA_PATIENCE).await else { return Ok(false) };
+        match (condition, status.health) {
+            (Condition::Healthy, Some(Health::Unhealthy)) => bail!("`{name}` is unhealthy (lockstep compose logs)"),
+            (Condition::Healthy, health) => Ok(health == Some(Health::Healthy)),
+            _ => Ok(true),
+        }
+    }
+}

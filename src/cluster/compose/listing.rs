@@ -1,0 +1,103 @@
+//! The states and the output of a project's services.
+
+use lockstep_hypervisor::status::{GuestState, Health};
+use serde::Serialize;
+
+use super::Stack;
+use crate::logs::show::{Showing, show};
+use crate::look::look_and_assess;
+
+/// Where a service is in its life, in Docker's words.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum State {
+    /// It has never run.
+    Created,
+    /// A host runs it.
+    Running,
+    /// Its operator has paused it.
+    Paused,
+    /// No host runs it, but one is to.
+    Restarting,
+    /// It has ended.
+    Exited,
+    /// It was lost with its hosts.
+    Dead,
+}
+
+/// A service, as it is listed. The names in JSON are Docker's, as far as it has them.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+#[non_exhaustive]
+pub struct Listed {
+    /// The name of its VM.
+    pub name: String,
+    /// Its project.
+    pub project: String,
+    /// Its name in the files.
+    pub service: String,
+    /// Its image.
+    pub image: String,
+    /// See the type.
+    pub state: State,
+    /// The state that `lockstep vms` shows, or how it has ended.
+    pub status: String,
+    /// The result of its health check, if it has one and its host answers.
+    pub health: Option<Health>,
+    /// The host that runs it.
+    pub host: Option<String>,
+    /// Its published ports, as `--publish` takes them.
+    pub ports: Vec<String>,
+}
+
+impl Stack<'_> {
+    /// Lists the VMs of the `named` services, or all of the project.
+    pub async fn list(&self, named: &[String]) -> anyhow::Result<Vec<Listed>> {
+        let vms = self.vms(named)?;
+        let (seen, assessment) = look_and_assess(self.arbiter()).await?;
+        let listed = |(name, service): (String, String)| {
+            let vm = seen.view.vms.get(&name)?;
+            let (spec, runner) = (&vm.spec.as_ref()?.is, vm.runner());
+            let status = runner.and_then(|runner| seen.figures.get(&runner.control)?.as_ref().ok());
+            let ended = vm.placement.as_ref().and_then(|placement| placement.is.ended.clone());
+            let state = match runner {
+                Some(_) if status.is_some_and(|status| status.guest == GuestState::Paused) => State::Paused,
+                Some(_) => State::Running,
+                None if vm.stays_down() && vm.register.is_none() => State::Created,
+                None if vm.stays_down() => State::Exited,
+                None if vm.is_lost_for_good() => State::Dead,
+                None => State::Restarting,
+            };
+            Some(Listed {
+                project: self.project.name.clone(),
+                service,
+                image: spec.guest.as_ref()?.root.clone()?,
+                state,
+                status: ended.unwrap_or_else(|| assessment.vms[&name].state.to_string()),
+                health: status.and_then(|status| status.health),
+                host: runner.map(|runner| runner.host.clone()),
+                ports: spec.publish.clone(),
+                name,
+            })
+        };
+        Ok(vms.into_iter().filter_map(listed).collect())
+    }
+
+    /// Prints the output of the `named` services, or of all. If `with_names`, each line begins with its service.
+    pub async fn logs(&self, named: &[String], showing: &Showing, with_names: bool) -> anyhow::Result<()> {
+        let vms = self.vms(named)?;
+        let width = vms.values().map(String::len).max().unwrap_or(0);
+        let print = async |(vm, service): (&String, &String)| {
+            let prefix = if with_names { format!("{service:<width$} | ") } else { String::new() };
+            show(&self.managed, vm, &Showing { prefix, ..showing.clone() }).await
+        };
+        if showing.follows {
+            return futures_util::future::try_join_all(vms.iter().map(print)).await.map(drop);
+        }
+        for vm in &vms {
+            print(vm).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,341 @@
+//! Creates, changes and starts services. Each step begins with the cluster's state, so a command that was interrupted
+//! can be repeated.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_compose::{Condition, Project};
+use lockstep_hypervisor::net::user::publish::Ports;
+use lockstep_hypervisor::output::print;
+use lockstep_store::catalogue::Known;
+
+use super::images::Images;
+use super::settings::Settings;
+use super::{Stack, in_rounds, service_of, together};
+use crate::managed::Until;
+use crate::protect::Mode;
+use crate::update::update;
+use crate::view::Vm;
+use crate::{lifecycle, networks};
+
+/// The options of `up`.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Up {
+    /// The services. Empty: all.
+    pub services: Vec<String>,
+    /// Whether their dependencies are left alone.
+    pub skips_dependencies: bool,
+    /// Whether running services boot again although nothing has changed, or not even if something has.
+    pub recreates: Option<bool>,
+    /// Whether services are only created.
+    pub skips_start: bool,
+    /// Whether the VMs of services that the files no longer have are removed.
+    pub removes_orphans: bool,
+    /// How long a program may take to end, in place of `stop_grace_period`.
+    pub grace: Option<Duration>,
+}
+
+/// An `up` whose images are on this computer.
+pub struct Plan<'a> {
+    project: &'a Project,
+    arbiter: Option<&'a ArbiterUri>,
+    options: &'a Up,
+    /// In the order of their starts.
+    services: Vec<Settings<'a>>,
+}
+
+/// The services that have booted in the course of a command.
+type Booted = RefCell<BTreeSet<String>>;
+
+fn awaited(status: ExitCode) -> anyhow::Result<()> {
+    ensure!(status == ExitCode::SUCCESS, "interrupted: the same command goes on from here");
+    Ok(())
+}
+
+fn boot_of(vm: &Vm) -> Option<(bool, Option<u64>)> {
+    vm.placement.as_ref().map(|placement| (placement.is.ended.is_some(), placement.is.boot))
+}
+
+impl<'a> Plan<'a> {
+    /// Gets the images, and checks all that does not depend on the cluster.
+    pub fn new(
+        project: &'a Project,
+        arbiter: Option<&'a ArbiterUri>,
+        options: &'a Up,
+        images: &mut Images,
+    ) -> anyhow::Result<Self> {
+        let order = project.start_order(&options.services, !options.skips_dependencies)?;
+        ensure!(!order.is_empty(), "the project `{}` has no service that is enabled (--profile)", project.name);
+        // One service may use the image that another builds.
+        for service in order.iter().filter(|service| service.build.is_some()) {
+            images.get(service).with_context(|| format!("service `{}`", service.name))?;
+        }
+        let services = order.into_iter().map(|service| {
+            Settings::of(project, service, images, arbiter.is_none())
+                .with_context(|| format!("service `{}`", service.name))
+        });
+        let services: Vec<Settings> = services.collect::<anyhow::Result<_>>()?;
+        let mut ports: Vec<(Ports, &str)> = Vec::new();
+        for settings in &services {
+            let name = &settings.service.name;
+            let is_awaited = |other: &&Settings| {
+                other.service.depends_on.get(name).is_some_and(|dependency| dependency.condition == Condition::Healthy)
+            };
+            if let Some(other) = services.iter().find(is_awaited).filter(|_| !settings.has_health_check) {
+                bail!("`{}` waits until `{name}` is healthy, but that has no healthcheck", other.service.name);
+            }
+            for one in settings.fixed_ports() {
+                if let Some((_, other)) = ports.iter().find(|(known, _)| known.collides_with(&one)) {
+                    bail!("`{name}` publishes {one}, and so does `{other}`");
+                }
+                ports.push((one, name));
+            }
+        }
+        Ok(Plan { project, arbiter, options, services })
+    }
+
+    /// The names of the services that it starts.
+    pub fn services(&self) -> Vec<String> {
+        self.services.iter().map(|settings| settings.service.name.clone()).collect()
+    }
+
+    /// Carries it out.
+    pub async fn run(&mut self) -> anyhow::Result<Stack<'a>> {
+        let stack = Stack::open(self.project, self.arbiter).await?;
+        if stack.lone.is_some() {
+            note!("this machine is in no cluster, so the services are unprotected (lockstep cluster init)");
+        }
+        self.check(&stack).await?;
+        self.remove_old_vms(&stack).await?;
+        self.choose_ports(&stack)?;
+        let created = self.create(&stack).await?;
+        if self.options.skips_start {
+            return Ok(stack);
+        }
+        let (booted, names) = (Booted::default(), self.services());
+        for round in in_rounds(self.services.iter().map(|settings| settings.service)) {
+            let round = self.services.iter().filter(|it| round.iter().any(|service| service.name == it.service.name));
+            together(round.map(async |settings| {
+                stack.await_dependencies(settings.service, &names).await?;
+                self.start(&stack, settings, created.contains(&settings.vm), &booted).await
+            }))
+            .await?;
+        }
+        Ok(stack)
+    }
+
+    /// After that, waits until the services run, and are healthy if they have a health check. Others may have done their
+    /// jobs.
+    pub async fn await_ready(&self, stack: &Stack<'_>, patience: Option<Duration>) -> anyhow::Result<()> {
+        let all = together(self.services.iter().map(|settings| {
+            stack.await_condition(
+                &settings.vm,
+                if settings.has_health_check { Condition::Healthy } else { Condition::Started },
+            )
+        }));
+        // As in Docker, 0 is no limit.
+        let Some(patience) = patience.filter(|patience| !patience.is_zero()) else { return all.await };
+        let waited = tokio::time::timeout(patience, all).await;
+        waited.ok().with_context(|| format!("not all services are healthy after {patience:?} (lockstep compose ps)"))?
+    }
+
+    /// Refuses names that other VMs have, and external networks and volumes that are missing.
+    async fn check(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
+        let (view, known) = (stack.managed.view()?, networks::list(&stack.managed).await?);
+        for Settings { service, vm, .. } in &self.services {
+            let is_foreign = |other: &Vm| service_of(self.project, other).is_none();
+            ensure!(
+                !view.vms.get(vm).is_some_and(is_foreign),
+                "there is a VM `{vm}` already, which is not of this project: remove it (lockstep rm), or give `{}` \
+                 another container_name",
+                service.name
+            );
+            for network in service.networks.keys().map(|key| &self.project.networks[key]).filter(|it| it.is_external) {
+                let name = &network.name;
+                let exists = known.iter().any(|known| known.name == *name);
+                ensure!(exists, "there is no external network `{name}`: {}", stack.command("network create", name));
+            }
+            for volume in service.volumes.iter().map(|it| &self.project.volumes[&it.volume]).filter(|it| it.is_external)
+            {
+                let known = Known::read(lockstep_arbiter::catalogue::open(stack.arbiter())?).await?;
+                let (name, exists) = (&volume.name, known.newest().catalogue.volumes.contains_key(&volume.name));
+                ensure!(exists, "there is no external volume `{name}`: {}", stack.command("volume create", name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the VMs of services that have another VM's name now, and orphans if that is wanted.
+    async fn remove_old_vms(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
+        for (vm, service) in stack.vms(&[])? {
+            let is_renamed = self.services.iter().any(|it| it.service.name == service && it.vm != vm);
+            let is_taken_over = self.services.iter().any(|it| it.vm == vm);
+            if is_renamed || (!is_taken_over && stack.is_removed_orphan(&vm, &service, self.options.removes_orphans)) {
+                stack.remove(&vm, stack.grace(&service, self.options.grace)).await?;
+            }
+        }
+        stack.managed.renewed().await
+    }
+
+    fn choose_ports(&mut self, stack: &Stack) -> anyhow::Result<()> {
+        let view = stack.managed.view()?;
+        let ports_of = |vm: &Vm| Vec::from_iter(vm.spec.iter().flat_map(|spec| spec.is.ports()));
+        let fixed = self.services.iter().flat_map(Settings::fixed_ports);
+        let mut taken: Vec<Ports> = view.vms.values().flat_map(ports_of).chain(fixed).collect();
+        for settings in &mut self.services {
+            settings.choose_ports(&view.vms.get(&settings.vm).map(ports_of).unwrap_or_default(), &mut taken)?;
+        }
+        Ok(())
+    }
+
+    /// Creates the networks and the missing VMs, and returns those. So every name resolves before any service starts.
+    async fn create(&self, stack: &Stack<'_>) -> anyhow::Result<BTreeSet<String>> {
+        for name in BTreeSet::from_iter(self.services.iter().flat_map(|settings| settings.networks.keys())) {
+            if networks::create(&stack.managed, name).await? {
+                print(&format!("network {name}: created\n"))?;
+            }
+        }
+        let mut created = BTreeSet::new();
+        for settings in &self.services {
+            let is_new = !stack.managed.view()?.vms.contains_key(&settings.vm);
+            if is_new || (self.options.skips_start && self.options.recreates != Some(false)) {
+                let request = settings.request(if is_new { Mode::Create } else { Mode::NextBoot })?;
+                let written = stack.managed.write(async |managed| request.write(managed).await).await;
+                written.with_context(|| format!("service `{}`", settings.service.name))?;
+                stack.managed.renewed().await?;
+            }
+            if is_new {
+                print(&format!("{}: created\n", settings.vm))?;
+                created.insert(settings.vm.clone());
+            }
+        }
+        Ok(created)
+    }
+
+    /// Gives a service's VM its settings, and lets it run.
+    async fn start(
+        &self,
+        stack: &Stack<'_>,
+        settings: &Settings<'_>,
+        is_new: bool,
+        booted: &Booted,
+    ) -> anyhow::Result<()> {
+        let (vm, service) = (&settings.vm, settings.service);
+        let grace = stack.grace(&service.name, self.options.grace);
+        stack.settle_loss(vm).await?;
+        let before = stack.state_of(vm)?;
+        if is_new || self.options.recreates == Some(false) || before.is_lost_for_good() {
+            stack.settled(vm, lifecycle::start(&stack.managed, vm).await).await?;
+        } else if before.has_ended() {
+            let request = settings.request(Mode::BootAnew)?;
+            stack.managed.write(async |managed| request.write(managed).await).await?;
+            stack.settled(vm, stack.managed.wait(vm, &before, Until::AsSpecified).await).await?;
+        } else {
+            awaited(update(stack.connect().await?, &settings.request(Mode::Update)?, grace, true).await?)?;
+            stack.managed.renewed().await?;
+            let now = stack.state_of(vm)?;
+            let follows = service.depends_on.iter().any(|(other, it)| it.restarts && booted.borrow().contains(other));
+            if boot_of(&now) == boot_of(&before) && (follows || self.options.recreates == Some(true)) {
+                stack.restart_vm(vm, grace).await?;
+            } else if now.runner().is_none() {
+                stack.settled(vm, stack.managed.wait(vm, &now, Until::AsSpecified).await).await?;
+            }
+        }
+        if boot_of(&stack.state_of(vm)?) != boot_of(&before) {
+            booted.borrow_mut().insert(service.name.clone());
+        }
+        Ok(())
+    }
+}
+
+impl Stack<'_> {
+    /// A command of lockstep for this cluster, as the user would type it.
+    fn command(&self, command: &str, name: &str) -> String {
+        let arbiter = self.lone.as_ref().map(|_| format!(" --arbiter {}", self.arbiter())).unwrap_or_default();
+        format!("lockstep {command} {name}{arbiter}")
+    }
+
+    /// Records the end of a VM that went down with a lone machine. No other host can have it.
+    async fn settle_loss(&self, vm: &str) -> anyhow::Result<()> {
+        let state = self.state_of(vm)?;
+        if self.lone.is_some() && state.sides.is_empty() && !state.has_ended() {
+            self.stop_vm(vm, Duration::ZERO).await?;
+        }
+        Ok(())
+    }
+
+    /// Judges the result of a boot. A service may have done its job at once, or crash until another one is ready.
+    async fn settled(&self, vm: &str, result: anyhow::Result<ExitCode>) -> anyhow::Result<()> {
+        self.managed.renewed().await?;
+        let error = match result {
+            Ok(status) => return awaited(status),
+            Err(error) => error,
+        };
+        let Vm { spec: Some(spec), placement: Some(placement), .. } = self.state_of(vm)? else { return Err(error) };
+        let (spec, placement) = (spec.is, placement.is);
+        if placement.ended.is_some() && !spec.restarts_after(&placement) {
+            ensure!(
+                placement.exits > 0,
+                "`{vm}` does not run: {} (lockstep compose logs)",
+                placement.ended.unwrap_or_default()
+            );
+            return Ok(print(&format!("{vm}: has ended with status 0\n"))?);
+        }
+        if placement.ends_in_a_row() == 0 || placement.boot_error.is_some() {
+            return Err(error);
+        }
+        note!("warning: {error:#}");
+        Ok(())
+    }
+
+    async fn restart_vm(&self, vm: &str, grace: Duration) -> anyhow::Result<()> {
+        self.settled(vm, lifecycle::restart(&mut self.connect().await?, vm, grace).await).await
+    }
+
+    /// Starts the VMs that the `named` services and their dependencies have, or those of all services.
+    pub async fn start(&self, named: &[String]) -> anyhow::Result<()> {
+        let order = self.project.start_order(named, true)?;
+        let names: Vec<String> = order.iter().map(|service| service.name.clone()).collect();
+        let vms = if self.project.services.is_empty() { self.vms(named)? } else { self.vms(&names)? };
+        named.iter().try_for_each(|service| self.vm_of(service).map(drop))?;
+        ensure!(!vms.is_empty(), "the project `{}` has no VMs yet: lockstep compose up -d", self.project.name);
+        let names: Vec<String> = vms.into_values().collect();
+        for round in self.vms_in_rounds(&names)? {
+            together(round.iter().map(async |(vm, service)| {
+                if let Some(service) = self.project.services.get(service) {
+                    self.await_dependencies(service, &names).await?;
+                }
+                self.settle_loss(vm).await?;
+                self.settled(vm, lifecycle::start(&self.managed, vm).await).await
+            }))
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Restarts the VMs of the `named` services, or of all. If `with_dependents`, so do the services that ask for it.
+    pub async fn restart(
+        &self,
+        named: &[String],
+        with_dependents: bool,
+        grace: Option<Duration>,
+    ) -> anyhow::Result<()> {
+        named.iter().try_for_each(|service| self.vm_of(service).map(drop))?;
+        let mut names: Vec<String> = self.vms(named)?.into_values().filter(|name| !self.is_left_out(name)).collect();
+        ensure!(!names.is_empty(), "the project `{}` has no VMs yet: lockstep compose up -d", self.project.name);
+        for service in self.project.start_order(&[], true)?.into_iter().filter(|_| with_dependents) {
+            if service.depends_on.iter().any(|(other, dependency)| dependency.restarts && names.contains(other)) {
+                names.push(service.name.clone());
+            }
+        }
+        for round in self.vms_in_rounds(&names)? {
+            together(round.iter().map(|(vm, service)| self.restart_vm(vm, self.grace(service, grace)))).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,219 @@
+//! The options of `lockstep compose`, which are Docker's.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_hypervisor::units;
+
+use crate::cli::args::pull::Policy;
+use crate::cli::exec::CommandArgs;
+use crate::cli::logs::ShowArgs;
+
+/// Run the services of a Compose file, each as a protected VM.
+///
+/// It reads compose.yaml or docker-compose.yml and its override file, from this directory or one above it. The VM of a
+/// service is named PROJECT-SERVICE, and all other commands work on it too.
+///
+/// On a machine that is in no cluster, the services run without protection. That needs no root.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ComposeArgs {
+    /// Read this Compose file; if it is given several times, later files change earlier ones
+    #[arg(long, short, value_name = "FILE")]
+    pub(super) file: Vec<PathBuf>,
+    /// Name of the project; by default the `name` in its files, or that of its directory
+    #[arg(long, short, value_name = "NAME")]
+    pub(super) project_name: Option<String>,
+    /// The directory from which relative paths start; by default that of the first file
+    #[arg(long, value_name = "DIR")]
+    pub(super) project_directory: Option<PathBuf>,
+    /// Read the files' variables from this file instead of .env; may be given several times
+    #[arg(long, value_name = "FILE")]
+    pub(super) env_file: Vec<PathBuf>,
+    /// Enable the services with this profile; may be given several times
+    #[arg(long, value_name = "PROFILE")]
+    pub(super) profile: Vec<String>,
+    /// The ensemble that is the arbiter of the cluster's VMs
+    #[arg(long, value_name = "URI", env = "LOCKSTEP_ARBITER", hide_env_values = true)]
+    pub(super) arbiter: Option<ArbiterUri>,
+    #[command(subcommand)]
+    pub(super) command: Command,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+pub(super) enum Command {
+    /// Create and start the services, and update those that have changed
+    ///
+    /// A service whose new version does not start goes back to its old one, as with `lockstep update`. Without
+    /// --detach, the command prints the services' output, and Ctrl-C stops them.
+    Up(UpArgs),
+    /// Stop and remove the services and their networks. Volumes stay
+    Down {
+        /// Also delete the services' volumes, except for external ones
+        #[arg(long, short)]
+        volumes: bool,
+        /// Also remove the VMs of services that the files no longer have
+        #[arg(long)]
+        remove_orphans: bool,
+        #[command(flatten)]
+        stopped: Stopped,
+    },
+    /// List the services that run, with their protection and their health
+    Ps {
+        /// Also list those that have ended or never run
+        #[arg(long, short)]
+        all: bool,
+        /// Print only the names of their VMs
+        #[arg(long, short, conflicts_with_all = ["format", "only_services"])]
+        quiet: bool,
+        /// Print only the names of the services
+        #[arg(long = "services", conflicts_with = "format")]
+        only_services: bool,
+        /// `json` prints one object for each service
+        #[arg(long, value_name = "FORMAT", value_parser = ["table", "json"])]
+        format: Option<String>,
+        #[command(flatten)]
+        named: Named,
+    },
+    /// Print the services' output
+    Logs {
+        #[command(flatten)]
+        show: ShowArgs,
+        /// Do not begin each line with its service
+        #[arg(long)]
+        no_log_prefix: bool,
+        /// As in Docker; there are never colours
+        #[arg(long)]
+        no_color: bool,
+        #[command(flatten)]
+        named: Named,
+    },
+    /// Run a command in a service. It gets standard input, and a terminal if this command has one
+    Exec {
+        /// Do not give the command a terminal
+        #[arg(long, short = 'T', alias = "no-TTY", conflicts_with = "tty")]
+        no_tty: bool,
+        #[command(flatten)]
+        options: CommandArgs,
+        /// The service. Then the command and its arguments
+        #[arg(value_names = ["SERVICE", "COMMAND"], required = true, num_args = 2.., trailing_var_arg = true)]
+        words: Vec<std::ffi::OsString>,
+    },
+    /// Stop services, and boot them again with the settings that they have
+    Restart {
+        /// Do not restart the services that ask for it in `depends_on`
+        #[arg(long)]
+        no_deps: bool,
+        #[command(flatten)]
+        stopped: Stopped,
+    },
+    /// Stop services, and keep their VMs
+    Stop(Stopped),
+    /// Start services that were stopped, with the settings that they have
+    Start(Named),
+    /// Pull the images of the services that are not built
+    Pull {
+        /// Go on after an image that cannot be pulled, and succeed
+        #[arg(long)]
+        ignore_pull_failures: bool,
+        #[command(flatten)]
+        named: Named,
+    },
+    /// Build the services' images with Docker, Podman or Buildah
+    Build(Named),
+    /// Check the files, and print the project as it is understood
+    Config {
+        /// By default yaml
+        #[arg(long, value_name = "FORMAT", value_parser = ["yaml", "json"], group = "printed")]
+        format: Option<String>,
+        /// Print nothing
+        #[arg(long, short, group = "printed")]
+        quiet: bool,
+        /// Print only the names of the services
+        #[arg(long, group = "printed")]
+        services: bool,
+        /// Print only the names of the volumes
+        #[arg(long, group = "printed")]
+        volumes: bool,
+        /// Print only the names of the images
+        #[arg(long, group = "printed")]
+        images: bool,
+    },
+    /// Run the agent of a machine that is in no cluster. The other commands start it
+    #[command(hide = true)]
+    Serve,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct Named {
+    /// The services; by default all
+    #[arg(value_name = "SERVICE")]
+    pub services: Vec<String>,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct Stopped {
+    /// Seconds until a program that does not end by itself is stopped; by default its `stop_grace_period`, or 10
+    #[arg(long, short, value_name = "SECONDS", value_parser = units::duration)]
+    pub timeout: Option<Duration>,
+    #[command(flatten)]
+    pub named: Named,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct UpArgs {
+    /// Return when the services run
+    #[arg(long, short)]
+    pub detach: bool,
+    /// The same, and wait until those with a health check are healthy
+    #[arg(long)]
+    pub wait: bool,
+    /// Fail if they are not healthy this long after they have started
+    #[arg(long, value_name = "SECONDS", value_parser = units::duration, requires = "wait")]
+    pub wait_timeout: Option<Duration>,
+    /// Build images, even those that exist
+    #[arg(long)]
+    pub build: bool,
+    /// Build no image, even if it is missing
+    #[arg(long, conflicts_with = "build")]
+    pub no_build: bool,
+    /// When to pull images; by default as each service's `pull_policy` says
+    #[arg(long, value_name = "WHEN")]
+    pub pull: Option<Policy>,
+    /// Boot services again although nothing has changed
+    #[arg(long)]
+    pub force_recreate: bool,
+    /// Do not change services that exist
+    #[arg(long, conflicts_with = "force_recreate")]
+    pub no_recreate: bool,
+    /// Leave the dependencies of the named services alone
+    #[arg(long)]
+    pub no_deps: bool,
+    /// Only create the services. Changes to running ones wait for their next boot
+    #[arg(long, conflicts_with_all = ["wait", "force_recreate"])]
+    pub no_start: bool,
+    /// Remove the VMs of services that the files no longer have
+    #[arg(long)]
+    pub remove_orphans: bool,
+    #[command(flatten)]
+    pub stopped: Stopped,
+}
+
+impl Command {
+    /// The services that the command names.
+    pub fn services(&self) -> Vec<String> {
+        match self {
+            Command::Up(UpArgs { stopped, .. })
+            | Command::Down { stopped, .. }
+            | Command::Restart { stopped, .. }
+            | Command::Stop(stopped) => stopped.named.services.clone(),
+            Command::Ps { named, .. }
+            | Command::Logs { named, .. }
+            | Command::Pull { named, .. }
+            | Command::Start(named)
+            | Command::Build(named) => named.services.clone(),
+            Command::Exec { words, .. } => vec![words[0].to_string_lossy().into_owned()],
+            Command::Config { .. } | Command::Serve => Vec::new(),
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! `lockstep start`, `restart`, `kill` and `rm`: Docker's commands for the life of a VM.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::lifecycle;
+use lockstep_cluster::managed::Managed;
+use lockstep_hypervisor::process::{GRACE, runtime};
+use lockstep_hypervisor::units;
+
+use super::args::cluster::ClusterArgs;
+use super::args::hosts::LookupArgs;
+
+/// The VMs of a command.
+#[derive(Clone, Debug, clap::Args)]
+struct Vms {
+    /// Names of the VMs
+    #[arg(value_name = "VM", required = true)]
+    names: Vec<String>,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+/// Boot VMs again that have ended or were stopped, and wait until they are protected.
+#[derive(Clone, Debug, clap::Args)]
+pub struct StartArgs {
+    #[command(flatten)]
+    vms: Vms,
+}
+
+/// Stop VMs, and boot them again.
+///
+/// Volumes keep their data, and clients lose their connections. Changes that wait for the next boot take effect.
+#[derive(Clone, Debug, clap::Args)]
+pub struct RestartArgs {
+    #[command(flatten)]
+    vms: Vms,
+    /// Seconds until a program that does not end by itself is stopped; 0: at once
+    #[arg(long, short = 't', aliases = ["time", "timeout"], value_name = "SECONDS", value_parser = units::duration)]
+    #[arg(default_value = &*GRACE.as_secs().to_string().leak())]
+    grace: Duration,
+}
+
+/// Stop VMs at once, without asking their programs to end.
+#[derive(Clone, Debug, clap::Args)]
+pub struct KillArgs {
+    /// Names of the VMs, or the console ports of their hosts: HOST:PORT[,HOST:PORT]
+    #[arg(value_name = "VM|ADDR", required = true)]
+    machines: Vec<String>,
+    /// As in Docker, but only KILL
+    #[arg(long, short, value_name = "SIGNAL", value_parser = only_kill)]
+    signal: Option<()>,
+    #[command(flatten)]
+    arbiter: LookupArgs,
+}
+
+/// Remove VMs with their records and their machine logs. Their volumes stay.
+#[derive(Clone, Debug, clap::Args)]
+pub struct RmArgs {
+    #[command(flatten)]
+    vms: Vms,
+    /// First stop a VM that has not ended, at once
+    #[arg(long, short)]
+    force: bool,
+}
+
+fn only_kill(text: &str) -> Result<(), String> {
+    match lockstep_cluster::spec::boot::signal_number(text)? {
+        nix::libc::SIGKILL => Ok(()),
+        number => Err(format!("send other signals with `lockstep exec VM kill -{number} 1`")),
+    }
+}
+
+/// Gives an order for each name. As in Docker, one that fails does not keep the others from being carried out.
+fn for_each(names: &[String], order: impl AsyncFn(&str) -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
+    runtime()?.block_on(async {
+        let mut status = ExitCode::SUCCESS;
+        for name in names {
+            match order(name).await {
+                Ok(ExitCode::SUCCESS) => {}
+                Ok(interrupted) => return Ok(interrupted),
+                Err(error) => {
+                    note!("{error:#}");
+                    status = ExitCode::from(super::FAILED);
+                }
+            }
+        }
+        Ok(status)
+    })
+}
+
+impl Vms {
+    fn arbiter(&self) -> &ArbiterUri {
+        &self.cluster.arbiter
+    }
+}
+
+/// Runs `lockstep start`.
+pub fn start(StartArgs { vms }: StartArgs) -> anyhow::Result<ExitCode> {
+    for_each(&vms.names, async |name| lifecycle::start(&Managed::open(vms.arbiter()).await?, name).await)
+}
+
+/// Runs `lockstep restart`.
+pub fn restart(RestartArgs { vms, grace }: RestartArgs) -> anyhow::Result<ExitCode> {
+    for_each(&vms.names, async |name| lifecycle::restart(&mut Managed::open(vms.arbiter()).await?, name, grace).await)
+}
+
+/// Runs `lockstep kill`.
+pub fn kill(args: KillArgs) -> anyhow::Result<ExitCode> {
+    for_each(&args.machines, async |name| super::stop::stop(&args.arbiter.hosts(name)?, Duration::ZERO).await)
+}
+
+/// Runs `lockstep rm`.
+pub fn rm(RmArgs { vms, force }: RmArgs) -> anyhow::Result<ExitCode> {
+    for_each(&vms.names, async |name| {
+        lifecycle::remove(&mut Managed::open(vms.arbiter()).await?, name, force.then_some(Duration::ZERO)).await?;
+        super::print(&format!("{name}: removed\n"))?;
+        Ok(ExitCode::SUCCESS)
+    })
+}
