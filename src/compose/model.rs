@@ -1,0 +1,280 @@
+//! A project, as it is after all files were merged and checked.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// An application: services, with the networks and volumes that they use.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Project {
+    /// Its name: lower-case letters, digits, `_` and `-`.
+    pub name: String,
+    /// The absolute path from which relative paths start.
+    pub directory: PathBuf,
+    /// The enabled services.
+    pub services: BTreeMap<String, Service>,
+    /// The services whose profiles are all inactive.
+    pub disabled: BTreeSet<String>,
+    /// The networks that enabled services use, by their keys in the file.
+    pub networks: BTreeMap<String, Network>,
+    /// The volumes that enabled services use, by their keys in the file.
+    pub volumes: BTreeMap<String, Volume>,
+    /// What was accepted, but is not carried out as written. Each is one line.
+    pub warnings: Vec<String>,
+}
+
+/// A service, which is one VM.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Service {
+    /// Its key in the file.
+    pub name: String,
+    /// The name of its VM, if the file gives one.
+    pub container_name: Option<String>,
+    /// Its image; `PROJECT-SERVICE` if the file has only `build`.
+    pub image: String,
+    /// How the image is built.
+    pub build: Option<Build>,
+    /// When the image is pulled or built.
+    pub pull_policy: PullPolicy,
+    /// Replaces the image's command, even if it is empty.
+    pub command: Option<Vec<String>>,
+    /// Replaces the image's entry point, even if it is empty.
+    pub entrypoint: Option<Vec<String>>,
+    /// Its variables, including those of `env_file`.
+    pub environment: BTreeMap<String, String>,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+    /// `USER[:GROUP]`.
+    pub user: Option<String>,
+    /// The program's working directory.
+    pub working_dir: Option<String>,
+    /// The guest's host name.
+    pub hostname: Option<String>,
+    /// Its published ports, with ranges expanded.
+    pub ports: Vec<Port>,
+    /// Its named and anonymous volumes.
+    pub volumes: Vec<VolumeMount>,
+    /// Its bind mounts, secrets and configs, which are all read-only.
+    pub files: Vec<FileMount>,
+    /// Directories that start empty, in memory.
+    pub tmpfs: Vec<String>,
+    /// What replaces the settings of the image's health check.
+    pub healthcheck: Option<Healthcheck>,
+    /// The enabled services that start before it.
+    pub depends_on: BTreeMap<String, Dependency>,
+    /// Its restart policy.
+    pub restart: Restart,
+    /// The signal that stops it, as written.
+    pub stop_signal: Option<String>,
+    /// How long it may take to stop.
+    pub stop_grace_period: Option<Duration>,
+    /// `mem_limit`, or `deploy.resources.limits.memory`.
+    pub memory_bytes: Option<u64>,
+    /// Its aliases in each of its networks, by keys of [`Project::networks`]. Empty with `network_mode: none`.
+    pub networks: BTreeMap<String, Vec<String>>,
+    /// Its `x-lockstep`, with the defaults of the project's.
+    pub protection: Protection,
+}
+
+/// How an image is built.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Build {
+    /// The absolute path of the context.
+    pub context: PathBuf,
+    /// The path of the Dockerfile, absolute or relative to the context.
+    pub dockerfile: Option<String>,
+    /// The stage to build.
+    pub target: Option<String>,
+    /// The build arguments.
+    pub args: BTreeMap<String, String>,
+}
+
+/// When an image is pulled or built.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PullPolicy {
+    /// If this host lacks it.
+    #[default]
+    Missing,
+    /// It is pulled at every start.
+    Always,
+    /// This host must have it.
+    Never,
+    /// It is built at every start.
+    Build,
+}
+
+/// A published port.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct Port {
+    /// The host's address. `None`: all.
+    pub host_ip: Option<IpAddr>,
+    /// The host's port. `None`: any free one.
+    pub published: Option<u16>,
+    /// The guest's port.
+    pub target: u16,
+    /// UDP instead of TCP.
+    pub is_udp: bool,
+}
+
+/// A volume in a service.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct VolumeMount {
+    /// A key of [`Project::volumes`].
+    pub volume: String,
+    /// An absolute path in the guest, without `.`, `..` or a `/` at its end.
+    pub target: String,
+    /// Whether the service may only read it.
+    pub read_only: bool,
+}
+
+/// A file or directory that is copied into a service's image.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct FileMount {
+    /// Its contents.
+    pub source: FileSource,
+    /// Its path in the guest, in the form of [`VolumeMount::target`].
+    pub target: String,
+    /// Its owner.
+    pub uid: Option<u32>,
+    /// Its group.
+    pub gid: Option<u32>,
+    /// Its permissions.
+    pub mode: Option<u32>,
+    pub(crate) declared: Declared,
+}
+
+/// The contents of a [`FileMount`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FileSource {
+    /// The absolute path of a file or directory of this host.
+    Path(PathBuf),
+    /// The contents themselves, which may be secret.
+    Text(String),
+}
+
+/// How a [`FileMount`] was declared. The canonical form repeats this, so that it does not show a secret.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Declared {
+    Bind,
+    /// As `key` in the top-level `section`, which is `secrets` or `configs`; perhaps as the value of `variable`.
+    Named {
+        section: &'static str,
+        key: String,
+        variable: Option<String>,
+    },
+}
+
+/// A health check. What is `None` comes from the image.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Healthcheck {
+    /// The command.
+    pub test: Option<Test>,
+    /// The time between two checks.
+    pub interval: Option<Duration>,
+    /// A check that takes longer has failed.
+    pub timeout: Option<Duration>,
+    /// Failures do not count for this long after the start.
+    pub start_period: Option<Duration>,
+    /// The time between two checks in that period.
+    pub start_interval: Option<Duration>,
+    /// After so many failures in a row, the service is unhealthy.
+    pub retries: Option<u64>,
+    /// Whether the image's check is left out. No other field is set then.
+    pub is_disabled: bool,
+}
+
+/// The command of a health check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Test {
+    /// A program and its arguments.
+    Exec(Vec<String>),
+    /// A command for the guest's shell.
+    Shell(String),
+}
+
+/// What a service needs of another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Dependency {
+    /// What it waits for.
+    pub condition: Condition,
+    /// Whether it does not start if the condition fails.
+    pub is_required: bool,
+    /// Whether it restarts when a command restarts or updates the other.
+    pub restarts: bool,
+}
+
+/// The state of a dependency that a service waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// It runs.
+    Started,
+    /// Its health check has passed.
+    Healthy,
+    /// It has exited with status 0.
+    CompletedSuccessfully,
+}
+
+/// Whether a service starts again after it has exited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Restart {
+    /// Never.
+    #[default]
+    No,
+    /// Always.
+    Always,
+    /// Unless a command has stopped it.
+    UnlessStopped,
+    /// After a failure, at most so many times.
+    OnFailure(Option<u32>),
+}
+
+/// The settings of `x-lockstep`.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Protection {
+    /// The number of backups: 0 or 1.
+    pub backups: Option<u32>,
+    /// The value of `--log-quorum`, as written.
+    pub log_quorum: Option<String>,
+    /// The value of `--timeout`.
+    pub timeout: Option<Duration>,
+    /// The value of `--cpu`, as written.
+    pub cpu: Option<String>,
+    /// Other enabled services whose hosts it avoids.
+    pub avoid: Vec<String>,
+    /// Labels that its hosts must have.
+    pub require: BTreeMap<String, String>,
+}
+
+/// A network between services.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Network {
+    /// Its real name: `PROJECT_KEY`, unless it has a `name` or is external.
+    pub name: String,
+    /// Whether it must exist already, and outlives the project.
+    pub is_external: bool,
+}
+
+/// A named volume.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Volume {
+    /// Its real name: `PROJECT_KEY`, unless it has a `name` or is external.
+    pub name: String,
+    /// Whether it must exist already, and outlives the project.
+    pub is_external: bool,
+    /// Its least size.
+    pub size_bytes: Option<u64>,
+    /// The absolute path of a directory of this host, with whose contents a new volume starts.
+    pub initial_contents: Option<PathBuf>,
+}
