@@ -1,48 +1,56 @@
 //! Reads Compose files into a typed and validated [`Project`]. It runs nothing and prints nothing.
-#![allow(dead_code)]
+//!
+//! `discover` finds the files, `assemble` makes one tree of them, and `project` reads that tree. `table` says what
+//! happens to each key. `canonical` writes a project.
 
+mod assemble;
+mod canonical;
+mod discover;
+mod dotenv;
+mod error;
+mod field;
+mod interpolate;
+mod keys;
+mod merge;
 mod model;
+mod mounts;
+mod node;
+mod order;
+mod paths;
+mod ports;
+mod project;
+mod protection;
+mod relations;
+mod resources;
+mod service;
 mod source;
+mod table;
+mod units;
+mod words;
+mod yaml;
 
+pub use error::Error;
+use error::Report;
 pub use model::*;
 pub use source::Source;
 
-/// Why a project is refused.
-#[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
-pub struct Error;
-
-impl std::fmt::Display for Error {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Compose files cannot be read yet")
-    }
-}
-
-impl std::error::Error for Error {}
-
 /// Reads a project.
-pub fn load(_: &Source) -> Result<Project, Error> {
-    Err(Error)
+///
+/// # Errors
+/// With all that is refused, each with its file and line. A file that cannot be read or parsed ends the reading.
+pub fn load(source: &Source) -> Result<Project, Error> {
+    let report = Report::default();
+    let project = project::read(source, &report);
+    let (project, warnings) = report.finish(project)?;
+    Ok(Project { warnings, ..project })
 }
 
-/// The name of a project.
-pub fn project_name(_: &Source) -> Result<String, Error> {
-    Err(Error)
-}
-
-impl Project {
-    /// The services, each after its dependencies.
-    pub fn start_order(&self, _named: &[String], _with_dependencies: bool) -> Result<Vec<&Service>, Error> {
-        Err(Error)
-    }
-
-    /// The canonical form, as YAML.
-    pub fn to_yaml(&self) -> String {
-        String::new()
-    }
-
-    /// The canonical form, as JSON.
-    pub fn to_json(&self) -> String {
-        String::new()
-    }
+/// The name of a project, even of one that [`load`] refuses. If an option or variable gives it, no file is needed.
+///
+/// # Errors
+/// If the name is invalid, or depends on a file that cannot be found or parsed.
+pub fn project_name(source: &Source) -> Result<String, Error> {
+    let report = Report::default();
+    let name = discover::name(source, &report);
+    Ok(report.finish(name)?.0)
 }

@@ -55,6 +55,8 @@ pub struct Service {
     pub hostname: Option<String>,
     /// Its published ports, with ranges expanded.
     pub ports: Vec<Port>,
+    /// Its `expose`, as written. It only documents: the services of a network reach all ports of each other.
+    pub expose: BTreeSet<String>,
     /// Its named and anonymous volumes.
     pub volumes: Vec<VolumeMount>,
     /// Its bind mounts, secrets and configs, which are all read-only.
@@ -273,6 +275,8 @@ pub struct Volume {
     pub name: String,
     /// Whether it must exist already, and outlives the project.
     pub is_external: bool,
+    /// Whether a service mounts it without a name. Its key is then the service's name and a hash of the target.
+    pub is_anonymous: bool,
     /// Its least size.
     pub size_bytes: Option<u64>,
     /// The absolute path of a directory of this host, with whose contents a new volume starts.

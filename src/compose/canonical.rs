@@ -1,0 +1,239 @@
+//! The canonical form of a project, with the keys and long syntax of `docker compose config`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::model::Declared;
+use crate::relations::CONDITIONS;
+use crate::units::format_duration;
+use crate::{
+    FileMount, FileSource, Healthcheck, Port, Project, Protection, PullPolicy, Restart, Service, Test, service,
+};
+
+impl Project {
+    /// The canonical form, as YAML. [`load`](crate::load) reads it back to an equal project, apart from
+    /// [`Self::disabled`] and [`Self::warnings`].
+    pub fn to_yaml(&self) -> String {
+        let options = serde_saphyr::ser_options! { prefer_block_scalars: false, compact_list_indent: false };
+        serde_saphyr::to_string_with_options(&document(self), options).expect("all keys are strings")
+    }
+
+    /// The canonical form, as JSON. Like [`Self::to_yaml`], it ends with a line break.
+    pub fn to_json(&self) -> String {
+        serde_json::to_string_pretty(&document(self)).expect("all keys are strings") + "\n"
+    }
+}
+
+type Section<'a> = BTreeMap<&'a str, Value>;
+
+/// A struct keeps the sections in their usual order.
+#[derive(Default, Serialize)]
+struct Document<'a> {
+    name: &'a str,
+    services: Section<'a>,
+    #[serde(skip_serializing_if = "Section::is_empty")]
+    networks: Section<'a>,
+    #[serde(skip_serializing_if = "Section::is_empty")]
+    volumes: Section<'a>,
+    #[serde(skip_serializing_if = "Section::is_empty")]
+    secrets: Section<'a>,
+    #[serde(skip_serializing_if = "Section::is_empty")]
+    configs: Section<'a>,
+}
+
+fn document(project: &Project) -> Document<'_> {
+    let mut document = Document { name: &project.name, ..Document::default() };
+    for (name, service) in &project.services {
+        document.services.insert(name, service_value(project, service));
+        for file in &service.files {
+            let Declared::Named { section, key, variable } = &file.declared else { continue };
+            let section = if *section == "secrets" { &mut document.secrets } else { &mut document.configs };
+            let value = match (variable, &file.source) {
+                (Some(variable), _) => json!({ "environment": variable }),
+                (None, FileSource::Path(file)) => json!({ "file": path(file) }),
+                (None, FileSource::Text(text)) => json!({ "content": text }),
+            };
+            section.insert(key, value);
+        }
+    }
+    for (key, network) in &project.networks {
+        document.networks.insert(key, compact(json!({ "name": network.name, "external": network.is_external })));
+    }
+    for (key, volume) in project.volumes.iter().filter(|(_, volume)| !volume.is_anonymous) {
+        let size = volume.size_bytes.map(|bytes| bytes.to_string());
+        let settings = compact(json!({ "size": size, "from": volume.initial_contents.as_deref().map(path) }));
+        let value = json!({ "name": volume.name, "external": volume.is_external, "x-lockstep": settings });
+        document.volumes.insert(key, compact(value));
+    }
+    let Document { services, volumes, secrets, configs, .. } = &mut document;
+    [services, volumes, secrets, configs].into_iter().flat_map(Section::values_mut).for_each(escape);
+    document
+}
+
+fn service_value(project: &Project, service: &Service) -> Value {
+    let has_default_image =
+        service.build.is_some() && service.image == service::default_image(&project.name, &service.name);
+    let build = service.build.as_ref().map(|build| {
+        let dockerfile = build.dockerfile.as_deref().unwrap_or("Dockerfile");
+        compact(json!({ "context": path(&build.context), "dockerfile": dockerfile, "target": build.target, "args": build.args }))
+    });
+    let depends_on = service.depends_on.iter().map(|(name, dependency)| {
+        let condition =
+            CONDITIONS.iter().find(|(_, condition)| *condition == dependency.condition).map(|(name, _)| name);
+        let mut value = compact(json!({ "condition": condition, "restart": dependency.restarts }));
+        value["required"] = dependency.is_required.into();
+        (name, value)
+    });
+    let networks = service.networks.iter();
+    let networks = networks.map(|(key, aliases)| (key, (!aliases.is_empty()).then(|| json!({ "aliases": aliases }))));
+    let mut value = compact(json!({
+        "build": build,
+        "configs": grants(service, "configs"),
+        "container_name": service.container_name,
+        "depends_on": BTreeMap::from_iter(depends_on),
+        "environment": service.environment,
+        "expose": service.expose,
+        "hostname": service.hostname,
+        "image": (!has_default_image).then_some(&service.image),
+        "labels": service.labels,
+        "mem_limit": service.memory_bytes.map(|bytes| bytes.to_string()),
+        "network_mode": service.networks.is_empty().then_some("none"),
+        "networks": BTreeMap::from_iter(networks),
+        "ports": Vec::from_iter(service.ports.iter().map(port)),
+        "pull_policy": pull_policy(service.pull_policy),
+        "restart": restart(service.restart),
+        "secrets": grants(service, "secrets"),
+        "stop_grace_period": service.stop_grace_period.map(format_duration),
+        "stop_signal": service.stop_signal,
+        "tmpfs": Vec::from_iter(service.tmpfs.iter().filter(|target| !target.contains(':'))),
+        "user": service.user,
+        "volumes": volumes(project, service),
+        "working_dir": service.working_dir,
+        "x-lockstep": protection(&service.protection),
+    }));
+    // These are kept even if they are empty.
+    let check = service.healthcheck.as_ref().map(healthcheck);
+    let kept =
+        [("command", json!(service.command)), ("entrypoint", json!(service.entrypoint)), ("healthcheck", json!(check))];
+    for (key, field) in kept.into_iter().filter(|(_, field)| !field.is_null()) {
+        value[key] = field;
+    }
+    value
+}
+
+fn pull_policy(policy: PullPolicy) -> Option<&'static str> {
+    match policy {
+        PullPolicy::Missing => None,
+        PullPolicy::Always => Some("always"),
+        PullPolicy::Never => Some("never"),
+        PullPolicy::Build => Some("build"),
+    }
+}
+
+fn restart(policy: Restart) -> Option<String> {
+    match policy {
+        Restart::No => None,
+        Restart::Always => Some("always".to_owned()),
+        Restart::UnlessStopped => Some("unless-stopped".to_owned()),
+        Restart::OnFailure(None) => Some("on-failure".to_owned()),
+        Restart::OnFailure(Some(count)) => Some(format!("on-failure:{count}")),
+    }
+}
+
+fn port(port: &Port) -> Value {
+    compact(json!({
+        "mode": "ingress",
+        "host_ip": port.host_ip,
+        "target": port.target,
+        "published": port.published.map(|number| number.to_string()),
+        "protocol": if port.is_udp { "udp" } else { "tcp" },
+    }))
+}
+
+fn volumes(project: &Project, service: &Service) -> Vec<Value> {
+    let volumes = service.volumes.iter().map(|mount| {
+        let is_anonymous = project.volumes.get(&mount.volume).is_some_and(|volume| volume.is_anonymous);
+        let source = (!is_anonymous).then_some(&mount.volume);
+        json!({ "type": "volume", "source": source, "target": mount.target, "read_only": mount.read_only })
+    });
+    let binds = service.files.iter().filter_map(|file| match (&file.declared, &file.source) {
+        (Declared::Bind, FileSource::Path(source)) => {
+            Some(json!({ "type": "bind", "source": path(source), "target": file.target, "read_only": true }))
+        }
+        _ => None,
+    });
+    // In `tmpfs`, a colon would start the options.
+    let tmpfs = service.tmpfs.iter().filter(|target| target.contains(':'));
+    volumes.chain(binds).chain(tmpfs.map(|target| json!({ "type": "tmpfs", "target": target }))).map(compact).collect()
+}
+
+fn grants(service: &Service, wanted: &str) -> Vec<Value> {
+    let grant = |file: &FileMount| match &file.declared {
+        Declared::Named { section, key, .. } if *section == wanted => Some(compact(json!({
+            "source": key,
+            "target": file.target,
+            "uid": file.uid.map(|id| id.to_string()),
+            "gid": file.gid.map(|id| id.to_string()),
+            "mode": file.mode.map(|mode| format!("0{mode:o}")),
+        }))),
+        Declared::Named { .. } | Declared::Bind => None,
+    };
+    service.files.iter().filter_map(grant).collect()
+}
+
+fn healthcheck(check: &Healthcheck) -> Value {
+    let test = check.test.as_ref().map(|test| match test {
+        Test::Exec(words) => ["CMD"].into_iter().chain(words.iter().map(String::as_str)).collect(),
+        Test::Shell(command) => vec!["CMD-SHELL", command],
+    });
+    compact(json!({
+        "test": test,
+        "interval": check.interval.map(format_duration),
+        "timeout": check.timeout.map(format_duration),
+        "start_period": check.start_period.map(format_duration),
+        "start_interval": check.start_interval.map(format_duration),
+        "retries": check.retries,
+        "disable": check.is_disabled,
+    }))
+}
+
+fn protection(protection: &Protection) -> Value {
+    compact(json!({
+        "backups": protection.backups,
+        "log_quorum": protection.log_quorum,
+        "timeout": protection.timeout.map(format_duration),
+        "cpu": protection.cpu,
+        "avoid": protection.avoid,
+        "require": protection.require,
+    }))
+}
+
+fn path(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+/// Leaves out the keys that are null, false or empty.
+fn compact(mut value: Value) -> Value {
+    if let Value::Object(map) = &mut value {
+        map.retain(|_, value| match value {
+            Value::Null | Value::Bool(false) => false,
+            Value::Array(items) => !items.is_empty(),
+            Value::Object(map) => !map.is_empty(),
+            Value::Bool(true) | Value::Number(_) | Value::String(_) => true,
+        });
+    }
+    value
+}
+
+/// Doubles dollar signs, so that values are not interpolated again when they are read back.
+fn escape(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = text.replace('$', "$$"),
+        Value::Array(items) => items.iter_mut().for_each(escape),
+        Value::Object(map) => map.values_mut().for_each(escape),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}

@@ -1,0 +1,171 @@
+//! Finds a project's files, variables and name, in Docker Compose's order of precedence.
+
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use crate::dotenv::{self, Format};
+use crate::error::{Problem, Report};
+use crate::interpolate::{self, Variables};
+use crate::node::{Origin, Tag};
+use crate::{Source, paths, yaml};
+
+const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const OVERRIDES: [&str; 4] =
+    ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
+const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
+const NAME_RULE: &str = "lower-case letters, digits, `_` and `-`, and starts with a letter or digit";
+
+/// Where a project is.
+pub(crate) struct Found {
+    pub name: String,
+    pub files: Vec<PathBuf>,
+    pub directory: PathBuf,
+    pub variables: Variables,
+}
+
+pub(crate) fn project(source: &Source, report: &Report) -> Result<Found, Problem> {
+    let start = start_directory(source);
+    let mut variables = source.environment.clone();
+    add_variables(&env_files(source, &start), &source.working_directory, &mut variables, report)?;
+    let files = files(source, &start, &variables, report)?;
+    let directory = if source.project_directory.is_some() { start.clone() } else { paths::parent(&files[0]) };
+    if directory != start {
+        add_variables(&env_files(source, &directory), &source.working_directory, &mut variables, report)?;
+    }
+    let mut found = Found { name: String::new(), files, directory, variables };
+    found.name = match given_name(source, &found.variables)? {
+        Some(name) => name,
+        None => derived_name(source, &found, report)?,
+    };
+    found.variables.insert(NAME_VARIABLE.to_owned(), found.name.clone());
+    Ok(found)
+}
+
+/// A name from the command line or from a variable needs no Compose file.
+pub(crate) fn name(source: &Source, report: &Report) -> Result<String, Problem> {
+    let mut variables = source.environment.clone();
+    if given_name(source, &variables)?.is_none() {
+        let files = env_files(source, &start_directory(source));
+        add_variables(&files, &source.working_directory, &mut variables, report)?;
+    }
+    match given_name(source, &variables)? {
+        Some(name) => Ok(name),
+        None => Ok(project(source, report)?.name),
+    }
+}
+
+/// The project's directory, as far as the command line tells it.
+fn start_directory(source: &Source) -> PathBuf {
+    match (&source.project_directory, source.files.first()) {
+        (Some(directory), _) => paths::absolute(&source.working_directory, directory),
+        (None, Some(file)) => paths::parent(&paths::absolute(&source.working_directory, file)),
+        (None, None) => paths::absolute(&source.working_directory, ""),
+    }
+}
+
+fn setting<'a>(variables: &'a Variables, name: &str) -> Option<&'a str> {
+    variables.get(name).map(String::as_str).filter(|value| !value.is_empty())
+}
+
+fn env_files(source: &Source, directory: &Path) -> Vec<PathBuf> {
+    let absolute = |file: &Path| paths::absolute(&source.working_directory, file);
+    let disable = setting(&source.environment, "COMPOSE_DISABLE_ENV_FILE");
+    if !source.env_files.is_empty() {
+        source.env_files.iter().map(|file| absolute(file)).collect()
+    } else if let Some(list) = setting(&source.environment, "COMPOSE_ENV_FILES") {
+        list.split(',').map(|file| absolute(file.as_ref())).collect()
+    } else if disable.is_some_and(|value| value == "1" || value.eq_ignore_ascii_case("true")) {
+        Vec::new()
+    } else {
+        default_env_file(directory)
+    }
+}
+
+/// `.env`, unless it is missing or a directory, such as Python's virtual environment.
+pub(crate) fn default_env_file(directory: &Path) -> Vec<PathBuf> {
+    Some(directory.join(".env")).filter(|file| file.exists() && !file.is_dir()).into_iter().collect()
+}
+
+/// Adds those variables of the files that are not yet set. A later file overrides an earlier one.
+pub(crate) fn add_variables(
+    files: &[PathBuf],
+    working_directory: &Path,
+    variables: &mut Variables,
+    report: &Report,
+) -> Result<(), Problem> {
+    let mut added = Variables::new();
+    for file in files {
+        let text = paths::read(file, report).map_err(|message| Problem::new(None, message))?;
+        let name = paths::short_name(file, working_directory);
+        dotenv::parse(&name, &text, Format::Compose, &[variables], &mut added, report)?;
+    }
+    for (name, value) in added {
+        variables.entry(name).or_insert(value);
+    }
+    Ok(())
+}
+
+/// At least one file.
+fn files(source: &Source, start: &Path, variables: &Variables, report: &Report) -> Result<Vec<PathBuf>, Problem> {
+    let mut named = source.files.clone();
+    if let Some(list) = setting(variables, "COMPOSE_FILE").filter(|_| named.is_empty()) {
+        let separator = setting(variables, "COMPOSE_PATH_SEPARATOR").unwrap_or(":");
+        named = list.split(separator).filter(|file| !file.is_empty()).map(PathBuf::from).collect();
+    }
+    if named.iter().any(|file| file == Path::new("-")) {
+        return Err(Problem::new(None, "`-f -` is not supported; write the standard input to a file, and name that"));
+    } else if !named.is_empty() {
+        return Ok(named.iter().map(|file| paths::absolute(&source.working_directory, file)).collect());
+    }
+    for directory in start.ancestors() {
+        if let Some(file) = first_of(&FILES, directory, report) {
+            return Ok([file].into_iter().chain(first_of(&OVERRIDES, directory, report)).collect());
+        }
+    }
+    let (names, start) = (FILES.join(", "), start.display());
+    Err(Problem::new(None, format!("no Compose file ({names}) is in {start} or its parents; name one with `-f`")))
+}
+
+fn first_of(names: &[&str], directory: &Path, report: &Report) -> Option<PathBuf> {
+    let mut present = names.iter().filter(|name| directory.join(name).exists());
+    let first = present.next()?;
+    for other in present {
+        report.warn(Problem::new(None, format!("{other} is not read, because {first} is in the same directory")));
+    }
+    Some(directory.join(first))
+}
+
+fn given_name(source: &Source, variables: &Variables) -> Result<Option<String>, Problem> {
+    match source.project_name.as_deref().filter(|name| !name.is_empty()).or(setting(variables, NAME_VARIABLE)) {
+        Some(name) if normalized(name) != name => {
+            Err(Problem::new(None, format!("`{name}` is no project name: a name has {NAME_RULE}")))
+        }
+        name => Ok(name.map(str::to_owned)),
+    }
+}
+
+/// The last `name` in the files, or else the directory's. It is needed first, as the files can use it as a variable.
+fn derived_name(source: &Source, found: &Found, report: &Report) -> Result<String, Problem> {
+    let variables = Rc::new(found.variables.clone());
+    let mut last = None;
+    for file in &found.files {
+        let text = paths::read(file, report).map_err(|message| Problem::new(None, message))?;
+        let name = paths::short_name(file, &source.working_directory);
+        let origin = Rc::new(Origin { name, directory: found.directory.clone(), variables: variables.clone() });
+        last = yaml::parse(&text, &origin, report)?.iter().rev().find_map(|root| root.get("name")).cloned().or(last);
+    }
+    let written = last.filter(|node| node.tag != Tag::Reset).and_then(|mut node| {
+        interpolate::tree(&mut node, report);
+        node.text().map(normalized)
+    });
+    let of_directory = found.directory.file_name().map(|name| normalized(&name.to_string_lossy()));
+    [written, of_directory].into_iter().flatten().find(|name| !name.is_empty()).ok_or_else(|| {
+        Problem::new(None, format!("the project needs a `name`, or `--project-name`, which has {NAME_RULE}"))
+    })
+}
+
+fn normalized(name: &str) -> String {
+    let mut name = name.to_lowercase();
+    name.retain(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-');
+    name.trim_start_matches(['_', '-']).to_owned()
+}

@@ -1,0 +1,138 @@
+//! Refusals and warnings. They are collected, so that one run shows all of them.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::fmt;
+
+/// What all files of a project may expand to, through aliases, variables, `extends` and `include`.
+const BUDGET_BYTES: usize = 32 << 20;
+const MAX_PROBLEMS: usize = 1000;
+const MAX_MESSAGE_CHARS: usize = 1000;
+
+/// Why a project is refused. It is displayed as one line for each reason, in the order of the files' lines.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Error {
+    problems: Vec<Problem>,
+}
+
+impl Error {
+    pub(crate) fn new(message: impl fmt::Display) -> Self {
+        Problem::new(None, message).into()
+    }
+
+    /// The reasons, each of one line.
+    pub fn reasons(&self) -> impl Iterator<Item = String> {
+        self.problems.iter().map(Problem::to_string)
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.reasons().collect::<Vec<_>>().join("\n"))
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl From<Problem> for Error {
+    fn from(problem: Problem) -> Self {
+        Error { problems: vec![problem] }
+    }
+}
+
+/// A message about a line of a file, or about the whole project.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Problem {
+    place: Option<(String, usize)>,
+    message: String,
+}
+
+impl Problem {
+    pub fn new(place: Option<(&str, usize)>, message: impl fmt::Display) -> Self {
+        Problem { place: place.map(|(file, line)| (one_line(file), line)), message: one_line(&message.to_string()) }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.place {
+            Some((file, line)) => write!(f, "{file}:{line}: {}", self.message),
+            None => f.write_str(&self.message),
+        }
+    }
+}
+
+/// Messages quote the file, which must not be able to break a line or to control the terminal.
+fn one_line(text: &str) -> String {
+    let mut line = String::new();
+    for (index, c) in text.chars().enumerate() {
+        if index == MAX_MESSAGE_CHARS {
+            return line + "…";
+        } else if c.is_control() {
+            line.extend(c.escape_default());
+        } else {
+            line.push(c);
+        }
+    }
+    line
+}
+
+/// What reading a project has found, and how much memory it has taken.
+#[derive(Default)]
+pub(crate) struct Report {
+    errors: RefCell<BTreeSet<Problem>>,
+    warnings: RefCell<BTreeSet<Problem>>,
+    spent_bytes: Cell<usize>,
+}
+
+impl Report {
+    pub fn refuse(&self, problem: Problem) {
+        add(&self.errors, problem);
+    }
+
+    pub fn warn(&self, problem: Problem) {
+        add(&self.warnings, problem);
+    }
+
+    /// Accounts for memory that is about to be used.
+    pub fn spend(&self, bytes: usize) -> Result<(), String> {
+        self.spent_bytes.set(self.spent_bytes.get().saturating_add(bytes));
+        if self.spent_bytes.get() > BUDGET_BYTES {
+            return Err(format!("the project expands to more than {} MiB", BUDGET_BYTES >> 20));
+        }
+        Ok(())
+    }
+
+    /// The result and the warnings, unless something was refused.
+    pub fn finish<T>(self, result: Result<T, Problem>) -> Result<(T, Vec<String>), Error> {
+        let mut errors = self.errors.into_inner();
+        match result {
+            Ok(value) if errors.is_empty() => {
+                return Ok((value, self.warnings.into_inner().iter().map(Problem::to_string).collect()));
+            }
+            Ok(_) => {}
+            Err(problem) => errors.extend([problem]),
+        }
+        Err(Error { problems: errors.into_iter().collect() })
+    }
+}
+
+fn add(problems: &RefCell<BTreeSet<Problem>>, problem: Problem) {
+    let mut problems = problems.borrow_mut();
+    if problems.len() < MAX_PROBLEMS {
+        problems.insert(problem);
+    } else {
+        problems.insert(Problem::new(None, format!("only {MAX_PROBLEMS} messages are shown")));
+    }
+}
+
+/// "; did you mean `NAME`?", if one of the names is near enough to be meant. Otherwise it is empty.
+pub(crate) fn suggestion<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> String {
+    let is_comparable = |name: &&str| word.len() <= 64 && name.len() <= 64;
+    let distances = names.into_iter().filter(is_comparable).map(|name| (strsim::osa_distance(word, name), name));
+    match distances.min() {
+        Some((distance, name)) if distance <= word.len().div_ceil(3) => format!("; did you mean `{name}`?"),
+        _ => String::new(),
+    }
+}

@@ -1,0 +1,83 @@
+//! Checks the keys of a tree against the table.
+
+use crate::error::suggestion;
+use crate::field::Field;
+use crate::node::Value;
+use crate::table::{Row, TABLE, Verdict};
+
+/// Whether an enabled service needs the part that is checked. If not, only unknown keys are refused.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Use {
+    Used,
+    Unused,
+}
+
+/// Checks a value whose keys are in the rows of `place`. The entries of top-level sections are left to their readers.
+pub(crate) fn check(field: &Field<'_>, place: &str, usage: Use) {
+    let each = format!("{place}.*");
+    match &field.node.value {
+        Value::List(_) if rows(place).next().is_some() => field.items().for_each(|item| check(&item, place, usage)),
+        Value::Map(_) if rows(place).next().is_some() => {
+            field.entries().for_each(|(key, value)| check_key(key, &value, place, usage));
+        }
+        Value::Map(_) if place.contains('.') && rows(&each).next().is_some() => {
+            field.entries().for_each(|(_, value)| check(&value, &each, usage));
+        }
+        // The value has no keys, or its reader refuses its type.
+        _ => {}
+    }
+}
+
+fn rows(place: &str) -> impl Iterator<Item = &'static Row> {
+    TABLE.iter().filter(move |(places, _)| places.contains(&place)).flat_map(|(_, rows)| *rows)
+}
+
+fn check_key(key: &str, field: &Field<'_>, place: &str, usage: Use) {
+    let Some(row) = rows(place).find(|row| row.keys().any(|known| known == key)) else {
+        return unknown(key, field, place);
+    };
+    let text = row.text;
+    match row.verdict {
+        Verdict::Supported if place.is_empty() => check(field, key, usage),
+        Verdict::Supported => check(field, &format!("{place}.{key}"), usage),
+        _ if usage == Use::Unused || is_empty(field) => {}
+        Verdict::Warning => field.warn(format!("ignored: {text}")),
+        Verdict::Only(values) if is_one_of(field, values) => field.warn("ignored: this value changes nothing"),
+        Verdict::Only(values) => field.refuse(format!("only `{}` is supported: {text}", values.join("` or `"))),
+        Verdict::Refused => field.refuse(format!("not supported: {text}")),
+    }
+}
+
+fn unknown(key: &str, field: &Field<'_>, place: &str) {
+    let known = || rows(place).flat_map(Row::keys);
+    let hint = suggestion(key, known());
+    if place.ends_with("x-lockstep") {
+        field.refuse(format!("unknown key; there are `{}`{hint}", Vec::from_iter(known()).join("`, `")));
+    } else if key == "x-lockstep" {
+        field.refuse("it belongs at the top level, in a service, or in a top-level volume");
+    } else if key.starts_with("x-") {
+        // Extensions are free, but a misspelled one of ours would drop settings of the protection.
+        if key.len() < 16 && strsim::osa_distance(&key.to_lowercase(), "x-lockstep") <= 2 {
+            field.warn("ignored; did you mean `x-lockstep`?");
+        }
+    } else if hint.is_empty() {
+        field.refuse("unknown key; check its indentation, remove it, or start its name with `x-`");
+    } else {
+        field.refuse(format!("unknown key{hint}"));
+    }
+}
+
+/// An empty value asks for nothing.
+fn is_empty(field: &Field<'_>) -> bool {
+    match &field.node.value {
+        Value::Null => true,
+        Value::Text(text) => text.is_empty(),
+        Value::Typed { .. } => false,
+        Value::List(items) => items.is_empty(),
+        Value::Map(map) => map.is_empty(),
+    }
+}
+
+pub(crate) fn is_one_of(field: &Field<'_>, values: &[&str]) -> bool {
+    field.node.text().is_some_and(|text| values.iter().any(|value| value.eq_ignore_ascii_case(text)))
+}

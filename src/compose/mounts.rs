@@ -1,0 +1,198 @@
+//! What a service sees beside its image: `volumes`, `tmpfs`, `secrets` and `configs`.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+
+use crate::field::Field;
+use crate::model::Declared;
+use crate::resources::Resources;
+use crate::{FileMount, FileSource, Service, VolumeMount};
+
+/// An entry of `volumes`.
+struct Entry<'a> {
+    kind: Kind,
+    source: Option<&'a str>,
+    target: String,
+    read_only: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Kind {
+    Volume,
+    Bind,
+    Tmpfs,
+}
+
+/// Adds the mounts, sorted by their targets.
+pub(crate) fn read<'a>(field: &Field<'a>, service: &mut Service, resources: &mut Resources<'a>) {
+    let mut targets = BTreeMap::new();
+    let mut claim = |target: &str, key: &'static str, field: &Field<'_>| {
+        if let Some(other) = targets.insert(target.to_owned(), key) {
+            field.refuse(format!("`{target}` is also a target in `{other}`"));
+        }
+    };
+    let volume = |item: &Field<'a>| if item.is_map() { long(item) } else { short(item) };
+    for (target, (item, entry)) in by_target(field, "volumes", |item| volume(item).map(|e| (e.target.clone(), e))) {
+        claim(&target, "volumes", &item);
+        let read_only = entry.read_only;
+        match (entry.kind, entry.source) {
+            (Kind::Volume, source) => {
+                let volume = match source {
+                    Some(key) => resources.volume(key, &service.name, &item),
+                    None => resources.anonymous_volume(&target, &service.name, &item),
+                };
+                service.volumes.extend(volume.map(|volume| VolumeMount { volume, target, read_only }));
+            }
+            (Kind::Bind, Some(source)) => service.files.extend(bind(&item, source, target, read_only)),
+            (Kind::Bind, None) => item.refuse("`source` is missing"),
+            (Kind::Tmpfs, None) if !read_only => service.tmpfs.push(target),
+            (Kind::Tmpfs, _) => item.refuse("a tmpfs has no `source`, and cannot be read-only"),
+        }
+    }
+    for (target, (item, ())) in by_target(field, "tmpfs", |item| Some((tmpfs(item)?, ()))) {
+        claim(&target, "tmpfs", &item);
+        service.tmpfs.push(target);
+    }
+    service.tmpfs.sort();
+    for (section, directory) in [("secrets", "/run/secrets"), ("configs", "")] {
+        for (target, (item, key)) in by_target(field, section, |item| grant(item, directory)) {
+            claim(&target, section, &item);
+            let Some((source, declared)) = resources.contents(section, key, &item) else { continue };
+            let id = |key| item.get(key).and_then(|id| id.number());
+            let mode = item.get("mode").and_then(|mode| mode.mode());
+            service.files.push(FileMount { source, target, uid: id("uid"), gid: id("gid"), mode, declared });
+        }
+    }
+}
+
+/// The last entry for each target. Only that one is checked, so an override file can replace a mount that is refused.
+fn by_target<'a, T>(
+    service: &Field<'a>,
+    key: &str,
+    read: impl Fn(&Field<'a>) -> Option<(String, T)>,
+) -> BTreeMap<String, (Field<'a>, T)> {
+    service.list(key).filter_map(|item| read(&item).map(|(target, entry)| (target, (item, entry)))).collect()
+}
+
+fn short<'a>(field: &Field<'a>) -> Option<Entry<'a>> {
+    let text = field.text()?;
+    let (source, target, options) = match text.splitn(4, ':').collect::<Vec<_>>()[..] {
+        [target] => (None, target, ""),
+        [source, target] if !source.is_empty() => (Some(source), target, ""),
+        [source, target, options] if !source.is_empty() => (Some(source), target, options),
+        _ => return field.invalid(format!("expected `[SOURCE:]TARGET[:ro]`, not `{text}`")),
+    };
+    let mut read_only = false;
+    for option in options.split(',').filter(|option| !option.is_empty()) {
+        match option {
+            "ro" | "rw" => read_only = option == "ro",
+            "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate" | "shared" | "rshared"
+            | "slave" | "rslave" => field.warn(format!("`{option}` is ignored: nothing is shared with the host")),
+            _ => field.refuse(format!("the option `{option}` is not supported; write `ro`, `rw` or none")),
+        }
+    }
+    let kind = if source.is_some_and(|source| source.starts_with(['.', '/', '~'])) { Kind::Bind } else { Kind::Volume };
+    Some(Entry { kind, source, target: field.guest_path(target)?, read_only })
+}
+
+fn long<'a>(field: &Field<'a>) -> Option<Entry<'a>> {
+    Some(Entry {
+        kind: field.require("type")?.choice(&[
+            ("volume", Kind::Volume),
+            ("bind", Kind::Bind),
+            ("tmpfs", Kind::Tmpfs),
+        ])?,
+        source: field.get("source").and_then(|source| source.text()).filter(|source| !source.is_empty()),
+        target: field.guest_path(field.require("target")?.text()?)?,
+        read_only: field.flag("read_only"),
+    })
+}
+
+fn tmpfs(field: &Field<'_>) -> Option<String> {
+    let text = field.text()?;
+    let (target, options) = text.split_once(':').unwrap_or((text, ""));
+    if !options.is_empty() {
+        field.warn(format!("`{options}` is ignored: a tmpfs has no options, and only the VM's memory limits its size"));
+    }
+    field.guest_path(target)
+}
+
+/// The target and key of a secret or config.
+fn grant<'a>(field: &Field<'a>, directory: &str) -> Option<(String, &'a str)> {
+    let key = if field.is_map() { field.require("source")?.text()? } else { field.text()? };
+    let target = field.string("target").unwrap_or_else(|| key.to_owned());
+    let target = if target.starts_with('/') { target } else { format!("{directory}/{target}") };
+    Some((field.guest_path(&target)?, key))
+}
+
+fn bind(field: &Field<'_>, written: &str, target: String, read_only: bool) -> Option<FileMount> {
+    let path = field.resolve(written)?;
+    let writable = format!("`{written}` is a writable directory of the host, which cannot survive that host");
+    match (inspect(field, &path)?, read_only) {
+        (Found::File | Found::Directory, true) => {}
+        (Found::File, false) => field.warn(format!(
+            "`{written}` is copied into the image, read-only, so writes do not reach the host; mark it `:ro`"
+        )),
+        (Found::Directory, false) => {
+            return field.invalid(format!(
+                "{writable}; write `{written}:{target}:ro` to copy it into the image, or mount a named volume that \
+                 starts with its contents: `x-lockstep: {{from: {written}}}`"
+            ));
+        }
+        // Docker would create a directory.
+        (Found::Nothing, false) => {
+            return field.invalid(format!(
+                "{writable}, and it does not exist; mount a named volume, or create it and mark it `:ro` or name it \
+                 in a volume's `x-lockstep: {{from: {written}}}`"
+            ));
+        }
+        (Found::Nothing, true) => return field.invalid(format!("{} does not exist", path.display())),
+    }
+    Some(FileMount {
+        source: FileSource::Path(path),
+        target,
+        uid: None,
+        gid: None,
+        mode: None,
+        declared: Declared::Bind,
+    })
+}
+
+/// The path of a file or directory that can be copied.
+pub(crate) fn existing(field: &Field<'_>) -> Option<PathBuf> {
+    let path = field.host_path()?;
+    match inspect(field, &path)? {
+        Found::File | Found::Directory => Some(path),
+        Found::Nothing => field.invalid(format!("{} does not exist", path.display())),
+    }
+}
+
+enum Found {
+    File,
+    Directory,
+    Nothing,
+}
+
+/// Refuses what has a meaning only on this host.
+fn inspect(field: &Field<'_>, path: &Path) -> Option<Found> {
+    let shown = path.display();
+    let socket = || field.invalid(format!("{shown} is a socket of the host, which a VM cannot reach; connect by TCP"));
+    let is_kernel =
+        ["/dev", "/proc", "/sys"].iter().any(|root| path.starts_with(root)) && !path.starts_with("/dev/shm");
+    if is_kernel || path.parent().is_none() {
+        return field.invalid(format!("{shown} shows the host's kernel and devices, but a VM has its own; remove it"));
+    }
+    match fs::metadata(path).map(|metadata| metadata.file_type()) {
+        Ok(kind) if kind.is_file() => Some(Found::File),
+        Ok(kind) if kind.is_dir() => Some(Found::Directory),
+        Ok(kind) if kind.is_socket() => socket(),
+        Ok(_) => field.invalid(format!("{shown} is a device or pipe of the host, which a VM cannot reach; remove it")),
+        // Its server is not running here, but the reason is the same.
+        Err(_) if path.extension().is_some_and(|extension| extension == "sock") => socket(),
+        Err(error) if error.kind() == ErrorKind::NotFound => Some(Found::Nothing),
+        Err(error) => field.invalid(format!("cannot read {shown}: {error}")),
+    }
+}

@@ -1,0 +1,98 @@
+//! Reads the merged tree into a project: which services are enabled, and whether they fit together.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use crate::assemble::{Assembler, Files};
+use crate::discover::{self, Found};
+use crate::error::{Problem, Report};
+use crate::field::Field;
+use crate::keys::{self, Use};
+use crate::relations::{self, Names};
+use crate::resources::{self, Resources};
+use crate::{Project, Protection, Service, Source, order, protection, service};
+
+const MAX_SERVICES: usize = 1000;
+
+/// The project is complete only if nothing was refused in `report`.
+pub(crate) fn read(source: &Source, report: &Report) -> Result<Project, Problem> {
+    let Found { name, files, directory, variables } = discover::project(source, report)?;
+    let files = Files { paths: &files, directory: &directory, variables: Rc::new(variables), named_by: None };
+    let tree = Assembler { working_directory: &source.working_directory, report }.tree(&files, 0)?;
+    let root = Field::new(&tree, String::new(), report);
+    keys::check(&root, "", Use::Used);
+    // `discover` has taken the value, but has not checked its type.
+    root.string("name");
+
+    let declared = resources::declarations(&root, "services");
+    if declared.is_empty() {
+        return Err(root.problem("the project has no `services`"));
+    } else if declared.len() > MAX_SERVICES {
+        return Err(root.problem(format!("a project has at most {MAX_SERVICES} services")));
+    }
+    let active = active_profiles(source, files.variables.get("COMPOSE_PROFILES"), &declared, report);
+    let (enabled, disabled): (BTreeMap<_, _>, BTreeMap<_, _>) = declared.into_iter().partition(|(_, field)| {
+        let profiles = profiles(field);
+        profiles.is_empty() || active.contains("*") || !profiles.is_disjoint(&active)
+    });
+    let disabled = disabled.into_keys().map(str::to_owned).collect();
+    let names = Names { enabled: &enabled, disabled: &disabled };
+
+    let defaults = protection::read(&root, Protection::default(), &names);
+    let defaults_bytes = tree.get("x-lockstep").map_or(0, |node| node.bytes());
+    let mut resources = Resources::new(&root, &name);
+    let mut services = BTreeMap::new();
+    for (key, field) in &enabled {
+        report.spend(defaults_bytes).map_err(|message| field.problem(message))?;
+        keys::check(field, "services.*", Use::Used);
+        let mut service = service::read(&name, key, field, &mut resources);
+        service.protection = protection::read(field, defaults.clone(), &names);
+        service.protection.avoid.retain(|other| other != key);
+        services.insert(service.name.clone(), service);
+    }
+    relations::read(&mut services, &names);
+    check_together(&services, &enabled);
+    let Resources { networks, volumes, .. } = resources;
+    Ok(Project { name, directory, services, disabled, networks, volumes, warnings: Vec::new() })
+}
+
+fn profiles<'a>(service: &Field<'a>) -> BTreeSet<&'a str> {
+    service.list("profiles").filter_map(|profile| profile.text()).collect()
+}
+
+fn active_profiles<'a>(
+    source: &'a Source,
+    variable: Option<&'a String>,
+    services: &BTreeMap<&str, Field<'a>>,
+    report: &Report,
+) -> BTreeSet<&'a str> {
+    let mut active: BTreeSet<_> = match variable {
+        Some(list) if source.profiles.is_empty() => list.split(',').map(str::trim).collect(),
+        _ => source.profiles.iter().map(String::as_str).collect(),
+    };
+    for name in &source.services {
+        match services.get(name.as_str()).map(profiles) {
+            Some(own) if own.is_disjoint(&active) => active.extend(own),
+            Some(_) => {}
+            None => report.refuse(Problem::new(None, order::no_such_service(name, services.keys().copied()))),
+        }
+    }
+    active
+}
+
+fn check_together(services: &BTreeMap<String, Service>, fields: &BTreeMap<&str, Field<'_>>) {
+    let refuse = |service: &str, key: &str, message: String| {
+        fields[service].get(key).as_ref().unwrap_or(&fields[service]).refuse(message);
+    };
+    let mut container_names = BTreeMap::new();
+    for service in services.values() {
+        if let Some(name) = &service.container_name
+            && let Some(other) = container_names.insert(name, &service.name)
+        {
+            refuse(&service.name, "container_name", format!("`{other}` has the name `{name}` too"));
+        }
+    }
+    if let Err(cycle) = order::sort(services, services.keys()) {
+        refuse(cycle[0], "depends_on", order::describe_cycle(&cycle));
+    }
+}

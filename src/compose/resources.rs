@@ -1,0 +1,162 @@
+//! The top-level `volumes`, `networks`, `secrets` and `configs`. Each is read when an enabled service uses it.
+
+use std::collections::BTreeMap;
+
+use crate::error::suggestion;
+use crate::field::{Field, is_key};
+use crate::keys::{self, Use};
+use crate::model::Declared;
+use crate::{FileSource, Network, Volume, mounts};
+
+/// What a secret or config holds, and the variable that it comes from.
+type Contents = (FileSource, Option<String>);
+
+pub(crate) struct Resources<'a> {
+    project: &'a str,
+    /// By section and key.
+    declared: BTreeMap<&'static str, BTreeMap<&'a str, Field<'a>>>,
+    /// The service of each volume, by its real name: two keys can name one volume.
+    owners: BTreeMap<String, String>,
+    contents: BTreeMap<(&'static str, String), Option<Contents>>,
+    pub volumes: BTreeMap<String, Volume>,
+    pub networks: BTreeMap<String, Network>,
+}
+
+impl<'a> Resources<'a> {
+    pub fn new(root: &Field<'a>, project: &'a str) -> Self {
+        let sections = ["volumes", "networks", "secrets", "configs"];
+        Resources {
+            project,
+            declared: sections.map(|section| (section, declarations(root, section))).into(),
+            owners: BTreeMap::new(),
+            contents: BTreeMap::new(),
+            volumes: BTreeMap::new(),
+            networks: BTreeMap::new(),
+        }
+    }
+
+    fn declaration(&self, section: &str, key: &str, user: &Field<'_>) -> Option<Field<'a>> {
+        let declared = &self.declared[section];
+        let Some(field) = declared.get(key) else {
+            let hint = suggestion(key, declared.keys().copied().take(100));
+            return user.invalid(format!("`{key}` is not declared in the top-level `{section}`{hint}"));
+        };
+        keys::check(field, &format!("{section}.*"), Use::Used);
+        Some(field.clone())
+    }
+
+    /// The real name of a volume or network, and whether it is external.
+    fn identity(&self, key: &str, field: &Field<'_>) -> (String, bool) {
+        let old_form = field.get("external").filter(Field::is_map);
+        let is_external = old_form.is_some() || field.flag("external");
+        let name = field.get("name").or_else(|| old_form?.get("name")).and_then(|name| name.name());
+        let default = if is_external { key.to_owned() } else { format!("{}_{key}", self.project) };
+        (name.unwrap_or(default), is_external)
+    }
+
+    pub fn network(&mut self, key: &str, user: &Field<'_>) {
+        if self.networks.contains_key(key) {
+            return;
+        }
+        let (name, is_external) = if key == "default" && !self.declared["networks"].contains_key(key) {
+            (format!("{}_default", self.project), false)
+        } else {
+            let Some(field) = self.declaration("networks", key, user) else { return };
+            self.identity(key, &field)
+        };
+        self.networks.insert(key.to_owned(), Network { name, is_external });
+    }
+
+    /// Gives a volume to a service, and returns its key.
+    pub fn volume(&mut self, key: &str, service: &str, user: &Field<'_>) -> Option<String> {
+        if key.contains('/') {
+            return user.invalid(format!("`{key}` is no volume's name; write `./{key}` for a path of the host"));
+        } else if self.volumes.get(key).is_none_or(|volume| volume.is_anonymous) {
+            let volume = self.read_volume(key, &self.declaration("volumes", key, user)?);
+            self.volumes.insert(key.to_owned(), volume);
+        }
+        self.claim(key, service, user)
+    }
+
+    /// Its key depends only on the service and the target, so that the service finds its data again.
+    pub fn anonymous_volume(&mut self, target: &str, service: &str, user: &Field<'_>) -> Option<String> {
+        let key = format!("{service}_{:08x}", xxhash_rust::xxh3::xxh3_64(target.as_bytes()) as u32);
+        if self.volumes.contains_key(&key) || self.declared["volumes"].contains_key(key.as_str()) {
+            return user.invalid(format!("its name would be `{key}`, which another volume has; give it a name"));
+        }
+        let volume = Volume { name: format!("{}_{key}", self.project), is_anonymous: true, ..Volume::default() };
+        self.volumes.insert(key.clone(), volume);
+        self.claim(&key, service, user)
+    }
+
+    fn claim(&mut self, key: &str, service: &str, user: &Field<'_>) -> Option<String> {
+        let owner = self.owners.entry(self.volumes[key].name.clone()).or_insert_with(|| service.to_owned());
+        if owner != service {
+            return user.invalid(format!(
+                "the volume `{key}` is also mounted by `{owner}`. Services cannot share a volume: each VM has its own \
+                 disk and kernel, so one file system would be mounted twice; give each its own, or share over the network"
+            ));
+        }
+        Some(key.to_owned())
+    }
+
+    fn read_volume(&self, key: &str, field: &Field<'_>) -> Volume {
+        let (name, is_external) = self.identity(key, field);
+        let mut volume = Volume { name, is_external, ..Volume::default() };
+        if let Some(settings) = field.section("x-lockstep") {
+            if is_external {
+                settings.refuse("an external volume exists already, so it takes no settings");
+            }
+            volume.size_bytes = settings.get("size").and_then(|size| size.size());
+            volume.initial_contents = settings.get("from").and_then(|from| match mounts::existing(&from)? {
+                path if path.is_dir() => Some(path),
+                path => from.invalid(format!("{} is not a directory", path.display())),
+            });
+        }
+        volume
+    }
+
+    /// The contents of a secret or config.
+    pub fn contents(&mut self, section: &'static str, key: &str, user: &Field<'_>) -> Option<(FileSource, Declared)> {
+        let id = (section, key.to_owned());
+        if !self.contents.contains_key(&id) {
+            let contents = read_contents(&self.declaration(section, key, user)?);
+            self.contents.insert(id.clone(), contents);
+        }
+        let (source, variable) = self.contents[&id].as_ref()?;
+        if let FileSource::Text(text) = source {
+            user.spend(text.len())?;
+        }
+        Some((source.clone(), Declared::Named { section, key: id.1, variable: variable.clone() }))
+    }
+}
+
+/// The entries of a top-level section. Unknown keys are refused even in those that are not used.
+pub(crate) fn declarations<'a>(root: &Field<'a>, section: &str) -> BTreeMap<&'a str, Field<'a>> {
+    let valid = |(key, field): (&'a str, Field<'a>)| {
+        if !is_key(key) {
+            return field.invalid("a name has at most 255 letters, digits, `_`, `.` and `-`");
+        }
+        keys::check(&field, &format!("{section}.*"), Use::Unused);
+        Some((key, field.mapping()?))
+    };
+    root.map(section).filter_map(valid).collect()
+}
+
+fn read_contents(field: &Field<'_>) -> Option<Contents> {
+    match (field.get("file"), field.get("environment"), field.get("content")) {
+        (Some(file), None, None) => Some((FileSource::Path(mounts::existing(&file)?), None)),
+        (None, Some(variable), None) => {
+            let name = variable.text()?;
+            let text =
+                variable.variable(name).or_else(|| variable.invalid(format!("the variable {name} is not set")))?;
+            Some((FileSource::Text(text), Some(name.to_owned())))
+        }
+        (None, None, Some(content)) => Some((FileSource::Text(content.text()?.to_owned()), None)),
+        // The check of its keys has refused it.
+        (None, None, None) if field.get("external").is_some_and(|external| !keys::is_one_of(&external, &["false"])) => {
+            None
+        }
+        _ => field.invalid("expected exactly one of `file`, `environment` and, for a config, `content`"),
+    }
+}

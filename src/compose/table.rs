@@ -1,0 +1,218 @@
+//! Every key of a Compose file, and what happens to it. `docs/reference/compose.md` has the same table.
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Verdict {
+    /// A reader takes it. The text is for the manual.
+    Supported,
+    /// The text says why it has no effect.
+    Warning,
+    /// These values change nothing, and give a warning. Others are refused with the text.
+    Only(&'static [&'static str]),
+    /// The text says what to write instead.
+    Refused,
+}
+
+pub(crate) struct Row {
+    keys: &'static str,
+    pub verdict: Verdict,
+    pub text: &'static str,
+}
+
+impl Row {
+    pub fn keys(&self) -> impl Iterator<Item = &'static str> + use<> {
+        self.keys.split_whitespace()
+    }
+}
+
+const fn supported(keys: &'static str, text: &'static str) -> Row {
+    Row { keys, verdict: Verdict::Supported, text }
+}
+
+const fn warning(keys: &'static str, text: &'static str) -> Row {
+    Row { keys, verdict: Verdict::Warning, text }
+}
+
+const fn only(keys: &'static str, values: &'static [&'static str], text: &'static str) -> Row {
+    Row { keys, verdict: Verdict::Only(values), text }
+}
+
+const fn refused(keys: &'static str, text: &'static str) -> Row {
+    Row { keys, verdict: Verdict::Refused, text }
+}
+
+const ONE_VCPU: &str = "a VM has one vCPU, whose time is not limited or reserved";
+const NO_DEVICES: &str = "a VM has none of the host's devices; remove it";
+const NO_ADDRESSES: &str = "addresses are assigned automatically; remove it, and reach services by their names";
+const NO_MODELS: &str = "write a service with an `image`";
+
+/// The rows of each place. A place is the keys that lead to a mapping, or to a list of them; `*` is any name.
+#[rustfmt::skip]
+pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
+    (&[""], &[
+        supported("name", "the project's name"),
+        supported("services", "each is one VM"),
+        supported("networks volumes secrets configs", "those that enabled services use"),
+        supported("include", "adds other projects; the including file is merged over them"),
+        supported("x-lockstep", "defaults for all services"),
+        warning("version", "it is obsolete"),
+        refused("models", NO_MODELS),
+    ]),
+    (&["include"], &[supported("path project_directory env_file", "the other project's files, directory and variables")]),
+    (&["services.*"], &[
+        supported("image", "`PROJECT-SERVICE` if there is only `build`"),
+        supported("build", "a context, or a mapping"),
+        supported("pull_policy", "`missing`, `if_not_present`, `always`, `never` or `build`"),
+        supported("command entrypoint", "a list, or a string that is split into words without a shell"),
+        supported("environment env_file", "`environment` overrides the files"),
+        supported("user working_dir hostname stop_signal stop_grace_period", "as in Docker"),
+        supported("container_name labels", "the VM's name and labels"),
+        supported("ports", "TCP and UDP, also ranges of equal length"),
+        supported("expose", "only documents: the services of a network reach all ports of each other"),
+        supported("volumes", "named and anonymous volumes, and copies of the host's files"),
+        supported("tmpfs", "an empty directory in memory; its options give a warning"),
+        supported("secrets configs", "read-only files in the image"),
+        supported("healthcheck", "overrides the image's"),
+        supported("depends_on", "the order of starting"),
+        supported("links", "a dependency, and an alias in the networks that both services share"),
+        supported("restart", "`no`, `always`, `unless-stopped` or `on-failure[:COUNT]`"),
+        supported("mem_limit", "the VM's memory"),
+        supported("networks", "`default` if there is none"),
+        supported("network_mode", "only `none`"),
+        supported("scale", "only 1"),
+        supported("profiles", "the service is enabled if one of them is active"),
+        supported("extends", "starts from another service"),
+        supported("deploy x-lockstep", "see their keys"),
+        warning("init", "the guest's kernel reaps orphans itself"),
+        warning("cap_add privileged", "root has all privileges in the VM's own kernel, and none on the host"),
+        warning("cap_drop security_opt", "nothing is restricted inside the VM; the VM isolates the service"),
+        warning("read_only", "the root file system stays writable, in the VM's memory"),
+        warning("stdin_open tty", "a service runs detached"),
+        warning("logging attach", "lockstep keeps each VM's output itself"),
+        warning("ulimits", "the guest's defaults apply, such as 1,024 open files, and a program can raise them"),
+        warning("shm_size pids_limit", "only the VM's memory sets this limit"),
+        warning("cpus cpu_count cpu_percent cpu_shares cpu_period cpu_quota cpu_rt_period cpu_rt_runtime cpuset", ONE_VCPU),
+        warning("mem_reservation mem_swappiness memswap_limit", "a VM has a fixed amount of memory, and no swap"),
+        warning("oom_kill_disable oom_score_adj", "when memory is used up, the guest kills its largest process"),
+        warning("blkio_config cgroup cgroup_parent isolation storage_opt userns_mode", "a VM is not a container"),
+        warning("annotations", "no container runtime reads them"),
+        warning("develop", "files are not watched"),
+        only("platform", &["linux/amd64", "linux/x86_64", "linux"], "a VM runs x86-64 Linux programs; use such an image"),
+        only("runtime", &["runc"], "every service runs in a VM; remove it"),
+        only("ipc", &["private", "shareable"], "each VM has its own kernel; communicate over the network"),
+        refused("pid uts", "each VM has its own kernel; remove it, or run both programs in one service"),
+        refused("devices device_cgroup_rules gpus", NO_DEVICES),
+        refused("sysctls", "let the entry point write to `/proc/sys`, or remove it"),
+        refused("group_add", "write `user: USER:GROUP`, or add the user to the group in the image"),
+        refused("dns dns_opt dns_search", "names go to the host's name servers; remove it, and write names in full"),
+        refused("extra_hosts external_links", "write the address or DNS name, or give a service `aliases`"),
+        refused("domainname", "write the whole name in `hostname`"),
+        refused("mac_address", NO_ADDRESSES),
+        refused("volumes_from", "VMs cannot share a file system; give each service its own `volumes`"),
+        refused("label_file", "write the labels in `labels`"),
+        refused("pre_start post_start pre_stop", "run the command in the `entrypoint`, or as a service in `depends_on`"),
+        refused("use_api_socket credential_spec", "a VM has no Docker engine, and none of its credentials; remove it"),
+        refused("models provider", NO_MODELS),
+    ]),
+    (&["services.*.build"], &[
+        supported("context dockerfile target args", "the context is a directory of this host"),
+        warning("cache_from cache_to", "the builder uses its own cache"),
+        refused("dockerfile_inline", "write it to a file, and name that in `dockerfile`"),
+        refused(
+            "additional_contexts entitlements extra_hosts isolation labels network no_cache no_cache_filter platforms \
+             privileged provenance pull sbom secrets shm_size ssh tags ulimits",
+            "remove it, or build the image yourself and name it in `image`",
+        ),
+    ]),
+    (&["services.*.extends"], &[supported("service file", "the service, and its file if that is another")]),
+    (&["services.*.env_file"], &[supported("path required format", "the only `format` is `raw`")]),
+    (&["services.*.ports"], &[
+        supported("target published host_ip protocol", "without `published`, any free port"),
+        supported("mode", "`ingress` and `host` are the same"),
+        warning("name app_protocol", "it only documents"),
+    ]),
+    (&["services.*.volumes"], &[
+        supported("type", "`volume`, `bind` or `tmpfs`"),
+        supported("source target read_only", "as in the short syntax"),
+        supported("volume", "see its keys"),
+        warning("bind consistency", "the host's files are copied, so nothing is shared with the host"),
+        warning("tmpfs", "a tmpfs has no options, and only the VM's memory limits its size"),
+        refused("image", "copy the files into the service's image"),
+    ]),
+    (&["services.*.volumes.volume"], &[
+        only("nocopy", &["false"], "remove it, or mount the volume where the image has no files"),
+        refused("subpath", "use a volume of its own for that directory"),
+        warning("labels", "a volume has no labels"),
+    ]),
+    (&["services.*.secrets", "services.*.configs"], &[
+        supported("source target uid gid mode", "the default target is `/run/secrets/NAME`, or `/NAME` for a config"),
+    ]),
+    (&["services.*.healthcheck"], &[
+        supported("test interval timeout retries start_period start_interval disable", "as in Docker"),
+    ]),
+    (&["services.*.depends_on.*"], &[
+        supported("condition", "`service_started`, `service_healthy` or `service_completed_successfully`"),
+        supported("required restart", "as in Docker Compose"),
+    ]),
+    (&["services.*.networks.*"], &[
+        supported("aliases", "more names of the service in this network"),
+        warning("priority gw_priority interface_name", "a VM has one network card"),
+        refused("ipv4_address ipv6_address link_local_ips mac_address driver_opts", NO_ADDRESSES),
+    ]),
+    (&["services.*.deploy"], &[
+        supported("replicas", "only 1"),
+        supported("resources", "see its keys"),
+        only("mode", &["replicated"], "a service is one VM; remove it"),
+        warning("endpoint_mode labels rollback_config update_config", "it is for Docker Swarm"),
+        refused("placement", "write `require` or `avoid` in `x-lockstep`"),
+        refused("restart_policy", "write `restart`"),
+    ]),
+    (&["services.*.deploy.resources"], &[supported("limits reservations", "see their keys")]),
+    (&["services.*.deploy.resources.limits"], &[
+        supported("memory", "the same as `mem_limit`"),
+        warning("cpus", ONE_VCPU),
+        warning("pids", "only the VM's memory sets this limit"),
+    ]),
+    (&["services.*.deploy.resources.reservations"], &[
+        warning("memory", "a VM has a fixed amount of memory, which `mem_limit` sets"),
+        warning("cpus", ONE_VCPU),
+        refused("devices generic_resources", NO_DEVICES),
+    ]),
+    (&["x-lockstep", "services.*.x-lockstep"], &[
+        supported("backups", "the number of backups: 0 or 1"),
+        supported("log_quorum", "`W/N`, such as `2/3`: storage nodes keep the VM's log"),
+        supported("timeout", "the silence after which a host is suspected to have failed, such as `500ms`"),
+        supported("cpu", "the guest's instruction sets, such as `x86-64-v2`"),
+        supported("avoid", "a list of services that must not share a host with this one"),
+        supported("require", "labels that its hosts must have: a mapping, or a list of `KEY=VALUE`"),
+    ]),
+    (&["networks.*", "volumes.*"], &[
+        supported("name", "the real name; by default `PROJECT_KEY`"),
+        supported("external", "it must exist already, and outlives the project"),
+        warning("labels", "networks and volumes have no labels"),
+    ]),
+    (&["networks.*.external", "volumes.*.external"], &[supported("name", "the old place of `name`")]),
+    (&["networks.*"], &[
+        only("driver", &["bridge", "overlay"], "a network connects VMs, not the host's interfaces; remove it"),
+        only("internal", &["false"], "outgoing connections are not blocked; remove it, or write `network_mode: none`"),
+        only("enable_ipv4", &["true"], NO_ADDRESSES),
+        only("enable_ipv6", &["false"], NO_ADDRESSES),
+        warning("attachable", "it is for Docker Swarm"),
+        refused("ipam driver_opts", NO_ADDRESSES),
+    ]),
+    (&["volumes.*"], &[
+        supported("x-lockstep", "see its keys"),
+        only("driver", &["local"], "lockstep keeps volumes itself; remove it"),
+        refused("driver_opts", "remove it; to start with a directory's contents, write `x-lockstep: {from: DIR}`"),
+    ]),
+    (&["volumes.*.x-lockstep"], &[
+        supported("size", "the volume's least size, such as `10G`"),
+        supported("from", "a directory of this host, with whose contents a new volume starts"),
+    ]),
+    (&["secrets.*", "configs.*"], &[
+        supported("file environment", "the contents come from a file, or from a variable"),
+        warning("name labels", "it is only a file in the image"),
+        only("external", &["false"], "no store keeps secrets or configs; write `file` or `environment`"),
+        refused("driver driver_opts template_driver", "write `file` or `environment`"),
+    ]),
+    (&["configs.*"], &[supported("content", "the contents themselves")]),
+];
