@@ -116,6 +116,7 @@ impl Assembler<'_> {
                 return Err(settings.problem("x-lockstep: an included file has no defaults; move them to its services"));
             }
             tree.map_mut().and_then(|map| map.remove("name"));
+            check_distinct(&all, &tree)?;
             merge::merge(&mut all, tree, &[]);
         }
         merge::merge(&mut all, document.clone(), &[]);
@@ -148,6 +149,20 @@ impl Files<'_> {
     fn problem(&self, message: String) -> Problem {
         self.named_by.map_or_else(|| Problem::new(None, &message), |node| node.problem(&message))
     }
+}
+
+/// Two included projects must not be mixed in one service. Both may include the same file, though.
+fn check_distinct(earlier: &Node, later: &Node) -> Result<(), Problem> {
+    let Some(Value::Map(services)) = later.get("services").map(|node| &node.value) else { return Ok(()) };
+    for (name, service) in services {
+        if let Some(other) = earlier.get("services").and_then(|services| services.get(name))
+            && other.origin.name != service.origin.name
+        {
+            let file = &other.origin.name;
+            return Err(service.problem(format!("services.{name}: the included {file} has it too; rename one")));
+        }
+    }
+    Ok(())
 }
 
 fn merged(documents: Vec<Node>, files: &Files<'_>) -> Result<Node, Problem> {

@@ -23,7 +23,17 @@ impl Project {
 
     /// The canonical form, as JSON. Like [`Self::to_yaml`], it ends with a line break.
     pub fn to_json(&self) -> String {
-        serde_json::to_string_pretty(&document(self)).expect("all keys are strings") + "\n"
+        let mut json = String::new();
+        for c in serde_json::to_string_pretty(&document(self)).expect("all keys are strings").chars() {
+            match c {
+                // JSON allows these in a string, but it is read back as YAML, which does not.
+                '\u{7f}'..='\u{9f}' | '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}' => {
+                    json += &format!("\\u{:04x}", u32::from(c));
+                }
+                _ => json.push(c),
+            }
+        }
+        json + "\n"
     }
 }
 
@@ -78,7 +88,8 @@ fn service_value(project: &Project, service: &Service) -> Value {
         service.build.is_some() && service.image == service::default_image(&project.name, &service.name);
     let build = service.build.as_ref().map(|build| {
         let dockerfile = build.dockerfile.as_deref().unwrap_or("Dockerfile");
-        compact(json!({ "context": path(&build.context), "dockerfile": dockerfile, "target": build.target, "args": build.args }))
+        let context = path(&build.context);
+        compact(json!({ "context": context, "dockerfile": dockerfile, "target": build.target, "args": build.args }))
     });
     let depends_on = service.depends_on.iter().map(|(name, dependency)| {
         let condition =

@@ -13,7 +13,7 @@ const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "
 const OVERRIDES: [&str; 4] =
     ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
 const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
-const NAME_RULE: &str = "lower-case letters, digits, `_` and `-`, and starts with a letter or digit";
+const NAME_RULE: &str = "at most 255 lower-case letters, digits, `_` and `-`, and starts with a letter or digit";
 
 /// Where a project is.
 pub(crate) struct Found {
@@ -167,5 +167,5 @@ fn derived_name(source: &Source, found: &Found, report: &Report) -> Result<Strin
 fn normalized(name: &str) -> String {
     let mut name = name.to_lowercase();
     name.retain(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-');
-    name.trim_start_matches(['_', '-']).to_owned()
+    name.trim_start_matches(['_', '-']).chars().take(255).collect()
 }

@@ -7,6 +7,7 @@ use std::fmt;
 /// What all files of a project may expand to, through aliases, variables, `extends` and `include`.
 const BUDGET_BYTES: usize = 32 << 20;
 const MAX_PROBLEMS: usize = 1000;
+const MAX_SUGGESTIONS: usize = 200;
 const MAX_MESSAGE_CHARS: usize = 1000;
 
 /// Why a project is refused. It is displayed as one line for each reason, in the order of the files' lines.
@@ -84,6 +85,7 @@ pub(crate) struct Report {
     errors: RefCell<BTreeSet<Problem>>,
     warnings: RefCell<BTreeSet<Problem>>,
     spent_bytes: Cell<usize>,
+    suggestions: Cell<usize>,
 }
 
 impl Report {
@@ -93,6 +95,12 @@ impl Report {
 
     pub fn warn(&self, problem: Problem) {
         add(&self.warnings, problem);
+    }
+
+    /// As [`suggestion`], but only for the first mistakes: each search compares with all names.
+    pub fn suggestion<'a>(&self, word: &str, names: impl IntoIterator<Item = &'a str>) -> String {
+        self.suggestions.set(self.suggestions.get() + 1);
+        if self.suggestions.get() > MAX_SUGGESTIONS { String::new() } else { suggestion(word, names) }
     }
 
     /// Accounts for memory that is about to be used.
@@ -129,10 +137,11 @@ fn add(problems: &RefCell<BTreeSet<Problem>>, problem: Problem) {
 
 /// "; did you mean `NAME`?", if one of the names is near enough to be meant. Otherwise it is empty.
 pub(crate) fn suggestion<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> String {
-    let is_comparable = |name: &&str| word.len() <= 64 && name.len() <= 64;
-    let distances = names.into_iter().filter(is_comparable).map(|name| (strsim::osa_distance(word, name), name));
+    let is_comparable = |name: &&str| word.len() <= 32 && name.len() <= 32;
+    let distances =
+        names.into_iter().take(1000).filter(is_comparable).map(|name| (strsim::osa_distance(word, name), name));
     match distances.min() {
-        Some((distance, name)) if distance <= word.len().div_ceil(3) => format!("; did you mean `{name}`?"),
+        Some((distance, name)) if distance <= (word.len() + 1) / 3 => format!("; did you mean `{name}`?"),
         _ => String::new(),
     }
 }

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::error::{Problem, Report, suggestion};
+use crate::error::{Problem, Report};
 use crate::node::{Node, Value};
 use crate::{paths, units};
 
@@ -138,7 +138,7 @@ impl<'a> Field<'a> {
         let text = self.text()?;
         choices.iter().find(|(name, _)| *name == text).map(|(_, value)| *value).or_else(|| {
             let names = Vec::from_iter(choices.iter().map(|(name, _)| *name));
-            let hint = suggestion(text, names.iter().copied());
+            let hint = self.report.suggestion(text, names.iter().copied());
             self.invalid(format!("expected one of `{}`, not `{text}`{hint}", names.join("`, `")))
         })
     }
@@ -218,6 +218,7 @@ impl<'a> Field<'a> {
     /// A path of the host that is written in this field.
     pub fn resolve(&self, path: &str) -> Option<PathBuf> {
         let directory = &self.node.origin.directory;
+        self.spend(directory.as_os_str().len())?;
         match path.strip_prefix('~') {
             None if path.is_empty() => self.invalid("the path is empty"),
             None => Some(paths::absolute(directory, path)),

@@ -1,6 +1,5 @@
 //! Checks the keys of a tree against the table.
 
-use crate::error::suggestion;
 use crate::field::Field;
 use crate::node::Value;
 use crate::table::{Row, TABLE, Verdict};
@@ -50,9 +49,9 @@ fn check_key(key: &str, field: &Field<'_>, place: &str, usage: Use) {
 
 fn unknown(key: &str, field: &Field<'_>, place: &str) {
     let known = || rows(place).flat_map(Row::keys);
-    let hint = suggestion(key, known());
+    let hint = || field.report.suggestion(key, known());
     if place.ends_with("x-lockstep") {
-        field.refuse(format!("unknown key; there are `{}`{hint}", Vec::from_iter(known()).join("`, `")));
+        field.refuse(format!("unknown key; there are `{}`{}", Vec::from_iter(known()).join("`, `"), hint()));
     } else if key == "x-lockstep" {
         field.refuse("it belongs at the top level, in a service, or in a top-level volume");
     } else if key.starts_with("x-") {
@@ -60,10 +59,10 @@ fn unknown(key: &str, field: &Field<'_>, place: &str) {
         if key.len() < 16 && strsim::osa_distance(&key.to_lowercase(), "x-lockstep") <= 2 {
             field.warn("ignored; did you mean `x-lockstep`?");
         }
-    } else if hint.is_empty() {
-        field.refuse("unknown key; check its indentation, remove it, or start its name with `x-`");
     } else {
-        field.refuse(format!("unknown key{hint}"));
+        let hint = Some(hint()).filter(|hint| !hint.is_empty());
+        let advice = hint.as_deref().unwrap_or("; check its indentation, remove it, or start its name with `x-`");
+        field.refuse(format!("unknown key{advice}"));
     }
 }
 

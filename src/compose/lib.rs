@@ -25,6 +25,8 @@ mod resources;
 mod service;
 mod source;
 mod table;
+#[cfg(test)]
+mod tests;
 mod units;
 mod words;
 mod yaml;

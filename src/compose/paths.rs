@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 
 use crate::error::Report;
 
-const MAX_FILE_BYTES: usize = 4 << 20;
+const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// `path` from `base`, without `.` and `..`. As in Docker Compose, symbolic links are not resolved.
 pub(crate) fn absolute(base: &Path, path: impl AsRef<Path>) -> PathBuf {
@@ -34,16 +34,16 @@ pub(crate) fn short_name(file: &Path, directory: &Path) -> String {
 pub(crate) fn read(path: &Path, report: &Report) -> Result<String, String> {
     let read = || -> Result<String, Box<dyn std::error::Error>> {
         // Opening a pipe could wait for ever. `--env-file /dev/null` is the usual way to skip `.env`.
-        if !fs::metadata(path)?.is_file() && path != Path::new("/dev/null") {
+        let metadata = fs::metadata(path)?;
+        if !metadata.is_file() && path != Path::new("/dev/null") {
             return Err("it is not a regular file".into());
-        }
-        let mut bytes = Vec::new();
-        File::open(path)?.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes)?;
-        if bytes.len() > MAX_FILE_BYTES {
+        } else if metadata.len() > MAX_FILE_BYTES {
             return Err(format!("it is larger than {} MiB", MAX_FILE_BYTES >> 20).into());
         }
         // An empty file costs something too, which bounds how many are opened.
-        report.spend(bytes.len() + 4096)?;
+        report.spend(metadata.len() as usize + 4096)?;
+        let mut bytes = Vec::new();
+        File::open(path)?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
         let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0')).ok_or("it is not UTF-8 text")?;
         Ok(text.strip_prefix('\u{feff}').unwrap_or(&text).to_owned())
     };

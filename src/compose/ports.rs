@@ -29,6 +29,9 @@ pub(crate) fn published(service: &Field<'_>) -> Vec<Port> {
             );
             continue;
         }
+        if field.spend(targets.len() * size_of::<Port>()).is_none() {
+            break;
+        }
         for target in targets {
             let port = Port { host_ip, published: published.as_mut().and_then(Iterator::next), target, is_udp };
             if !seen.insert(port) {

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::error::suggestion;
 use crate::field::{Field, is_key};
 use crate::{Condition, Dependency, Service};
 
@@ -16,7 +15,7 @@ impl Names<'_> {
     /// Refuses a name that no service has.
     pub fn is_enabled(&self, name: &str, user: &Field<'_>) -> Option<bool> {
         if !self.enabled.contains_key(name) && !self.disabled.contains(name) {
-            let hint = suggestion(name, self.enabled.keys().copied().take(100));
+            let hint = user.report.suggestion(name, self.enabled.keys().copied());
             return user.invalid(format!("there is no service `{name}`{hint}"));
         }
         Some(self.enabled.contains_key(name))

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::error::suggestion;
 use crate::field::{Field, is_key};
 use crate::keys::{self, Use};
 use crate::model::Declared;
@@ -38,7 +37,7 @@ impl<'a> Resources<'a> {
     fn declaration(&self, section: &str, key: &str, user: &Field<'_>) -> Option<Field<'a>> {
         let declared = &self.declared[section];
         let Some(field) = declared.get(key) else {
-            let hint = suggestion(key, declared.keys().copied().take(100));
+            let hint = user.report.suggestion(key, declared.keys().copied());
             return user.invalid(format!("`{key}` is not declared in the top-level `{section}`{hint}"));
         };
         keys::check(field, &format!("{section}.*"), Use::Used);
@@ -94,7 +93,8 @@ impl<'a> Resources<'a> {
         if owner != service {
             return user.invalid(format!(
                 "the volume `{key}` is also mounted by `{owner}`. Services cannot share a volume: each VM has its own \
-                 disk and kernel, so one file system would be mounted twice; give each its own, or share over the network"
+                 disk and kernel, so one file system would be mounted twice; give each its own, or share over \
+                 the network"
             ));
         }
         Some(key.to_owned())

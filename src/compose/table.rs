@@ -57,7 +57,9 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         warning("version", "it is obsolete"),
         refused("models", NO_MODELS),
     ]),
-    (&["include"], &[supported("path project_directory env_file", "the other project's files, directory and variables")]),
+    (&["include"], &[
+        supported("path project_directory env_file", "the other project's files, directory and variables"),
+    ]),
     (&["services.*"], &[
         supported("image", "`PROJECT-SERVICE` if there is only `build`"),
         supported("build", "a context, or a mapping"),
@@ -90,18 +92,21 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         warning("logging attach", "lockstep keeps each VM's output itself"),
         warning("ulimits", "the guest's defaults apply, such as 1,024 open files, and a program can raise them"),
         warning("shm_size pids_limit", "only the VM's memory sets this limit"),
-        warning("cpus cpu_count cpu_percent cpu_shares cpu_period cpu_quota cpu_rt_period cpu_rt_runtime cpuset", ONE_VCPU),
+        warning(
+            "cpus cpu_count cpu_percent cpu_shares cpu_period cpu_quota cpu_rt_period cpu_rt_runtime cpuset",
+            ONE_VCPU,
+        ),
         warning("mem_reservation mem_swappiness memswap_limit", "a VM has a fixed amount of memory, and no swap"),
         warning("oom_kill_disable oom_score_adj", "when memory is used up, the guest kills its largest process"),
         warning("blkio_config cgroup cgroup_parent isolation storage_opt userns_mode", "a VM is not a container"),
         warning("annotations", "no container runtime reads them"),
         warning("develop", "files are not watched"),
-        only("platform", &["linux/amd64", "linux/x86_64", "linux"], "a VM runs x86-64 Linux programs; use such an image"),
+        only("platform", &["linux/amd64", "linux/x86_64"], "a VM runs x86-64 Linux programs; use such an image"),
         only("runtime", &["runc"], "every service runs in a VM; remove it"),
         only("ipc", &["private", "shareable"], "each VM has its own kernel; communicate over the network"),
         refused("pid uts", "each VM has its own kernel; remove it, or run both programs in one service"),
         refused("devices device_cgroup_rules gpus", NO_DEVICES),
-        refused("sysctls", "let the entry point write to `/proc/sys`, or remove it"),
+        refused("sysctls", "remove it, or let the entry point write to `/proc/sys`, which has some of the settings"),
         refused("group_add", "write `user: USER:GROUP`, or add the user to the group in the image"),
         refused("dns dns_opt dns_search", "names go to the host's name servers; remove it, and write names in full"),
         refused("extra_hosts external_links", "write the address or DNS name, or give a service `aliases`"),
@@ -109,7 +114,7 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         refused("mac_address", NO_ADDRESSES),
         refused("volumes_from", "VMs cannot share a file system; give each service its own `volumes`"),
         refused("label_file", "write the labels in `labels`"),
-        refused("pre_start post_start pre_stop", "run the command in the `entrypoint`, or as a service in `depends_on`"),
+        refused("pre_start post_start pre_stop", "run it in the `entrypoint`, or as a service in `depends_on`"),
         refused("use_api_socket credential_spec", "a VM has no Docker engine, and none of its credentials; remove it"),
         refused("models provider", NO_MODELS),
     ]),
@@ -141,7 +146,7 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
     (&["services.*.volumes.volume"], &[
         only("nocopy", &["false"], "remove it, or mount the volume where the image has no files"),
         refused("subpath", "use a volume of its own for that directory"),
-        warning("labels", "a volume has no labels"),
+        warning("labels", "they are not kept"),
     ]),
     (&["services.*.secrets", "services.*.configs"], &[
         supported("source target uid gid mode", "the default target is `/run/secrets/NAME`, or `/NAME` for a config"),
@@ -188,7 +193,7 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
     (&["networks.*", "volumes.*"], &[
         supported("name", "the real name; by default `PROJECT_KEY`"),
         supported("external", "it must exist already, and outlives the project"),
-        warning("labels", "networks and volumes have no labels"),
+        warning("labels", "they are not kept"),
     ]),
     (&["networks.*.external", "volumes.*.external"], &[supported("name", "the old place of `name`")]),
     (&["networks.*"], &[

@@ -1,0 +1,128 @@
+//! What is refused, and what gives a warning.
+
+use super::*;
+
+#[test]
+fn all_refusals_are_reported_together_with_their_lines() {
+    let error = compose(
+        "x-base: &base
+  pid: host
+services:
+  a:
+    <<: *base
+    image: x
+    enviroment: {}
+    ports:
+      - 80:80
+      - http
+  b:
+    deploy:
+      restart_policy: {condition: any}",
+    );
+    let expected = [
+        "compose.yaml:2: services.a.pid: not supported: each VM has its own kernel; remove it, or run both programs in \
+         one service",
+        "compose.yaml:7: services.a.enviroment: unknown key; did you mean `environment`?",
+        "compose.yaml:10: services.a.ports: expected `[[ADDRESS:]HOST_PORT:]PORT[/tcp|/udp]`, with ports from 1 to \
+         65535, not `http`",
+        "compose.yaml:11: services.b: a service needs `image` or `build`",
+        "compose.yaml:13: services.b.deploy.restart_policy: not supported: write `restart`",
+    ];
+    assert_eq!(error.unwrap_err(), expected.join("\n"));
+}
+
+#[test]
+fn invalid_keys_of_a_service_are_refused() {
+    for (keys, reason) in [
+        ("volumes: ['.:/app']", "cannot survive that host; write `.:/app:ro`"),
+        ("volumes: ['.:/app']", "`x-lockstep: {from: .}`"),
+        ("volumes: ['./new:/app']", "cannot survive that host, and it does not exist"),
+        ("volumes: ['./new:/app:ro']", "new does not exist"),
+        ("volumes: ['./docker.sock:/s:ro']", "is a socket of the host"),
+        ("volumes: ['/dev/null:/n:ro']", "shows the host's kernel and devices"),
+        ("volumes: ['data/x:/x']", "write `./data/x`"),
+        ("volumes: [relative]", "must be an absolute path"),
+        ("volumes: ['/a/..']", "nothing can be mounted at `/`"),
+        ("volumes: ['.:/a:ro,nocopy']", "the option `nocopy`"),
+        ("volumes: [/a], tmpfs: /a/", "`/a` is also a target in `volumes`"),
+        ("volumes: [{type: volume, target: /a, volume: {subpath: b}}]", "volume.subpath: not supported"),
+        ("ports: ['8000-8010:80']", "equally many"),
+        ("ports: ['80:80', '80:81']", "already leads to port 80"),
+        ("ports: ['80/sctp']", "not `80/sctp`"),
+        ("scale: 2", "a service is one VM"),
+        ("deploy: {replicas: 3}", "a service is one VM"),
+        ("deploy: 3", "expected a mapping"),
+        ("network_mode: host", "only `none` is supported"),
+        ("network_mode: none, ports: [80]", "contradicts `ports`"),
+        ("networks: {default: {ipv4_address: 10.0.0.2}}", "ipv4_address: not supported"),
+        ("platform: linux/arm64", "only `linux/amd64`"),
+        ("build: 'https://example.org/a.git'", "a remote context"),
+        ("pull_policy: build", "has no `build`"),
+        ("restart: sometimes", "not `sometimes`"),
+        ("command: {a: b}", "expected a list"),
+        ("user: \"a\\0\"", "NUL"),
+        ("depends_on: [a]", "cycle: a -> a"),
+        ("x-lockstep: {backup: 1}", "did you mean `backups`?"),
+        ("x-lockstep: {x-note: 1}", "unknown key"),
+        ("x-lockstep: {backups: 2}", "expected one of `0`, `1`"),
+        ("x-lockstep: {log_quorum: 4/3}", "expected `W/N`"),
+        ("x-lockstep: {timeout: 500}", "expected a duration"),
+        ("x-lockstep: {avoid: [b]}", "there is no service `b`"),
+        ("build: {x-lockstep: {}}", "it belongs at the top level"),
+    ] {
+        assert_refused(with_keys(keys), reason);
+    }
+}
+
+#[test]
+fn a_socket_is_refused_whatever_its_name() {
+    let fixture = Fixture::new("-- compose.yaml\nservices: {a: {image: x, volumes: ['./agent:/agent:ro']}}");
+    let _socket = std::os::unix::net::UnixListener::bind(fixture.directory.join("agent")).unwrap();
+    assert_refused(load(&fixture.source("")).map_err(|error| error.to_string()), "is a socket of the host");
+}
+
+#[test]
+fn services_that_do_not_fit_together_are_refused() {
+    let two = |a, b, rest| compose(&format!("services: {{a: {{image: x, {a}}}, b: {{image: x, {b}}}}}\n{rest}"));
+    let twice = "one file system would be mounted twice";
+    assert_refused(two("volumes: ['v:/v']", "volumes: ['v:/w:ro']", "volumes: {v: }"), twice);
+    assert_refused(two("volumes: ['v:/v']", "volumes: ['w:/w']", "volumes: {v: , w: {name: app_v}}"), twice);
+    assert_refused(two("container_name: c", "container_name: c", ""), "`a` has the name `c` too");
+    assert_refused(two("depends_on: [b]", "links: [a]", ""), "cycle: a -> b -> a");
+    let healthy = "depends_on: {b: {condition: service_healthy}}";
+    assert_refused(two(healthy, "healthcheck: {disable: true}", ""), "cannot become healthy");
+    assert_refused(two("networks: [n]", "", "networks: {n: {internal: true}}"), "networks.n.internal: only `false`");
+    assert_refused(two("secrets: [s]", "", "secrets: {s: {external: true}}"), "secrets.s.external: only `false`");
+}
+
+#[test]
+fn in_what_is_not_used_only_unknown_keys_are_refused() {
+    let file = |key| {
+        format!("services: {{a: {{image: x}}, b: {{profiles: [p], {key}: host}}}}\nvolumes: {{v: {{driver: nfs}}}}")
+    };
+    assert_eq!(compose(&file("pid")).unwrap().warnings, [""; 0]);
+    assert_refused(compose(&file("pidd")), "services.b.pidd: unknown key");
+}
+
+#[test]
+fn what_is_not_carried_out_gives_one_warning() {
+    for (keys, warning) in [
+        ("init: true", "services.a.init: ignored: the guest's kernel reaps orphans itself"),
+        ("platform: linux/amd64", "ignored: this value changes nothing"),
+        ("volumes: ['./compose.yaml:/c']", "mark it `:ro`"),
+        ("tmpfs: '/t:size=1m'", "`size=1m` is ignored"),
+        ("command: a && b", "ends before `&`"),
+        ("environment: {VERSION: 1.10}", "quote it to keep it"),
+        ("x-lockstp: {backups: 0}", "did you mean `x-lockstep`?"),
+    ] {
+        let warnings = with_keys(keys).unwrap().warnings;
+        assert!(matches!(&warnings[..], [line] if line.contains(warning)), "{keys}: {warnings:?}");
+    }
+    assert_eq!(with_keys("x-note: 1, devices: [], volumes: ['.:/c:ro']").unwrap().warnings, [""; 0]);
+}
+
+#[test]
+fn a_message_stays_on_its_line() {
+    let error = with_keys("\"a\\nb\\e\": 1").unwrap_err();
+    assert!(error.contains("a\\nb\\u{1b}") && !error.contains(char::is_control), "{error}");
+}
