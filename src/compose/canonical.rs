@@ -109,7 +109,6 @@ fn service_value(project: &Project, service: &Service) -> Value {
         "expose": service.expose,
         "hostname": service.hostname,
         "image": (!has_default_image).then_some(&service.image),
-        "labels": service.labels,
         "mem_limit": service.memory_bytes.map(|bytes| bytes.to_string()),
         "network_mode": service.networks.is_empty().then_some("none"),
         "networks": BTreeMap::from_iter(networks),

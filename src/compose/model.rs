@@ -45,8 +45,6 @@ pub struct Service {
     pub entrypoint: Option<Vec<String>>,
     /// Its variables, including those of `env_file`.
     pub environment: BTreeMap<String, String>,
-    /// Its labels.
-    pub labels: BTreeMap<String, String>,
     /// `USER[:GROUP]`.
     pub user: Option<String>,
     /// The program's working directory.

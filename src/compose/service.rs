@@ -15,7 +15,6 @@ pub(crate) fn read<'a>(project: &str, name: &str, field: &Field<'a>, resources: 
         field.refuse("a service needs `image` or `build`");
     }
     check_replicas(field);
-    let labels = field.pairs("labels").into_iter().map(|(name, value)| (name, value.unwrap_or_default()));
     let mut service = Service {
         name: name.to_owned(),
         container_name: setting(field, "container_name").and_then(|name| name.name()),
@@ -25,7 +24,6 @@ pub(crate) fn read<'a>(project: &str, name: &str, field: &Field<'a>, resources: 
         command: field.get("command").and_then(|field| words::read(&field)),
         entrypoint: field.get("entrypoint").and_then(|field| words::read(&field)),
         environment: environment(field),
-        labels: labels.collect(),
         user: field.string("user"),
         working_dir: setting(field, "working_dir")
             .and_then(|field| field.parse("an absolute path", |path| path.starts_with('/').then(|| path.to_owned()))),

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod command_line;
+mod compose;
 mod console {
     pub mod cluster;
 }

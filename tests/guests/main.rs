@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
 mod basics;
+mod compose;
 mod containers;
 mod doctor;
 mod fuzzer;
@@ -17,6 +18,7 @@ mod linux_memory;
 mod linux_network;
 mod linux_volume;
 mod named_volumes;
+mod networks;
 mod processor;
 mod programs;
 mod pull;

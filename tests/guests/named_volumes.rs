@@ -139,3 +139,27 @@ fn a_volume_grows_while_its_program_runs() {
     let said = String::from_utf8_lossy(&replayed.stdout) + String::from_utf8_lossy(&replayed.stderr);
     assert!(said.contains("equivalent") && said.contains("ready"), "{said}");
 }
+
+#[test]
+fn files_of_the_host_show_inside_a_volume_and_a_tmpfs_and_stay_out_of_the_volume() {
+    let files = files();
+    let here = files.path();
+    std::fs::create_dir(here.join("first")).unwrap();
+    std::fs::write(here.join("first/page"), "page\n").unwrap();
+    std::fs::write(here.join("secret"), "secret\n").unwrap();
+    let run = |mounts: &str, text: &str| {
+        let mut command = script(here, &format!("run -v db:/var/db:size=16M {mounts}"), text);
+        command.env("XDG_CACHE_HOME", here);
+        command
+    };
+    let mounts = "-v ./secret:/var/db/sub/seed:ro -v ./first:/var/db/new/pages:ro --tmpfs /var/db/tmp \
+                  -v ./secret:/var/db/tmp/key:ro -v site:/site:size=16M -v ./first:/site:ro";
+    let text = "cd /var/db; $b cat sub/seed new/pages/page tmp/key /site/page; echo more >>/site/page; : >tmp/gone; \
+                for change in 'tee sub/seed' 'rm sub/seed' 'mv tmp other' 'touch new/pages/x'; do \
+                $b $change 2>/dev/null && echo $change works; done; $b grep -c 'tmpfs /var/db/tmp' /proc/mounts";
+    assert_eq!(succeeds(run(mounts, text)), "secret\npage\nsecret\npage\n1\n");
+    let text = "cd /var/db; $b cat sub/seed /site/page; $b find tmp new";
+    assert_eq!(succeeds(run("-v site:/site -v ./first:/site:ro", text)), "first\npage\nmore\ntmp\nnew\nnew/pages\n");
+    assert!(fails(run("-v ./secret:/var/db/sub:ro", "")).contains("cannot mount /var/db/sub"));
+    assert!(fails(run("--tmpfs /var/db", "")).contains("given twice"));
+}

@@ -1,0 +1,114 @@
+//! Tests `lockstep compose`, networks and Docker's commands in the README's cluster.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+
+use serde_json::{Value, json};
+use support::computers::Computers;
+use support::readme::{HOSTS, is_whole, status};
+use support::registry::{Image, Layer, Registry};
+use support::{PATIENCE, eventually};
+
+/// Each client of `front` has a connection of its own to `cache`, which publishes no port.
+const COUNTER: &str = r#"
+name: counter
+services:
+  front:
+    image: redis:7
+    command: nc -ll -p 7000 -e nc cache 6379
+    mem_limit: 272m
+    ports: ["7000:7000"]
+    stop_grace_period: 0s
+    depends_on: {cache: {condition: service_healthy}}
+  cache:
+    image: redis:7
+    command: redis-server --dir /data --appendonly yes --protected-mode no --hz 1
+    mem_limit: 272m
+    volumes: ["data:/data"]
+    healthcheck: {test: "nc 127.0.0.1 6379 -e true", interval: 5s, start_period: 1m, start_interval: 500ms}
+volumes:
+  data: {x-lockstep: {size: 32M}}
+"#;
+
+fn vms(computers: &Computers) -> Option<Vec<Value>> {
+    let output = computers.start("you", "lockstep vms --json 2>/dev/null").ends().ok()?;
+    Some(output.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect())
+}
+
+fn has_healed(computers: &Computers) -> bool {
+    let is_protected = |vm: &Value| vm["condition"] == "protected" && vm["degraded"] != true;
+    is_whole(&status(computers)) && vms(computers).is_some_and(|vms| vms.iter().all(is_protected))
+}
+
+/// A client that counts on one connection.
+struct Client(BufReader<TcpStream>);
+
+impl Client {
+    fn connect(computers: &Computers) -> Self {
+        let connect = || computers.within("you", || TcpStream::connect("127.0.0.1:7000")).ok();
+        let connection = eventually("the forwarded port is open", connect);
+        connection.set_read_timeout(Some(PATIENCE)).unwrap();
+        Client(BufReader::new(connection))
+    }
+
+    /// Adds 1, and checks that the result is one more than `count`.
+    fn adds_to(&mut self, count: &mut u64) {
+        let mut answer = String::new();
+        self.0.get_mut().write_all(b"INCR n\r\n").unwrap();
+        self.0.read_line(&mut answer).unwrap();
+        *count += 1;
+        assert_eq!(answer, format!(":{count}\r\n"));
+    }
+}
+
+#[test]
+fn a_connection_between_services_survives_the_loss_of_each_host() {
+    let registry = Registry::start();
+    let redis = Layer::default().programs(&["/usr/bin/redis-server"]).gzip();
+    registry.push("redis:7", &Image::busybox(json!({ "Env": ["PATH=/usr/bin:/bin"] })).with(redis));
+    let mut computers = Computers::cluster(&["a", "b", "c", "you"], 3);
+    computers.reach_registry("you", &registry);
+    computers.start_typing("you", "cat >compose.yaml", COUNTER, true).ends().unwrap();
+    computers.run("you", "lockstep compose up -d");
+    computers.run("you", "setsid --fork lockstep forward counter-front 7000 </dev/null >/mnt/forward.log 2>&1");
+    computers.refuses("you", "lockstep network remove counter_default", "in use by `counter-cache`, `counter-front`");
+    let (mut client, mut count) = (Client::connect(&computers), 0);
+
+    for host in HOSTS {
+        eventually("all is protected", || has_healed(&computers).then_some(()));
+        if host == HOSTS[0] {
+            // One host runs both ends.
+            for vm in ["counter-front", "counter-cache"] {
+                computers.run("you", &format!("lockstep place {vm} --primary {host}"));
+            }
+        }
+        client.adds_to(&mut count);
+        let is_done = std::sync::atomic::AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_done.load(std::sync::atomic::Ordering::SeqCst) {
+                    client.adds_to(&mut count);
+                    std::thread::sleep(std::time::Duration::from_millis(50));
+                }
+            });
+            let crashed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| computers.crash(host)));
+            is_done.store(true, std::sync::atomic::Ordering::SeqCst);
+            crashed.unwrap();
+        });
+        client.adds_to(&mut count);
+        computers.run(host, "true");
+    }
+
+    eventually("all is protected", || has_healed(&computers).then_some(()));
+    assert_eq!(computers.run("you", "lockstep compose up -d").matches("nothing changes").count(), 2);
+    client.adds_to(&mut count);
+    assert!(computers.run("you", "lockstep logs -t --since 1d counter-cache").contains("Z 1:M "));
+    computers.refuses("you", "lockstep rm counter-cache", "stop it first, or add --force");
+    computers.run("you", "lockstep restart counter-cache; lockstep kill counter-front; lockstep compose start");
+    Client::connect(&computers).adds_to(&mut count);
+    computers.run("you", "lockstep rm --force counter-front");
+    computers.refuses("you", "lockstep history counter-front", "have no log");
+    computers.run("you", "lockstep compose down --volumes");
+    assert_eq!(vms(&computers), Some(Vec::new()));
+    assert_eq!(computers.run("you", "lockstep network list --json; lockstep volume list --json 2>/dev/null"), "");
+}

@@ -1,0 +1,158 @@
+//! Tests `lockstep compose` on a machine that is in no cluster. `commands/compose.rs` tests it in a cluster.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use serde_json::{Value, json};
+use support::eventually;
+use support::registry::Image;
+
+use crate::containers::{User, succeeded};
+
+const SHOP: &str = r#"
+name: shop
+x-small: &small {image: "busybox:1", mem_limit: 272m}
+services:
+  migrate:
+    <<: *small
+    command: echo migrated
+  store:
+    <<: *small
+    command: [sh, -c, "trap exit TERM; echo boot >>/data/boots; httpd -f -h /data & wait"]
+    volumes: ["data:/data", "./greeting:/data/index.html:ro"]
+    healthcheck: {test: [CMD, wget, -qO-, "http://127.0.0.1/"], interval: 500ms}
+    depends_on: {migrate: {condition: service_completed_successfully}}
+  web:
+    <<: *small
+    user: app
+    command: [sh, -c, "trap exit TERM; ${FIRST:-true}; wget -qO- store/; nc -ll -p 8080 -e nc store 80 & wait"]
+    ports: ["127.0.0.1::8080"]
+    secrets: [{source: token, uid: "1000", mode: 0400}]
+    tmpfs: /run
+    depends_on: {store: {condition: service_healthy}}
+volumes:
+  data: {x-lockstep: {size: 16M}}
+secrets:
+  token: {environment: TOKEN}
+"#;
+
+/// A user with a project, whose VMs and daemon end when this is dropped.
+struct Project(User);
+
+impl Drop for Project {
+    fn drop(&mut self) {
+        self.0.run("compose -p shop down --timeout 0", &[]);
+        let lock = std::fs::File::open(self.0.home.path().join(".local/share/lockstep/compose/host/daemon.lock"));
+        if let Ok(lock) = lock
+            && !std::thread::panicking()
+        {
+            eventually("the daemon ends", || lock.try_lock().ok());
+        }
+    }
+}
+
+fn services(user: &User) -> Vec<Value> {
+    user.gets("compose ps --all --format json").0.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+fn states(user: &User) -> Vec<String> {
+    services(user).iter().map(|service| service["State"].as_str().unwrap().to_owned()).collect()
+}
+
+/// A page of `store`, through the port of `web`.
+fn page(user: &User, path: &str) -> String {
+    let port = services(user)[2]["Ports"][0].as_str().unwrap().strip_suffix(":8080/tcp").unwrap().to_owned();
+    eventually("a page", || {
+        let (mut connection, mut answer) = (TcpStream::connect(&port).ok()?, String::new());
+        connection.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).ok()?;
+        connection.read_to_string(&mut answer).ok()?;
+        Some(answer.split_once("\r\n\r\n")?.1.to_owned())
+    })
+}
+
+#[test]
+fn a_project_runs_on_a_lone_machine_and_changes_only_what_differs() {
+    let project = Project(User::with("busybox:1", &Image::busybox(json!({ "Env": ["PATH=/bin"] }))));
+    let user = &project.0;
+    user.write("compose.yaml", SHOP);
+    user.write(".env", "TOKEN='top secret' # for web\r\n");
+    user.write("greeting", "hello\n");
+    assert!(user.gets("compose up -d").1.contains("the services are unprotected"));
+    assert_eq!(states(user), ["exited", "running", "running"]);
+    assert_eq!(page(user, "/"), "hello\n");
+    let secret = user.gets("compose exec web sh -c | cd /run/secrets; stat -c '%u %a' token; cat token").0;
+    assert_eq!(secret, "1000 400\ntop secret");
+    let logs = user.gets("compose logs --timestamps --since 1h migrate web").0;
+    let words: Vec<Vec<&str>> = logs.lines().map(|line| line.split_whitespace().collect()).collect();
+    assert!(words.iter().all(|line| humantime::parse_rfc3339(line[2]).is_ok()), "{logs}");
+    assert_eq!(
+        Vec::from_iter(words.iter().map(|line| [line[0], line[3]])),
+        [["migrate", "migrated"], ["web", "hello"]]
+    );
+    assert_eq!(user.gets(&format!("compose logs --no-log-prefix --since {} migrate web", words[1][2])).0, "hello\n");
+
+    let again = user.gets("compose up -d --no-deps store web").0;
+    assert_eq!(again, "shop-store: nothing changes\nshop-web: nothing changes\n");
+    let broken = user.run("compose up -d --no-deps web", &[("FIRST", "exit 3")]);
+    crate::containers::failed(broken, "runs its old version again");
+    assert_eq!(page(user, "/boots"), "boot\n");
+    user.write("greeting", "changed\n");
+    assert!(user.gets("compose up --wait --no-deps store web").0.contains("shop-web: nothing changes"));
+    assert_eq!([page(user, "/"), page(user, "/boots")], ["changed\n", "boot\nboot\n"]);
+
+    user.gets("compose stop web");
+    assert_eq!(states(user), ["exited", "running", "exited"]);
+    user.gets("compose down");
+    assert!(states(user).is_empty());
+    user.gets("compose up --wait --no-deps store");
+    user.gets("compose restart");
+    assert_eq!(
+        user.gets("compose exec store sh -c | until pidof httpd >/dev/null; do :; done; wc -l </data/boots").0,
+        "4\n"
+    );
+    assert!(user.gets("compose down --volumes").0.ends_with("volume shop_data: deleted\n"));
+}
+
+#[test]
+fn mistakes_are_named_before_anything_starts() {
+    let user = User::with("busybox:1", &Image::busybox(json!({ "Env": ["PATH=/bin"], "Cmd": ["sh"] })));
+    user.is_refused("compose up", "compose.yaml");
+    for (service, why) in [
+        ("pid: host", "compose.yaml:3"),
+        ("command: missing", "missing"),
+        ("stop_signal: SIGNONE", "no signal"),
+        ("ports: ['80:81']", "and so does `a`"),
+        ("depends_on: {a: {condition: service_healthy}}", "has no healthcheck"),
+        ("x-lockstep: {cpu: z80}", "cpu"),
+    ] {
+        let file = format!(
+            "services:\n  a: {{image: 'busybox:1', ports: ['80:80']}}\n  b: {{image: 'busybox:1', {service}}}\n"
+        );
+        user.write("compose.yaml", file);
+        user.is_refused("compose -p shop up -d", why);
+    }
+    assert!(!user.home.path().join(".local/share/lockstep/compose").exists());
+    assert_eq!(user.gets("compose -p shop config --images").0, "busybox:1\nbusybox:1\n");
+}
+
+#[test]
+fn buildah_builds_an_image_and_without_an_engine_the_user_is_told_what_to_run() {
+    let user = User::with("busybox:1", &Image::busybox(json!({})));
+    user.write("compose.yaml", "name: shop\nservices:\n  app:\n    build: {context: app, args: {FILE: the page}}\n");
+    user.write("app/Dockerfile", "FROM scratch\nARG FILE\nCOPY [\"$FILE\", \"/page\"]\nCMD [\"/page\", \"now\"]\n");
+    user.write("app/the page", "text");
+    crate::containers::failed(user.run("compose build", &[("PATH", "/nowhere")]), "'--build-arg=FILE=the page'");
+
+    // Only Buildah is found, and it keeps its images in the user's home.
+    let home = user.home.path().display();
+    user.write(
+        "storage.conf",
+        format!("[storage]\ndriver = 'vfs'\ngraphroot = '{home}/graph'\nrunroot = '{home}/run'\n"),
+    );
+    user.write("bin/none", "");
+    std::os::unix::fs::symlink("/usr/bin/buildah", user.home.path().join("bin/buildah")).unwrap();
+    let variables = [("PATH", format!("{home}/bin")), ("CONTAINERS_STORAGE_CONF", format!("{home}/storage.conf"))];
+    succeeded(user.run("compose build", &variables.each_ref().map(|(name, value)| (*name, value.as_str()))));
+    let shown = user.gets("image show --files shop-app").0;
+    assert!(shown.contains("4 /page\n") && shown.contains("/page now"), "{shown}");
+}
