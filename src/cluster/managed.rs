@@ -331,6 +331,9 @@ fn describe(view: &View, name: &str, vm: &Vm) -> String {
             Some(backup) => format!("runs on {}, unprotected; a backup starts on {backup}", replica.host),
             None => format!("runs on {}, unprotected", replica.host),
         },
+        (None, _) if boots(vm) && vm.spec.as_ref().is_some_and(|spec| spec.is.backups == 0) => {
+            format!("starts on {}", part(placement.and_then(|placement| placement.primary.as_ref())))
+        }
         (None, _) if boots(vm) => {
             let on = placement.and_then(|placement| placement.primary.as_ref());
             format!("waits on {} for its backup on {}", part(on), backup())

@@ -26,7 +26,7 @@ mod service;
 mod source;
 mod table;
 #[cfg(test)]
-mod tests;
+mod unit_tests;
 mod units;
 mod words;
 mod yaml;

@@ -14,6 +14,7 @@
 //! | [`lockstep_replication`] | the protocol between primary and backup, as state machines without I/O |
 //! | [`lockstep_store`] | storage nodes and their clients: volumes, machine logs, NBD |
 //! | [`lockstep_hypervisor`] | runs one host: the machine, the back ends of its devices, and the protocol |
+//! | [`lockstep_compose`] | reads Compose files |
 //! | [`lockstep_cluster`] | many VMs and hosts: records, placement, agents |
 //! | `lockstep` | the commands |
 //!

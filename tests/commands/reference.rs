@@ -53,7 +53,7 @@ fn describe(page: &mut String, parent: &str, command: &Command, known: &mut Vec<
     if !rows.is_empty() {
         let _ = write!(page, "\n| argument | meaning |\n| --- | --- |\n{rows}");
     }
-    for inner in command.get_subcommands() {
+    for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
         describe(page, &name, inner, known);
     }
 }

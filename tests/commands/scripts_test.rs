@@ -11,7 +11,8 @@ use std::process::Command;
 const MACHINE: [&str; 14] =
     ["bash", "dirname", "env", "mktemp", "tee", "awk", "rm", "cat", "gcc", "unshare", "ip", "true", "sort", "wc"];
 /// Commands that are already installed. They do nothing here.
-const INSTALLED: [&str; 32] = [
+const INSTALLED: [&str; 33] = [
+    "buildah",
     "promtool",
     "docker-registry",
     "dpkg-shlibdeps",
@@ -57,6 +58,11 @@ const FOUR_TESTS: &str = r#"case "$*" in
 
 const WITHOUT_KVM: &str = "mount -t tmpfs tmpfs /dev && mknod /dev/null c 1 3 && ln -s /proc/self/fd /dev/fd";
 
+/// The script only looks whether it may open the device.
+fn with_kvm() -> String {
+    format!("{WITHOUT_KVM} && : >/dev/kvm")
+}
+
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
@@ -71,7 +77,7 @@ fn program(directory: &Path, name: &str, text: &str) {
 /// status. The tests on the other kinds of KVM use the same program. The script runs it once to build, and then once for
 /// each part of the tests.
 fn run(cargo: &str) -> (String, Option<i32>) {
-    run_after("true", "test", cargo)
+    run_after(&with_kvm(), "test", cargo)
 }
 
 /// The same for a script with its arguments, in a mount namespace that `setup` has prepared.
@@ -161,7 +167,7 @@ fn a_build_that_fails_is_a_failure() {
 
 #[test]
 fn the_quick_tests_install_nothing() {
-    let (said, status) = run_after("true", "test --quick", FOUR_TESTS);
+    let (said, status) = run_after(&with_kvm(), "test --quick", FOUR_TESTS);
     assert!(said.contains("ran: pure::c short::d\n") && !said.contains("installing"), "{said}");
     assert!(said.ends_with("\n2 passed, 0 failed, 2 left out\n") && status == Some(0), "{status:?}: {said}");
 }
@@ -170,9 +176,9 @@ fn the_quick_tests_install_nothing() {
 fn the_long_tests_run_only_on_request() {
     let (said, _) = run(FOUR_TESTS);
     assert!(said.contains("ran: long::a long::pure::b pure::c short::d\n"), "{said}");
-    let (said, status) = run_after("true", "test --long", FOUR_TESTS);
+    let (said, status) = run_after(&with_kvm(), "test --long", FOUR_TESTS);
     assert!(said.contains("ran: slow::e slow::f\n") && said.ends_with("\n2 passed, 0 failed\n"), "{status:?}: {said}");
-    let (said, status) = run_after("true", "test --ci", FOUR_TESTS);
+    let (said, status) = run_after(&with_kvm(), "test --ci", FOUR_TESTS);
     assert!(said.contains("ran: slow::f\n") && said.ends_with("\n1 passed, 0 failed\n"), "{status:?}: {said}");
 }
 
@@ -204,7 +210,7 @@ fn tiers_name_suites_and_modules_that_exist() {
     for row in tiers.lines().filter(|row| !row.is_empty() && !row.starts_with('#')) {
         let words: Vec<&str> = row.split_whitespace().collect();
         assert!(suites.iter().any(|suite| suite == words[0]), "{row}");
-        assert!(words[2..].iter().all(|word| ["kvm", "minio", "quick", "long", "ci"].contains(word)), "{row}");
+        assert!(words[2..].iter().all(|word| ["kvm", "conda", "quick", "long", "ci"].contains(word)), "{row}");
         // The suites of other crates are not in this directory.
         if let Ok(main) = std::fs::read_to_string(root().join("tests").join(words[0]).join("main.rs")) {
             assert!(words[1] == "*" || main.contains(&format!("mod {}", words[1].split(':').next().unwrap())), "{row}");

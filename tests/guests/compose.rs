@@ -24,8 +24,8 @@ services:
     depends_on: {migrate: {condition: service_completed_successfully}}
   web:
     <<: *small
-    user: app
-    command: [sh, -c, "trap exit TERM; ${FIRST:-true}; wget -qO- store/; nc -ll -p 8080 -e nc store 80 & wait"]
+    user: ${WHO:-app}
+    command: [sh, -c, "trap exit TERM; wget -qO- store/; nc -ll -p 8080 -e nc store 80 & wait"]
     ports: ["127.0.0.1::8080"]
     secrets: [{source: token, uid: "1000", mode: 0400}]
     tmpfs: /run
@@ -93,9 +93,10 @@ fn a_project_runs_on_a_lone_machine_and_changes_only_what_differs() {
 
     let again = user.gets("compose up -d --no-deps store web").0;
     assert_eq!(again, "shop-store: nothing changes\nshop-web: nothing changes\n");
-    let broken = user.run("compose up -d --no-deps web", &[("FIRST", "exit 3")]);
+    let broken = user.run("compose up -d --no-deps web", &[("WHO", "nobody-there")]);
     crate::containers::failed(broken, "runs its old version again");
     assert_eq!(page(user, "/boots"), "boot\n");
+    eventually("the output of both boots", || user.gets("compose logs web").0.matches("hello").nth(1).map(drop));
     user.write("greeting", "changed\n");
     assert!(user.gets("compose up --wait --no-deps store web").0.contains("shop-web: nothing changes"));
     assert_eq!([page(user, "/"), page(user, "/boots")], ["changed\n", "boot\nboot\n"]);
@@ -153,6 +154,6 @@ fn buildah_builds_an_image_and_without_an_engine_the_user_is_told_what_to_run() 
     std::os::unix::fs::symlink("/usr/bin/buildah", user.home.path().join("bin/buildah")).unwrap();
     let variables = [("PATH", format!("{home}/bin")), ("CONTAINERS_STORAGE_CONF", format!("{home}/storage.conf"))];
     succeeded(user.run("compose build", &variables.each_ref().map(|(name, value)| (*name, value.as_str()))));
-    let shown = user.gets("image show --files shop-app").0;
+    let shown = user.gets("image show --files shop-app").0 + &user.gets("image show shop-app").0;
     assert!(shown.contains("4 /page\n") && shown.contains("/page now"), "{shown}");
 }

@@ -1,9 +1,12 @@
-//! Tests networks between the VMs of `run`, on one host.
+//! Tests networks between the VMs of `run`, and the addresses of clients, on one host.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
 use lockstep::testbed::process::{self, Process};
+use lockstep::testbed::site::Site;
 use support::linux::busybox_image;
 
 use crate::containers::{failed, succeeded};
@@ -47,5 +50,37 @@ fn vms_reach_those_of_their_own_networks_by_name() {
     let stranger = format!("! nc -w 1 {address} 7000 </dev/null");
     for options in ["--network front", "--net user", "--net user,member=198.18.200.1,network=back"] {
         succeeded(vm("stranger", options, &stranger).output().unwrap());
+    }
+}
+
+#[test]
+fn a_program_sees_its_real_clients_if_it_asks_for_that() {
+    let (home, site) = (tempfile::tempdir().unwrap(), Site::new(1, 0).unwrap());
+    let (image, host) = (busybox_image(home.path(), "root", &[]), site.host(0));
+    let add = Process::start(
+        "ip",
+        {
+            let mut ip = Command::new("ip");
+            ip.args("address add 192.0.2.7 dev lo".split(' '));
+            ip
+        },
+        Some(&host),
+    );
+    add.and_then(Process::succeeds).unwrap();
+    let script = r#"mkdir /tmp/cgi-bin; cd /tmp; printf '#!/bin/sh\necho; echo $REMOTE_ADDR' >cgi-bin/who; chmod +x cgi-bin/who
+                    exec busybox httpd -f"#;
+    for (option, outside) in [("--client-addresses ", "192.0.2.7"), ("", "198.19.")] {
+        let mut command = lockstep(home.path(), &format!("run {option}-p 8080:80 -m 272 --root {image} -- /bin/sh -c"));
+        command.arg(script);
+        let _vm = Process::start("server", command, Some(&host)).unwrap();
+        for (at, seen) in [("192.0.2.7", outside), ("127.0.0.1", "198.19.")] {
+            let ask = || {
+                let (mut connection, mut answer) = (TcpStream::connect((at, 8080)).ok()?, String::new());
+                connection.write_all(b"GET /cgi-bin/who HTTP/1.0\r\n\r\n").ok()?;
+                connection.read_to_string(&mut answer).ok().filter(|length| *length > 0).map(|_| answer)
+            };
+            let answer = support::eventually("an answer", || support::within(Some(&host), ask));
+            assert!(answer.contains(seen), "{option}at {at}: {answer}");
+        }
     }
 }

@@ -11,7 +11,7 @@ use crate::memory::user;
 use crate::{net, paths, process};
 
 /// Where the root image has the files of `bind=`: each at its own path below this one.
-const STASH: &[u8] = b"/.lockstep";
+const STASH: &[u8] = b"/.lockstep/mounts";
 
 /// The settings of the command line for that.
 pub struct Container {

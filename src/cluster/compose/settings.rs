@@ -196,6 +196,7 @@ impl<'a> Settings<'a> {
             workdir: service.working_dir.clone(),
             user: service.user.clone(),
             is_container: true,
+            sees_clients: true,
             entrypoint,
             stop_signal: service.stop_signal.clone(),
             hostname: service.hostname.clone(),

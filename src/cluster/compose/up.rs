@@ -11,6 +11,7 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_compose::{Condition, Project};
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::output::print;
+use lockstep_hypervisor::process::GRACE;
 use lockstep_store::catalogue::Known;
 
 use super::images::Images;
@@ -264,7 +265,7 @@ impl Stack<'_> {
     async fn settle_loss(&self, vm: &str) -> anyhow::Result<()> {
         let state = self.state_of(vm)?;
         if self.lone.is_some() && state.sides.is_empty() && !state.has_ended() {
-            self.stop_vm(vm, Duration::ZERO).await?;
+            self.stop_vm(vm, GRACE).await?;
         }
         Ok(())
     }

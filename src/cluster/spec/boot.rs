@@ -264,6 +264,7 @@ impl Program {
             settings.extend(access.map(|it| ("access", FileAccess { target: place.clone(), ..*it }.to_string())));
             settings.push(("readonly", place));
         }
+        settings.extend(self.sees_clients.then(|| ("clients", "1".into())));
         settings.extend(self.tmpfs.iter().map(|directory| ("tmpfs", directory.to_string())));
         if self.is_container {
             settings

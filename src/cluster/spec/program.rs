@@ -40,6 +40,8 @@ pub struct Program {
     pub stop_signal: Option<String>,
     /// The guest's host name.
     pub hostname: Option<String>,
+    /// Whether it sees the clients of its published TCP ports by their own addresses.
+    pub sees_clients: bool,
     /// Its health check.
     pub health: HealthCheck,
     /// The system calls that are printed.
@@ -63,6 +65,7 @@ impl Program {
             entrypoint,
             stop_signal,
             hostname,
+            sees_clients,
             health:
                 HealthCheck { command, words, interval, timeout, start_period, start_interval, retries, is_disabled },
             strace,
@@ -80,6 +83,7 @@ impl Program {
             Setting::hidden("entrypoint", entrypoint),
             Setting::shown("stop-signal", stop_signal),
             Setting::shown("hostname", hostname),
+            Setting::hidden("client-addresses", sees_clients),
             Setting::dependent("health-cmd", command),
             Setting::dependent("health-word", words),
             Setting::dependent("health-interval", interval),
@@ -111,7 +115,10 @@ impl Program {
             let covered = self.covered(mounts.named.len().max(mounts.disk.len())).unwrap_or_default();
             mounts.host.iter().any(|files| files.is_below(&covered))
         };
-        !self.tmpfs.is_empty() || self.service.is_some() || self.mounts().is_ok_and(has_covered_files)
+        !self.tmpfs.is_empty()
+            || self.sees_clients
+            || self.service.is_some()
+            || self.mounts().is_ok_and(has_covered_files)
     }
 
     /// The value that it gives a variable.

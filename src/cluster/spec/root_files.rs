@@ -14,7 +14,7 @@ use super::{Guest, Spec};
 
 /// Where the root image has the host's files that a volume or a tmpfs would hide. The guest's kernel mounts them from
 /// there. At their own places, a new volume would get copies of them.
-const STASH: &str = "/.lockstep";
+const STASH: &str = "/.lockstep/mounts";
 
 /// The place of these files in the stash, if they need one. `covered`: the directories of volumes and of `--tmpfs`.
 pub(crate) fn stashed(files: &HostFiles, mounts: &Mounts, covered: &[String]) -> Option<String> {

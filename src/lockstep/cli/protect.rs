@@ -149,7 +149,7 @@ pub struct ProtectArgs {
     ///
     /// `program` (then the image's entry point runs), `entrypoint`, `env=NAME`, `env` (all variables), `workdir`,
     /// `user`, `hostname`, `stop-signal`, `health`, `volume=DIR`, `volume` (all), `tmpfs`, `strace`, `cpu`, `disk`,
-    /// `net`, `publish`, `log-quorum`, `keep-last`, `primary`, `backup`, `avoid` or `require`.
+    /// `net`, `publish`, `client-addresses`, `log-quorum`, `keep-last`, `primary`, `backup`, `avoid` or `require`.
     #[arg(long, value_name = "SETTING,…", value_delimiter = ',')]
     unset: Vec<Setting>,
     /// Boot the guest again after it has ended or was lost. You must be sure that none of its hosts still runs it

@@ -9,7 +9,7 @@ use super::timers::Timer;
 use super::urgent::Mark;
 use super::{MAX_BUFFER, SMALL_BUFFER};
 use crate::buffer::Buffer;
-use crate::{Device, Error, MILLISECOND, NEVER, Options, Readiness, Route};
+use crate::{Device, Endpoint, Error, MILLISECOND, NEVER, Options, Readiness, Route};
 
 /// The states of RFC 9293, with the numbers that Linux gives them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,6 +129,8 @@ pub(super) struct Owed {
 pub(crate) struct Connection {
     pub state: State,
     pub(super) device: Device,
+    /// What our SYN names, until the peer's has come; then what that has named.
+    pub(super) origin: Option<Endpoint>,
     /// The sequence numbers of our SYN and the peer's.
     pub(super) first: u32,
     pub(super) peer_first: u32,
@@ -261,6 +263,7 @@ impl Connection {
             heard_ns: context.now,
             probed_ns: context.now,
             soft_error: None,
+            origin: None,
             connecting: false,
             starved: false,
             news: false,
@@ -270,7 +273,7 @@ impl Connection {
 
     /// Adopts what the peer's SYN says.
     pub(super) fn agree(&mut self, seq: u32, offer: Offer, stamps: Option<Stamps>, now: u64) {
-        self.state = State::SynReceived;
+        (self.state, self.origin) = (State::SynReceived, offer.origin);
         (self.peer_first, self.sack, self.peer_scale) = (seq, offer.sack, offer.scale);
         (self.timestamps, self.recent) = (stamps.is_some(), (stamps.map_or(0, |stamps| stamps.value), now));
         self.peer_max_segment = offer.max_segment.unwrap_or(536).max(MIN_SEGMENT);

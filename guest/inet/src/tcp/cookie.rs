@@ -33,5 +33,6 @@ pub(super) fn check(secret: &Secret, tuple: Tuple, seq: u32, cookie: u32, now: u
         max_segment: Some(SEGMENTS[options as usize & 3]),
         scale: (options >> 3 != NO_SCALE).then_some((options >> 3) as u8),
         sack: options & 4 != 0,
+        origin: None,
     })
 }

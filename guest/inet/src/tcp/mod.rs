@@ -16,6 +16,7 @@
 //! | `receiver` | received data, and the window |
 //! | `flight` | sent data: what has arrived, and what is lost |
 //! | `round_trip`, `congestion` | when to repeat, and how much to send |
+//! | `origin` | the client that a proxy names |
 //! | `segment` | reads and writes headers |
 
 mod calls;
@@ -26,6 +27,7 @@ mod dispatch;
 mod flight;
 mod input;
 mod listener;
+mod origin;
 mod output;
 mod receiver;
 mod round_trip;

@@ -71,6 +71,7 @@ impl Connection {
                 max_segment: Some(self.own_max_segment),
                 scale: self.peer_scale.map(|_| SCALE),
                 sack: self.sack,
+                origin: self.origin.filter(|_| self.state == State::SynSent),
             }),
             window,
             stamps: self.stamps(context.now),

@@ -5,6 +5,8 @@ use alloc::vec::Vec;
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{TcpControl, TcpPacket, TcpRepr};
 
+use super::origin;
+use crate::Endpoint;
 use crate::ip::packet::Packet;
 
 /// Bytes of a header without options.
@@ -20,6 +22,7 @@ pub(super) struct Offer {
     pub max_segment: Option<u16>,
     pub scale: Option<u8>,
     pub sack: bool,
+    pub origin: Option<Endpoint>,
 }
 
 /// The timestamp option.
@@ -61,8 +64,9 @@ impl Segment {
         let (from, to) = (packet.header.from.into(), packet.header.to.into());
         let tcp = TcpPacket::new_checked(packet.payload).ok()?;
         let urgent = Some(tcp.urgent_at()).filter(|&pointer| tcp.urg() && pointer > 0);
+        let origin = tcp.syn().then(|| origin::find(tcp.options())).flatten();
         let tcp = TcpRepr::parse(&tcp, &from, &to, &ChecksumCapabilities::ignored()).ok()?;
-        let offer = Offer { max_segment: tcp.max_seg_size, scale: tcp.window_scale, sack: tcp.sack_permitted };
+        let offer = Offer { max_segment: tcp.max_seg_size, scale: tcp.window_scale, sack: tcp.sack_permitted, origin };
         let segment = Segment {
             seq: tcp.seq_number.0 as u32,
             ack: tcp.ack_number.map(|number| number.0 as u32),
@@ -102,15 +106,20 @@ impl Segment {
         [ports, self.seq, self.ack.unwrap_or(0), flags << 16 | u32::from(self.window), self.urgent.unwrap_or(0).into()]
             .into_iter()
             .for_each(&mut put);
+        // The two bytes before the timestamps are padding, or the option that permits SACK: an origin needs its room.
+        let mut before_stamps = 0x0101;
         if let Some(offer) = self.syn {
             offer.max_segment.into_iter().for_each(|bytes| put(0x0204_0000 | u32::from(bytes)));
             offer.scale.into_iter().for_each(|shift| put(0x0103_0300 | u32::from(shift)));
-            if offer.sack {
-                put(0x0101_0402);
+            match (offer.sack, offer.origin.and(self.stamps)) {
+                (true, Some(_)) => before_stamps = 0x0402,
+                (true, None) => put(0x0101_0402),
+                (false, _) => {}
             }
+            offer.origin.into_iter().flat_map(origin::words).for_each(&mut put);
         }
         if let Some(stamps) = self.stamps {
-            [0x0101_080a, stamps.value, stamps.echo].into_iter().for_each(&mut put);
+            [before_stamps << 16 | 0x080a, stamps.value, stamps.echo].into_iter().for_each(&mut put);
         }
         let blocks = self.sacks.iter().flatten().count() as u32;
         if blocks > 0 {

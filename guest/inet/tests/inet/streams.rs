@@ -223,3 +223,19 @@ fn a_socket_can_connect_to_itself() {
     while stack.loop_back() {}
     assert_eq!(stack.read(id, &mut [0; 9]), Ok(2));
 }
+
+#[test]
+fn a_syn_names_the_client_of_a_proxy_and_loses_no_option() {
+    for ip in [None, Some("192.0.2.7"), Some("2001:db8::7")] {
+        let origin = ip.map(|ip| Endpoint { ip: ip.parse().unwrap(), port: 4711 });
+        let mut network = Network::new(1, LOCAL);
+        let listener = network.listen();
+        let client = network.dial(network.server(false));
+        origin.into_iter().for_each(|origin| network.stacks[CLIENT].set_origin(client, origin));
+        network.run_until(|network| network.stacks[SERVER].readiness(listener).readable);
+        let server = network.stacks[SERVER].accept(listener).unwrap();
+        assert_eq!([network.stacks[CLIENT].origin(client), network.stacks[SERVER].origin(server)], [None, origin]);
+        let agreed = metrics(&network, [client, server]);
+        assert!(agreed.sack && agreed.timestamps && agreed.scales.is_some());
+    }
+}

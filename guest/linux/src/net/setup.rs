@@ -60,6 +60,7 @@ impl Settings {
 /// Starts the stack and the card. Must be called before the scheduler polls them.
 pub fn init(args: &Args) {
     network::init();
+    super::internet::SHOWS_CLIENTS.store(args.setting("clients").is_some(), core::sync::atomic::Ordering::Relaxed);
     *SETTINGS.borrow_mut() = Some(Settings::new(args));
 }
 

@@ -13,7 +13,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockstep_inet::Protocol;
 use lockstep_machine::os::task;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
@@ -131,7 +130,7 @@ impl Drop for Entry {
 
 async fn accept(listener: TcpListener, guest_port: u16, route: watch::Receiver<Route>, connections: watch::Sender<()>) {
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, client)) = listener.accept().await else {
             sleep(PAUSE).await;
             continue;
         };
@@ -141,7 +140,7 @@ async fn accept(listener: TcpListener, guest_port: u16, route: watch::Receiver<R
         let connection = async move {
             let live = timeout(CONNECT_TIME, route.wait_for(|route| route.host().is_some())).await;
             let peer = live.ok().and_then(|route| route.ok()?.peer.clone());
-            peer?.connect(Protocol::Tcp, None, guest_port)
+            peer?.connect_for(client, guest_port)
         };
         task::spawn(async move {
             let serving = async {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -157,6 +157,22 @@ impl Peer {
     /// A socket that is connected, or connecting, to a port of the guest. `from`: its own address, if it stands in for
     /// another machine.
     pub fn connect(self: &Arc<Self>, protocol: Protocol, from: Option<SocketAddrV4>, port: u16) -> Option<Socket> {
+        self.open(protocol, from, port, None)
+    }
+
+    /// A TCP connection for this client, which it names to the guest. A loopback address would pass for the guest's own.
+    pub fn connect_for(self: &Arc<Self>, client: SocketAddr, port: u16) -> Option<Socket> {
+        let client = Endpoint { ip: client.ip().to_canonical(), port: client.port() };
+        self.open(Protocol::Tcp, None, port, Some(client).filter(|client| !client.ip.is_loopback()))
+    }
+
+    fn open(
+        self: &Arc<Self>,
+        protocol: Protocol,
+        from: Option<SocketAddrV4>,
+        port: u16,
+        origin: Option<Endpoint>,
+    ) -> Option<Socket> {
         let socket = Socket { id: self.with(|inner| inner.stack.open(protocol, false)).ok()?, peer: self.clone() };
         let connected = self.with(|Inner { stack, .. }| {
             stack.set_options(socket.id, |options| {
@@ -165,7 +181,9 @@ impl Peer {
                 options.keep_count = u8::MAX;
             });
             from.map_or(Ok(()), |from| stack.bind(socket.id, endpoint(from)))?;
-            stack.connect(socket.id, endpoint(SocketAddrV4::new(self.guest, port)))
+            let connected = stack.connect(socket.id, endpoint(SocketAddrV4::new(self.guest, port)));
+            origin.into_iter().for_each(|origin| stack.set_origin(socket.id, origin));
+            connected
         });
         matches!(connected, Ok(()) | Err(Error::InProgress)).then_some(socket)
     }

@@ -12,6 +12,11 @@ pub struct ExtraArgs {
     /// Give the program an empty directory in memory here, even inside a volume; may be given several times
     #[arg(long, value_name = "DIR")]
     tmpfs: Vec<Directory>,
+    /// Show the program the real addresses of the clients of its published TCP ports, not 198.19.x.y
+    ///
+    /// A client on the loopback of the computer that accepts it, as with `lockstep forward`, keeps such an address.
+    #[arg(long)]
+    client_addresses: bool,
     /// The owner and the mode of a file of --volume. This is how agents start a service of Compose.
     #[arg(long, hide = true)]
     file_access: Vec<FileAccess>,
@@ -23,8 +28,9 @@ pub struct ExtraArgs {
 impl ExtraArgs {
     /// The program with these settings.
     pub fn added_to(&self, mut program: Program) -> Program {
-        let ExtraArgs { tmpfs, file_access, compose_service } = self.clone();
+        let ExtraArgs { tmpfs, client_addresses, file_access, compose_service } = self.clone();
         program.tmpfs = BTreeSet::from_iter(tmpfs).into_iter().collect();
+        program.sees_clients = client_addresses;
         (program.file_access, program.service) = (file_access, compose_service);
         program
     }

@@ -1,7 +1,8 @@
-//! Unit tests. `oracle.rs` compares the projects in `projects` with Docker Compose; here they are only read back.
+//! Unit tests. `compose_oracle` compares its projects with Docker Compose; here they are only read back.
 
 mod canonical;
 mod files;
+#[path = "../tests/compose_oracle/fixture.rs"]
 mod fixture;
 mod limits;
 mod manual;
@@ -38,7 +39,7 @@ fn assert_refused(result: Result<Project, String>, reason: &str) {
 
 /// The fixtures in `projects`, by name.
 fn projects() -> std::collections::BTreeMap<String, String> {
-    let entries = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/projects")).unwrap();
+    let entries = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compose_oracle/projects")).unwrap();
     let read = |path: std::path::PathBuf| {
         (path.file_stem().unwrap().display().to_string(), std::fs::read_to_string(&path).unwrap())
     };

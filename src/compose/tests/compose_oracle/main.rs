@@ -89,7 +89,7 @@ fn same(ours: &str, theirs: &str) -> Result<(), String> {
 #[test]
 fn projects_mean_the_same() {
     let (mut compared, mut failures) = (0, Vec::new());
-    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/projects")).unwrap() {
+    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compose_oracle/projects")).unwrap() {
         let path = entry.unwrap().path();
         let text = fs::read_to_string(&path).unwrap();
         for (index, source) in Fixture::new(&text).sources().iter().enumerate() {
