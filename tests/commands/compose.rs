@@ -2,12 +2,17 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use support::computers::Computers;
 use support::readme::{HOSTS, is_whole, status};
 use support::registry::{Image, Layer, Registry};
 use support::{PATIENCE, eventually};
+
+/// The time between two requests while a host dies.
+const PAUSE: Duration = Duration::from_millis(20);
 
 /// Each client of `front` has a connection of its own to `cache`, which publishes no port.
 const COUNTER: &str = r#"
@@ -45,10 +50,15 @@ struct Client(BufReader<TcpStream>);
 
 impl Client {
     fn connect(computers: &Computers) -> Self {
-        let connect = || computers.within("you", || TcpStream::connect("127.0.0.1:7000")).ok();
-        let connection = eventually("the forwarded port is open", connect);
-        connection.set_read_timeout(Some(PATIENCE)).unwrap();
-        Client(BufReader::new(connection))
+        // `up` does not wait until a service without a health check listens.
+        eventually("the application answers", || {
+            let mut connection = computers.within("you", || TcpStream::connect("127.0.0.1:7000")).ok()?;
+            connection.set_read_timeout(Some(PATIENCE)).unwrap();
+            connection.write_all(b"PING\r\n").ok()?;
+            let (mut connection, mut answer) = (BufReader::new(connection), String::new());
+            connection.read_line(&mut answer).ok()?;
+            (answer == "+PONG\r\n").then_some(Client(connection))
+        })
     }
 
     /// Adds 1, and checks that the result is one more than `count`.
@@ -83,17 +93,15 @@ fn a_connection_between_services_survives_the_loss_of_each_host() {
             }
         }
         client.adds_to(&mut count);
-        let is_done = std::sync::atomic::AtomicBool::new(false);
         std::thread::scope(|scope| {
-            scope.spawn(|| {
-                while !is_done.load(std::sync::atomic::Ordering::SeqCst) {
-                    client.adds_to(&mut count);
-                    std::thread::sleep(std::time::Duration::from_millis(50));
+            let (_until_crashed, crashed) = mpsc::channel::<()>();
+            let (client, count) = (&mut client, &mut count);
+            scope.spawn(move || {
+                while crashed.recv_timeout(PAUSE) == Err(RecvTimeoutError::Timeout) {
+                    client.adds_to(count);
                 }
             });
-            let crashed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| computers.crash(host)));
-            is_done.store(true, std::sync::atomic::Ordering::SeqCst);
-            crashed.unwrap();
+            computers.crash(host);
         });
         client.adds_to(&mut count);
         computers.run(host, "true");
