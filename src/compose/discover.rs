@@ -169,3 +169,9 @@ fn normalized(name: &str) -> String {
     name.retain(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-');
     name.trim_start_matches(['_', '-']).chars().take(255).collect()
 }
+
+/// Whether a command names Compose files, or would find some. They need not be valid.
+pub fn has_files(source: &Source) -> bool {
+    let is_named = !source.files.is_empty() || setting(&source.environment, "COMPOSE_FILE").is_some();
+    is_named || files(source, &start_directory(source), &source.environment, &Report::default()).is_ok()
+}

@@ -31,6 +31,7 @@ mod units;
 mod words;
 mod yaml;
 
+pub use discover::has_files;
 pub use error::Error;
 use error::Report;
 pub use model::*;

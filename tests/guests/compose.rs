@@ -115,6 +115,28 @@ fn a_project_runs_on_a_lone_machine_and_changes_only_what_differs() {
 }
 
 #[test]
+fn a_port_moves_to_a_new_service_and_nobody_waits_for_one_that_keeps_crashing() {
+    let project = Project(User::with("busybox:1", &Image::busybox(json!({ "Env": ["PATH=/bin"] }))));
+    let user = &project.0;
+    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let write = |old: &str, new: &str| {
+        let all = "image: 'busybox:1', mem_limit: 272m";
+        user.write("compose.yaml", format!("name: shop\nservices:\n  old: {{{all}, {old}}}\n  new: {{{all}, {new}}}"));
+    };
+    let ports = format!("command: 'true', ports: ['{port}:80']");
+    write(&ports, "command: 'true'");
+    user.gets("compose up --no-start old");
+    write("command: 'true'", &ports);
+    user.gets("compose up --no-start");
+    assert_eq!(Vec::from_iter(services(user).iter().map(|it| it["Ports"].as_array().unwrap().len())), [1, 0]);
+    assert_eq!(states(user), ["created", "created"]);
+
+    let crashes = "command: 'false', restart: always, healthcheck: {test: 'false'}";
+    write(crashes, "command: 'true', depends_on: {old: {condition: service_healthy}}");
+    user.is_refused("compose up -d", "`new` does not start: `shop-old` keeps ending");
+}
+
+#[test]
 fn mistakes_are_named_before_anything_starts() {
     let user = User::with("busybox:1", &Image::busybox(json!({ "Env": ["PATH=/bin"], "Cmd": ["sh"] })));
     user.is_refused("compose up", "compose.yaml");
@@ -132,6 +154,9 @@ fn mistakes_are_named_before_anything_starts() {
         user.write("compose.yaml", file);
         user.is_refused("compose -p shop up -d", why);
     }
+    user.write("compose.override.yaml", "services: {a: {imagee: x}}");
+    user.is_refused("compose -p shop down", "imagee");
+    user.write("compose.override.yaml", "services: {a: {}}");
     assert!(!user.home.path().join(".local/share/lockstep/compose").exists());
     assert_eq!(user.gets("compose -p shop config --images").0, "busybox:1\nbusybox:1\n");
 }

@@ -7,12 +7,25 @@ use lockstep_compose::{Condition, Service};
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_hypervisor::status::Health;
+use lockstep_image::container::Config;
+use lockstep_image::store::Store;
 
 use super::Stack;
 use crate::figures::REPLICA_PATIENCE;
+use crate::view::Vm;
 
 /// The time between two looks at a VM.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// After so many ends in a row, nobody waits for a service that its policy restarts.
+const MOST_ENDS: u32 = 3;
+
+/// Whether a VM's program has one. `None`: this computer does not have its image.
+fn has_health_check(vm: &Vm) -> Option<bool> {
+    let (guest, store) = (vm.spec.as_ref()?.is.guest.as_ref()?, Store::open().ok()?);
+    let image = store.find(&guest.image.as_ref()?.origin.as_ref()?.parse().ok()?).ok()??;
+    let config = Config::of(&lockstep_machine::image::open(&store.roots().path(image.root)).ok()?.1).ok()?;
+    Some(!guest.program().ok()?.health.kernel_settings(&config, true).ok()?.is_empty())
+}
 
 impl Stack<'_> {
     /// Waits for those dependencies of a service that are `started`.
@@ -31,6 +44,9 @@ impl Stack<'_> {
     }
 
     pub(super) async fn await_condition(&self, vm: &str, condition: Condition) -> anyhow::Result<()> {
+        if condition == Condition::Healthy && has_health_check(&self.state_of(vm)?) == Some(false) {
+            bail!("`{vm}` has no health check: lockstep compose up -d gives it that of the files");
+        }
         let mut wait = Wait::default();
         wait.set(Some(match condition {
             Condition::Started => format!("`{vm}` to run"),
@@ -57,6 +73,9 @@ impl Stack<'_> {
         }
         if let Some(end) = placement.and_then(|placement| placement.ended.as_ref()).filter(|_| vm.stays_down()) {
             bail!("`{name}` no longer runs: {end}");
+        }
+        if let Some(end) = placement.filter(|it| it.ends_in_a_row() >= MOST_ENDS).and_then(|it| it.ended.as_ref()) {
+            bail!("`{name}` keeps ending: {end} (lockstep compose logs)");
         }
         if vm.is_lost_for_good() {
             bail!("`{name}` was lost with its hosts");

@@ -8,7 +8,7 @@ use anyhow::ensure;
 use lockstep_hypervisor::output::print;
 use lockstep_store::catalogue::Known;
 
-use super::{Stack, settings, together};
+use super::{Stack, lone, settings, together};
 use crate::update::stop_quietly;
 use crate::{lifecycle, networks, volumes};
 
@@ -45,9 +45,8 @@ impl Stack<'_> {
     pub(super) async fn stop_vm(&self, vm: &str, grace: Duration) -> anyhow::Result<()> {
         let status = stop_quietly(&mut self.connect().await?, vm, grace).await?;
         ensure!(status == ExitCode::SUCCESS, "`{vm}` may still run");
-        // The agents record the end a moment after the processes have gone.
-        let has_ended = |view: &crate::view::View| view.vms.get(vm).is_none_or(|vm| vm.stays_down()).then_some(());
-        self.managed.until(&format!("the agents to record the end of `{vm}`"), has_ended).await
+        self.managed.renewed().await?;
+        lifecycle::await_verdict(&self.managed, vm).await
     }
 
     pub(super) async fn remove(&self, vm: &str, grace: Duration) -> anyhow::Result<()> {
@@ -112,6 +111,9 @@ impl Stack<'_> {
             let used = project.services.values().filter(|it| is_wanted(&it.name)).flat_map(|it| &it.volumes);
             let volumes = used.map(|used| &project.volumes[&used.volume]).filter(|volume| !volume.is_external);
             self.delete_volumes(volumes.map(|volume| volume.name.as_str()).collect()).await?;
+            if self.lone.is_some() && named.is_empty() {
+                lone::forget(&project.name)?;
+            }
         }
         self.managed.renewed().await?;
         if let Some(files) = settings::files_of(project).ok().filter(|files| files.exists())

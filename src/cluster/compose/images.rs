@@ -50,7 +50,14 @@ impl Images {
             (None, None, PullPolicy::Missing | PullPolicy::Build) if service.build.is_some() => {
                 bail!("{} has not been built yet: lockstep compose build {}", service.image, service.name)
             }
-            (_, None, _) => (self.pull)(&self.store, &name)?,
+            (known, None, _) => match ((self.pull)(&self.store, &name), &service.build) {
+                // No registry need have an image that is built here.
+                (Err(error), Some(build)) if known.is_some() || self.builds != Some(false) => {
+                    note!("warning: {error:#}");
+                    known.map_or_else(|| self.build(&name, build), Ok)?
+                }
+                (pulled, _) => pulled?,
+            },
         };
         self.fresh.insert(image.name.clone());
         Ok(image)

@@ -156,6 +156,32 @@ pub(super) async fn open() -> anyhow::Result<(Managed, InUse)> {
     Ok((managed, InUse { _lock: lock }))
 }
 
+/// Keeps the private cluster running until a signal arrives, and prints its arbiter for other commands.
+pub async fn hold() -> anyhow::Result<()> {
+    let (stop, (managed, _in_use)) = (signalled(), open().await?);
+    lockstep_hypervisor::output::print(&format!("{}\n", managed.arbiter))?;
+    note!("until Ctrl-C, other commands reach this machine's services and volumes with that --arbiter");
+    stop.await;
+    Ok(())
+}
+
+/// The file that exists while a project may have VMs or volumes here.
+fn mark_of(project: &str) -> anyhow::Result<PathBuf> {
+    Ok(volumes::data_directory("compose")?.join("host").join(format!("project-{:016x}", xxh3_64(project.as_bytes()))))
+}
+
+pub(super) fn remember(project: &str) -> anyhow::Result<()> {
+    Ok(fs::write(mark_of(project)?, project)?)
+}
+
+pub(super) fn knows(project: &str) -> bool {
+    mark_of(project).is_ok_and(|mark| mark.exists())
+}
+
+pub(super) fn forget(project: &str) -> anyhow::Result<()> {
+    if knows(project) { Ok(fs::remove_file(mark_of(project)?)?) } else { Ok(()) }
+}
+
 /// Whether a lock was free, and is taken now.
 fn takes(lock: &File) -> io::Result<bool> {
     match lock.try_lock() {

@@ -5,6 +5,7 @@
 //! | [`images`] | pulls and builds the services' images |
 //! | `settings` | turns a service into a VM's specification |
 //! | [`up`] | creates, changes and starts the services |
+//! | `start` | starts and restarts the VMs that they have |
 //! | `conditions` | waits for what `depends_on` asks for |
 //! | `down` | stops and removes them |
 //! | [`listing`] | their states and their output |
@@ -16,6 +17,7 @@ pub mod images;
 pub mod listing;
 pub mod lone;
 mod settings;
+mod start;
 pub mod up;
 
 use std::collections::BTreeMap;

@@ -3,7 +3,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -11,17 +10,18 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_compose::{Condition, Project};
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::output::print;
-use lockstep_hypervisor::process::GRACE;
 use lockstep_store::catalogue::Known;
 
 use super::images::Images;
 use super::settings::Settings;
-use super::{Stack, in_rounds, service_of, together};
-use crate::managed::Until;
+use super::start::awaited;
+use super::{Stack, in_rounds, lone, service_of, together};
+use crate::managed::Managed;
+use crate::networks;
 use crate::protect::Mode;
 use crate::update::update;
 use crate::view::Vm;
-use crate::{lifecycle, networks};
+use crate::write::Written;
 
 /// The options of `up`.
 #[derive(Clone, Debug, Default)]
@@ -52,11 +52,6 @@ pub struct Plan<'a> {
 
 /// The services that have booted in the course of a command.
 type Booted = RefCell<BTreeSet<String>>;
-
-fn awaited(status: ExitCode) -> anyhow::Result<()> {
-    ensure!(status == ExitCode::SUCCESS, "interrupted: the same command goes on from here");
-    Ok(())
-}
 
 fn boot_of(vm: &Vm) -> Option<(bool, Option<u64>)> {
     vm.placement.as_ref().map(|placement| (placement.is.ended.is_some(), placement.is.boot))
@@ -110,10 +105,18 @@ impl<'a> Plan<'a> {
         let stack = Stack::open(self.project, self.arbiter).await?;
         if stack.lone.is_some() {
             note!("this machine is in no cluster, so the services are unprotected (lockstep cluster init)");
+            lone::remember(&self.project.name)?;
+        } else if lone::knows(&self.project.name) {
+            note!(
+                "warning: `{}` has also run on this machine alone. Those VMs and volumes are not in the cluster: \
+                 `lockstep compose --local` reaches them",
+                self.project.name
+            );
         }
         self.check(&stack).await?;
         self.remove_old_vms(&stack).await?;
         self.choose_ports(&stack)?;
+        self.release_ports(&stack).await?;
         let created = self.create(&stack).await?;
         if self.options.skips_start {
             return Ok(stack);
@@ -194,6 +197,25 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
+    /// Takes ports from the VMs that had them, if they move to other services.
+    async fn release_ports(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
+        for Settings { vm, .. } in &self.services {
+            let others = || self.services.iter().filter(|other| other.vm != *vm).flat_map(Settings::fixed_ports);
+            let moves = |text: &String| text.parse().is_ok_and(|own| others().any(|other| other.collides_with(&own)));
+            let release = async |managed: &Managed| {
+                let spec = managed.view()?.vms.get(vm).and_then(|vm| vm.spec.clone());
+                let Some(mut spec) = spec.filter(|spec| spec.is.publish.iter().any(moves)) else {
+                    return Ok(Written::Done);
+                };
+                spec.is.publish.retain(|text| !moves(text));
+                let written = managed.writer.specify(vm, (&spec.is, Some(spec.version)), None).await?;
+                managed.renewed().await.map(|()| written)
+            };
+            stack.managed.write(release).await?;
+        }
+        Ok(())
+    }
+
     /// Creates the networks and the missing VMs, and returns those. So every name resolves before any service starts.
     async fn create(&self, stack: &Stack<'_>) -> anyhow::Result<BTreeSet<String>> {
         for name in BTreeSet::from_iter(self.services.iter().flat_map(|settings| settings.networks.keys())) {
@@ -231,111 +253,31 @@ impl<'a> Plan<'a> {
         stack.settle_loss(vm).await?;
         let before = stack.state_of(vm)?;
         if is_new || self.options.recreates == Some(false) || before.is_lost_for_good() {
-            stack.settled(vm, lifecycle::start(&stack.managed, vm).await).await?;
+            stack.start_vm(vm).await?;
         } else if before.has_ended() {
             let request = settings.request(Mode::BootAnew)?;
             stack.managed.write(async |managed| request.write(managed).await).await?;
-            stack.settled(vm, stack.managed.wait(vm, &before, Until::AsSpecified).await).await?;
+            if let Err(error) = stack.await_boot(vm, &before).await {
+                let replaced = |state: &Vm| state.spec.as_ref().map(|spec| spec.is.previous.clone());
+                if replaced(&stack.state_of(vm)?) != replaced(&before) {
+                    note!("to go back to its earlier settings: {}", stack.command("update --rollback", vm));
+                }
+                return Err(error);
+            }
         } else {
             awaited(update(stack.connect().await?, &settings.request(Mode::Update)?, grace, true).await?)?;
             stack.managed.renewed().await?;
             let now = stack.state_of(vm)?;
             let follows = service.depends_on.iter().any(|(other, it)| it.restarts && booted.borrow().contains(other));
-            if boot_of(&now) == boot_of(&before) && (follows || self.options.recreates == Some(true)) {
+            let is_named = self.options.services.is_empty() || self.options.services.contains(&service.name);
+            if boot_of(&now) == boot_of(&before) && (follows || (is_named && self.options.recreates == Some(true))) {
                 stack.restart_vm(vm, grace).await?;
             } else if now.runner().is_none() {
-                stack.settled(vm, stack.managed.wait(vm, &now, Until::AsSpecified).await).await?;
+                stack.await_boot(vm, &now).await?;
             }
         }
         if boot_of(&stack.state_of(vm)?) != boot_of(&before) {
             booted.borrow_mut().insert(service.name.clone());
-        }
-        Ok(())
-    }
-}
-
-impl Stack<'_> {
-    /// A command of lockstep for this cluster, as the user would type it.
-    fn command(&self, command: &str, name: &str) -> String {
-        let arbiter = self.lone.as_ref().map(|_| format!(" --arbiter {}", self.arbiter())).unwrap_or_default();
-        format!("lockstep {command} {name}{arbiter}")
-    }
-
-    /// Records the end of a VM that went down with a lone machine. No other host can have it.
-    async fn settle_loss(&self, vm: &str) -> anyhow::Result<()> {
-        let state = self.state_of(vm)?;
-        if self.lone.is_some() && state.sides.is_empty() && !state.has_ended() {
-            self.stop_vm(vm, GRACE).await?;
-        }
-        Ok(())
-    }
-
-    /// Judges the result of a boot. A service may have done its job at once, or crash until another one is ready.
-    async fn settled(&self, vm: &str, result: anyhow::Result<ExitCode>) -> anyhow::Result<()> {
-        self.managed.renewed().await?;
-        let error = match result {
-            Ok(status) => return awaited(status),
-            Err(error) => error,
-        };
-        let Vm { spec: Some(spec), placement: Some(placement), .. } = self.state_of(vm)? else { return Err(error) };
-        let (spec, placement) = (spec.is, placement.is);
-        if placement.ended.is_some() && !spec.restarts_after(&placement) {
-            ensure!(
-                placement.exits > 0,
-                "`{vm}` does not run: {} (lockstep compose logs)",
-                placement.ended.unwrap_or_default()
-            );
-            return Ok(print(&format!("{vm}: has ended with status 0\n"))?);
-        }
-        if placement.ends_in_a_row() == 0 || placement.boot_error.is_some() {
-            return Err(error);
-        }
-        note!("warning: {error:#}");
-        Ok(())
-    }
-
-    async fn restart_vm(&self, vm: &str, grace: Duration) -> anyhow::Result<()> {
-        self.settled(vm, lifecycle::restart(&mut self.connect().await?, vm, grace).await).await
-    }
-
-    /// Starts the VMs that the `named` services and their dependencies have, or those of all services.
-    pub async fn start(&self, named: &[String]) -> anyhow::Result<()> {
-        let order = self.project.start_order(named, true)?;
-        let names: Vec<String> = order.iter().map(|service| service.name.clone()).collect();
-        let vms = if self.project.services.is_empty() { self.vms(named)? } else { self.vms(&names)? };
-        named.iter().try_for_each(|service| self.vm_of(service).map(drop))?;
-        ensure!(!vms.is_empty(), "the project `{}` has no VMs yet: lockstep compose up -d", self.project.name);
-        let names: Vec<String> = vms.into_values().collect();
-        for round in self.vms_in_rounds(&names)? {
-            together(round.iter().map(async |(vm, service)| {
-                if let Some(service) = self.project.services.get(service) {
-                    self.await_dependencies(service, &names).await?;
-                }
-                self.settle_loss(vm).await?;
-                self.settled(vm, lifecycle::start(&self.managed, vm).await).await
-            }))
-            .await?;
-        }
-        Ok(())
-    }
-
-    /// Restarts the VMs of the `named` services, or of all. If `with_dependents`, so do the services that ask for it.
-    pub async fn restart(
-        &self,
-        named: &[String],
-        with_dependents: bool,
-        grace: Option<Duration>,
-    ) -> anyhow::Result<()> {
-        named.iter().try_for_each(|service| self.vm_of(service).map(drop))?;
-        let mut names: Vec<String> = self.vms(named)?.into_values().filter(|name| !self.is_left_out(name)).collect();
-        ensure!(!names.is_empty(), "the project `{}` has no VMs yet: lockstep compose up -d", self.project.name);
-        for service in self.project.start_order(&[], true)?.into_iter().filter(|_| with_dependents) {
-            if service.depends_on.iter().any(|(other, dependency)| dependency.restarts && names.contains(other)) {
-                names.push(service.name.clone());
-            }
-        }
-        for round in self.vms_in_rounds(&names)? {
-            together(round.iter().map(|(vm, service)| self.restart_vm(vm, self.grace(service, grace)))).await?;
         }
         Ok(())
     }

@@ -195,6 +195,9 @@ impl MachineArgs {
                 self.net.get_or_insert_with(NetSpec::user);
             }
         }
+        if self.image.networks.is_bridge() {
+            self.net.get_or_insert_with(NetSpec::user);
+        }
         self.linux.start.name_after(&self.name);
         Ok(())
     }

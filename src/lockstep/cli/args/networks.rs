@@ -44,7 +44,7 @@ pub struct NetworkChoiceArgs {
     ///
     /// `none`: give the IMAGE no network card. `bridge` is its default: the network without root, and without other VMs.
     #[arg(long, value_name = "NETWORK", value_parser = choice, conflicts_with = "net")]
-    #[arg(requires_if("bridge", IMAGE), requires_if("none", IMAGE))]
+    #[arg(requires_if("none", IMAGE))]
     network: Vec<Choice>,
     /// Another name of the VM in its networks; may be given several times
     #[arg(long, value_name = "NAME", requires = "network")]

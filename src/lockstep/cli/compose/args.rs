@@ -36,6 +36,9 @@ pub struct ComposeArgs {
     /// The ensemble that is the arbiter of the cluster's VMs
     #[arg(long, value_name = "URI", env = "LOCKSTEP_ARBITER", hide_env_values = true)]
     pub(super) arbiter: Option<ArbiterUri>,
+    /// Use the unprotected services of this machine, even if it is in a cluster
+    #[arg(long)]
+    pub(super) local: bool,
     #[command(subcommand)]
     pub(super) command: Command,
 }
@@ -139,6 +142,8 @@ pub(super) enum Command {
         #[arg(long, group = "printed")]
         images: bool,
     },
+    /// Keep the agent of a machine without a cluster running until Ctrl-C, and print its --arbiter
+    Agent,
     /// Run the agent of a machine that is in no cluster. The other commands start it
     #[command(hide = true)]
     Serve,
@@ -180,7 +185,7 @@ pub(super) struct UpArgs {
     /// When to pull images; by default as each service's `pull_policy` says
     #[arg(long, value_name = "WHEN")]
     pub pull: Option<Policy>,
-    /// Boot services again although nothing has changed
+    /// Boot the named services, or all, again although nothing has changed
     #[arg(long)]
     pub force_recreate: bool,
     /// Do not change services that exist
@@ -213,7 +218,7 @@ impl Command {
             | Command::Start(named)
             | Command::Build(named) => named.services.clone(),
             Command::Exec { words, .. } => vec![words[0].to_string_lossy().into_owned()],
-            Command::Config { .. } | Command::Serve => Vec::new(),
+            Command::Config { .. } | Command::Agent | Command::Serve => Vec::new(),
         }
     }
 }

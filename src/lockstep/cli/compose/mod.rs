@@ -40,7 +40,7 @@ fn project(args: &ComposeArgs) -> anyhow::Result<Project> {
             project.warnings.iter().filter(|_| needs_files).for_each(|warning| note!("warning: {warning}"));
             Ok(project)
         }
-        Err(_) if !needs_files && args.project_name.is_some() && args.file.is_empty() => {
+        Err(_) if !needs_files && args.project_name.is_some() && !lockstep_compose::has_files(&source) => {
             let mut project = Project::default();
             project.name = lockstep_compose::project_name(&source)?;
             Ok(project)
@@ -136,6 +136,7 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
         | Command::Pull { .. }
         | Command::Build(_)
         | Command::Config { .. }
+        | Command::Agent
         | Command::Serve => {
             unreachable!("`run` carries these out")
         }
@@ -160,10 +161,13 @@ fn get_images(project: &Project, named: &[String], builds: bool, ignores_failure
 
 /// Runs `lockstep compose`.
 pub fn run(args: ComposeArgs) -> anyhow::Result<ExitCode> {
-    if let Command::Serve = args.command {
-        return runtime()?.block_on(lone::serve()).map(|()| ExitCode::SUCCESS);
+    match args.command {
+        Command::Serve => return runtime()?.block_on(lone::serve()).map(|()| ExitCode::SUCCESS),
+        Command::Agent => return runtime()?.block_on(lone::hold()).map(|()| ExitCode::SUCCESS),
+        _ => {}
     }
-    let (project, services, arbiter) = (project(&args)?, args.command.services(), args.arbiter.as_ref());
+    let (project, services, arbiter) =
+        (project(&args)?, args.command.services(), args.arbiter.as_ref().filter(|_| !args.local));
     match args.command {
         Command::Up(options) => up(&project, arbiter, options)?,
         Command::Pull { ignore_pull_failures, .. } => get_images(&project, &services, false, ignore_pull_failures)?,

@@ -366,6 +366,16 @@ mod tests {
     }
 
     #[test]
+    fn networks_stay_until_others_are_named() {
+        let first = "--root /v1 --network a --network name=b,alias=x --network-alias y";
+        let card = |update: &str| after(&[first, update]).unwrap().net.unwrap();
+        assert!(card("--user 7").settings.ends_with(",network=a+y,network=b+x+y"));
+        assert_eq!(Vec::from_iter(card("--network c").membership().unwrap().networks.into_keys()), ["c"]);
+        assert_eq!(card("--network bridge"), lockstep_cluster::spec::Card::user());
+        assert!(after(&["--guest idle --network a"]).is_err());
+    }
+
+    #[test]
     fn another_kind_of_guest_gets_nothing_of_the_old_one() {
         assert_eq!(after(&["--guest ticker -- 5", "--root /v1"]).unwrap(), after(&["--root /v1"]).unwrap());
         assert_eq!(after(&["--guest ticker -- 5", "--guest idle"]).unwrap(), after(&["--guest idle"]).unwrap());

@@ -53,7 +53,7 @@ impl ProtectArgs {
         if !networks.is_empty() {
             spec.net = Some(Card::member(&Membership::new(&self.vm, networks)));
         } else if self.image.networks.is_bridge() {
-            spec.net.take_if(|card| card.membership().is_some());
+            spec.net = spec.net.take().filter(|card| card.membership().is_none()).or(Some(Card::user()));
         }
         if self.image.is_offline() {
             ensure!(self.publish.is_empty(), "--publish needs a network: omit `--network none`");

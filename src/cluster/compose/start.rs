@@ -1,0 +1,116 @@
+//! Starts and restarts the VMs that services have, and judges their boots.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::ensure;
+use lockstep_hypervisor::output::print;
+use lockstep_hypervisor::process::GRACE;
+
+use super::{Stack, together};
+use crate::lifecycle;
+use crate::managed::Until;
+use crate::view::Vm;
+
+pub(super) fn awaited(status: ExitCode) -> anyhow::Result<()> {
+    ensure!(status == ExitCode::SUCCESS, "interrupted: the same command goes on from here");
+    Ok(())
+}
+
+impl Stack<'_> {
+    /// A command of lockstep for this cluster, as the user would type it.
+    pub(super) fn command(&self, command: &str, name: &str) -> String {
+        let arbiter = self
+            .lone
+            .as_ref()
+            .map(|_| format!(" --arbiter {}, while `lockstep compose agent` runs", self.arbiter()))
+            .unwrap_or_default();
+        format!("lockstep {command} {name}{arbiter}")
+    }
+
+    /// Records the end of a VM that went down with a lone machine. No other host can have it.
+    pub(super) async fn settle_loss(&self, vm: &str) -> anyhow::Result<()> {
+        lifecycle::await_verdict(&self.managed, vm).await?;
+        let state = self.state_of(vm)?;
+        if self.lone.is_some() && state.sides.is_empty() && !state.has_ended() {
+            self.stop_vm(vm, GRACE).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for a boot that was ordered. A service may have done its job at once, or crash until another one is ready.
+    pub(super) async fn await_boot(&self, vm: &str, before: &Vm) -> anyhow::Result<()> {
+        let result = self.managed.wait(vm, before, Until::AsSpecified).await;
+        self.managed.renewed().await?;
+        let error = match result {
+            Ok(status) => return awaited(status),
+            Err(error) => error,
+        };
+        let Vm { spec: Some(spec), placement: Some(placement), .. } = self.state_of(vm)? else { return Err(error) };
+        let (spec, placement) = (spec.is, placement.is);
+        if placement.ended.is_some() && !spec.restarts_after(&placement) {
+            ensure!(
+                placement.exits > 0,
+                "`{vm}` does not run: {} (lockstep compose logs)",
+                placement.ended.unwrap_or_default()
+            );
+            return Ok(print(&format!("{vm}: has ended with status 0\n"))?);
+        }
+        if placement.ends_in_a_row() == 0 || placement.boot_error.is_some() {
+            return Err(error);
+        }
+        note!("warning: {error:#}");
+        Ok(())
+    }
+
+    pub(super) async fn start_vm(&self, vm: &str) -> anyhow::Result<()> {
+        self.await_boot(vm, &lifecycle::order_start(&self.managed, vm).await?).await
+    }
+
+    pub(super) async fn restart_vm(&self, vm: &str, grace: Duration) -> anyhow::Result<()> {
+        self.stop_vm(vm, grace).await?;
+        self.start_vm(vm).await
+    }
+
+    /// Starts the VMs that the `named` services and their dependencies have, or those of all services.
+    pub async fn start(&self, named: &[String]) -> anyhow::Result<()> {
+        let order = self.project.start_order(named, true)?;
+        let names: Vec<String> = order.iter().map(|service| service.name.clone()).collect();
+        let vms = if self.project.services.is_empty() { self.vms(named)? } else { self.vms(&names)? };
+        named.iter().try_for_each(|service| self.vm_of(service).map(drop))?;
+        ensure!(!vms.is_empty(), "the project `{}` has no VMs yet: lockstep compose up -d", self.project.name);
+        let names: Vec<String> = vms.into_values().collect();
+        for round in self.vms_in_rounds(&names)? {
+            together(round.iter().map(async |(vm, service)| {
+                if let Some(service) = self.project.services.get(service) {
+                    self.await_dependencies(service, &names).await?;
+                }
+                self.settle_loss(vm).await?;
+                self.start_vm(vm).await
+            }))
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Restarts the VMs of the `named` services, or of all. If `with_dependents`, so do the services that ask for it.
+    pub async fn restart(
+        &self,
+        named: &[String],
+        with_dependents: bool,
+        grace: Option<Duration>,
+    ) -> anyhow::Result<()> {
+        named.iter().try_for_each(|service| self.vm_of(service).map(drop))?;
+        let mut names: Vec<String> = self.vms(named)?.into_values().filter(|name| !self.is_left_out(name)).collect();
+        ensure!(!names.is_empty(), "the project `{}` has no VMs yet: lockstep compose up -d", self.project.name);
+        for service in self.project.start_order(&[], true)?.into_iter().filter(|_| with_dependents) {
+            if service.depends_on.iter().any(|(other, dependency)| dependency.restarts && names.contains(other)) {
+                names.push(service.name.clone());
+            }
+        }
+        for round in self.vms_in_rounds(&names)? {
+            together(round.iter().map(|(vm, service)| self.restart_vm(vm, self.grace(service, grace)))).await?;
+        }
+        Ok(())
+    }
+}
