@@ -287,7 +287,11 @@ impl Mounts {
             anyhow::bail!("the volume `{name}` is given twice (--volume)");
         }
         let places = mounts.named.iter().map(|volume| &volume.directory);
-        if let Some(place) = repeated(places).or(repeated(mounts.host.iter().map(|files| &files.target))) {
+        // Only a read-only copy can be what a new volume starts with.
+        let writable = mounts.host.iter().filter(|files| !files.read_only).map(|files| &files.target);
+        if let Some(place) =
+            repeated(places.chain(writable)).or(repeated(mounts.host.iter().map(|files| &files.target)))
+        {
             anyhow::bail!("{place} is given twice (--volume)");
         }
         if let (Some(directory), Some(volume)) = (mounts.disk.first(), mounts.named.first()) {
@@ -345,6 +349,7 @@ mod tests {
             (&["/x:/a:size=1G"], "use ro"),
             (&["db:/a", "db:/b"], "`db` is given twice"),
             (&["db:/a", "/x:/a/"], "/a is given twice"),
+            (&["db:/a", "/x:/a:ro", "/y:/a:ro"], "/a is given twice"),
         ] {
             let values: Vec<String> = values.iter().map(|value| (*value).into()).collect();
             let error = Mounts::of(&values).unwrap_err().to_string();
