@@ -127,6 +127,7 @@ fn a_port_moves_to_a_new_service_and_nobody_waits_for_one_that_keeps_crashing() 
     write(&ports, "command: 'true'");
     user.gets("compose up --no-start old");
     write("command: 'true'", &ports);
+    user.is_refused("compose up --no-start --no-recreate", "`shop-old` has this port");
     user.gets("compose up --no-start");
     assert_eq!(Vec::from_iter(services(user).iter().map(|it| it["Ports"].as_array().unwrap().len())), [1, 0]);
     assert_eq!(states(user), ["created", "created"]);
@@ -147,6 +148,7 @@ fn mistakes_are_named_before_anything_starts() {
         ("ports: ['80:81']", "and so does `a`"),
         ("depends_on: {a: {condition: service_healthy}}", "has no healthcheck"),
         ("x-lockstep: {cpu: z80}", "cpu"),
+        ("x-lockstep: {avoid: [a]}, command: missing", "x-lockstep.avoid of `b` is ignored"),
     ] {
         let file = format!(
             "services:\n  a: {{image: 'busybox:1', ports: ['80:80']}}\n  b: {{image: 'busybox:1', {service}}}\n"
@@ -168,6 +170,8 @@ fn buildah_builds_an_image_and_without_an_engine_the_user_is_told_what_to_run() 
     user.write("app/Dockerfile", "FROM scratch\nARG FILE\nCOPY [\"$FILE\", \"/page\"]\nCMD [\"/page\", \"now\"]\n");
     user.write("app/the page", "text");
     crate::containers::failed(user.run("compose build", &[("PATH", "/nowhere")]), "'--build-arg=FILE=the page'");
+
+    assert!(user.gets("compose pull").1.contains("`app` is left out: use lockstep compose build app"));
 
     // Only Buildah is found, and it keeps its images in the user's home.
     let home = user.home.path().display();

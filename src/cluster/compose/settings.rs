@@ -164,6 +164,21 @@ fn networks(project: &Project, service: &Service) -> anyhow::Result<Networks> {
     Ok(networks)
 }
 
+/// Names the settings that need several hosts.
+fn warn_of_missing_cluster(Service { name, protection: own, .. }: &Service) {
+    for (key, is_set) in [
+        ("backups", own.backups.is_some_and(|backups| backups > 0)),
+        ("log_quorum", own.log_quorum.is_some()),
+        ("timeout", own.timeout.is_some()),
+        ("avoid", !own.avoid.is_empty()),
+        ("require", !own.require.is_empty()),
+    ] {
+        if is_set {
+            note!("warning: x-lockstep.{key} of `{name}` is ignored, because this machine is in no cluster");
+        }
+    }
+}
+
 fn published(port: &Port, number: u16) -> Ports {
     let host = port.host_ip.map_or(number.to_string(), |ip| SocketAddr::new(ip, number).to_string());
     let text = format!("{host}:{}/{}", port.target, if port.is_udp { "udp" } else { "tcp" });
@@ -185,6 +200,9 @@ impl<'a> Settings<'a> {
         let log = own.log_quorum.as_ref().map(|log| log.parse()).transpose();
         let log = log.map_err(|why| anyhow!("the log's quorum: {why}"))?;
         let networks = networks(project, service)?;
+        if is_alone {
+            warn_of_missing_cluster(service);
+        }
 
         let pulled = images.get(service)?;
         let root = images.store().roots().path(pulled.root);

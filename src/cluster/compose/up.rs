@@ -116,7 +116,9 @@ impl<'a> Plan<'a> {
         self.check(&stack).await?;
         self.remove_old_vms(&stack).await?;
         self.choose_ports(&stack)?;
-        self.release_ports(&stack).await?;
+        if self.options.recreates != Some(false) {
+            self.release_ports(&stack).await?;
+        }
         let created = self.create(&stack).await?;
         if self.options.skips_start {
             return Ok(stack);

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_store::catalogue::Known;
 
 use super::Request;
@@ -40,7 +41,9 @@ impl Request<'_> {
 /// Refuses what an agent of release 0.3 could not start.
 pub(super) fn check_releases(view: &View, spec: &Spec) -> anyhow::Result<()> {
     let program = spec.guest.as_ref().map(Guest::program).transpose()?.unwrap_or_default();
-    let is_new = program.is_new_in_0_4() || spec.net.as_ref().and_then(Card::membership).is_some();
+    let disk = spec.disk.as_ref().and_then(|disk| disk.parse::<DiskSpec>().ok());
+    let is_new = program.is_new_in_0_4(disk.map_or(0, |disk| 1 + disk.also.len()))?
+        || spec.net.as_ref().and_then(Card::membership).is_some();
     let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());
     match agents.find(|agent| is_new && !agent.has_release(0, 4)) {
         Some(old) => bail!(

@@ -109,16 +109,11 @@ impl Program {
         Ok(self.mounts()?.mount_points(images).into_iter().chain(tmpfs).collect())
     }
 
-    /// Whether an agent of release 0.3 could not start it.
-    pub(crate) fn is_new_in_0_4(&self) -> bool {
-        let has_covered_files = |mounts: Mounts| {
-            let covered = self.covered(mounts.named.len().max(mounts.disk.len())).unwrap_or_default();
-            mounts.host.iter().any(|files| files.is_below(&covered))
-        };
-        !self.tmpfs.is_empty()
-            || self.sees_clients
-            || self.service.is_some()
-            || self.mounts().is_ok_and(has_covered_files)
+    /// Whether an agent of release 0.3 could not start it. `images`: how many its disk has.
+    pub(crate) fn is_new_in_0_4(&self, images: usize) -> anyhow::Result<bool> {
+        let (mounts, covered) = (self.mounts()?, self.covered(images)?);
+        let has_files_in_volumes = mounts.host.iter().any(|files| files.is_below(&covered) || mounts.is_seed(files));
+        Ok(has_files_in_volumes || !self.tmpfs.is_empty() || self.sees_clients || self.service.is_some())
     }
 
     /// The value that it gives a variable.
@@ -186,5 +181,25 @@ impl fmt::Display for Variable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name)?;
         self.value.iter().try_for_each(|value| write!(f, "={value}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_in_any_kind_of_volume_need_agents_of_release_0_4() {
+        for (volumes, images, is_new) in [
+            ("db:/db /x:/etc/x:ro", 1, false),
+            ("db:/db /x:/db/x:ro", 1, true),
+            ("db:/db /x:/db:ro", 1, true),
+            ("/x:/data/x:ro", 0, false),
+            ("/x:/data/x:ro", 1, true),
+        ] {
+            let program =
+                Program { volumes: volumes.split(' ').map(|it| it.parse().unwrap()).collect(), ..Program::default() };
+            assert_eq!(program.is_new_in_0_4(images).unwrap(), is_new, "{volumes}");
+        }
     }
 }

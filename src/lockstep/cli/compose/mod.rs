@@ -13,7 +13,7 @@ use lockstep_cluster::compose::listing::{Listed, State};
 use lockstep_cluster::compose::up::{Plan, Up};
 use lockstep_cluster::compose::{Down, Stack, lone};
 use lockstep_cluster::logs::show::Showing;
-use lockstep_compose::{Project, PullPolicy, Source};
+use lockstep_compose::{Project, PullPolicy, Service, Source};
 use lockstep_hypervisor::process::{runtime, signalled};
 use lockstep_machine::os::clock::wall_clock_ns;
 
@@ -148,7 +148,9 @@ fn get_images(project: &Project, named: &[String], builds: bool, ignores_failure
     let mut images = Images::open(pull::pull)?;
     (images.policy, images.builds) = (Some(PullPolicy::Always), Some(builds));
     let mut services = project.start_order(named, false)?;
-    services.retain(|service| service.build.is_some() == builds);
+    for Service { name, .. } in services.extract_if(.., |service| service.build.is_some() != builds) {
+        note!("`{name}` is left out: use lockstep compose {} {name}", if builds { "pull" } else { "build" });
+    }
     ensure!(!builds || !services.is_empty(), "none of these services has `build`");
     for service in services {
         match images.get(service).with_context(|| format!("service `{}`", service.name)) {
