@@ -181,9 +181,9 @@ pub enum Method {
     /// It gets the log, and replays the guest's execution.
     #[default]
     Replay,
-    /// It gets a checkpoint at this interval, and does not run the guest.
+    /// It gets checkpoints, and does not run the guest.
     Checkpoint {
-        /// The time from one checkpoint to the next, ms.
+        /// The time from one checkpoint of a busy guest to the next, ms. An output that waits gets one sooner.
         every_ms: u64,
     },
 }
@@ -191,7 +191,7 @@ pub enum Method {
 impl Method {
     /// The usual time between two checkpoints, ms.
     pub const EVERY_MS: u64 = 50;
-    /// The times that a user may choose, ms. Outputs wait this long, and a checkpoint itself takes a millisecond.
+    /// The times that a user may choose, ms. A checkpoint itself takes a millisecond.
     pub const ALLOWED_MS: RangeInclusive<u64> = 5..=1000;
 }
 

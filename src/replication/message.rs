@@ -262,7 +262,8 @@ pub struct Hello {
     pub heartbeat_ns: u64,
     /// Time-out, ns. Both replicas use the primary's.
     pub timeout_ns: u64,
-    /// How the backup gets the state of the guest. Both replicas use the primary's.
+    /// How the backup gets the state of the guest. Both replicas use the primary's. That of a backup says
+    /// [what it knows](Self::knows_new_checkpoints).
     pub method: Method,
     /// What outputs wait for, if storage nodes keep the machine's log. Both replicas use the primary's.
     pub machine_log: Option<ReleaseOn>,
@@ -280,9 +281,18 @@ impl Hello {
             cpu: me.cpu().into(),
             heartbeat_ns: settings.heartbeat_ns,
             timeout_ns: settings.timeout_ns,
-            method: settings.method,
+            method: if role == Role::Backup { Self::NEW_CHECKPOINTS } else { settings.method },
             machine_log: settings.machine_log,
         }
+    }
+
+    /// No user can choose this method, and a primary of release 0.3 ignores that of its backup.
+    const NEW_CHECKPOINTS: Method = Method::Checkpoint { every_ms: 0 };
+
+    /// Whether the sender, as a backup with checkpoints, takes the changes of pages, and can take over in a switch. One
+    /// of release 0.3 does not. A primary has become the backup by such a switch.
+    pub fn knows_new_checkpoints(&self) -> bool {
+        self.role == Role::Primary || self.method == Self::NEW_CHECKPOINTS
     }
 
     /// Why `me`, which needs a peer in `role`, cannot work with the sender.

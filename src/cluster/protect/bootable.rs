@@ -51,6 +51,7 @@ pub(super) async fn check_guest(view: &View, running: &Spec, next: &Spec) -> any
     if let Some(old) = &running.guest
         && (&old.name, &old.root, &old.image, &old.arguments)
             == (&guest.name, &guest.root, &guest.image, &guest.arguments)
+        && program.kernel.is_none()
         && finds_program_alike(&old.program()?, &program)
     {
         return Ok(());
@@ -67,6 +68,10 @@ pub(super) async fn check_guest(view: &View, running: &Spec, next: &Spec) -> any
         None if image.is_file => return Ok(()),
         None => fetch(view, image.id).await?,
     };
+    if program.kernel.is_some() {
+        let kernel = program.read_kernel(Some(&root), &guest.arguments, None)?;
+        return program.kernel_image(&kernel, next.memory_mib).map(drop);
+    }
     // The disk's sizes only go into the kernel's command line.
     let sectors = vec![0; disk.map_or(0, |disk| 1 + disk.also.len())];
     // This is what the host does before the boot. The warnings about its data were given when the image was chosen.

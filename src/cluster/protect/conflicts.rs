@@ -47,8 +47,8 @@ pub(super) fn check_releases(view: &View, spec: &Spec) -> anyhow::Result<()> {
     let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());
     match agents.find(|agent| is_new && !agent.has_release(0, 4)) {
         Some(old) => bail!(
-            "the agent of {} is too old for networks, Compose, --tmpfs, --client-addresses and files inside \
-             volumes: upgrade it first",
+            "the agent of {} is too old for networks, Compose, --kernel, --tmpfs, --client-addresses and files \
+             inside volumes: upgrade it first",
             old.name
         ),
         None => Ok(()),

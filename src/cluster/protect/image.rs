@@ -31,6 +31,11 @@ impl Request<'_> {
             return Ok(Took::NoTime);
         }
         let program = guest.program()?;
+        if program.kernel.is_some() {
+            let Some(NamedRoot::Kernel) = self.root else { return Ok(Took::NoTime) };
+            let file = program.pack_kernel(&guest.arguments, spec.memory_mib)?;
+            return self.send(view, Image { id: RootId::of(&file)?, origin: None, is_file: false }, &file).await;
+        }
         let mounts = program.mounts()?;
         let disk = spec.disk.as_ref().map(|disk| disk.parse::<DiskSpec>()).transpose().context("--disk")?;
         let images = disk.map_or(0, |disk| 1 + disk.also.len());
@@ -65,8 +70,12 @@ impl Request<'_> {
                 file = with_host_files(files, &mounts, &covered)?;
             }
         }
-        let image = Image { id: RootId::of(&file)?, origin, is_file };
-        send(view, &image, &file).await?;
+        self.send(view, Image { id: RootId::of(&file)?, origin, is_file }, &file).await
+    }
+
+    /// Sends the image that the next attempt uses.
+    async fn send(&self, view: &View, image: Image, file: &Path) -> anyhow::Result<Took> {
+        send(view, &image, file).await?;
         let _ = self.sent.set(image);
         Ok(Took::Long)
     }
@@ -76,7 +85,7 @@ impl Request<'_> {
         let name = match (&self.root, guest.image.as_ref().and_then(|image| image.origin.as_ref())) {
             (Some(NamedRoot::Container(name)), _) => name.clone(),
             (None, Some(origin)) => origin.parse()?,
-            (Some(NamedRoot::File), _) | (None, None) => {
+            (Some(NamedRoot::File | NamedRoot::Kernel), _) | (None, None) => {
                 return Ok((guest.root.clone().unwrap_or_default().into(), None));
             }
         };

@@ -63,6 +63,8 @@ pub enum NamedRoot {
     Container(Reference),
     /// The file [`Guest::root`](crate::spec::Guest::root).
     File,
+    /// An image of this computer's stock kernel and initrd.
+    Kernel,
 }
 
 /// A change of a VM. The public fields repeat what the change names, where that matters even if it stays the same.
@@ -169,7 +171,10 @@ impl<'a> Request<'a> {
                     claim.host_name
                 );
             }
-            ensure!(wanted.guest.is_some(), "there is no VM `{name}` yet: name its image, or use --root or --guest");
+            ensure!(
+                wanted.guest.is_some(),
+                "there is no VM `{name}` yet: name its image, or use --root, --kernel or --guest"
+            );
             booted = (self.mode == Mode::Create)
                 .then(|| Placement { ended: Some("created".into()), ..Placement::default() });
         }

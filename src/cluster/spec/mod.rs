@@ -5,12 +5,14 @@
 //! | [`program`] | the settings of a Linux program, with [`mounts`] and [`health_check`] |
 //! | `options` | converts them to the words that records store, and back |
 //! | [`boot`], [`root_files`] | turn them into a root image and the kernel's command line |
+//! | [`kernel`] | the same for a guest with a stock kernel |
 //! | [`protection`] | the quorum of a log, and which methods, logs and disks go together |
 //! | `difference` | says how two specifications differ |
 
 pub mod boot;
 pub(crate) mod difference;
 pub mod health_check;
+pub mod kernel;
 pub mod mounts;
 pub(crate) mod options;
 pub mod program;
@@ -122,7 +124,8 @@ pub struct BootSettings {
 pub struct Guest {
     /// An application of the built-in image, or the path of an ELF image on each host; empty for a Linux program.
     pub name: String,
-    /// The path of a Linux program's root image on the hosts, or the name of its container image.
+    /// The path of a Linux program's root image on the hosts, the name of its container image, or the path at which the
+    /// root image has a stock kernel.
     pub root: Option<String>,
     /// The root image that hosts get from each other. `None`: only its path is known.
     #[serde(skip_serializing_if = "Option::is_none")]

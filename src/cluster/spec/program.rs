@@ -48,6 +48,13 @@ pub struct Program {
     pub strace: Option<CallNames>,
     /// The Compose service that it is: `PROJECT/SERVICE`.
     pub service: Option<String>,
+    /// The path of a [stock kernel](super::kernel). The program is then a whole system, which has none of the settings
+    /// above, and its arguments are the kernel's command line.
+    pub kernel: Option<String>,
+    /// The path of that kernel's initrd.
+    pub initrd: Option<String>,
+    /// The number of its processors.
+    pub cpus: Option<u8>,
 }
 
 impl Program {
@@ -70,6 +77,9 @@ impl Program {
                 HealthCheck { command, words, interval, timeout, start_period, start_interval, retries, is_disabled },
             strace,
             service,
+            kernel,
+            initrd,
+            cpus,
         } = self;
         vec![
             Setting::hidden("env", env),
@@ -94,6 +104,9 @@ impl Program {
             Setting::dependent("no-healthcheck", is_disabled),
             Setting::hidden("strace", strace),
             Setting::dependent("compose-service", service),
+            Setting { is_dependent: true, ..Setting::shown("kernel", kernel) },
+            Setting::shown("initrd", initrd),
+            Setting::shown("cpus", cpus),
         ]
     }
 
@@ -113,7 +126,8 @@ impl Program {
     pub(crate) fn is_new_in_0_4(&self, images: usize) -> anyhow::Result<bool> {
         let (mounts, covered) = (self.mounts()?, self.covered(images)?);
         let has_files_in_volumes = mounts.host.iter().any(|files| files.is_below(&covered) || mounts.is_seed(files));
-        Ok(has_files_in_volumes || !self.tmpfs.is_empty() || self.sees_clients || self.service.is_some())
+        let has_new_setting = self.sees_clients || self.service.is_some() || self.kernel.is_some();
+        Ok(has_files_in_volumes || !self.tmpfs.is_empty() || has_new_setting)
     }
 
     /// The value that it gives a variable.

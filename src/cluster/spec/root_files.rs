@@ -81,7 +81,7 @@ pub(super) fn warn_of_data_off_the_disk(image: &Tree, mount_points: &[String]) -
 pub fn warn_of_data_in_memory_for(spec: &Spec) -> anyhow::Result<()> {
     let (Some(guest @ Guest { root: Some(root), .. }), Some(disk)) = (&spec.guest, &spec.disk) else { return Ok(()) };
     let program = guest.program()?;
-    if program.is_container {
+    if program.is_container || program.kernel.is_some() {
         return Ok(());
     }
     let images = 1 + disk.parse::<DiskSpec>().context("--disk")?.also.len();

@@ -19,7 +19,9 @@ use super::times::Times;
 use crate::console_port::wire::Ended;
 use crate::status::{ConsoleStatus, Health, Role};
 use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Stream};
+use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
+use lockstep_machine::stock;
 use lockstep_replication::output_gate::{Gated, OutputGate, Protection};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -75,6 +77,8 @@ struct Inner {
     boot: u64,
     /// Whether the guest serves `exec`.
     takes_exec: bool,
+    /// The guest has a stock kernel.
+    is_stock: bool,
     relay: Relay,
     /// The console port that the other host has named.
     reported_peer: Option<String>,
@@ -105,6 +109,7 @@ impl ConsoleBuffer {
                 takes_eof: false,
                 boot: 0,
                 takes_exec: false,
+                is_stock: false,
                 relay: Relay::default(),
                 reported_peer: None,
                 health: None,
@@ -289,10 +294,11 @@ impl ConsoleBuffer {
     }
 
     /// Learns from the guest's command line whether it can be told of the end of its input, and whether it serves `exec`.
-    pub(crate) fn configure(&self, command_line: &str) {
-        let has = |setting| command_line.split(' ').take_while(|word| *word != "--").any(|word| word == setting);
+    pub(crate) fn configure(&self, boot: &Boot) {
+        let has = |setting| boot.command_line.split(' ').take_while(|word| *word != "--").any(|word| word == setting);
         let mut inner = self.lock();
         (inner.takes_eof, inner.takes_exec) = (has("eof=1"), has("exec=1"));
+        inner.is_stock = stock::is_stock(boot);
     }
 
     /// Sets the time at which the guest has booted, which tells its output from that of other boots.

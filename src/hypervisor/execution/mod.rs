@@ -6,6 +6,7 @@ pub mod file_log;
 pub mod recorder;
 pub mod replayer;
 pub mod role_switch;
+pub mod schedule;
 
 use std::time::Duration;
 

@@ -4,6 +4,7 @@
 //! output is logged before it is passed on.
 
 use std::sync::Arc;
+use std::task::Waker;
 use std::time::Duration;
 
 use lockstep_machine::log::codec::Encoder;
@@ -21,6 +22,7 @@ use lockstep_machine::os::clock::wall_offset_ns;
 use lockstep_machine::os::host_events::{Captured, HostEvents};
 
 use super::Backends;
+use super::schedule::Schedule;
 
 /// Receives the log entries of a live machine.
 pub trait Log {
@@ -36,6 +38,10 @@ pub trait Log {
     fn idle(&mut self) {}
     /// The end of the log: an encoder that would write the next entry.
     fn position(&self) -> Encoder;
+    /// The schedule of the checkpoints that a backup gets instead of this log.
+    fn schedule(&self) -> Option<Arc<Schedule>> {
+        None
+    }
 }
 
 /// No log: an unprotected, unrecorded run.
@@ -91,10 +97,15 @@ pub struct Recorder<L> {
     kernel: KernelState,
     /// The room for console input and for messages of `exec` when no input was found last. More may have waited.
     searched_rooms: [usize; 2],
+    /// The guest has ended after this many checkpoints, and has demanded one more.
+    ended_after: Option<u64>,
 }
 
 /// How often a guest that waits for the console's readers looks for an operator's request.
 const READERS_PATIENCE: Duration = Duration::from_millis(5);
+
+/// How often a guest that waits for its last checkpoint looks whether the backup is still there.
+const CHECKPOINT_PATIENCE: Duration = Duration::from_millis(5);
 
 /// How often the guest's wall clock is checked, in nanoseconds.
 const WALL_EVERY_NS: u64 = 10_000_000;
@@ -118,6 +129,7 @@ impl<L: Log> Recorder<L> {
             has_streams: false,
             kernel: KernelState::default(),
             searched_rooms: [usize::MAX; 2],
+            ended_after: None,
         }
     }
 
@@ -376,6 +388,21 @@ impl<L: Log> Inputs for Recorder<L> {
 
     fn is_live(&self) -> bool {
         true
+    }
+
+    fn waker(&self) -> Option<Waker> {
+        Some(self.events.clone().into())
+    }
+
+    fn awaits_state(&mut self) -> bool {
+        let Some(schedule) = self.log.schedule() else { return false };
+        let taken = *self.ended_after.get_or_insert_with(|| schedule.demand());
+        while schedule.is_owed(taken) && !self.events.abandoned() {
+            if self.events.wait_for_capture(CHECKPOINT_PATIENCE) {
+                return true;
+            }
+        }
+        false
     }
 }
 

@@ -175,6 +175,14 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> Inputs for RoleSwitch<S, L, T> {
     fn is_live(&self) -> bool {
         matches!(self.mode, Mode::Recording(_))
     }
+
+    fn waker(&self) -> Option<std::task::Waker> {
+        if let Mode::Recording(live) = &self.mode { live.waker() } else { None }
+    }
+
+    fn awaits_state(&mut self) -> bool {
+        if let Mode::Recording(live) = &mut self.mode { live.awaits_state() } else { false }
+    }
 }
 
 impl<S: Source, L: Log, T: RoleChange<S, L>> Outputs for RoleSwitch<S, L, T> {

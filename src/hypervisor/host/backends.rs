@@ -94,7 +94,7 @@ impl HostBackends {
     pub fn configure_network(&self, boot: &Boot) -> Result<(), HostError> {
         // Every host of a pair comes here with each machine that it is to run.
         self.console.set_boot(boot.boot_time_ns);
-        self.console.configure(&boot.command_line);
+        self.console.configure(boot);
         if boot.net.is_some() && self.network.is_none() {
             return Err(HostError::NoNetwork);
         }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::boot::decode_boot;
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::log::entry::Entry;
@@ -41,7 +42,7 @@ use super::outgoing::Batch;
 use super::state::{HostState, NextRole, refuse};
 use super::{HostError, log_copy};
 use crate::disk::DiskError;
-use crate::migration::target::{Checkpoint, Target};
+use crate::migration::target::{Checkpoint, Incomplete, Target};
 use crate::net::port::Port;
 use crate::status::Role;
 
@@ -105,6 +106,9 @@ pub(super) struct BackupRole {
     target: Option<Target>,
     /// What this host would continue from, if it gets checkpoints instead of the log.
     checkpoint: Option<Checkpoint>,
+    /// The first checkpoint after a switch. Until it is complete, this host would continue from the machine that it has
+    /// handed over.
+    first_checkpoint: Incomplete,
     /// Bytes of the next recovered batch that the snapshot covers.
     skip_bytes: usize,
     /// This host may run the machine, as soon as it has replayed the log.
@@ -128,6 +132,7 @@ impl BackupRole {
             stream,
             target: None,
             checkpoint: None,
+            first_checkpoint: Incomplete::default(),
             skip_bytes: 0,
             may_go_live: false,
             flushing: None,
@@ -165,6 +170,7 @@ impl<'a> Driver<'a> {
 
     /// Checks that this host can follow the guest, and configures its devices.
     fn prepare_for(&mut self, boot: &Boot) -> Result<(), HostError> {
+        self.host.check_kind(boot)?;
         if !self.host.me.allows_other_cpu()
             && let Some(difference) = cpuid::difference_in_kind(&boot.cpuid, &host_cpuid().map_err(MachineError::Kvm)?)
         {
@@ -184,6 +190,7 @@ impl<'a> Driver<'a> {
 
     /// Lets `machine`, which has not started, wait for its log.
     fn follow_from_boot(&mut self, machine: Machine) -> Result<(), HostError> {
+        let machine = AnyMachine::from(machine);
         self.host.control.watch(machine.safepoints());
         self.role.stream = EntryStream::new();
         let incoming = Incoming::new(machine.safepoints());
@@ -337,14 +344,10 @@ impl RoleDriver for Driver<'_> {
                 self.role.target = Some(Target::new(&boot, self.host.tracking(), disk)?);
             }
             Action::Apply(chunk) => {
-                if let Some(checkpoint) = &mut self.role.checkpoint {
-                    if let Err(error) = checkpoint.add(chunk) {
-                        tracing::warn!(error = &error as &dyn std::error::Error, "the next checkpoint");
-                        self.broken = true;
-                    }
+                let Some(target) = &mut self.role.target else {
+                    self.keep_for_checkpoint(chunk);
                     return Ok(());
-                }
-                let Some(target) = &mut self.role.target else { return Ok(()) };
+                };
                 if let Err(error) = target.apply(&chunk) {
                     tracing::debug!(error = &error as &dyn std::error::Error, "the state that was received");
                     self.broken = true;
@@ -361,7 +364,7 @@ impl RoleDriver for Driver<'_> {
             }
             Action::Replay { first, count, log, sent_at } => {
                 if self.role.checkpoint.is_some() {
-                    self.restore_checkpoint()?;
+                    self.restore_checkpoint(true)?;
                     self.decode(first, count, &log)?;
                 }
                 if let Some(host_log) = &mut self.host.machine_log {
@@ -380,9 +383,12 @@ impl RoleDriver for Driver<'_> {
                 }
             }
             Action::Ask(question) => self.host.arbiter_client.ask(question),
-            Action::GoLive { generation, entries, .. } => {
+            Action::GoLive { generation, entries, alone } => {
                 tracing::info!(generation, entries, "won the next generation; going live");
-                self.restore_checkpoint()?;
+                self.restore_checkpoint(!alone)?;
+                if !alone && self.host.takes_checkpoints() {
+                    self.host.guest.iter().for_each(Guest::expect_checkpoints);
+                }
                 let known = self.host.guest.as_ref().map(|_| entries);
                 match &mut self.host.machine_log {
                     Some(log) => log.recover(generation, known),

@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::summary::Total;
-use lockstep_machine::machine::Machine;
 use lockstep_machine::machine::safepoint::Safepoints;
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_machine::os::task;
+use lockstep_machine::stock;
 use lockstep_replication::message::Operation;
 use lockstep_replication::phase::Phase;
 use tokio::sync::{Notify, broadcast, mpsc, oneshot, watch};
@@ -179,8 +180,8 @@ impl HostControl {
     }
 
     /// The tap for a machine that is about to run: see [`Keeper::begin`].
-    pub(super) fn tap(&self, machine: &Machine, clock_ns: Option<u64>) -> Result<Option<Tap>, HostError> {
-        let tap = self.keeper().map(|keeper| keeper.begin(machine, clock_ns));
+    pub(super) fn tap(&self, machine: &AnyMachine, clock_ns: Option<u64>) -> Result<Option<Tap>, HostError> {
+        let tap = self.keeper().zip(machine.deterministic()).map(|(keeper, machine)| keeper.begin(machine, clock_ns));
         tap.transpose().map_err(system("start the thread of --keep-last"))
     }
 
@@ -417,6 +418,9 @@ impl ControlHandler for HostControl {
     fn snapshot(&self, requester: &Requester) -> Result<mpsc::Receiver<Vec<u8>>, ControlError> {
         self.check_accepts()?;
         let vm = self.vm().ok_or(ControlError::NotPossible("this host cannot take snapshots yet"))?;
+        if stock::is_stock(&vm.boot) {
+            return Err(ControlError::NotPossible("a guest with a stock kernel (--kernel) has no snapshots"));
+        }
         tracing::info!(requester = %requester.address, "asked for a snapshot");
         snapshot::stream(vm).map_err(|_| ControlError::NotPossible("cannot start the snapshot thread"))
     }

@@ -12,11 +12,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::machine::Machine;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{EndReason, Halt};
-use lockstep_machine::machine::pages::Pages;
+use lockstep_machine::machine::pages::{DirtyLog, Pages};
 use lockstep_machine::machine::safe_mode::SafeMode;
 use lockstep_machine::machine::safepoint::Safepoints;
 use lockstep_machine::machine::snapshot::Boot;
@@ -33,6 +34,7 @@ use crate::disk::DiskError;
 use crate::execution::recorder::{Log, Recorder};
 use crate::execution::replayer::Replayer;
 use crate::execution::role_switch::{Circumstances, RoleChange, RoleSwitch};
+use crate::execution::schedule::Schedule;
 use crate::keeper::{Tap, Tapped};
 
 /// What the vCPU thread reports to the driver.
@@ -108,6 +110,8 @@ struct Shared {
     clock: PrimaryClock,
     /// Set when this host may go live: where the log's encoder continues, and the generation.
     permission: Mutex<Option<(Encoder, u64)>>,
+    /// Set with it if the host that hands the guest over is to get checkpoints.
+    schedule: Mutex<Option<Schedule>>,
     /// Set before the guest's end is reported.
     circumstances: Mutex<Circumstances>,
 }
@@ -125,6 +129,8 @@ pub struct Guest {
     /// Why the guest has ended, once the driver knows.
     pub ended: Option<EndReason>,
     pub(super) safe_mode: SafeMode,
+    /// The pages that were written since the last checkpoint of a primary that is handing the guest over.
+    pub(super) since_checkpoint: Option<DirtyLog>,
     position: Option<Encoder>,
     shared: Arc<Shared>,
     thread: Option<VcpuThread<()>>,
@@ -134,12 +140,12 @@ pub struct Guest {
 impl Guest {
     /// Runs `machine` live with the events of `recording`, and logs to its `outgoing`.
     pub fn live(machine: Machine, recording: Recording, environment: Environment) -> Result<Self, HostError> {
-        Self::live_with(machine, None, recording, environment)
+        Self::live_with(machine.into(), None, recording, environment)
     }
 
     /// The same with a tap.
     pub(super) fn live_with(
-        machine: Machine,
+        machine: AnyMachine,
         tap: Option<Tap>,
         recording: Recording,
         environment: Environment,
@@ -159,12 +165,12 @@ impl Guest {
         clock_ns: u64,
         environment: Environment,
     ) -> Result<Self, HostError> {
-        Self::replica_with(machine, None, incoming, clock_ns, environment)
+        Self::replica_with(machine.into(), None, incoming, clock_ns, environment)
     }
 
     /// The same with a tap.
     pub(super) fn replica_with(
-        machine: Machine,
+        machine: AnyMachine,
         tap: Option<Tap>,
         incoming: Arc<Incoming>,
         clock_ns: u64,
@@ -181,7 +187,7 @@ impl Guest {
     }
 
     fn start(
-        mut machine: Machine,
+        mut machine: AnyMachine,
         tap: Option<Tap>,
         mode: Mode,
         environment: Environment,
@@ -193,11 +199,13 @@ impl Guest {
             environment,
             clock: PrimaryClock::default(),
             permission: Mutex::default(),
+            schedule: Mutex::default(),
             circumstances: Mutex::default(),
         });
         let (sender, reports) = mpsc::unbounded_channel();
         let (boot, safepoints, pages) = (machine.boot().clone(), machine.safepoints(), machine.pages());
         let safe_mode = machine.safe_mode();
+        machine.start_threads().map_err(system("start the vCPU threads"))?;
         let role_change =
             HostRoleChange { shared: shared.clone(), safepoints: safepoints.clone(), sender: sender.clone() };
         let thread = {
@@ -206,8 +214,9 @@ impl Guest {
                 let run = || {
                     let mut interface = make_interface(&shared, role_change);
                     let done = machine.run(&mut Tapped::new(&mut interface, tap));
-                    *shared.circumstances.lock().unwrap_or_else(PoisonError::into_inner) =
-                        interface.take_circumstances();
+                    let mut circumstances = interface.take_circumstances();
+                    circumstances.was_asked_to_end |= machine.was_asked_to_end();
+                    *shared.circumstances.lock().unwrap_or_else(PoisonError::into_inner) = circumstances;
                     if let (Ok(_), Some(disk)) = (&done, &shared.environment.backends.disk) {
                         super::backends::finish_disk(disk);
                     }
@@ -229,6 +238,7 @@ impl Guest {
             mode,
             ended: None,
             safe_mode,
+            since_checkpoint: None,
             position: None,
             shared,
             thread: Some(thread),
@@ -276,6 +286,11 @@ impl Guest {
     /// The primary's report that the guest's clock shows `guest_ns` arrived at `received_ns`.
     pub fn set_primary_clock(&self, guest_ns: u64, received_ns: u64) {
         self.shared.clock.set(guest_ns, received_ns);
+    }
+
+    /// The machine is about to go live by a switch. From then on, its outputs and its end demand checkpoints.
+    pub(super) fn expect_checkpoints(&self) {
+        *self.shared.schedule.lock().unwrap_or_else(PoisonError::into_inner) = Some(Schedule::after_switch());
     }
 
     /// Lets a replaying machine go live in `generation` at the end of the received log; the new log continues at
@@ -348,7 +363,7 @@ struct HostRoleChange {
 
 impl RoleChange<IncomingSource, OutgoingLog> for HostRoleChange {
     fn go_live(&mut self, replay: Replayer<IncomingSource>, _: ExecutionPoint) -> Result<Recorder<OutgoingLog>, Halt> {
-        let Shared { environment, clock, permission, .. } = &*self.shared;
+        let Shared { environment, clock, permission, schedule, .. } = &*self.shared;
         let permission = permission.lock().unwrap_or_else(PoisonError::into_inner).take();
         let (encoder, generation) = permission.unwrap_or_default();
         // Do this on the vCPU thread, which may block while it waits for an image.
@@ -364,6 +379,9 @@ impl RoleChange<IncomingSource, OutgoingLog> for HostRoleChange {
         events.set_host_name(&environment.host_name);
         let entries = encoder.entries();
         let outgoing = Outgoing::new(encoder, entries);
+        if let Some(schedule) = schedule.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            outgoing.set_schedule(Arc::new(schedule));
+        }
         environment.backends.set_wakers(&events, Some(&outgoing));
         let log = OutgoingLog(outgoing.clone());
         // This fails only when the process is ending.

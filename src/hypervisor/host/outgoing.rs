@@ -13,6 +13,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::gathering::{Gathered, Gathering};
 use crate::execution::recorder::Log;
+use crate::execution::schedule::Schedule;
 
 /// Number of bytes that may wait here before the vCPU thread has to wait. Together with one more entry they still fit
 /// into one frame.
@@ -59,6 +60,8 @@ struct State {
     gathered: Gathered,
     /// See [`Outgoing::locate_next`].
     locator: Option<oneshot::Sender<Place>>,
+    /// With checkpoints: awaited entries demand the next one.
+    schedule: Option<Arc<Schedule>>,
 }
 
 /// Where an entry is among the batches.
@@ -122,7 +125,9 @@ impl Outgoing {
         let number = state.next - 1;
         let is_urgent = is_awaited && state.gathered.is_urgent();
         let wakes = std::mem::take(&mut state.resting) || is_urgent || state.batch.bytes.len() > WORTH_A_FRAME;
+        let schedule = state.schedule.as_ref().filter(|_| is_awaited).cloned();
         drop(guard);
+        schedule.iter().for_each(|schedule| _ = schedule.demand());
         if wakes {
             self.ready.notify_one();
         }
@@ -132,6 +137,15 @@ impl Outgoing {
     /// The number of the next entry.
     pub fn next(&self) -> u64 {
         self.state().next
+    }
+
+    /// The schedule of the checkpoints for the last backup that got any.
+    pub(super) fn schedule(&self) -> Option<Arc<Schedule>> {
+        self.state().schedule.clone()
+    }
+
+    pub(super) fn set_schedule(&self, schedule: Arc<Schedule>) {
+        self.state().schedule = Some(schedule);
     }
 
     /// vCPU thread: tells where the next entry will be. It counts as awaited.
@@ -297,6 +311,10 @@ impl Log for OutgoingLog {
 
     fn position(&self) -> Encoder {
         self.0.state().encoder.clone()
+    }
+
+    fn schedule(&self) -> Option<Arc<Schedule>> {
+        self.0.schedule()
     }
 }
 

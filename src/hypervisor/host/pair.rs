@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use lockstep_arbiter::Arbiter;
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::codec::Encoder;
-use lockstep_machine::machine::Machine;
 use lockstep_machine::machine::divergence::{Divergence, possible_cause};
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::host_events::HostEvents;
@@ -142,6 +142,8 @@ async fn run_roles(host: &mut HostState, start: Start, rejoin: bool, restores: &
         Start::MachineLog => backup::Driver::from_machine_log(host).drive().await?,
         Start::Primary(boot) => {
             let (machine, recording) = prepare(host, &boot)?;
+            // It may have a whole initrd.
+            drop(boot);
             primary::Driver::new(host, machine, recording).drive().await?
         }
     };
@@ -173,8 +175,9 @@ async fn run_roles(host: &mut HostState, start: Start, rejoin: bool, restores: &
 }
 
 /// Creates the machine; its guest starts later.
-fn prepare(host: &HostState, boot: &Boot) -> Result<(Machine, Recording), HostError> {
-    let machine = Machine::new(boot, host.tracking())?;
+fn prepare(host: &HostState, boot: &Boot) -> Result<(AnyMachine, Recording), HostError> {
+    host.check_kind(boot)?;
+    let machine = AnyMachine::new(boot, host.tracking())?;
     let safepoints = machine.safepoints();
     host.control.watch(safepoints.clone());
     host.backends.configure_network(boot)?;

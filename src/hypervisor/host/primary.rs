@@ -1,18 +1,19 @@
 //! The driver of a primary: it runs the guest, sends its log, and transfers its state to a new backup.
 
+mod checkpoints;
 mod divergence;
 mod durability;
 mod gathering;
 mod horizon;
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use divergence::BackOff;
 use horizon::HorizonTimer;
+use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::boot::encode_boot;
-use lockstep_machine::machine::Machine;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{Control, EndReason, Halt};
 use lockstep_machine::os::clock::wall_clock_ns;
@@ -22,7 +23,7 @@ use lockstep_replication::message::{Message, Operation, Refusal};
 use lockstep_replication::output_gate::{Gated, Protection};
 use lockstep_replication::phase::Phase;
 use lockstep_replication::primary::{Action, NoSwitch, Primary};
-use lockstep_replication::{Method, ReleaseOn, StopReason};
+use lockstep_replication::{ReleaseOn, StopReason};
 use lockstep_store::machine_log;
 
 use super::channel::Connection;
@@ -34,7 +35,7 @@ use super::machine_log::snapshots::SnapshotThread;
 use super::outgoing::Batch;
 use super::state::{HostState, NextRole, refuse};
 use super::{HostError, log_copy};
-use crate::migration::source::{self, Pause, Sent, Source};
+use crate::migration::source::{self, Sent, Source};
 use crate::net::forwarded;
 use crate::status::Role;
 
@@ -43,7 +44,7 @@ pub(super) struct PrimaryRole {
     /// A reusable buffer for the next entries.
     spare: Vec<u8>,
     /// The machine, until its guest starts.
-    unstarted: Option<Machine>,
+    unstarted: Option<AnyMachine>,
     /// The events and the log of the machine.
     recording: Recording,
     /// The newest horizon sent. The horizon of an idle guest does not change, and is not sent again.
@@ -51,6 +52,8 @@ pub(super) struct PrimaryRole {
     horizon_timer: HorizonTimer,
     /// Sends the guest's state to a new backup.
     source: Option<Source>,
+    /// The vCPU thread's last report, while the checkpoint before it is not sent yet.
+    last_report: Option<VcpuReport>,
     /// A transfer that has to wait: after a divergence, or until the guest runs here again after a cancelled switch.
     transfer_to_come: Option<u64>,
     /// The guest has been asked to pause for a switch, and does not run here (again) yet.
@@ -71,7 +74,7 @@ pub(super) struct PrimaryRole {
 }
 
 impl PrimaryRole {
-    fn new(unstarted: Option<Machine>, recording: Recording) -> Self {
+    fn new(unstarted: Option<AnyMachine>, recording: Recording) -> Self {
         PrimaryRole {
             spare: Vec::new(),
             unstarted,
@@ -79,6 +82,7 @@ impl PrimaryRole {
             horizon: ExecutionPoint::BOOT,
             horizon_timer: HorizonTimer::new(),
             source: None,
+            last_report: None,
             transfer_to_come: None,
             leaves: false,
             switch: None,
@@ -97,7 +101,7 @@ pub(super) type Driver<'a> = driver::Driver<'a, Primary, PrimaryRole>;
 
 impl<'a> Driver<'a> {
     /// The driver of a machine whose guest has not started.
-    pub fn new(host: &'a mut HostState, machine: Machine, recording: Recording) -> Self {
+    pub fn new(host: &'a mut HostState, machine: AnyMachine, recording: Recording) -> Self {
         let mut settings = host.settings;
         // A disk that each host stores separately is copied to the backup only together with the state of a running
         // guest, and checkpoints continue such a state. So the guest starts, but is paused before its first
@@ -122,6 +126,10 @@ impl<'a> Driver<'a> {
         host.control.set_live(true);
         host.operate();
         let mut driver = Self::with(host, protocol, PrimaryRole::new(None, recording));
+        let missing = driver.host.guest.as_mut().and_then(|guest| guest.since_checkpoint.take());
+        if let (Some(missing), Some(vm), Phase::Protected) = (missing, driver.host.vm(), driver.protocol.phase()) {
+            driver.begin_source(0, vm, Some(missing));
+        }
         // The old role did not handle what the writer of the machine log has reported.
         driver.stall_or_resume();
         if let Some(fenced) = driver.host.machine_log.as_ref().and_then(|log| log.progress().fenced) {
@@ -145,19 +153,7 @@ impl<'a> Driver<'a> {
         self.role.back_off.joins(Instant::now());
         // If there is an earlier transfer, it was complete. End it before the next one begins.
         drop(self.role.source.take());
-        let (outgoing, backends) = (self.role.recording.outgoing.clone(), self.host.backends.clone());
-        let at_pause = move |pause| {
-            outgoing.cut();
-            match pause {
-                Pause::Transfer { entries } => backends.set_protection(Protection::HeldFrom(entries)),
-                Pause::Checkpoint => outgoing.join(),
-            }
-        };
-        let (disk, mut settings) = (self.host.backends.disk.clone(), self.host.transfer);
-        if let Method::Checkpoint { every_ms } = self.host.settings.method {
-            settings.checkpoint_every = Some(Duration::from_millis(every_ms));
-        }
-        self.role.source = Some(Source::begin(transfer, vm, disk, settings, at_pause));
+        self.begin_source(transfer, vm, None);
     }
 
     /// The image of a guest that runs alone after the loss of its backup is the only current one. Its metadata must
@@ -351,7 +347,7 @@ impl RoleDriver for Driver<'_> {
                 // The guest leaves these `HostEvents` with this control event, so later operations on them would be
                 // lost.
                 self.role.leaves = true;
-                self.role.recording.events.control(Control::Switch);
+                self.park_for_switch();
             }
             Action::NoSwitch(why) => {
                 tracing::warn!("no switch: {why}");
@@ -385,9 +381,7 @@ impl RoleDriver for Driver<'_> {
             }
             Action::Operate(operation) => self.host.operations.push_back(operation),
             Action::Suspect(suspicion) => {
-                if let Some(source) = &mut self.role.source {
-                    source.cancel();
-                }
+                self.cancel_source();
                 tracing::warn!("lost the backup: {suspicion}");
                 self.on_suspicion(&suspicion);
             }
@@ -397,6 +391,7 @@ impl RoleDriver for Driver<'_> {
     }
 
     fn settle(&mut self) -> Result<(), HostError> {
+        self.retry_last_report()?;
         self.gather();
         // Report which outputs have left through the network. The console does not matter: its clients count bytes, and
         // get missing output from the other host.
@@ -433,6 +428,7 @@ impl RoleDriver for Driver<'_> {
     }
 
     fn on_vcpu(&mut self, report: VcpuReport) -> Result<(), HostError> {
+        let Some(report) = self.put_behind_checkpoint(report) else { return Ok(()) };
         match report {
             VcpuReport::Done(done) => self.on_done(done),
             VcpuReport::Follows(incoming, position) => {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockstep_machine::machine::Machine;
+use lockstep_machine::any::AnyMachine;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{EndReason, Halt};
 use lockstep_machine::os::host_events::HostEvents;
@@ -50,13 +50,14 @@ pub struct From {
 
 /// Runs `machine` live, logging to `log`, until its guest ends or [`HostControl`] receives a request to stop it.
 pub async fn run<L: Log + Send + 'static>(
-    mut machine: Machine,
+    machine: impl Into<AnyMachine>,
     log: L,
     digest_every_ns: u64,
     backends: HostBackends,
     control: Arc<HostControl>,
     from: From,
 ) -> Result<SoloEnd<L>, HostError> {
+    let mut machine = machine.into();
     let safepoints = machine.safepoints();
     let shown_ns = from.state.as_ref().map_or(0, |state| state.guest_clock_ns);
     let events = HostEvents::new(safepoints.clone(), shown_ns, shown_ns);
@@ -69,7 +70,7 @@ pub async fn run<L: Log + Send + 'static>(
     }
     let paused = machine.paused();
     let (boot, pages) = (machine.boot().clone(), machine.pages());
-    backends.console.configure(&boot.command_line);
+    backends.console.configure(&boot);
     backends.network.as_ref().map_or(Ok(()), |port| port.configure(&boot))?;
     control.set_network(backends.network.clone());
     let vm = VmHandle { boot, events: events.clone(), pages, console: backends.console.clone() };
@@ -90,6 +91,7 @@ pub async fn run<L: Log + Send + 'static>(
     let (sender, mut done) = mpsc::unbounded_channel();
     let thread = {
         let tap = control.tap(&machine, from.state.as_ref().map(|state| state.guest_clock_ns))?;
+        machine.start_threads().map_err(system("start the vCPU threads"))?;
         let events = events.clone();
         let backends = backends.backends();
         VcpuThread::spawn(move || {

@@ -11,12 +11,14 @@ use lockstep_machine::machine::divergence::Divergence;
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_machine::os::task;
+use lockstep_machine::stock;
 use lockstep_replication::claim::Answer;
 use lockstep_replication::message::{Envelope, Message, Operation, Refusal};
 use lockstep_replication::output_gate::Gated;
 use lockstep_replication::{Identity, Method, ReleaseOn, Settings, StopReason};
 use lockstep_transport::timer::Timer;
 
+use super::HostError;
 use super::LogSettings;
 use super::arbiter_client::ArbiterClient;
 use super::backends::HostBackends;
@@ -188,6 +190,17 @@ impl HostState {
     /// Whether the machine is protected by checkpoints. Then no host replays it, and digests would be of no use.
     pub fn takes_checkpoints(&self) -> bool {
         self.settings.method != Method::Replay
+    }
+
+    /// Refuses a stock kernel if this host is set up for something that needs replay.
+    pub fn check_kind(&self, boot: &Boot) -> Result<(), HostError> {
+        let needs_replay = [
+            (!self.takes_checkpoints(), "--protect replay"),
+            (self.log_settings.file.is_some() && !self.log_settings.scratch, "--log"),
+            (self.control.keeper().is_some(), "--keep-last"),
+        ];
+        let option = needs_replay.into_iter().find(|(is_given, _)| *is_given && stock::is_stock(boot));
+        option.map_or(Ok(()), |(_, option)| Err(HostError::NeedsReplay(option)))
     }
 
     /// Whether the machine of this host has to take digests.

@@ -168,6 +168,14 @@ impl<I: Inputs> Inputs for Tapped<'_, I> {
     fn is_live(&self) -> bool {
         self.inner.is_live()
     }
+
+    fn waker(&self) -> Option<std::task::Waker> {
+        self.inner.waker()
+    }
+
+    fn awaits_state(&mut self) -> bool {
+        self.inner.awaits_state()
+    }
 }
 
 #[deny(clippy::missing_trait_methods, reason = "a default would not reach the inner interface")]

@@ -8,6 +8,8 @@
 //!        | 2, first page (u32), count (u32)                          pages of zeros
 //!        | 3, position (u64), length (u32), length bytes             a piece of the disk
 //!        | 4, position (u64), length (u32)                           a piece of zeros
+//!        | 5, page (u32), count (u16), count changes                 changes of a page; only in checkpoints
+//! change = offset (u16), length (u16), length bytes
 //! ```
 //!
 //! All numbers are little endian. A chunk has at most [`MAX_RECORDS`] bytes of records, which limits the memory that a
@@ -33,6 +35,7 @@ const PAGES: u8 = 1;
 const ZERO_PAGES: u8 = 2;
 const PIECE: u8 = 3;
 const ZERO_PIECE: u8 = 4;
+const CHANGES: u8 = 5;
 
 /// Why bytes are not a valid chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -131,6 +134,35 @@ impl Packer {
         self.run = Some(run);
     }
 
+    /// Adds how a page differs from what the receiver has, if it does. False: the whole page would be no longer, and
+    /// nothing was added.
+    pub(crate) fn changes(&mut self, number: u32, old: &[u8; PAGE], new: &[u8; PAGE]) -> bool {
+        const WORD: usize = 8;
+        if old == new {
+            return true;
+        }
+        self.end_run();
+        let (start, mut count, mut word) = (self.chunk.len(), 0u16, 0);
+        self.chunk.push(CHANGES);
+        self.chunk.extend(number.to_le_bytes().into_iter().chain([0; 2]));
+        let (old_words, new_words) = (old.as_chunks::<WORD>().0, new.as_chunks::<WORD>().0);
+        let find =
+            |from: usize, differs: bool| (from..PAGE / WORD).find(|&at| (old_words[at] != new_words[at]) == differs);
+        while let Some(first) = find(word, true) {
+            word = find(first, false).unwrap_or(PAGE / WORD);
+            let bytes = &new[first * WORD..word * WORD];
+            self.chunk.extend([first * WORD, bytes.len()].into_iter().flat_map(|value| (value as u16).to_le_bytes()));
+            self.chunk.extend_from_slice(bytes);
+            count += 1;
+        }
+        self.chunk[start + 5..start + 7].copy_from_slice(&count.to_le_bytes());
+        let is_shorter = self.chunk.len() - start < PAGE;
+        if !is_shorter {
+            self.chunk.truncate(start);
+        }
+        is_shorter
+    }
+
     /// Adds a piece of a disk, at most [`MAX_PIECE`] bytes long. Empty `bytes`: zeros.
     pub fn piece(&mut self, at: u64, length: u32, bytes: &[u8]) {
         self.end_run();
@@ -196,6 +228,16 @@ impl Unpacker {
     pub fn unpack<E: From<ChunkError>>(
         &mut self,
         chunk: &[u8],
+        each: impl FnMut(Part<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.unpack_over(chunk, |_, _| false, each)
+    }
+
+    /// The same for a chunk that may have changes of pages. `read` gets a page as it was before, if there is one.
+    pub(crate) fn unpack_over<E: From<ChunkError>>(
+        &mut self,
+        chunk: &[u8],
+        read: impl Fn(u32, &mut [u8; PAGE]) -> bool,
         mut each: impl FnMut(Part<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         let records = match chunk.split_first().ok_or(ChunkError::CutShort)? {
@@ -219,7 +261,7 @@ impl Unpacker {
         };
         let mut rest = Rest(records);
         while !rest.0.is_empty() {
-            rest.record(&mut each)?;
+            rest.record(&read, &mut each)?;
         }
         Ok(())
     }
@@ -238,9 +280,35 @@ impl<'a> Rest<'a> {
         self.take().map(|bytes| u32::from_le_bytes(*bytes))
     }
 
-    fn record<E: From<ChunkError>>(&mut self, each: &mut impl FnMut(Part<'_>) -> Result<(), E>) -> Result<(), E> {
+    fn u16(&mut self) -> Result<usize, ChunkError> {
+        self.take().map(|bytes| u16::from_le_bytes(*bytes).into())
+    }
+
+    /// Makes the changes of a record.
+    fn change(&mut self, page: &mut [u8; PAGE]) -> Result<(), ChunkError> {
+        for _ in 0..self.u16()? {
+            let (offset, length) = (self.u16()?, self.u16()?);
+            let bytes = self.0.split_off(..length).ok_or(ChunkError::CutShort)?;
+            page.get_mut(offset..offset + length).ok_or(ChunkError::Length)?.copy_from_slice(bytes);
+        }
+        Ok(())
+    }
+
+    fn record<E: From<ChunkError>>(
+        &mut self,
+        read: &impl Fn(u32, &mut [u8; PAGE]) -> bool,
+        each: &mut impl FnMut(Part<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
         let [kind] = *self.take()?;
         match kind {
+            CHANGES => {
+                let (number, mut page) = (self.u32()?, [0; PAGE]);
+                if !read(number, &mut page) {
+                    return Err(ChunkError::UnknownRecord(CHANGES).into());
+                }
+                self.change(&mut page)?;
+                each(Part::Page { number, bytes: Some(&page) })
+            }
             PAGES | ZERO_PAGES => {
                 let first = self.u32()?;
                 let zero = kind == ZERO_PAGES;

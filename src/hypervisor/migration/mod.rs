@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`precopy`] | copies the state while the machine runs |
 //! | [`source`] | sends the state to a new backup, at a speed that suits the link and the guest |
+//! | `checkpoints` | then sends it what the guest changes, if it does not replay |
 //! | [`snapshot`] | writes the state to a file or a log, and reads it back |
 //! | [`target`] | builds a machine from the state while it arrives |
 //! | [`chunk`], [`state`] | encoding: memory and disk; all other state |
@@ -17,6 +18,7 @@ use lockstep_machine::os::host_events::HostEvents;
 
 use crate::console::buffer::ConsoleBuffer;
 
+pub(crate) mod checkpoints;
 pub mod chunk;
 pub mod precopy;
 mod progress;

@@ -84,6 +84,11 @@ pub struct Changes {
 }
 
 impl Changes {
+    /// For a receiver that lacks only the pages in this log.
+    pub(crate) fn of(pages: DirtyLog) -> Self {
+        Changes { pages, disk: None, left: Vec::new(), console_from: 0 }
+    }
+
     /// Keeps the changes of the memory for [`copy_changes`], as long as that costs the guest nothing.
     pub(crate) fn rest(self) -> RestingLog {
         self.pages.rest()
@@ -113,30 +118,46 @@ impl Still<'_> {
     }
 
     /// Captures the rest of the state.
-    pub fn take(self) -> Result<LastPart, CopyError> {
-        let Still { vm, disk, captured, changes } = self;
-        let Captured { state: machine, position, guest_clock_ns } = captured;
-        let mut written = changes.pages.take()?;
-        for (word, left) in written.iter_mut().zip(std::mem::take(&mut changes.left)) {
-            *word |= left;
-        }
-        // KVM does not log the host's writes to this page.
-        if let Some(page) = vm.pages.safepoint_page() {
-            written[page as usize / 64] |= 1 << (page % 64);
-        }
+    pub fn take(mut self) -> Result<LastPart, CopyError> {
         let mut chunks = Vec::new();
         let mut copier = Copier::to(&mut chunks);
-        copier.copy_pages(&vm.pages, &written, false)?;
-        if let (Some(disk), Some(changes)) = (disk, &changes.disk) {
+        copier.copy_pages(&self.vm.pages, &self.written()?, false)?;
+        if let (Some(disk), Some(changes)) = (self.disk, &self.changes.disk) {
             disk.freeze();
             let copied = copier.copy_disk(changes);
             disk.thaw();
             copied?;
         }
         copier.flush()?;
-        let console = vm.console.state(changes.console_from);
-        changes.console_from = console.end();
-        Ok(LastPart { chunks, state: GuestState { machine: *machine, position, guest_clock_ns, console } })
+        Ok(LastPart { chunks, state: self.state() })
+    }
+
+    /// The same without a disk, and with the least work: appends the pages to `bytes`, and returns their numbers.
+    pub(crate) fn take_pages(mut self, bytes: &mut Vec<u8>) -> Result<(Vec<u32>, GuestState), CopyError> {
+        let numbers: Vec<u32> = page_numbers(&self.written()?).collect();
+        bytes.reserve(numbers.len() * PAGE);
+        numbers.iter().for_each(|number| self.vm.pages.append_to(*number, bytes));
+        Ok((numbers, self.state()))
+    }
+
+    /// The pages that are left to copy, one bit each.
+    fn written(&mut self) -> Result<Vec<u64>, KvmError> {
+        let mut written = self.changes.pages.take()?;
+        for (word, left) in written.iter_mut().zip(std::mem::take(&mut self.changes.left)) {
+            *word |= left;
+        }
+        // KVM does not log the host's writes to this page.
+        if let Some(page) = self.vm.pages.safepoint_page() {
+            written[page as usize / 64] |= 1 << (page % 64);
+        }
+        Ok(written)
+    }
+
+    fn state(self) -> GuestState {
+        let Captured { state: machine, position, guest_clock_ns } = self.captured;
+        let console = self.vm.console.state(self.changes.console_from);
+        self.changes.console_from = console.end();
+        GuestState { machine: *machine, position, guest_clock_ns, console }
     }
 }
 
@@ -161,7 +182,7 @@ pub(crate) fn copy_changes<T: Send + 'static>(
     to: &mut impl Destination,
     at_stop: impl FnOnce(Still<'_>) -> T + Send + 'static,
 ) -> Result<(T, Changes), CopyError> {
-    let mut changes = Changes { pages, disk: None, left: Vec::new(), console_from: 0 };
+    let mut changes = Changes::of(pages);
     copy_in_rounds(vm, &mut changes, false, to)?;
     stop(vm, None, changes, at_stop)
 }

@@ -5,7 +5,7 @@
 //! bottleneck, and the next chunks are compressed.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,10 +13,12 @@ use lockstep_machine::os::host_events::HostEvents;
 use tokio::sync::mpsc::{Receiver, Sender, channel, error::TrySendError};
 
 use super::VmHandle;
+use super::checkpoints::Checkpoints;
 use super::chunk::compressed;
 use super::precopy::{self, Changes, CopyError, Destination, LastPart};
 use super::progress::Bar;
 use crate::disk::port::DiskPort;
+use crate::execution::schedule::Schedule;
 use crate::status::TransferStatus;
 
 /// Maximum number of chunks that wait for the link.
@@ -36,7 +38,7 @@ const SLOW_DOWN: (u64, u64) = (100, 900);
 pub struct Settings {
     /// Maximum number of bytes per second on the link; `None`: no limit.
     pub bytes_per_s: Option<u64>,
-    /// Time between two checkpoints; `None`: the backup replays the log.
+    /// Time between two checkpoints for which nothing waits; `None`: the backup replays the log.
     pub checkpoint_every: Option<Duration>,
 }
 
@@ -90,8 +92,9 @@ pub struct Source {
     sent: Receiver<Sent>,
     progress: Arc<Progress>,
     cancel: Arc<Cancel>,
-    /// Lets the next checkpoint be taken.
-    go_on: Option<mpsc::Sender<()>>,
+    schedule: Arc<Schedule>,
+    /// How many states it has handed out.
+    states: u64,
     /// The next checkpoint waits until the backup has acknowledged these entries.
     unacknowledged: Option<u64>,
     began: Instant,
@@ -132,8 +135,20 @@ impl Source {
         settings: Settings,
         at_pause: impl Fn(Pause) + Clone + Send + 'static,
     ) -> Self {
+        Self::begin_with(transfer, vm, disk, settings, Checkpoints::default(), at_pause)
+    }
+
+    /// The same, with what the backup's checkpoints depend on.
+    pub(crate) fn begin_with(
+        transfer: u64,
+        vm: VmHandle,
+        disk: Option<Arc<DiskPort>>,
+        settings: Settings,
+        checkpoints: Checkpoints,
+        at_pause: impl Fn(Pause) + Clone + Send + 'static,
+    ) -> Self {
         let (to, sent) = channel(QUEUE);
-        let (go_on, may_go_on) = mpsc::channel();
+        let (schedule, is_new) = (checkpoints.schedule.clone(), checkpoints.missing.is_none());
         let not_begun = to.clone();
         let (progress, cancel, began) = (Arc::new(Progress::default()), Arc::new(Cancel::default()), Instant::now());
         let mut link = Copier {
@@ -150,7 +165,7 @@ impl Source {
             events: vm.events.clone(),
         };
         let thread = thread::Builder::new().name("transfer".into()).spawn(move || {
-            match link.copy(&vm, disk, at_pause, &may_go_on) {
+            match link.copy(&vm, disk, checkpoints, at_pause) {
                 Ok(()) | Err(CopyError::Unwanted) => {}
                 Err(error) => {
                     // The channel is closed if the migration was cancelled.
@@ -159,22 +174,23 @@ impl Source {
             }
         });
         match thread {
-            Ok(_) => tracing::info!("sending the guest's state to a new backup"),
+            Ok(_) if is_new => tracing::info!("sending the guest's state to a new backup"),
+            Ok(_) => {}
             Err(error) => {
                 let sent = not_begun.try_send(Sent::Failed(CopyError::Thread(error)));
                 sent.expect("the queue is empty, and its other end is here");
             }
         }
         let bar = Bar::new("state to the new backup");
-        let go_on = Some(go_on);
-        Source { transfer, sent, progress, cancel, go_on, unacknowledged: None, began, took: None, bar }
+        let took = (!is_new).then_some(Duration::ZERO);
+        Source { transfer, sent, progress, cancel, schedule, states: 0, unacknowledged: None, began, took, bar }
     }
 
     /// Waits for the next message to send; forever after the last one.
     async fn next(&mut self) -> Sent {
         let Some(sent) = self.sent.recv().await else { return std::future::pending().await };
         if let Sent::State { entries, .. } = sent {
-            self.unacknowledged = Some(entries);
+            (self.unacknowledged, self.states) = (Some(entries), self.states + 1);
         }
         if matches!(sent, Sent::State { .. }) && self.took.is_none() {
             self.took = Some(self.began.elapsed());
@@ -193,18 +209,20 @@ impl Source {
 
     /// The backup protects the guest, and has acknowledged this number of entries.
     pub fn acknowledged(&mut self, entries: u64) {
-        if self.unacknowledged.take_if(|waits_for| *waits_for <= entries).is_some()
-            && let Some(go_on) = &self.go_on
-        {
-            // The thread has ended if the backup gets no checkpoints.
-            let _ = go_on.send(());
+        if self.unacknowledged.take_if(|waits_for| *waits_for <= entries).is_some() {
+            self.schedule.note_acknowledged();
         }
+    }
+
+    /// Whether a backup with checkpoints is to get a state that was captured already.
+    pub(crate) fn owes_state(&self) -> bool {
+        self.schedule.has_more_than(self.states)
     }
 
     /// Sends nothing more, and does not affect the guest any more.
     pub fn cancel(&mut self) {
         self.cancel.set();
-        self.go_on = None;
+        self.schedule.cancel();
         self.sent.close();
         while self.sent.try_recv().is_ok() {}
     }
@@ -237,6 +255,7 @@ pub async fn next(source: &mut Option<Source>) -> Sent {
 impl Drop for Source {
     fn drop(&mut self) {
         self.cancel.set();
+        self.schedule.cancel();
     }
 }
 
@@ -321,14 +340,36 @@ impl Copier {
         &mut self,
         vm: &VmHandle,
         disk: Option<Arc<DiskPort>>,
+        mut checkpoints: Checkpoints,
         at_pause: impl Fn(Pause) + Clone + Send + 'static,
-        may_go_on: &mpsc::Receiver<()>,
     ) -> Result<(), CopyError> {
-        let (cancel, hold) = (self.cancel.clone(), at_pause.clone());
+        let schedule = self.settings.checkpoint_every.map(|_| checkpoints.schedule.clone());
+        let at_pause = move |pause| {
+            schedule.iter().for_each(|schedule| schedule.note_taken());
+            at_pause(pause);
+        };
+        let changes = match checkpoints.missing.take() {
+            Some(pages) => Changes::of(pages),
+            None => self.copy_all(vm, disk, at_pause.clone())?,
+        };
+        let Some(every) = self.settings.checkpoint_every else { return Ok(()) };
+        let cancel = self.cancel.clone();
+        let at_pause = move || cancel.unless_set(|| at_pause(Pause::Checkpoint)).is_ok();
+        checkpoints.take(vm, changes, every, at_pause, |checkpoint| self.send_last(checkpoint))
+    }
+
+    /// Sends the whole state. Returns what the guest changes after it.
+    fn copy_all(
+        &mut self,
+        vm: &VmHandle,
+        disk: Option<Arc<DiskPort>>,
+        at_pause: impl Fn(Pause) + Send + 'static,
+    ) -> Result<Changes, CopyError> {
+        let cancel = self.cancel.clone();
         let stood_still = precopy::copy(vm, disk, self, move |still| {
             cancel.unless_set(|| {
                 let began = Instant::now();
-                hold(Pause::Transfer { entries: still.entries() });
+                at_pause(Pause::Transfer { entries: still.entries() });
                 (still.take(), began.elapsed())
             })
         });
@@ -340,38 +381,7 @@ impl Copier {
         let last = last?;
         let bytes: usize = last.chunks.iter().map(Vec::len).sum();
         self.progress.sent_bytes.fetch_add(bytes as u64, SeqCst);
-        self.send_last(last)?;
-        match self.settings.checkpoint_every {
-            Some(every) => self.take_checkpoints(vm, changes, every, at_pause, may_go_on),
-            None => Ok(()),
-        }
-    }
-
-    /// Takes the next checkpoint when the backup has the last one, and `every` has passed since that was taken.
-    fn take_checkpoints(
-        &mut self,
-        vm: &VmHandle,
-        mut changes: Changes,
-        every: Duration,
-        at_pause: impl Fn(Pause) + Clone + Send + 'static,
-        may_go_on: &mpsc::Receiver<()>,
-    ) -> Result<(), CopyError> {
-        let mut began = Instant::now();
-        loop {
-            may_go_on.recv().map_err(|_| CopyError::Unwanted)?;
-            thread::sleep(every.saturating_sub(began.elapsed()));
-            began = Instant::now();
-            let (cancel, at_pause) = (self.cancel.clone(), at_pause.clone());
-            let taken;
-            // Only an image that both hosts reach is possible, so there is no copy of a disk.
-            (taken, changes) = precopy::stop(vm, None, changes, move |still| {
-                cancel.unless_set(|| {
-                    at_pause(Pause::Checkpoint);
-                    still.take()
-                })
-            })?;
-            self.send_last(taken??)?;
-        }
+        self.send_last(last).map(|()| changes)
     }
 
     fn send_last(&mut self, last: LastPart) -> Result<(), CopyError> {
@@ -410,6 +420,10 @@ impl Destination for Copier {
             }
         }
         if rounds > 1 && left_bytes > before.left_bytes / 2 && !self.pace.hurry() {
+            if self.settings.checkpoint_every.is_some() {
+                // Each checkpoint of such a guest is as large as this rest.
+                return false;
+            }
             // The guest writes about as fast as the link transfers. Slow it down so that the migration ends.
             self.slow_down = (self.slow_down + SLOW_DOWN.0).min(SLOW_DOWN.1);
             // If the migration was cancelled, sending the next chunk fails.

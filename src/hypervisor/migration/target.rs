@@ -2,12 +2,16 @@
 //! they arrive.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use lockstep_machine::any::{AnyBlank, AnyMachine};
 use lockstep_machine::log::file::LogError;
+use lockstep_machine::machine::pages::Pages;
 use lockstep_machine::machine::snapshot::Boot;
-use lockstep_machine::machine::{Blank, Machine, MachineError, Tracking};
+use lockstep_machine::machine::{Machine, MachineError, Tracking};
 use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_machine::stock::StockError;
 
 use super::chunk::{ChunkError, PAGE, Part, Unpacker};
 use super::progress::Bar;
@@ -57,9 +61,31 @@ pub struct Checkpoint {
     /// All other state, and when it arrived.
     state: GuestState,
     received_ns: u64,
-    /// Chunks that belong to the next checkpoint. Nothing of them is loaded before that one is complete.
-    next: Vec<Bytes>,
-    next_bytes: u64,
+    next: Incomplete,
+}
+
+/// The chunks of a checkpoint. Nothing of them is loaded before it is complete.
+#[derive(Default)]
+pub(crate) struct Incomplete {
+    chunks: Vec<Bytes>,
+    bytes: u64,
+}
+
+impl Incomplete {
+    /// Keeps a chunk. Fails if the chunks need far more room than the guest's memory.
+    pub fn add(&mut self, chunk: Bytes, memory_bytes: u64) -> Result<(), RestoreError> {
+        self.bytes += chunk.len() as u64;
+        // Each page comes at most once, with a few bytes of its own.
+        if self.bytes > 2 * memory_bytes {
+            return Err(RestoreError::Checkpoint);
+        }
+        self.chunks.push(chunk);
+        Ok(())
+    }
+
+    fn load(self, target: &mut Target) -> Result<(), RestoreError> {
+        self.chunks.iter().try_for_each(|chunk| target.apply(chunk))
+    }
 }
 
 impl Checkpoint {
@@ -68,24 +94,28 @@ impl Checkpoint {
     pub fn first(mut target: Target, state: GuestState) -> Result<Self, MachineError> {
         target.bar.finish();
         target.blank.check(&state.machine)?;
-        Ok(Checkpoint { target, state, received_ns: boot_clock_ns(), next: Vec::new(), next_bytes: 0 })
+        Ok(Checkpoint { target, state, received_ns: boot_clock_ns(), next: Incomplete::default() })
+    }
+
+    /// The first checkpoint after a switch: `chunks` change the `pages` of the machine that this host has handed over.
+    pub(crate) fn after_switch(
+        (boot, pages): (&Boot, &Pages),
+        chunks: Incomplete,
+        state: GuestState,
+    ) -> Result<Self, RestoreError> {
+        let mut target = Target::of(AnyBlank::inheriting(boot, pages)?, boot, None);
+        chunks.load(&mut target)?;
+        Ok(Self::first(target, state)?)
     }
 
     /// Keeps a chunk of the next checkpoint. Fails if the chunks need far more room than the guest's memory.
     pub fn add(&mut self, chunk: Bytes) -> Result<(), RestoreError> {
-        self.next_bytes += chunk.len() as u64;
-        // Each page comes at most once, with a few bytes of its own.
-        if self.next_bytes > 2 * self.target.status.total_bytes {
-            return Err(RestoreError::Checkpoint);
-        }
-        self.next.push(chunk);
-        Ok(())
+        self.next.add(chunk, self.target.status.total_bytes)
     }
 
     /// The next checkpoint is complete with `state`, and replaces this one. After an error, neither can be used.
     pub fn complete(&mut self, mut state: GuestState) -> Result<(), RestoreError> {
-        self.next.drain(..).try_for_each(|chunk| self.target.apply(&chunk))?;
-        self.next_bytes = 0;
+        std::mem::take(&mut self.next).load(&mut self.target)?;
         state.console.continue_from(std::mem::take(&mut self.state.console));
         (self.state, self.received_ns) = (state, boot_clock_ns());
         Ok(())
@@ -95,11 +125,17 @@ impl Checkpoint {
     pub fn restore(self) -> Result<(Machine, GuestState, u64), MachineError> {
         Ok((self.target.finish(&self.state)?, self.state, self.received_ns))
     }
+
+    /// The same for a machine of either kind.
+    pub(crate) fn restore_any(self) -> Result<(AnyMachine, GuestState, u64), MachineError> {
+        let age = Duration::from_nanos(boot_clock_ns().saturating_sub(self.received_ns));
+        Ok((self.target.blank.finish(&self.state.machine, age)?, self.state, self.received_ns))
+    }
 }
 
 /// A machine whose state is being received.
 pub struct Target {
-    blank: Blank,
+    blank: AnyBlank,
     unpacker: Unpacker,
     disk: Option<Arc<DiskPort>>,
     status: TransferStatus,
@@ -110,20 +146,26 @@ impl Target {
     /// Prepares a machine with the boot data `boot`. The image of `disk`, if given, is overwritten with the received
     /// copy.
     pub fn new(boot: &Boot, tracking: Tracking, disk: Option<Arc<DiskPort>>) -> Result<Self, RestoreError> {
-        let blank = Blank::new(boot, tracking)?;
+        let blank = AnyBlank::new(boot, tracking)?;
         if let Some(disk) = &disk {
             disk.begin_receiving()?;
         }
+        Ok(Self::of(blank, boot, disk))
+    }
+
+    fn of(blank: AnyBlank, boot: &Boot, disk: Option<Arc<DiskPort>>) -> Self {
         let status = TransferStatus { total_bytes: boot.memory_bytes, ..TransferStatus::default() };
-        Ok(Target { blank, unpacker: Unpacker::default(), disk, status, bar: Bar::new("state of the guest") })
+        Target { blank, unpacker: Unpacker::default(), disk, status, bar: Bar::new("state of the guest") }
     }
 
     /// Loads a chunk into the machine or its disk.
     pub fn apply(&mut self, chunk: &[u8]) -> Result<(), RestoreError> {
         let Target { blank, unpacker, disk, status, .. } = self;
-        let pages = blank.pages().count();
+        let memory = blank.pages();
+        let pages = memory.count();
+        let read = |number, page: &mut _| ((number as usize) < pages).then(|| memory.read(number, page)).is_some();
         status.sent_bytes += chunk.len() as u64;
-        unpacker.unpack(chunk, |part| match part {
+        unpacker.unpack_over(chunk, read, |part| match part {
             Part::Page { number, .. } if number as usize >= pages => Err(RestoreError::Page { page: number, pages }),
             Part::Page { number, bytes } => {
                 blank.put_page(number, bytes);
@@ -141,7 +183,10 @@ impl Target {
     /// Loads the rest of the state, and returns the machine.
     pub fn finish(self, state: &GuestState) -> Result<Machine, MachineError> {
         self.bar.finish();
-        self.blank.finish(&state.machine)
+        match self.blank {
+            AnyBlank::Deterministic(blank) => blank.finish(&state.machine),
+            AnyBlank::Stock(_) => Err(StockError::NoReplay.into()),
+        }
     }
 
     /// The current progress.

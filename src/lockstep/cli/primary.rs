@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
-use clap::builder::Resettable;
+use clap::builder::{ArgPredicate, Resettable};
 use lockstep_arbiter::ensemble::despite_election;
 use lockstep_cluster::spec::protection::{self, Quorum};
 use lockstep_cluster::volumes;
@@ -50,14 +50,15 @@ pub struct PrimaryArgs {
     /// Boot the guest at once, without waiting for a backup
     #[arg(long)]
     start_alone: bool,
-    /// How the backup gets the state of the guest: `replay`, or `checkpoint=MS` with the time between two checkpoints
+    /// How the backup gets the state of the guest: `replay`, or `checkpoint=MS`, which --kernel implies
     ///
     /// `replay`: it executes the same guest from a log of its events. The guest's outputs wait for well below a
     /// millisecond, and few bytes are sent.
     ///
-    /// `checkpoint`: it gets the memory that the guest has changed, by default every 50 ms, and needs almost no
-    /// processor time. The outputs wait for the next checkpoint.
+    /// `checkpoint`: it gets what the guest has changed in its memory, and needs little processor time. An output waits
+    /// for the next checkpoint, which is taken at once. While none waits, a busy guest gets one every MS, by default 50.
     #[arg(long, value_name = "METHOD", value_parser = method, default_value_t)]
+    #[arg(default_value_if("kernel", ArgPredicate::IsPresent, "checkpoint"))]
     protect: Method,
     /// Let storage nodes (`lockstep store`) keep the VM's log, beside a backup or instead of one: W/N, such as 2/3
     ///
@@ -84,6 +85,14 @@ pub fn run(args: PrimaryArgs) -> anyhow::Result<ExitCode> {
 fn primary(mut args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
     if !args.machine.image.networks.networks()?.is_empty() {
         bail!("--network NAME is for `lockstep protect` and `lockstep run`: only agents know where each VM runs");
+    }
+    for (option, is_given) in [
+        ("--protect replay", args.protect == Method::Replay),
+        ("--log-quorum", args.log_quorum.is_some()),
+        ("--log", args.pair.log.is_some()),
+        ("--keep-last", args.keep.is_given()),
+    ] {
+        args.machine.refuse_for_kernel(option, is_given)?;
     }
     args.machine.resolve()?;
     let creates_volumes = args.machine.use_replicated_volumes()?;

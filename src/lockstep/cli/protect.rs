@@ -32,6 +32,9 @@ use super::args::pull::{self, Policy, PullArgs};
 /// For a new VM: `lockstep protect db -p 6379:6379 -v data:/data redis:7`. The image is pulled on this computer and sent
 /// to the hosts. So is a root image (`--root`) that they do not have at the same path.
 ///
+/// For a whole Linux system: `lockstep protect gateway --kernel vmlinuz --initrd initrd.img --disk chain://gateway --
+/// root=/dev/vda`. Both files are sent to the hosts. It gets checkpoints, no log, and `--restart on-failure`.
+///
 /// For a VM that was started by hand (`lockstep primary`) and is listed by `lockstep vms`: `lockstep protect web`
 /// starts a backup for it, and a new one whenever that is lost. (If the VM has a disk, use `--disk` to tell where a
 /// backup finds it.)
@@ -64,7 +67,7 @@ pub struct ProtectArgs {
     linux: LinuxArgs,
     #[command(flatten)]
     image: PullArgs,
-    /// Memory of the guest, in MiB; by default 64, or 1024 for a Linux program
+    /// Memory of the guest, in MiB; by default 64, or 1024 for a Linux program or --kernel
     #[arg(short, long, value_name = "MIB", value_parser = units::within(units::mebibytes, 1.., "MiB"))]
     memory: Option<u64>,
     /// The guest's instruction sets, as in `lockstep run --cpu`; by default what all its possible hosts share
@@ -148,8 +151,9 @@ pub struct ProtectArgs {
     /// Remove settings, before the other options take effect
     ///
     /// `program` (then the image's entry point runs), `entrypoint`, `env=NAME`, `env` (all variables), `workdir`,
-    /// `user`, `hostname`, `stop-signal`, `health`, `volume=DIR`, `volume` (all), `tmpfs`, `strace`, `cpu`, `disk`,
-    /// `net`, `publish`, `client-addresses`, `log-quorum`, `keep-last`, `primary`, `backup`, `avoid` or `require`.
+    /// `user`, `hostname`, `stop-signal`, `health`, `volume=DIR`, `volume` (all), `tmpfs`, `strace`, `initrd`,
+    /// `cpus`, `cpu`, `disk`, `net`, `publish`, `client-addresses`, `log-quorum`, `keep-last`, `primary`, `backup`,
+    /// `avoid` or `require`.
     #[arg(long, value_name = "SETTING,…", value_delimiter = ',')]
     unset: Vec<Setting>,
     /// Boot the guest again after it has ended or was lost. You must be sure that none of its hosts still runs it
@@ -158,8 +162,8 @@ pub struct ProtectArgs {
     /// Do not wait until the VM is protected
     #[arg(long)]
     pub(super) no_wait: bool,
-    /// Arguments for the entry point of the IMAGE. With --root, a program of the image and its arguments; by default the image's entry point. With --guest,
-    /// arguments for the guest
+    /// Arguments for the entry point of the IMAGE. With --root, a program of the image and its arguments; by default the image's entry point. With --kernel or --guest,
+    /// the kernel's command line
     #[arg(last = true, value_name = "PROGRAM|ARG")]
     arguments: Vec<String>,
 }
@@ -195,8 +199,13 @@ impl ProtectArgs {
         let mut request = Request::new(&self.vm, mode, self);
         request.root =
             self.image.name()?.map(NamedRoot::Container).or(self.linux.root.as_ref().map(|_| NamedRoot::File));
+        let extras = &self.image.extras;
+        if extras.kernel.is_some() || extras.initrd.is_some() {
+            request.root = Some(NamedRoot::Kernel);
+        }
         request.mounts = self.linux.mounts()?;
-        (request.method, request.disk) = (self.protect, self.disk.as_deref());
+        let implied = extras.kernel.as_ref().map(|_| Method::Checkpoint { every_ms: Method::EVERY_MS });
+        (request.method, request.disk) = (self.protect.or(implied), self.disk.as_deref());
         (request.primary, request.backup) = (self.primary.as_deref(), self.backup.as_deref());
         request.restart_policy = self.restart.and_then(|(_, policy)| policy);
         Ok(request)

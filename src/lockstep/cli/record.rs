@@ -42,6 +42,7 @@ pub struct RecordArgs {
 
 /// `lockstep record`.
 pub fn record(mut args: RecordArgs) -> anyhow::Result<ExitCode> {
+    args.machine.refuse_for_kernel("record", true)?;
     args.solo.begin(&mut args.machine)?;
     let disk = open_disk(&args.machine.disk, Owner::Alone(&args.machine.name), None)?;
     let (machine, from) = begin(&args.machine, &args.from, &disk, Tracking::On, &args.solo)?;

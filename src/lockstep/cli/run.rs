@@ -26,7 +26,7 @@ pub struct RunArgs {
     machine: MachineArgs,
     /// Continue from this snapshot (`lockstep snapshot`, `lockstep replay --save`) instead of booting. Name, memory,
     /// network card and disk are those of the snapshot
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["guest", "memory", "cpu", "previous_machine", "name", "arguments", "network", "tmpfs", "client_addresses"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["guest", "memory", "cpu", "previous_machine", "name", "arguments", "network", "tmpfs", "client_addresses", "kernel"])]
     from: Option<PathBuf>,
     #[command(flatten)]
     solo: SoloArgs,

@@ -42,7 +42,17 @@ const MOST_EXITS: u64 = u64::MAX >> 1;
 impl Blank {
     /// The machine that `boot` describes. Its image is not loaded yet.
     pub fn new(boot: &Boot, tracking: Tracking) -> Result<Self, MachineError> {
-        let ram = Ram::map(boot)?;
+        Self::with_ram(boot, Ram::map(boot)?, tracking)
+    }
+
+    /// The same with the RAM of an earlier machine, and without digests.
+    pub(crate) fn inheriting(boot: &Boot, ram: Ram) -> Result<Self, MachineError> {
+        let mut blank = Self::with_ram(boot, ram, Tracking::Off)?;
+        blank.filled.fill(u64::MAX);
+        Ok(blank)
+    }
+
+    fn with_ram(boot: &Boot, ram: Ram, tracking: Tracking) -> Result<Self, MachineError> {
         let memory = ram.low().clone();
         let digests = tracking == Tracking::On;
         let root = boot.root.map(root_image::find).transpose()?;

@@ -17,17 +17,17 @@ use super::snapshot::CpuidLeaf;
 use super::vcpu_state::XSAVE_BYTES;
 
 /// The leaf that describes the XSAVE state.
-const STATE: u32 = 0xd;
+pub(crate) const STATE: u32 = 0xd;
 /// Bytes of an XSAVE area with only x87 and SSE.
 const LEGACY_BYTES: u32 = 576;
 /// lockstep's own leaf: the number of the [`Revision`] in `eax`, the kind of [`host`] in `ebx`. Releases without it
 /// refuse such a guest. Leaf 0x4000_0001 stays empty, because guests look for the features of KVM there.
-const MACHINE: u32 = 0x4000_0002;
+pub(crate) const MACHINE: u32 = 0x4000_0002;
 /// Bits of a guest's physical addresses, so that it can move to any host with at least as many.
-const ADDRESS_BITS: u32 = 39;
+pub(crate) const ADDRESS_BITS: u32 = 39;
 
 /// Leaf 1 `ecx`: "a hypervisor is present". Set by lockstep, whether KVM offers it or not.
-const HYPERVISOR: u32 = 1 << 31;
+pub(crate) const HYPERVISOR: u32 = 1 << 31;
 /// Leaf 1 `edx`: FPU, PSE, MSR, PAE, CX8, APIC, PGE, CMOV, PAT, PSE36, CLFLUSH, MMX, FXSR, SSE, SSE2. The machine has
 /// no local APIC, but KVM shows one to every guest whose APIC base register has its reset value.
 const LEAF1_EDX: u32 = 1
@@ -72,7 +72,7 @@ pub struct CpuMismatch {
 }
 
 /// The registers of `leaf` (subleaf 0) in `host`; zeros where it is missing.
-fn registers(host: &CpuId, leaf: u32) -> [u32; 4] {
+pub(crate) fn registers(host: &CpuId, leaf: u32) -> [u32; 4] {
     let entry = host.as_slice().iter().find(|e| e.function == leaf && e.index == 0);
     entry.map_or([0; 4], |e| [e.eax, e.ebx, e.ecx, e.edx])
 }
@@ -128,7 +128,7 @@ pub fn template_for(host: &CpuId, cpu: Cpu, revision: Revision) -> Vec<CpuidLeaf
 
 /// The subleaves of [`STATE`] for these components. Also a guest without XSAVE gets the first one: without it, Linux
 /// 5.17 to 5.19.11 leaves the x87 and SSE registers out of the processor's state.
-fn state_leaves(host: &CpuId, components: u32) -> Vec<CpuidLeaf> {
+pub(crate) fn state_leaves(host: &CpuId, components: u32) -> Vec<CpuidLeaf> {
     let extended = host.as_slice().iter().filter(|entry| entry.function == STATE && (2..8).contains(&entry.index));
     let mut leaves: Vec<CpuidLeaf> = extended
         .filter(|entry| components >> entry.index & 1 == 1)

@@ -199,6 +199,15 @@ pub trait Inputs {
     fn is_live(&self) -> bool {
         false
     }
+    /// For a machine with several threads, while the inputs are live: causes an [`Event::Tick`].
+    fn waker(&self) -> Option<std::task::Waker> {
+        None
+    }
+    /// For a machine whose guest has ended in a way that no backup can replay. Blocks until its state is to be
+    /// [handed out](Outputs::captured), or returns false when the backup needs no more.
+    fn awaits_state(&mut self) -> bool {
+        false
+    }
 }
 
 /// The receiver of everything that goes out.

@@ -46,11 +46,13 @@ fn most(size: u64) -> &'static str {
     if is_valid_elsewhere { "3072 MiB on this machine" } else { "65536 MiB" }
 }
 
+pub(super) fn check_size(size: u64) -> Result<(), MemoryError> {
+    if (MIN..=MAX).contains(&size) && size.is_multiple_of(GRANULE) { Ok(()) } else { Err(MemoryError::Size(size)) }
+}
+
 /// Maps the zeroed memory that a guest with `size` bytes has from address 0 on.
 pub fn map(size: u64) -> Result<Memory, MemoryError> {
-    if !(MIN..=MAX).contains(&size) || !size.is_multiple_of(GRANULE) {
-        return Err(MemoryError::Size(size));
-    }
+    check_size(size)?;
     Memory::from_ranges(&[(GuestAddress(0), size.min(MAX_LOW) as usize)])
         .map_err(|source| MemoryError::Map { size, source })
 }

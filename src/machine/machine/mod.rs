@@ -19,7 +19,7 @@ pub mod packets;
 pub mod pages;
 pub mod preemption;
 pub mod processors;
-mod ram;
+pub(crate) mod ram;
 pub mod revision;
 pub mod root_image;
 pub mod run;

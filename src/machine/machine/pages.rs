@@ -154,7 +154,7 @@ impl Drop for DirtyLog {
 impl Pages {
     /// The pages of `ram`, which belongs to `vm`. With `digests`, KVM already logs the guest's writes, and they are
     /// recorded for digests.
-    pub(super) fn new(ram: Ram, vm: Arc<Vm>, safepoints: Safepoints, digests: bool) -> Self {
+    pub(crate) fn new(ram: Ram, vm: Arc<Vm>, safepoints: Safepoints, digests: bool) -> Self {
         let (count, digest) = (ram.count(), digests.then(Bitmap::default));
         let (stretch, used, was_preempted) = (digest.clone(), digest.clone(), false);
         let collector = Mutex::new(Collector {
@@ -183,6 +183,16 @@ impl Pages {
 
     /// Starts to record written pages, for a copy of the memory. Any number of copies can be made at the same time.
     pub fn dirty_log(&self) -> Result<DirtyLog, KvmError> {
+        let log = self.dirty_log_from_now()?;
+        // A read of a page without memory would make the host allocate some. A page that gets memory from now on is in
+        // the log, because it is written. This may take some milliseconds, so the collector is not locked.
+        let used = self.used();
+        self.collector().copiers.get_mut(&log.number).expect("it is there as long as its log").add(&used.0);
+        Ok(log)
+    }
+
+    /// The same for a receiver that has the memory as it is now.
+    pub fn dirty_log_from_now(&self) -> Result<DirtyLog, KvmError> {
         let mut collector = self.collector();
         if !collector.logging {
             self.inner.vm.log_written_pages(true)?;
@@ -191,14 +201,13 @@ impl Pages {
         let number = collector.next_copier;
         collector.next_copier += 1;
         collector.copiers.insert(number, Bitmap::default());
-        // The vCPU thread needs the collector, and this may take some milliseconds.
-        drop(collector);
-        let log = DirtyLog { pages: self.clone(), number };
-        // A read of a page without memory would make the host allocate some. A page that gets memory from now on is in
-        // the log, because it is written.
-        let used = self.used();
-        self.collector().copiers.get_mut(&number).expect("it is there as long as its log").add(&used.0);
-        Ok(log)
+        Ok(DirtyLog { pages: self.clone(), number })
+    }
+
+    /// The RAM, for another machine. This one must never run again, and its host writes no more safepoint limits.
+    pub(crate) fn bequeath(&self) -> Ram {
+        self.inner.safepoints.forget_page();
+        self.inner.ram.clone()
     }
 
     /// The pages that may not be zero, apart from writes that are not collected yet.
@@ -213,7 +222,7 @@ impl Pages {
     }
 
     /// While the guest does not run: replaces the contents of page number `page`. False: there is no such page.
-    pub(super) fn write(&self, page: usize, bytes: &[u8]) -> bool {
+    pub(crate) fn write(&self, page: usize, bytes: &[u8]) -> bool {
         let is_written = self.inner.ram.volatile(page).is_some_and(|to| to.write_slice(bytes, 0).is_ok());
         if is_written {
             self.collector().accumulators().for_each(|bitmap| bitmap.insert(page));
@@ -253,6 +262,12 @@ impl Pages {
     pub fn read(&self, page: u32, bytes: &mut [u8; PAGE as usize]) {
         let from = self.inner.ram.volatile(page as usize).expect("the page lies in the guest's memory");
         from.read_slice(bytes, 0).expect("it has the size of a page");
+    }
+
+    /// The same, to the end of `bytes`.
+    pub fn append_to(&self, page: u32, bytes: &mut Vec<u8>) {
+        let from = self.inner.ram.volatile(page as usize).expect("the page lies in the guest's memory");
+        from.write_all_volatile_to(0, bytes, PAGE as usize).expect("it has the size of a page");
     }
 
     /// vCPU thread: the pages written since the last digest, and maybe others.

@@ -2,6 +2,9 @@
 //!
 //! The first 3 GiB are the [`Memory`] from address 0, which devices can reach. The rest is *high RAM*, after the root
 //! image. Page numbers count through both without a gap, so digests and copiers need not know that.
+//!
+//! A stock kernel gives devices buffers anywhere. So all its RAM is one [`Memory`], with a *gap* that the guest does not
+//! have.
 
 use std::io;
 use std::ops::Range;
@@ -16,6 +19,9 @@ use super::revision::Revision;
 use super::safepoint::PAGE;
 use super::snapshot::Boot;
 
+/// Where the RAM behind a gap begins.
+pub(crate) const ABOVE_GAP: u64 = 4 << 30;
+
 /// The guest-physical addresses of the high RAM of this boot. They may be empty.
 pub(super) fn high_range(boot: &Boot) -> Range<u64> {
     let image = boot.root.map_or(0, |root| root.bytes.min(u64::MAX / 2));
@@ -25,7 +31,7 @@ pub(super) fn high_range(boot: &Boot) -> Range<u64> {
 
 /// A range of RAM, which is one mapping in this process.
 #[derive(Clone, Copy)]
-pub(super) struct Bank {
+pub(crate) struct Bank {
     /// Its guest-physical address.
     pub start: u64,
     pub bytes: u64,
@@ -43,15 +49,17 @@ impl Bank {
 
 /// A guest's RAM. Clones are the same RAM.
 #[derive(Clone)]
-pub(super) struct Ram {
+pub(crate) struct Ram {
     low: Memory,
     /// Its guest-physical address, and its mapping.
     high: Option<(u64, Arc<MmapRegion>)>,
+    /// Where the gap in `low` begins, if it has one.
+    gap: Option<u64>,
 }
 
 impl From<Memory> for Ram {
     fn from(low: Memory) -> Self {
-        Ram { low, high: None }
+        Ram { low, high: None, gap: None }
     }
 }
 
@@ -70,11 +78,38 @@ impl Ram {
                 .map_err(|source| MemoryError::Map { size, source: FromRangesError::from(source) })?;
             ram.high = Some((range.start, Arc::new(region)));
         }
-        ram.banks().for_each(|bank| {
+        Ok(ram.with_huge_pages())
+    }
+
+    /// Maps `size` bytes of zeroed RAM with a gap, of which the host can use `kept` bytes, up to 1 GiB.
+    pub fn map_with_gap(size: u64, kept: u64) -> Result<Self, MemoryError> {
+        memory::check_size(size)?;
+        let gap = if size > memory::MAX_LOW { ABOVE_GAP - memory::MAX_LOW } else { kept };
+        let length = (size + gap).next_multiple_of(memory::GRANULE) as usize;
+        let low =
+            Memory::from_ranges(&[(GuestAddress(0), length)]).map_err(|source| MemoryError::Map { size, source })?;
+        Ok(Ram { low, high: None, gap: Some(size.min(memory::MAX_LOW)) }.with_huge_pages())
+    }
+
+    fn with_huge_pages(self) -> Self {
+        self.banks().for_each(|bank| {
             // SAFETY: the whole of one of these mappings.
             unsafe { memory::prefer_huge_pages(bank.host, bank.bytes as usize) }
         });
-        Ok(ram)
+        self
+    }
+
+    /// The one or two ranges that the guest has.
+    pub fn of_guest(&self) -> Vec<Bank> {
+        let mut banks: Vec<Bank> = self.banks().collect();
+        if let Some(gap) = self.gap {
+            let all = banks[0];
+            banks[0].bytes = gap;
+            let (host, first_page) = (all.host.wrapping_add(ABOVE_GAP as usize), (ABOVE_GAP / PAGE) as usize);
+            let bytes = all.bytes.saturating_sub(ABOVE_GAP);
+            banks.extend((bytes > 0).then_some(Bank { start: ABOVE_GAP, bytes, host, first_page }));
+        }
+        banks
     }
 
     /// The RAM that devices can reach.

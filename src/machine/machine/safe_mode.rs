@@ -26,7 +26,7 @@ struct Inner {
 }
 
 impl SafeMode {
-    pub(super) fn new(memory: Memory) -> Self {
+    pub(crate) fn new(memory: Memory) -> Self {
         let (streams, is_forced, is_on) = Default::default();
         SafeMode(Arc::new(Inner { memory, streams, is_forced, is_on }))
     }

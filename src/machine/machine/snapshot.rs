@@ -26,7 +26,7 @@ pub struct Boot {
     pub root: Option<RootImageId>,
     /// The CPUID leaves the guest sees.
     pub cpuid: Vec<CpuidLeaf>,
-    /// The guest's ELF image.
+    /// The guest's ELF image, or what describes a stock kernel.
     pub image: Vec<u8>,
 }
 
@@ -88,6 +88,15 @@ pub struct MachineState {
     pub vcpu: VcpuState,
     /// The devices.
     pub devices: DevicesState,
+}
+
+impl MachineState {
+    /// The state of a stock machine, which that machine has encoded itself.
+    pub(crate) fn of_stock_machine(bytes: Vec<u8>, paused: bool) -> Self {
+        let (exits, polls, halted, waiting, safepoints, vcpu) = Default::default();
+        let devices = DevicesState::with_stock_machine(bytes);
+        MachineState { version: STATE_VERSION, exits, polls, halted, waiting, paused, safepoints, vcpu, devices }
+    }
 }
 
 /// A guest's safepoint page.

@@ -99,7 +99,7 @@ impl KvmError {
 
 const UNEXPECTED_EXIT: &str = "unexpected exit";
 
-fn failed(call: &'static str) -> impl FnOnce(kvm_ioctls::Error) -> KvmError {
+pub(crate) fn failed(call: &'static str) -> impl FnOnce(kvm_ioctls::Error) -> KvmError {
     move |source| KvmError::Call { call, source }
 }
 
@@ -150,7 +150,7 @@ pub enum Exit<'a> {
     CannotExecute,
 }
 
-fn open() -> Result<Kvm, KvmError> {
+pub(crate) fn open() -> Result<Kvm, KvmError> {
     let kvm = Kvm::new().map_err(KvmError::Open)?;
     match kvm.get_api_version() {
         12 => Ok(kvm),
@@ -197,6 +197,28 @@ fn unexpected_exit(run: &kvm_run) -> Result<Exit<'static>, KvmError> {
     Err(KvmError::Failed { what, code })
 }
 
+/// Runs a vCPU to its next exit.
+pub(crate) fn run(fd: &mut VcpuFd) -> Result<Exit<'_>, KvmError> {
+    let run: *const kvm_run = fd.get_kvm_run();
+    // SAFETY: `run` points to the mapped `kvm_run` of this vCPU, which lives as long as `fd`; only called
+    // after a port exit, when the union holds `io`.
+    let element_size = || usize::from(unsafe { (*run).__bindgen_anon_1.io.size });
+    match fd.run() {
+        Ok(VcpuExit::IoIn(port, data)) => Ok(Exit::PortRead { port, size: element_size(), data }),
+        Ok(VcpuExit::IoOut(port, data)) => Ok(Exit::PortWrite { port, size: element_size(), data }),
+        Ok(VcpuExit::MmioRead(address, data)) => Ok(Exit::MmioRead { address, data }),
+        Ok(VcpuExit::MmioWrite(address, data)) => Ok(Exit::MmioWrite { address, data }),
+        Ok(VcpuExit::Hlt) => Ok(Exit::Halt),
+        Ok(VcpuExit::IrqWindowOpen) => Ok(Exit::InterruptWindow),
+        Ok(VcpuExit::Intr) => Ok(Exit::Interrupted),
+        Ok(VcpuExit::Shutdown) => Ok(Exit::Shutdown),
+        // SAFETY: as above; the exit's data are not used any more.
+        Ok(_) => unexpected_exit(unsafe { &*run }),
+        Err(e) if matches!(e.errno(), libc_errno::EINTR | libc_errno::EAGAIN) => Ok(Exit::Interrupted),
+        Err(source) => Err(KvmError::Call { call: "KVM_RUN", source }),
+    }
+}
+
 /// KVM's memory slots for the low and the high RAM.
 const RAM_SLOTS: [u32; 2] = [0, 4];
 
@@ -210,9 +232,19 @@ pub struct Vm {
 }
 
 impl Vm {
+    /// Gives the virtual machine `fd` this RAM, and no root image.
+    pub(crate) fn new(fd: VmFd, ram: Ram) -> Result<Self, KvmError> {
+        let vm = Vm { fd, ram, root: None };
+        vm.log_written_pages(false).map(|()| vm)
+    }
+
+    pub(crate) fn fd(&self) -> &VmFd {
+        &self.fd
+    }
+
     /// Turns KVM's log of pages written by the guest on or off. Works while the guest runs, too.
     pub fn log_written_pages(&self, log: bool) -> Result<(), KvmError> {
-        for (slot, bank) in RAM_SLOTS.into_iter().zip(self.ram.banks()) {
+        for (slot, bank) in RAM_SLOTS.into_iter().zip(self.ram.of_guest()) {
             let region = kvm_userspace_memory_region {
                 slot,
                 flags: if log { KVM_MEM_LOG_DIRTY_PAGES } else { 0 },
@@ -265,11 +297,12 @@ impl Vm {
     /// Of the RAM above 3 GiB, it leaves out the words of zeros at the end.
     pub fn take_written_pages(&self) -> Result<Vec<u64>, KvmError> {
         let mut written = Vec::new();
-        for (slot, bank) in RAM_SLOTS.into_iter().zip(self.ram.banks()) {
+        for (slot, bank) in RAM_SLOTS.into_iter().zip(self.ram.of_guest()) {
             let words = self.fd.get_dirty_log(slot, bank.bytes as usize).map_err(failed("KVM_GET_DIRTY_LOG"))?;
             if written.is_empty() {
                 written = words;
             } else {
+                written.resize(bank.first_page / 64, 0);
                 written.extend(&words[..words.iter().rposition(|&word| word != 0).map_or(0, |last| last + 1)]);
             }
         }
@@ -391,24 +424,7 @@ impl Vcpu {
         if std::mem::take(&mut self.has_stale_translations) {
             self.vm.forget_translations()?;
         }
-        let run: *const kvm_run = self.fd.get_kvm_run();
-        // SAFETY: `run` points to the mapped `kvm_run` of this vCPU, which lives as long as `self.fd`; only called
-        // after a port exit, when the union holds `io`.
-        let element_size = || usize::from(unsafe { (*run).__bindgen_anon_1.io.size });
-        match self.fd.run() {
-            Ok(VcpuExit::IoIn(port, data)) => Ok(Exit::PortRead { port, size: element_size(), data }),
-            Ok(VcpuExit::IoOut(port, data)) => Ok(Exit::PortWrite { port, size: element_size(), data }),
-            Ok(VcpuExit::MmioRead(address, data)) => Ok(Exit::MmioRead { address, data }),
-            Ok(VcpuExit::MmioWrite(address, data)) => Ok(Exit::MmioWrite { address, data }),
-            Ok(VcpuExit::Hlt) => Ok(Exit::Halt),
-            Ok(VcpuExit::IrqWindowOpen) => Ok(Exit::InterruptWindow),
-            Ok(VcpuExit::Intr) => Ok(Exit::Interrupted),
-            Ok(VcpuExit::Shutdown) => Ok(Exit::Shutdown),
-            // SAFETY: as above; the exit's data are not used any more.
-            Ok(_) => unexpected_exit(unsafe { &*run }),
-            Err(e) if matches!(e.errno(), libc_errno::EINTR | libc_errno::EAGAIN) => Ok(Exit::Interrupted),
-            Err(source) => Err(KvmError::Call { call: "KVM_RUN", source }),
-        }
+        run(&mut self.fd)
     }
 
     /// Completes the access of the last exit without running the guest, so that the registers are valid. False: the

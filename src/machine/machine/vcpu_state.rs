@@ -12,7 +12,7 @@ pub const XSAVE_BYTES: usize = 4096;
 const INTERRUPT_FLAG: u64 = 1 << 9;
 
 /// A processor between two instructions.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct VcpuState {
     /// The general registers, in the order of [`REGISTER_NAMES`](super::digest::REGISTER_NAMES).
     pub registers: [u64; 18],
@@ -39,7 +39,7 @@ const EFER_LMA: u64 = 1 << 10;
 
 /// The system registers in a form that KVM accepts. Outside long mode, the L bit of a code segment has no effect. A
 /// guest can load it, but KVM refuses a state that has it.
-pub(super) fn returnable_sregs(mut s: kvm_sregs) -> kvm_sregs {
+pub(crate) fn returnable_sregs(mut s: kvm_sregs) -> kvm_sregs {
     if s.efer & EFER_LMA == 0 {
         s.cs.l = 0;
     }
@@ -48,7 +48,7 @@ pub(super) fn returnable_sregs(mut s: kvm_sregs) -> kvm_sregs {
 
 /// The events in a form that KVM accepts. lockstep does not enable `KVM_CAP_EXCEPTION_PAYLOAD`, so KVM reports a
 /// pending exception as injected, too, and that is sufficient.
-pub(super) fn returnable_events(mut e: kvm_vcpu_events) -> kvm_vcpu_events {
+pub(crate) fn returnable_events(mut e: kvm_vcpu_events) -> kvm_vcpu_events {
     e.exception.pending = 0;
     e
 }

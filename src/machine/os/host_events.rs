@@ -9,6 +9,7 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
+use std::task::Wake;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -312,6 +313,16 @@ impl HostEvents {
         self.state().due.capture = false;
     }
 
+    /// vCPU thread: waits at most this long for a request for the machine's state, and for nothing else.
+    pub fn wait_for_capture(&self, patience: Duration) -> bool {
+        let mut state = self.state();
+        state.idle = true;
+        let waited = self.woken.wait_timeout_while(state, patience, |state| !state.due.capture);
+        let (mut state, _) = waited.expect("no thread panics while it holds this lock");
+        state.idle = false;
+        std::mem::take(&mut state.due.capture)
+    }
+
     /// vCPU thread: the command that [`take_control`](Self::take_control) would return.
     pub fn next_control(&self) -> Option<Control> {
         self.state().controls.front().copied()
@@ -508,5 +519,19 @@ impl HostEvents {
         // Outside the lock: dropping a callback may call into this value.
         drop(captures);
         self.reprogrammed.notify_all();
+    }
+}
+
+/// Makes a tick due, for a machine that has no timer and needs no safepoint to take it.
+impl Wake for HostEvents {
+    fn wake(self: Arc<Self>) {
+        let mut state = self.state();
+        state.due.tick = true;
+        let idle = state.idle;
+        drop(state);
+        self.anything.store(true, SeqCst);
+        if idle {
+            self.woken.notify_all();
+        }
     }
 }

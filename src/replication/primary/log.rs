@@ -1,8 +1,8 @@
 //! Sends the log to the backup, and releases the outputs of the entries that the backup has acknowledged.
 //!
 //! A backup that gets checkpoints does not need the log. An acknowledged checkpoint acknowledges all entries before it.
-//! Only a guest that has ended has no further checkpoint, so the backup then gets the entries since the last one. If
-//! these are too many to keep, it is given up instead.
+//! Only a guest that has ended or is paused for a switch has no further checkpoint, so the backup then gets the entries
+//! since the last one. If these are too many to keep, it is given up instead.
 
 use super::{Action, Message, Method, Primary, State, Suspicion, Violation};
 use bytes::Bytes;
@@ -76,7 +76,7 @@ impl Primary {
         self.flow.stall_or_resume(out);
     }
 
-    /// The guest has ended, so no checkpoint will include its last entries.
+    /// The guest does not run on here, so no checkpoint will include its last entries.
     pub(super) fn send_last_entries(&mut self, now: u64, out: &mut Vec<Action>) {
         let SinceCheckpoint { batches, included, dropped, .. } = std::mem::take(&mut self.since_checkpoint);
         if dropped > included {

@@ -5,6 +5,9 @@
 //! that moment this replica is its backup, even before it receives the message. If the connection is lost before that,
 //! this replica becomes a backup all the same. Like any other one, it asks the arbiter and then goes on at the end of
 //! the log, which a new primary that is lost may have continued.
+//!
+//! A backup with checkpoints gets the entries since the last one, as at the guest's end. The new primary's checkpoints
+//! count as its transfer 0.
 
 use super::{Action, Method, Primary, ReplicaCommon, State};
 use crate::backup::{self, Backup};
@@ -55,9 +58,11 @@ impl Primary {
     }
 
     pub(super) fn on_switch_requested(&mut self, out: &mut Vec<Action>) {
+        let can_take_over = self.common.settings.method == Method::Replay
+            || self.common.peer.as_ref().is_some_and(|peer| peer.knows_new_checkpoints());
         let why_not = match (&self.state, self.switch) {
             _ if self.common.ended => NoSwitch::Ended,
-            _ if self.common.settings.method != Method::Replay => NoSwitch::Checkpoints,
+            (State::Protected, _) if !can_take_over => NoSwitch::Checkpoints,
             (State::Protected, Switch::No) => {
                 // Check first whether the arbiter can be reached, so that the guest is not paused in vain.
                 self.switch = Switch::Reading;
@@ -93,6 +98,7 @@ impl Primary {
         match self.switch {
             Switch::Parking => {
                 self.switch = Switch::Parked;
+                self.send_last_entries(now, out);
                 self.hand_over_if_acked(now, out);
             }
             Switch::Returning => {

@@ -4,6 +4,7 @@
 //! asking the arbiter. If the primary fails before, the backup looks for another primary. After the welcome either of
 //! them may continue the guest alone.
 
+use super::switch::Switch;
 use super::{Action, Lease, Message, Primary, State};
 use bytes::Bytes;
 
@@ -27,8 +28,8 @@ impl Primary {
                 self.state = State::Joining { patience_ends: None };
                 out.push(self.send(Message::State { entries, rest }));
             }
-            // A checkpoint. The entries of a guest that has ended are on their way instead.
-            State::Protected if transfer == self.transfer && !self.common.ended => {
+            // A checkpoint. The entries of a guest that has ended or is parked are on their way instead.
+            State::Protected if transfer == self.transfer && !self.common.ended && self.switch != Switch::Parked => {
                 self.since_checkpoint.include(entries);
                 out.push(self.send(Message::State { entries, rest }));
             }

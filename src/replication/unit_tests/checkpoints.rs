@@ -28,6 +28,10 @@ fn state(entries: u64) -> Message {
 
 /// A primary with checkpoints has sent a new backup the state before entry 5, at 0 ms.
 fn joining() -> Primary {
+    joined_by(message_hello(Role::Backup, 0))
+}
+
+fn joined_by(hello: Envelope) -> Primary {
     let mut primary = Primary::new(identity(1, "alpha"), SETTINGS);
     for input in [
         Input::Start,
@@ -35,7 +39,7 @@ fn joining() -> Primary {
         Input::Arbiter(Answer::Won),
         appended(5),
         Input::Connected,
-        Input::Received(message_hello(Role::Backup, 0)),
+        Input::Received(hello),
         Input::Captured { transfer: 1, entries: 5, rest: bulk(4) },
     ] {
         on(&mut primary, 0, input);
@@ -45,7 +49,10 @@ fn joining() -> Primary {
 
 /// The same, and the backup protects the guest.
 fn protected() -> Primary {
-    let mut primary = joining();
+    protect(joining())
+}
+
+fn protect(mut primary: Primary) -> Primary {
     for input in [Input::Left { below: 5 }, Input::Received(of(1, Message::Welcome))] {
         on(&mut primary, 0, input);
     }
@@ -94,9 +101,27 @@ fn a_joining_backup_hears_of_the_end_also_if_the_log_was_dropped() {
 }
 
 #[test]
-fn a_planned_switch_is_refused() {
-    let refused = on(&mut protected(), 1, Input::SwitchRequested);
-    assert_eq!(refused, [primary::Action::NoSwitch(NoSwitch::Checkpoints)]);
+fn a_backup_of_release_0_3_gets_no_switch() {
+    let hello = Hello { method: Method::Replay, ..Hello::new(Role::Backup, &identity(2, "beta"), &SETTINGS) };
+    let mut primary = protect(joined_by(of(0, Message::Hello(Box::new(hello)))));
+    assert_eq!(on(&mut primary, 1, Input::SwitchRequested), [primary::Action::NoSwitch(NoSwitch::Checkpoints)]);
+}
+
+#[test]
+fn a_switch_hands_over_when_the_backup_has_the_entries_after_the_last_checkpoint() {
+    use primary::Action::*;
+    let mut primary = protected();
+    on(&mut primary, 1, Input::SwitchRequested);
+    assert_eq!(on(&mut primary, 1, Input::Arbiter(Answer::Holds(Some(1)))), [SwitchGuest]);
+    on(&mut primary, 1, appended(3));
+    on(&mut primary, 1, Input::Captured { transfer: 1, entries: 8, rest: bulk(4) });
+    on(&mut primary, 1, appended(1));
+    let parked = on(&mut primary, 2, Input::Parked);
+    assert!(matches!(&parked[0], Send(Envelope { message: Message::Entries { first: 8, count: 1, .. }, .. })));
+    assert_eq!(on(&mut primary, 2, Input::Captured { transfer: 1, entries: 8, rest: bulk(4) }), [], "too late");
+    assert_eq!(on(&mut primary, 3, ack(8, 8, 0)), [Release { below: 8 }]);
+    let handover = Send(of(1, Message::Handover { entries: 9, released: 5 }));
+    assert_eq!(on(&mut primary, 3, ack(9, 8, 0)).last(), Some(&handover));
 }
 
 #[test]

@@ -12,6 +12,9 @@ use crate::status::Health;
 const CANNOT: &str = "exec and cp need a Linux program that this version of lockstep has booted, with its own kernel and \
                       without --previous-machine";
 
+const IS_STOCK: &str =
+    "exec and cp need lockstep's own kernel, and this guest has a stock kernel (--kernel): use ssh, or its console";
+
 impl ConsoleBuffer {
     /// A client asks for its session.
     pub(crate) fn attach_exec(&self, attach: &Attach) -> Admission {
@@ -21,7 +24,7 @@ impl ConsoleBuffer {
             return Admission::NotLive(NotLive { role, peer: peer.or_else(|| inner.reported_peer.clone()) });
         };
         if !inner.takes_exec {
-            return Admission::Refused(Refusal::Denied(CANNOT.into()));
+            return Admission::Refused(Refusal::Denied(if inner.is_stock { IS_STOCK } else { CANNOT }.into()));
         }
         if !inner.relay.attach(attach.session, attach.search) {
             return Admission::Refused(Refusal::Superseded);

@@ -6,8 +6,10 @@ use crate::host::guest::Guest;
 use crate::host::incoming::Incoming;
 use crate::migration::state::GuestState;
 use crate::migration::target::{Checkpoint, RestoreError};
+use bytes::Bytes;
+use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::stream::EntryStream;
-use lockstep_machine::machine::Machine;
+use lockstep_machine::machine::MachineError;
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_replication::input::Input;
 
@@ -36,7 +38,7 @@ impl Driver<'_> {
         if let Some(checkpoint) = &mut self.role.checkpoint {
             return Ok(checkpoint.complete(state)?);
         }
-        let Some(target) = self.role.target.take() else { return Ok(()) };
+        let Some(target) = self.role.target.take() else { return self.replace_parked_machine(state) };
         if self.host.takes_checkpoints() {
             self.role.checkpoint = Some(Checkpoint::first(target, state)?);
             return Ok(());
@@ -48,21 +50,54 @@ impl Driver<'_> {
         self.follow_from(machine, &state, boot_clock_ns())
     }
 
+    /// Keeps a chunk until its checkpoint is complete.
+    pub(super) fn keep_for_checkpoint(&mut self, chunk: Bytes) {
+        let kept = match (&mut self.role.checkpoint, &self.host.guest) {
+            (Some(checkpoint), _) => checkpoint.add(chunk),
+            (None, Some(guest)) => self.role.first_checkpoint.add(chunk, guest.boot.memory_bytes),
+            (None, None) => Ok(()),
+        };
+        if let Err(error) = kept {
+            tracing::warn!(error = &error as &dyn std::error::Error, "the next checkpoint");
+            self.broken = true;
+        }
+    }
+
+    /// The first checkpoint after a switch is complete, and takes the memory of the machine that was handed over.
+    fn replace_parked_machine(&mut self, state: GuestState) -> Result<(), HostError> {
+        let Some(guest) = &self.host.guest else { return Ok(()) };
+        let (chunks, entries) = (std::mem::take(&mut self.role.first_checkpoint), state.position.entries());
+        self.role.checkpoint = Some(Checkpoint::after_switch((&guest.boot, &guest.pages), chunks, state)?);
+        // The requests and packets that were left of that machine are out of date now.
+        if let (Some(config), Some(disk)) = (&guest.boot.disk, &self.host.backends.disk) {
+            disk.configure(config)?;
+        }
+        self.host.backends.network.iter().for_each(|network| network.left(entries));
+        self.host.drop_guest();
+        Ok(())
+    }
+
     /// No further checkpoint will come. Creates the machine from the last one, and lets it wait for the log after it.
-    pub(super) fn restore_checkpoint(&mut self) -> Result<(), HostError> {
+    /// `may_switch`: the primary lives, and may become the backup.
+    pub(super) fn restore_checkpoint(&mut self, may_switch: bool) -> Result<(), HostError> {
         let Some(checkpoint) = self.role.checkpoint.take() else { return Ok(()) };
-        let (machine, state, received_ns) = checkpoint.restore()?;
-        self.follow_from(machine, &state, received_ns)
+        let (machine, state, received_ns) = checkpoint.restore_any()?;
+        let written =
+            may_switch.then(|| machine.pages().dirty_log_from_now()).transpose().map_err(MachineError::Kvm)?;
+        self.follow_from(machine, &state, received_ns)?;
+        self.host.guest.as_mut().expect("it was made just now").since_checkpoint = written;
+        Ok(())
     }
 
     /// Lets `machine`, which has just been made from `state`, wait for the log after it. The state arrived at
     /// `received_ns`.
     pub(super) fn follow_from(
         &mut self,
-        machine: Machine,
+        machine: impl Into<AnyMachine>,
         state: &GuestState,
         received_ns: u64,
     ) -> Result<(), HostError> {
+        let machine = machine.into();
         let (entries, clock_ns) = (state.position.entries(), state.position.clock_ns());
         self.host.control.watch(machine.safepoints());
         self.host.backends.console.restore(&state.console, entries);

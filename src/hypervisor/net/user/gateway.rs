@@ -20,7 +20,7 @@ use super::packet::{self, Flow, ICMP, Ip, TCP, UDP};
 use super::peer::{Peer, Socket};
 use super::relay::{DESCRIPTORS, FLUSH_TIME, relay};
 use super::switch::{News, Plug, State};
-use super::{GATEWAY, GUEST, NAME_SERVERS, names};
+use super::{GATEWAY, GUEST, NAME_SERVERS, dhcp, names};
 
 /// The most connections at a time, of TCP and UDP together.
 const MOST: usize = 16384;
@@ -72,7 +72,7 @@ impl Session {
         Ok(Session { peer, open: BTreeSet::new(), tasks: JoinSet::new(), most })
     }
 
-    /// Takes packets of the guest. Returns the answers to its questions about its neighbours.
+    /// Takes packets of the guest. Returns the answers to its questions about its neighbours and its own address.
     fn receive(&mut self, packets: &Packets, neighbours: Option<&Neighbours>) -> Packets {
         while let Some(Ok(ended)) = self.tasks.try_join_next() {
             self.open.remove(&ended);
@@ -80,6 +80,9 @@ impl Session {
         let mut answers = Packets::new();
         for packet in packets.iter() {
             let ip = Ip::of(packet);
+            if ip.as_ref().is_some_and(|ip| dhcp::serve(ip, self.peer.guest, &mut answers)) {
+                continue;
+            }
             if let Some((flow, answer)) = ip.as_ref().zip(neighbours).and_then(|(ip, known)| own_answer(ip, known)) {
                 packet::push_datagram(&mut answers, self.peer.guest, flow, &answer);
             } else if ip.is_none_or(|ip| self.admit(&ip, packet)) {

@@ -18,7 +18,7 @@
 //! | [`tunnel`] | the messages between an entry and a host, and the host's end |
 //! | `switch` | takes the guest's packets to entries and the gateway, and theirs to the guest |
 //! | `flows` | the guest's connections, to reset those whose other end is gone |
-//! | `gateway` | outgoing connections and DNS |
+//! | `gateway`, `dhcp` | outgoing connections and DNS; the guest's address |
 //! | [`membership`] | networks between VMs: their members, and whom each may reach |
 //! | [`router`], `names` | takes a member's packets to its neighbours; answers for their names |
 //! | `service` | the thread on which a VM's process runs its gateway, its router and its entry |
@@ -26,6 +26,7 @@
 //! | `packet` | reads and writes headers |
 
 mod datagrams;
+mod dhcp;
 pub mod entry;
 mod flows;
 mod gateway;

@@ -17,7 +17,7 @@ const LACKING: [(&str, &str); 17] = [
         "--device --gpus --pid --ipc --uts --cgroupns --cgroup-parent --runtime",
         "a guest shares neither devices nor namespaces with its host",
     ),
-    ("--cpus --cpu-shares -c --cpuset-cpus --cpu-quota --cpu-period", "a guest has one processor"),
+    ("--cpu-shares -c --cpuset-cpus --cpu-quota --cpu-period", "a container has one processor"),
     (
         "--shm-size --memory-swap --memory-reservation",
         "all files outside of volumes are in the guest's memory (--memory)",

@@ -65,6 +65,11 @@ pub struct Keeping {
 }
 
 impl KeepArgs {
+    /// Whether the VM is to keep the last stretch of its run.
+    pub(in crate::cli) fn is_given(&self) -> bool {
+        self.limits.keep_last.is_some()
+    }
+
     /// Creates the directory, before the process is limited. `None`: nothing is to be kept.
     pub fn prepare(&self, vm: &str, process: &LimitArgs) -> anyhow::Result<Option<Keeping>> {
         let Some(limits) = self.limits.limits(None)? else { return Ok(None) };

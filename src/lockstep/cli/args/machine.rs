@@ -9,7 +9,9 @@ use anyhow::{Context, bail, ensure};
 use clap::error::ErrorKind;
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::networks::{self, local::Joined};
-use lockstep_cluster::spec::boot::check_memory;
+use lockstep_cluster::spec::boot::{DEFAULT_MIB, check_memory};
+use lockstep_cluster::spec::kernel::{address_argument, needs_replay};
+use lockstep_cluster::spec::program::Program;
 use lockstep_cluster::volumes::{self, Local};
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::port::DiskPort;
@@ -22,6 +24,7 @@ use lockstep_machine::machine::cpu::Cpu;
 use lockstep_machine::machine::snapshot::{Boot, CpuidLeaf};
 use lockstep_machine::machine::{Revision, boot, cpuid, memory, vcpu};
 use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_machine::stock;
 use lockstep_replication::Settings;
 
 use super::linux::LinuxArgs;
@@ -72,7 +75,7 @@ pub struct MachineArgs {
     #[command(flatten)]
     #[allow(missing_docs, reason = "clap would take it for the help of the whole command")]
     pub image: PullArgs,
-    /// Memory of the guest, in MiB; by default 64, or 1024 for a Linux program
+    /// Memory of the guest, in MiB; by default 64, or 1024 for a Linux program or --kernel
     #[arg(short, long, value_name = "MIB", value_parser = units::mebibytes)]
     pub memory: Option<u64>,
     /// The guest's instruction sets: x86-64, x86-64-v2 or x86-64-v3, each with any of +aes, +pclmul and +sha; by default
@@ -82,7 +85,7 @@ pub struct MachineArgs {
     #[arg(long, value_name = "LEVEL")]
     pub cpu: Option<Cpu>,
     /// Boot a guest that hosts of release 0.2 can run too. It has only x86-64, and is never preempted
-    #[arg(long, conflicts_with = "cpu")]
+    #[arg(long, conflicts_with_all = ["cpu", "kernel"])]
     pub previous_machine: bool,
     /// Name of the VM. Both hosts of a pair and the arbiter identify the VM by it
     #[arg(long, default_value = DEFAULT_NAME)]
@@ -150,8 +153,8 @@ pub struct MachineArgs {
     /// `force`: use the image even if its metadata says that it is the wrong one.
     #[arg(long, value_name = "SPEC")]
     pub disk: Option<DiskSpec>,
-    /// A Linux program of this host (or of the image, with --root) and its arguments. With --guest, arguments for the
-    /// guest's kernel command line; `hz=1000` sets its timer frequency
+    /// A Linux program of this host (or of the image, with --root) and its arguments. With --kernel or --guest, the
+    /// kernel's command line; `hz=1000` sets the timer frequency of the built-in one
     #[arg(last = true, value_name = "PROGRAM|ARG")]
     pub arguments: Vec<String>,
 }
@@ -187,6 +190,7 @@ impl MachineArgs {
     /// first.
     pub fn resolve(&mut self) -> anyhow::Result<()> {
         self.linux.start.read_env_files(&mut self.linux.env)?;
+        self.program()?.check_kind()?;
         if let Some((_, root)) = self.image.get()? {
             (self.linux.root, self.linux.start.container) = (Some(root), true);
             if self.image.is_offline() {
@@ -200,6 +204,15 @@ impl MachineArgs {
         }
         self.linux.start.name_after(&self.name);
         Ok(())
+    }
+
+    fn program(&self) -> anyhow::Result<Program> {
+        Ok(self.image.extras.added_to(self.linux.program()?))
+    }
+
+    /// Refuses an option that needs replay, if it `is_given` for a stock kernel.
+    pub(in crate::cli) fn refuse_for_kernel(&self, option: &str, is_given: bool) -> anyhow::Result<()> {
+        if is_given && self.image.extras.kernel.is_some() { Err(needs_replay(option)) } else { Ok(()) }
     }
 
     /// Joins the networks of `--network` on this host. Call this in the process that runs the guest.
@@ -249,6 +262,9 @@ impl MachineArgs {
 
     /// The boot data for these options, on this host's CPU. `disk`: the guest's disk.
     pub fn boot(&self, disk: &Option<Arc<DiskPort>>) -> anyhow::Result<Boot> {
+        if self.image.extras.kernel.is_some() {
+            return self.boot_kernel(disk);
+        }
         // A file may have the name of a guest that is gone.
         if guest::find(self.guest()).is_some() || !Path::new(self.guest()).is_file() {
             guest::check_not_removed(self.guest(), &self.arguments)?;
@@ -314,6 +330,27 @@ impl MachineArgs {
         Ok(boot)
     }
 
+    /// The same for `--kernel`.
+    fn boot_kernel(&self, disk: &Option<Arc<DiskPort>>) -> anyhow::Result<Boot> {
+        let (program, net, memory_mib) = (self.program()?, self.network(), self.memory.unwrap_or(DEFAULT_MIB));
+        self.publish.check(net.as_ref())?;
+        let address = net.as_ref().map(|net| address_argument(net, &self.name_servers.0)).transpose()?.flatten();
+        let kernel = program.read_kernel(self.linux.root.as_deref(), &self.arguments, address.as_deref())?;
+        let image = program.kernel_image(&kernel, memory_mib)?;
+        stock::check_host()?;
+        Ok(Boot {
+            name: self.name.clone(),
+            memory_bytes: memory_mib << 20,
+            command_line: net.as_ref().map(NetSpec::arguments).unwrap_or_default(),
+            boot_time_ns: wall_clock_ns(),
+            net: net.map(|net| net.card(&self.name)),
+            disk: disk.as_ref().map(|disk| disk.config()),
+            root: None,
+            cpuid: self.processor()?,
+            image,
+        })
+    }
+
     /// The CPUID of the processor that these options ask for.
     fn processor(&self) -> anyhow::Result<Vec<CpuidLeaf>> {
         let host = vcpu::host_cpuid()?;
@@ -323,7 +360,10 @@ impl MachineArgs {
         let offered = cpuid::offered(&host);
         let cpu = self.cpu.unwrap_or(offered);
         ensure!(offered.covers(cpu), "--cpu {cpu}: this host has only {offered}");
-        Ok(cpuid::template_for(&host, cpu, Revision::CURRENT))
+        Ok(match self.image.extras.kernel {
+            Some(_) => stock::template(&host, cpu),
+            None => cpuid::template_for(&host, cpu, Revision::CURRENT),
+        })
     }
 
     /// The network card, if there is one.

@@ -26,11 +26,12 @@ pub(super) fn kvm() -> Finding {
             return Finding::ok("kvm", describe_hardware(&bits));
         }
         Ok(_) => {
-            let detail = "no hardware virtualisation (PVM): generated code with `rdtsc` needs the slower safe mode";
+            let detail = "no hardware virtualisation (PVM): stock kernels (--kernel) cannot run, and generated code with \
+                          `rdtsc` needs the slower safe mode";
             return Finding::warning(
                 "kvm",
                 detail,
-                "Most programs never do. For the others, use a host with VT-x or AMD-V.",
+                "Most programs need neither. For the others, use a host with VT-x or AMD-V.",
             );
         }
         Err(error) => error,

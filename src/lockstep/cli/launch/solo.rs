@@ -19,9 +19,10 @@ use lockstep_hypervisor::migration::snapshot;
 use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_hypervisor::process::{Signals, power_off_on_signal};
 use lockstep_hypervisor::status::Role;
+use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::file::LogReader;
+use lockstep_machine::machine::Tracking;
 use lockstep_machine::machine::interface::EndReason;
-use lockstep_machine::machine::{Machine, Tracking};
 use lockstep_machine::os::priority::set_realtime_priority;
 use lockstep_machine::os::task;
 use lockstep_transport::Service;
@@ -39,6 +40,7 @@ impl SoloArgs {
     /// Pulls the image, goes into the background if that is asked for, and begins to limit the process. Call this
     /// before it starts a thread.
     pub(in crate::cli) fn begin(&mut self, machine: &mut MachineArgs) -> anyhow::Result<()> {
+        machine.refuse_for_kernel("--keep-last", self.keep.is_given())?;
         machine.resolve()?;
         machine.use_local_volumes()?;
         machine.linux.start.is_disposable = self.docker.rm;
@@ -81,7 +83,7 @@ pub(in crate::cli) fn run_copy_with(
     let solo = SoloArgs { control: control.into(), detached: false, docker, overwrite, http, keep, limits, keeping };
     let (machine, state) = snapshot::restore(&mut LogReader::open(snapshot)?, Tracking::Off)?;
     let from = From { state, snapshots: None };
-    let ran = with_console(machine, &args.name, from, |_: &mut From| Ok(NoLog), u64::MAX, None, args, &solo)?;
+    let ran = with_console(machine.into(), &args.name, from, |_: &mut From| Ok(NoLog), u64::MAX, None, args, &solo)?;
     ran.console?;
     Ok(status(&ran.end.reason))
 }
@@ -103,13 +105,13 @@ pub(in crate::cli) fn begin(
     disk: &Option<Arc<DiskPort>>,
     tracking: Tracking,
     solo: &SoloArgs,
-) -> anyhow::Result<(Machine, From)> {
+) -> anyhow::Result<(AnyMachine, From)> {
     let Some(file) = from else {
         let mut boot = args.boot(disk)?;
         if boot.root.is_some() && (!solo.detached || solo.docker.tty) {
             boot.command_line.insert_str(0, &terminals(solo));
         }
-        return Ok((Machine::new(&boot, tracking)?, From::default()));
+        return Ok((AnyMachine::new(&boot, tracking)?, From::default()));
     };
     let in_file = || file.display().to_string();
     args.linux.open()?;
@@ -135,7 +137,7 @@ pub(in crate::cli) fn begin(
         (None, Some(_)) => anyhow::bail!("the guest in {} has no disk (--disk)", in_file()),
         (None, None) => {}
     }
-    Ok((machine, From { state, snapshots: None }))
+    Ok((machine.into(), From { state, snapshots: None }))
 }
 
 pub(in crate::cli) fn status(reason: &Option<EndReason>) -> ExitCode {
@@ -144,7 +146,7 @@ pub(in crate::cli) fn status(reason: &Option<EndReason>) -> ExitCode {
 
 #[allow(clippy::too_many_arguments, reason = "each is a part of one run")]
 pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
-    machine: Machine,
+    machine: AnyMachine,
     name: &str,
     mut from: From,
     log: impl FnOnce(&mut From) -> anyhow::Result<L>,

@@ -5,13 +5,14 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_cluster::spec::boot::{DEFAULT_MIB, check_memory};
+use lockstep_cluster::spec::kernel::needs_replay;
 use lockstep_cluster::spec::mounts::Mount;
 use lockstep_cluster::spec::program::{Program, Variable};
 use lockstep_cluster::spec::protection::LogChoice;
 use lockstep_cluster::spec::{Guest, Log, Spec, protection};
 use lockstep_cluster::volumes;
 use lockstep_hypervisor::disk::spec::DiskSpec;
-use lockstep_replication::{ReleaseOn, Settings};
+use lockstep_replication::{Method, ReleaseOn, Settings};
 
 use super::ProtectArgs;
 use crate::guest;
@@ -77,6 +78,14 @@ fn with_value(Variable { name, value }: Variable) -> Option<Variable> {
     Some(Variable { value: Some(value.or_else(here)?), name })
 }
 
+/// The absolute path of a file of this computer, without `..`. A link keeps its name, since it may get a new target.
+fn absolute(path: &str) -> anyhow::Result<String> {
+    let absolute = std::path::absolute(path)
+        .ok()
+        .and_then(|path| Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?).to_str()?.to_owned()));
+    absolute.with_context(|| format!("there is no file {path}"))
+}
+
 fn on_each_host(what: &str, path: &str) -> anyhow::Result<()> {
     ensure!(Path::new(path).is_absolute(), "{what}: `{path}` must be an absolute path, which each host has");
     Ok(())
@@ -125,10 +134,11 @@ impl ProtectArgs {
         }
         self.unset.iter().for_each(|setting| unset(setting, spec, &mut program));
         program.change(self.given()?)?;
+        program.check_kind()?;
         self.change_form(spec, &mut program, was_container)?;
         self.change_program(spec, &program)?;
         self.change_devices(spec, &program)?;
-        self.change_protection(spec)?;
+        self.change_protection(spec, &program)?;
         self.change_hosts(spec)
     }
 
@@ -144,6 +154,9 @@ impl ProtectArgs {
             }
         }
         let mut given = self.image.extras.added_to(given.program()?);
+        for path in given.kernel.iter_mut().chain(&mut given.initrd) {
+            *path = absolute(path)?;
+        }
         given.env = given.env.into_iter().filter_map(with_value).collect();
         Ok(given)
     }
@@ -161,16 +174,22 @@ impl ProtectArgs {
         Ok(())
     }
 
-    /// IMAGE, `--root` and `--guest`. Arguments and options stay, unless they were for another kind of guest.
+    /// IMAGE, `--root`, `--kernel` and `--guest`. Arguments and options stay, unless they were for another kind of guest.
     fn change_image(&self, spec: &mut Spec) -> anyhow::Result<()> {
         let file = self.linux.root.as_ref().map(|root| root.display().to_string());
         file.iter().try_for_each(|file| on_each_host("--root", file))?;
-        if let Some(root) = file.or(self.image.name()?.map(|name| name.to_string())) {
+        let kernel = self.image.extras.kernel.as_deref().map(absolute).transpose()?;
+        let is_stock = kernel.is_some();
+        ensure!(file.is_none() || !is_stock, "--root and --kernel exclude each other");
+        if let Some(root) = kernel.or(file).or(self.image.name()?.map(|name| name.to_string())) {
             ensure!(self.guest.is_none(), "--root and --guest exclude each other");
-            let earlier = spec.guest.take().filter(|guest| guest.root.is_some());
+            let was_stock = |guest: &Guest| guest.program().is_ok_and(|program| program.kernel.is_some());
+            let earlier = spec.guest.take().filter(|guest| guest.root.is_some() && was_stock(guest) == is_stock);
             if earlier.is_none() && check_memory(spec.memory_mib).is_err() {
                 spec.memory_mib = DEFAULT_MIB;
             }
+            // It has no log, so only a new boot brings it back after the loss of all its hosts.
+            spec.restart |= earlier.is_none() && is_stock;
             spec.guest = Some(Guest { root: Some(root), ..earlier.unwrap_or_default() });
         } else if let Some(name) = &self.guest {
             guest::check_not_removed(name, &self.arguments)?;
@@ -228,7 +247,7 @@ impl ProtectArgs {
                 Some(cpu.to_string());
         }
         spec.memory_mib = self.memory.unwrap_or(spec.memory_mib);
-        if spec.guest.as_ref().is_some_and(|guest| guest.root.is_some()) {
+        if spec.guest.as_ref().is_some_and(|guest| guest.root.is_some()) && program.kernel.is_none() {
             check_memory(spec.memory_mib)?;
         }
         if let Some(disk) = &self.disk {
@@ -253,7 +272,7 @@ impl ProtectArgs {
     }
 
     /// The backup, the log, and what happens after the guest's end.
-    fn change_protection(&self, spec: &mut Spec) -> anyhow::Result<()> {
+    fn change_protection(&self, spec: &mut Spec, program: &Program) -> anyhow::Result<()> {
         spec.heartbeat_ms = self.heartbeat.unwrap_or(spec.heartbeat_ms);
         spec.timeout_ms = self.timeout.unwrap_or(spec.timeout_ms);
         if !Settings::times_are_sane(spec.heartbeat_ms, spec.timeout_ms) {
@@ -271,6 +290,19 @@ impl ProtectArgs {
         }
         if let Some(restart) = self.restart {
             (spec.restart, spec.restart_policy) = restart;
+        }
+        if program.kernel.is_some() {
+            let options = [
+                ("--protect replay", self.protect == Some(Method::Replay)),
+                ("a log (--log-quorum)", spec.log.is_some()),
+                ("--keep-last", spec.keep.is_some()),
+            ];
+            if let Some((option, _)) = options.into_iter().find(|(_, is_given)| *is_given) {
+                return Err(needs_replay(option));
+            }
+            if spec.method == Method::Replay {
+                spec.method = Method::Checkpoint { every_ms: Method::EVERY_MS };
+            }
         }
         let disk = spec.disk.as_ref().map(|disk| disk.parse::<DiskSpec>()).transpose().context("--disk")?;
         protection::check(spec.method, spec.log.as_ref().map(|log| log.release_on), disk.as_ref())
@@ -385,9 +417,27 @@ mod tests {
     }
 
     #[test]
+    fn a_stock_kernel_gets_checkpoints_and_restarts_and_keeps_its_settings() {
+        let first = "--kernel /k --initrd /i --cpus 2 -m 128 -- root=/dev/vda";
+        let spec = after(&[first, "--kernel /../k2 --cpus 4"]).unwrap();
+        let guest = spec.guest.clone().unwrap();
+        assert_eq!(guest.options, ["--kernel=/k2", "--initrd=/i", "--cpus=4"]);
+        assert_eq!((spec.method.to_string(), spec.restart_name()), ("checkpoint=50".into(), "on-failure".into()));
+        assert_eq!((guest.arguments, spec.memory_mib), (vec!["root=/dev/vda".into()], 128));
+        assert!(!after(&["--kernel /k --restart no", "--kernel /k2"]).unwrap().restart);
+        assert_eq!(after(&[first, "--root /v1"]).unwrap().guest, after(&["--root /v1"]).unwrap().guest);
+    }
+
+    #[test]
     fn what_would_have_no_effect_is_refused() {
         for (commands, named) in [
-            (&["--guest idle", "--user 7"][..], "--root"),
+            (&["--root /v1 --cpus 2"][..], "--kernel"),
+            (&["--kernel /k", "-e A=1"], "--env"),
+            (&["--kernel /k -v data:/data"], "--disk"),
+            (&["--kernel /k --protect replay"], "--protect replay needs replay"),
+            (&["--kernel /k", "--keep-last 60"], "--keep-last needs replay"),
+            (&[FULL, "--kernel /k"], "--log-quorum"),
+            (&["--guest idle", "--user 7"], "--root"),
             (&["--guest idle", "--release-on both"], "--log-quorum"),
             (&[FULL, "--unset disk"], "--unset volume"),
             (&[FULL, "--unset memory"], "env=NAME"),

@@ -53,6 +53,8 @@ const STATE_VERSION: u32 = 7;
 const V4_STATE_VERSION: u32 = 6;
 /// The version that [`Revision::V3`] wrote. Of the paravirtual page, it has only the safepoint page and the wall clock.
 const V3_STATE_VERSION: u32 = 4;
+/// The version that stands for the state of a stock machine.
+const STOCK_STATE_VERSION: u32 = 0x100;
 
 /// The state of all devices, for digests and snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,11 +69,26 @@ pub struct DevicesState {
     exit_code: Option<u8>,
     preemption: PreemptionState,
     streams: streams::Streams,
+    /// With [`STOCK_STATE_VERSION`], this is all of it.
+    stock: Vec<u8>,
+}
+
+impl DevicesState {
+    pub(super) fn with_stock_machine(stock: Vec<u8>) -> Self {
+        DevicesState { version: STOCK_STATE_VERSION, stock, ..Devices::new(0, None, None).state() }
+    }
+
+    pub(crate) fn of_stock_machine(&self) -> Option<&[u8]> {
+        (self.version == STOCK_STATE_VERSION).then_some(&self.stock)
+    }
 }
 
 impl Encode for DevicesState {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
-        let DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code, preemption, streams } = self;
+        let DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code, preemption, streams, stock } = self;
+        if *version == STOCK_STATE_VERSION {
+            return (version, stock).encode(encoder);
+        }
         let is_v4 = *version == STATE_VERSION && (*preemption, *streams) == Default::default();
         (if is_v4 { V4_STATE_VERSION } else { *version }, pic, pit, uart, pv, nic, blk, exit_code).encode(encoder)?;
         if *version == STATE_VERSION && !is_v4 { (preemption, streams).encode(encoder) } else { Ok(()) }
@@ -81,7 +98,11 @@ impl Encode for DevicesState {
 /// Decodes a state of a released version as one of the current version.
 impl<Context> Decode<Context> for DevicesState {
     fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
-        let (version, pic, pit, uart) = Decode::decode(decoder)?;
+        let version = Decode::decode(decoder)?;
+        if version == STOCK_STATE_VERSION {
+            return Decode::decode(decoder).map(Self::with_stock_machine);
+        }
+        let (pic, pit, uart) = Decode::decode(decoder)?;
         let pv = if version == V3_STATE_VERSION {
             let (safepoint_page, wall_offset_ns) = Decode::decode(decoder)?;
             let mut pv = pv::Pv::new(wall_offset_ns);
@@ -94,7 +115,7 @@ impl<Context> Decode<Context> for DevicesState {
         let (preemption, streams) =
             if version == STATE_VERSION { Decode::decode(decoder)? } else { Default::default() };
         let version = if matches!(version, V3_STATE_VERSION | V4_STATE_VERSION) { STATE_VERSION } else { version };
-        Ok(DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code, preemption, streams })
+        Ok(DevicesState { version, pic, pit, uart, pv, nic, blk, exit_code, preemption, streams, stock: Vec::new() })
     }
 }
 bincode::impl_borrow_decode!(DevicesState);
@@ -390,6 +411,7 @@ impl Devices {
             exit_code: self.exit_code,
             preemption: self.preemption,
             streams: self.streams,
+            stock: Vec::new(),
         }
     }
 

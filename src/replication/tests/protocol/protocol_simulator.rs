@@ -83,6 +83,7 @@ fn thousands_of_schedules_keep_every_promise() {
         "a host is stopped with released outputs in its hands",
         "released outputs wait for a new lease",
         "a checkpoint is complete",
+        "the roles change with checkpoints",
         "a host goes on from a checkpoint",
         "an output need not be repeated",
         "an output may be missing and is repeated",

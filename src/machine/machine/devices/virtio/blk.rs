@@ -173,6 +173,14 @@ impl Blk {
         }
     }
 
+    /// The same disk for a driver whose buffers are scattered pages: a request may have a segment for each.
+    pub(crate) fn with_paged_buffers(mut self) -> Self {
+        const PAGE: u32 = 4096;
+        let limits = [PAGE, MAX_REQUEST as u32 / PAGE].map(u32::to_le_bytes);
+        self.transport.config_mut()[8..16].copy_from_slice(limits.as_flattened());
+        self
+    }
+
     /// The disk in `state`. The host must carry out its requests in flight again: see [`in_flight`](Self::in_flight).
     pub fn from_state(state: &BlkState) -> Result<Self, StateError> {
         if state.version != STATE_VERSION {

@@ -127,6 +127,11 @@ impl<const QUEUES: usize> Transport<QUEUES> {
         self.registers.misuse
     }
 
+    /// The configuration space, for changes before the driver reads it.
+    pub(super) fn config_mut(&mut self) -> &mut [u8] {
+        &mut self.identity.config
+    }
+
     /// A queue.
     pub fn ring(&self, index: usize) -> &Ring {
         &self.rings[index]

@@ -112,6 +112,16 @@ impl Nic {
         if self.transport.live() { self.transport.ring(RX).available(&Reach::new(memory)) } else { 0 }
     }
 
+    /// Asks the driver to notify when it adds a receive buffer. Returns the [room](Self::room) after that.
+    pub(crate) fn await_room(&mut self, memory: &Memory) -> usize {
+        if self.transport.live()
+            && let Err(misuse) = self.transport.ring_mut(RX).ask_for_notification(&Reach::new(memory))
+        {
+            self.transport.fail(misuse);
+        }
+        self.room(memory)
+    }
+
     /// Moves the packets that the guest has queued into `packets`, which must be empty, as far as they fit. Call this
     /// again until it stays empty.
     pub fn transmit(&mut self, memory: &Memory, packets: &mut Packets) {

@@ -70,7 +70,7 @@ impl World {
     /// Captures a checkpoint, if the backup has the last one.
     pub(super) fn checkpoint(&mut self, side: Side, transfer: u64) {
         let host = self.host(side);
-        let current = host.transfer == Some(transfer) && !host.ended;
+        let current = host.transfer == Some(transfer) && !host.ended && !host.parked;
         let Some(primary) = host.primary().filter(|_| current) else { return };
         let (phase, acked) = (primary.state().phase(), primary.acked());
         if !matches!(phase, Phase::Joining | Phase::Protected) {
@@ -95,6 +95,11 @@ impl World {
             return;
         }
         self.queue_outputs(side);
+        let host = self.host(side);
+        let is_protected = host.primary_state() == Some(&primary::State::Protected);
+        if let (Some(transfer), true, Method::Checkpoint { .. }) = (host.transfer, is_protected, self.settings.method) {
+            self.captured(side, transfer);
+        }
         let (mut bytes, value) = (Vec::new(), self.random.next_u64());
         self.host(side).guest.event(value).encode(&mut bytes);
         self.host(side).parked = true;
@@ -126,10 +131,13 @@ impl World {
         host.log.clear();
         host.sent_ats.clear();
         host.log_base = host.guest.passed;
-        host.left = 0;
+        (host.left, host.transfer) = (0, None);
         host.held.gate.hold();
         if follows {
             self.fact("the roles change");
+        }
+        if follows && self.settings.method != Method::Replay {
+            self.fact("the roles change with checkpoints");
         }
         self.on(side, Input::Start);
     }
@@ -210,6 +218,10 @@ impl World {
         }
         if alone {
             self.fact("a backup goes live");
+        }
+        if !alone && self.settings.method != Method::Replay {
+            self.host(side).transfer = Some(0);
+            self.checkpoint_soon(side, 0);
         }
         self.repeat(side);
         if self.bug == InjectedBug::SuccessorLeaks && !alone {

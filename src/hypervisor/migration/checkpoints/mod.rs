@@ -1,0 +1,68 @@
+//! Checkpoints, on the primary: what the guest has changed, again and again, for a backup that does not replay.
+//!
+//! The guest stands still only while its changed pages are copied. Comparing and packing them comes afterwards.
+
+mod sent_pages;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockstep_machine::machine::pages::DirtyLog;
+
+use self::sent_pages::SentPages;
+use super::VmHandle;
+use super::chunk::{PAGE, Packer};
+use super::precopy::{self, Changes, CopyError, LastPart};
+use crate::execution::schedule::Schedule;
+
+/// A guest that has changed at most this many pages, and waits for no output, counts as idle.
+const FEW_PAGES: usize = 64;
+/// The time between the checkpoints of an idle guest doubles up to this.
+const LONGEST_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The checkpoints for one backup.
+#[derive(Default)]
+pub(crate) struct Checkpoints {
+    pub schedule: Arc<Schedule>,
+    /// The backup understands the changes of a page.
+    pub sends_changes: bool,
+    /// The backup has the memory already, apart from the pages in this log.
+    pub missing: Option<DirtyLog>,
+}
+
+impl Checkpoints {
+    /// Takes checkpoints until the schedule is cancelled or the guest leaves. While no output waits, a busy guest gets
+    /// one at the interval `every`. `at_pause` is called on the vCPU thread, and returns whether it is still wanted.
+    pub fn take(
+        &self,
+        vm: &VmHandle,
+        mut changes: Changes,
+        every: Duration,
+        at_pause: impl Fn() -> bool + Clone + Send + 'static,
+        mut send: impl FnMut(LastPart) -> Result<(), CopyError>,
+    ) -> Result<(), CopyError> {
+        let (mut sent, mut buffer, mut interval) = (SentPages::new(self.sends_changes), Vec::new(), every);
+        while let Some(is_awaited) = self.schedule.wait(interval) {
+            let at_pause = at_pause.clone();
+            let stopped = precopy::stop(vm, None, changes, move |still| {
+                at_pause().then(|| still.take_pages(&mut buffer).map(|taken| (taken, buffer)))
+            });
+            let Ok((Some(taken), rest)) = stopped else { break };
+            let ((numbers, state), pages) = taken?;
+            let (mut packer, mut chunks) = (Packer::default(), Vec::new());
+            for (&number, page) in numbers.iter().zip(pages.as_chunks::<PAGE>().0) {
+                sent.pack(number, page, &mut packer);
+                chunks.extend(packer.is_full().then(|| packer.take(false)));
+            }
+            chunks.extend((!packer.is_empty()).then(|| packer.take(false)));
+            send(LastPart { chunks, state })?;
+            let is_idle = !is_awaited && numbers.len() <= FEW_PAGES;
+            interval = if is_idle { (2 * interval).min(LONGEST_INTERVAL).max(every) } else { every };
+            (changes, buffer) = (rest, pages);
+            // One burst must not keep its memory for good.
+            buffer.clear();
+            buffer.shrink_to(sent_pages::GENERATION * PAGE);
+        }
+        Ok(())
+    }
+}

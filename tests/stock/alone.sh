@@ -1,0 +1,27 @@
+# shellcheck shell=bash disable=SC2154,SC2016 # common.sh sets the variables, and the guest expands its commands
+# An ELF kernel runs alone on three processors. Its disk and its network card reach buffers above 4 GiB.
+# shellcheck source=/dev/null
+source "${0%/*}/common.sh"
+
+dd if=/dev/urandom of=disk bs=1M count=2 status=none
+lockstep run --kernel vmlinux --initrd initrd --cpus 3 -m 3200 --disk disk -p 7007:7 --control 127.0.0.1:7701 \
+    -- "${quick[@]}" reboot=k >guest.log 2>&1 </dev/null &
+guest=$!
+await "it has booted" grep -q booted guest.log
+connect 7007
+ask 'nproc; grep -c "^100000000-107ffffff : System RAM" /proc/iomem; md5sum </dev/vda'
+expect "$answer" "3 1 $(md5sum <disk | cut -d ' ' -f 1) -"
+say "it has its memory and its disk"
+
+ask 'date -s "2031-02-03 04:05:06" >/dev/null; hwclock -w -u; cat /sys/class/rtc/rtc0/date'
+expect "$answer" 2031-02-03
+echo 'reboot -f' >&"$to"
+has_booted() { [ "$(grep -c booted guest.log)" = "$1" ]; }
+await "it has booted again" has_booted 2
+connect 7007
+ask 'nproc; cat /sys/class/rtc/rtc0/date'
+expect "$answer" '3 2031-02-03'
+say "it has rebooted, and its RTC has kept the date"
+
+lockstep stop --grace 0 127.0.0.1:7701
+wait $guest || fail "its status is $?"

@@ -1,0 +1,103 @@
+# shellcheck shell=bash disable=SC2154,SC2016 # common.sh sets the variables, and the guest expands its commands
+# A guest with two processors keeps its connection, its disk, its console and its time through kills and switches.
+# Then it reboots on a host that has never read its files, and shuts down at the power button.
+# shellcheck source=/dev/null
+source "${0%/*}/common.sh"
+
+both=127.0.0.1:7701,127.0.0.1:7711
+pids=()
+
+# HOST ARGUMENT...: starts lockstep as host 0 or 1.
+start() {
+    lockstep "$2" --name stock --arbiter arbiter --host "host-$1" --channel "127.0.0.1:77${1}0" \
+        --control "127.0.0.1:77${1}1" --disk disk --net user "${@:3}" >>"host-$1.log" 2>&1 &
+    pids[$1]=$!
+}
+
+is_protected() { lockstep status --json "127.0.0.1:77${1}1" | grep -q '"state":"protected"'; }
+
+# Gives the live host a backup.
+protect() {
+    start $((1 - live)) backup --primary "127.0.0.1:77${live}0"
+    await "host $live is protected" is_protected $live
+}
+
+# Has the guest write the next number to its disk and its console, on each processor in turn.
+count=0 time=0
+writes() {
+    count=$((count + 1))
+    echo "n=\$((n + 1)); echo number \$n >/dev/console" >&"$to"
+    ask 'printf "%511s\n" $n | taskset $((n % 2 + 1)) dd of=/dev/vda seek=$n conv=fsync 2>/dev/null && echo $n
+         taskset $((n % 2 + 1)) cut -d " " -f 1 /proc/uptime | tr -d .'
+    expect "$answer" "$count *"
+    [ "${answer#* }" -ge $time ] || fail "the guest's time has gone back from $time to ${answer#* }"
+    time=${answer#* }
+}
+
+guest=(--kernel vmlinuz --initrd initrd --cpus 2 -m 160)
+refuses '*record needs replay*' record --log x "${guest[@]}"
+refuses '*--protect replay needs replay*' primary --name x --arbiter arbiter --protect replay "${guest[@]}"
+refuses '*need at least * MiB*' run --kernel vmlinuz -m 32
+
+mkdir arbiter
+truncate -s 1M disk
+live=0
+start 0 primary --timeout 5000 "${guest[@]}" -- "${quick[@]}"
+protect
+rm vmlinuz initrd
+mkfifo keys
+exec {keys}<>keys
+lockstep console $both <keys >console.log 2>console-client.log &
+lockstep forward $both 7007:7 >forward.log 2>&1 &
+await "it has booted" grep -q booted console.log
+connect 7007
+ask 'nproc; cat /sys/class/misc/hw_random/rng_current; head -c 16 /dev/hwrng | wc -c; cat /sys/class/rtc/rtc0/date'
+expect "$answer" "2 virtio_rng.0 16 $(date +%Y)-*"
+refuses '*stock kernel*' exec $both true
+refuses '*stock kernel*' snapshot 127.0.0.1:7701 snapshot
+say "it has booted"
+
+# The guest changes its memory all the time, and checks it.
+echo 'while :; do head -c 65536 /dev/urandom >/a; cp /a /b; cmp /a /b || >/wrong; sleep 0.5; done &' >&"$to"
+writes
+for ((round = 1; round <= ${LOCKSTEP_KILLS:-2}; round++)); do
+    for _ in 1 2; do
+        lockstep switch $both >switch.log
+        live=$((1 - live))
+        writes
+    done
+    lockstep switch $both >switch.log
+    live=$((1 - live))
+    # The primary dies while the guest writes.
+    (sleep "0.$((RANDOM % 3))$((RANDOM % 10))" && kill -9 "${pids[live]}") &
+    killer=$!
+    writes
+    wait $killer
+    live=$((1 - live))
+    writes
+    protect
+    say "it has survived three switches and kill $round"
+done
+lockstep pause $both >/dev/null
+lockstep switch $both >switch.log
+live=$((1 - live))
+lockstep resume $both >/dev/null
+writes
+ask 'ls /wrong 2>/dev/null; dmesg | grep -E "WARNING|BUG|stall|error"; date +%s'
+expect "$answer" '[0-9]*'
+((answer + 3 >= $(date +%s) - 3 && answer <= $(date +%s) + 3)) || fail "the guest's date is $answer, not $(date +%s)"
+echo hello >&"$keys"
+await "it has got the keys" grep -q 'typed: hello' console.log
+
+echo 'reboot -f' >&"$to"
+has_booted() { [ "$(grep -c booted console.log)" = "$1" ]; }
+await "it has booted again" has_booted 2
+is_protected $live
+say "it has rebooted"
+
+lockstep stop --grace $patience $both
+for pid in "${pids[@]}"; do wait "$pid" || fail "a host's status is $?"; done
+await "it has said goodbye" grep -q 'the power button was pressed' console.log
+expect "$(sed -n 's/^number \([0-9]*\).*/\1/p' console.log | xargs)" "$(seq $count | xargs)"
+expect "$(dd if=disk skip=1 count=$count status=none | xargs)" "$(seq $count | xargs)"
+say "it has shut down, and its console and its disk have all $count numbers"
