@@ -84,3 +84,20 @@ fn a_shared_disk_is_right_after_the_death_of_the_primary() {
     }
     pair.stops();
 }
+
+/// Each host becomes the backup with the memory that it has, and the last one takes over from it.
+#[test]
+fn roles_change_back_and_forth_and_the_guest_stays_protected() {
+    let seed = seed();
+    println!("seed {seed}");
+    let guest = Setup::of(&format!("disk operations=0 report=50 size=8388608 overlap=1 depth=32 seed={}", seed % 1000));
+    let mut pair = DiskPair::start(None, Disks::Shared, &with_checkpoints(guest), "");
+    pair.joins(None, "");
+    for _ in 0..3 {
+        pair.switches();
+        pair.goes_on(100);
+    }
+    pair.kills_live();
+    pair.goes_on(100);
+    pair.stops();
+}

@@ -4,9 +4,9 @@
 source "${0%/*}/common.sh"
 
 dd if=/dev/urandom of=disk bs=1M count=2 status=none
-lockstep run --kernel vmlinux --initrd initrd --cpus 3 -m 3200 --disk disk -p 7007:7 --control 127.0.0.1:7701 \
-    -- "${quick[@]}" reboot=k >guest.log 2>&1 </dev/null &
-guest=$!
+lockstep run --kernel vmlinux --initrd initrd --cpus 3 -m 3200 --disk disk,cache=writeback -p 7007:7 \
+    --control 127.0.0.1:7701 -- "${quick[@]}" reboot=k >guest.log 2>&1 </dev/null &
+pids=($!)
 await "it has booted" grep -q booted guest.log
 connect 7007
 ask 'nproc; grep -c "^100000000-107ffffff : System RAM" /proc/iomem; md5sum </dev/vda'
@@ -24,4 +24,4 @@ expect "$answer" '3 2031-02-03'
 say "it has rebooted, and its RTC has kept the date"
 
 lockstep stop --grace 0 127.0.0.1:7701
-wait $guest || fail "its status is $?"
+wait "${pids[0]}" || fail "its status is $?"

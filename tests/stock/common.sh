@@ -14,16 +14,20 @@ say() { echo "stock: $SECONDS s: $*"; }
 
 fail() {
     say "$*"
-    tail -n 25 ./*.log
+    find . -maxdepth 2 -name '*.log' -size +0 -exec tail -v -n 25 {} +
     exit 1
 }
 trap 'fail "line $LINENO failed: $BASH_COMMAND"' ERR
+
+# The processes without which waiting is of no use.
+pids=()
 
 # WHAT COMMAND...: repeats the command until it succeeds.
 await() {
     local deadline=$((SECONDS + patience))
     until "${@:2}" >/dev/null 2>&1; do
         [ $SECONDS -lt $deadline ] || fail "it is still not true that $1"
+        [ ${#pids[@]} = 0 ] || ls -d "${pids[@]/#//proc/}" >/dev/null || fail "a process has ended before $1"
         sleep 1
     done
 }

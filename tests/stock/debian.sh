@@ -7,7 +7,9 @@ source "${0%/*}/common.sh"
 export LOCKSTEP_ARBITER=zk://127.0.0.1
 echo 'root:x:0:0::/tmp:/bin/sh' >/etc/passwd
 lockstep arbiter --id 1 --peers 1=127.0.0.1:7710 --data arbiter >arbiter.log 2>&1 &
+await "the arbiter answers" lockstep vms
 lockstep store --listen 127.0.0.1:7720 --data store --keep-free 10M >store.log 2>&1 &
+pids=($!)
 for host in a b c; do
     lockstep agent --host $host --data $host --keep-free 10M >"agent-$host.log" 2>&1 &
 done
@@ -18,7 +20,8 @@ rm disk
 say "the volume has the image"
 
 lockstep protect gateway --kernel vmlinuz --initrd initrd --cpus 2 -m 256 --disk chain://gateway --net user \
-    --timeout 10000 -- root=/dev/vda "${quick[@]}" systemd.default_timeout_start_sec=$patience
+    --timeout 10000 --protect checkpoint=1000 -- root=/dev/vda "${quick[@]}" \
+    systemd.default_timeout_start_sec=$patience 2>&1 | cat
 rm vmlinuz initrd
 lockstep logs --follow gateway >guest.log 2>&1 &
 lockstep forward gateway 2222:22 51821:51820/udp >forward.log 2>&1 &

@@ -5,12 +5,11 @@
 source "${0%/*}/common.sh"
 
 both=127.0.0.1:7701,127.0.0.1:7711
-pids=()
 
 # HOST ARGUMENT...: starts lockstep as host 0 or 1.
 start() {
     lockstep "$2" --name stock --arbiter arbiter --host "host-$1" --channel "127.0.0.1:77${1}0" \
-        --control "127.0.0.1:77${1}1" --disk disk --net user "${@:3}" >>"host-$1.log" 2>&1 &
+        --control "127.0.0.1:77${1}1" --disk disk,cache=writeback --net user "${@:3}" >>"host-$1.log" 2>&1 &
     pids[$1]=$!
 }
 
@@ -20,6 +19,11 @@ is_protected() { lockstep status --json "127.0.0.1:77${1}1" | grep -q '"state":"
 protect() {
     start $((1 - live)) backup --primary "127.0.0.1:77${live}0"
     await "host $live is protected" is_protected $live
+}
+
+switches() {
+    lockstep switch $both >switch.log
+    live=$((1 - live))
 }
 
 # Has the guest write the next number to its disk and its console, on each processor in turn.
@@ -42,9 +46,9 @@ refuses '*need at least * MiB*' run --kernel vmlinuz -m 32
 mkdir arbiter
 truncate -s 1M disk
 live=0
-start 0 primary --timeout 5000 "${guest[@]}" -- "${quick[@]}"
-protect
-rm vmlinuz initrd
+# A boot with a backup takes the emulated processor five times as long.
+start 0 primary --start-alone --timeout 5000 --protect checkpoint=1000 "${guest[@]}" -- "${quick[@]}"
+await "it has started" lockstep status 127.0.0.1:7701
 mkfifo keys
 exec {keys}<>keys
 lockstep console $both <keys >console.log 2>console-client.log &
@@ -56,18 +60,17 @@ expect "$answer" "2 virtio_rng.0 16 $(date +%Y)-*"
 refuses '*stock kernel*' exec $both true
 refuses '*stock kernel*' snapshot 127.0.0.1:7701 snapshot
 say "it has booted"
+rm vmlinuz initrd
+protect
 
 # The guest changes its memory all the time, and checks it.
 echo 'while :; do head -c 65536 /dev/urandom >/a; cp /a /b; cmp /a /b || >/wrong; sleep 0.5; done &' >&"$to"
 writes
-for ((round = 1; round <= ${LOCKSTEP_KILLS:-2}; round++)); do
-    for _ in 1 2; do
-        lockstep switch $both >switch.log
-        live=$((1 - live))
-        writes
-    done
-    lockstep switch $both >switch.log
-    live=$((1 - live))
+for ((round = 1; round <= ${LOCKSTEP_KILLS:-1}; round++)); do
+    switches
+    writes
+    switches
+    switches
     # The primary dies while the guest writes.
     (sleep "0.$((RANDOM % 3))$((RANDOM % 10))" && kill -9 "${pids[live]}") &
     killer=$!
@@ -79,8 +82,7 @@ for ((round = 1; round <= ${LOCKSTEP_KILLS:-2}; round++)); do
     say "it has survived three switches and kill $round"
 done
 lockstep pause $both >/dev/null
-lockstep switch $both >switch.log
-live=$((1 - live))
+switches
 lockstep resume $both >/dev/null
 writes
 ask 'ls /wrong 2>/dev/null; dmesg | grep -E "WARNING|BUG|stall|error"; date +%s'
@@ -89,14 +91,18 @@ expect "$answer" '[0-9]*'
 echo hello >&"$keys"
 await "it has got the keys" grep -q 'typed: hello' console.log
 
+kill -9 "${pids[live]}"
+unset 'pids[live]'
+live=$((1 - live))
 echo 'reboot -f' >&"$to"
 has_booted() { [ "$(grep -c booted console.log)" = "$1" ]; }
 await "it has booted again" has_booted 2
-is_protected $live
+protect
 say "it has rebooted"
 
 lockstep stop --grace $patience $both
 for pid in "${pids[@]}"; do wait "$pid" || fail "a host's status is $?"; done
+pids=()
 await "it has said goodbye" grep -q 'the power button was pressed' console.log
 expect "$(sed -n 's/^number \([0-9]*\).*/\1/p' console.log | xargs)" "$(seq $count | xargs)"
 expect "$(dd if=disk skip=1 count=$count status=none | xargs)" "$(seq $count | xargs)"

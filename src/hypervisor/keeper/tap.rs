@@ -174,7 +174,8 @@ impl<I: Inputs> Inputs for Tapped<'_, I> {
     }
 
     fn awaits_state(&mut self) -> bool {
-        self.inner.awaits_state()
+        self.inner_awaits_state = self.inner.awaits_state();
+        self.inner_awaits_state
     }
 }
 

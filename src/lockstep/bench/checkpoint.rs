@@ -1,5 +1,4 @@
-//! Measures databases that are protected by replay, and by checkpoints at several intervals: redis-server and
-//! PostgreSQL.
+//! Measures databases that are protected by checkpoints, and by replay: redis-server and PostgreSQL.
 //!
 //! Throughput is that of clients that send the next request after each answer. Latency and traffic are compared at a
 //! fixed rate of requests, which all variants reach. Otherwise a slower variant would also send less.
@@ -23,10 +22,6 @@ use crate::testbed::site::{GUEST, SERVER, Site, Visit};
 
 pub const NAME: &str = "checkpoint";
 
-/// The times between two checkpoints, ms.
-const INTERVALS_MS: [u64; 3] = [25, 50, 100];
-/// Replay against checkpoints: the largest share of the added latency, and of the bytes.
-const TARGET: Target = Target::AtMost(1.0 / 20.0);
 /// The paced clients of redis-server, and the average time between two requests of each.
 const CLIENTS: u32 = 40;
 const PACE: Duration = Duration::from_millis(400);
@@ -40,6 +35,8 @@ struct Database {
     /// The options of `lockstep primary`, and what the guest says when it is ready.
     guest: String,
     ready: &'static str,
+    /// Those of its median latency and its share of the unprotected throughput, with checkpoints.
+    targets: Option<[Target; 2]>,
     /// Prepares the data.
     prepare: fn() -> anyhow::Result<()>,
     /// Measures requests per second without pauses.
@@ -110,6 +107,7 @@ fn databases(scratch: &Path) -> anyhow::Result<[Database; 2]> {
         unit: "requests/s",
         guest: REDIS.into(),
         ready: READY,
+        targets: Some([Target::AtMost(4.0), Target::AtLeast(0.2)]),
         prepare: || Ok(()),
         throughput: |bench, machine, seconds| {
             let count = requests_for(1, seconds as f64 / 2.0)?;
@@ -122,6 +120,7 @@ fn databases(scratch: &Path) -> anyhow::Result<[Database; 2]> {
         unit: "transactions/s",
         guest: postgres::guest(scratch)?,
         ready: postgres::READY,
+        targets: None,
         prepare: || postgres::prepare(GUEST),
         throughput: |_, _, seconds| Ok(postgres::transactions(GUEST, "-N", seconds)?.1),
         paced: transactions,
@@ -154,12 +153,11 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let site = Site::new(2, 0)?;
     let _visit = Visit::to(&site.client())?;
     let scratch = tempfile::tempdir()?;
-    let checkpoints = INTERVALS_MS.map(|every_ms| Some(Method::Checkpoint { every_ms }));
-    let variants = [&[None, Some(Method::Replay)][..], &checkpoints].concat();
+    let variants = [None, Some(Method::Replay), Some(Method::Checkpoint { every_ms: Method::EVERY_MS })];
     let samples = bench.size(1, 3);
     let mut rows = Vec::new();
     for database in databases(scratch.path())? {
-        let mut all: Vec<Samples> = variants.iter().map(|_| Samples::default()).collect();
+        let mut all = <[Samples; 3]>::default();
         for sample in 1..=samples {
             for (method, found) in variants.iter().zip(&mut all) {
                 let variant = method.map_or_else(|| "unprotected".into(), |method| method.to_string());
@@ -170,38 +168,29 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
                 found.bytes_per_s.push(bytes_per_s);
             }
         }
-        let [alone, replay, checkpoints @ ..] = &all[..] else { unreachable!("the variants above") };
-        for (every_ms, checkpoint) in INTERVALS_MS.iter().zip(checkpoints) {
-            rows.extend(compare(&database, *every_ms, [alone, replay, checkpoint]));
-        }
+        rows.extend(compare(&database, &all));
     }
     Ok(rows)
 }
 
-fn compare(database: &Database, every_ms: u64, [alone, replay, checkpoint]: [&Samples; 3]) -> [Row; 3] {
-    let name = database.name;
-    let of = |figure: fn(&Samples) -> &Vec<f64>| [alone, replay, checkpoint].map(|samples| median(figure(samples)));
+/// `all`: unprotected, with replay, and with checkpoints.
+fn compare(database: &Database, all: &[Samples; 3]) -> [Row; 3] {
+    let of = |figure: fn(&Samples) -> &Vec<f64>| all.each_ref().map(|samples| median(figure(samples)));
     let latency = of(|samples| &samples.latency_ms);
     let bytes = of(|samples| &samples.bytes_per_s);
     let per_s = of(|samples| &samples.per_s);
+    let aimed = |row: Row, index: usize| database.targets.iter().fold(row, |row, targets| row.target(targets[index]));
     [
-        Row::new(
-            NAME,
-            format!("{name}, replay / a checkpoint every {every_ms} ms: added latency"),
-            (latency[1] - latency[0]) / (latency[2] - latency[0]),
-            "",
-        )
-        .target(TARGET)
-        .note(format!(
-            "median {:.2} ms unprotected, {:.2} replay, {:.2} checkpoints",
-            latency[0], latency[1], latency[2]
-        )),
-        Row::new(NAME, "  bytes on the logging channel, at the same rate of requests", bytes[1] / bytes[2], "")
-            .target(TARGET)
-            .note(format!("{:.1} kB/s replay, {:.1} checkpoints", bytes[1] / 1e3, bytes[2] / 1e3)),
-        Row::new(NAME, "  throughput", per_s[1] / per_s[2], "").note(format!(
+        aimed(Row::new(NAME, format!("{}, with checkpoints: median latency", database.name), latency[2], "ms"), 0)
+            .note(format!("{:.2} ms unprotected, {:.2} replay", latency[0], latency[1])),
+        aimed(Row::new(NAME, "  throughput: checkpoints / unprotected", per_s[2] / per_s[0], ""), 1).note(format!(
             "{:.0} {} unprotected, {:.0} replay, {:.0} checkpoints",
             per_s[0], database.unit, per_s[1], per_s[2]
+        )),
+        Row::new(NAME, "  bytes on the logging channel: checkpoints / replay", bytes[2] / bytes[1], "").note(format!(
+            "{:.1} kB/s replay, {:.1} checkpoints",
+            bytes[1] / 1e3,
+            bytes[2] / 1e3
         )),
     ]
 }

@@ -86,6 +86,12 @@ pub const MEASUREMENTS: &[Measurement] = &[
         run: cluster::restore::run,
     },
     Measurement {
+        name: cluster::network::NAME,
+        about: "a network between two of its VMs, beside `forward` (only if named; needs root, redis-server and python3)",
+        by_name_only: true,
+        run: cluster::network::run,
+    },
+    Measurement {
         name: compute::NAME,
         about: "compute in an unprotected guest and natively",
         by_name_only: false,

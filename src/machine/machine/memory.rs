@@ -46,7 +46,7 @@ fn most(size: u64) -> &'static str {
     if is_valid_elsewhere { "3072 MiB on this machine" } else { "65536 MiB" }
 }
 
-pub(super) fn check_size(size: u64) -> Result<(), MemoryError> {
+pub(crate) fn check_size(size: u64) -> Result<(), MemoryError> {
     if (MIN..=MAX).contains(&size) && size.is_multiple_of(GRANULE) { Ok(()) } else { Err(MemoryError::Size(size)) }
 }
 

@@ -7,7 +7,7 @@ use bincode::config::{Configuration, Limit, LittleEndian, Varint, standard};
 use bincode::{Decode, Encode};
 
 use super::{StockError, loader};
-use crate::machine::ram::Ram;
+use crate::machine::memory;
 
 /// The most processors of a guest.
 pub const MAX_CPUS: u8 = 64;
@@ -44,8 +44,8 @@ impl Kernel {
         let header =
             Header { version: VERSION, cpus: *cpus, command_line: command_line.clone(), kernel_bytes, initrd_bytes };
         header.check()?;
-        let ram = Ram::map_with_gap(memory_bytes, 0)?;
-        loader::load(ram.low(), memory_bytes, (image, initrd), command_line)?;
+        memory::check_size(memory_bytes)?;
+        loader::check(memory_bytes, (image, initrd), command_line)?;
         let header = bincode::encode_to_vec(header, CONFIG).expect("encoding to memory");
         Ok([&header[..], image, initrd].concat())
     }

@@ -101,13 +101,13 @@ impl Image {
     }
 }
 
-/// Loads a kernel and its initrd into a guest with `size` bytes of RAM, whatever those hold. Returns the entry point.
-pub fn load(
-    memory: &Memory,
-    size: u64,
-    (kernel, initrd): (&[u8], &[u8]),
-    command_line: &str,
-) -> Result<u64, StockError> {
+/// Checks that a kernel can be loaded into a guest with `size` bytes of RAM.
+pub fn check(size: u64, files: (&[u8], &[u8]), command_line: &str) -> Result<(), StockError> {
+    place(size, files, command_line).map(drop)
+}
+
+/// Understands the kernel's file, and chooses the address of its initrd.
+fn place(size: u64, (kernel, initrd): (&[u8], &[u8]), command_line: &str) -> Result<(Image, u64), StockError> {
     let image = Image::of(kernel)?;
     let most = (image.header.cmdline_size as usize).min(u16::MAX.into());
     if command_line.len() > most {
@@ -118,7 +118,17 @@ pub fn load(
     if needed > top {
         return Err(StockError::TooLittleMemory(needed >> 20));
     }
-    let initrd_start = (top - initrd.len() as u64) / PAGE * PAGE;
+    Ok((image, (top - initrd.len() as u64) / PAGE * PAGE))
+}
+
+/// Loads a kernel and its initrd into a guest with `size` bytes of RAM, whatever those hold. Returns the entry point.
+pub fn load(
+    memory: &Memory,
+    size: u64,
+    (kernel, initrd): (&[u8], &[u8]),
+    command_line: &str,
+) -> Result<u64, StockError> {
+    let (image, initrd_start) = place(size, (kernel, initrd), command_line)?;
     let mut parameters = boot_params { hdr: image.header, acpi_rsdp_addr: ACPI, ..Default::default() };
     (parameters.hdr.type_of_loader, parameters.hdr.cmd_line_ptr) = (UNKNOWN_LOADER, COMMAND_LINE as u32);
     if !initrd.is_empty() {
@@ -149,7 +159,7 @@ pub fn load(
         (initrd_start, initrd),
     ] {
         if !bytes.is_empty() {
-            memory.write_slice(bytes, GuestAddress(address)).expect("all of them lie below `top`");
+            memory.write_slice(bytes, GuestAddress(address)).expect("their places were checked");
         }
     }
     image.load(memory, kernel)

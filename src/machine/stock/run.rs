@@ -73,7 +73,7 @@ impl StockMachine {
             return Err(StockError::Invalid("boot"));
         }
         machine.bus.memory.write_slice(files, machine.files_address()).map_err(|_| StockError::Invalid("boot"))?;
-        machine.load_kernel()?;
+        machine.load_kernel(files)?;
         Ok(machine)
     }
 
@@ -121,10 +121,8 @@ impl StockMachine {
     }
 
     /// Loads the kernel into a machine whose processors and devices are as after power-on.
-    fn load_kernel(&mut self) -> Result<(), StockError> {
-        let (memory, mut files) = (&self.bus.memory, vec![0; self.header.file_bytes() as usize]);
-        memory.read_slice(&mut files, self.files_address()).map_err(|_| StockError::Invalid("boot"))?;
-        let files = files.split_at(self.header.kernel_bytes as usize);
+    fn load_kernel(&mut self, files: &[u8]) -> Result<(), StockError> {
+        let (memory, files) = (&self.bus.memory, files.split_at(self.header.kernel_bytes as usize));
         let entry = loader::load(memory, self.boot.memory_bytes, files, &self.header.command_line)?;
         let tables = acpi::tables(self.header.cpus, &self.bus.with(|devices, _| devices.slots()));
         memory.write_slice(&tables, GuestAddress(layout::ACPI)).expect("every guest has its first MiB");
@@ -136,7 +134,9 @@ impl StockMachine {
         self.power_on_state.set(self.bus.vm.fd(), &self.vcpus.park())?;
         self.bus.with(|devices, _| devices.reset(&self.boot));
         self.was_asked_to_end = false;
-        self.load_kernel()?;
+        let mut files = vec![0; self.header.file_bytes() as usize];
+        self.bus.memory.read_slice(&mut files, self.files_address()).map_err(|_| StockError::Invalid("boot"))?;
+        self.load_kernel(&files)?;
         Ok(self.bus.vm.forget_translations()?)
     }
 

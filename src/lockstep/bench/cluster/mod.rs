@@ -2,6 +2,7 @@
 //! and `lockstep forward`.
 
 pub mod idle;
+pub mod network;
 pub mod restore;
 mod servers;
 pub mod speed;

@@ -1,6 +1,7 @@
 //! Starts the servers that are compared, and puts them under load from the operator's computer.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::Context;
@@ -51,21 +52,26 @@ impl Service {
 
     /// Makes its root image from this host's files, and returns the path.
     pub fn image(self, cluster: &Cluster) -> anyhow::Result<String> {
-        let cache = cluster.directory().join(format!("{self:?}"));
         let programs = match self {
             Service::Postgres => [programs()?.join("initdb"), "/usr/bin/setpriv".into()].to_vec(),
             Service::Redis => ["/usr/bin/redis-server".into()].to_vec(),
         };
-        let mut command = lockstep(["run"]);
-        for program in programs {
-            command.arg("--add").arg(program);
-        }
-        command.args(["--", "/bin/sh", "-c", ":"]).env("XDG_CACHE_HOME", &cache);
-        Process::start("guest that makes the image", command, None)?.succeeds()?;
-        let files = cache.join("lockstep/images").read_dir()?.flatten().map(|entry| entry.path());
-        let image = files.into_iter().find(|path| path.extension().is_some_and(|end| end == "img"));
-        Ok(image.context("`lockstep run` has kept no image")?.display().to_string())
+        image_of(cluster, &format!("{self:?}"), &programs)
     }
+}
+
+/// Makes the root image `name` of a shell and these programs of this host, and returns its path.
+pub fn image_of(cluster: &Cluster, name: &str, programs: &[PathBuf]) -> anyhow::Result<String> {
+    let cache = cluster.directory().join(name);
+    let mut command = lockstep(["run"]);
+    for program in programs {
+        command.arg("--add").arg(program);
+    }
+    command.args(["--", "/bin/sh", "-c", ":"]).env("XDG_CACHE_HOME", &cache);
+    Process::start("guest that makes the image", command, None)?.succeeds()?;
+    let files = cache.join("lockstep/images").read_dir()?.flatten().map(|entry| entry.path());
+    let image = files.into_iter().find(|path| path.extension().is_some_and(|end| end == "img"));
+    Ok(image.context("`lockstep run` has kept no image")?.display().to_string())
 }
 
 /// A running server. Its processes end with its cluster.

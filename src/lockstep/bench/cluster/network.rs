@@ -1,0 +1,114 @@
+//! Measures a network between two protected VMs, beside `lockstep forward`.
+//!
+//! One VM runs Redis. The other one runs the same client that the operator's computer runs through `forward`: a script,
+//! which takes the times itself.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use nix::sys::signal::{Signal, kill};
+use serde_json::Value;
+
+use super::servers::{Server, Service, image_of};
+use crate::bench::Bench;
+use crate::bench::report::{Row, Target};
+use crate::bench::statistics::median;
+use crate::testbed::cluster::{Cluster, HOSTS, OPERATOR};
+use crate::testbed::eventually;
+use crate::testbed::process::Process;
+
+pub const NAME: &str = "cluster-network";
+
+const PYTHON: &str = "/usr/bin/python3";
+const PORT: u16 = 6379;
+/// The VM of [`Server::protected`].
+const SERVER: &str = "vm-6379";
+
+/// Where the client runs.
+#[derive(Clone, Copy)]
+enum Place {
+    /// On the operator's computer, behind `forward`.
+    Outside,
+    /// In the second VM.
+    Neighbour,
+}
+
+impl Place {
+    /// Starts the client with one of its tasks.
+    fn start(self, cluster: &Cluster, task: &str, seconds: u64) -> anyhow::Result<Process> {
+        let (port, seconds) = (PORT.to_string(), seconds.to_string());
+        let client = |host| [PYTHON, "-c", include_str!("network_client.py"), host, &port, task, &seconds];
+        match self {
+            Place::Outside => cluster.start_on(OPERATOR, client("127.0.0.1")),
+            Place::Neighbour => cluster.lockstep(OPERATOR, ["exec", "client"].into_iter().chain(client(SERVER))),
+        }
+    }
+}
+
+/// The figure on the client's last line.
+fn figure(client: Process) -> anyhow::Result<f64> {
+    let printed = client.succeeds()?;
+    printed.lines().last().and_then(|line| line.parse().ok()).with_context(|| format!("the client printed {printed:?}"))
+}
+
+/// Waits until both VMs are protected, and returns the server's record.
+fn protected(cluster: &Cluster) -> anyhow::Result<Value> {
+    eventually("both VMs are protected", || {
+        let listed = cluster.lockstep(OPERATOR, ["vms", "--json"]).ok()?.succeeds().ok()?;
+        let vms: Vec<Value> = listed.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+        let are_protected = vms.iter().all(|vm| vm["condition"] == "protected");
+        vms.into_iter().find(|vm| are_protected && vm["name"] == SERVER)
+    })
+}
+
+/// The longest wait of a client while the process of the server's primary is killed, in ms.
+fn pause(cluster: &Cluster, place: Place) -> anyhow::Result<f64> {
+    let record = protected(cluster)?;
+    let runs_on = record["runs_on"].as_str().context("`vms` names no primary")?;
+    let is_primary = |pid: &nix::unistd::Pid| {
+        let words = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        words.contains(&format!("\0--name\0{SERVER}\0")) && words.contains(&format!("\0--host\0{runs_on}\0"))
+    };
+    let mut processes = HOSTS.into_iter().flat_map(|host| cluster.network(host).processes());
+    let primary = processes.find(is_primary).context("the primary has no process")?;
+    let client = place.start(cluster, "pause", 3)?;
+    eventually("the client is connected", || client.printed().contains("connected").then_some(()))?;
+    std::thread::sleep(Duration::from_millis(500));
+    kill(primary, Signal::SIGKILL)?;
+    figure(client)
+}
+
+pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
+    let cluster = &Cluster::start()?;
+    cluster.lockstep(OPERATOR, ["network", "create", "both"])?.succeeds()?;
+    let _server = Server::protected(cluster, Service::Redis, &Service::Redis.image(cluster)?, PORT, "--network both")?;
+    let image = image_of(cluster, "client", &[PYTHON.into()])?;
+    let protect = ["protect", "client", "--network", "both", "--root", &image, "--", "/bin/sleep", "infinity"];
+    cluster.lockstep(0, protect)?.succeeds()?;
+    let (times, seconds) = bench.size((3, 1), (7, 3));
+    let compare = |what: &str, measure: &dyn Fn(Place) -> anyhow::Result<f64>| {
+        let mut samples = [Vec::new(), Vec::new()];
+        for time in 1..=times {
+            bench.say(format!("{NAME}: {what}, {time} of {times}"));
+            for (place, samples) in [Place::Neighbour, Place::Outside].into_iter().zip(&mut samples) {
+                // A signal ends the measurement here.
+                bench.block_on(std::future::ready(()));
+                samples.push(measure(place)?);
+            }
+        }
+        anyhow::Ok(samples.map(|samples| median(&samples)))
+    };
+    let trip = compare("round trips", &|place| figure(place.start(cluster, "trip", seconds)?))?;
+    let bulk = compare("bulk transfer", &|place| figure(place.start(cluster, "bulk", seconds)?))?;
+    let pause = compare("kills", &|place| pause(cluster, place))?;
+    Ok(vec![
+        Row::new(NAME, "round trip: between two protected VMs / through `forward`", trip[0] / trip[1], "")
+            .target(Target::AtMost(2.0))
+            .note(format!("median {:.2} and {:.2} ms", trip[0], trip[1])),
+        Row::new(NAME, "bulk transfer: between two protected VMs / through `forward`", bulk[0] / bulk[1], "")
+            .note(format!("{:.1} and {:.1} MB/s", bulk[0], bulk[1])),
+        Row::new(NAME, "a VM's longest wait after `kill -9` of its neighbour's primary", pause[0], "ms")
+            .target(Target::AtMost(30.0))
+            .note(format!("through `forward` {:.1} ms", pause[1])),
+    ])
+}
