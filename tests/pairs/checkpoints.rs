@@ -91,8 +91,10 @@ fn roles_change_back_and_forth_and_the_guest_stays_protected() {
     let seed = seed();
     println!("seed {seed}");
     let guest = Setup::of(&format!("disk operations=0 report=50 size=8388608 overlap=1 depth=32 seed={}", seed % 1000));
-    let mut pair = DiskPair::start(None, Disks::Shared, &with_checkpoints(guest), "");
-    pair.joins(None, "");
+    // The emulated host's file system has no direct I/O.
+    let cache = ",cache=writeback";
+    let mut pair = DiskPair::start(None, Disks::Shared, &with_checkpoints(guest), cache);
+    pair.joins(None, cache);
     for _ in 0..3 {
         pair.switches();
         pair.goes_on(100);

@@ -21,7 +21,7 @@ say "the volume has the image"
 
 lockstep protect gateway --kernel vmlinuz --initrd initrd --cpus 2 -m 256 --disk chain://gateway --net user \
     --timeout 10000 --protect checkpoint=1000 -- root=/dev/vda "${quick[@]}" \
-    systemd.default_timeout_start_sec=$patience 2>&1 | cat
+    systemd.default_timeout_start_sec=$patience
 rm vmlinuz initrd
 lockstep logs --follow gateway >guest.log 2>&1 &
 lockstep forward gateway 2222:22 51821:51820/udp >forward.log 2>&1 &
@@ -31,24 +31,24 @@ say "it has booted"
 mkfifo to from
 ssh=(ssh -T -p 2222 -i key -o StrictHostKeyChecking=no -o KexAlgorithms=curve25519-sha256 root@127.0.0.1)
 await "it takes connections" "${ssh[@]}" true
-"${ssh[@]}" <to >from 2>ssh.log &
+"${ssh[@]}" bash <to >from 2>ssh.log &
 exec {to}>to {from}<from
-ask 'nproc; systemctl is-system-running --wait'
+ask 'nproc; systemctl is-system-running --wait || systemctl --failed'
 expect "$answer" '2 running'
 ask 'cat /proc/sys/kernel/random/boot_id'
 boot=$answer
 
 for module in wireguard/*; do insmod "$module"; done
-wg genkey >wg.key
+./wg genkey >wg.key
 ask "umask 077; wg genkey | tee /run/wg.key | wg pubkey; ip link add wg0 type wireguard
-     wg set wg0 private-key /run/wg.key listen-port 51820 peer $(wg pubkey <wg.key) allowed-ips 10.7.0.1
+     wg set wg0 private-key /run/wg.key listen-port 51820 peer $(./wg pubkey <wg.key) allowed-ips 10.7.0.1
      ip address add 10.7.0.2/24 dev wg0; ip link set wg0 up"
 ip link add wg0 type wireguard
-wg set wg0 private-key wg.key peer "$answer" allowed-ips 10.7.0.2 endpoint 127.0.0.1:51821
+./wg set wg0 private-key wg.key peer "$answer" allowed-ips 10.7.0.2 endpoint 127.0.0.1:51821
 ip address add 10.7.0.1/24 dev wg0
 ip link set wg0 up
 mkfifo to-tunnel from-tunnel
-"${ssh[0]}" -o HostName=10.7.0.2 -p 22 "${ssh[@]:1}" <to-tunnel >from-tunnel 2>tunnel.log &
+"${ssh[0]}" -o HostName=10.7.0.2 -p 22 "${ssh[@]:1}" bash <to-tunnel >from-tunnel 2>tunnel.log &
 exec {to_tunnel}>to-tunnel {from_tunnel}<from-tunnel
 to=$to_tunnel from=$from_tunnel ask 'echo $SSH_CONNECTION'
 expect "$answer" '10.7.0.1 *'

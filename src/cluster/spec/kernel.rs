@@ -15,9 +15,6 @@ use lockstep_machine::stock::{Kernel, MAX_FILE_BYTES};
 
 use super::program::Program;
 
-/// Arguments that a command line gets unless it has their names. The second one only spares a fatal-looking message.
-const DEFAULTS: [&str; 2] = ["console=ttyS0", "pci=off"];
-
 /// The error for an option that a stock kernel cannot have.
 pub fn needs_replay(option: &str) -> anyhow::Error {
     anyhow::anyhow!("{option} needs replay, and a stock kernel (--kernel) cannot be replayed")
@@ -83,7 +80,7 @@ impl Program {
             kernel.initrd = read(root.as_ref(), path).context("no initrd (--initrd)")?;
             ensure!(!kernel.initrd.is_empty(), "{path} is empty (--initrd)");
         }
-        kernel.command_line = command_line(DEFAULTS.into_iter().chain(address), words);
+        kernel.command_line = command_line(["console=ttyS0"].into_iter().chain(address), words);
         kernel.cpus = self.cpus.unwrap_or(1);
         Ok(kernel)
     }
