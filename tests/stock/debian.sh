@@ -9,7 +9,7 @@ echo 'root:x:0:0::/tmp:/bin/sh' >/etc/passwd
 lockstep arbiter --id 1 --peers 1=127.0.0.1:7710 --data arbiter >arbiter.log 2>&1 &
 await "the arbiter answers" lockstep vms
 lockstep store --listen 127.0.0.1:7720 --data store --keep-free 10M >store.log 2>&1 &
-pids=($!)
+pids+=($!)
 for host in a b c; do
     lockstep agent --host $host --data $host --keep-free 10M >"agent-$host.log" 2>&1 &
 done
@@ -21,7 +21,7 @@ say "the volume has the image"
 
 lockstep protect gateway --kernel vmlinuz --initrd initrd --cpus 2 -m 256 --disk chain://gateway --net user \
     --timeout 10000 --protect checkpoint=1000 -- root=/dev/vda "${quick[@]}" \
-    systemd.default_timeout_start_sec=$patience
+    systemd.default_timeout_start_sec="$patience" 2>&1 | cat # no progress bar
 rm vmlinuz initrd
 lockstep logs --follow gateway >guest.log 2>&1 &
 lockstep forward gateway 2222:22 51821:51820/udp >forward.log 2>&1 &
@@ -66,7 +66,7 @@ goes_on() {
         read -r -u "$from" number || fail "the session has ended"
         expect "$number" $((++count))
     done
-    read -r -t $patience -u "$from" number || fail "the session has ended"
+    read -r -t "$patience" -u "$from" number || fail "the session has ended"
     expect "$number" $((++count))
 }
 
@@ -115,7 +115,7 @@ check="for n in \$(seq $count); do seq \$n \$((n + 2000)) | cmp - /root/numbers/
 "${ssh[@]}" "$check"
 say "it has booted anew, with all $count files"
 
-lockstep stop --grace $patience gateway
+lockstep stop --grace "$patience" gateway
 lockstep volume export gateway disk
 e2fsck -f -n disk >fsck.log 2>&1
 ! grep -q 'journal recovery' fsck.log || fail "it has not shut down"

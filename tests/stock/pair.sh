@@ -34,7 +34,7 @@ writes() {
     ask 'printf "%511s\n" $n | taskset $((n % 2 + 1)) dd of=/dev/vda seek=$n conv=fsync 2>/dev/null && echo $n
          taskset $((n % 2 + 1)) cut -d " " -f 1 /proc/uptime | tr -d .'
     expect "$answer" "$count *"
-    [ "${answer#* }" -ge $time ] || fail "the guest's time has gone back from $time to ${answer#* }"
+    [ "${answer#* }" -ge "$time" ] || fail "the guest's time has gone back from $time to ${answer#* }"
     time=${answer#* }
 }
 
@@ -100,7 +100,7 @@ await "it has booted again" has_booted 2
 protect
 say "it has rebooted"
 
-lockstep stop --grace $patience $both
+lockstep stop --grace "$patience" $both
 for pid in "${pids[@]}"; do wait "$pid" || fail "a host's status is $?"; done
 pids=()
 await "it has said goodbye" grep -q 'the power button was pressed' console.log

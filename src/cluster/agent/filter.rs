@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use lockstep_machine::machine::cpu::Cpu;
+use lockstep_machine::stock::{self, StockError};
 use lockstep_replication::cpus_match;
 
 use super::disk;
 use super::times::Times;
 use crate::placement::Why;
 use crate::records::Host;
-use crate::spec::{Card, LinkKind, Spec};
+use crate::spec::{Card, Guest, LinkKind, Spec};
 use crate::view::{View, Vm};
 
 /// Why a host cannot run a replica of a VM.
@@ -145,6 +146,14 @@ pub fn avoided<'a>(view: &'a View, name: &str, spec: &'a Spec) -> BTreeSet<&'a s
     named.chain(view.vms.iter().filter_map(names_it)).filter(|other| *other != name).collect()
 }
 
+/// The label of a host that cannot run a stock kernel.
+const NO_STOCK_KERNELS: &str = "no-stock-kernels";
+
+/// The label by which an agent tells what this host's KVM lacks.
+pub fn label_of_kvm() -> Option<(String, String)> {
+    matches!(stock::check_host(), Err(StockError::NeedsHardware)).then(|| (NO_STOCK_KERNELS.into(), "pvm".into()))
+}
+
 fn instruction_sets(agent: &Host) -> Option<Cpu> {
     agent.instruction_sets.parse().ok()
 }
@@ -195,6 +204,11 @@ impl<'a> Fitting<'a> {
             && !instruction_sets(agent).is_some_and(|offered| offered.covers(needed))
         {
             return Err(PlacementError::InstructionSets { needed: needed.to_string() });
+        }
+        let is_stock = |guest: &Guest| guest.program().is_ok_and(|program| program.kernel.is_some());
+        if agent.labels.contains_key(NO_STOCK_KERNELS) && wanted.spec.guest.as_ref().is_some_and(is_stock) {
+            let why = "its KVM has no hardware virtualisation (PVM), which a stock kernel (--kernel) needs".into();
+            return Err(PlacementError::Out { why });
         }
         let image = wanted.spec.guest.as_ref().and_then(|guest| guest.image.as_ref());
         if image.is_some_and(|image| !image.is_file) && agent.control.is_none() {
@@ -277,6 +291,21 @@ mod tests {
             Fitting { view: &view, times: &Times::default() }.choose(&wanted, None).unwrap()
         };
         assert_eq!([100, 200].map(choice), ["sound", "sick"]);
+    }
+
+    #[test]
+    fn a_host_with_pvm_fits_every_guest_but_a_stock_kernel() {
+        let mut view = View::default();
+        let labels = [(NO_STOCK_KERNELS.into(), "pvm".into())].into();
+        let host = Host { capacity_mib: 1 << 20, labels, ..Host::default() };
+        view.hosts.insert("a".into(), HostView { record: Some(host), ..HostView::default() });
+        let fits = |option: &str| {
+            let guest = Guest { root: Some("/k".into()), options: vec![option.into()], ..Guest::default() };
+            let wanted = Wanted { vm: "vm", spec: &Spec { guest: Some(guest), ..Spec::default() }, other: None };
+            Fitting { view: &view, times: &Times::default() }.fits(&wanted, "a")
+        };
+        assert_eq!(fits("--workdir=/"), Ok(()));
+        assert!(fits("--kernel=/k").unwrap_err().to_string().contains("PVM"));
     }
 
     #[test]

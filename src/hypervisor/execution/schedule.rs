@@ -1,5 +1,6 @@
 //! Decides when the next checkpoint is taken: when the backup has the last one, and an output waits or an interval has
 //! passed. So the outputs that come while one checkpoint travels share the next.
+#![allow(clippy::disallowed_methods, reason = "the host's time decides when checkpoints are taken")]
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

@@ -290,6 +290,7 @@ impl RoleDriver for Driver<'_> {
 
     async fn step(&mut self) -> Result<(), HostError> {
         let network = self.role.forwards_until.and(self.host.backends.network.clone());
+        let has_backlog = self.role.checkpoint.as_ref().is_some_and(Checkpoint::has_backlog);
         tokio::select! {
             biased;
             event = self.host.next(self.protocol.next_deadline()) => self.on_event(event),
@@ -299,6 +300,7 @@ impl RoleDriver for Driver<'_> {
                 self.send(Message::Forwarded(crate::net::forwarded::encode(&packets).into()));
                 Ok(())
             }
+            () = tokio::task::yield_now(), if has_backlog => self.load_checkpoint(),
         }
     }
 

@@ -432,7 +432,9 @@ impl RoleDriver for Driver<'_> {
         match report {
             VcpuReport::Done(done) => self.on_done(done),
             VcpuReport::Follows(incoming, position) => {
-                // Send the guest's last entries first.
+                // Send the guest's last entries first: those before the cut of a checkpoint that was cancelled, and the
+                // rest. No later call would look at this log.
+                self.on_logged()?;
                 self.on_logged()?;
                 if let Some(guest) = &mut self.host.guest {
                     guest.parked(incoming, position);

@@ -18,6 +18,7 @@ use lockstep_machine::os::host_events::HostEvents;
 
 use crate::console::buffer::ConsoleBuffer;
 
+mod backlog;
 pub(crate) mod checkpoints;
 pub mod chunk;
 pub mod precopy;

@@ -13,6 +13,7 @@ use lockstep_machine::machine::{Machine, MachineError, Tracking};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_machine::stock::StockError;
 
+use super::backlog::Backlog;
 use super::chunk::{ChunkError, PAGE, Part, Unpacker};
 use super::progress::Bar;
 use super::state::{GuestState, StateBytesError};
@@ -56,8 +57,9 @@ pub enum RestoreError {
 
 /// The last complete checkpoint of a guest that runs on the primary, and pieces of the next one.
 pub struct Checkpoint {
-    /// Has the memory.
+    /// Has the memory, together with `backlog`.
     target: Target,
+    backlog: Backlog,
     /// All other state, and when it arrived.
     state: GuestState,
     received_ns: u64,
@@ -94,7 +96,8 @@ impl Checkpoint {
     pub fn first(mut target: Target, state: GuestState) -> Result<Self, MachineError> {
         target.bar.finish();
         target.blank.check(&state.machine)?;
-        Ok(Checkpoint { target, state, received_ns: boot_clock_ns(), next: Incomplete::default() })
+        let (backlog, next) = Default::default();
+        Ok(Checkpoint { target, backlog, state, received_ns: boot_clock_ns(), next })
     }
 
     /// The first checkpoint after a switch: `chunks` change the `pages` of the machine that this host has handed over.
@@ -110,15 +113,32 @@ impl Checkpoint {
 
     /// Keeps a chunk of the next checkpoint. Fails if the chunks need far more room than the guest's memory.
     pub fn add(&mut self, chunk: Bytes) -> Result<(), RestoreError> {
+        // One for one, so that both together never have more chunks than one checkpoint.
+        self.load_for(Duration::ZERO)?;
         self.next.add(chunk, self.target.status.total_bytes)
     }
 
     /// The next checkpoint is complete with `state`, and replaces this one. After an error, neither can be used.
-    pub fn complete(&mut self, mut state: GuestState) -> Result<(), RestoreError> {
-        std::mem::take(&mut self.next).load(&mut self.target)?;
+    pub fn complete(&mut self, state: GuestState) -> Result<(), RestoreError> {
+        self.complete_later(state);
+        self.load_for(Duration::MAX)
+    }
+
+    /// The same, but leaves its pages to [`load_for`](Self::load_for), which must finish before a machine is made.
+    pub(crate) fn complete_later(&mut self, mut state: GuestState) {
+        self.backlog.extend(std::mem::take(&mut self.next).chunks);
         state.console.continue_from(std::mem::take(&mut self.state.console));
         (self.state, self.received_ns) = (state, boot_clock_ns());
-        Ok(())
+    }
+
+    /// Whether pages are left to load.
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.backlog.is_empty()
+    }
+
+    /// Loads at least one chunk of them, and more until `time` has passed.
+    pub(crate) fn load_for(&mut self, time: Duration) -> Result<(), RestoreError> {
+        self.backlog.load_for(time, |chunk| self.target.apply(chunk))
     }
 
     /// The machine of the last complete checkpoint, the rest of the guest's state, and when that arrived.

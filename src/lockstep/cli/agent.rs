@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
+use lockstep_cluster::agent::filter::label_of_kvm;
 use lockstep_cluster::agent::reporter::Reporter;
 use lockstep_cluster::agent::run::{self, Settings};
 use lockstep_cluster::files::Server;
@@ -211,7 +212,7 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
     let data = args
         .data
         .unwrap_or_else(|| format!("/var/lib/lockstep/agent-{}", lockstep_arbiter::names::escape(&name)).into());
-    let labels: BTreeMap<String, String> = args.label.into_iter().collect();
+    let labels: BTreeMap<String, String> = args.label.into_iter().chain(label_of_kvm()).collect();
     let host = Host {
         version: VERSION,
         process: Process::this(getrandom::u64()?),

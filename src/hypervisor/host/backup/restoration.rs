@@ -1,5 +1,7 @@
 //! How a backup makes its machine from the state that its primary has sent, at once or from the last checkpoint.
 
+use std::time::Duration;
+
 use super::{Driver, STATE_RETRY};
 use crate::host::HostError;
 use crate::host::guest::Guest;
@@ -12,6 +14,9 @@ use lockstep_machine::log::stream::EntryStream;
 use lockstep_machine::machine::MachineError;
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_replication::input::Input;
+
+/// How long the channel's thread loads a checkpoint before it looks for messages again.
+const LOAD_SLICE: Duration = Duration::from_millis(1);
 
 impl Driver<'_> {
     /// The state has been received completely.
@@ -36,7 +41,8 @@ impl Driver<'_> {
     fn restore(&mut self, rest: &[u8]) -> Result<(), HostError> {
         let state = GuestState::from_bytes(rest).map_err(RestoreError::State)?;
         if let Some(checkpoint) = &mut self.role.checkpoint {
-            return Ok(checkpoint.complete(state)?);
+            checkpoint.complete_later(state);
+            return self.load_checkpoint();
         }
         let Some(target) = self.role.target.take() else { return self.replace_parked_machine(state) };
         if self.host.takes_checkpoints() {
@@ -48,6 +54,11 @@ impl Driver<'_> {
         }
         let machine = target.finish(&state)?;
         self.follow_from(machine, &state, boot_clock_ns())
+    }
+
+    /// Loads some more of the last complete checkpoint.
+    pub(super) fn load_checkpoint(&mut self) -> Result<(), HostError> {
+        Ok(self.role.checkpoint.as_mut().map_or(Ok(()), |checkpoint| checkpoint.load_for(LOAD_SLICE))?)
     }
 
     /// Keeps a chunk until its checkpoint is complete.
@@ -80,7 +91,8 @@ impl Driver<'_> {
     /// No further checkpoint will come. Creates the machine from the last one, and lets it wait for the log after it.
     /// `may_switch`: the primary lives, and may become the backup.
     pub(super) fn restore_checkpoint(&mut self, may_switch: bool) -> Result<(), HostError> {
-        let Some(checkpoint) = self.role.checkpoint.take() else { return Ok(()) };
+        let Some(mut checkpoint) = self.role.checkpoint.take() else { return Ok(()) };
+        checkpoint.load_for(Duration::MAX)?;
         let (machine, state, received_ns) = checkpoint.restore_any()?;
         let written =
             may_switch.then(|| machine.pages().dirty_log_from_now()).transpose().map_err(MachineError::Kvm)?;

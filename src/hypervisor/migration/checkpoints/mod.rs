@@ -5,9 +5,11 @@
 mod sent_pages;
 
 use std::sync::Arc;
+use std::task::Wake;
 use std::time::Duration;
 
 use lockstep_machine::machine::pages::DirtyLog;
+use lockstep_machine::stock::is_stock;
 
 use self::sent_pages::SentPages;
 use super::VmHandle;
@@ -43,8 +45,11 @@ impl Checkpoints {
     ) -> Result<(), CopyError> {
         let (mut sent, mut buffer, mut interval) = (SentPages::new(self.sends_changes), Vec::new(), every);
         while let Some(is_awaited) = self.schedule.wait(interval) {
-            let at_pause = at_pause.clone();
+            let (at_pause, ticks) = (at_pause.clone(), is_stock(&vm.boot).then(|| vm.events.clone()));
             let stopped = precopy::stop(vm, None, changes, move |still| {
+                // A backup acknowledges entries, so the next checkpoint would count as acknowledged at once without a
+                // new one. A stock kernel logs none while it computes, so it logs a tick.
+                ticks.into_iter().for_each(Wake::wake);
                 at_pause().then(|| still.take_pages(&mut buffer).map(|taken| (taken, buffer)))
             });
             let Ok((Some(taken), rest)) = stopped else { break };

@@ -8,7 +8,7 @@ use lockstep_machine::machine::packets::Packets;
 
 use super::membership::is_member;
 use super::packet::{self, Flow, Ip};
-use super::{GATEWAY, NAME_SERVERS, PREFIX};
+use super::{GATEWAY, NAME_SERVERS, PREFIX, names};
 
 /// The server's and the client's end.
 const FLOW: Flow = Flow { remote: SocketAddrV4::new(GATEWAY, 67), guest_port: 68 };
@@ -27,6 +27,7 @@ const LEASE_TIME: u8 = 51;
 const TYPE: u8 = 53;
 const SERVER: u8 = 54;
 const CLIENT: u8 = 61;
+const SEARCH: u8 = 119;
 const ROUTES: u8 = 121;
 const END: u8 = 255;
 
@@ -49,8 +50,21 @@ fn option(mut options: &[u8], wanted: u8) -> Option<&[u8]> {
     }
 }
 
-/// The answer to a client's message, for the guest with this address.
-fn answer(message: &[u8], guest: Ipv4Addr) -> Option<Vec<u8>> {
+/// The search domains of a resolv.conf, as many as fit into one option (RFC 3397).
+fn search_list(resolv_conf: &str) -> Vec<u8> {
+    let mut list = Vec::new();
+    for domain in names::search_domains(resolv_conf) {
+        let labels = domain.trim_end_matches('.').split('.');
+        let name: Vec<u8> = labels.clone().flat_map(|it| [it.len() as u8].into_iter().chain(it.bytes())).collect();
+        if labels.clone().all(|label| (1..64).contains(&label.len())) && list.len() + name.len() < 255 {
+            list.extend(name.into_iter().chain([0]));
+        }
+    }
+    list
+}
+
+/// The answer to a client's message, for the guest with this address. `resolv_conf` is this host's.
+fn answer(message: &[u8], guest: Ipv4Addr, resolv_conf: &str) -> Option<Vec<u8>> {
     let (fixed, options) = message.split_first_chunk::<FIXED>().filter(|(fixed, _)| fixed[0] == 1)?;
     let options = options.strip_prefix(&COOKIE)?;
     let kind = match option(options, TYPE)? {
@@ -76,6 +90,8 @@ fn answer(message: &[u8], guest: Ipv4Addr) -> Option<Vec<u8>> {
         ]);
         // A member has no network of its own, so it needs a route to its router first (RFC 3442).
         options.extend(is_member(guest).then(|| (ROUTES, [&[32][..], &gateway, &[0; 5], &gateway].concat())));
+        options
+            .extend(Some((SEARCH, search_list(resolv_conf))).filter(|(_, list)| is_member(guest) && !list.is_empty()));
     }
     for (code, value) in options {
         answer.extend([code, value.len() as u8].into_iter().chain(value));
@@ -89,7 +105,7 @@ fn answer(message: &[u8], guest: Ipv4Addr) -> Option<Vec<u8>> {
 pub fn serve(ip: &Ip, guest: Ipv4Addr, answers: &mut Packets) -> bool {
     let is_ours = |flow: &Flow| flow.remote.port() == FLOW.remote.port() && (ip.to == GATEWAY || ip.to.is_broadcast());
     let Some(message) = ip.flow().filter(is_ours).and(ip.datagram()) else { return false };
-    if let Some(answer) = answer(message, guest) {
+    if let Some(answer) = answer(message, guest, &std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default()) {
         packet::push_datagram(answers, if ip.from == guest { guest } else { Ipv4Addr::BROADCAST }, FLOW, &answer);
     }
     true
@@ -112,15 +128,23 @@ mod tests {
             (request(GUEST.octets()), ACK, GUEST),
             (request([10, 0, 2, 15]), NAK, Ipv4Addr::UNSPECIFIED),
         ] {
-            let answer = answer(&message(&options), GUEST).unwrap();
+            let answer = answer(&message(&options), GUEST, "").unwrap();
             assert_eq!((&answer[4..8], &answer[16..20]), (&[9, 8, 7, 6][..], &given.octets()[..]));
             assert_eq!(option(&answer[FIXED + 4..], TYPE), Some(&[kind][..]));
         }
     }
 
     #[test]
+    fn a_member_gets_the_search_domains_that_fit() {
+        let long = [&"x".repeat(60)[..]; 4].join(".");
+        let file = format!("search a.example. b..c {long} d\n");
+        let answer = answer(&message(&[TYPE, 1, DISCOVER]), Ipv4Addr::new(198, 18, 128, 5), &file).unwrap();
+        assert_eq!(option(&answer[FIXED + 4..], SEARCH), Some(&b"\x01a\x07example\0\x01d\0"[..]));
+    }
+
+    #[test]
     fn a_message_that_is_cut_off_gets_no_answer() {
         let whole = message(&[CLIENT, 3, 1, 2, 3, TYPE, 1, DISCOVER]);
-        assert!((0..whole.len() - 1).all(|length| answer(&whole[..length], GUEST).is_none()));
+        assert!((0..whole.len() - 1).all(|length| answer(&whole[..length], GUEST, "").is_none()));
     }
 }

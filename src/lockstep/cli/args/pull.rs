@@ -34,10 +34,10 @@ pub struct PullArgs {
     #[arg(id = IMAGE, value_name = "IMAGE", group = "root_or_image", conflicts_with_all = ["guest", "add"])]
     pub image: Option<String>,
     /// When to pull the IMAGE; by default if it is missing
-    #[arg(long, value_name = "WHEN", requires = IMAGE)]
+    #[arg(long, value_name = "WHEN", requires = IMAGE, conflicts_with = "kernel")]
     pub pull: Option<Policy>,
     /// As in Docker, but there is only one platform
-    #[arg(long, value_name = "PLATFORM", value_parser = ["linux/amd64"], requires = IMAGE)]
+    #[arg(long, value_name = "PLATFORM", value_parser = ["linux/amd64"], requires = IMAGE, conflicts_with = "kernel")]
     platform: Option<String>,
     #[command(flatten)]
     pub(in crate::cli) networks: NetworkChoiceArgs,

@@ -135,6 +135,11 @@ impl ProtectArgs {
         self.unset.iter().for_each(|setting| unset(setting, spec, &mut program));
         program.change(self.given()?)?;
         program.check_kind()?;
+        // The hosts get both files anew, and one that is not named may have changed.
+        ensure!(
+            program.initrd.is_none() || self.image.extras.kernel.is_some() == self.image.extras.initrd.is_some(),
+            "a kernel and its initrd are replaced together: give both --kernel and --initrd"
+        );
         self.change_form(spec, &mut program, was_container)?;
         self.change_program(spec, &program)?;
         self.change_devices(spec, &program)?;
@@ -419,7 +424,7 @@ mod tests {
     #[test]
     fn a_stock_kernel_gets_checkpoints_and_restarts_and_keeps_its_settings() {
         let first = "--kernel /k --initrd /i --cpus 2 -m 128 -- root=/dev/vda";
-        let spec = after(&[first, "--kernel /../k2 --cpus 4"]).unwrap();
+        let spec = after(&[first, "--kernel /../k2 --initrd /i", "--cpus 4"]).unwrap();
         let guest = spec.guest.clone().unwrap();
         assert_eq!(guest.options, ["--kernel=/k2", "--initrd=/i", "--cpus=4"]);
         assert_eq!((spec.method.to_string(), spec.restart_name()), ("checkpoint=50".into(), "on-failure".into()));
@@ -433,6 +438,8 @@ mod tests {
         for (commands, named) in [
             (&["--root /v1 --cpus 2"][..], "--kernel"),
             (&["--kernel /k", "-e A=1"], "--env"),
+            (&["--kernel /k --initrd /i", "--kernel /k2"], "give both"),
+            (&["--kernel /k", "--initrd /i"], "give both"),
             (&["--kernel /k -v data:/data"], "--disk"),
             (&["--kernel /k --protect replay"], "--protect replay needs replay"),
             (&["--kernel /k", "--keep-last 60"], "--keep-last needs replay"),
