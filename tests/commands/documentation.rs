@@ -183,6 +183,8 @@ fn commands_are_understood() {
                 "gcc" | "gdb" => {}
                 // `tests/pairs/crash_story.rs` runs these.
                 "echo" if page.path.ends_with("debugging.md") => {}
+                // `scripts/test-stock amd-v debian` runs these.
+                _ if page.path.ends_with("systems.md") => {}
                 // The next test runs these.
                 "ip" => {}
                 "export" | "passt" => {}

@@ -20,7 +20,7 @@ rm disk
 say "the volume has the image"
 
 lockstep protect gateway --kernel vmlinuz --initrd initrd --cpus 2 -m 256 --disk chain://gateway --net user \
-    --timeout 10000 --protect checkpoint=1000 -- root=/dev/vda "${quick[@]}" \
+    --timeout 10000 --protect checkpoint=1000 -- root=/dev/vda1 "${quick[@]}" \
     systemd.default_timeout_start_sec="$patience" 2>&1 | cat # no progress bar
 rm vmlinuz initrd
 lockstep logs --follow gateway >guest.log 2>&1 &
@@ -117,6 +117,6 @@ say "it has booted anew, with all $count files"
 
 lockstep stop --grace "$patience" gateway
 lockstep volume export gateway disk
-e2fsck -f -n disk >fsck.log 2>&1
+e2fsck -f -n "disk?offset=$((2048 * 512))" >fsck.log 2>&1
 ! grep -q 'journal recovery' fsck.log || fail "it has not shut down"
 say "it has shut down, and its file system is clean"
