@@ -11,13 +11,15 @@ use std::process::Command;
 const MACHINE: [&str; 14] =
     ["bash", "dirname", "env", "mktemp", "tee", "awk", "rm", "cat", "gcc", "unshare", "ip", "true", "sort", "wc"];
 /// Commands that are already installed. They do nothing here.
-const INSTALLED: [&str; 33] = [
+const INSTALLED: [&str; 35] = [
     "buildah",
     "promtool",
     "docker-registry",
     "dpkg-shlibdeps",
     "skopeo",
     "zstd",
+    "lz4",
+    "ssh",
     "chrt",
     "bochs-bin",
     "xorriso",
@@ -113,6 +115,7 @@ fn run_after(setup: &str, script: &str, cargo: &str) -> (String, Option<i32>) {
     std::fs::create_dir(here.join("tests")).expect("a directory");
     std::fs::write(here.join("tests/tiers.txt"), TIERS).expect("a file");
     program(&scripts, "test-emulated", cargo);
+    program(&scripts, "test-stock", "true");
     let output = Command::new("unshare")
         .args(["--mount", "sh", "-c", &format!("{setup} && PATH=$0 exec bash \"$0\"/scripts/{script}")])
         .arg(here)
