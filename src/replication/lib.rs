@@ -183,12 +183,14 @@ pub enum Method {
     Replay,
     /// It gets checkpoints, and does not run the guest.
     Checkpoint {
-        /// The time from one checkpoint of a busy guest to the next, ms. An output that waits gets one sooner.
+        /// The time from one checkpoint to the next, ms. 0: [`ON_DEMAND`](Method::ON_DEMAND).
         every_ms: u64,
     },
 }
 
 impl Method {
+    /// A checkpoint as soon as an output waits, and seldom when none does.
+    pub const ON_DEMAND: Method = Method::Checkpoint { every_ms: 0 };
     /// The usual time between two checkpoints, ms.
     pub const EVERY_MS: u64 = 50;
     /// The times that a user may choose, ms. A checkpoint itself takes a millisecond.
@@ -199,6 +201,7 @@ impl fmt::Display for Method {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Method::Replay => f.write_str("replay"),
+            &Self::ON_DEMAND => f.write_str("checkpoint=on-demand"),
             Method::Checkpoint { every_ms } => write!(f, "checkpoint={every_ms}"),
         }
     }
@@ -211,11 +214,12 @@ impl std::str::FromStr for Method {
         match text.split_once('=').unwrap_or((text, "")) {
             ("replay", "") => Ok(Method::Replay),
             ("checkpoint", "") => Ok(Method::Checkpoint { every_ms: Self::EVERY_MS }),
+            ("checkpoint", "on-demand") => Ok(Self::ON_DEMAND),
             ("checkpoint", every) => match every.parse() {
                 Ok(every_ms) if Self::ALLOWED_MS.contains(&every_ms) => Ok(Method::Checkpoint { every_ms }),
-                _ => Err("the time between two checkpoints must be 5 to 1000 ms"),
+                _ => Err("the time between two checkpoints must be 5 to 1000 ms, or `on-demand`"),
             },
-            _ => Err("this must be `replay`, `checkpoint` or `checkpoint=MS`"),
+            _ => Err("this must be `replay`, `checkpoint`, `checkpoint=MS` or `checkpoint=on-demand`"),
         }
     }
 }

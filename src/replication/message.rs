@@ -286,8 +286,9 @@ impl Hello {
         }
     }
 
-    /// No user can choose this method, and a primary of release 0.3 ignores that of its backup.
-    const NEW_CHECKPOINTS: Method = Method::Checkpoint { every_ms: 0 };
+    /// A primary of release 0.3 ignores the method of its backup. No user can choose this one, so no backup of that
+    /// release has it from an earlier primary.
+    const NEW_CHECKPOINTS: Method = Method::Checkpoint { every_ms: 1 };
 
     /// Whether the sender, as a backup with checkpoints, takes the changes of pages, and can take over in a switch. One
     /// of release 0.3 does not. A primary has become the backup by such a switch.

@@ -11,9 +11,13 @@ use support::net::crowd::Crowd;
 use support::pair::{Pair, Setup};
 use support::{Random, seed};
 
-/// The same guest, protected by checkpoints.
+/// The same guest, protected by checkpoints on demand.
 fn with_checkpoints(setup: Setup) -> Setup {
-    Setup { relay: false, primary_options: words("--protect checkpoint=25"), ..setup }
+    protected_by("checkpoint=on-demand", setup)
+}
+
+fn protected_by(method: &str, setup: Setup) -> Setup {
+    Setup { relay: false, primary_options: words(&format!("--protect {method}")), ..setup }
 }
 
 #[test]
@@ -23,7 +27,8 @@ fn a_console_shows_every_byte_once_when_the_primary_dies() {
     for round in 0..kills(2) {
         let job = LOADS[(seed + round) as usize % LOADS.len()];
         println!("seed {seed} round {round}: {job:?}");
-        let mut pair = Pair::start(&with_checkpoints(job.setup()));
+        let method = ["checkpoint=25", "checkpoint=on-demand"][round as usize % 2];
+        let mut pair = Pair::start(&protected_by(method, job.setup()));
         let mut load = Load::begin(job, pair.console(), &mut random);
         load.work_for(Duration::from_micros(random.below(300_000)), &mut random);
         pair.kill(0);
@@ -37,7 +42,7 @@ fn a_console_shows_every_byte_once_when_the_primary_dies() {
 #[test]
 fn both_hosts_end_with_a_guest_that_ends_between_two_checkpoints() {
     let mut random = Random::new(seed());
-    let mut pair = Pair::start(&with_checkpoints(Job::Printing.setup()));
+    let mut pair = Pair::start(&protected_by("checkpoint=25", Job::Printing.setup()));
     let load = Load::begin(Job::Printing, pair.console(), &mut random);
     load.finish(&mut random);
     for side in [0, 1] {
@@ -99,6 +104,27 @@ fn roles_change_back_and_forth_and_the_guest_stays_protected() {
         pair.switches();
         pair.goes_on(100);
     }
+    pair.kills_live();
+    pair.goes_on(100);
+    pair.stops();
+}
+
+/// The guest pauses for the switch right after a checkpoint. Whenever the backup dies, the primary's log stays whole,
+/// which the next backup needs.
+#[test]
+fn a_backup_that_dies_in_a_switch_leaves_a_guest_that_can_be_protected_again() {
+    let seed = seed();
+    println!("seed {seed}");
+    let mut random = Random::new(seed);
+    let guest = Setup::of(&format!("disk operations=0 report=50 size=8388608 overlap=1 depth=32 seed={}", seed % 1000));
+    let cache = ",cache=writeback";
+    let mut pair = DiskPair::start(None, Disks::Shared, &with_checkpoints(guest), cache);
+    for _ in 0..kills(2) {
+        pair.joins(None, cache);
+        pair.loses_backup_in_a_switch(&mut random);
+        pair.goes_on(100);
+    }
+    pair.joins(None, cache);
     pair.kills_live();
     pair.goes_on(100);
     pair.stops();

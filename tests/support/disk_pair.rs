@@ -260,6 +260,16 @@ impl DiskPair {
         self.waits_for("protected");
     }
 
+    /// Kills the backup while the live host waits for its last checkpoint before a switch, or is about to.
+    #[track_caller]
+    pub fn loses_backup_in_a_switch(&mut self, random: &mut Random) {
+        self.pair.signal(1 - self.live, Signal::SIGSTOP);
+        let switch = self.pair.starts(self.live, &["switch", &self.pair.consoles[self.live]]);
+        moment(random, 100);
+        self.kills_backup();
+        assert!(!switch.output().unwrap().status.success());
+    }
+
     /// Waits until the stress test has done at least `more` operations since the last check.
     #[track_caller]
     pub fn goes_on(&mut self, more: u64) {

@@ -330,8 +330,13 @@ impl Pair {
     /// Runs a `lockstep` command on a host.
     #[track_caller]
     pub fn lockstep(&self, side: usize, arguments: &[&str]) -> Output {
+        self.starts(side, arguments).output().unwrap()
+    }
+
+    /// The same, without waiting for its end.
+    pub fn starts(&self, side: usize, arguments: &[&str]) -> Process {
         let namespace = self.vm.hosts[side].namespace.as_ref();
-        Process::start(arguments[0], process::lockstep(arguments), namespace).and_then(Process::output).unwrap()
+        Process::start(arguments[0], process::lockstep(arguments), namespace).unwrap()
     }
 
     /// Runs `lockstep COMMAND` with both hosts' addresses. It must succeed.

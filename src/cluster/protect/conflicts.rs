@@ -3,6 +3,7 @@
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_replication::Method;
 use lockstep_store::catalogue::Known;
 
 use super::Request;
@@ -43,12 +44,13 @@ pub(super) fn check_releases(view: &View, spec: &Spec) -> anyhow::Result<()> {
     let program = spec.guest.as_ref().map(Guest::program).transpose()?.unwrap_or_default();
     let disk = spec.disk.as_ref().and_then(|disk| disk.parse::<DiskSpec>().ok());
     let is_new = program.is_new_in_0_4(disk.map_or(0, |disk| 1 + disk.also.len()))?
-        || spec.net.as_ref().and_then(Card::membership).is_some();
+        || spec.net.as_ref().and_then(Card::membership).is_some()
+        || spec.method == Method::ON_DEMAND;
     let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());
     match agents.find(|agent| is_new && !agent.has_release(0, 4)) {
         Some(old) => bail!(
-            "the agent of {} is too old for networks, Compose, --kernel, --tmpfs, --client-addresses and files \
-             inside volumes: upgrade it first",
+            "the agent of {} is too old for networks, Compose, --kernel, --tmpfs, --client-addresses, \
+             checkpoint=on-demand and files inside volumes: upgrade it first",
             old.name
         ),
         None => Ok(()),

@@ -127,7 +127,7 @@ impl Outgoing {
         let wakes = std::mem::take(&mut state.resting) || is_urgent || state.batch.bytes.len() > WORTH_A_FRAME;
         let schedule = state.schedule.as_ref().filter(|_| is_awaited).cloned();
         drop(guard);
-        schedule.iter().for_each(|schedule| _ = schedule.demand());
+        schedule.iter().for_each(|schedule| schedule.note_output());
         if wakes {
             self.ready.notify_one();
         }

@@ -18,7 +18,7 @@ use super::chunk::compressed;
 use super::precopy::{self, Changes, CopyError, Destination, LastPart};
 use super::progress::Bar;
 use crate::disk::port::DiskPort;
-use crate::execution::schedule::Schedule;
+use crate::execution::schedule::{Cadence, Schedule};
 use crate::status::TransferStatus;
 
 /// Maximum number of chunks that wait for the link.
@@ -38,7 +38,7 @@ const SLOW_DOWN: (u64, u64) = (100, 900);
 pub struct Settings {
     /// Maximum number of bytes per second on the link; `None`: no limit.
     pub bytes_per_s: Option<u64>,
-    /// Time between two checkpoints for which nothing waits; `None`: the backup replays the log.
+    /// Time between two checkpoints, or zero for checkpoints on demand; `None`: the backup replays the log.
     pub checkpoint_every: Option<Duration>,
 }
 
@@ -355,7 +355,7 @@ impl Copier {
         let Some(every) = self.settings.checkpoint_every else { return Ok(()) };
         let cancel = self.cancel.clone();
         let at_pause = move || cancel.unless_set(|| at_pause(Pause::Checkpoint)).is_ok();
-        checkpoints.take(vm, changes, every, at_pause, |checkpoint| self.send_last(checkpoint))
+        checkpoints.take(vm, changes, Cadence::new(every), at_pause, |checkpoint| self.send_last(checkpoint))
     }
 
     /// Sends the whole state. Returns what the guest changes after it.

@@ -1,4 +1,5 @@
-//! Measures databases that are protected by checkpoints, and by replay: redis-server and PostgreSQL.
+//! Measures databases that are protected by replay, and by checkpoints at several intervals and on demand:
+//! redis-server and PostgreSQL.
 //!
 //! Throughput is that of clients that send the next request after each answer. Latency and traffic are compared at a
 //! fixed rate of requests, which all variants reach. Otherwise a slower variant would also send less.
@@ -22,6 +23,10 @@ use crate::testbed::site::{GUEST, SERVER, Site, Visit};
 
 pub const NAME: &str = "checkpoint";
 
+/// The times between two checkpoints, ms.
+const INTERVALS_MS: [u64; 3] = [25, 50, 100];
+/// Replay against checkpoints: the largest share of the added latency, and of the bytes.
+const TARGET: Target = Target::AtMost(1.0 / 20.0);
 /// The paced clients of redis-server, and the average time between two requests of each.
 const CLIENTS: u32 = 40;
 const PACE: Duration = Duration::from_millis(400);
@@ -35,7 +40,7 @@ struct Database {
     /// The options of `lockstep primary`, and what the guest says when it is ready.
     guest: String,
     ready: &'static str,
-    /// Those of its median latency and its share of the unprotected throughput, with checkpoints.
+    /// Those of its median latency and its share of the unprotected throughput, with checkpoints on demand.
     targets: Option<[Target; 2]>,
     /// Prepares the data.
     prepare: fn() -> anyhow::Result<()>,
@@ -153,11 +158,12 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let site = Site::new(2, 0)?;
     let _visit = Visit::to(&site.client())?;
     let scratch = tempfile::tempdir()?;
-    let variants = [None, Some(Method::Replay), Some(Method::Checkpoint { every_ms: Method::EVERY_MS })];
+    let checkpoints = INTERVALS_MS.map(|every_ms| Some(Method::Checkpoint { every_ms }));
+    let variants = [&[None, Some(Method::Replay), Some(Method::ON_DEMAND)][..], &checkpoints].concat();
     let samples = bench.size(1, 3);
     let mut rows = Vec::new();
     for database in databases(scratch.path())? {
-        let mut all = <[Samples; 3]>::default();
+        let mut all: Vec<Samples> = variants.iter().map(|_| Samples::default()).collect();
         for sample in 1..=samples {
             for (method, found) in variants.iter().zip(&mut all) {
                 let variant = method.map_or_else(|| "unprotected".into(), |method| method.to_string());
@@ -168,29 +174,62 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
                 found.bytes_per_s.push(bytes_per_s);
             }
         }
-        rows.extend(compare(&database, &all));
+        let [alone, replay, on_demand, checkpoints @ ..] = &all[..] else { unreachable!("the variants above") };
+        for (every_ms, checkpoint) in INTERVALS_MS.iter().zip(checkpoints) {
+            rows.extend(at_interval(&database, *every_ms, Medians::of([alone, replay, checkpoint])));
+        }
+        rows.extend(when_demanded(&database, Medians::of([alone, replay, on_demand])));
     }
     Ok(rows)
 }
 
-/// `all`: unprotected, with replay, and with checkpoints.
-fn compare(database: &Database, all: &[Samples; 3]) -> [Row; 3] {
-    let of = |figure: fn(&Samples) -> &Vec<f64>| all.each_ref().map(|samples| median(figure(samples)));
-    let latency = of(|samples| &samples.latency_ms);
-    let bytes = of(|samples| &samples.bytes_per_s);
-    let per_s = of(|samples| &samples.per_s);
-    let aimed = |row: Row, index: usize| database.targets.iter().fold(row, |row, targets| row.target(targets[index]));
+/// Each figure unprotected, with replay, and with checkpoints.
+struct Medians {
+    latency: [f64; 3],
+    bytes: [f64; 3],
+    per_s: [f64; 3],
+}
+
+impl Medians {
+    fn of(all: [&Samples; 3]) -> Self {
+        let of = |figure: fn(&Samples) -> &Vec<f64>| all.map(|samples| median(figure(samples)));
+        Medians { latency: of(|one| &one.latency_ms), bytes: of(|one| &one.bytes_per_s), per_s: of(|one| &one.per_s) }
+    }
+
+    fn bytes_note(&self) -> String {
+        format!("{:.1} kB/s replay, {:.1} checkpoints", self.bytes[1] / 1e3, self.bytes[2] / 1e3)
+    }
+
+    fn throughput_note(&self, unit: &str) -> String {
+        let [alone, replay, checkpoints] = self.per_s;
+        format!("{alone:.0} {unit} unprotected, {replay:.0} replay, {checkpoints:.0} checkpoints")
+    }
+}
+
+fn at_interval(database: &Database, every_ms: u64, medians: Medians) -> [Row; 3] {
+    let Medians { latency: [alone, replay, checkpoints], bytes, per_s } = medians;
+    let title = format!("{}, replay / a checkpoint every {every_ms} ms: added latency", database.name);
     [
-        aimed(Row::new(NAME, format!("{}, with checkpoints: median latency", database.name), latency[2], "ms"), 0)
+        Row::new(NAME, title, (replay - alone) / (checkpoints - alone), "")
+            .target(TARGET)
+            .note(format!("median {alone:.2} ms unprotected, {replay:.2} replay, {checkpoints:.2} checkpoints")),
+        Row::new(NAME, "  bytes on the logging channel, at the same rate of requests", bytes[1] / bytes[2], "")
+            .target(TARGET)
+            .note(medians.bytes_note()),
+        Row::new(NAME, "  throughput", per_s[1] / per_s[2], "").note(medians.throughput_note(database.unit)),
+    ]
+}
+
+fn when_demanded(database: &Database, medians: Medians) -> [Row; 3] {
+    let Medians { latency, bytes, per_s } = medians;
+    let aimed = |row: Row, index: usize| database.targets.iter().fold(row, |row, targets| row.target(targets[index]));
+    let title = format!("{}, with checkpoints on demand: median latency", database.name);
+    [
+        aimed(Row::new(NAME, title, latency[2], "ms"), 0)
             .note(format!("{:.2} ms unprotected, {:.2} replay", latency[0], latency[1])),
-        aimed(Row::new(NAME, "  throughput: checkpoints / unprotected", per_s[2] / per_s[0], ""), 1).note(format!(
-            "{:.0} {} unprotected, {:.0} replay, {:.0} checkpoints",
-            per_s[0], database.unit, per_s[1], per_s[2]
-        )),
-        Row::new(NAME, "  bytes on the logging channel: checkpoints / replay", bytes[2] / bytes[1], "").note(format!(
-            "{:.1} kB/s replay, {:.1} checkpoints",
-            bytes[1] / 1e3,
-            bytes[2] / 1e3
-        )),
+        aimed(Row::new(NAME, "  throughput: checkpoints / unprotected", per_s[2] / per_s[0], ""), 1)
+            .note(medians.throughput_note(database.unit)),
+        Row::new(NAME, "  bytes on the logging channel: checkpoints / replay", bytes[2] / bytes[1], "")
+            .note(medians.bytes_note()),
     ]
 }

@@ -50,15 +50,16 @@ pub struct PrimaryArgs {
     /// Boot the guest at once, without waiting for a backup
     #[arg(long)]
     start_alone: bool,
-    /// How the backup gets the state of the guest: `replay`, or `checkpoint=MS`, which --kernel implies
+    /// How the backup gets the state of the guest: `replay`, `checkpoint=MS` with the time between two checkpoints, or
+    /// `checkpoint=on-demand`, which --kernel implies
     ///
     /// `replay`: it executes the same guest from a log of its events. The guest's outputs wait for well below a
     /// millisecond, and few bytes are sent.
     ///
-    /// `checkpoint`: it gets what the guest has changed in its memory, and needs little processor time. An output waits
-    /// for the next checkpoint, which is taken at once. While none waits, a busy guest gets one every MS, by default 50.
+    /// `checkpoint`: it gets what the guest has changed in its memory, by default every 50 ms, and needs little processor
+    /// time. The outputs wait for the next checkpoint. With `on-demand`, that is taken as soon as an output waits.
     #[arg(long, value_name = "METHOD", value_parser = method, default_value_t)]
-    #[arg(default_value_if("kernel", ArgPredicate::IsPresent, "checkpoint"))]
+    #[arg(default_value_if("kernel", ArgPredicate::IsPresent, "checkpoint=on-demand"))]
     protect: Method,
     /// Let storage nodes (`lockstep store`) keep the VM's log, beside a backup or instead of one: W/N, such as 2/3
     ///

@@ -105,8 +105,8 @@ pub struct ProtectArgs {
     /// Number of backups: 1, or 0 for a VM that the agents only start
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=1))]
     backups: Option<u32>,
-    /// How the backup gets the state of the guest: `replay`, or `checkpoint=MS` (see `lockstep primary --help`). Only
-    /// for a VM that is to boot
+    /// How the backup gets the state of the guest: `replay`, `checkpoint=MS` or `checkpoint=on-demand` (see
+    /// `lockstep primary --help`). Only for a VM that is to boot
     #[arg(long, value_name = "METHOD", value_parser = method)]
     protect: Option<Method>,
     /// Let storage nodes (`lockstep store`, with the same arbiter) keep the VM's log, beside a backup or instead of
@@ -204,7 +204,7 @@ impl ProtectArgs {
             request.root = Some(NamedRoot::Kernel);
         }
         request.mounts = self.linux.mounts()?;
-        let implied = extras.kernel.as_ref().map(|_| Method::Checkpoint { every_ms: Method::EVERY_MS });
+        let implied = extras.kernel.as_ref().map(|_| Method::ON_DEMAND);
         (request.method, request.disk) = (self.protect.or(implied), self.disk.as_deref());
         (request.primary, request.backup) = (self.primary.as_deref(), self.backup.as_deref());
         request.restart_policy = self.restart.and_then(|(_, policy)| policy);

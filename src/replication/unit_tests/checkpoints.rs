@@ -102,9 +102,12 @@ fn a_joining_backup_hears_of_the_end_also_if_the_log_was_dropped() {
 
 #[test]
 fn a_backup_of_release_0_3_gets_no_switch() {
-    let hello = Hello { method: Method::Replay, ..Hello::new(Role::Backup, &identity(2, "beta"), &SETTINGS) };
-    let mut primary = protect(joined_by(of(0, Message::Hello(Box::new(hello)))));
-    assert_eq!(on(&mut primary, 1, Input::SwitchRequested), [primary::Action::NoSwitch(NoSwitch::Checkpoints)]);
+    // It names the method of the last primary that it has met.
+    for method in [Method::Replay, SETTINGS.method, Method::ON_DEMAND] {
+        let hello = Hello { method, ..Hello::new(Role::Backup, &identity(2, "beta"), &SETTINGS) };
+        let mut primary = protect(joined_by(of(0, Message::Hello(Box::new(hello)))));
+        assert_eq!(on(&mut primary, 1, Input::SwitchRequested), [primary::Action::NoSwitch(NoSwitch::Checkpoints)]);
+    }
 }
 
 #[test]

@@ -6,7 +6,6 @@ mod sent_pages;
 
 use std::sync::Arc;
 use std::task::Wake;
-use std::time::Duration;
 
 use lockstep_machine::machine::pages::DirtyLog;
 use lockstep_machine::stock::is_stock;
@@ -15,12 +14,7 @@ use self::sent_pages::SentPages;
 use super::VmHandle;
 use super::chunk::{PAGE, Packer};
 use super::precopy::{self, Changes, CopyError, LastPart};
-use crate::execution::schedule::Schedule;
-
-/// A guest that has changed at most this many pages, and waits for no output, counts as idle.
-const FEW_PAGES: usize = 64;
-/// The time between the checkpoints of an idle guest doubles up to this.
-const LONGEST_INTERVAL: Duration = Duration::from_secs(1);
+use crate::execution::schedule::{Cadence, Schedule};
 
 /// The checkpoints for one backup.
 #[derive(Default)]
@@ -33,18 +27,18 @@ pub(crate) struct Checkpoints {
 }
 
 impl Checkpoints {
-    /// Takes checkpoints until the schedule is cancelled or the guest leaves. While no output waits, a busy guest gets
-    /// one at the interval `every`. `at_pause` is called on the vCPU thread, and returns whether it is still wanted.
+    /// Takes checkpoints until the schedule is cancelled or the guest leaves. `at_pause` is called on the vCPU thread,
+    /// and returns whether the checkpoint is still wanted.
     pub fn take(
         &self,
         vm: &VmHandle,
         mut changes: Changes,
-        every: Duration,
+        mut cadence: Cadence,
         at_pause: impl Fn() -> bool + Clone + Send + 'static,
         mut send: impl FnMut(LastPart) -> Result<(), CopyError>,
     ) -> Result<(), CopyError> {
-        let (mut sent, mut buffer, mut interval) = (SentPages::new(self.sends_changes), Vec::new(), every);
-        while let Some(is_awaited) = self.schedule.wait(interval) {
+        let (mut sent, mut buffer) = (SentPages::new(self.sends_changes), Vec::new());
+        while let Some(is_awaited) = self.schedule.wait(cadence) {
             let (at_pause, ticks) = (at_pause.clone(), is_stock(&vm.boot).then(|| vm.events.clone()));
             let stopped = precopy::stop(vm, None, changes, move |still| {
                 // A backup acknowledges entries, so the next checkpoint would count as acknowledged at once without a
@@ -60,9 +54,8 @@ impl Checkpoints {
                 chunks.extend(packer.is_full().then(|| packer.take(false)));
             }
             chunks.extend((!packer.is_empty()).then(|| packer.take(false)));
+            cadence = cadence.after(is_awaited, numbers.len(), self.schedule.since_taken());
             send(LastPart { chunks, state })?;
-            let is_idle = !is_awaited && numbers.len() <= FEW_PAGES;
-            interval = if is_idle { (2 * interval).min(LONGEST_INTERVAL).max(every) } else { every };
             (changes, buffer) = (rest, pages);
             // One burst must not keep its memory for good.
             buffer.clear();

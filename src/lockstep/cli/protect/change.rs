@@ -306,7 +306,7 @@ impl ProtectArgs {
                 return Err(needs_replay(option));
             }
             if spec.method == Method::Replay {
-                spec.method = Method::Checkpoint { every_ms: Method::EVERY_MS };
+                spec.method = Method::ON_DEMAND;
             }
         }
         let disk = spec.disk.as_ref().map(|disk| disk.parse::<DiskSpec>()).transpose().context("--disk")?;
@@ -427,7 +427,10 @@ mod tests {
         let spec = after(&[first, "--kernel /../k2 --initrd /i", "--cpus 4"]).unwrap();
         let guest = spec.guest.clone().unwrap();
         assert_eq!(guest.options, ["--kernel=/k2", "--initrd=/i", "--cpus=4"]);
-        assert_eq!((spec.method.to_string(), spec.restart_name()), ("checkpoint=50".into(), "on-failure".into()));
+        assert_eq!(
+            (spec.method.to_string(), spec.restart_name()),
+            ("checkpoint=on-demand".into(), "on-failure".into())
+        );
         assert_eq!((guest.arguments, spec.memory_mib), (vec!["root=/dev/vda".into()], 128));
         assert!(!after(&["--kernel /k --restart no", "--kernel /k2"]).unwrap().restart);
         assert_eq!(after(&[first, "--root /v1"]).unwrap().guest, after(&["--root /v1"]).unwrap().guest);
