@@ -11,7 +11,7 @@ use lockstep_hypervisor::files;
 use lockstep_hypervisor::net::spec::{Backend, NetSpec};
 use lockstep_image::cache;
 use lockstep_image::tree::{Kind, Node, Tree};
-use lockstep_machine::stock::{Kernel, MAX_FILE_BYTES};
+use lockstep_machine::stock::{Kernel, MAX_FILE_BYTES, panic};
 
 use super::program::Program;
 
@@ -39,11 +39,13 @@ pub fn address_argument(net: &NetSpec, name_servers: &[IpAddr]) -> anyhow::Resul
     Ok(Some(format!("ip={address}::{}:{mask}:::off{name_servers}", net.gateway.as_deref().unwrap_or_default())))
 }
 
-/// The user's words, after the `defaults` whose names they do not have.
+/// The user's words, after the `defaults` whose names they do not have, and after those that report a panic.
 fn command_line<'a>(defaults: impl Iterator<Item = &'a str>, words: &'a [String]) -> String {
     let given = words.iter().flat_map(|word| word.split_whitespace()).take_while(|word| *word != "--");
     let is_missing = |default: &&str| !given.clone().any(|word| word.split('=').next() == default.split('=').next());
-    defaults.filter(is_missing).chain(words.iter().map(String::as_str)).collect::<Vec<_>>().join(" ")
+    let defaults =
+        defaults.filter(is_missing).chain(panic::arguments(given.clone()).map(|arguments| -> &'a str { arguments }));
+    defaults.chain(words.iter().map(String::as_str)).collect::<Vec<_>>().join(" ")
 }
 
 fn read(root: Option<&Tree>, path: &str) -> anyhow::Result<Vec<u8>> {
@@ -116,9 +118,9 @@ mod tests {
     #[test]
     fn the_user_s_arguments_replace_the_defaults() {
         for (words, line) in [
-            (&["root=/dev/vda"][..], "console=ttyS0 ip=dhcp root=/dev/vda"),
-            (&["quiet console=hvc0", "ip=off"], "quiet console=hvc0 ip=off"),
-            (&["ip=off", "--", "console=1"], "console=ttyS0 ip=off -- console=1"),
+            (&["root=/dev/vda"][..], r#"console=ttyS0 ip=dhcp "panic=-1" reboot=panic_warm,acpi root=/dev/vda"#),
+            (&["quiet console=hvc0 panic=5", "ip=off"], "quiet console=hvc0 panic=5 ip=off"),
+            (&["ip=off panic=0", "--", "console=1"], "console=ttyS0 ip=off panic=0 -- console=1"),
         ] {
             let words: Vec<String> = words.iter().map(|word| (*word).into()).collect();
             assert_eq!(command_line(["console=ttyS0", "ip=dhcp"].into_iter(), &words), line);

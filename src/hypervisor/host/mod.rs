@@ -107,9 +107,6 @@ pub enum HostError {
     /// The received state of a running guest cannot be restored.
     #[error(transparent)]
     Restore(#[from] crate::migration::target::RestoreError),
-    /// This option is not for a stock kernel.
-    #[error("{0} needs replay, and a stock kernel (--kernel) cannot be replayed")]
-    NeedsReplay(&'static str),
 }
 
 /// How often to take a digest, and where to store a copy of the log.

@@ -200,7 +200,9 @@ impl HostState {
             (self.control.keeper().is_some(), "--keep-last"),
         ];
         let option = needs_replay.into_iter().find(|(is_given, _)| *is_given && stock::is_stock(boot));
-        option.map_or(Ok(()), |(_, option)| Err(HostError::NeedsReplay(option)))
+        let Some((_, option)) = option else { return Ok(()) };
+        let source = std::io::Error::other(format!("{option} needs replay, and such a kernel cannot be replayed"));
+        Err(HostError::System { what: "run a stock kernel (--kernel)", source })
     }
 
     /// Whether the machine of this host has to take digests.

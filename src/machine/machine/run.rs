@@ -68,9 +68,6 @@ pub enum MachineError {
     /// The state to continue from.
     #[error(transparent)]
     State(#[from] StateError),
-    /// Something that only the machine for stock kernels has.
-    #[error(transparent)]
-    Stock(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// Whether a machine can take digests. Tracking costs a page fault for each page written between two digests.

@@ -64,7 +64,7 @@ pub(super) struct Header {
 impl Header {
     /// The header of a boot's image, and the files behind it, if it has them.
     pub fn split(image: &[u8]) -> Result<(Self, &[u8]), StockError> {
-        let invalid = || StockError::Invalid("boot");
+        let invalid = || StockError::InvalidBoot;
         let (header, length): (Self, _) = bincode::decode_from_slice(image, CONFIG).map_err(|_| invalid())?;
         header.check()?;
         let files = &image[length..];

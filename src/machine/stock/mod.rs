@@ -10,6 +10,7 @@
 //! | `layout` | addresses, ports and interrupts |
 //! | `cpuid`, `acpi` | describe the processors and the devices to the guest |
 //! | `loader` | loads the kernel, by Linux's 64-bit boot protocol |
+//! | `panic` | tells a panic of the kernel from a reboot |
 //! | `devices` | the devices, and the address decoding in front of them |
 //! | `vcpu`, `state` | a processor's state; that of the whole machine |
 //! | `vcpus` | the threads that run the processors |
@@ -22,19 +23,24 @@ mod devices;
 mod kernel;
 mod layout;
 mod loader;
+pub mod panic;
 mod run;
 mod state;
 mod vcpu;
 mod vcpus;
 
+use std::io;
+
 use lockstep_abi::cpu::host;
+use vm_memory::GuestMemoryError;
 
 pub use self::cpuid::template;
 pub use self::kernel::{Kernel, MAX_CPUS, MAX_FILE_BYTES};
 pub use self::run::StockMachine;
+use crate::machine::boot::BootError;
 use crate::machine::devices::DeviceStateError;
 use crate::machine::memory::MemoryError;
-use crate::machine::snapshot::Boot;
+use crate::machine::snapshot::{Boot, StateError};
 use crate::machine::vcpu::{KvmError, host_cpuid};
 use crate::machine::{MachineError, processors};
 
@@ -71,9 +77,12 @@ pub enum StockError {
     /// The number of processors is out of range.
     #[error("a guest can have 1 to {MAX_CPUS} processors (--cpus), not {0}")]
     Cpus(u8),
-    /// A boot or a state from another host cannot be decoded.
-    #[error("the guest's {0} is not valid, or of a later release")]
-    Invalid(&'static str),
+    /// A boot from another host cannot be decoded.
+    #[error("the guest's boot is not valid, or of a later release")]
+    InvalidBoot,
+    /// A state from another host cannot be decoded.
+    #[error("the guest's state is not valid, or of a later release")]
+    InvalidState,
     /// The devices' state.
     #[error(transparent)]
     Devices(#[from] DeviceStateError),
@@ -85,11 +94,17 @@ pub enum StockError {
     Kvm(#[from] KvmError),
 }
 
+/// Released programs match on all variants of [`MachineError`], so it has none for these.
 impl From<StockError> for MachineError {
     fn from(error: StockError) -> Self {
         match error {
-            StockError::Kvm(error) => MachineError::Kvm(error),
-            other => MachineError::Stock(Box::new(other)),
+            StockError::Kvm(error) => error.into(),
+            StockError::Memory(error) => error.into(),
+            StockError::Devices(error) => StateError::Device(error).into(),
+            StockError::NeedsHardware => KvmError::Missing("VT-x or AMD-V for a stock kernel (it is PVM)").into(),
+            StockError::NoReplay => KvmError::State("that of a stock kernel, which cannot be replayed").into(),
+            StockError::InvalidState => KvmError::State("it may be of a later release").into(),
+            boot => BootError::Memory(GuestMemoryError::IOError(io::Error::other(boot))).into(),
         }
     }
 }

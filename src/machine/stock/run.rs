@@ -18,7 +18,7 @@ use super::kernel::Header;
 use super::state::{Chips, Clocks, End, State};
 use super::vcpu::Vcpu;
 use super::vcpus::{Bus, Vcpus};
-use super::{StockError, acpi, check_host, cpuid, layout, loader};
+use super::{StockError, acpi, check_host, cpuid, layout, loader, panic};
 use crate::machine::blocks::Requests;
 use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{Control, EndReason, Event, Halt, Inputs, Outputs, Readiness};
@@ -70,9 +70,9 @@ impl StockMachine {
     pub fn new(boot: &Boot) -> Result<Self, StockError> {
         let (mut machine, (header, files)) = (Self::blank(boot, None)?, Header::split(&boot.image)?);
         if files.len() as u64 != header.file_bytes() {
-            return Err(StockError::Invalid("boot"));
+            return Err(StockError::InvalidBoot);
         }
-        machine.bus.memory.write_slice(files, machine.files_address()).map_err(|_| StockError::Invalid("boot"))?;
+        machine.bus.memory.write_slice(files, machine.files_address()).map_err(|_| StockError::InvalidBoot)?;
         machine.load_kernel(files)?;
         Ok(machine)
     }
@@ -135,7 +135,7 @@ impl StockMachine {
         self.bus.with(|devices, _| devices.reset(&self.boot));
         self.was_asked_to_end = false;
         let mut files = vec![0; self.header.file_bytes() as usize];
-        self.bus.memory.read_slice(&mut files, self.files_address()).map_err(|_| StockError::Invalid("boot"))?;
+        self.bus.memory.read_slice(&mut files, self.files_address()).map_err(|_| StockError::InvalidBoot)?;
         self.load_kernel(&files)?;
         Ok(self.bus.vm.forget_translations()?)
     }
@@ -314,6 +314,9 @@ impl StockMachine {
         while self.send_out(interface)? {}
         match self.bus.with(|devices, _| devices.request.take()) {
             None => {}
+            Some(Request::Reset) if panic::has_happened(&self.header.command_line, &self.bus.memory) => {
+                self.end = Some(End::Panic);
+            }
             Some(Request::Reset) => self.reset().map_err(halt("boot the guest again"))?,
             Some(Request::End(end)) => self.end = Some(end),
             Some(Request::Fail(error)) => return Err(halt("run the guest")(error)),

@@ -133,12 +133,14 @@ pub enum End {
     Stopped,
     TripleFault,
     CannotExecute(u64),
+    Panic,
 }
 
 impl From<End> for EndReason {
     fn from(end: End) -> Self {
         match end {
             End::PowerOff => EndReason::Exit(0),
+            End::Panic => EndReason::Exit(super::panic::STATUS),
             End::Stopped => EndReason::Stopped,
             End::TripleFault => EndReason::TripleFault,
             End::CannotExecute(address) => EndReason::CannotExecute(address),
@@ -166,6 +168,6 @@ impl State {
     pub fn unpack(state: &MachineState) -> Result<Self, StockError> {
         let decode =
             |bytes: &[u8]| bincode::decode_from_slice(bytes, CONFIG).ok().filter(|(_, length)| *length == bytes.len());
-        state.devices.of_stock_machine().and_then(decode).map(|(state, _)| state).ok_or(StockError::Invalid("state"))
+        state.devices.of_stock_machine().and_then(decode).map(|(state, _)| state).ok_or(StockError::InvalidState)
     }
 }
