@@ -58,3 +58,40 @@ connect() {
     exec {to}<>"/dev/tcp/127.0.0.1/$1"
     from=$to
 }
+
+# Starts an arbiter, a storage node, and the agents a, b and c, all on one loopback. `store` is the node's process.
+start_cluster() {
+    export LOCKSTEP_ARBITER=zk://127.0.0.1
+    # As `cluster init` does: at a lower priority, the replicas' I/O threads would keep it from the one processor.
+    chrt -r 1 lockstep arbiter --id 1 --peers 1=127.0.0.1:7710 --data arbiter >arbiter.log 2>&1 &
+    pids+=($!)
+    await "the arbiter answers" lockstep vms
+    lockstep store --listen 127.0.0.1:7720 --data store --keep-free 10M >store.log 2>&1 &
+    store=$!
+    pids+=("$store")
+    for host in a b c; do
+        lockstep agent --host $host --data $host --keep-free 10M >"agent-$host.log" 2>&1 &
+    done
+    await "there are three hosts" has_hosts
+}
+
+has_hosts() { [ "$(lockstep hosts | grep -c '^[abc] ')" = 3 ]; }
+
+# VM: whether it is protected in a later generation than at the last time. Its primary is then on `host`.
+declare -A generations
+is_protected_anew() {
+    local state now
+    read -r _ state now host _ <<<"$(lockstep vms | grep "^$1 ")"
+    [ "$state" = protected ] && [ "$now" -gt "${generations[$1]:-0}" ] && generations[$1]=$now
+}
+
+# VM [HOST]: kills its replica on that host, or all.
+kill_replicas() {
+    local process victims=()
+    for process in /proc/[0-9]*; do
+        if [[ $(xargs -0 2>/dev/null <"$process/cmdline") == *" --name $1 "*"--host ${2:+$2 }"* ]]; then
+            victims+=("${process#/proc/}")
+        fi
+    done
+    kill -9 "${victims[@]}"
+}

@@ -1,26 +1,17 @@
 # shellcheck shell=bash disable=SC2154,SC2016 # common.sh sets the variables, and the guest expands its commands
 # Debian boots from a volume, as in docs/guide/systems.md. One ssh session writes to its disk through all kills, and a
-# WireGuard tunnel lives through one. The three hosts are agents on one loopback.
+# WireGuard tunnel lives through one.
 # shellcheck source=/dev/null
 source "${0%/*}/common.sh"
 
-export LOCKSTEP_ARBITER=zk://127.0.0.1
 echo 'root:x:0:0::/tmp:/bin/sh' >/etc/passwd
-lockstep arbiter --id 1 --peers 1=127.0.0.1:7710 --data arbiter >arbiter.log 2>&1 &
-await "the arbiter answers" lockstep vms
-lockstep store --listen 127.0.0.1:7720 --data store --keep-free 10M >store.log 2>&1 &
-pids+=($!)
-for host in a b c; do
-    lockstep agent --host $host --data $host --keep-free 10M >"agent-$host.log" 2>&1 &
-done
-has_hosts() { [ "$(lockstep hosts | grep -c '^[abc] ')" = 3 ]; }
-await "there are three hosts" has_hosts
+start_cluster
 lockstep volume import gateway disk
 rm disk
 say "the volume has the image"
 
 lockstep protect gateway --kernel vmlinuz --initrd initrd --cpus 2 -m 256 --disk chain://gateway --net user \
-    --timeout 10000 --protect checkpoint=1000 -- root=/dev/vda1 "${quick[@]}" \
+    --timeout 10000 -- root=/dev/vda1 "${quick[@]}" \
     systemd.default_timeout_start_sec="$patience" 2>&1 | cat # no progress bar
 rm vmlinuz initrd
 lockstep logs --follow gateway >guest.log 2>&1 &
@@ -70,24 +61,12 @@ goes_on() {
     expect "$number" $((++count))
 }
 
-# Sets `generation` and `host` if the VM is protected in a later generation.
-generation=0
-is_protected() {
-    local state now
-    read -r _ state now host _ <<<"$(lockstep vms | grep '^gateway ')"
-    [ "$state" = protected ] && [ "$now" -gt $generation ] && generation=$now
-}
-
-await "it is protected" is_protected
+await "it is protected" is_protected_anew gateway
 for ((round = 1; round <= ${LOCKSTEP_KILLS:-10}; round++)); do
     goes_on
     sleep "0.$RANDOM"
-    for process in /proc/[0-9]*; do
-        if [[ $(xargs -0 2>/dev/null <"$process/cmdline") == *" --name gateway "*"--host $host "* ]]; then
-            kill -9 "${process#/proc/}"
-        fi
-    done
-    await "it is protected again" is_protected
+    kill_replicas gateway "$host"
+    await "it is protected again" is_protected_anew gateway
     goes_on
     say "it has survived kill $round, and runs on $host; $count files"
     if [ $round = 1 ]; then
@@ -97,7 +76,7 @@ for ((round = 1; round <= ${LOCKSTEP_KILLS:-10}; round++)); do
     fi
 done
 lockstep switch gateway
-await "it is protected after the switch" is_protected
+await "it is protected after the switch" is_protected_anew gateway
 goes_on
 free=$(printf 'a\nb\nc\n' | grep -vxF "$(lockstep vms | awk '$1 == "gateway" { print $4; print $5 }')")
 lockstep place gateway --primary "$free"
@@ -105,10 +84,7 @@ goes_on
 say "it has moved to the backup's host, and then to $free"
 
 # Both hosts lose the VM.
-for process in /proc/[0-9]*; do
-    if [[ $(xargs -0 2>/dev/null <"$process/cmdline") == *" --name gateway "* ]]; then victims+=("${process#/proc/}"); fi
-done
-kill -9 "${victims[@]}"
+kill_replicas gateway
 has_booted_anew() { [ "$(timeout 60 "${ssh[@]}" cat /proc/sys/kernel/random/boot_id || echo "$boot")" != "$boot" ]; }
 await "it has booted anew" has_booted_anew
 check="for n in \$(seq $count); do seq \$n \$((n + 2000)) | cmp - /root/numbers/\$n || exit; done"

@@ -47,7 +47,7 @@ mkdir arbiter
 truncate -s 1M disk
 live=0
 # A boot with a backup takes the emulated processor five times as long.
-start 0 primary --start-alone --timeout 5000 --protect checkpoint=1000 "${guest[@]}" -- "${quick[@]}"
+start 0 primary --start-alone --timeout 5000 "${guest[@]}" -- "${quick[@]}"
 await "it has started" lockstep status 127.0.0.1:7701
 mkfifo keys
 exec {keys}<>keys
@@ -62,6 +62,12 @@ refuses '*stock kernel*' snapshot 127.0.0.1:7701 snapshot
 say "it has booted"
 rm vmlinuz initrd
 protect
+
+# A backup acknowledges entries, so each checkpoint needs one, also if the guest has neither input nor output.
+entries() { lockstep status --json "127.0.0.1:77${live}1" | grep -o '"entries":[0-9]*' | head -n 1 | cut -d : -f 2; }
+before=$(entries)
+has_more() { [ "$(entries)" -ge $((before + 5)) ]; }
+patience=20 await "an idle guest's checkpoints have entries" has_more
 
 # The guest changes its memory all the time, and checks it.
 echo 'while :; do head -c 65536 /dev/urandom >/a; cp /a /b; cmp /a /b || >/wrong; sleep 0.5; done &' >&"$to"
