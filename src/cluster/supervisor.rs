@@ -5,6 +5,7 @@ use std::ffi::{CStr, OsStr};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use lockstep_machine::os::task;
@@ -19,6 +20,8 @@ use crate::process::Process;
 
 /// The program that this process runs, even if its file was replaced or deleted.
 const OWN_PROGRAM: &str = "/proc/self/exe";
+/// How long the status of a child may come after its end.
+const REAPING: Duration = Duration::from_millis(20);
 
 /// The path by which this process was started. After an upgrade it leads to the new version, whether the file was
 /// replaced or a symbolic link was changed. (`current_exe` follows the old file instead.)
@@ -57,7 +60,14 @@ pub(crate) struct Launch<'a> {
 pub(crate) struct Child {
     pub process: Process,
     /// Ends when all threads of the child have, so that its files are closed.
-    end: JoinHandle<()>,
+    end: JoinHandle<io::Result<ExitStatus>>,
+}
+
+impl Child {
+    /// How a child has ended that no longer runs. `None`: one of its threads lingers, as in a write to a hung disk.
+    pub async fn status(self) -> Option<ExitStatus> {
+        tokio::time::timeout(REAPING, self.end).await.ok()?.ok()?.ok()
+    }
 }
 
 impl Launch<'_> {
@@ -75,8 +85,9 @@ impl Launch<'_> {
         })?;
         let process = Process::of(child.id().unwrap_or_default());
         let end = task::spawn(async move {
-            let _ = child.wait().await;
+            let status = child.wait().await;
             ended();
+            status
         });
         Ok(Child { process, end })
     }

@@ -7,12 +7,14 @@ use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io;
 use std::io::ErrorKind::{NotFound, StorageFull};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lockstep_arbiter::names::{escape, unescape};
 use lockstep_hypervisor::console::stored;
 use lockstep_hypervisor::host::exit_report::{ExitReport, write_atomically};
+use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 use tokio::sync::mpsc;
@@ -116,6 +118,8 @@ pub struct Order {
 pub struct ProcessTable {
     directory: PathBuf,
     entries: BTreeMap<String, Entry>,
+    /// The processes of `entries` that this agent has started itself, and whose end it has not seen yet.
+    children: BTreeMap<String, Child>,
     /// The ids of the VMs that were [identified](Self::identify).
     ids: BTreeMap<String, u32>,
     /// The processes that belong to no VM, by their files.
@@ -158,6 +162,18 @@ fn running_command(directory: &Path, command: &str) -> Option<Process> {
     processes_of(directory).ok()?.into_iter().find(runs_it).map(Process::of)
 }
 
+/// Describes the end of a process that has left no exit report.
+async fn silent_end(child: Option<Child>, log: &Path) -> String {
+    let status = match child {
+        Some(child) => child.status().await,
+        None => None,
+    };
+    match status.filter(|status| status.signal() != Some(Signal::SIGKILL as i32)) {
+        Some(status) => format!("the process has ended ({status}); see {}", log.display()),
+        None => "the process was killed".into(),
+    }
+}
+
 fn unless_missing(error: io::Error) -> io::Result<()> {
     if error.kind() == NotFound { Ok(()) } else { Err(error) }
 }
@@ -187,6 +203,7 @@ impl ProcessTable {
         let mut table = ProcessTable {
             directory: directory.clone(),
             entries: BTreeMap::new(),
+            children: BTreeMap::new(),
             ids: BTreeMap::new(),
             daemons,
             ended,
@@ -263,8 +280,13 @@ impl ProcessTable {
             .map(|entry| (entry.vm.clone(), ExitReport::read(&self.outcome(&entry.vm))))
             .collect();
         for (vm, report) in report {
+            let child = self.children.remove(&vm);
+            let report = match report {
+                Some(report) => report,
+                None => ExitReport::failure(silent_end(child, &self.log(&vm)).await),
+            };
             let Some(entry) = self.entries.get_mut(&vm) else { continue };
-            entry.end = Some(report.unwrap_or_else(|| ExitReport::failure("the process was killed".into())));
+            entry.end = Some(report);
             if let Some(tap) = entry.tap.take() {
                 plug::unplug(&tap).await;
             }
@@ -312,8 +334,9 @@ impl ProcessTable {
             .or_else(unless_missing)
             .map_err(|source| ProcessTableError::Write { path, source })?;
         let job = Job { name: vm.clone(), log: self.log(&vm), temporary: own, arguments, arbiter };
-        let process = job.start(&self.directory, &self.ended)?.process;
-        let pid = process.pid;
+        let child = job.start(&self.directory, &self.ended)?;
+        let (pid, process) = (child.process.pid, child.process.clone());
+        self.children.insert(vm.clone(), child);
         let entry = Entry { vm: vm.clone(), number, boot, primary, process, tap, end: None };
         // If this fails, the process can still be found through its record in the ensemble.
         if let Err(error) = self.keep(&entry) {
@@ -397,5 +420,25 @@ impl Job {
         // The agent may have ended by then.
         let started = launch.start(move || _ = ended.send(name));
         started.map_err(|source| ProcessTableError::Start { path: installed_program(), source })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The installed program is that of the tests here, and it refuses an unknown option as lockstep does.
+    #[tokio::test]
+    async fn a_process_that_fails_before_it_can_report_is_not_called_killed() {
+        let (directory, (ends, mut ended)) = (tempfile::tempdir().unwrap(), mpsc::unbounded_channel());
+        let mut table = ProcessTable::open(directory.path(), ends).unwrap();
+        let (vm, arguments) = ("vm".into(), vec!["--no-such-option".into()]);
+        let (primary, arbiter) = Default::default();
+        table.start(Order { vm, number: 1, boot: None, primary, tap: None, arguments, arbiter, user: None }).unwrap();
+        ended.recv().await.unwrap();
+        assert_eq!(table.look().await, ["vm"]);
+        let text = format!("the process has ended (exit status: 101); see {}", table.log("vm").display());
+        assert_eq!(table.entries["vm"].end, Some(ExitReport::failure(text)));
+        assert!(std::fs::read_to_string(table.log("vm")).unwrap().contains("no-such-option"));
     }
 }
