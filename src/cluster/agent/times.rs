@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use lockstep_hypervisor::status::Role;
+use lockstep_machine::stock::MAX_FILE_BYTES;
 use lockstep_replication::phase::Phase;
 
 use crate::placement::{Out, Placement};
@@ -13,6 +14,10 @@ use crate::view::{Condition, View, Vm};
 
 /// Time limit for a chosen host to begin a transfer (or, if the guest is to boot, for its replica to be ready).
 pub const PATIENCE_NS: u64 = 3_000_000_000;
+
+/// What each MiB of a stock kernel and its initrd adds to that. A replica reads them before it is ready, perhaps from a
+/// slow disk.
+const PATIENCE_PER_MIB_NS: u64 = 30_000_000;
 
 /// How many transfers to a host may fail.
 pub const MAX_FAILED_TRANSFERS: u32 = 3;
@@ -62,6 +67,8 @@ struct Placed {
     /// The stage at the last look.
     stage: Stage,
     failed_transfers: u32,
+    /// How long it may make no progress.
+    patience_ns: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,6 +128,13 @@ fn may_be_saving(vm: &Vm) -> bool {
         && vm.sides.iter().any(|replica| replica.role == Role::Retired)
 }
 
+fn patience_ns(vm: &Vm) -> u64 {
+    let guest = vm.spec.as_ref().and_then(|spec| spec.is.guest.as_ref());
+    let stock = guest.filter(|guest| guest.program().is_ok_and(|program| program.kernel.is_some()));
+    let bytes = stock.and_then(|guest| guest.image.as_ref()).map_or(0, |image| image.id.bytes.min(MAX_FILE_BYTES));
+    PATIENCE_NS + (bytes >> 20) * PATIENCE_PER_MIB_NS
+}
+
 fn stage(vm: &Vm) -> Stage {
     let backup = vm.placement.as_ref().and_then(|placement| placement.is.backup.as_ref());
     let protector = || vm.runner().and_then(|replica| replica.peer.as_ref());
@@ -146,7 +160,13 @@ impl Times {
         for (name, vm) in &view.vms {
             let Some(placement) = vm.placement.as_ref().map(|placement| &placement.is) else { continue };
             let stage = stage(vm);
-            let fresh = || Placed { number: placement.number, since_ns: now_ns, stage, failed_transfers: 0 };
+            let fresh = || Placed {
+                number: placement.number,
+                since_ns: now_ns,
+                stage,
+                failed_transfers: 0,
+                patience_ns: patience_ns(vm),
+            };
             let placed = self.placed.entry(name.clone()).or_insert_with(fresh);
             if placed.number != placement.number {
                 *placed = fresh();
@@ -202,7 +222,7 @@ impl Times {
     pub fn is_late(&self, vm: &str) -> bool {
         self.placed.get(vm).is_some_and(|placed| {
             placed.failed_transfers >= MAX_FAILED_TRANSFERS
-                || (placed.stage != Stage::Settled && self.long(Some(&placed.since_ns), PATIENCE_NS))
+                || (placed.stage != Stage::Settled && self.long(Some(&placed.since_ns), placed.patience_ns))
         })
     }
 
@@ -258,4 +278,29 @@ fn kept<K: Ord>(before: &BTreeMap<K, u64>, now: Vec<K>, now_ns: u64) -> BTreeMap
             (key, since)
         })
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_image::roots::RootId;
+
+    use super::*;
+    use crate::spec::{Guest, Image, Spec};
+    use crate::view::Versioned;
+
+    #[test]
+    fn only_a_large_stock_kernel_gets_more_time_to_start() {
+        for (option, is_late_after_10_s) in [("--kernel=/vmlinuz", false), ("--container", true)] {
+            let image = Some(Image { id: RootId { bytes: 500 << 20, digest: 0 }, origin: None, is_file: false });
+            let guest = Some(Guest { image, options: vec![option.into()], ..Guest::default() });
+            let spec = Some(Versioned { is: Spec { guest, ..Spec::default() }, version: 0 });
+            let (mut view, mut times) = (View::default(), Times::default());
+            view.vms.insert("vm".into(), Vm { spec, placement: Some(Versioned::default()), ..Vm::default() });
+            let late = [0, 10, 20].map(|seconds| {
+                times.look(seconds * 1_000_000_000, &view);
+                times.is_late("vm")
+            });
+            assert_eq!(late, [false, is_late_after_10_s, true], "{option}");
+        }
+    }
 }
