@@ -1,5 +1,5 @@
-//! Decides when the next checkpoint is taken: when the backup has the last one, and its [`Cadence`] says so. So the outputs
-//! that come while one checkpoint travels share the next.
+//! Decides when the next checkpoint is taken: when the backup has the last one, and an interval has passed or, on demand,
+//! an output waits. So the outputs that come while one checkpoint travels share the next.
 #![allow(clippy::disallowed_methods, reason = "the host's time decides when checkpoints are taken")]
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
