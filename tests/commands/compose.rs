@@ -40,7 +40,7 @@ fn vms(computers: &Computers) -> Option<Vec<Value>> {
     Some(output.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect())
 }
 
-fn has_healed(computers: &Computers) -> bool {
+pub fn has_healed(computers: &Computers) -> bool {
     let is_protected = |vm: &Value| vm["condition"] == "protected" && vm["degraded"] != true;
     is_whole(&status(computers)) && vms(computers).is_some_and(|vms| vms.iter().all(is_protected))
 }

@@ -29,6 +29,7 @@ mod sick_hosts;
 mod space;
 mod terminal;
 mod versions;
+mod wordpress;
 
 /// The program under test.
 const LOCKSTEP: &str = env!("CARGO_BIN_EXE_lockstep");
