@@ -326,11 +326,14 @@ impl Primary {
     fn send_hello(&mut self, out: &mut Vec<Action>) {
         // This hello tells the backup which generation to use.
         self.common.link.fence.expect(self.common.generation);
-        out.push(self.send(Message::Hello(Box::new(Hello::new(
-            Role::Primary,
-            &self.common.me,
-            &self.common.settings,
-        )))));
+        let mut hello = Hello::new(Role::Primary, &self.common.me, &self.common.settings);
+        // After a takeover, a backup of release 0.3 would take checkpoints without any time between them.
+        if hello.method == Method::ON_DEMAND
+            && self.common.peer.as_ref().is_some_and(|peer| !peer.knows_new_checkpoints())
+        {
+            hello.method = Method::Checkpoint { every_ms: Method::EVERY_MS };
+        }
+        out.push(self.send(Message::Hello(Box::new(hello))));
     }
 
     fn prepare(&mut self, out: &mut Vec<Action>) {

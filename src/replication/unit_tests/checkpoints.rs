@@ -111,6 +111,25 @@ fn a_backup_of_release_0_3_gets_no_switch() {
 }
 
 #[test]
+fn a_backup_of_release_0_3_is_told_of_an_interval_instead_of_checkpoints_on_demand() {
+    let new = Hello::new(Role::Backup, &identity(2, "beta"), &SETTINGS);
+    let old = Hello { method: Method::Replay, ..new.clone() };
+    for (hello, told) in [(new, Method::ON_DEMAND), (old, SETTINGS.method)] {
+        let mut primary = Primary::new(identity(1, "alpha"), Settings { method: Method::ON_DEMAND, ..SETTINGS });
+        for input in [Input::Start, Input::Arbiter(Answer::Holds(None)), Input::Arbiter(Answer::Won), Input::Connected]
+        {
+            on(&mut primary, 0, input);
+        }
+        let actions = on(&mut primary, 0, Input::Received(of(0, Message::Hello(Box::new(hello)))));
+        let method = actions.iter().find_map(|action| match action {
+            primary::Action::Send(Envelope { message: Message::Hello(hello), .. }) => Some(hello.method),
+            _ => None,
+        });
+        assert_eq!(method, Some(told));
+    }
+}
+
+#[test]
 fn a_switch_hands_over_when_the_backup_has_the_entries_after_the_last_checkpoint() {
     use primary::Action::*;
     let mut primary = protected();
