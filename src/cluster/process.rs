@@ -1,6 +1,9 @@
 //! The process that a record belongs to. When a process is killed, its records remain until its session expires, some
 //! seconds later. A new process on the same host can see that the old one is gone, and need not wait.
 
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+
 use serde::{Deserialize, Serialize};
 
 /// A process.
@@ -35,6 +38,12 @@ impl Process {
         !self.place.is_empty() && self.place == place() && started(self.pid) != Some(self.started)
     }
 
+    /// How it has ended, as long as it is a zombie. It stays one until its last thread has freed its memory.
+    pub(crate) fn zombie_status(&self) -> Option<ExitStatus> {
+        // Without the right to trace it, the field is 0.
+        stat_field(self.pid, 52, true).filter(|status| *status != 0).map(ExitStatus::from_raw)
+    }
+
     /// Whether it runs on this host, in this PID namespace. It does not if the host has booted since.
     pub fn runs_here(&self) -> bool {
         self.place == place() && started(self.pid) == Some(self.started)
@@ -50,14 +59,17 @@ fn place() -> String {
     }
 }
 
-/// The start time of a process; `None` if it does not exist or is a zombie.
-fn started(pid: u32) -> Option<u64> {
+/// A field of `/proc/PID/stat`, by its number in proc(5), if the process is as dead as expected.
+fn stat_field<T: std::str::FromStr>(pid: u32, number: usize, is_dead: bool) -> Option<T> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The second field is the command in parentheses, which may contain parentheses itself.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    // Fields 3 (state) and 22 (start time) of proc(5).
-    let dead = matches!(*fields.first()?, "Z" | "X");
-    if dead { None } else { fields.get(19)?.parse().ok() }
+    (matches!(*fields.first()?, "Z" | "X") == is_dead).then(|| fields.get(number - 3)?.parse().ok())?
+}
+
+/// The start time of a process; `None` if it does not exist or is a zombie.
+fn started(pid: u32) -> Option<u64> {
+    stat_field(pid, 22, false)
 }
 
 #[cfg(test)]

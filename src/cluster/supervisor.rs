@@ -64,9 +64,12 @@ pub(crate) struct Child {
 }
 
 impl Child {
-    /// How a child has ended that no longer runs. `None`: one of its threads lingers, as in a write to a hung disk.
+    /// How a child has ended that no longer runs. This does not wait for its last thread, which a hung disk may keep.
     pub async fn status(self) -> Option<ExitStatus> {
-        tokio::time::timeout(REAPING, self.end).await.ok()?.ok()?.ok()
+        match self.process.zombie_status() {
+            None => tokio::time::timeout(REAPING, self.end).await.ok()?.ok()?.ok(),
+            status => status,
+        }
     }
 }
 

@@ -435,6 +435,12 @@ mod tests {
         let (vm, arguments) = ("vm".into(), vec!["--no-such-option".into()]);
         let (primary, arbiter) = Default::default();
         table.start(Order { vm, number: 1, boot: None, primary, tap: None, arguments, arbiter, user: None }).unwrap();
+        // Nothing reaps it while this thread is busy.
+        let process = table.entries["vm"].process.clone();
+        while process.runs_here() {
+            std::thread::yield_now();
+        }
+        assert_eq!(process.zombie_status().and_then(|status| status.code()), Some(101));
         ended.recv().await.unwrap();
         assert_eq!(table.look().await, ["vm"]);
         let text = format!("the process has ended (exit status: 101); see {}", table.log("vm").display());

@@ -15,8 +15,8 @@ use crate::view::{Condition, View, Vm};
 /// Time limit for a chosen host to begin a transfer (or, if the guest is to boot, for its replica to be ready).
 pub const PATIENCE_NS: u64 = 3_000_000_000;
 
-/// What each MiB of a stock kernel and its initrd adds to that. A replica reads them before it is ready, perhaps from a
-/// slow disk.
+/// What each MiB of a stock kernel and its initrd adds to that. The primary that boots them reads them first, perhaps
+/// from a slow disk.
 const PATIENCE_PER_MIB_NS: u64 = 30_000_000;
 
 /// How many transfers to a host may fail.
@@ -67,8 +67,8 @@ struct Placed {
     /// The stage at the last look.
     stage: Stage,
     failed_transfers: u32,
-    /// How long it may make no progress.
-    patience_ns: u64,
+    /// How long a boot may make no progress. `None`: the VM has run.
+    boot_patience_ns: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,7 +128,7 @@ fn may_be_saving(vm: &Vm) -> bool {
         && vm.sides.iter().any(|replica| replica.role == Role::Retired)
 }
 
-fn patience_ns(vm: &Vm) -> u64 {
+fn boot_patience_ns(vm: &Vm) -> u64 {
     let guest = vm.spec.as_ref().and_then(|spec| spec.is.guest.as_ref());
     let stock = guest.filter(|guest| guest.program().is_ok_and(|program| program.kernel.is_some()));
     let bytes = stock.and_then(|guest| guest.image.as_ref()).map_or(0, |image| image.id.bytes.min(MAX_FILE_BYTES));
@@ -165,7 +165,7 @@ impl Times {
                 since_ns: now_ns,
                 stage,
                 failed_transfers: 0,
-                patience_ns: patience_ns(vm),
+                boot_patience_ns: Some(boot_patience_ns(vm)),
             };
             let placed = self.placed.entry(name.clone()).or_insert_with(fresh);
             if placed.number != placement.number {
@@ -177,6 +177,7 @@ impl Times {
                 placed.since_ns = now_ns;
             }
             placed.stage = stage;
+            placed.boot_patience_ns.take_if(|_| vm.runner().is_some());
             for entry in &placement.out {
                 let key = (name.clone(), entry.host.clone());
                 let since =
@@ -222,7 +223,8 @@ impl Times {
     pub fn is_late(&self, vm: &str) -> bool {
         self.placed.get(vm).is_some_and(|placed| {
             placed.failed_transfers >= MAX_FAILED_TRANSFERS
-                || (placed.stage != Stage::Settled && self.long(Some(&placed.since_ns), placed.patience_ns))
+                || (placed.stage != Stage::Settled
+                    && self.long(Some(&placed.since_ns), placed.boot_patience_ns.unwrap_or(PATIENCE_NS)))
         })
     }
 
