@@ -9,7 +9,7 @@ use support::disk_pair::{DiskPair, Disks};
 use support::load::{Job, LOADS, Load, kills};
 use support::net::crowd::Crowd;
 use support::pair::{Pair, Setup};
-use support::{Random, seed};
+use support::{Random, eventually, seed};
 
 /// The same guest, protected by checkpoints on demand.
 fn with_checkpoints(setup: Setup) -> Setup {
@@ -120,9 +120,12 @@ fn a_backup_that_dies_in_a_switch_leaves_a_guest_that_can_be_protected_again() {
     let cache = ",cache=writeback";
     let mut pair = DiskPair::start(None, Disks::Shared, &with_checkpoints(guest), cache);
     for _ in 0..kills(2) {
-        pair.joins(None, cache);
-        pair.loses_backup_in_a_switch(&mut random);
-        pair.goes_on(100);
+        eventually("a kill comes within a switch", || {
+            pair.joins(None, cache);
+            let had_begun = pair.loses_backup_in_a_switch(&mut random);
+            pair.goes_on(100);
+            had_begun.then_some(())
+        });
     }
     pair.joins(None, cache);
     pair.kills_live();

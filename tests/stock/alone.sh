@@ -37,7 +37,9 @@ expect "$answer" '3 2031-02-03'
 say "it has rebooted, and its RTC has kept the date"
 
 echo 'echo c >/proc/sysrq-trigger' >&"$to"
+guest=${pids[0]} pids=()
+patience=60 await "it has ended" test ! -e "/proc/$guest"
 status=0
-wait "${pids[0]}" || status=$?
+wait "$guest" || status=$?
 expect "$status $(cat guest.log)" '101 *Kernel panic*'
 say "its panic has ended it"

@@ -51,7 +51,7 @@ echo 'echo c >/proc/sysrq-trigger' >&"$to"
 has_booted_anew() { [ "$(boot_of back)" != "$boot" ]; }
 await "back has booted anew" has_booted_anew
 grep -q 'Kernel panic' back.log
-expect "$(lockstep events back)" '*101*'
+expect "$(lockstep events back)" '*ended with code 101*'
 connect 7007
 ask "echo 'head -c 1024 /dev/vda | strings; exit' | nc back 7"
 expect "$answer" 'first second'

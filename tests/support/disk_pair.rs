@@ -260,14 +260,18 @@ impl DiskPair {
         self.waits_for("protected");
     }
 
-    /// Kills the backup while the live host waits for its last checkpoint before a switch, or is about to.
+    /// Asks for a switch to a backup that does not answer, and kills that soon after. Returns whether the switch had
+    /// begun by then.
     #[track_caller]
-    pub fn loses_backup_in_a_switch(&mut self, random: &mut Random) {
+    pub fn loses_backup_in_a_switch(&mut self, random: &mut Random) -> bool {
         self.pair.signal(1 - self.live, Signal::SIGSTOP);
         let switch = self.pair.starts(self.live, &["switch", &self.pair.consoles[self.live]]);
-        moment(random, 100);
+        moment(random, 300);
         self.kills_backup();
-        assert!(!switch.output().unwrap().status.success());
+        let refusal = switch.succeeds().unwrap_err().to_string();
+        let had_begun = refusal.contains("the backup was lost before it had taken over");
+        assert!(had_begun || refusal.contains("there is no backup that could take over"), "{refusal}");
+        had_begun
     }
 
     /// Waits until the stress test has done at least `more` operations since the last check.
