@@ -154,6 +154,8 @@ impl Arbiters {
                     None => self.mode(index).map(Ok),
                 });
                 if let Err(status) = served? {
+                    // Its last line may still be in the pipe.
+                    self.members[index].ends()?;
                     bail!("an arbiter has ended: {status}: {}", self.members[index].said().join(" / "));
                 }
             }
