@@ -54,7 +54,7 @@ const V4_STATE_VERSION: u32 = 6;
 /// The version that [`Revision::V3`] wrote. Of the paravirtual page, it has only the safepoint page and the wall clock.
 const V3_STATE_VERSION: u32 = 4;
 /// The version that stands for the state of a stock machine.
-const STOCK_STATE_VERSION: u32 = 0x100;
+const STOCK_STATE_VERSION: u32 = 256;
 
 /// The state of all devices, for digests and snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
