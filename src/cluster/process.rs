@@ -59,7 +59,7 @@ fn place() -> String {
     }
 }
 
-/// A field of `/proc/PID/stat`, by its number in proc(5), if the process is as dead as expected.
+/// A field of `/proc/PID/stat`, by its number in proc(5). `is_dead`: only that of a zombie, or else of a live process.
 fn stat_field<T: std::str::FromStr>(pid: u32, number: usize, is_dead: bool) -> Option<T> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The second field is the command in parentheses, which may contain parentheses itself.

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 /// On demand, the time between the checkpoints of a guest without outputs lies in this range.
 const SHORTEST: Duration = Duration::from_millis(50);
 const LONGEST: Duration = Duration::from_secs(1);
-/// It is also this many times what the last one took, so that they do not starve a guest that changes much.
-const RESTS: u32 = 4;
+/// Within it, that time is at least this multiple of what the last one took, so that a guest that changes much still runs.
+const COST_FACTOR: u32 = 4;
 /// A guest that has changed at most this many pages, and waits for no output, counts as idle.
 const FEW_PAGES: usize = 64;
 
@@ -32,7 +32,7 @@ impl Cadence {
     pub fn after(self, was_awaited: bool, pages: usize, took: Duration) -> Self {
         let Cadence::OnDemand(interval) = self else { return self };
         let interval = if !was_awaited && pages <= FEW_PAGES { 2 * interval } else { SHORTEST };
-        Cadence::OnDemand(interval.max(RESTS * took).min(LONGEST))
+        Cadence::OnDemand(interval.max(COST_FACTOR * took).min(LONGEST))
     }
 }
 
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn at_a_fixed_pace_an_output_waits_for_the_interval_but_a_switch_does_not() {
+    fn at_a_fixed_cadence_an_output_waits_for_the_interval_but_a_switch_does_not() {
         let schedule = Schedule::after_switch();
         schedule.note_output();
         assert_eq!(schedule.wait(Cadence::new(5 * MS)), Some(false));
