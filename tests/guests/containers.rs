@@ -13,6 +13,7 @@ use lockstep_cluster::view::View;
 use nix::sys::signal::Signal;
 use serde_json::json;
 use support::eventually;
+use support::offline::go_offline;
 use support::registry::{Image, Layer, Registry};
 use tempfile::TempDir;
 
@@ -24,6 +25,7 @@ pub struct User {
 
 impl User {
     pub fn with(name: &str, image: &Image) -> Self {
+        go_offline();
         let user = User { home: tempfile::tempdir_in(support::scratch()).unwrap(), registry: Registry::start() };
         user.registry.push(name, image);
         user
@@ -154,6 +156,7 @@ fn a_vm_in_the_background_is_stopped_with_its_images_signal() {
 
 #[test]
 fn a_broker_is_reached_at_its_port_without_root_and_without_set_up() {
+    go_offline();
     let (registry, home) = (Registry::start(), tempfile::tempdir().unwrap());
     registry.push("eclipse-mosquitto:latest", &Image::mosquitto());
     // In this command's own view of the file system, the user `nobody` may use KVM and reaches the program.

@@ -8,6 +8,7 @@ use std::process::Command;
 use lockstep::testbed::process::{self, Process};
 use lockstep::testbed::site::Site;
 use support::linux::busybox_image;
+use support::offline::go_offline;
 
 use crate::containers::{failed, succeeded};
 
@@ -19,6 +20,7 @@ fn lockstep(home: &Path, words: &str) -> Command {
 
 #[test]
 fn vms_reach_those_of_their_own_networks_by_name() {
+    go_offline();
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     let image = busybox_image(home, "root", &[]);

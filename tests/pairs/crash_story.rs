@@ -125,6 +125,7 @@ fn a_watchpoint_leads_from_a_crash_to_a_request_before_the_failover() {
     let blocks: Vec<&str> = section.split("```").skip(1).step_by(2).map(|it| it.split_once('\n').unwrap().1).collect();
     let [source, before, after, debugging] = blocks[..] else { panic!("the story has four blocks") };
 
+    support::offline::go_offline();
     let (mut cluster, directory) = (Cluster::of(&HOSTS, 400), tempfile::tempdir().unwrap());
     let (registry, directory) = (Registry::start(), directory.path());
     registry.push("example/greeter", &image(directory, source));

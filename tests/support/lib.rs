@@ -7,6 +7,7 @@
 //! | [`relay`], [`account`] | faults in the logging channel, and a record of its frames |
 //! | [`console`], [`load`], [`checker`] | a console client, work for a guest, and checks of its output |
 //! | [`net`] | clients of a guest on a network, and checks of what they saw |
+//! | [`offline`] | a network without a way out, for guests that use the host's |
 //! | [`recording`] | recording and replay of machines in this process |
 //! | [`computers`] | whole computers as namespaces, with a router between them |
 //! | [`readme`] | the README's cluster with PostgreSQL, on such computers |
@@ -24,6 +25,7 @@ pub mod etcd;
 pub mod linux;
 pub mod load;
 pub mod net;
+pub mod offline;
 pub mod pair;
 pub mod qemu;
 pub mod readme;

@@ -36,6 +36,9 @@ impl Qemu {
 
     /// Boots the built-in guest with a network card that has these options, connected to QEMU's back end `netdev`.
     pub fn networked(command_line: &str, netdev: &str, options: &[&str]) -> Self {
+        if netdev == "user" {
+            crate::offline::go_offline();
+        }
         Self::start(guest::IMAGE, command_line, Some((netdev, options)), None, &[])
     }
 

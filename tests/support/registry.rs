@@ -318,6 +318,7 @@ impl Registry {
 
     /// A `lockstep` command of a user whose files are in `home`, and for whom this registry replaces Docker Hub.
     pub fn lockstep(&self, home: &Path, arguments: &[&str]) -> Command {
+        crate::offline::assert_offline();
         let mut command = process::lockstep(arguments);
         for variable in ["XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "DOCKER_CONFIG", "REGISTRY_AUTH_FILE"] {
             command.env_remove(variable);
