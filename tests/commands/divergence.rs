@@ -3,7 +3,7 @@
 use serde_json::Value;
 use support::computers::Computers;
 use support::eventually;
-use support::linux::{UNREPLAYABLE, chain_length, compiled_image, is_pvm};
+use support::linux::{UNREPLAYABLE, chain_length, compiled_image};
 
 const HOSTS: [&str; 3] = ["a", "b", "c"];
 
@@ -24,12 +24,10 @@ fn it_survives_a_power_failure_after_its_divergence_and_restarts_if_none_was_not
     for options in ["noticed", "unnoticed --backups 0 --restart always"] {
         computers.run("you", &format!("lockstep protect {options} -m 272 --root {image} -- /program later 0"));
     }
-    let divergences = || Some(ask("events noticed")?.matches(": program[1] runs generated code").count());
+    let divergences = || Some(ask("events noticed")?.matches(": program[1] ").count());
     let generation = eventually("it is protected again", || {
-        let vm = vm("noticed").filter(|_| divergences() == Some(is_pvm().into()))?;
-        vm["generation"]
-            .as_u64()
-            .filter(|&generation| vm["condition"] == "protected" && generation > u64::from(is_pvm()))
+        let vm = vm("noticed").filter(|_| divergences() == Some(1))?;
+        vm["generation"].as_u64().filter(|&generation| vm["condition"] == "protected" && generation > 1)
     });
     goes_on();
     assert_eq!(vm("noticed").unwrap()["generation"], generation, "no other backup was needed");
@@ -38,7 +36,7 @@ fn it_survives_a_power_failure_after_its_divergence_and_restarts_if_none_was_not
     for booting in HOSTS.map(|host| computers.start(host, "true")) {
         booting.ends().unwrap();
     }
-    for (name, restarts) in [("noticed", 0), ("unnoticed", u64::from(is_pvm()))] {
+    for (name, restarts) in [("noticed", 0), ("unnoticed", 1)] {
         let runs = |vm: &Value| vm["generation"].as_u64() > Some(generation.min(1)) && vm["runs_on"].is_string();
         let vm =
             eventually("it runs again", || vm(name).filter(runs).filter(|vm| vm["placement"]["restore"].is_null()));

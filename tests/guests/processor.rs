@@ -79,6 +79,18 @@ fn generated_code_that_reads_the_clock_is_named_and_replays() {
     assert!(!record("never"), "the same bytes in a constant cost nothing");
 }
 
+/// The tests of divergence rely on this.
+#[test]
+fn a_program_that_reads_what_only_the_host_may_know_diverges() {
+    let directory = tempfile::tempdir().unwrap();
+    let (program, log) = (compiled(directory.path(), UNREPLAYABLE), directory.path().join("log"));
+    let options = ["record", "--memory", "272", "--log", path(&log)];
+    let recorded = lockstep(&[&options[..], &program.each_ref().map(String::as_str), &["later", "5"]].concat());
+    assert!(recorded.status.success(), "{}", text(&recorded));
+    let replayed = lockstep(&["replay", path(&log)]);
+    assert_eq!(replayed.status.code(), Some(3), "{}", text(&replayed));
+}
+
 const ENVIRONMENT: &str = r#"
 #include <stdio.h>
 static unsigned char env[28], all[512] __attribute__((aligned(16)));

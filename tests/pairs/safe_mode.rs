@@ -26,14 +26,14 @@ fn goes_on(console: &Console) {
 }
 
 /// Kills the primary, which is on side 0 at first, again and again.
-fn survives_kills(mut pair: Pair) {
+fn survives_kills(mut pair: Pair, is_in_safe_mode: bool) {
     let rounds = kills(2) as usize;
     for primary in (0..rounds).map(|round| round % 2) {
         pair.joins(1 - primary);
         pair.protected(primary);
         pair.agrees(primary);
         let status = pair.status(primary).unwrap();
-        assert_eq!(status.to_string().contains(" safe mode, which logs "), is_pvm(), "{status}");
+        assert_eq!(status.to_string().contains(" safe mode, which logs "), is_in_safe_mode, "{status}");
         let console = pair.console();
         goes_on(&console);
         pair.kill(primary);
@@ -41,28 +41,27 @@ fn survives_kills(mut pair: Pair) {
         goes_on(&console);
     }
     pair.nothing_is_wrong();
-    println!("{rounds} kills of a program that reads the time-stamp counter, and no line contradicted");
+    println!("{rounds} kills of a program that cannot be replayed, and no line contradicted");
 }
 
 #[test]
 fn code_that_the_kernel_has_found_is_protected_from_its_start() {
     let directory = tempfile::tempdir().unwrap();
-    survives_kills(alone(&directory, "at-once"));
+    survives_kills(alone(&directory, "at-once"), is_pvm());
 }
 
 #[test]
 fn code_that_is_written_later_is_protected_after_one_divergence() {
     let directory = tempfile::tempdir().unwrap();
     let mut pair = alone(&directory, "later");
-    if is_pvm() {
-        pair.expected_divergence = Some("diverged");
-        let channel = pair.side(0).channel().unwrap();
-        let log = directory.path().join("log").display().to_string();
-        let mut backup = pair.vm.backup(&pair.vm.hosts[1], &channel, &["--log", &log]).unwrap();
-        assert_eq!(backup.ends().unwrap().code(), Some(3), "{:?}", backup.said());
-        let event = "diverged on beta: program[1] runs generated code";
-        pair.side(0).hears("the event", |line| line.contains(event).then_some(())).unwrap();
-        pair.waits_for(0, "unprotected");
-    }
-    survives_kills(pair);
+    pair.expected_divergence = Some("diverged");
+    let channel = pair.side(0).channel().unwrap();
+    let log = directory.path().join("log").display().to_string();
+    let mut backup = pair.vm.backup(&pair.vm.hosts[1], &channel, &["--log", &log]).unwrap();
+    assert_eq!(backup.ends().unwrap().code(), Some(3), "{:?}", backup.said());
+    // With hardware virtualisation, the kernel does not watch generated code.
+    let event = format!("diverged on beta: program[1] {}", if is_pvm() { "runs generated code" } else { "" });
+    pair.side(0).hears("the event", |line| line.contains(&event).then_some(())).unwrap();
+    pair.waits_for(0, "unprotected");
+    survives_kills(pair, true);
 }

@@ -102,21 +102,51 @@ pub fn is_pvm() -> bool {
     Path::new("/sys/module/kvm_pvm").exists()
 }
 
-/// `program WHEN LINES` prints a chain of numbers: each line begins with the last one of the line before. They come
-/// from generated code, which has `rdtsc` when it first runs (`at-once`), only `later`, or `never`. 0 lines: no end.
+/// `program WHEN LINES` prints a chain of numbers: each line begins with the last one of the line before. 0 lines: no
+/// end. The numbers come from generated code.
+///
+/// | `WHEN` | the code |
+/// | --- | --- |
+/// | `never` | returns a constant |
+/// | `at-once` | has `rdtsc`, which is trapped, or else found by the kernel |
+/// | `later` | is changed after its first run, to read the limit in the safepoint page |
+///
+/// The last one diverges on every host, because no instruction is to blame: only a replay has a limit that names the
+/// next update of the clock.
 pub const UNREPLAYABLE: &str = r#"
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/auxv.h>
 #include <sys/mman.h>
+#include <time.h>
 #include <unistd.h>
+/* The vDSO begins with `mov r9d, PAGE; mov r8d, DOORBELL`. */
+static unsigned address_of_limit(void) {
+    char *at = (char *)getauxval(AT_SYSINFO_EHDR);
+    while (memcmp(at, "\x41\xb9", 2) || memcmp(at + 6, "\x41\xb8", 2)) at++;
+    return *(unsigned *)(at + 2) + 64;
+}
+static long now_ns(void) {
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return now.tv_sec * 1000000000 + now.tv_nsec;
+}
 int main(int count, char **words) {
-    unsigned (*code)(void) = mmap(0, 4096, PROT_READ | PROT_WRITE | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-    memcpy(code, "\xb8\x0f\x31\0\0\xc3", 6);
-    if (strcmp(words[1], "at-once")) code();
-    if (strcmp(words[1], "never")) memcpy(code, "\x0f\x31\xc3", 3);
+    char *bytes = mmap(0, 4096, PROT_READ | PROT_WRITE | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    unsigned (*code)(void) = (void *)bytes;
+    memcpy(bytes, "\xb8\x0f\x31\0\0\xc3", 6);
+    if (!strcmp(words[1], "at-once")) memcpy(bytes, "\x0f\x31\xc3", 3);
+    code();
+    int is_later = !strcmp(words[1], "later");
+    if (is_later) {
+        memcpy(bytes, "\x8b\x04\x25....\xc3", 8);
+        *(unsigned *)(bytes + 3) = address_of_limit();
+    }
     for (unsigned lines = 0, before = 0, now; ++lines - 1 != atoi(words[2]) || !atoi(words[2]); before = now) {
-        printf("%u %u\n", before, now = code());
+        now = code();
+        for (long end = is_later ? now_ns() + 1000000 : 0; end && now_ns() < end;) now = now * 31 + code();
+        printf("%u %u\n", before, now);
         fflush(stdout);
         usleep(20000);
     }
