@@ -15,6 +15,16 @@ pub trait Medium: StorageBackend {
     /// Allocates the space of the first `length` bytes. The file's length stays the same.
     fn allocate(&self, length: u64) -> io::Result<()>;
 
+    /// Allocates the space of a range within the file.
+    fn allocate_range(&self, at: u64, length: u64) -> io::Result<()> {
+        self.allocate(at + length)
+    }
+
+    /// Gives the space of a range back to the file system. It reads as zeros then.
+    fn punch(&self, _at: u64, _length: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Makes the next read of a range come from the disk instead of the cache.
     fn forget(&self, at: u64, length: u64) -> io::Result<()>;
 }
@@ -92,6 +102,15 @@ impl Medium for DiskFile {
             fallocate(&self.file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, length as i64)?;
         }
         Ok(())
+    }
+
+    fn allocate_range(&self, at: u64, length: u64) -> io::Result<()> {
+        Ok(fallocate(&self.file, FallocateFlags::FALLOC_FL_KEEP_SIZE, at as i64, length as i64)?)
+    }
+
+    fn punch(&self, at: u64, length: u64) -> io::Result<()> {
+        let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+        Ok(fallocate(&self.file, flags, at as i64, length as i64)?)
     }
 
     fn forget(&self, at: u64, length: u64) -> io::Result<()> {

@@ -36,6 +36,7 @@
 //! | `open` | opens a store and reads its journal |
 //! | [`store`] | flushes, makes checkpoints, reads |
 //! | `space` | gives new content its place, and says in time when no more fits |
+//! | `shrink` | gives the space of deleted volumes back to the file system |
 //! | `allocation` | finds the holes of a volume |
 //! | `state`, `volume` | the volumes, and the operations that change them |
 //! | `map`, `rows` | where the content of each block is |
@@ -54,6 +55,7 @@ pub mod medium;
 pub(crate) mod open;
 pub mod repair;
 mod rows;
+mod shrink;
 mod slots;
 mod space;
 mod state;

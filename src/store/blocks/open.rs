@@ -111,6 +111,7 @@ impl Store {
         let mut journal = Journal::new(blocks.clone(), about.identity, about.half_blocks, about.journal);
         replay(&mut journal, &*blocks, &mut state, &mut slots)?;
         let store = Self::assemble((blocks, index_file), index, (state, slots), journal, options);
+        store.find_holes()?;
         // From here on the journal is not needed, with whatever is behind its end.
         store.checkpoint()?;
         Ok(store)

@@ -1,5 +1,7 @@
 //! Finds free space in the file of blocks.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 /// The position of a block in the file, in blocks. Position 0 holds the file's header, never a block of a volume.
@@ -117,6 +119,24 @@ impl Slots {
             runs.push(run);
         }
         Some(runs)
+    }
+
+    /// Takes the words without a used slot, from the end, as long as `kept` slots stay free. No range crosses a multiple
+    /// of `piece`.
+    pub fn take_surplus(&mut self, kept: u64, piece: u64) -> Vec<Range<Slot>> {
+        let mut taken = Vec::<Range<Slot>>::new();
+        for (at, word) in self.used.iter_mut().enumerate().rev().filter(|(_, word)| **word == 0) {
+            if self.free < kept + WORD {
+                break;
+            }
+            (*word, self.free) = (u64::MAX, self.free - WORD);
+            let slots = at as u64 * WORD..(at as u64 + 1) * WORD;
+            match taken.last_mut().filter(|last| last.start == slots.end && !slots.end.is_multiple_of(piece)) {
+                Some(last) => last.start = slots.start,
+                None => taken.push(slots),
+            }
+        }
+        taken
     }
 
     /// Takes the places of these blocks in the area for their part of the volume.

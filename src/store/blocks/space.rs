@@ -79,14 +79,16 @@ impl Store {
         self.options.headroom_bytes / BLOCK_BYTES
     }
 
-    /// Makes the file of blocks longer if less than twice the headroom would be left after taking `count` slots, and if
-    /// the disk has the space and keeps its reserve.
+    /// Fills the holes of the file of blocks, or makes it longer, if less than twice the headroom would be left after
+    /// taking `count` slots, and if the disk has the space and keeps its reserve.
     pub(super) fn grow_if_low(&self, inner: &mut Inner, count: u64) -> Result<(), StoreError> {
-        if !inner.can_grow || inner.slots.free() >= count + 2 * self.headroom() {
+        let wanted = count + 2 * self.headroom();
+        inner.can_grow = inner.can_grow && self.refill(inner, wanted)?;
+        if !inner.can_grow || inner.slots.free() >= wanted {
             return Ok(());
         }
         let old = inner.slots.len() * BLOCK_BYTES;
-        let more = self.options.growth_bytes.max((count + 2 * self.headroom()) * BLOCK_BYTES);
+        let more = self.options.growth_bytes.max(wanted * BLOCK_BYTES);
         let new = (old + more).min(self.options.max_bytes) / (64 * BLOCK_BYTES) * (64 * BLOCK_BYTES);
         if new <= old {
             inner.can_grow = false;
@@ -110,8 +112,9 @@ impl Store {
     }
 
     /// Notices room that others have made on the disk, which has `free_bytes` now. A full store gets no writes, so it
-    /// does not find out by itself.
+    /// does not find out by itself. Also gives back the space of deleted volumes.
     pub fn look_for_room(self: &Arc<Self>, free_bytes: u64) -> Result<(), StoreError> {
+        self.give_back()?;
         let (is_short, may_free_slots) = {
             let inner = self.reading()?;
             let may_free_slots = inner.is_full && inner.wants_checkpoint(self.headroom());

@@ -16,6 +16,7 @@ use super::journal::Journal;
 use super::medium::Medium;
 use super::repair::{Copies, DamagedBlock};
 use super::rows::Entry;
+use super::shrink::SetAside;
 use super::slots::Slots;
 use super::space::{Listener, reserve};
 use super::state::State;
@@ -74,6 +75,7 @@ impl Default for Options {
 pub(super) struct Inner {
     pub state: State,
     pub slots: Slots,
+    pub aside: SetAside,
     /// The operations since the last batch.
     pub batch: Vec<u8>,
     /// The number of batches that were made.
@@ -165,6 +167,7 @@ impl Store {
         let inner = Inner {
             state,
             slots,
+            aside: SetAside::default(),
             batch,
             batches: 0,
             unflushed: 0,
@@ -319,12 +322,17 @@ impl Store {
     }
 
     fn write_checkpoint(self: &Arc<Self>, checkpoint: Checkpoint) {
+        let cleans = !checkpoint.about.cleaning.is_empty();
         let news = self.index.write(checkpoint).and_then(|done| {
             let has_reserve = reserve(&*self.index_file, 1, &self.options)?;
             let mut inner = self.changing()?;
             inner.has_reserve = has_reserve;
             for slot in inner.state.thaw(done) {
                 inner.slots.release(slot);
+            }
+            // The slots that writes free are soon needed again, unlike those of deleted volumes and snapshots.
+            if cleans {
+                self.set_surplus_aside(&mut inner);
             }
             // Somebody else may have given back space of the disk.
             inner.can_grow = true;

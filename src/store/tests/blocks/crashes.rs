@@ -186,7 +186,7 @@ impl Run {
                 next.remove(name);
                 self.store.delete_volume(name).map(|()| true)
             }
-            96 => self.store.checkpoint().map(|()| true),
+            96 => self.store.checkpoint().and_then(|()| self.store.look_for_room(0)).map(|()| true),
             _ => {
                 let size = (volume.size() as u64 * BLOCK_BYTES) as u32;
                 let read = stored.read(0, size, View::Newest);

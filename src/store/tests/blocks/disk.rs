@@ -19,6 +19,8 @@ struct Content {
     before: BTreeMap<usize, Vec<u8>>,
     flushed_length: usize,
     allocated: u64,
+    /// Sectors whose space was given back.
+    holes: BTreeSet<usize>,
     /// Sectors that cannot be read until they are written again.
     unreadable: BTreeSet<usize>,
 }
@@ -26,6 +28,10 @@ struct Content {
 impl Content {
     fn size(&self) -> u64 {
         self.allocated.max(self.now.len() as u64)
+    }
+
+    fn used(&self) -> u64 {
+        self.size() - (self.holes.len() * SECTOR) as u64
     }
 }
 
@@ -94,6 +100,7 @@ impl Disk {
             }
             if file.now.len() > file.flushed_length && random.below(8) >= kept_in_8 {
                 file.now.truncate(file.flushed_length);
+                file.holes.retain(|sector| sector * SECTOR < file.flushed_length);
             }
             file.flushed_length = file.now.len();
         }
@@ -101,7 +108,7 @@ impl Disk {
 
     /// The bytes that the files use.
     pub fn used(&self) -> u64 {
-        self.0.lock().unwrap().files.iter().map(Content::size).sum()
+        self.0.lock().unwrap().files.iter().map(Content::used).sum()
     }
 
     /// Others use the rest of the disk.
@@ -191,6 +198,7 @@ impl StorageBackend for OpenFile {
             assert!(to <= file.now.len(), "a write behind the end");
             for sector in from / SECTOR..to.div_ceil(SECTOR) {
                 let (at, end) = (sector * SECTOR, ((sector + 1) * SECTOR).min(file.now.len()));
+                assert!(!file.holes.contains(&sector), "a write to a hole, which may find no space");
                 let old = file.now[at..end].to_vec();
                 file.before.entry(sector).or_insert(old);
                 file.unreadable.remove(&sector);
@@ -210,6 +218,31 @@ impl Medium for OpenFile {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             file.allocated = file.allocated.max(length);
+            file.holes.retain(|sector| (sector * SECTOR) as u64 >= length);
+            Ok(())
+        })
+    }
+
+    fn allocate_range(&self, at: u64, length: u64) -> io::Result<()> {
+        self.on(|platter| {
+            let sectors = at as usize / SECTOR..(at + length) as usize / SECTOR;
+            let missing = platter.files[self.number].holes.range(sectors.clone()).count() * SECTOR;
+            if missing > 0 && platter.files.iter().map(Content::used).sum::<u64>() + missing as u64 > platter.space {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            platter.files[self.number].holes.retain(|sector| !sectors.contains(sector));
+            Ok(())
+        })
+    }
+
+    /// It is stable at once, which is the worst case.
+    fn punch(&self, at: u64, length: u64) -> io::Result<()> {
+        self.change(|platter, _| {
+            let (file, bytes) = (&mut platter.files[self.number], at as usize..(at + length) as usize);
+            let sectors = bytes.start / SECTOR..bytes.end / SECTOR;
+            file.now[bytes].fill(0);
+            file.before.retain(|sector, _| !sectors.contains(sector));
+            file.holes.extend(sectors);
             Ok(())
         })
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use lockstep_store::blocks::error::StoreError;
-use lockstep_store::blocks::store::Options;
+use lockstep_store::blocks::store::{Options, Store};
 use lockstep_store::chain::storage::{Change, Command, Event, Record, Storage, View};
 
 use crate::disk::Disk;
@@ -120,4 +120,32 @@ fn blocks_of_zeros_take_no_room_and_replace_what_was_there() {
     // Four times as much as the disk holds.
     (1..1024).for_each(|piece| put(2 + piece, piece * BYTES as u64, vec![0; BYTES]));
     assert!(volume.read(0, BYTES as _, View::Committed).unwrap() == sparse);
+}
+
+#[test]
+fn space_that_was_given_back_and_that_others_have_taken_is_not_counted_on() {
+    let disk = Disk::new(32 << 20);
+    let store = disk.open(&options()).unwrap();
+    let fill = |store: &Arc<Store>, name, pieces| {
+        store.create_volume(name, 64 << 20, 0).unwrap();
+        let volume = open_volume(store, name);
+        let fits = |number: &u64| match volume.give(write(*number, number << 16, vec![7; 65536])) {
+            Ok(()) => volume.give(Command::Commit(version(*number))).is_ok(),
+            Err(StoreError::Full) => false,
+            Err(error) => panic!("{error:?}"),
+        };
+        (1..=pieces).take_while(fits).count()
+    };
+    assert_eq!(fill(&store, "a", 200), 200);
+    let before = disk.used();
+    store.delete_volume("a").unwrap();
+    store.checkpoint().unwrap();
+    store.look_for_room(0).unwrap();
+    assert!(disk.used() < before - (10 << 20));
+    disk.fill();
+    assert!(fill(&store, "b", 200) < 20 && store.is_full().unwrap());
+    store.flush().unwrap();
+    drop(store);
+    let store = disk.open(&options()).unwrap();
+    assert!(fill(&store, "c", 200) < 20 && store.is_full().unwrap());
 }

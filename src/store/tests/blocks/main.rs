@@ -9,6 +9,7 @@ mod killed;
 mod model;
 mod opening;
 mod shared_use;
+mod shrinking;
 
 use std::sync::Arc;
 

@@ -1,0 +1,98 @@
+//! Gives the space of deleted volumes and snapshots back to the file system.
+//!
+//! A write to a free slot must not fail for lack of space. So free slots are set aside before their space is given
+//! back, and are allocated again before they are used. The file keeps its length.
+
+use std::io::ErrorKind;
+use std::ops::Range;
+
+use super::error::{StoreError, io};
+use super::medium::had_space;
+use super::slots::Slot;
+use super::space::reserve;
+use super::store::{Inner, Store};
+use crate::chain::storage::BLOCK_BYTES;
+
+/// The most slots that are given back or taken back at a time: 16 MiB. Writes to the file wait meanwhile.
+const PIECE: u64 = 4096;
+/// The most pieces that one call gives back.
+const PIECES: usize = 256;
+
+/// Free slots that count as used.
+#[derive(Default)]
+pub(super) struct SetAside {
+    /// Their space is still to be given back.
+    surplus: Vec<Range<Slot>>,
+    /// Their space was given back.
+    holes: Vec<Range<Slot>>,
+}
+
+impl Store {
+    /// Sets the free slots aside that a new store would not have.
+    pub(super) fn set_surplus_aside(&self, inner: &mut Inner) {
+        let surplus = inner.slots.take_surplus(2 * self.headroom(), PIECE);
+        inner.can_grow |= !surplus.is_empty();
+        inner.aside.surplus.extend(surplus);
+    }
+
+    /// After a start, nobody knows which free slots have space. Those that stay free get it.
+    pub(super) fn find_holes(&self) -> Result<(), StoreError> {
+        let mut inner = self.changing()?;
+        self.set_surplus_aside(&mut inner);
+        for piece in inner.slots.take_surplus(0, PIECE) {
+            if !self.take_back(&mut inner, piece.clone())? {
+                inner.aside.holes.push(piece);
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes slots usable again that were set aside. `false`: the disk has no space for them.
+    fn take_back(&self, inner: &mut Inner, piece: Range<Slot>) -> Result<bool, StoreError> {
+        let allocated = self.blocks.allocate_range(piece.start * BLOCK_BYTES, (piece.end - piece.start) * BLOCK_BYTES);
+        let has_space = had_space(allocated).map_err(io("allocate space in the file of blocks"))?;
+        if has_space {
+            piece.for_each(|slot| inner.slots.release(slot));
+        }
+        Ok(has_space)
+    }
+
+    /// Takes slots back until so many are free, or none is set aside. `false`: the disk has no space for more.
+    pub(super) fn refill(&self, inner: &mut Inner, wanted: u64) -> Result<bool, StoreError> {
+        while inner.slots.free() < wanted {
+            let is_hole = inner.aside.surplus.is_empty();
+            let Some(piece) = inner.aside.surplus.pop().or_else(|| inner.aside.holes.pop()) else { break };
+            // The database comes first, as when the file grows.
+            let may_take = !is_hole || reserve(&*self.index_file, 2, &self.options)?;
+            if !(may_take && self.take_back(inner, piece.clone())?) {
+                inner.aside.holes.push(piece);
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Gives back some of the space that is set aside. A checkpoint does not, because flushes may wait for its end.
+    pub(super) fn give_back(&self) -> Result<(), StoreError> {
+        for _ in 0..PIECES {
+            // Usually there is nothing, and readers need not wait for this.
+            if self.reading()?.aside.surplus.is_empty() {
+                break;
+            }
+            let Some(piece) = self.changing()?.aside.surplus.pop() else { break };
+            match self.blocks.punch(piece.start * BLOCK_BYTES, (piece.end - piece.start) * BLOCK_BYTES) {
+                Ok(()) => self.changing()?.aside.holes.push(piece),
+                Err(error) if error.kind() == ErrorKind::Unsupported => {
+                    let mut inner = self.changing()?;
+                    piece.for_each(|slot| inner.slots.release(slot));
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "the store cannot give space back");
+                    self.changing()?.aside.holes.push(piece);
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+}
