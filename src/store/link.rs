@@ -1,7 +1,7 @@
 //! A connection to a node that is made again whenever it is lost. What was sent shortly before, or while the node
 //! cannot be reached, is lost with it: the state machines repeat what still matters.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
@@ -17,6 +17,7 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
 use crate::catalogue::NodeRecord;
+use crate::machine_log::NodeId;
 use crate::wire::{Caller, DiskHealth, FORMAT, FrameError, Hello, NodeState, put, read, read_extended};
 
 /// How long a node may take to accept a connection.
@@ -115,6 +116,14 @@ pub async fn health(address: Option<String>) -> Result<(NodeState, DiskHealth), 
 /// Like [`state_of`], with the condition of the node's disk.
 pub async fn health_of(node: &NodeRecord) -> Option<(NodeState, DiskHealth)> {
     health(Some(node.address.clone())).await.ok().filter(|(state, _)| state.log_node == node.log_node)
+}
+
+/// The machine logs of which the node at `address` has begun a new copy, each with the identity of that copy. `None`: it
+/// does not say, like those of release 0.4.
+pub(crate) async fn new_copies(address: String) -> Option<BTreeMap<u64, NodeId>> {
+    let mut stream = call(Some(address), Caller::State).await.ok()?;
+    let (_, extension, _) = read_extended::<NodeState, (DiskHealth, _)>(&mut stream).await.ok()?;
+    Some(extension?.1)
 }
 
 /// How many clients of a volume are connected to a node. `None`: it does not say, like those of release 0.3.

@@ -103,7 +103,11 @@ fn examine_log(
     let harm = Harm::NoQuorum(vm.clone());
     // While its nodes are changing, a log needs quorums of the old and of the new ones.
     for set in [&log.configuration.replicas].into_iter().chain(&log.configuration.next) {
-        let nodes = seen.catalogue.nodes.iter().filter(|(_, it)| set.members().iter().any(|of| of.node == it.log_node));
+        let nodes = seen
+            .catalogue
+            .nodes
+            .iter()
+            .filter(|(_, it)| set.members().iter().any(|of| of.node.shares_disk(it.log_node)));
         let working: Vec<NodeId> = nodes.map(|(number, _)| *number).filter(takes_entries).collect();
         let needed = set.write_quorum();
         if working.len() < needed && !dependencies.stopped.contains(&harm) {

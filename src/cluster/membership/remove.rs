@@ -107,7 +107,8 @@ impl Removal<'_> {
         }
         let log_node = node.map(|node| survey.catalogue.nodes[&node].log_node);
         for (vm, log) in &survey.catalogue.logs {
-            let keeps_it = log.configuration.members().any(|member| Some(member.node) == log_node);
+            let keeps_it =
+                log.configuration.members().any(|member| log_node.is_some_and(|it| member.node.shares_disk(it)));
             ensure!(
                 !keeps_it || survey.has_quorums_without(log, node),
                 "the log of {vm} would have no quorum. Start or add hosts, or stop that VM and give its log up: \

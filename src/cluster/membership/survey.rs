@@ -56,7 +56,8 @@ impl Survey {
     pub fn has_quorums_without(&self, log: &LogRecord, lost: Option<NodeId>) -> bool {
         let usable = || self.nodes.iter().filter(|(node, disk)| **disk == DiskHealth::Ok && Some(**node) != lost);
         [&log.configuration.replicas].into_iter().chain(&log.configuration.next).all(|set| {
-            let keeps = |node| set.members().iter().any(|member| member.node == self.catalogue.nodes[node].log_node);
+            let keeps =
+                |node| set.members().iter().any(|member| member.node.shares_disk(self.catalogue.nodes[node].log_node));
             usable().filter(|(node, _)| keeps(*node)).count() >= set.write_quorum()
         })
     }

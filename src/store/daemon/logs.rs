@@ -1,11 +1,11 @@
-//! Finds the machine logs on this node that have lost a node and have no writer, and has them
-//! [repaired](crate::machine_log::repair).
+//! Finds the machine logs on this node that have lost a node or a copy and have no writer, and has them
+//! [repaired](crate::machine_log::repair). Removes the copies that new ones have replaced.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::Shared;
 use crate::machine_log::client::LogAccess;
@@ -16,6 +16,8 @@ use crate::machine_log::writer::Settings;
 const PAUSE: Duration = Duration::from_secs(2);
 /// A log without a request for so long has no writer, which asks every 5 s what a node has.
 const SILENCE: Duration = Duration::from_secs(10);
+/// The longest time between two looks for old copies.
+const REMOVAL_PAUSE: Duration = Duration::from_secs(60);
 
 /// Repairs one log at a time, for ever.
 pub(super) async fn repair(shared: Arc<Shared>) {
@@ -23,11 +25,13 @@ pub(super) async fn repair(shared: Arc<Shared>) {
     let mut said = BTreeMap::new();
     loop {
         sleep(PAUSE).await;
-        let newest = known.newest();
+        let (newest, copies) = (known.newest(), shared.logs.new_copies());
         said.retain(|vm, _| newest.catalogue.logs.contains_key(vm));
         for (vm, log) in &newest.catalogue.logs {
-            let is_due = log.configuration.members().any(|member| member.node == me)
-                && !lost_nodes(&newest.catalogue, &log.configuration).is_empty()
+            let is_old = |copy: &_| !log.configuration.has_renewed(*copy);
+            let is_due = log.configuration.members().any(|member| member.node.shares_disk(me))
+                && (copies.get(&log.number).is_some_and(is_old)
+                    || !lost_nodes(&newest.catalogue, &log.configuration).is_empty())
                 && shared.logs.silence(log.number) >= SILENCE;
             let Some(access) = LogAccess::open(known, vm, Settings::default()).filter(|_| is_due) else { continue };
             match access.repair(known).await.map_err(|error| error.to_string()) {
@@ -43,5 +47,24 @@ pub(super) async fn repair(shared: Arc<Shared>) {
                 }
             }
         }
+    }
+}
+
+/// Removes each copy that this node has left, once its log does not count on it any more. For ever.
+pub(super) async fn remove_old_copies(shared: Arc<Shared>) {
+    let (mut changes, mut done) = (shared.known.changes(), BTreeMap::new());
+    loop {
+        let newest = changes.borrow_and_update().clone();
+        for (log, copy) in shared.logs.new_copies() {
+            if done.get(&log) == Some(&copy) || !newest.catalogue.log(log).is_ok_and(|it| it.has_renewed(copy)) {
+                continue;
+            }
+            match shared.logs.remove_old_copies(log, copy).await {
+                Ok(()) => drop(done.insert(log, copy)),
+                Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "an old copy of a log stays"),
+            }
+        }
+        // After a start, the copies are opened later than the catalogue is read.
+        let _ = timeout(REMOVAL_PAUSE, changes.changed()).await;
     }
 }

@@ -9,7 +9,7 @@
 //! | [`commands`] | carries out the commands to a volume's storage |
 //! | `damage` | puts damaged files aside, so that the node gets new copies |
 //! | `history` | logs the changes of a volume's chain |
-//! | `logs` | has machine logs repaired that nobody writes |
+//! | `logs` | has machine logs repaired that nobody writes, and removes their old copies |
 //! | [`number`] | finds the number of a node that is started without one |
 //! | [`serve`] | accepts connections of other nodes and of clients |
 //! | [`export`] | a volume as NBD clients get it |
@@ -293,6 +293,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     tasks.spawn(repair::repair(shared.clone()));
     tasks.spawn(shared.clone().delete_logs());
     tasks.spawn(logs::repair(shared.clone()));
+    tasks.spawn(logs::remove_old_copies(shared.clone()));
     tasks.spawn(snapshots(known.clone(), log_node));
     let scrubbed = shared.clone();
     tasks.spawn(async move { scrubbed.logs.scrub_snapshots().await });

@@ -138,9 +138,9 @@ pub(super) fn needed(catalogue: &Catalogue, states: &BTreeMap<NodeId, NodeState>
         }
     }
     let log_node = catalogue.nodes.get(&node)?.log_node;
-    let answers = |member| states.values().any(|state| state.log_node == member).then_some(0);
+    let answers = |member| states.values().any(|state| state.log_node.shares_disk(member)).then_some(0);
     let (vm, _) = catalogue.logs.iter().find(|(_, log)| {
-        let is_member = log.configuration.members().any(|member| member.node == log_node);
+        let is_member = log.configuration.members().any(|member| member.node.shares_disk(log_node));
         is_member && !log.has_ended && log.configuration.durable(answers).is_none()
     })?;
     Some(Needed::Log(vm.clone()))

@@ -136,8 +136,8 @@ pub(super) async fn serve_beside_nbd(
                 });
             }
             Caller::State => {
-                let shared = shared.clone();
-                clients.spawn(async move { log(tell(stream, Ok((shared.state(), shared.disk.health()))).await) });
+                let state = (shared.state(), shared.disk.health(), shared.logs.new_copies());
+                clients.spawn(async move { log(tell(stream, Ok(state)).await) });
             }
             Caller::Version => {
                 clients.spawn(async move { log(tell(stream, Ok(program_version())).await) });

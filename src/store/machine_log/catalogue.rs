@@ -13,8 +13,8 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// How long a node may take to say whether it has room for a log.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
+/// How long a node may take to say whether it can keep a log.
+pub(super) const ANSWER_TIME: Duration = Duration::from_secs(2);
 
 /// Why a log cannot begin.
 #[derive(Debug, thiserror::Error)]
@@ -61,7 +61,7 @@ pub fn addresses(known: &Known) -> Addresses {
     let known = known.clone();
     Arc::new(move |node| {
         let newest = known.newest();
-        let record = newest.catalogue.nodes.values().find(|record| record.log_node == node)?;
+        let record = newest.catalogue.nodes.values().find(|record| node.shares_disk(record.log_node))?;
         Some(record.address.clone())
     })
 }
@@ -157,7 +157,7 @@ impl LogAccess {
 /// How many logs a node keeps.
 fn logs(catalogue: &Catalogue, node: NodeId) -> usize {
     let configurations = catalogue.logs.values().map(|log| &log.configuration);
-    configurations.filter(|configuration| configuration.members().any(|member| member.node == node)).count()
+    configurations.filter(|configuration| configuration.members().any(|member| member.node.shares_disk(node))).count()
 }
 
 /// The nodes for a log that has lost some of its nodes. If there are too few others, some of the lost ones stay.
@@ -169,7 +169,7 @@ pub(super) async fn replacement(
 ) -> Result<Option<Replicas>, ConfigurationError> {
     let newest = known.newest();
     let (mut others, _) = usable(&newest.catalogue).await;
-    others.retain(|other| replicas.members().iter().all(|member| member.node != other.node));
+    others.retain(|other| replicas.members().iter().all(|member| !member.node.shares_disk(other.node)));
     if others.is_empty() {
         return Ok(None);
     }

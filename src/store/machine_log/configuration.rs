@@ -8,7 +8,7 @@
 
 use super::{NodeId, Token};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// A node that keeps the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -58,11 +58,12 @@ impl Replicas {
         if write_quorum > nodes || write_quorum * 2 <= nodes {
             return Err(ConfigurationError::Quorum { write_quorum, nodes });
         }
-        let (mut seen, mut sites) = (BTreeSet::new(), BTreeMap::<&str, usize>::new());
+        let (mut seen, mut sites) = (Vec::new(), BTreeMap::<&str, usize>::new());
         for member in &members {
-            if !seen.insert(member.node) {
+            if seen.iter().any(|other| member.node.shares_disk(*other)) {
                 return Err(ConfigurationError::Twice(member.node));
             }
+            seen.push(member.node);
             *sites.entry(&member.site).or_default() += 1;
         }
         if sites.len() >= 3
@@ -76,6 +77,13 @@ impl Replicas {
     /// The nodes.
     pub fn members(&self) -> &[Member] {
         &self.members
+    }
+
+    /// The same nodes, with this copy in place of the one on its disk.
+    #[doc(hidden)]
+    pub fn with_copy(mut self, copy: NodeId) -> Self {
+        self.members.iter_mut().filter(|member| member.node.shares_disk(copy)).for_each(|member| member.node = copy);
+        self
     }
 
     /// How many nodes must store an entry before it is durable.
@@ -145,6 +153,12 @@ impl Configuration {
         self.replicas.members.iter().chain(new)
     }
 
+    /// Whether this copy has replaced the earlier ones on its disk. A write quorum of others has all that they had then.
+    #[doc(hidden)]
+    pub fn has_renewed(&self, copy: NodeId) -> bool {
+        self.members().map(|member| member.node).filter(|node| node.shares_disk(copy)).eq([copy])
+    }
+
     /// How many entries are durable, if each node has `entries`. `None`: fewer nodes than a quorum have a number.
     pub fn durable(&self, entries: impl Fn(NodeId) -> Option<u64>) -> Option<u64> {
         self.sets().map(|set| set.durable(&entries)).min().flatten()
@@ -191,6 +205,8 @@ mod tests {
         assert_eq!(Replicas::new(members(&["a", "a", "a", "b", "b", "c"]), 4), Err(refused));
         let twice = vec![members(&["a"])[0].clone(); 2];
         assert_eq!(Replicas::new(twice, 2), Err(ConfigurationError::Twice(NodeId(0))));
+        let copies = [0, 1].map(|copy| Member { node: NodeId(7).of_copy(copy), site: String::new() });
+        assert_eq!(Replicas::new(copies.into(), 2), Err(ConfigurationError::Twice(NodeId(7).of_copy(1))));
     }
 
     #[test]

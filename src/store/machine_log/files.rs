@@ -11,6 +11,7 @@
 //! Only the last segment can end in a record that was not written in full when the host failed. Everything else that
 //! cannot be read is damage, and an error.
 
+pub(super) mod copies;
 mod record;
 mod segment;
 mod sizes;
@@ -38,9 +39,6 @@ const AHEAD_BYTES: u64 = 256 << 10;
 /// None follow while flushes have more bytes than this: writing them would cost more than the metadata.
 const SHORT_BYTES: u64 = 8 << 10;
 
-/// A log with this file is not opened again.
-const LEFT: &str = "left";
-
 /// How many readers go on where they stopped. Others search their entry from the start of its segment.
 const CURSORS: usize = 16;
 
@@ -61,8 +59,8 @@ pub enum FilesError {
     /// The disk is full. Nothing was written, and what was written before is intact.
     #[error("the disk is full: {} takes no more entries", .0.display())]
     Full(PathBuf),
-    /// A flush failed earlier. Nobody knows what the disk holds, so this node must not keep this log any more.
-    #[error("a flush of {} has failed: another node must replace this one", .0.display())]
+    /// A flush has failed. Nobody knows what the disk holds, so this copy of the log must not be used any more.
+    #[error("a flush of {} has failed: a new copy must replace this one", .0.display())]
     Left(PathBuf),
     /// A file does not hold what was written to it.
     #[error("{} is damaged at byte {offset}: {flaw}", path.display())]
@@ -142,7 +140,7 @@ impl LogFiles {
             false => FilesError::io("create", directory)(error),
         })?;
         sync_directory(&directory.join(".."))?;
-        if directory.join(LEFT).exists() {
+        if copies::is_left(directory)? {
             return Err(FilesError::Left(directory.to_owned()));
         }
         let mut numbers = Vec::new();
@@ -243,11 +241,11 @@ impl LogFiles {
 
     /// Marks the log as one that must not be used again, because a flush has failed. Returns the error for that.
     fn leave(&self, error: io::Error) -> FilesError {
-        let mark = self.directory.join(LEFT);
-        if let Err(error) = File::create(&mark).and_then(|file| file.sync_all()) {
-            tracing::error!("{} cannot be marked, and must not be used again: {error}", self.directory.display());
+        tracing::error!("cannot flush {}: {error}", self.directory.display());
+        if let Err(error) = copies::leave(&self.directory) {
+            tracing::error!(error = &error as &dyn std::error::Error, "a log that is left has no mark yet");
         }
-        FilesError::Io { what: "flush", path: self.directory.clone(), source: error }
+        FilesError::Left(self.directory.clone())
     }
 
     /// Writes a record. A state is stable when this returns, and so is everything before it. Entries are stable after
@@ -374,8 +372,9 @@ impl LogFiles {
         let has_it = |damage: &mut Damage| (batch.first..batch.end()).contains(&damage.entry);
         let Some(Damage { path, offset, .. }) = self.damage.take_if(has_it) else { return Ok(()) };
         let bytes = record::encode(RecordKind::Entries, (batch.first, batch.count), 0, &batch.bytes);
-        let repair = |file: File| file.write_all_at(&bytes, offset).and_then(|()| file.sync_data());
-        OpenOptions::new().write(true).open(&path).and_then(repair).map_err(FilesError::io("repair", &path))
+        let repair = |file: File| file.write_all_at(&bytes, offset).map(|()| file);
+        let repaired = OpenOptions::new().write(true).open(&path).and_then(repair);
+        repaired.map_err(FilesError::io("repair", &path))?.sync_data().map_err(|error| self.leave(error))
     }
 
     /// Reads whole batches, from the one with the entry `first` on: at least one, and others while they have at most

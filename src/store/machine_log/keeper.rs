@@ -90,7 +90,9 @@ pub(super) async fn keep_archiving(
         let newest = known.newest();
         let logs = newest.catalogue.logs.iter().filter(|(_, log)| !log.has_ended);
         for (vm, log) in logs {
-            let Some(rank) = log.configuration.members().position(|member| member.node == me) else { continue };
+            let Some(rank) = log.configuration.members().position(|member| member.node.shares_disk(me)) else {
+                continue;
+            };
             let last = looks.entry(log.number).or_insert_with(|| Look { prefers_hosts, ..Look::default() });
             if last.at.is_some_and(|at| at.elapsed() < last.pause(policy.every)) {
                 continue;

@@ -19,6 +19,7 @@
 //! | [`client`] | connects recovery, writer and reader with the nodes and with the arbiter |
 //! | [`catalogue`] | finds logs in the store's catalogue, and chooses the nodes of new ones |
 //! | [`archive`] | keeps old snapshots and entries in an object store |
+//! | `renewal` | finds the nodes that have begun a new copy of a log after a failed flush |
 //! | [`upkeep`] | drops old entries, and replaces lost nodes |
 //! | [`repair`] | replaces the lost nodes of a log that nobody writes |
 //! | [`snapshots`] | stores snapshots of the machine on the same nodes |
@@ -41,6 +42,7 @@ pub mod message;
 pub mod node;
 pub mod reader;
 pub mod recovery;
+mod renewal;
 pub mod repair;
 #[cfg(feature = "node")]
 pub mod retention;
@@ -58,6 +60,24 @@ use std::sync::Arc;
 /// another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
+
+impl NodeId {
+    /// The bits that the copies on one disk have in common. So the catalogue needs no list of the copies, which release
+    /// 0.4 would drop.
+    const DISK_BITS: u32 = 48;
+
+    /// The identity under which this node keeps a log after it has left so many copies of it.
+    #[doc(hidden)]
+    pub fn of_copy(self, copy: u16) -> NodeId {
+        NodeId(self.0.wrapping_add(u64::from(copy) << Self::DISK_BITS))
+    }
+
+    /// Whether both are the same storage node, with the same copy of a log or with different ones.
+    #[doc(hidden)]
+    pub fn shares_disk(self, other: NodeId) -> bool {
+        (self.0 ^ other.0).trailing_zeros() >= Self::DISK_BITS
+    }
+}
 
 /// What a request was sent under. A node refuses a request with an older token than the newest that it has seen.
 ///

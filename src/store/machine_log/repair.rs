@@ -19,6 +19,7 @@ use super::client::{Connections, Event, LogAccess};
 use super::configuration::{Configuration, ConfigurationError};
 use super::message::{Extent, ReplyBody, Request, RequestBody};
 use super::recovery::longest;
+use super::renewal::{new_copies, renewed};
 use super::snapshots::SnapshotError;
 use super::writer::{self, Writer};
 use crate::catalogue::{Catalogue, CatalogueError, Known};
@@ -53,22 +54,25 @@ pub enum RepairError {
 
 /// The nodes of a log that the catalogue has no more.
 pub fn lost_nodes(catalogue: &Catalogue, configuration: &Configuration) -> BTreeSet<NodeId> {
-    let is_listed = |node: &NodeId| catalogue.nodes.values().any(|record| record.log_node == *node);
+    let is_listed = |node: &NodeId| catalogue.nodes.values().any(|record| node.shares_disk(record.log_node));
     configuration.members().map(|member| member.node).filter(|node| !is_listed(node)).collect()
 }
 
 impl LogAccess {
-    /// Replaces the [lost nodes](lost_nodes) by others, which get the entries and the snapshots. If a host writes the
-    /// log after all, it pauses for a moment and completes the change itself.
+    /// Replaces the [lost nodes](lost_nodes) by others, which get the entries and the snapshots, and copies that their
+    /// nodes have left by new ones. If a host writes the log after all, it pauses for a moment and completes the change
+    /// itself.
     pub async fn repair(&self, known: &Known) -> Result<(), RepairError> {
         known.renew().await?;
         let newest = known.newest();
         let held = newest.catalogue.log(self.log)?;
-        let lost = lost_nodes(&newest.catalogue, held);
+        let copies = new_copies(&newest.catalogue, self.log, held.members().map(|member| member.node)).await;
+        let mut lost = lost_nodes(&newest.catalogue, held);
+        lost.extend(copies.keys());
         if lost.is_empty() {
             return Ok(());
         }
-        let mut next = held.next.as_ref().unwrap_or(&held.replicas).clone();
+        let mut next = renewed(held.next.as_ref().unwrap_or(&held.replicas), &copies);
         if next.members().iter().any(|member| lost.contains(&member.node)) {
             next = replacement(known, &next, &lost).await?.ok_or(RepairError::NoOtherNode)?;
         }
@@ -76,7 +80,7 @@ impl LogAccess {
         let needed: BTreeSet<NodeId> =
             own.members().map(|member| member.node).filter(|node| !lost.contains(node)).collect();
         let (usable, _) = usable(&newest.catalogue).await;
-        let all_answer = needed.iter().all(|node| usable.iter().any(|member| member.node == *node));
+        let all_answer = needed.iter().all(|node| usable.iter().any(|member| member.node.shares_disk(*node)));
         if !all_answer || own.durable(|node| needed.contains(&node).then_some(0)).is_none() {
             return Err(RepairError::TooFew);
         }

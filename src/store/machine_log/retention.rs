@@ -125,7 +125,7 @@ impl Retention {
             tasks.retain(|log, _| newest.catalogue.log(*log).is_ok());
             self.logs().retain(|log, _| tasks.contains_key(log));
             for (vm, log) in &newest.catalogue.logs {
-                let is_member = log.configuration.members().any(|member| member.node == me);
+                let is_member = log.configuration.members().any(|member| member.node.shares_disk(me));
                 let Some(access) = is_member.then(|| LogAccess::open(known, vm, Settings::default())).flatten() else {
                     continue;
                 };

@@ -5,7 +5,7 @@
 //! read, stored and answered by one task: outputs of a machine wait for it, and to wake others takes longer than the
 //! work. If a client does not read its replies, they get lost; the protocol allows that.
 
-use super::files::{self, LogFiles};
+use super::files::{self, Flaw, LogFiles, copies};
 use super::message::{Reply, ReplyBody, Request, RequestBody, RequestError};
 use super::node::{Action, Input, Node, Peer, Record};
 use super::snapshots::server::SnapshotServer;
@@ -22,7 +22,7 @@ use std::future::poll_fn;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, split};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::{JoinSet, spawn_blocking, yield_now};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 pub use super::files::FilesError;
 
@@ -38,8 +38,9 @@ pub use super::files::FilesError;
 const SEGMENT_BYTES: u64 = 64 << 20;
 /// Pause before the next [`MESSAGE_BYTES`] of a log are read, to find damage while other nodes have the entries.
 const SCRUB_PAUSE: Duration = Duration::from_secs(1);
-/// Pause before a log is opened again that had no space for its state.
-const FULL_PAUSE: Duration = Duration::from_secs(1);
+/// Pause before a log is opened again. It doubles with each fault of the disk, up to the longest one.
+const OPENING_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_PAUSE: Duration = Duration::from_secs(64);
 /// The most logs of a node.
 const LOGS: usize = 4096;
 /// The most requests of a connection that share a flush.
@@ -87,6 +88,10 @@ type SharedLog = Arc<Mutex<Result<ServedLog, Closed>>>;
 enum Closed {
     /// It is not open yet, or its state did not fit on the disk.
     ForNow,
+    /// An operation has failed. The files hold all that was acknowledged.
+    Failed,
+    /// This copy may lack what was acknowledged. The node needs a new one.
+    Left,
     /// The node cannot keep it any more.
     ForGood,
 }
@@ -102,6 +107,8 @@ struct LogThread {
     end: mpsc::Sender<()>,
     /// When the last request other than a read has arrived, ns.
     asked_ns: Arc<AtomicU64>,
+    /// The number of the newest copy that has been open.
+    copy: Arc<AtomicU16>,
 }
 
 #[derive(Default)]
@@ -127,7 +134,7 @@ impl Logs {
     pub fn open(directory: &Path, addresses: Addresses) -> Result<Self, FilesError> {
         let identity = files::identity(directory)?;
         let snapshots = SnapshotServer::open(directory, addresses.clone())?;
-        Ok(Logs {
+        let logs = Logs {
             identity,
             directory: directory.to_owned(),
             snapshots,
@@ -136,12 +143,33 @@ impl Logs {
             connections: AtomicU64::new(0),
             memory: Arc::new(Semaphore::new(MEMORY_BYTES)),
             opened_ns: boot_clock_ns(),
-        })
+        };
+        // These may wait for a new copy, and nobody asks for a log whose machine has ended.
+        for (log, _) in files::logs(directory)?.iter().filter(|(_, log)| copies::is_left(log).unwrap_or(false)) {
+            if let Err(error) = logs.thread(*log) {
+                tracing::warn!(error = &error as &dyn std::error::Error, log, "a log is not opened yet");
+            }
+        }
+        Ok(logs)
     }
 
     /// The node that this is.
     pub fn identity(&self) -> NodeId {
         self.identity
+    }
+
+    /// The logs of which this node has left a copy, each with the identity of its newest one.
+    pub(crate) fn new_copies(&self) -> BTreeMap<u64, NodeId> {
+        let numbers = self.numbers();
+        let copies = numbers.open.iter().map(|(log, thread)| (*log, thread.copy.load(Ordering::Relaxed)));
+        copies.filter(|(_, copy)| *copy > 0).map(|(log, copy)| (log, self.identity.of_copy(copy))).collect()
+    }
+
+    /// Removes the copies of a log that the one with this identity has replaced.
+    pub(crate) async fn remove_old_copies(&self, log: u64, new: NodeId) -> Result<(), FilesError> {
+        let Some(copy) = (1..=u16::MAX).find(|copy| self.identity.of_copy(*copy) == new) else { return Ok(()) };
+        let directory = self.directory.join(format!("{log:016x}"));
+        spawn_blocking(move || copies::remove_before(&directory, copy)).await.expect("removing does not panic")
     }
 
     /// For how long no writer, recovery or repair has sent this node a request for the log with this number.
@@ -153,14 +181,14 @@ impl Logs {
     /// Serves a connection that wants to use the log with this number on `node`, until it ends. A log that does not
     /// exist is created.
     pub async fn serve(&self, (node, log): (NodeId, u64), stream: BufReader<Stream>) -> Result<(), ServeError> {
-        if node != self.identity {
+        if !node.shares_disk(self.identity) {
             return Err(ServeError::Another(node));
         }
         let LogThread { log: shared, runtime, asked_ns, .. } = self.thread(log)?;
         let peer = Peer(self.connections.fetch_add(1, Ordering::Relaxed));
         // Ends the connection when this call is cancelled.
         let mut connection = JoinSet::new();
-        connection.spawn_on(async move { talk(stream, peer, &shared, &asked_ns).await }, &runtime);
+        connection.spawn_on(async move { talk(stream, peer, (node, &shared), &asked_ns).await }, &runtime);
         match connection.join_next().await {
             Some(Ok(Err(error))) => Err(error),
             // The thread has ended.
@@ -187,7 +215,7 @@ impl Logs {
         mut reader: impl AsyncRead + Unpin,
         mut writer: impl AsyncWrite + Unpin,
     ) -> Result<(), ServeError> {
-        if node != self.identity {
+        if !node.shares_disk(self.identity) {
             return Err(ServeError::Another(node));
         }
         if self.numbers().deleted.contains(&log) {
@@ -248,14 +276,24 @@ impl Logs {
         let (end, ended) = mpsc::channel(1);
         let runtime = Builder::new_current_thread().enable_io().enable_time().build().map_err(ServeError::Thread)?;
         let closed = Arc::new(Mutex::new(Err(Closed::ForNow)));
-        let thread = LogThread { log: closed, runtime: runtime.handle().clone(), end, asked_ns: Arc::default() };
+        let (asked_ns, copy) = Default::default();
+        let thread = LogThread { log: closed, runtime: runtime.handle().clone(), end, asked_ns, copy };
         let (directory, addresses) = (self.directory.join(format!("{log:016x}")), self.addresses.clone());
         let (shared, memory) = (thread.log.clone(), self.memory.clone());
-        // It stays among the logs if it fails, so nobody opens these files again before the node is started again.
+        let (identity, opened) = (self.identity, thread.copy.clone());
+        // It stays among the logs if it ends, so nobody opens these files again before the node is started again.
         let work = move || {
-            let open = || {
-                let files = LogFiles::open(&directory, SEGMENT_BYTES)?;
-                Ok(ServedLog::new(log, files, addresses.clone(), memory.clone()))
+            let open = |is_left: &mut bool| {
+                let mut copy = copies::newest(&directory)?;
+                if *is_left {
+                    // The mark may have failed with the flush. Without it, the disk does not work yet.
+                    copies::leave(&copies::directory(&directory, copy))?;
+                    // The last copy stays left.
+                    (copy, *is_left) = (copy.saturating_add(1), false);
+                }
+                let files = LogFiles::open(&copies::directory(&directory, copy), SEGMENT_BYTES)?;
+                opened.store(copy, Ordering::Relaxed);
+                Ok(ServedLog::new((identity.of_copy(copy), log), files, addresses.clone(), memory.clone()))
             };
             runtime.block_on(keep(log, &shared, open, ended));
         };
@@ -272,8 +310,13 @@ fn close(log: u64, error: &FilesError) -> Closed {
         tracing::debug!(error = error as &dyn std::error::Error, log, "a log waits for room");
         return Closed::ForNow;
     }
-    tracing::error!(error = error as &dyn std::error::Error, log, "this node cannot keep a log any more");
-    Closed::ForGood
+    let (closed, consequence) = match error {
+        FilesError::Damaged { flaw: Flaw::Version(_), .. } => (Closed::ForGood, "this node cannot keep a log"),
+        FilesError::Left(_) | FilesError::Damaged { .. } => (Closed::Left, "this node needs a new copy of a log"),
+        FilesError::Io { .. } | FilesError::Full(_) => (Closed::Failed, "a log is closed until its disk works"),
+    };
+    tracing::error!(error = error as &dyn std::error::Error, log, "{consequence}");
+    closed
 }
 
 /// Works with a log. An error closes it, with its connections. So does a panic, which may have left it half changed.
@@ -289,24 +332,38 @@ fn with<T>(log: &SharedLog, work: impl FnOnce(&mut ServedLog) -> Result<T, Files
     }
 }
 
-/// Opens a log, again when it was closed for lack of space, and looks for damage in it. Returns when the log is to end,
-/// or cannot be used any more.
+/// Opens a log, again whenever it was closed, and looks for damage in it. `open` gets a flag that is set until it has
+/// left the newest copy. Returns when the log is to end, or cannot be used any more.
 async fn keep(
     number: u64,
     log: &SharedLog,
-    open: impl Fn() -> Result<ServedLog, FilesError>,
+    open: impl Fn(&mut bool) -> Result<ServedLog, FilesError>,
     mut ended: mpsc::Receiver<()>,
 ) {
     let mut goes_on = async |pause| timeout(pause, ended.recv()).await.is_err();
+    let (mut is_left, mut after_fault) = (false, OPENING_PAUSE);
     loop {
-        *log.lock().expect("a panic ends this loop") = open().map_err(|error| close(number, &error));
+        *log.lock().expect("a panic ends this loop") = open(&mut is_left).map_err(|error| close(number, &error));
+        let opened_at = Instant::now();
         while with(log, ServedLog::scrub).is_some() {
             if !goes_on(SCRUB_PAUSE).await {
                 return;
             }
         }
-        let is_full = log.lock().is_ok_and(|log| log.as_ref().err() == Some(&Closed::ForNow));
-        if !is_full || !goes_on(FULL_PAUSE).await {
+        if opened_at.elapsed() > LONGEST_PAUSE {
+            after_fault = OPENING_PAUSE;
+        }
+        let closed = log.lock().ok().and_then(|log| log.as_ref().err().copied());
+        is_left |= closed == Some(Closed::Left);
+        let pause = match closed {
+            Some(Closed::ForNow) => OPENING_PAUSE,
+            Some(Closed::Failed | Closed::Left) => {
+                let next = LONGEST_PAUSE.min(2 * after_fault);
+                std::mem::replace(&mut after_fault, next)
+            }
+            Some(Closed::ForGood) | None => return,
+        };
+        if !goes_on(pause).await {
             return;
         }
     }
@@ -316,13 +373,23 @@ async fn keep(
 async fn talk(
     mut stream: BufReader<Stream>,
     peer: Peer,
-    log: &SharedLog,
+    (node, log): (NodeId, &SharedLog),
     asked_ns: &AtomicU64,
 ) -> Result<(), ServeError> {
     stream.get_mut().move_to_this_runtime().map_err(FrameError::from)?;
     let (mut reader, writer) = split(stream);
     let (replies, ready) = mpsc::channel(REPLIES);
-    with(log, |log| Ok(log.connections.insert(peer, replies)));
+    let note = |request: &Request| {
+        if !matches!(request.body, RequestBody::Read { .. }) {
+            asked_ns.store(boot_clock_ns(), Ordering::Relaxed);
+        }
+    };
+    let accept = |log: &mut ServedLog| Ok((log.identity == node).then(|| log.connections.insert(peer, replies)));
+    if with(log, accept).flatten().is_none() {
+        // A log whose writer asks in vain still has one.
+        note(&read(&mut reader).await?.0);
+        return Ok(());
+    }
     let reading = async {
         let mut unflushed = 0;
         loop {
@@ -344,11 +411,14 @@ async fn talk(
                 }
             };
             request.check()?;
-            if !matches!(request.body, RequestBody::Read { .. }) {
-                asked_ns.store(boot_clock_ns(), Ordering::Relaxed);
-            }
+            note(&request);
             unflushed += 1;
-            if with(log, |log| log.on(Input::Received { from: peer, request })).is_none() {
+            // A log that was opened again has none of its old connections, and may be another copy.
+            let handle = |log: &mut ServedLog| {
+                let is_connected = log.connections.contains_key(&peer);
+                is_connected.then(|| log.on(Input::Received { from: peer, request })).transpose()
+            };
+            if with(log, handle).flatten().is_none() {
                 return Ok(());
             }
         }
@@ -395,6 +465,8 @@ async fn write_replies(mut ready: mpsc::Receiver<(Reply, Memory)>, writer: impl 
 
 /// What the thread of a log has.
 struct ServedLog {
+    /// That of this copy.
+    identity: NodeId,
     number: u64,
     node: Node,
     files: LogFiles,
@@ -412,8 +484,9 @@ struct ServedLog {
 }
 
 impl ServedLog {
-    fn new(number: u64, files: LogFiles, addresses: Addresses, memory: Arc<Semaphore>) -> Self {
+    fn new((identity, number): (NodeId, u64), files: LogFiles, addresses: Addresses, memory: Arc<Semaphore>) -> Self {
         ServedLog {
+            identity,
             number,
             node: Node::new(files.state().clone()),
             files,

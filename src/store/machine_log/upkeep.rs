@@ -5,6 +5,7 @@
 use super::NodeId;
 use super::catalogue::replacement;
 use super::client::{Command, LogAccess, LogState};
+use super::renewal::{new_copies, renewed};
 use crate::catalogue::{Catalogue, Known};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,8 +36,12 @@ impl Upkeep {
         while self.state.changed().await.is_ok() {
             let state = self.state.borrow_and_update().clone();
             let lost = idle.lost(Instant::now(), &state, &known.newest().catalogue);
-            if !lost.is_empty() {
-                let wanted = state.configuration.next.as_ref().unwrap_or(&state.configuration.replicas);
+            let wanted = state.configuration.next.as_ref().unwrap_or(&state.configuration.replicas);
+            let silent = state.nodes.iter().filter(|node| node.is_unreachable).map(|node| node.node);
+            let next = renewed(wanted, &new_copies(&known.newest().catalogue, self.access.log, silent).await);
+            if next != *wanted {
+                self.tell(Command::Change(next));
+            } else if !lost.is_empty() {
                 let text = match replacement(&known, wanted, &lost).await {
                     Ok(Some(next)) => {
                         self.tell(Command::Change(next));
@@ -95,7 +100,7 @@ impl IdleNodes {
             return BTreeSet::new();
         }
         self.0.retain(|node, _| is_idle(*node));
-        let is_listed = |node| catalogue.nodes.values().any(|record| record.log_node == node);
+        let is_listed = |node| catalogue.nodes.values().any(|record| record.log_node.shares_disk(node));
         let wanted = state.configuration.next.as_ref().unwrap_or(&state.configuration.replicas);
         let nodes = wanted.members().iter().map(|member| member.node).filter(|node| is_idle(*node));
         nodes.filter(|node| !is_listed(*node) || now >= *self.0.entry(*node).or_insert(now) + PATIENCE).collect()

@@ -403,7 +403,7 @@ impl HostLog {
         let (known, configuration) = (self.catalogue.known.get()?.newest(), &state.configuration);
         let keeps = |replicas: &Replicas, node| replicas.members().iter().any(|member| member.node == node);
         let node = |progress: &NodeProgress| {
-            let found = known.catalogue.nodes.iter().find(|(_, record)| record.log_node == progress.node);
+            let found = known.catalogue.nodes.iter().find(|(_, record)| record.log_node.shares_disk(progress.node));
             LogNodeStatus {
                 node: found.map(|(number, _)| *number),
                 address: found.map(|(_, record)| record.address.clone()),

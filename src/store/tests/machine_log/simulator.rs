@@ -3,7 +3,8 @@
 //!
 //! Nothing that was released is missing after a recovery, or has another content. A host releases nothing that the next
 //! recovery has not found. Whoever reads what is durable finds what is released then or later. No snapshot is ahead
-//! of a later log. When the faults are over, a host goes on, and no node has a damaged entry.
+//! of a later log. When the faults are over, a host goes on, no node has a damaged entry, and a new copy has replaced
+//! each one whose flush has failed.
 //!
 //! `LOCKSTEP_SEED=N` runs one schedule and prints it. `LOCKSTEP_SEEDS=N` sets the number of schedules.
 
@@ -67,6 +68,8 @@ fn hundreds_of_schedules_lose_nothing() {
         "a host stores its own snapshot",
         "a change of nodes ends",
         "a change of nodes is taken back",
+        "a flush fails",
+        "a writer finds a new copy",
     ] {
         let times = facts.get(fact).copied().unwrap_or(0);
         assert!(times > seeds / 500, "`{fact}` in only {times} of {seeds} schedules");
@@ -98,8 +101,11 @@ fn every_injected_bug_is_found() {
         InjectedBug::SnapshotAtOnce,
         InjectedBug::SnapshotWithoutNextEntry,
         InjectedBug::CountSpare,
+        InjectedBug::KeepIdentity,
+        InjectedBug::FlushAgain,
     ] {
-        let is_loss = |broken: &Broken| !matches!(broken, Broken::NoProgress | Broken::NotRepaired);
+        let is_loss =
+            |broken: &Broken| !matches!(broken, Broken::NoProgress | Broken::NotRepaired | Broken::NotRenewed);
         // The rarest ones need hundreds of schedules. Their search begins where they were found last.
         let first = match plant {
             InjectedBug::IgnoreEpoch => 4650,

@@ -24,6 +24,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
+use super::failing_disk::FailingDisk;
 use super::store::{Node, Store, until};
 
 /// The directory of logs on a node.
@@ -101,6 +102,21 @@ impl Machine {
             fs::read_dir(directory).into_iter().flatten().map(|file| file.unwrap().path()).collect();
         files.sort();
         files
+    }
+
+    /// The segments of a node's first copy of the log, in order.
+    fn first_segments(&self, node: usize) -> Vec<PathBuf> {
+        let directory = self.store.nodes[node].data.path().join(LOGS).join(format!("{:016x}", self.access.log));
+        let mut files: Vec<_> = fs::read_dir(directory).unwrap().map(|file| file.unwrap().path()).collect();
+        files.retain(|path| path.extension().is_some_and(|end| end == "log"));
+        files.sort();
+        files
+    }
+
+    /// Whether the log has a node's copy with this number, and no other copy of that node.
+    fn has_copy(&self, node: usize, copy: u16) -> bool {
+        let catalogue = &self.known.newest().catalogue;
+        catalogue.logs["vm"].configuration.has_renewed(catalogue.nodes[&(node as u64 + 1)].log_node.of_copy(copy))
     }
 
     fn restart(&mut self, node: usize) {
@@ -367,6 +383,70 @@ fn a_log_that_nobody_writes_outlives_all_its_disks() {
     }
     assert_eq!((machine.recovers(2), machine.list()), (4, vec![0, 2]));
     assert!(machine.fetch(0).unwrap() && machine.fetch(2).unwrap());
+}
+
+#[test]
+fn a_node_whose_flush_has_failed_gets_a_new_copy() {
+    let Some(disk) = FailingDisk::of_this_test() else { return };
+    let mut machine = Machine::start();
+    // The log has no files yet.
+    machine.store.nodes[0].kill();
+    let data = TempDir::new_in(disk.path()).unwrap();
+    let identity = |data: &TempDir| data.path().join(LOGS).join("identity");
+    fs::create_dir(data.path().join(LOGS)).unwrap();
+    fs::copy(identity(&machine.store.nodes[0].data), identity(&data)).unwrap();
+    machine.store.nodes[0].data = data;
+    machine.restart(0);
+    machine.store(0).unwrap();
+    let mut log = machine.runtime.block_on(machine.access.recover(1)).unwrap();
+    machine.runtime.spawn(log.upkeep().run(machine.known.clone()));
+    let all_have_all = |log: &MachineLog| log.state().borrow().nodes.iter().all(|node| node.stored == Some(log.next()));
+    machine.append(&mut log);
+    machine.until("all nodes have the entries", || all_have_all(&log));
+
+    let old = machine.first_segments(0);
+    disk.fail(old.last().unwrap());
+    // Without this node, the others are no write quorum.
+    machine.store.nodes[1].kill();
+    for _ in 0..200 {
+        log.append(2, b"ab".as_slice().into());
+    }
+    machine.until("the flush fails", || old[0].with_file_name("left").exists());
+    disk.heal();
+    let is_joint = |catalogue: &Catalogue| catalogue.logs["vm"].configuration.next.is_some();
+    machine.runtime.block_on(until(&machine.known, "the writer finds the new copy", is_joint));
+    let has_caught_up = |state: &LogState| state.nodes.len() == 4 && state.nodes[3].stored == Some(log.next());
+    machine.until("the new copy has caught up", || has_caught_up(&log.state().borrow()));
+    assert!(log.progress().borrow().durable < Some(log.next()), "the new copy does not count for the old one");
+    assert_eq!(machine.first_segments(0), old);
+
+    machine.restart(1);
+    machine.until("it has replaced the old one", || machine.has_copy(0, 1) && machine.first_segments(0).is_empty());
+    machine.store.nodes[2].kill();
+    machine.append(&mut log);
+    machine.store.nodes[0].kill();
+    machine.restart(0);
+    assert_eq!((machine.recovers(2), machine.fetch(0).unwrap()), (log.next(), true));
+}
+
+#[test]
+fn a_damaged_copy_of_a_log_that_nobody_writes_is_replaced() {
+    let mut machine = Machine::start();
+    machine.store(0).unwrap();
+    machine.store.nodes[2].kill();
+    let mut log = machine.runtime.block_on(machine.access.recover(1)).unwrap();
+    machine.append(&mut log);
+    drop(log);
+    machine.store.nodes[0].kill();
+    fs::write(machine.first_segments(0).pop().unwrap(), "damage").unwrap();
+    [0, 2].into_iter().for_each(|node| machine.restart(node));
+    // A node opens a log when somebody asks for it.
+    let configuration = machine.known.newest().catalogue.logs["vm"].configuration.clone();
+    let read = async { machine.access.read(Default::default(), &configuration, 2, u64::MAX).next_now().await };
+    assert_eq!(machine.runtime.block_on(read), Ok(None));
+    machine.until("the node has a new copy", || machine.has_copy(0, 1) && machine.first_segments(0).is_empty());
+    machine.store.nodes[1].kill();
+    assert_eq!(machine.recovers(2), 2);
 }
 
 /// A host that seemed lost was only cut off.

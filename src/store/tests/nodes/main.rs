@@ -2,6 +2,8 @@
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
 mod damage;
+#[path = "../failing_disk/mod.rs"]
+mod failing_disk;
 mod holes;
 mod machine_logs;
 mod snapshots;

@@ -12,6 +12,8 @@ pub struct Disk {
     pub records: Vec<Record>,
     /// This many survive a power failure.
     pub stable: usize,
+    /// A flush has failed, and the records from this one on are only in the cache, whatever later flushes say.
+    pub cached_from: Option<usize>,
     /// The entries of the log.
     batches: Vec<Batch>,
     /// The batch that begins with this entry cannot be read.
@@ -103,6 +105,10 @@ pub struct Machine {
     /// How many records the disk held at the start.
     pub before: usize,
     pub is_flushing: bool,
+    /// Its next flush fails.
+    pub is_failing: bool,
+    /// A flush has failed, so it never answers again.
+    pub is_left: bool,
     /// How long a flush takes, ns.
     pub flush_ns: u64,
     /// It handles nothing before this time.
@@ -121,6 +127,8 @@ impl Machine {
             life: 0,
             before: 0,
             is_flushing: false,
+            is_failing: false,
+            is_left: false,
             flush_ns,
             paused_until: 0,
             full_until: 0,

@@ -64,7 +64,7 @@ impl World {
     /// A node finds an entry that it cannot read any more. Another one has it, since only one is damaged at a time.
     fn damage(&mut self, node: NodeId) {
         let end = self.told.len() as u64;
-        if self.machines.values().all(|machine| machine.disk.damaged().is_none())
+        if self.is_intact()
             && let Some(machine) = self.machines.get_mut(&node).filter(|machine| machine.is_up)
             && let Some(entry) = machine.disk.damage(end, &mut self.random)
         {
@@ -92,6 +92,7 @@ impl World {
             // The disk may have written more than it was told to.
             let (stable, written) = (machine.disk.stable, machine.disk.records.len());
             let kept = self.random.range(stable as u64, written as u64 + 1) as usize;
+            let kept = machine.disk.cached_from.take().unwrap_or(kept);
             let plant = self.plant;
             let machine = self.machines.get_mut(&node).unwrap();
             machine.node = Node::new(machine.disk.fail(kept, plant));
@@ -104,7 +105,7 @@ impl World {
     }
 
     pub fn restart(&mut self, node: NodeId) {
-        if let Some(machine) = self.machines.get_mut(&node).filter(|machine| !machine.is_up) {
+        if let Some(machine) = self.machines.get_mut(&node).filter(|machine| !machine.is_up && !machine.is_left) {
             machine.is_up = true;
             let damaged = machine.disk.damaged();
             self.log(|| format!("{node:?} returns"));
@@ -158,7 +159,7 @@ impl World {
         if configuration.next.is_none() && self.configuration.next.is_some() {
             self.fact("a change of nodes ends");
             // The machines that are not needed any more are used for something else.
-            self.machines.retain(|node, _| configuration.members().any(|member| member.node == *node));
+            self.machines.retain(|node, _| configuration.members().any(|member| member.node.shares_disk(*node)));
         }
         self.configuration = Arc::new(configuration);
     }
@@ -175,9 +176,9 @@ impl World {
         self.after(delay, Event::Loss(node));
     }
 
-    /// A node is lost for good, unless another one needs it to repair an entry.
+    /// A node is lost for good, unless another one needs it to repair an entry or to get a new copy.
     pub fn lose(&mut self, node: NodeId) {
-        if self.machines.values().all(|machine| machine.disk.damaged().is_none()) {
+        if self.is_intact() {
             self.fact("a node is lost for good");
             self.fail(node, END);
         }

@@ -3,6 +3,7 @@
 
 pub mod disk;
 pub mod faults;
+pub mod flushes;
 pub mod host;
 pub mod world;
 
@@ -23,6 +24,8 @@ pub enum Broken {
     NoProgress,
     /// After the end of the faults a node still has a damaged entry.
     NotRepaired,
+    /// After the end of the faults the log still counts on a copy whose flush has failed.
+    NotRenewed,
 }
 
 /// Bugs that can be injected to test the checks.
@@ -55,4 +58,8 @@ pub enum InjectedBug {
     SnapshotWithoutNextEntry,
     /// A writer takes a node's acknowledgement for that of a spare too.
     CountSpare,
+    /// After a failed flush, a node's new copy has the identity of the old one.
+    KeepIdentity,
+    /// After a failed flush, a node flushes again, which succeeds without writing anything.
+    FlushAgain,
 }

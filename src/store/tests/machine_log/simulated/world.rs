@@ -47,6 +47,10 @@ pub enum Event {
     Arbitrate(u64, Option<Configuration>),
     Configuration(u64, Arc<Configuration>),
     Fault,
+    /// The next flush of this node fails.
+    FlushFault(NodeId),
+    /// The disk of this copy works again.
+    NewCopy(NodeId),
     /// Another host wins the next generation.
     Takeover,
     Heal,
@@ -150,6 +154,7 @@ impl World {
             world.after(at, Event::Takeover);
         }
         world.after(HEAL, Event::Heal);
+        world.plan_failed_flushes(seed);
         world
     }
 
@@ -197,6 +202,7 @@ impl World {
             self.expect(progress, Broken::NoProgress);
             let is_damaged = |machine: &Machine| machine.is_up && machine.disk.damaged().is_some();
             self.expect(!self.machines.values().any(is_damaged), Broken::NotRepaired);
+            self.expect(!self.has_left_copy(), Broken::NotRenewed);
             if !self.broken.is_empty() {
                 self.log(|| self.describe());
             }
@@ -232,6 +238,8 @@ impl World {
             | Event::Restart(_)
             | Event::Arbitrate(..)
             | Event::Fault
+            | Event::FlushFault(_)
+            | Event::NewCopy(_)
             | Event::Takeover
             | Event::Heal
             | Event::Loss(_) => 0,
@@ -266,6 +274,7 @@ impl World {
                     Role::Stopped => {}
                 });
                 self.look_at_snapshots(host);
+                self.look_for_new_copies(host);
                 if !matches!(self.hosts[&host].role, Role::Stopped) {
                     self.after(TICK, Event::Tick(host));
                 }
@@ -294,6 +303,8 @@ impl World {
                 });
             }
             Event::Fault => self.strike(),
+            Event::FlushFault(node) => self.spoil_next_flush(node),
+            Event::NewCopy(old) => self.begin_copy(old),
             Event::Takeover => self.take_over(),
             Event::Loss(node) => self.lose(node),
             Event::Heal => {
@@ -317,7 +328,9 @@ impl World {
     }
 
     fn on_flushed(&mut self, node: NodeId, life: u64, records: usize) {
-        if let Some(machine) = self.machines.get_mut(&node).filter(|machine| machine.is_up && machine.life == life) {
+        let is_running = |machine: &Machine| machine.is_up && machine.life == life;
+        if self.machines.get(&node).is_some_and(is_running) && !self.fails_flush(node) {
+            let machine = self.machines.get_mut(&node).unwrap();
             machine.disk.stable = records;
             machine.is_flushing = false;
             let records = (records - machine.before) as u64;

@@ -90,7 +90,7 @@ impl World {
         newest.unwrap_or(0) as usize
     }
 
-    fn tell_writer(&mut self, generation: u64, input: writer::Input) {
+    pub fn tell_writer(&mut self, generation: u64, input: writer::Input) {
         self.tell_host(generation, |role, now, out| {
             if let Role::Writing(writer, _) = role {
                 writer.on(now, input, &mut out.writer);
