@@ -52,6 +52,7 @@ impl Storage {
         let failed = |source| StartError::Directory { path: directory.into(), source };
         std::fs::create_dir_all(directory).and_then(|()| crate::stored::create_log(directory)).map_err(failed)?;
         let path = directory.join(LOG_FILE);
+        database::drop_cache(&path).map_err(failed)?;
         let log = Database::builder().set_cache_size(database::CACHE_BYTES).create(&path);
         let medium: Option<Arc<dyn Medium>> = Some(Arc::new(InFile(path.clone())));
         let log = log.map_err(|source| StartError::Database { path, source: source.into() })?;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use openraft::CommittedLeaderId;
 use redb::Database;
 
-use crate::log::database::CACHE_BYTES;
+use crate::log::database::{CACHE_BYTES, drop_cache};
 use crate::log::store::{Identity, StoreError, offline};
 use crate::member::{Address, MemberId};
 use crate::raft::machine::{self, Meta, SnapshotFileError, SnapshotStore};
@@ -87,7 +87,10 @@ pub fn read(directory: &Path) -> Result<Option<Tree>, StoredError> {
     let open = || Database::builder().set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true).open(&log);
     let db = match fs::metadata(&log) {
         Ok(file) if file.len() == 0 => return Err(damaged(&log, "it is empty")),
-        Ok(_) => use_log(&log, || Ok(open().map_err(redb::Error::from)?))?,
+        Ok(_) => {
+            drop_cache(&log).map_err(|error| unusable(&log, error))?;
+            use_log(&log, || Ok(open().map_err(redb::Error::from)?))?
+        }
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(unusable(&log, error)),
         Err(_) if snapshot.exists() => return Err(damaged(&log, "it is missing")),
         Err(_) => return Ok(None),

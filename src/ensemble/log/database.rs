@@ -1,7 +1,7 @@
 //! The log's database on a disk that may be sick. After an I/O error redb refuses all work, so it is opened anew.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 
@@ -32,12 +32,17 @@ pub(crate) struct InFile(pub PathBuf);
 
 impl Medium for InFile {
     fn reopen(&self) -> Result<Database, DatabaseError> {
-        // After a failed flush, Linux keeps pages in its cache that the disk lacks. No later commit may build on them.
-        let file = File::open(&self.0)?;
-        file.sync_data()?;
-        posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).map_err(std::io::Error::from)?;
+        drop_cache(&self.0)?;
         Database::builder().set_cache_size(CACHE_BYTES).open(&self.0)
     }
+}
+
+/// After a failed flush, Linux keeps pages in its cache that the disk lacks. No later commit may build on them, in this
+/// process or in the next one.
+pub(crate) fn drop_cache(path: &Path) -> std::io::Result<()> {
+    let file = File::open(path)?;
+    file.sync_data()?;
+    Ok(posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
 }
 
 type Job = Box<dyn FnOnce() + Send>;

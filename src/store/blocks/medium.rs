@@ -57,6 +57,14 @@ impl DiskFile {
     pub fn file(&self) -> &File {
         &self.file
     }
+
+    /// Makes reads return what the disk holds, all of it stable. After a failed flush, Linux keeps pages in its cache
+    /// that the disk lacks, and never writes them. A later process cannot tell that this has happened.
+    pub(crate) fn drop_cache(&self) -> io::Result<()> {
+        self.file.sync_data()?;
+        // Length 0: up to the end.
+        self.forget(0, 0)
+    }
 }
 
 impl Drop for DiskFile {

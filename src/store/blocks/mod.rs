@@ -22,10 +22,12 @@
 //!
 //! # Recovery
 //!
-//! A start reads the index and the journal, and finds a prefix of what was done, with everything that was flushed. Only the
-//! last batch of the journal can be torn or lack data, and its checksums say so. It is dropped as a whole. If a bit of
-//! that batch's data flips between its flush and a restart without a later flush, the batch is dropped too: the two
-//! cases look the same. The node then has an older version than it acknowledged, and the chain has to notice that.
+//! A start reads the index and the journal from the disk, because after a failed flush the page cache has more. It finds a
+//! prefix of what was done, with everything that was flushed.
+//!
+//! Only the last batch can be torn or lack data, and its checksums say so. It is dropped as a whole. If a bit of that
+//! batch's data flips between its flush and a restart without a later flush, the batch is dropped too: the two cases
+//! look the same. The node then has an older version than it acknowledged, and the chain has to notice that.
 //!
 //! # Modules
 //!

@@ -49,9 +49,11 @@ impl Store {
             Err(TryLockError::WouldBlock) => return Err(StoreError::InUse(directory.into())),
             Err(TryLockError::Error(source)) => return Err(StoreError::Io { what: "lock the store", source }),
         }
+        blocks.drop_cache().map_err(io("flush the file of blocks"))?;
         // Look before the database is opened, because that may change it.
         read_header(&blocks)?;
         let index = DiskFile::open(&directory.join(INDEX)).map_err(io("open the store's database"))?;
+        index.drop_cache().map_err(io("flush the store's database"))?;
         File::open(directory).and_then(|file| file.sync_all()).map_err(io("sync the store's directory"))?;
         // `redb` panics at some kinds of damage.
         let open = AssertUnwindSafe(|| Self::open_with(Arc::new(blocks), Arc::new(index), options, Index::verified));

@@ -18,6 +18,7 @@ mod sizes;
 
 use super::node::{NodeState, Record};
 use super::{Batch, NodeId};
+use crate::blocks::medium::DiskFile;
 use record::{Header, RecordKind};
 use segment::SegmentReader;
 use std::collections::VecDeque;
@@ -168,6 +169,8 @@ impl LogFiles {
             }
         }
         let path = segment_path(directory, last);
+        // An earlier process may have seen a flush fail, and left no mark.
+        DiskFile::open(&path).and_then(|file| file.drop_cache()).map_err(FilesError::io("flush", &path))?;
         let (end, length) = SegmentReader::open(&path)?.end()?;
         if let (Some(end), Some(segment)) = (end, segments.back_mut()) {
             state.log.end = end;

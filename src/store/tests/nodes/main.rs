@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
 mod damage;
+mod failed_flush;
 #[path = "../failing_disk/mod.rs"]
 mod failing_disk;
 mod holes;
