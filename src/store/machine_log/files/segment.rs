@@ -108,7 +108,10 @@ impl SegmentReader {
         self.seek(offset)?;
         let mut rest = Vec::new();
         self.file.read_to_end(&mut rest).map_err(FilesError::io("read", &self.path))?;
-        let mut headers = rest.windows(HEADER_BYTES).filter_map(|bytes| Header::parse(bytes.try_into().ok()?).ok());
-        Ok(headers.any(|header| header.flushed > offset))
+        let flushed = |bytes: &[u8]| Some(Header::parse(bytes.try_into().ok()?).ok()?.flushed);
+        // Entries may contain records of other logs. No record of this one says that anything behind it was stable.
+        let says_so =
+            |(bytes, at): (&[u8], u64)| flushed(bytes).is_some_and(|flushed| offset < flushed && flushed <= at);
+        Ok(rest.windows(HEADER_BYTES).zip(offset..).any(says_so))
     }
 }

@@ -15,6 +15,7 @@ use lockstep_store::machine_log::node::{NodeState, Record};
 use lockstep_store::machine_log::{Batch, Token};
 
 const SEGMENT: u64 = 2000;
+const HEADER: u64 = 40;
 
 /// A log, and what is known about its files.
 struct Node {
@@ -24,8 +25,13 @@ struct Node {
     batches: Vec<Batch>,
     /// Entries below this number are stable.
     stable: u64,
-    /// Bytes of the last segment that are stable.
+    /// Bytes of the last segment's records, and those of them that are stable. Zeros may follow them in the file.
+    bytes: u64,
     stable_bytes: u64,
+    /// Failures that have torn records which were written over zeros.
+    torn: u64,
+    /// A record of another log. What a guest reads or receives is in its log, and may be such a file.
+    foreign: Vec<u8>,
     /// Files that were removed, and may return.
     removed: BTreeMap<PathBuf, Vec<u8>>,
 }
@@ -37,7 +43,7 @@ fn segments(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 impl Node {
-    fn new(directory: &Path) -> Node {
+    fn new(directory: &Path, foreign: Vec<u8>) -> Node {
         let files = LogFiles::open(directory, SEGMENT).unwrap();
         let mut node = Node {
             directory: directory.to_owned(),
@@ -45,36 +51,51 @@ impl Node {
             files,
             batches: vec![],
             stable: 0,
+            bytes: 0,
             stable_bytes: 0,
+            torn: 0,
+            foreign,
             removed: BTreeMap::new(),
         };
         node.change(1, 0, 0);
         node
     }
 
-    fn last_segment(&self) -> (PathBuf, u64) {
-        let (path, bytes) = segments(&self.directory).pop_last().unwrap();
-        (path, bytes.len() as u64)
+    fn last_segment(&self) -> (PathBuf, Vec<u8>) {
+        segments(&self.directory).pop_last().unwrap()
+    }
+
+    /// A segment has begun. Everything before it is stable, and so is its state.
+    fn note_new_segment(&mut self) {
+        let state = u32::from_le_bytes(self.last_segment().1[8..12].try_into().unwrap());
+        self.bytes = HEADER + u64::from(state);
+        self.note_stable();
+    }
+
+    fn note_stable(&mut self) {
+        (self.stable, self.stable_bytes) = (self.state.log.end, self.bytes);
     }
 
     fn append(&mut self, random: &mut Random) {
         let (first, count) = (self.state.log.end, random.range(1, 5) as u32);
-        let bytes: Vec<u8> = (0..random.range(0, 300)).map(|_| random.next_u64() as u8).collect();
+        let mut bytes: Vec<u8> = (0..random.range(0, 300)).map(|_| random.next_u64() as u8).collect();
+        if random.one_in(8) {
+            bytes.extend(&self.foreign);
+        }
         let batch = Batch { first, count, bytes: bytes.into() };
         let before = self.last_segment().0;
         self.files.write(&Record::Entries(batch.clone())).unwrap();
-        let (segment, length) = self.last_segment();
-        if segment != before {
-            // Everything before the new segment is stable, and so is its state.
-            (self.stable, self.stable_bytes) = (first, length - 40 - batch.bytes.len() as u64);
+        if self.last_segment().0 != before {
+            self.note_new_segment();
         }
+        self.bytes += HEADER + batch.bytes.len() as u64;
         self.state.log.end = batch.end();
         self.batches.push(batch);
     }
 
     fn flush(&mut self) {
         self.files.flush().unwrap();
-        (self.stable, self.stable_bytes) = (self.state.log.end, self.last_segment().1);
+        self.note_stable();
     }
 
     /// A new beginning of the log, or of a generation that cuts it off.
@@ -87,20 +108,21 @@ impl Node {
         self.files.write(&Record::State(self.state.clone())).unwrap();
         let left = segments(&self.directory);
         self.removed.retain(|path, _| !left.contains_key(path));
-        (self.stable, self.stable_bytes) = (end, self.last_segment().1);
+        self.note_new_segment();
     }
 
     fn fail(&mut self, random: &mut Random) {
-        let (path, length) = self.last_segment();
-        let mut bytes = fs::read(&path).unwrap();
-        bytes.truncate(random.range(self.stable_bytes, length + 1) as usize);
-        let unstable = &mut bytes[self.stable_bytes as usize..];
-        if !unstable.is_empty() && random.one_in(2) {
+        let (path, mut bytes) = self.last_segment();
+        let (written, has_zeros) = (bytes.clone(), bytes.len() as u64 > self.bytes);
+        for _ in 0..if self.bytes > self.stable_bytes { random.range(0, 4) } else { 0 } {
             // This part was never written.
-            let from = random.range(0, unstable.len() as u64) as usize;
-            let to = random.range(from as u64, unstable.len() as u64) as usize + 1;
-            unstable[from..to].fill(0);
+            let from = random.range(self.stable_bytes, self.bytes);
+            bytes[from as usize..=random.range(from, self.bytes) as usize].fill(0);
         }
+        if random.one_in(3) {
+            bytes.truncate(random.range(self.stable_bytes, bytes.len() as u64 + 1) as usize);
+        }
+        self.torn += u64::from(has_zeros && bytes.len() == written.len() && bytes != written);
         fs::write(&path, bytes).unwrap();
         for (path, bytes) in std::mem::take(&mut self.removed) {
             if random.one_in(2) {
@@ -115,7 +137,9 @@ impl Node {
         assert!((self.stable..=self.state.log.end).contains(&end), "{end} is not in {}..", self.stable);
         self.state.log.end = end;
         self.batches.retain(|batch| batch.end() <= end);
-        (self.stable, self.stable_bytes) = (end, self.last_segment().1);
+        // Opening a log removes what follows its records.
+        self.bytes = self.last_segment().1.len() as u64;
+        self.note_stable();
     }
 
     fn check(&mut self) {
@@ -126,15 +150,28 @@ impl Node {
     }
 }
 
+/// The last record of a log that is longer than any segment here.
+fn foreign_record(directory: &Path) -> Vec<u8> {
+    let mut files = LogFiles::open(directory, 1 << 20).unwrap();
+    for (first, bytes) in [(0, 2 * SEGMENT as usize), (1, 0)] {
+        files.write(&Record::Entries(Batch { first, count: 1, bytes: vec![1; bytes].into() })).unwrap();
+        files.flush().unwrap();
+    }
+    drop(LogFiles::open(directory, 1 << 20).unwrap());
+    let (_, mut bytes) = segments(directory).pop_last().unwrap();
+    bytes.split_off(bytes.len() - HEADER as usize)
+}
+
 #[test]
 fn nothing_stable_is_lost_and_nothing_removed_returns() {
     // The failures are simulated, so the files may as well be in memory.
     let memory = Path::new("/dev/shm");
     let base = if memory.exists() { memory.to_owned() } else { std::env::temp_dir() };
+    let (foreign, mut torn) = (foreign_record(tempfile::tempdir_in(&base).unwrap().path()), 0);
     for seed in 0..150 {
         println!("seed {seed}");
         let (directory, mut random) = (tempfile::tempdir_in(&base).unwrap(), Random::new(mix(seed)));
-        let mut node = Node::new(&directory.path().join("log"));
+        let mut node = Node::new(&directory.path().join("log"), foreign.clone());
         for generation in 2..60 {
             match random.range(0, 16) {
                 0..=7 => node.append(&mut random),
@@ -157,5 +194,7 @@ fn nothing_stable_is_lost_and_nothing_removed_returns() {
             }
         }
         node.check();
+        torn += node.torn;
     }
+    assert!(torn > 150, "only {torn} failures have torn a record");
 }
