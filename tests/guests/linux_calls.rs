@@ -1,5 +1,6 @@
 //! Tests the system calls, flags and errors that programs rely on. One program (`calls/`) prints the results of some
-//! thousand calls. The output in the guest must equal `calls/linux.txt`, which is the output on Linux 6.18.
+//! thousand calls. The output in the guest must equal `calls/linux.txt`, which is the output on Linux 6.18
+//! (its last part on 7.3).
 //!
 //! The reference is a file and not this host, because containers and CI often lack IPv6, capabilities or set-user-ID
 //! programs. `LOCKSTEP_WRITE_CALLS=1` writes the file again, on a Linux host that has them.

@@ -37,6 +37,8 @@ pub struct Options {
     pub reuse_port: bool,
     /// May bind an address that the machine does not have.
     pub free_bind: bool,
+    /// `bind` leaves the choice of a free port to `connect`, which can use it for other peers too.
+    pub bind_no_port: bool,
     /// An IPv6 socket does not serve IPv4.
     pub v6_only: bool,
     /// The only device that it uses.
@@ -78,6 +80,8 @@ pub struct Options {
     pub defer_accept_s: u8,
     /// The largest segment.
     pub max_segment: Option<u16>,
+    /// The largest window that is offered.
+    pub window_clamp: u32,
     /// The congestion control.
     pub algorithm: Algorithm,
 
@@ -106,6 +110,7 @@ impl Default for Options {
             reuse_address: false,
             reuse_port: false,
             free_bind: false,
+            bind_no_port: false,
             v6_only: false,
             device: None,
             send_buffer: None,
@@ -126,6 +131,7 @@ impl Default for Options {
             fin_timeout_s: 60,
             defer_accept_s: 0,
             max_segment: None,
+            window_clamp: u32::MAX,
             algorithm: Algorithm::Cubic,
             broadcast: false,
             keep_rejections: false,

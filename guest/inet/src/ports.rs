@@ -64,9 +64,11 @@ impl Stack {
         if socket.local.port != 0 {
             return Err(Error::Invalid);
         }
-        let port = if at.port == 0 { self.free_port(id)? } else { at.port };
-        self.check_port(id, Endpoint { port, ..at })?;
-        self.enter_port(id, port);
+        if at.port != 0 || !socket.options.bind_no_port {
+            let port = if at.port == 0 { self.free_port(id)? } else { at.port };
+            self.check_port(id, Endpoint { port, ..at })?;
+            self.enter_port(id, port);
+        }
         let socket = &mut self.sockets[id];
         (socket.local.ip, socket.chosen) = (at.ip, at);
         Ok(())

@@ -67,6 +67,7 @@ void ipc(void);
 void signals(void);
 void sockets(void);
 void network(void);
+void all_options(void);
 void times(void);
 void terminals(void);
 void filters(void);

@@ -34,5 +34,6 @@ int main(int count, char **arguments) {
     part("terminals", terminals);
     part("filters", filters);
     part("corners", corners);
+    part("all options", all_options);
     return 0;
 }

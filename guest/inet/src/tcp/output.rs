@@ -62,7 +62,8 @@ impl Connection {
     }
 
     pub(super) fn syn(&mut self, context: Context) -> Segment {
-        let window = self.receiver.room(context.options.receive_buffer, context.short).min(u16::MAX.into()) as u16;
+        let room = self.receiver.room(context.options.receive_buffer, context.short);
+        let window = room.min(context.options.window_clamp as usize).min(u16::MAX.into()) as u16;
         self.receiver.window_end = self.receiver.window_end.max(1 + u64::from(window));
         Segment {
             seq: self.first,
@@ -86,7 +87,9 @@ impl Connection {
     /// The window that could be offered now.
     fn possible_window(&self, context: Context) -> u64 {
         let room = self.receiver.room(context.options.receive_buffer, context.short);
-        self.receiver.possible_window(room, self.segment).min(u64::from(u16::MAX) << self.scale())
+        // What was offered before the clamp is not taken back.
+        let most = u64::from(context.options.window_clamp).max(self.receiver.window());
+        self.receiver.possible_window(room, self.segment).min(most).min(u64::from(u16::MAX) << self.scale())
     }
 
     /// Tells the peer of the room that the program has made by reading, if that at least doubles the window.

@@ -55,6 +55,7 @@ fn troubled_transfer(seed: u64) -> Vec<(usize, Vec<u8>)> {
             options.algorithm = [Algorithm::Cubic, Algorithm::Reno][pick(&[0, 1]) as usize];
             options.unsent_low_water = pick(&[u32::MAX.into(), u32::MAX.into(), 1, 16384]) as u32;
             options.cork = pick(&[0, 0, 0, 1]) == 1;
+            options.window_clamp = pick(&[u32::MAX.into(), u32::MAX.into(), 1152, 20_000]) as u32;
         });
     }
     let mut transfer = Transfer::new(ends, [(); 2].map(|()| pick(&[0, 1, 5000, 300_000]) as usize));
@@ -238,4 +239,18 @@ fn a_syn_names_the_client_of_a_proxy_and_loses_no_option() {
         let agreed = metrics(&network, [client, server]);
         assert!(agreed.sack && agreed.timestamps && agreed.scales.is_some());
     }
+}
+
+#[test]
+fn a_clamp_limits_the_window() {
+    let mut network = Network::new(0, LOCAL);
+    let listener = network.listen();
+    network.stacks[SERVER].set_options(listener, |options| options.window_clamp = 5000);
+    let ends = network.connect(listener, false);
+    let mut transfer = Transfer::new(ends, [300_000; 2]);
+    network.run_until(|network| {
+        // A FIN needs no room.
+        assert!(network.stacks[CLIENT].summary(ends[CLIENT]).unwrap().metrics.unwrap().in_flight <= 5001);
+        transfer.run(network)
+    });
 }

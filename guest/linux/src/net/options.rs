@@ -1,11 +1,11 @@
-//! Socket options. Those that are a number are in one table; each family handles its others. An option that is in
-//! neither place is refused.
+//! Socket options. Those that are a number are in one table; each family handles its others. Those of features that this
+//! kernel lacks are in another table, because libraries read all options and write them back. All others are refused.
 
 use alloc::vec::Vec;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use linux_raw_sys::general::CAP_NET_ADMIN;
-#[expect(clippy::wildcard_imports, reason = "the table names some sixty constants")]
+#[expect(clippy::wildcard_imports, reason = "the table names some hundred constants")]
 use linux_raw_sys::net::*;
 use linux_raw_sys::netlink::{NETLINK_CAP_ACK, NETLINK_EXT_ACK, NETLINK_NO_ENOBUFS};
 use lockstep_inet::{Fragmenting, MAX_BUFFER, Options};
@@ -19,6 +19,8 @@ use crate::process::credentials;
 pub static MOST_BUFFER: [AtomicU64; 2] = [const { AtomicU64::new(MAX_BUFFER as u64) }; 2];
 /// The buffers of a socket that is not TCP, as on Linux.
 pub const USUAL_BUFFER: i32 = 212_992;
+/// The smallest buffer for receiving, likewise.
+const LEAST_BUFFER: i32 = 2304;
 
 /// What an option accepts.
 #[derive(Clone, Copy)]
@@ -58,11 +60,25 @@ const NUMBERS: &[Number] = &[
     (SOL_SOCKET, SO_PASSCRED, Flag, 0, looked_up),
     (SOL_SOCKET, SO_TIMESTAMP_OLD, Flag, 0, looked_up),
     (SOL_SOCKET, SO_TIMESTAMPNS_OLD, Flag, 0, looked_up),
+    (SOL_SOCKET, SO_TIMESTAMP_NEW, Flag, 0, looked_up),
+    (SOL_SOCKET, SO_TIMESTAMPNS_NEW, Flag, 0, looked_up),
     (SOL_SOCKET, SO_OOBINLINE, Flag, 0, |options, on| options.urgent_inline = on != 0),
     (SOL_SOCKET, SO_DONTROUTE, Flag, 0, looked_up),
     (SOL_SOCKET, SO_DEBUG, Flag, 0, given),
     (SOL_SOCKET, SO_PRIORITY, ANY, 0, given),
     (SOL_SOCKET, SO_INCOMING_CPU, ANY, 0, given),
+    // There are no filters, security labels or radios, and no driver that could be polled.
+    (SOL_SOCKET, SO_LOCK_FILTER, Flag, 0, given),
+    (SOL_SOCKET, SO_PASSSEC, Flag, 0, given),
+    (SOL_SOCKET, SO_WIFI_STATUS, Flag, 0, given),
+    (SOL_SOCKET, SO_BUSY_POLL, Between(0, i32::MAX), 0, given),
+    (SOL_SOCKET, SO_PREFER_BUSY_POLL, Flag, 0, given),
+    (SOL_SOCKET, SO_TXREHASH, Between(-1, 1), 1, given),
+    // As on Linux by default, a listener accepts this and still waits for each handshake.
+    (SOL_TCP, TCP_FASTOPEN, Between(0, i32::MAX), 0, given),
+    (SOL_TCP, TCP_WINDOW_CLAMP, ANY, 0, |options, bytes| {
+        options.window_clamp = if bytes == 0 { u32::MAX } else { bytes as u32 };
+    }),
     (SOL_TCP, TCP_NODELAY, Flag, 0, given),
     (SOL_TCP, TCP_QUICKACK, Flag, 1, given),
     (SOL_TCP, TCP_CORK, Flag, 0, |options, on| options.cork = on != 0),
@@ -90,6 +106,8 @@ const NUMBERS: &[Number] = &[
     (SOL_IP, IP_MTU_DISCOVER, Between(0, 5), 1, fragmenting),
     (SOL_IP, IP_RECVERR, Flag, 0, |options, on| options.keep_rejections = on != 0),
     (SOL_IP, IP_FREEBIND, Flag, 0, |options, on| options.free_bind = on != 0),
+    (SOL_IP, IP_BIND_ADDRESS_NO_PORT, Flag, 0, |options, on| options.bind_no_port = on != 0),
+    (SOL_IP, IP_PASSSEC, Flag, 0, given),
     (SOL_IP, IP_PKTINFO, Flag, 0, looked_up),
     (SOL_IP, IP_RECVTTL, Flag, 0, looked_up),
     (SOL_IP, IP_RECVTOS, Flag, 0, looked_up),
@@ -116,6 +134,32 @@ const NUMBERS: &[Number] = &[
     (SOL_NETLINK, NETLINK_NO_ENOBUFS, Flag, 0, given),
     (SOL_NETLINK, NETLINK_EXT_ACK, Flag, 0, given),
     (SOL_NETLINK, NETLINK_CAP_ACK, Flag, 0, looked_up),
+];
+
+/// The options of missing features, by level and value. Any other value is refused.
+const FIXED: &[(u32, &[u8], &[u32])] = &[
+    (SOL_SOCKET, &[0; 4], &[SO_NO_CHECK, SO_BSDCOMPAT, SO_MARK, SO_RCVMARK, SO_RCVPRIORITY, SO_RXQ_OVFL, SO_NOFCS]),
+    (SOL_SOCKET, &[0; 4], &[SO_SELECT_ERR_QUEUE, SO_ZEROCOPY, SO_RESERVE_MEM, SO_PASSPIDFD]),
+    // Internet sockets handle these two themselves.
+    (SOL_SOCKET, &[0; 4], &[SO_BINDTOIFINDEX]),
+    (SOL_SOCKET, &[], &[SO_BINDTODEVICE]),
+    (SOL_SOCKET, &[0; 8], &[SO_TIMESTAMPING_OLD, SO_TIMESTAMPING_NEW]),
+    (SOL_SOCKET, &1i32.to_le_bytes(), &[SO_PASSRIGHTS]),
+    (SOL_SOCKET, &[0xff; 4], &[SO_PEEK_OFF]),
+    (SOL_SOCKET, &[0xff; 8], &[SO_MAX_PACING_RATE]),
+    (SOL_IP, &[0; 4], &[IP_HDRINCL, IP_ROUTER_ALERT, IP_TRANSPARENT, IP_MINTTL, IP_NODEFRAG, IP_CHECKSUM]),
+    (SOL_IP, &[0; 4], &[IP_RECVFRAGSIZE, IP_RECVERR_RFC4884, IP_UNICAST_IF, IP_LOCAL_PORT_RANGE]),
+    (SOL_IP, &[], &[IP_OPTIONS]),
+    (SOL_IPV6, &[0; 4], &[IPV6_2292PKTINFO, IPV6_2292HOPOPTS, IPV6_2292DSTOPTS, IPV6_2292RTHDR, IPV6_RECVHOPOPTS]),
+    (SOL_IPV6, &[0; 4], &[IPV6_RECVRTHDR, IPV6_RECVDSTOPTS, IPV6_RECVPATHMTU, IPV6_RECVFRAGSIZE, IPV6_RECVERR_RFC4884]),
+    (SOL_IPV6, &[0; 4], &[IPV6_FLOWINFO, IPV6_FLOWINFO_SEND, IPV6_AUTOFLOWLABEL, IPV6_MINHOPCOUNT, IPV6_UNICAST_IF]),
+    (SOL_IPV6, &[0; 4], &[IPV6_ROUTER_ALERT, IPV6_ROUTER_ALERT_ISOLATE, IPV6_TRANSPARENT]),
+    (SOL_IPV6, &(IPV6_PREFER_SRC_PUBTMP_DEFAULT | IPV6_PREFER_SRC_HOME).to_le_bytes(), &[IPV6_ADDR_PREFERENCES]),
+    (SOL_IPV6, &[], &[IPV6_2292PKTOPTIONS, IPV6_HOPOPTS, IPV6_RTHDRDSTOPTS, IPV6_RTHDR, IPV6_DSTOPTS]),
+    (SOL_TCP, &[0; 4], &[TCP_THIN_LINEAR_TIMEOUTS, TCP_THIN_DUPACK, TCP_REPAIR, TCP_SAVE_SYN, TCP_INQ, TCP_TX_DELAY]),
+    (SOL_TCP, &[0; 4], &[TCP_FASTOPEN_CONNECT, TCP_FASTOPEN_NO_COOKIE]),
+    (SOL_TCP, &120_000i32.to_le_bytes(), &[TCP_RTO_MAX_MS]),
+    (SOL_TCP, &200_000i32.to_le_bytes(), &[TCP_RTO_MIN_US, TCP_DELACK_MAX_US]),
 ];
 
 /// The option that joins datagrams.
@@ -145,6 +189,17 @@ fn number(level: u32, name: u32) -> Answer<&'static Number> {
     NUMBERS.iter().find(|number| (number.0, number.1) == (level, name)).ok_or(ENOPROTOOPT)
 }
 
+/// The value of an option that cannot be changed.
+fn fixed(level: u32, name: u32) -> Option<&'static [u8]> {
+    FIXED.iter().find(|fixed| fixed.0 == level && fixed.2.contains(&name)).map(|fixed| fixed.1)
+}
+
+/// `SO_BUF_LOCK`: the buffers whose sizes the program has chosen.
+fn locked_buffers(base: &Base) -> i32 {
+    let is_chosen = |name| i32::from(base.value(SOL_SOCKET, name).is_some());
+    is_chosen(SO_SNDBUF) | is_chosen(SO_RCVBUF) << 1
+}
+
 /// `setsockopt`
 pub fn set(socket: &dyn Protocol, level: u32, name: u32, value: &[u8]) -> Answer<()> {
     let base = socket.base();
@@ -156,7 +211,16 @@ pub fn set(socket: &dyn Protocol, level: u32, name: u32, value: &[u8]) -> Answer
         answer => return answer,
     }
     let given = integer(level, value);
+    if let Some(fixed) = fixed(level, name) {
+        // The longer values may also be given as an `int`.
+        let is_same = match fixed {
+            [] => value.is_empty(),
+            _ => given? == integer(level, fixed)? && value.iter().zip(fixed).all(|(one, other)| one == other),
+        };
+        return if is_same { Ok(()) } else { Err(ENOPROTOOPT) };
+    }
     match (level, name) {
+        (SOL_SOCKET, SO_BUF_LOCK) if given == Ok(locked_buffers(base)) => {}
         (SOL_SOCKET, SO_RCVTIMEO_OLD | SO_SNDTIMEO_OLD | SO_RCVTIMEO_NEW | SO_SNDTIMEO_NEW) => {
             let word = |at: usize| Some(i64::from_le_bytes(*value.get(at..)?.first_chunk()?));
             let (seconds, micros) = word(0).zip(word(8)).ok_or(EINVAL)?;
@@ -181,7 +245,7 @@ pub fn set(socket: &dyn Protocol, level: u32, name: u32, value: &[u8]) -> Answer
                 credentials::require(CAP_NET_ADMIN).and(given)?
             };
             // Linux doubles the number, to allow for its overhead, and programs know that.
-            let doubled = (2 * wanted.clamp(0, i32::MAX / 2)).max(if sends { 4608 } else { 2304 });
+            let doubled = (2 * wanted.clamp(0, i32::MAX / 2)).max(if sends { 2 * LEAST_BUFFER } else { LEAST_BUFFER });
             store(base, level, if sends { SO_SNDBUF } else { SO_RCVBUF }, doubled);
             socket.configure(&|options| match sends {
                 true => options.send_buffer = Some(doubled as u32),
@@ -191,6 +255,7 @@ pub fn set(socket: &dyn Protocol, level: u32, name: u32, value: &[u8]) -> Answer
         _ => {
             let &(_, _, values, default, apply) = number(level, name)?;
             let value = match (values, given?) {
+                (_, bytes) if (level, name) == (SOL_TCP, TCP_WINDOW_CLAMP) && bytes != 0 => bytes.max(LEAST_BUFFER / 2),
                 (Flag, value) => i32::from(value != 0),
                 (Between(least, most), value) if (least..=most).contains(&value) => value,
                 (OrDefault(_), -1) => default,
@@ -214,6 +279,9 @@ pub fn get(socket: &dyn Protocol, level: u32, name: u32) -> Answer<Vec<u8>> {
         Err(ENOPROTOOPT) => {}
         answer => return answer,
     }
+    if let Some(fixed) = fixed(level, name) {
+        return Ok(fixed.to_vec());
+    }
     let value = base.value(level, name);
     Ok(match (level, name) {
         (SOL_SOCKET, SO_ERROR) => bytes(socket.take_error().map_or(0, |error| error.0)),
@@ -223,6 +291,16 @@ pub fn get(socket: &dyn Protocol, level: u32, name: u32) -> Answer<Vec<u8>> {
         (SOL_SOCKET, SO_ACCEPTCONN) => bytes(socket.is_listening()),
         (SOL_SOCKET, SO_SNDLOWAT) => bytes(1),
         (SOL_SOCKET, SO_COOKIE) => base.number.to_le_bytes().to_vec(),
+        (SOL_SOCKET, SO_NETNS_COOKIE) => 1u64.to_le_bytes().to_vec(),
+        (SOL_SOCKET, SO_INCOMING_NAPI_ID) | (SOL_TCP, TCP_IS_MPTCP) => bytes(0),
+        (SOL_SOCKET, SO_GET_FILTER) | (SOL_TCP, TCP_CC_INFO | TCP_SAVED_SYN | TCP_ULP | TCP_FASTOPEN_KEY) => Vec::new(),
+        (SOL_SOCKET, SO_BUF_LOCK) => bytes(locked_buffers(base)),
+        (SOL_SOCKET, SO_MEMINFO) => {
+            let [unread, unsent] = socket.queued().unwrap_or_default().map(bytes);
+            // The other five numbers are about Linux's own accounting.
+            [unread, get(socket, level, SO_RCVBUF)?, unsent, get(socket, level, SO_SNDBUF)?, alloc::vec![0; 20]]
+                .concat()
+        }
         (SOL_SOCKET, SO_PEERNAME) => socket.peer_name(true)?,
         (SOL_SOCKET, SO_PEERCRED) => [0, -1, -1].map(bytes).concat(),
         (SOL_SOCKET, SO_RCVBUF | SO_SNDBUF) => bytes(value.unwrap_or(USUAL_BUFFER)),

@@ -6,7 +6,8 @@ use core::net::{IpAddr, Ipv6Addr};
 use linux_raw_sys::net::{
     AF_INET, AF_INET6, IP_ORIGDSTADDR, IP_PKTINFO, IP_RECVERR, IP_RECVTOS, IP_RECVTTL, IP_TOS, IP_TTL,
     IPV6_2292HOPLIMIT, IPV6_HOPLIMIT, IPV6_ORIGDSTADDR, IPV6_PKTINFO, IPV6_RECVERR, IPV6_RECVHOPLIMIT,
-    IPV6_RECVPKTINFO, IPV6_RECVTCLASS, IPV6_TCLASS, SO_TIMESTAMP_OLD, SO_TIMESTAMPNS_OLD, SOL_IP, SOL_IPV6, SOL_SOCKET,
+    IPV6_RECVPKTINFO, IPV6_RECVTCLASS, IPV6_TCLASS, SO_TIMESTAMP_NEW, SO_TIMESTAMP_OLD, SO_TIMESTAMPNS_NEW,
+    SO_TIMESTAMPNS_OLD, SOL_IP, SOL_IPV6, SOL_SOCKET,
 };
 use lockstep_inet::{Datagram, Endpoint, Envelope, Hop, Rejection};
 
@@ -69,8 +70,11 @@ pub fn of_datagram(socket: &Internet, datagram: &Datagram) -> Vec<Control> {
         let [seconds, ns] = clock::timespec(datagram.time_ns + clock::wall_offset_ns());
         [seconds, ns / unit_ns].map(u64::to_le_bytes).concat()
     };
-    add(SOL_SOCKET, SO_TIMESTAMP_OLD, SO_TIMESTAMP_OLD, &|| time(1000));
-    add(SOL_SOCKET, SO_TIMESTAMPNS_OLD, SO_TIMESTAMPNS_OLD, &|| time(1));
+    for (name, unit_ns) in
+        [(SO_TIMESTAMP_OLD, 1000), (SO_TIMESTAMP_NEW, 1000), (SO_TIMESTAMPNS_OLD, 1), (SO_TIMESTAMPNS_NEW, 1)]
+    {
+        add(SOL_SOCKET, name, name, &|| time(unit_ns));
+    }
     let index = || bytes(interfaces::index(datagram.device));
     add(SOL_IPV6, IPV6_RECVPKTINFO, IPV6_PKTINFO, &|| [address::octets(AF_INET6, to.ip), index()].concat());
     if to.ip.is_ipv4() {

@@ -4,12 +4,12 @@ use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr};
 
 use linux_raw_sys::net::{
-    AF_INET, AF_INET6, IP_ADD_MEMBERSHIP, IP_DROP_MEMBERSHIP, IP_MTU, IP_MULTICAST_IF, IP_OPTIONS, IPV6_ADD_MEMBERSHIP,
-    IPV6_CHECKSUM, IPV6_DROP_MEMBERSHIP, IPV6_MTU, IPV6_MULTICAST_IF, IPV6_V6ONLY, MCAST_JOIN_GROUP, MCAST_LEAVE_GROUP,
-    SO_BINDTODEVICE, SO_BINDTOIFINDEX, SO_RCVBUF, SO_SNDBUF, SOL_ICMPV6, SOL_IP, SOL_IPV6, SOL_RAW, SOL_SOCKET,
-    SOL_TCP, TCP_CONGESTION, TCP_INFO, TCP_MAXSEG, TCP_QUICKACK,
+    AF_INET, AF_INET6, IP_ADD_MEMBERSHIP, IP_DROP_MEMBERSHIP, IP_MTU, IP_MULTICAST_IF, IP_PROTOCOL,
+    IPV6_ADD_MEMBERSHIP, IPV6_CHECKSUM, IPV6_DROP_MEMBERSHIP, IPV6_MTU, IPV6_MULTICAST_IF, IPV6_V6ONLY,
+    MCAST_JOIN_GROUP, MCAST_LEAVE_GROUP, SO_BINDTODEVICE, SO_BINDTOIFINDEX, SO_RCVBUF, SO_SNDBUF, SOL_ICMPV6, SOL_IP,
+    SOL_IPV6, SOL_RAW, SOL_SOCKET, SOL_TCP, TCP_CONGESTION, TCP_INFO, TCP_MAXSEG, TCP_QUICKACK, TCP_WINDOW_CLAMP,
 };
-use lockstep_inet::{Algorithm, Device, Hop, Metrics, Options, State, Summary};
+use lockstep_inet::{Algorithm, Device, Hop, MAX_BUFFER, Metrics, Options, State, Summary};
 
 use super::{ICMP, Internet, address, errno};
 use crate::errno::{Answer, EADDRNOTAVAIL, EINVAL, ENODEV, ENOENT, ENOPROTOOPT, ENOTCONN, EPROTO};
@@ -77,7 +77,6 @@ pub fn set(socket: &Internet, level: u32, name: u32, value: &[u8]) -> Answer<()>
             // The table stores it.
             Err(ENOPROTOOPT)
         }
-        (SOL_IP, IP_OPTIONS) if value.is_empty() => Ok(()),
         (SOL_IPV6, IPV6_V6ONLY) if socket.summary().local.port != 0 => Err(EINVAL),
         (SOL_IP, IP_ADD_MEMBERSHIP | IP_DROP_MEMBERSHIP) => {
             let device = device(value.get(8..), ip::<4>(value, 4)?)?;
@@ -132,12 +131,16 @@ pub fn get(socket: &Internet, level: u32, name: u32) -> Answer<Vec<u8>> {
         }
         (SOL_SOCKET, SO_BINDTOIFINDEX) => bytes(options.device.map_or(0, interfaces::index)),
         (SOL_TCP, TCP_INFO) => tcp_info(&socket.summary()),
-        (SOL_TCP, TCP_MAXSEG) => bytes(socket.summary().metrics.ok_or(ENOPROTOOPT)?.segment),
+        // Programs write these two back, which must neither fail nor slow the connection.
+        (SOL_TCP, TCP_MAXSEG) => bytes(socket.summary().metrics.ok_or(ENOPROTOOPT)?.segment.min(i16::MAX as usize)),
+        (SOL_TCP, TCP_WINDOW_CLAMP) if socket.summary().metrics.is_some() => {
+            bytes(options.window_clamp.min(MAX_BUFFER as u32))
+        }
         (SOL_TCP, TCP_CONGESTION) => {
             let names = ALGORITHMS.iter().filter(|(_, algorithm)| *algorithm == options.algorithm);
             names.flat_map(|(name, _)| name.iter().copied()).chain([0; 16]).take(16).collect()
         }
-        (SOL_IP, IP_OPTIONS) => Vec::new(),
+        (SOL_IP, IP_PROTOCOL) => bytes(socket.summary().local.port),
         (SOL_IP, IP_MTU) | (SOL_IPV6, IPV6_MTU) => {
             let peer = socket.summary().remote.ok_or(ENOTCONN)?;
             bytes(inspect(|stack| stack.route(peer.ip)).map_err(errno)?.mtu)
