@@ -20,7 +20,7 @@ name: counter
 services:
   front:
     image: redis:7
-    command: nc -ll -p 7000 -e nc cache 6379
+    command: nc -ll -p 7000 -e /relay
     mem_limit: 272m
     ports: ["7000:7000"]
     stop_grace_period: 0s
@@ -34,6 +34,31 @@ services:
 volumes:
   data: {x-lockstep: {size: 32M}}
 "#;
+
+/// Joins its standard input to `cache`, and gives up long before a failover is over.
+const RELAY: &str = r#"
+#include <netdb.h>
+#include <netinet/tcp.h>
+#include <poll.h>
+#include <unistd.h>
+int main(void) {
+    struct addrinfo *cache, wanted = {.ai_family = AF_INET, .ai_socktype = SOCK_STREAM};
+    struct pollfd ends[] = {{0, POLLIN}, {socket(AF_INET, SOCK_STREAM, 0), POLLIN}};
+    if (setsockopt(ends[1].fd, SOL_TCP, TCP_USER_TIMEOUT, &(int){100}, sizeof(int))) return 1;
+    if (getaddrinfo("cache", "6379", &wanted, &cache) || connect(ends[1].fd, cache->ai_addr, cache->ai_addrlen)) return 1;
+    for (char bytes[512]; poll(ends, 2, -1) > 0;) {
+        int from = !ends[0].revents, count = read(ends[from].fd, bytes, sizeof bytes);
+        if (count <= 0 || write(ends[!from].fd, bytes, count) != count) return 0;
+    }
+}"#;
+
+fn relay() -> Vec<u8> {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("relay.c"), RELAY).unwrap();
+    let built = std::process::Command::new("gcc").args(["-o", "relay", "relay.c"]).current_dir(&directory).status();
+    assert!(built.unwrap().success());
+    std::fs::read(directory.path().join("relay")).unwrap()
+}
 
 fn vms(computers: &Computers) -> Option<Vec<Value>> {
     let output = computers.start("you", "lockstep vms --json 2>/dev/null").ends().ok()?;
@@ -69,12 +94,17 @@ impl Client {
         *count += 1;
         assert_eq!(answer, format!(":{count}\r\n"));
     }
+
+    /// Sends nothing, and waits until the connection ends.
+    fn is_closed(mut self) {
+        assert_eq!(self.0.read_line(&mut String::new()).unwrap(), 0);
+    }
 }
 
 #[test]
 fn a_connection_between_services_survives_the_loss_of_each_host() {
     let registry = Registry::start();
-    let redis = Layer::default().programs(&["/usr/bin/redis-server"]).gzip();
+    let redis = Layer::default().programs(&["/usr/bin/redis-server"]).file("relay", relay()).gzip();
     registry.push("redis:7", &Image::busybox(json!({ "Env": ["PATH=/usr/bin:/bin"] })).with(redis));
     let mut computers = Computers::cluster(&["a", "b", "c", "you"], 3);
     computers.reach_registry("you", &registry);
@@ -116,6 +146,10 @@ fn a_connection_between_services_survives_the_loss_of_each_host() {
     println!("{logs}");
     assert!(logs.contains("Ready to accept connections"));
     computers.refuses("you", "lockstep rm counter-cache", "stop it first, or add --force");
+    computers.run("you", "lockstep kill counter-cache");
+    client.is_closed();
+    computers.run("you", "lockstep start counter-cache");
+    Client::connect(&computers).adds_to(&mut count);
     computers.run("you", "lockstep restart counter-cache; lockstep kill counter-front; lockstep start counter-front");
     Client::connect(&computers).adds_to(&mut count);
     computers.run("you", "lockstep rm --force counter-front");

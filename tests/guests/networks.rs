@@ -7,7 +7,8 @@ use std::process::Command;
 
 use lockstep::testbed::process::{self, Process};
 use lockstep::testbed::site::Site;
-use support::linux::busybox_image;
+use nix::sys::signal::Signal;
+use support::linux::{busybox_image, compiled_image};
 use support::offline::go_offline;
 
 use crate::containers::{failed, succeeded};
@@ -53,6 +54,63 @@ fn vms_reach_those_of_their_own_networks_by_name() {
     for options in ["--network front", "--net user", "--net user,member=198.18.200.1,network=back"] {
         succeeded(vm("stranger", options, &stranger).output().unwrap());
     }
+}
+
+/// Without an argument, an echo server. Otherwise its client, with an idle connection and an impatient one.
+const ECHO: &str = r#"
+#include <arpa/inet.h>
+#include <errno.h>
+#include <netinet/tcp.h>
+#include <stdio.h>
+#include <unistd.h>
+static char byte;
+static int asks(int s) { return write(s, &byte, 1) == 1 && read(s, &byte, 1) == 1; }
+int main(int count, char **words) {
+    struct sockaddr_in at = {AF_INET, htons(7000), {count > 1 ? inet_addr(words[1]) : 0}};
+    int idle = socket(AF_INET, SOCK_STREAM, 0), busy = socket(AF_INET, SOCK_STREAM, 0);
+    if (count == 1) {
+        if (bind(idle, (void *)&at, sizeof at) || listen(idle, 2)) return 1;
+        fputs("listening\n", stderr);
+        do busy = accept(idle, 0, 0); while (fork());
+        while (read(busy, &byte, 1) == 1 && write(busy, &byte, 1) == 1) {}
+        return 0;
+    }
+    if (connect(idle, (void *)&at, sizeof at) || connect(busy, (void *)&at, sizeof at) || !asks(idle)) return 1;
+    setsockopt(busy, SOL_TCP, TCP_USER_TIMEOUT, &(int){100}, sizeof(int));
+    fputs("connected\n", stderr);
+    while (asks(busy)) usleep(20000);
+    if (errno != ETIMEDOUT) return 2;
+    fputs("timed out\n", stderr);
+    if (!asks(idle)) return 3;
+    fputs("answered\n", stderr);
+    return read(idle, &byte, 1) == -1 && errno == ECONNRESET ? 0 : 4;
+}"#;
+
+#[test]
+fn a_neighbours_end_resets_its_connections_and_its_silence_does_not() {
+    go_offline();
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    let image = compiled_image(home, ECHO);
+    let vm = |name: &str, argument: &str| {
+        let name = format!("{name}-{}", std::process::id());
+        let words = format!("run --name {name} --network app -m 272 --root {image} -- /program{argument}");
+        Process::start(&name, lockstep(home, &words), None).unwrap()
+    };
+    let says = |vm: &Process, text: &str| vm.hears(text, |line| (line.trim() == text).then_some(())).unwrap();
+    let network = |words: &str| succeeded(lockstep(home, &format!("network --local {words}")).output().unwrap()).0;
+    network("create app");
+    let mut server = vm("echo", "");
+    says(&server, "listening");
+    let listed: serde_json::Value = serde_json::from_str(&network("list --json")).unwrap();
+    let client = vm("client", &format!(" {}", listed["members"][0]["address"].as_str().unwrap()));
+    says(&client, "connected");
+    server.signal(Signal::SIGSTOP);
+    says(&client, "timed out");
+    server.signal(Signal::SIGCONT);
+    says(&client, "answered");
+    server.kill();
+    client.succeeds().unwrap();
 }
 
 #[test]

@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use crate::input::Arrival;
 use crate::ip::Ip;
 use crate::ip::packet::{self, Header, Packet, protocol};
+use crate::tcp::ADVICE;
 use crate::{Endpoint, Error, MILLISECOND, Stack};
 
 /// The types of an echo request and its reply.
@@ -103,6 +104,8 @@ impl Stack {
             }
         } else if kind == reply {
             self.receive_echo(packet, u16::from_be_bytes([word[0], word[1]]), arrival);
+        } else if v4 && kind == ADVICE {
+            self.receive_advice(header.from, header.to, message);
         } else if let Some((error, hard)) = meaning(v4, kind, code) {
             let Some((about, quoted)) = packet::parse_quoted(rest, v4) else { return };
             if arrival.to_many || !self.ip.is_own(about.from) {

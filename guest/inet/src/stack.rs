@@ -8,7 +8,7 @@ use crate::ip::Ip;
 use crate::ports::Ports;
 use crate::socket::{Owner, Role, Sockets};
 use crate::tcp::Tuple;
-use crate::{Card, Counters, Device, Id, Interface, Lease, Link, NEVER, Result, Route};
+use crate::{Card, Counters, Device, Id, Interface, Lease, Link, Members, NEVER, Result, Route};
 
 /// The memory of all sockets.
 pub(crate) struct Memory {
@@ -31,6 +31,7 @@ pub struct Stack {
     pub(crate) sockets: Sockets,
     pub(crate) ports: Ports,
     pub(crate) connections: BTreeMap<Tuple, Id>,
+    pub(crate) members: Option<Members>,
     pub(crate) memory: Memory,
     /// When to look at a socket. A timer that is stopped or put off keeps its entry, because most are set again soon.
     pub(crate) timers: BTreeSet<(u64, Id)>,
@@ -51,6 +52,7 @@ impl Stack {
             sockets: Sockets::default(),
             ports: Ports::default(),
             connections: BTreeMap::new(),
+            members: None,
             memory: Memory { used: 0, limit: memory, scarce: false },
             timers: BTreeSet::new(),
             senders: Default::default(),

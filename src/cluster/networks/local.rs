@@ -9,17 +9,22 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_hypervisor::net::user::membership::{self, Member, Membership, Networks};
 use lockstep_hypervisor::net::user::router::{Directory, Listed};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::io::unix::AsyncFd;
+use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Network, free_address};
 use crate::records::MAX_BYTES;
 use crate::volumes::data_directory;
+
+/// The members are read again this long after a change: Linux reports that a file is closed before it releases its lock.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// The networks of this user on this host.
 #[derive(Clone, Debug)]
@@ -175,7 +180,13 @@ impl Joined {
         let changes = unsafe { AsyncFd::register(changes) }?;
         loop {
             listed(&local.members()?);
-            let mut ready = changes.readable().await?;
+            let mut ready = match timeout(SETTLE_TIME, changes.readable()).await {
+                Ok(ready) => ready?,
+                Err(_) => {
+                    listed(&local.members()?);
+                    changes.readable().await?
+                }
+            };
             while changes.get_ref().0.read_events().is_ok() {}
             ready.clear_ready();
         }

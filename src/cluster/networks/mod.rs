@@ -105,7 +105,10 @@ fn memberships(spec: &Spec) -> impl Iterator<Item = Membership> + use<> {
 fn members(view: &View, settings: impl Fn(&Spec) -> Option<Membership>) -> Vec<Member> {
     let member = |(name, vm): (&String, &crate::view::Vm)| {
         let consoles = vm.sides.iter().map(|replica| replica.control.clone()).collect();
-        Some(Member::new(name.clone(), settings(&vm.spec.as_ref()?.is)?, consoles))
+        let mut member = Member::new(name.clone(), settings(&vm.spec.as_ref()?.is)?, consoles);
+        // A backup may still take over, to send the guest's last packets.
+        member.has_ended = vm.has_ended() && vm.sides.is_empty();
+        Some(member)
     };
     view.vms.iter().filter_map(member).collect()
 }

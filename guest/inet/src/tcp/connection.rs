@@ -2,6 +2,7 @@
 
 use super::congestion::Congestion;
 use super::flight::Flight;
+use super::members::Member;
 use super::receiver::{Receiver, SCALE};
 use super::round_trip::RoundTrip;
 use super::segment::{HEADER, Offer, STAMPS, Stamps};
@@ -196,6 +197,8 @@ pub(crate) struct Connection {
     pub(super) probed_ns: u64,
     /// What ICMP has reported, in case the connection times out.
     pub(super) soft_error: Option<Error>,
+    /// `None`: the peer is no member of a network of VMs.
+    pub(super) member: Option<Member>,
 
     /// Whether the result of `connect` is yet to be fetched.
     pub(super) connecting: bool,
@@ -263,6 +266,7 @@ impl Connection {
             heard_ns: context.now,
             probed_ns: context.now,
             soft_error: None,
+            member: None,
             origin: None,
             connecting: false,
             starved: false,
@@ -304,7 +308,7 @@ impl Connection {
     pub(super) fn end(&mut self) {
         self.enter(State::Closed);
         (self.queue, self.flight, self.owed) = Default::default();
-        (self.timer, self.ack_due) = (None, NEVER);
+        (self.timer, self.ack_due, self.member) = (None, NEVER, None);
     }
 
     /// Makes a FIN follow the data.

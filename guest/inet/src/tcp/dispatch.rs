@@ -5,6 +5,7 @@ use core::num::NonZero;
 
 use super::connection::{Connection, Context, State, max_segment};
 use super::input::Verdict;
+use super::members::Member;
 use super::segment::{CHECKSUM, Segment, position};
 use crate::icmp::Notice;
 use crate::input::Arrival;
@@ -65,7 +66,11 @@ impl Stack {
         let stamp_offset = secret.hash(Purpose::Timestamp, (socket.local.ip, remote.ip)) as u32;
         let device = if route.hop == Hop::Loopback { Device::Loopback } else { Device::Card };
         let context = Context { now, options: &socket.options, short: false, orphan: false };
-        socket.role = Role::Connection(Box::new(Connection::new(first, stamp_offset, route, device, context)));
+        let mut connection = Box::new(Connection::new(first, stamp_offset, route, device, context));
+        if device == Device::Card && self.members.is_some_and(|members| members.contain(remote.ip)) {
+            connection.member = Some(Member::default());
+        }
+        socket.role = Role::Connection(connection);
         socket.remote = Some(remote);
         self.connections.insert(tuple, id);
     }

@@ -78,6 +78,7 @@ impl Connection {
             self.recent = (stamps.value, now);
         }
         self.heard_ns = now;
+        self.end_check();
         if self.state == State::SynReceived {
             self.establish(now);
         }

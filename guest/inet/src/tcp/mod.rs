@@ -16,6 +16,7 @@
 //! | `receiver` | received data, and the window |
 //! | `flight` | sent data: what has arrived, and what is lost |
 //! | `round_trip`, `congestion` | when to repeat, and how much to send |
+//! | `members` | peers that are VMs too, and may fail over or end |
 //! | `origin` | the client that a proxy names |
 //! | `segment` | reads and writes headers |
 
@@ -27,6 +28,7 @@ mod dispatch;
 mod flight;
 mod input;
 mod listener;
+mod members;
 mod origin;
 mod output;
 mod receiver;
@@ -40,6 +42,8 @@ pub use connection::{Metrics, State};
 pub(crate) use dispatch::Tuple;
 pub(crate) use listener::Listener;
 pub use listener::MAX_BACKLOG;
+pub(crate) use members::ADVICE;
+pub use members::{Advice, Members};
 
 /// The most bytes that a connection holds in each direction.
 pub const MAX_BUFFER: usize = 4 << 20;

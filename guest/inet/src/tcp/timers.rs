@@ -17,6 +17,8 @@ const ORPHAN_RETRIES: u8 = 8;
 const SYN_ACK_RETRIES: u8 = 5;
 /// Probes after which a closed connection ends, if its peer answers but never reads: about 5 minutes.
 const ORPHAN_PROBES: u8 = 10;
+/// The most doublings of the time-out while a member pauses, so that the connection goes on soon after it.
+const PAUSE_BACKOFF: u8 = 2;
 
 /// Only one of these runs at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +88,8 @@ impl Connection {
     }
 
     pub(super) fn deadline(&self, context: Context) -> u64 {
-        self.timer.map_or(NEVER, |(_, time)| time).min(self.ack_due).min(self.silence_deadline(context))
+        let timer = self.timer.map_or(NEVER, |(_, time)| time);
+        timer.min(self.ack_due).min(self.silence_deadline(context)).min(self.check_deadline())
     }
 
     /// Runs the timers that have expired.
@@ -96,6 +99,7 @@ impl Connection {
             self.ack_due = NEVER;
             self.acknowledge_now();
         }
+        self.continue_check(now);
         if self.silence_deadline(context) <= now {
             return self.keep_alive(context);
         }
@@ -122,6 +126,9 @@ impl Connection {
             self.end();
             return Verdict::Nothing;
         }
+        if self.excuse(now) {
+            self.unanswered = 0;
+        }
         let dead = match u64::from(options.user_timeout_ms) * MILLISECOND {
             0 => self.unanswered >= options.keep_count,
             timeout => self.unanswered > 0 && now - self.heard_ns >= timeout,
@@ -135,11 +142,16 @@ impl Connection {
 
     fn time_out(&mut self, timer: Timer, context: Context) -> Verdict {
         let Context { now, options, orphan, .. } = context;
-        if self.backoff == 0 {
+        let is_pause = self.excuse(now);
+        if is_pause {
+            (self.backoff, self.unanswered) = (self.backoff.min(PAUSE_BACKOFF), 0);
+        }
+        if self.backoff == 0 || is_pause {
             self.stuck_since = now;
         }
         let gives_up = match options.user_timeout_ms {
             0 => NEVER,
+            _ if is_pause => NEVER,
             ms => self.stuck_since + u64::from(ms) * MILLISECOND,
         };
         let exhausted = match self.state {

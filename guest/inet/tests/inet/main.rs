@@ -3,6 +3,7 @@
 mod datagrams;
 mod fuzz;
 mod limits;
+mod members;
 mod network;
 mod streams;
 mod transfer;

@@ -8,7 +8,7 @@ use core::cell::{Cell, RefCell};
 use core::net::{IpAddr, Ipv4Addr};
 
 use linux_raw_sys::general::O_RDWR;
-use lockstep_inet::Lease;
+use lockstep_inet::{Lease, Members};
 use lockstep_runtime::single::Single;
 use lockstep_runtime::{Args, report};
 
@@ -23,6 +23,10 @@ use crate::{clock, paths, sched};
 
 /// How long the program waits for a DHCP server. Servers take up to 3 s to check that an address is free.
 const DHCP_WAIT_S: u64 = 5;
+
+/// The addresses of lockstep's networks between VMs. A real network may use them too, but not with this router.
+const MEMBERS: Members =
+    Members { network: Ipv4Addr::new(198, 18, 128, 0), prefix: 17, router: Ipv4Addr::new(198, 18, 0, 1) };
 
 /// The settings of the kernel's command line.
 #[derive(Default)]
@@ -74,6 +78,9 @@ pub fn set_up(root: &Rc<Dentry>) -> Answer<()> {
             let wrong = || report!("linux: ip= and gw= must be like 10.9.0.2/24 and 10.9.0.1");
             let (ip, prefix, gateway) = settings.fixed(address).ok_or(EINVAL).inspect_err(|_| wrong())?;
             call(|stack| stack.configure(ip, prefix, gateway));
+            if gateway == Some(MEMBERS.router) && MEMBERS.contain(ip.into()) {
+                call(|stack| stack.set_members(MEMBERS));
+            }
         }
         None => {
             call(|stack| stack.start_dhcp());

@@ -117,12 +117,14 @@ pub struct Member {
     pub membership: Membership,
     /// The console ports of its hosts.
     pub consoles: Vec<String>,
+    /// Its last boot can never continue, and no other one has begun.
+    pub has_ended: bool,
 }
 
 impl Member {
-    /// See the fields.
+    /// One that is not known to have ended.
     pub fn new(vm: String, membership: Membership, consoles: Vec<String>) -> Self {
-        Member { vm, membership, consoles }
+        Member { vm, membership, consoles, has_ended: false }
     }
 }
 
@@ -149,6 +151,11 @@ impl Neighbours {
 
     pub fn get(&self, address: Ipv4Addr) -> Option<&Member> {
         self.0.get(&address)
+    }
+
+    /// Whether the VM at this address has ended, or is removed. A VM that is not listed itself knows neither.
+    pub fn has_ended(&self, address: Ipv4Addr) -> bool {
+        !self.0.is_empty() && self.get(address).is_none_or(|member| member.has_ended)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Member> {

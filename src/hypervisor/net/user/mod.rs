@@ -21,10 +21,12 @@
 //! | `gateway`, `dhcp` | outgoing connections and DNS; the guest's address |
 //! | [`membership`] | networks between VMs: their members, and whom each may reach |
 //! | [`router`], `names` | takes a member's packets to its neighbours; answers for their names |
+//! | `advisor` | tells a member which neighbours are unreachable, or have ended |
 //! | `service` | the thread on which a VM's process runs its gateway, its router and its entry |
 //! | `peer`, `relay` | a stack that talks to the guest; copies between its sockets and those of the host |
 //! | `packet` | reads and writes headers |
 
+mod advisor;
 mod datagrams;
 mod dhcp;
 pub mod entry;

@@ -2,7 +2,10 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
+use lockstep_inet::Advice;
 use lockstep_machine::machine::packets::{HEADER, Packets};
+
+use super::GATEWAY;
 
 /// The Ethernet address from which the guest gets all packets of the switch.
 pub const SWITCH_MAC: [u8; 6] = [0x52, 0x55, 198, 18, 0, 1];
@@ -115,15 +118,27 @@ pub fn address_to_guest(packet: &mut [u8], mac: [u8; 6], trusts: bool) {
     packet[at..at + 2].copy_from_slice(&sum);
 }
 
-/// Adds a packet for a connection of the guest. `rest`: what follows the two ports.
-fn push(packets: &mut Packets, guest: Ipv4Addr, flow: Flow, protocol: u8, rest: &[u8]) {
-    let [high, low] = (24 + rest.len() as u16).to_be_bytes();
+fn push_ip(packets: &mut Packets, from: Ipv4Addr, guest: Ipv4Addr, protocol: u8, payload: &[u8]) {
+    let [high, low] = (20 + payload.len() as u16).to_be_bytes();
     let fixed = [0x45, 0, high, low, 0, 0, 0x40, 0, 64, protocol, 0, 0];
-    let mut ip = [&fixed[..], &flow.remote.ip().octets(), &guest.octets()].concat();
+    let mut ip = [&fixed[..], &from.octets(), &guest.octets()].concat();
     let sum = checksum(&[&ip]);
     ip[10..12].copy_from_slice(&sum);
+    packets.push(&[&[0; IP_AT - 2][..], &IPV4, &ip, payload].concat());
+}
+
+/// Adds a packet for a connection of the guest. `rest`: what follows the two ports.
+fn push(packets: &mut Packets, guest: Ipv4Addr, flow: Flow, protocol: u8, rest: &[u8]) {
     let ports = [flow.remote.port(), flow.guest_port].map(u16::to_be_bytes).concat();
-    packets.push(&[&[0; IP_AT - 2][..], &IPV4, &ip, &ports, rest].concat());
+    push_ip(packets, *flow.remote.ip(), guest, protocol, &[&ports, rest].concat());
+}
+
+/// Adds a message of a member's router.
+pub fn push_advice(packets: &mut Packets, guest: Ipv4Addr, advice: Advice) {
+    let mut message = advice.to_bytes();
+    let sum = checksum(&[&message]);
+    message[2..4].copy_from_slice(&sum);
+    push_ip(packets, GATEWAY, guest, ICMP, &message);
 }
 
 /// Adds the packet that resets a connection of the guest, which expects the sequence number `next`.

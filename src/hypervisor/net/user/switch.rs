@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bincode::{Decode, Encode};
@@ -92,6 +92,8 @@ struct Inner {
     is_member: bool,
     /// The members' addresses to which it has sent something, live or in a replay.
     partners: BTreeSet<Ipv4Addr>,
+    /// The tunnels of other VMs' routers, with their addresses.
+    routers: Vec<(Ipv4Addr, Weak<Jack>)>,
 }
 
 /// The switch of a [`Port`].
@@ -167,6 +169,11 @@ impl Switch {
     /// Whether the guest has sent something to this member.
     pub(super) fn has_sent_to(&self, address: Ipv4Addr) -> bool {
         lock(&self.inner).partners.contains(&address)
+    }
+
+    /// Whether a process of this member can still deliver packets.
+    pub(super) fn has_tunnel_from(&self, address: Ipv4Addr) -> bool {
+        lock(&self.inner).routers.iter().any(|(from, jack)| *from == address && jack.strong_count() > 0)
     }
 
     pub fn set_peer(&self, console: Option<&str>) {
@@ -271,7 +278,7 @@ impl Switch {
     }
 
     /// Passes on those packets for the guest whose source is `allowed`.
-    async fn send(&self, port: &Port, packets: &Packets, allowed: impl Fn(&[u8]) -> bool) {
+    pub(super) async fn send(&self, port: &Port, packets: &Packets, allowed: impl Fn(&[u8]) -> bool) {
         let (mac, trusts) = {
             let inner = lock(&self.inner);
             (inner.mac, inner.offloads.guest_csum)
@@ -378,7 +385,13 @@ impl Plug {
 
     /// That of another VM's router. It gets no packets: they take this VM's own router.
     pub(super) fn of_member(port: Arc<Port>, address: Ipv4Addr, token: u64) -> Self {
-        Plug { port, address, jack: Arc::new(Jack { token, queue: Mutex::default(), has_packets: Notify::new() }) }
+        let jack = Arc::new(Jack { token, queue: Mutex::default(), has_packets: Notify::new() });
+        {
+            let routers = &mut lock(&port.switch.inner).routers;
+            routers.retain(|(_, jack)| jack.strong_count() > 0);
+            routers.push((address, Arc::downgrade(&jack)));
+        }
+        Plug { port, address, jack }
     }
 
     /// The VMs that the guest may reach, once they are known.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use lockstep_machine::machine::packets::Packets;
 use lockstep_machine::os::task;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -25,13 +25,29 @@ pub struct Tunnels {
 }
 
 impl Tunnels {
-    /// Starts to follow `neighbour`, for the VM with this name and address.
-    pub fn start(vm: &str, address: Ipv4Addr, neighbour: &Member) -> io::Result<Self> {
+    /// Starts to follow `neighbour`, for the VM with this name and address. `arrivals` gets the neighbour's address
+    /// whenever it is found live anew.
+    pub fn start(
+        vm: &str,
+        address: Ipv4Addr,
+        neighbour: &Member,
+        arrivals: mpsc::UnboundedSender<Ipv4Addr>,
+    ) -> io::Result<Self> {
         let (outbox, mut route) = (Arc::new(Outbox::default()), Route::new()?);
         (route.identity, route.outbox) = (Identity { address, token: membership::token(vm) }, Some(outbox.clone()));
         let (route, (consoles, addresses)) = (watch::Sender::new(route), watch::channel(neighbour.consoles.clone()));
         let hosts = Hosts::Consoles { addresses, vm: Some(neighbour.vm.clone()) };
-        let following = task::spawn(hosts::follow(hosts, route.clone()));
+        let (mut changes, found) = (route.subscribe(), neighbour.membership.address);
+        let reporting = async move {
+            let mut seen = 0;
+            while let Ok(now) = changes.wait_for(|route| route.arrivals != seen).await.map(|route| route.arrivals) {
+                seen = now;
+                // This fails only while the router ends.
+                let _ = arrivals.send(found);
+            }
+        };
+        let following = hosts::follow(hosts, route.clone());
+        let following = task::spawn(async { _ = tokio::join!(following, reporting) });
         Ok(Tunnels { vm: neighbour.vm.clone(), consoles, outbox, route, following })
     }
 
@@ -40,6 +56,11 @@ impl Tunnels {
         let now = &neighbour.consoles;
         self.consoles.send_if_modified(|before| std::mem::replace(before, now.clone()) != *now);
         self.vm == neighbour.vm
+    }
+
+    /// Whether a host of the neighbour is heard. Its silence is then only a pause.
+    pub fn is_reachable(&self) -> bool {
+        self.route.borrow().is_reachable()
     }
 
     pub fn send(&self, packets: Packets) {

@@ -53,6 +53,8 @@ pub struct Route {
     pub peer: Option<Arc<Peer>>,
     /// A router has this instead: the packets of its own guest.
     pub outbox: Option<Arc<Outbox>>,
+    /// How often a router has found another host live, another boot, or another tunnel.
+    pub arrivals: u64,
     /// The number for heartbeats, and the highest that a host has repeated.
     pub barrier: u64,
     pub passed: u64,
@@ -62,7 +64,7 @@ impl Route {
     pub fn new() -> io::Result<Self> {
         let (identity, hosts) = (Identity::random()?, BTreeMap::new());
         let (vm, relayed, silent, current, peer, outbox) = Default::default();
-        Ok(Route { identity, vm, hosts, relayed, silent, current, peer, outbox, barrier: 0, passed: 0 })
+        Ok(Route { identity, vm, hosts, relayed, silent, current, peer, outbox, arrivals: 0, barrier: 0, passed: 0 })
     }
 
     /// The host that gets the packets.
@@ -78,6 +80,11 @@ impl Route {
         self.hosts
             .iter()
             .filter_map(|(host, heard)| if let Heard::State(state) = heard { Some((host, state)) } else { None })
+    }
+
+    /// Whether a host is heard, live or not, or has yet to be tried.
+    pub fn is_reachable(&self) -> bool {
+        self.hosts.iter().any(|(host, heard)| !matches!(heard, Heard::Failed { .. }) && !self.silent.contains(host))
     }
 
     /// Whether a host has answered, or all have refused.
@@ -142,7 +149,10 @@ impl Route {
         let current = Some((host, live));
         match (&self.outbox, &self.peer) {
             (Some(_), _) if self.current == current => {}
-            (Some(outbox), _) => outbox.repeat(),
+            (Some(outbox), _) => {
+                outbox.repeat();
+                self.arrivals += 1;
+            }
             (None, Some(peer)) if peer.guest == guest && self.current == current => {}
             (None, Some(peer)) if peer.guest == guest => peer.resume(),
             (None, _) => {
