@@ -1,10 +1,11 @@
 //! Links the kernel above the addresses of programs with fixed addresses.
 
-/// Programs that are not position independent start at 4 MiB.
-const BASE: u64 = 256 << 20;
+use lockstep_abi::thread::{KERNEL_IMAGE, KERNEL_WINDOW};
+
 /// Bytes of the runtime's heap, which serves only until the kernel has its own.
 const BOOT_HEAP: u64 = 256 << 10;
 
 fn main() {
-    lockstep_link::guest_with(&[("image_base", BASE), ("heap_bytes", BOOT_HEAP)]);
+    let (base, window) = (KERNEL_IMAGE.start, KERNEL_WINDOW.start);
+    lockstep_link::guest_with(&[("image_base", base), ("image_window", window), ("heap_bytes", BOOT_HEAP)]);
 }

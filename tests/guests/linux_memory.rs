@@ -125,3 +125,24 @@ fn a_pair_with_16_gib_gives_memory_back_and_survives_joins_snapshots_and_resets(
     pair.agrees(1);
     pair.nothing_is_wrong();
 }
+
+#[test]
+fn a_program_with_fixed_addresses_has_all_of_the_small_code_model() {
+    let run_with = |mib: u32| {
+        let code = format!(
+            "#include <sys/wait.h>
+             #include <unistd.h>
+             volatile char large[{mib}ul << 20];
+             int main(void) {{
+                 for (long at = 0; at < sizeof large; at += 1 << 20) large[at] = at >> 20;
+                 if (fork()) return wait(&(int){{0}}) > 0 && large[300 << 20] == (char)300 ? 0 : 1;
+             }}"
+        );
+        let directory = tempfile::tempdir().unwrap();
+        let image = support::linux::compiled_image(directory.path(), &code);
+        Command::new(LOCKSTEP).args(["run", "--root", &image, "--", "/program"]).stdin(Stdio::null()).output().unwrap()
+    };
+    let (fits, collides) = (run_with(2020), run_with(2035));
+    assert!(fits.status.success(), "{fits:?}");
+    assert!(String::from_utf8_lossy(&collides.stderr).contains("some belong to the kernel"), "{collides:?}");
+}

@@ -20,7 +20,7 @@ pub struct Anchor {
     pub entry: unsafe extern "C" fn(question: u64, process: u64, first: u64, second: u64, answer: *mut u8) -> u64,
     /// The word with the address of the running [thread's number](crate::thread::NUMBER); 0 before the first thread.
     pub running: *const u64,
-    /// A top page table that maps the kernel.
+    /// The guest-physical address of a top page table that maps the kernel.
     pub page_map: *const u64,
 }
 

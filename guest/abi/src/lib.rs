@@ -395,10 +395,14 @@ pub mod thread {
     /// The kernel is about to read a frame that may have a program's code.
     pub const READS_CODE: u64 = 8;
 
-    /// The low addresses that any release of the kernel keeps for itself, the same in every address space.
+    /// The low addresses that any release of the kernel may keep for itself, the same in every address space.
     pub const KERNEL: core::ops::Range<u64> = 256 << 20..4 << 30;
-    /// The part of them that has the kernel's image. Programs may have code in the rest.
+    /// The part of them that has the kernel's image up to release 0.4. Programs may have code in the rest. Every release
+    /// is loaded at the guest-physical address `KERNEL_IMAGE.start`.
     pub const KERNEL_IMAGE: core::ops::Range<u64> = 256 << 20..512 << 20;
+    /// The part that has the image of a later kernel, and so the entry point of its ELF file. The small code model of
+    /// x86-64 keeps programs below it, and their instructions still reach it with 32 bits.
+    pub const KERNEL_WINDOW: core::ops::Range<u64> = 2032 << 20..2 << 30;
 
     /// Offsets of the general registers (u64 each) in the order of their numbers in instruction encodings: `rax`,
     /// `rcx`, `rdx`, `rbx`, `rsp`, `rbp`, `rsi`, `rdi`, and `r8` to `r15`.

@@ -23,7 +23,7 @@ static ANCHOR: Anchor = Anchor {
     mark: MARK,
     entry: inquire,
     running: &raw const entry::kernel_stack,
-    page_map: (&raw const entry::page_map).cast(),
+    page_map: &raw const entry::physical_page_map,
 };
 
 /// An answer in the host's memory.

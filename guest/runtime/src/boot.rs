@@ -45,7 +45,7 @@ unsafe extern "Rust" {
 /// The first Rust function. The code in `ring0.s` enters ring 3 here.
 #[unsafe(no_mangle)]
 extern "C" fn runtime_start(start_info: *const StartInfo) -> ! {
-    // SAFETY: as PVH defines it, ebx points to this structure. The identity map covers the first 4 GiB. Nothing was
+    // SAFETY: as PVH defines it, ebx points to this structure. The identity map covers the first GiB. Nothing was
     // written outside the image yet, so the loader's data are intact.
     let (command_line, ranges) = unsafe {
         let info = &*start_info;

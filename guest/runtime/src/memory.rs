@@ -13,6 +13,14 @@ unsafe extern "C" {
     static image_end: u8;
     /// The maximum end of the heap, from the linker script. Only its address is used.
     static heap_limit: u8;
+    /// The start of the image, and its guest-physical address. Only their addresses are used.
+    static stack_guard: u8;
+    static physical_start: u8;
+}
+
+/// The guest-physical address of a place in the image, or in the heap at boot.
+pub fn physical(address: u64) -> u64 {
+    address - &raw const stack_guard as u64 + &raw const physical_start as u64
 }
 
 /// Blocks up to 8 GiB, in 32 size classes for each power of two.
@@ -92,11 +100,11 @@ pub(crate) fn init(ranges: &[MemoryRange]) {
     *count = ranges.len().min(MOST_RANGES);
     kept[..*count].copy_from_slice(&ranges[..*count]);
     let start = &raw const image_end as u64;
-    let limit = &raw const heap_limit as u64;
+    let (first, limit) = (physical(start), &raw const heap_limit as u64);
     let end = ranges
         .iter()
-        .filter(|range| range.kind == 1 && range.start <= start && range.start.saturating_add(range.bytes) > start)
-        .map(|range| range.start.saturating_add(range.bytes).min(TOP).min(limit))
+        .filter(|range| range.kind == 1 && range.start <= first && range.start.saturating_add(range.bytes) > first)
+        .map(|range| (range.start.saturating_add(range.bytes).min(TOP) - first + start).min(limit))
         .next()
         .expect("no RAM behind the image");
     let ram = NonNull::slice_from_raw_parts(

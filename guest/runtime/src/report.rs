@@ -5,7 +5,7 @@ use core::fmt::{self, Write};
 use lockstep_abi::{pv as registers, report};
 
 use crate::single::Single;
-use crate::{console, pv};
+use crate::{console, memory, pv};
 
 /// Reports a line: `report!("no network: {error}")`.
 #[macro_export]
@@ -44,5 +44,5 @@ pub fn line(text: fmt::Arguments) {
     report.length = 0;
     // Writing never fails. If a `Display` fails, keep what it has written so far.
     let _ = report.write_fmt(text);
-    pv::write(registers::REPORT, &raw const *report as u64);
+    pv::write(registers::REPORT, memory::physical(&raw const *report as u64));
 }

@@ -5,7 +5,7 @@
 .balign 4
 .long 4, 4, 18                          // sizes of name and descriptor; XEN_ELFNOTE_PHYS32_ENTRY
 .asciz "Xen"
-.long pvh_start
+.long physical_pvh_start
 
 // ---------------------------------------------------------------------------------------------
 // Tables. Accessed, dirty and busy bits are already set, because the processor might otherwise set them at different
@@ -15,20 +15,24 @@
 .balign 4096
 .globl page_map
 page_map:                               // level 4: 0-512 GiB
-    .quad page_directory_pointers + 0x67
+    .quad physical_page_map + (page_directory_pointers - page_map) + 0x67
     .fill 511, 8, 0
 page_directory_pointers:                // level 3: 0-4 GiB
     .set n, 0
     .rept 4
-    .quad page_directories + 4096 * n + 0x67
+    .quad physical_page_map + (page_directories - page_map) + 4096 * n + 0x67
     .set n, n + 1
     .endr
     .fill 508, 8, 0
 page_directories:                       // level 2: user pages of 2 MiB; the first 2 MiB have pages of 4 KiB
-    .quad first_pages + 0x67
+    .quad physical_page_map + (first_pages - page_map) + 0x67
     .set n, 1
     .rept 2047
+    .if n >= 1016 && n < 1024           // the window: the last 16 MiB below 2 GiB, where the image may be
+    .quad physical_window + ((n - 1016) << 21) + 0xe7
+    .else
     .quad (n << 21) + 0xe7
+    .endif
     .set n, n + 1
     .endr
 first_pages:                            // level 1: page 0 and the stack's guard page are not mapped
@@ -53,6 +57,7 @@ gdt_tss:
     .quad 0x00cff3000000ffff            // 0x28 ring 3 data (selector 0x2b)
     .quad 0x00affb000000ffff            // 0x30 ring 3 code (selector 0x33)
 gdt_end:
+.globl gdt_pointer
 gdt_pointer:
     .word gdt_end - gdt - 1
     .quad gdt
@@ -91,8 +96,8 @@ ring0_stack_top:
 pvh_start:
     cld
     mov ebp, ebx
-    lgdt [gdt_pointer]
-    mov eax, offset page_map
+    lgdt [physical_gdt_pointer]
+    mov eax, offset physical_page_map
     mov cr3, eax
     mov eax, 0x620                      // PAE, OSFXSR, OSXMMEXCPT
     mov cr4, eax

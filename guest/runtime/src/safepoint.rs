@@ -157,7 +157,7 @@ pub fn count() -> u64 {
     unsafe { LOCKSTEP_SAFEPOINT.0.get().cast::<u64>().read_volatile() }
 }
 
-/// Guest-physical address of the safepoint page.
+/// Address of the safepoint page.
 pub fn page_address() -> u64 {
     LOCKSTEP_SAFEPOINT.0.get() as u64
 }
@@ -165,6 +165,6 @@ pub fn page_address() -> u64 {
 /// Registers the page with the machine, if it supports safepoints.
 pub(crate) fn register() {
     if pv::present() {
-        pv::write(abi::pv::SAFEPOINT_PAGE, page_address());
+        pv::write(abi::pv::SAFEPOINT_PAGE, crate::memory::physical(page_address()));
     }
 }

@@ -55,7 +55,7 @@ pub static RECORD: Record = Record {
 /// log.
 fn record() -> &'static Record {
     if RECORD.clock_ns.load(Relaxed) == 0 {
-        pv::write(registers::TIME_RECORD, &raw const RECORD as u64);
+        pv::write(registers::TIME_RECORD, crate::memory::physical(&raw const RECORD as u64));
     }
     &RECORD
 }

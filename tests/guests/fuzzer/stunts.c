@@ -74,7 +74,7 @@ static void damage(int signal, siginfo_t *info, void *context) {
     ucontext_t *frame = context;
     for (int i = 0; i < 8; i++) ((long *)frame->uc_mcontext.fpregs)[PICK(t, 0, 3, 58, 59, 60, 64, 65)] = next(&t->random);
     for (int i = 0; i < 8; i++) ((long *)frame)[below(t, 38)] = PICK(t, boundary(t), bad_address(t));
-    frame->uc_mcontext.gregs[REG_RIP] = PICK(t, 0, 0x10100000, 0x800000000000, -1, INT64_MIN);
+    frame->uc_mcontext.gregs[REG_RIP] = PICK(t, 0, 0x7f100000, 0x800000000000, -1, INT64_MIN);
 }
 
 // In a new process.

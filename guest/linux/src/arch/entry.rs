@@ -97,8 +97,9 @@ unsafe extern "C" {
     pub static mut kernel_stack: u64;
     /// The address of the last page fault.
     pub static fault_address: u64;
-    /// The level 4 table at boot.
-    pub static mut page_map: [u64; 512];
+    /// The level 4 table at boot, and its physical address.
+    static mut page_map: [u64; 512];
+    pub static physical_page_map: u64;
     static safepoint_words: [u64; 4];
     static LOCKSTEP_INTERRUPTS: [u64; 3];
     static mut idt: [[u64; 2]; 48];
@@ -209,7 +210,7 @@ pub fn image_start() -> u64 {
     &raw const stack_guard as u64
 }
 
-/// The level 4 table at boot. It maps virtual addresses to the same physical addresses.
+/// The level 4 table at boot. Outside of the image, it maps virtual addresses to the same physical addresses.
 pub fn kernel_page_map() -> *mut u64 {
     (&raw mut page_map).cast()
 }

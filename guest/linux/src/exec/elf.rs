@@ -9,7 +9,7 @@ use crate::errno::{Answer, EACCES, ENOEXEC, ENOMEM};
 use crate::exec::text::Text;
 use crate::fs::Dentry;
 use crate::memory::frames::PAGE;
-use crate::memory::page_map::HIGHEST;
+use crate::memory::page_map::{HIGHEST, is_program};
 use crate::memory::pages::Pages;
 use crate::memory::{Area, Backing, Code, MappedFile, Memory, Protection, Traits, user};
 
@@ -162,6 +162,16 @@ impl Elf {
         Some(path)
     }
 
+    /// Fails with a message if a segment lies where no program can.
+    fn check_addresses(&self) -> Answer<()> {
+        let Some(s) = self.loads().find(|s| s.memory_bytes > 0 && !is_program(s.address, s.memory_bytes)) else {
+            return Ok(());
+        };
+        let (name, start, end) = (user::text(&self.name), s.address, s.address + s.memory_bytes);
+        report!("linux: {name} needs the addresses {start:#x} to {end:#x}, of which some belong to the kernel");
+        Err(ENOMEM)
+    }
+
     /// Maps the file into an address space that is not in use yet. Returns the distance between the actual addresses
     /// and those in the file. Adds to `zero` the ranges to be zeroed: from the end of each segment's file contents to
     /// the end of the page.
@@ -170,7 +180,7 @@ impl Elf {
         let alignments = self.loads().map(|s| s.alignment).filter(|alignment| alignment.is_power_of_two());
         let alignment = alignments.max().unwrap_or(PAGE).clamp(PAGE, 1 << 30);
         let moved = match (self.relocatable, base) {
-            (false, _) => 0,
+            (false, _) => self.check_addresses().map(|()| 0)?,
             (true, Some(base)) => (base & !(alignment - 1)).wrapping_sub(start),
             (true, None) => {
                 memory.map(None, self.end() - start, memory.anonymous(Protection::NONE))?.wrapping_sub(start)

@@ -70,18 +70,17 @@ pub fn root_image() -> Option<(u64, u64)> {
     memory::ranges().find(|range| range.kind == root_image::MEMORY_TYPE).map(|range| (range.start, range.bytes))
 }
 
-/// Takes all RAM except the kernel's image. `reclaim` releases cached pages. It is called when memory gets short, at any
-/// allocation.
-pub(super) fn init(reclaim: fn()) {
+/// Takes all RAM except that from the kernel's image up to the address `unused`. `reclaim` releases cached pages. It is
+/// called when memory gets short, at any allocation.
+pub(super) fn init(unused: u64, reclaim: fn()) {
     let block_down = |address: u64| address - address % BLOCK_BYTES;
-    let low_end = block_down(entry::image_start());
-    let mut tables = memory::bounds().1.next_multiple_of(PAGE);
-    let (_, kernel_end) = ram().find(|&(start, end)| (start..end).contains(&tables)).expect("RAM follows the image");
+    let low_end = block_down(memory::physical(entry::image_start()));
+    let mut tables = DIRECT_MAP + unused;
+    let (_, kernel_end) = ram().find(|&(start, end)| (start..end).contains(&unused)).expect("RAM follows the image");
     let high = ram().find(|&(start, _)| start >= root_image::BASE);
     let sizes = [low_end, kernel_end - low_end, high.map_or(0, |(start, end)| end - start)];
-    let kernel_start = (tables + sizes.map(Zone::table_bytes).iter().sum::<u64>()).next_multiple_of(BLOCK_BYTES);
-    assert!(kernel_start <= lockstep_abi::thread::KERNEL_IMAGE.end, "every address space has the tables of the zones");
-    // SAFETY: the RAM between the boot heap and the kernel's zone was never used.
+    let kernel_start = (unused + sizes.map(Zone::table_bytes).iter().sum::<u64>()).next_multiple_of(BLOCK_BYTES);
+    // SAFETY: the RAM between `unused` and the kernel's zone was never used.
     let mut zone = |start, end| unsafe { Zone::new(start, block_down(end), &mut tables) };
     let pool = &mut *POOL.borrow_mut();
     (pool.low, pool.kernel) = (zone(LOW, low_end), zone(kernel_start, kernel_end));
@@ -260,7 +259,7 @@ static ZEROS: Zeros = Zeros([0; PAGE as usize]);
 impl Frame {
     /// The frame that stands for all memory that was read and never written.
     pub fn zeros() -> Self {
-        Frame(&raw const ZEROS as u64)
+        Frame(memory::physical(&raw const ZEROS as u64))
     }
 
     /// A frame of zeros with one user, or `None` when memory is used up.

@@ -87,8 +87,7 @@ static LIMITS: Single<Option<fn() -> Limits>> = Single::new(None);
 /// Takes over the RAM. `reclaim` releases cached pages when memory gets short, and `limits` returns those of the
 /// running process.
 pub fn init(reclaim: fn(), limits: fn() -> Limits) {
-    frames::init(reclaim);
-    page_map::init();
+    frames::init(page_map::init(), reclaim);
     lockstep_virtio::set_address_mask(frames::DIRECT_MAP_BYTES - 1);
     lockstep_runtime::memory::hand_over(&heap::Heap);
     *LIMITS.borrow_mut() = Some(limits);

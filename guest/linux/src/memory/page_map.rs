@@ -6,12 +6,12 @@ use core::mem::ManuallyDrop;
 use core::ops::Range;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use lockstep_abi::thread::KERNEL_IMAGE;
-use lockstep_runtime::safepoint;
+use lockstep_abi::thread::KERNEL_WINDOW;
+use lockstep_runtime::{memory, safepoint};
 
 use crate::arch::entry;
 use crate::errno::{Answer, ENOMEM};
-use crate::memory::frames::{self, DIRECT_MAP, DIRECT_MAP_BYTES, Frame};
+use crate::memory::frames::{self, DIRECT_MAP, DIRECT_MAP_BYTES, Frame, PAGE};
 
 const PRESENT: u64 = 1;
 const WRITABLE: u64 = 2;
@@ -37,8 +37,8 @@ const DEVICES: Range<u64> = 3 << 30..4 << 30;
 pub const PROGRAM: [Range<u64>; 4] = [
     DIRECT_MAP + DIRECT_MAP_BYTES..HIGHEST,
     DEVICES.end..DIRECT_MAP,
-    KERNEL_IMAGE.end..DEVICES.start,
-    LOWEST..KERNEL_IMAGE.start,
+    KERNEL_WINDOW.end..DEVICES.start,
+    LOWEST..KERNEL_WINDOW.start,
 ];
 
 /// Whether this whole range is in the program's part of the address space.
@@ -134,10 +134,13 @@ pub fn flush() {
     entry::enter_page_map(CURRENT.load(Relaxed));
 }
 
-/// Makes the direct map, with pages of 2 MiB. Its tables lie near the image, where the boot's map reaches them.
-pub(super) fn init() {
-    let table = || {
-        let table = (frames::take_for_heap(1, 1).expect("there is RAM for the direct map") - DIRECT_MAP) as *mut u64;
+/// Makes the direct map, with pages of 2 MiB. Its tables follow the boot heap, where the boot's map reaches them.
+/// Returns the physical address after them.
+pub(super) fn init() -> u64 {
+    let mut unused = memory::physical(memory::bounds().1).next_multiple_of(PAGE);
+    let mut table = || {
+        let table = unused as *mut u64;
+        unused += PAGE;
         // SAFETY: a frame that nothing else uses.
         unsafe { table.write_bytes(0, 512) };
         table
@@ -160,6 +163,7 @@ pub(super) fn init() {
     // SAFETY: the current page table, whose entry was empty.
     unsafe { entry::kernel_page_map().add((DIRECT_MAP >> TOP_SHIFT) as usize).write(level3 as u64 | TABLE) };
     PageMap::kernel().enter();
+    unused
 }
 
 impl PageMap {
@@ -169,19 +173,19 @@ impl PageMap {
 
     /// The address space of the boot. What is mapped within its direct map appears in all address spaces.
     pub(super) fn kernel() -> ManuallyDrop<Self> {
-        ManuallyDrop::new(Self::at(Frame(entry::kernel_page_map() as u64)))
+        ManuallyDrop::new(Self::at(Frame(memory::physical(entry::kernel_page_map() as u64))))
     }
 
     /// An address space without any pages of a program.
     pub fn new() -> Answer<Self> {
         let map = Self::at(Frame::table().ok_or(ENOMEM)?);
-        let kernel = entry::kernel_page_map() as u64;
+        let kernel = Self::kernel().root();
         write(slot(map.root.0, DIRECT_MAP >> TOP_SHIFT), read(slot(kernel, DIRECT_MAP >> TOP_SHIFT)));
         let level3 = map.table_in(slot(map.root.0, 0))?;
-        let level2 = map.table_in(slot(level3, 0))?;
+        let level2 = map.table_in(slot(level3, KERNEL_WINDOW.start >> 30))?;
         let kernel_level3 = read(slot(kernel, 0));
-        let kernel_level2 = read(slot(kernel_level3, 0));
-        for index in KERNEL_IMAGE.start >> 21..KERNEL_IMAGE.end >> 21 {
+        let kernel_level2 = read(slot(kernel_level3, KERNEL_WINDOW.start >> 30));
+        for index in KERNEL_WINDOW.start >> 21..KERNEL_WINDOW.end >> 21 {
             write(slot(level2, index), read(slot(kernel_level2, index)));
         }
         write(slot(level3, DEVICES.start >> 30), read(slot(kernel_level3, DEVICES.start >> 30)));
@@ -328,7 +332,7 @@ fn release(table: Frame, shift: u32, base: u64) {
     safepoint();
     for index in 0..512 {
         let (entry, start) = (read(slot(table.0, index)), base + (index << shift));
-        if entry == 0 || KERNEL_IMAGE.contains(&start) || DEVICES.contains(&start) || start == DIRECT_MAP {
+        if entry == 0 || KERNEL_WINDOW.contains(&start) || DEVICES.contains(&start) || start == DIRECT_MAP {
             continue;
         }
         let frame = Frame(entry & ADDRESS);

@@ -22,7 +22,7 @@ pub fn tell(kind: Kind, thread: &Thread, signal: u32) {
     let registers = thread.stack.top() - size_of::<Registers>() as u64;
     let record = &mut *RECORD.borrow_mut();
     *record = Record { kind: kind as u32, signal, process: thread.process.id, thread: thread.id, registers, program };
-    pv::write(INCIDENT, &raw const *record as u64);
+    pv::write(INCIDENT, lockstep_runtime::memory::physical(&raw const *record as u64));
 }
 
 /// Tells of the crash of the running thread's process, unless another of its threads has. The process must still have

@@ -74,7 +74,7 @@ static LINE: Single<Line> =
 /// Uses the streams if the machine has them.
 pub fn init() {
     if pv::present() {
-        let address = &raw const BOTH as u64;
+        let address = lockstep_runtime::memory::physical(&raw const BOTH as u64);
         SHARED.has_exec.store(1, Relaxed);
         pv::write(STREAMS, address);
         LINE.borrow_mut().has_streams = pv::read(STREAMS) == address;

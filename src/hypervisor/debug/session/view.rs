@@ -3,7 +3,6 @@
 
 use std::ops::Range;
 
-use lockstep_abi::thread::KERNEL_IMAGE;
 use lockstep_machine::machine::run::debug::{Area, Registers, Task, Thread};
 
 use super::Session;
@@ -23,7 +22,7 @@ impl Session {
     /// Whether the guest may stop here for the user: not in a stub, and not while the kernel changes the process's areas.
     pub(super) fn is_presentable(&mut self) -> anyhow::Result<bool> {
         let (address, running) = (self.machine.instruction_pointer()?, self.machine.running_in_scope());
-        if running.is_some() && !KERNEL_IMAGE.contains(&address) {
+        if running.is_some() && !self.machine.kernel_image().contains(&address) {
             return Ok(self.machine.is_own_instruction(running, address)?);
         }
         if !self.machine.has_inquiries() {

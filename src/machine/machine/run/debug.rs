@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use lockstep_abi::safepoint;
-use lockstep_abi::thread::KERNEL_IMAGE;
+use lockstep_abi::thread::{KERNEL_IMAGE, KERNEL_WINDOW};
 
 use super::{Access, Machine, MachineError, failed};
 use crate::machine::blank::Blank;
@@ -227,10 +227,18 @@ impl Machine {
         Ok(self.vcpu.instruction_pointer())
     }
 
+    /// The virtual addresses of the image of the guest's Linux kernel, which depend on its release.
+    #[doc(hidden)]
+    pub fn kernel_image(&self) -> std::ops::Range<u64> {
+        const ELF_ENTRY: usize = 24;
+        let entry = self.boot.image.get(ELF_ENTRY..).and_then(<[u8]>::first_chunk).copied().map(u64::from_le_bytes);
+        if entry.is_some_and(|entry| KERNEL_WINDOW.contains(&entry)) { KERNEL_WINDOW } else { KERNEL_IMAGE }
+    }
+
     /// The general registers of the running program, in the order of
     /// [`REGISTER_NAMES`](crate::machine::digest::REGISTER_NAMES).
     pub fn program_registers(&mut self) -> Result<[u64; 18], Halt> {
-        match (KERNEL_IMAGE.contains(&self.instruction_pointer()?), self.running_shown()) {
+        match (self.kernel_image().contains(&self.instruction_pointer()?), self.running_shown()) {
             (true, Some(thread)) => Ok(thread.registers()),
             _ => self.vcpu.registers().map_err(failed("read the registers")),
         }

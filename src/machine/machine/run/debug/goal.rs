@@ -8,8 +8,7 @@ use std::ops::Range;
 
 use lockstep_abi::safepoint::PROGRAMS;
 use lockstep_abi::thread::{
-    BEGINS_CALL, ENDS, ENDS_CALL, KERNEL_IMAGE, LEAVES_PROGRAM, READS_CODE, RETURNS, RIP, RUNS, STARTS_PROGRAM,
-    TOUCHES_PAGE,
+    BEGINS_CALL, ENDS, ENDS_CALL, LEAVES_PROGRAM, READS_CODE, RETURNS, RIP, RUNS, STARTS_PROGRAM, TOUCHES_PAGE,
 };
 
 use super::watch::{self, Values};
@@ -257,7 +256,7 @@ impl Machine {
                     if !is_ours {
                         (progress.is_armed, progress.is_faulting) = (false, true);
                         progress.retry = place.filter(|_| stands_at == Some(at));
-                    } else if !KERNEL_IMAGE.contains(&at) {
+                    } else if !self.kernel_image().contains(&at) {
                         self.debugger().run.stands_at = Some(at);
                         let is_retry = place.is_some() && progress.retry.take_if(|it| Some(*it) == place).is_some();
                         if !is_retry && (is_stop(ours, at) || steps(ours) && self.is_own_instruction(ours, at)?) {
@@ -294,7 +293,7 @@ impl Machine {
     /// Goes on from a place that the run has not led to by itself. At an execution point, an interrupt may be due, whose
     /// frame would have the trap flag. So a step begins with a breakpoint on the next instruction.
     fn begin_at_point(&mut self, progress: &mut Progress) -> Result<(), Halt> {
-        let at = Some(self.instruction_pointer()?).filter(|at| !KERNEL_IMAGE.contains(at));
+        let at = Some(self.instruction_pointer()?).filter(|at| !self.kernel_image().contains(at));
         progress.is_armed = at.is_some();
         progress.landing = at.filter(|_| self.stands_at().is_none());
         Ok(())

@@ -198,7 +198,7 @@ impl Machine {
         let Some(saved) = self.thread_at(thread.address) else { return Ok(None) };
         let mut registers = Registers { general: saved.registers(), xmm: saved.bytes(0), float: None, bases: None };
         if self.running_thread() == thread.task.thread {
-            let is_in_program = !KERNEL_IMAGE.contains(&self.instruction_pointer()?);
+            let is_in_program = !self.kernel_image().contains(&self.instruction_pointer()?);
             let state = self.vcpu.state().map_err(failed("read the registers"))?;
             if is_in_program {
                 registers.general = state.registers;
@@ -231,7 +231,8 @@ impl Machine {
     /// kernel, or a jump to a slow path, and programs have none of them.
     fn looks_like_stub(&self, address: u64) -> bool {
         const NEAR: u64 = 256;
-        let page = (self.safepoints.page().unwrap_or(u64::MAX) as u32).to_le_bytes();
+        let page = self.safepoints.page().map(|physical| physical + (self.kernel_image().start - KERNEL_IMAGE.start));
+        let page = (page.unwrap_or(u64::MAX) as u32).to_le_bytes();
         let is_telling = |code: &[u8]| {
             code.starts_with(&page)
                 || matches!(code, [0x41, 0xbb, _, _, _, _, 0x41, 0xff, 0xe3] | [0x8d, _, 5, 0, 0, 0, 0xe9, ..])
