@@ -139,6 +139,11 @@ fn a_debugged_replay_stays_equivalent() {
     Recorded::new(ADDS_IN_A_THREAD, "-static", 0).replay(&format!("{BACK_TO_THE_THIRD_CALL}\n(gdb) continue\nNo more"));
 }
 
+#[test]
+fn a_program_is_debugged_where_earlier_kernels_had_their_image() {
+    Recorded::new(ADDS_IN_A_THREAD, "-static -Wl,-Ttext-segment=0x10000000", 0).replay(BACK_TO_THE_THIRD_CALL);
+}
+
 /// The kernels of earlier releases answer no inquiries. This one seems not to.
 #[test]
 fn the_first_program_of_an_earlier_kernel_is_debugged() {
