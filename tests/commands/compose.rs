@@ -96,7 +96,7 @@ impl Client {
     }
 
     /// Sends nothing, and waits until the connection ends.
-    fn is_closed(mut self) {
+    fn sees_the_end(mut self) {
         assert_eq!(self.0.read_line(&mut String::new()).unwrap(), 0);
     }
 }
@@ -147,7 +147,7 @@ fn a_connection_between_services_survives_the_loss_of_each_host() {
     assert!(logs.contains("Ready to accept connections"));
     computers.refuses("you", "lockstep rm counter-cache", "stop it first, or add --force");
     computers.run("you", "lockstep kill counter-cache");
-    client.is_closed();
+    client.sees_the_end();
     computers.run("you", "lockstep start counter-cache");
     Client::connect(&computers).adds_to(&mut count);
     computers.run("you", "lockstep restart counter-cache; lockstep kill counter-front; lockstep start counter-front");
