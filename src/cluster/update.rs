@@ -29,12 +29,9 @@ pub async fn update(
     managed.write(async |managed| request.write(managed).await).await?;
     managed.renewed().await?;
     let new = managed.specified(name)?.0.is;
-    let lines = difference::between(&old, &new.at_next_boot());
-    if lines.is_empty() {
-        print(&format!("{name}: nothing changes\n"))?;
+    if !print_changes(name, &old, &new.at_next_boot())? {
         return Ok(ExitCode::SUCCESS);
     }
-    print(&lines.iter().map(|line| format!("{name}: {line}\n")).collect::<String>())?;
 
     // Changes wait in the specification until the boot. So the same command completes an update that was interrupted.
     let vm = managed.vm(&*managed.view()?, name)?.clone();
@@ -61,6 +58,13 @@ pub async fn update(
     let went_back = go_back(&mut managed, name, [&new.at_next_boot(), &old], grace).await;
     went_back.with_context(|| format!("the new version of `{name}` did not start, and going back has failed"))?;
     bail!("the new version of `{name}` did not start, so it runs its old version again")
+}
+
+/// Prints how two specifications of a VM differ. Returns whether they do.
+pub(crate) fn print_changes(name: &str, old: &Spec, new: &Spec) -> anyhow::Result<bool> {
+    let lines: String = difference::between(old, new).iter().map(|line| format!("{name}: {line}\n")).collect();
+    print(&if lines.is_empty() { format!("{name}: nothing changes\n") } else { lines.clone() })?;
+    Ok(!lines.is_empty())
 }
 
 /// Stops the VM, and reads the state after that.

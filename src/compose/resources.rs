@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::field::{Field, is_key};
 use crate::keys::{self, Use};
 use crate::model::Declared;
-use crate::{FileSource, Network, Volume, mounts};
+use crate::{FileSource, Network, Project, Volume, mounts};
 
 /// What a secret or config holds, and the variable that it comes from.
 type Contents = (FileSource, Option<String>);
@@ -77,9 +77,8 @@ impl<'a> Resources<'a> {
         self.claim(key, service, user)
     }
 
-    /// Its key depends only on the service and the target, so that the service finds its data again.
     pub fn anonymous_volume(&mut self, target: &str, service: &str, user: &Field<'_>) -> Option<String> {
-        let key = format!("{service}_{:08x}", xxhash_rust::xxh3::xxh3_64(target.as_bytes()) as u32);
+        let key = anonymous_key(service, target);
         if self.volumes.contains_key(&key) || self.declared["volumes"].contains_key(key.as_str()) {
             return user.invalid(format!("its name would be `{key}`, which another volume has; give it a name"));
         }
@@ -128,6 +127,19 @@ impl<'a> Resources<'a> {
             user.spend(text.len())?;
         }
         Some((source.clone(), Declared::Named { section, key: id.1, variable: variable.clone() }))
+    }
+}
+
+/// An anonymous volume's key depends only on the service and the target, so that the service finds its data again.
+fn anonymous_key(service: &str, target: &str) -> String {
+    format!("{service}_{:08x}", xxhash_rust::xxh3::xxh3_64(target.as_bytes()) as u32)
+}
+
+impl Project {
+    /// The real name of a service's anonymous volume at `target`.
+    #[doc(hidden)]
+    pub fn anonymous_volume(&self, service: &str, target: &str) -> String {
+        format!("{}_{}", self.name, anonymous_key(service, target))
     }
 }
 

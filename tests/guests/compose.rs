@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 use support::eventually;
-use support::registry::Image;
+use support::registry::{Image, Layer};
 
 use crate::containers::{User, succeeded};
 
@@ -112,6 +112,55 @@ fn a_project_runs_on_a_lone_machine_and_changes_only_what_differs() {
         "4\n"
     );
     assert!(user.gets("compose down --volumes").0.ends_with("volume shop_data: deleted\n"));
+}
+
+#[test]
+fn the_volumes_of_an_image_keep_their_data_and_adding_them_boots_nothing() {
+    let config = json!({ "Env": ["PATH=/bin"], "Volumes": { "/data": {}, "/data/logs/old": {} } });
+    let image = Image::busybox(config).with(Layer::default().file("data/table", "image\n").gzip());
+    let project = Project(User::with("store:1", &image));
+    let user = &project.0;
+    let write = |level: u32| {
+        let service = format!(
+            "{{image: 'store:1', mem_limit: 272m, stop_grace_period: 0s, command: sleep 999, \
+             environment: {{LEVEL: {level}}}, volumes: ['logs:/data/logs', './setting:/data/setting:ro']}}"
+        );
+        user.write("compose.yaml", format!("name: shop\nservices:\n  db: {service}\nvolumes: {{logs: {{}}}}\n"));
+    };
+    let append = |line: &str| {
+        let script = format!("cd /data; echo {line} | tee -a logs/all >>table; sync; cat table logs/all setting");
+        user.gets(&format!("compose exec db sh -c | {script}")).0.replace('\n', " ")
+    };
+    write(1);
+    user.write("setting", "on");
+    assert!(!user.gets("compose up -d").1.contains("VOLUME"));
+    append("1");
+    user.gets("compose restart");
+    append("2");
+    write(2);
+    user.gets("compose up -d");
+    assert_eq!(append("3"), "image 1 2 3 1 2 3 on");
+
+    // As release 0.4 has started it.
+    let ip = std::fs::read_to_string(user.home.path().join(".local/share/lockstep/compose/host/address")).unwrap();
+    let mounts = "--unset volume -v shop_logs:/data/logs:rw -v";
+    let setting = user.home.path().canonicalize().unwrap().join("setting");
+    let setting = setting.display();
+    user.gets(&format!(
+        "update shop-db --arbiter zk://{ip}:27710 --grace 0 {mounts} {setting}:/data/setting:ro store:1 sleep 999"
+    ));
+    assert_eq!(append("4"), "image 4 1 2 3 4 on");
+    for _ in 0..2 {
+        let (printed, said) = user.gets("compose up -d");
+        assert_eq!(printed, "shop-db: nothing changes\n");
+        assert!(said.contains("`db` has its image's VOLUME /data in memory"), "{said}");
+    }
+    assert_eq!(append("5"), "image 4 5 1 2 3 4 5 on");
+    user.gets("compose restart");
+    assert_eq!(append("6"), "image 1 2 3 6 1 2 3 4 5 6 on");
+
+    user.gets("compose down");
+    assert_eq!(user.gets("compose down --volumes").0.matches(": deleted").count(), 2);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use anyhow::ensure;
 use lockstep_hypervisor::output::print;
 use lockstep_store::catalogue::Known;
 
-use super::{Stack, lone, settings, together};
+use super::{Stack, image_volumes, lone, settings, together};
 use crate::update::stop_quietly;
 use crate::{lifecycle, networks, volumes};
 
@@ -95,6 +95,20 @@ impl Stack<'_> {
             }
         };
         let own: Vec<_> = networks::list(&self.managed).await?.into_iter().filter(is_own).collect();
+        let mut volumes = BTreeSet::new();
+        if options.deletes_volumes {
+            for service in project.services.values().filter(|it| is_wanted(&it.name)) {
+                let used = service.volumes.iter().map(|used| &project.volumes[&used.volume]);
+                volumes.extend(used.filter(|volume| !volume.is_external).map(|volume| volume.name.clone()));
+                volumes.extend(image_volumes::of_image(project, service)?);
+            }
+            for (vm, service) in rounds.iter().flatten() {
+                let spec = self.state_of(vm)?.spec;
+                volumes.extend(spec.iter().flat_map(|spec| image_volumes::of_vm(project, service, &spec.is)));
+            }
+            // The files may have given an anonymous volume's name to an external one.
+            volumes.retain(|name| !project.volumes.values().any(|it| it.is_external && it.name == *name));
+        }
         for round in rounds.iter().rev() {
             together(round.iter().map(|(vm, service)| self.remove(vm, self.grace(service, options.grace)))).await?;
         }
@@ -108,9 +122,7 @@ impl Stack<'_> {
             }
         }
         if options.deletes_volumes {
-            let used = project.services.values().filter(|it| is_wanted(&it.name)).flat_map(|it| &it.volumes);
-            let volumes = used.map(|used| &project.volumes[&used.volume]).filter(|volume| !volume.is_external);
-            self.delete_volumes(volumes.map(|volume| volume.name.as_str()).collect()).await?;
+            self.delete_volumes(&volumes).await?;
             if self.lone.is_some() && named.is_empty() {
                 lone::forget(&project.name)?;
             }
@@ -124,7 +136,7 @@ impl Stack<'_> {
         Ok(())
     }
 
-    async fn delete_volumes(&self, names: BTreeSet<&str>) -> anyhow::Result<()> {
+    async fn delete_volumes(&self, names: &BTreeSet<String>) -> anyhow::Result<()> {
         for name in names {
             let known = Known::read(lockstep_arbiter::catalogue::open(self.arbiter())?).await?;
             if known.newest().catalogue.volumes.contains_key(name) {

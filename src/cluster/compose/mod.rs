@@ -3,6 +3,7 @@
 //! | module | what is in it |
 //! | --- | --- |
 //! | [`images`] | pulls and builds the services' images |
+//! | `image_volumes` | the volumes that an image asks for |
 //! | `settings` | turns a service into a VM's specification |
 //! | [`up`] | creates, changes and starts the services |
 //! | `start` | starts and restarts the VMs that they have |
@@ -13,6 +14,7 @@
 
 mod conditions;
 mod down;
+mod image_volumes;
 pub mod images;
 pub mod listing;
 pub mod lone;

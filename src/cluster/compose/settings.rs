@@ -22,11 +22,11 @@ use lockstep_replication::{ReleaseOn, Settings as Times};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::images::Images;
-use super::vm_name;
+use super::{image_volumes, vm_name};
 use crate::protect::{Change, Mode, NamedRoot, Request};
 use crate::spec::boot::{DEFAULT_MIB, LEAST_MIB, Root, Unkept, check_host_name, signal_number};
 use crate::spec::health_check::{HealthCheck, Nanoseconds};
-use crate::spec::mounts::{FileAccess, WrittenMount};
+use crate::spec::mounts::{FileAccess, NamedVolume, WrittenMount};
 use crate::spec::program::{Program, Variable};
 use crate::spec::protection::LogChoice;
 use crate::spec::{Card, Guest, Log, RestartPolicy, Spec};
@@ -36,11 +36,14 @@ use crate::volumes;
 const FREE_PORTS: Range<u16> = 30_000..32_768;
 
 /// What a service asks for, checked as far as that is possible without the cluster.
+#[derive(Clone)]
 pub(super) struct Settings<'a> {
     pub service: &'a Service,
     pub vm: String,
     image: (Pulled, PathBuf),
     program: Program,
+    /// The first volumes of the program: those that only its image asks for.
+    pub image_volumes: Vec<NamedVolume>,
     arguments: Vec<String>,
     memory_mib: u64,
     cpu: Option<String>,
@@ -206,7 +209,8 @@ impl<'a> Settings<'a> {
 
         let pulled = images.get(service)?;
         let root = images.store().roots().path(pulled.root);
-        let config = Config::of(&lockstep_machine::image::open(&root)?.1)?;
+        let (_, files) = lockstep_machine::image::open(&root)?;
+        let (config, image_volumes) = (Config::of(&files)?, image_volumes::needed(project, service, &files)?);
         let (entrypoint, arguments) = command(service, &config);
         let variable = |(name, value): (&String, &String)| Variable { name: name.clone(), value: Some(value.clone()) };
         let mut program = Program {
@@ -222,9 +226,14 @@ impl<'a> Settings<'a> {
             service: Some(format!("{}/{}", project.name, service.name)),
             ..Program::default()
         };
+        // They are mounted first, because the service's own volumes may be inside them.
+        for NamedVolume { name, directory, .. } in &image_volumes {
+            program.volumes.push(mount(name, directory, "rw")?);
+        }
         add_mounts(project, service, &mut program)?;
         // The disk's sizes only go into the kernel's command line.
-        program.boot(Root::Image(&root), &arguments, &vec![0; service.volumes.len()], Unkept::Accept)?;
+        let disk = vec![0; image_volumes.len() + service.volumes.len()];
+        program.boot(Root::Image(&root), &arguments, &disk, Unkept::Accept)?;
         program.host_files_in_root = !program.mounts()?.host.is_empty();
         Ok(Settings {
             service,
@@ -232,6 +241,7 @@ impl<'a> Settings<'a> {
             has_health_check: !program.health.kernel_settings(&config, true)?.is_empty(),
             image: (pulled, root),
             program,
+            image_volumes,
             arguments,
             memory_mib: memory_mib(service),
             cpu: cpu.map(|cpu| cpu.to_string()),
@@ -241,6 +251,13 @@ impl<'a> Settings<'a> {
             publish: Vec::new(),
             is_alone,
         })
+    }
+
+    /// The same, with the image's `VOLUME`s in the guest's memory.
+    pub fn without_image_volumes(&self) -> Self {
+        let mut settings = Settings { image_volumes: Vec::new(), ..self.clone() };
+        settings.program.volumes.drain(..self.image_volumes.len());
+        settings
     }
 
     /// The ports that the service names a number for.

@@ -19,7 +19,8 @@ use super::{Stack, in_rounds, lone, service_of, together};
 use crate::managed::Managed;
 use crate::networks;
 use crate::protect::Mode;
-use crate::update::update;
+use crate::spec::mounts::NamedVolume;
+use crate::update::{print_changes, update};
 use crate::view::Vm;
 use crate::write::Written;
 
@@ -55,6 +56,29 @@ type Booted = RefCell<BTreeSet<String>>;
 
 fn boot_of(vm: &Vm) -> Option<(bool, Option<u64>)> {
     vm.placement.as_ref().map(|placement| (placement.is.ended.is_some(), placement.is.boot))
+}
+
+/// Gives a running service its settings without a boot, if only the volumes for its image would need one. Release 0.4
+/// kept those directories in memory, so the boot would lose their data. Returns whether that is the case.
+async fn defer_image_volumes(stack: &Stack<'_>, settings: &Settings<'_>, vm: &Vm) -> anyhow::Result<bool> {
+    let Some(old) = vm.spec.as_ref().map(|spec| &spec.is) else { return Ok(false) };
+    let mounted = old.guest.clone().unwrap_or_default().program()?.mounts()?.named;
+    if settings.image_volumes.iter().all(|volume| mounted.contains(volume))
+        || settings.without_image_volumes().request(Mode::NextBoot)?.needs_boot(&stack.managed, old).await?
+    {
+        return Ok(false);
+    }
+    let (request, service) = (settings.request(Mode::NextBoot)?, &settings.service.name);
+    stack.managed.write(async |managed| request.write(managed).await).await?;
+    stack.managed.renewed().await?;
+    print_changes(&settings.vm, old, &stack.managed.specified(&settings.vm)?.0.is)?;
+    for NamedVolume { directory, .. } in &settings.image_volumes {
+        note!(
+            "warning: `{service}` has its image's VOLUME {directory} in memory. Its next boot loses those files, and \
+             gets a volume there. To save them: lockstep compose exec -T {service} tar -cC {directory} . >FILE"
+        );
+    }
+    Ok(true)
 }
 
 impl<'a> Plan<'a> {
@@ -114,6 +138,7 @@ impl<'a> Plan<'a> {
             );
         }
         self.check(&stack).await?;
+        self.check_storage(&stack).await?;
         self.remove_old_vms(&stack).await?;
         self.choose_ports(&stack)?;
         if self.options.recreates != Some(false) {
@@ -172,6 +197,25 @@ impl<'a> Plan<'a> {
                 let (name, exists) = (&volume.name, known.newest().catalogue.volumes.contains_key(&volume.name));
                 ensure!(exists, "there is no external volume `{name}`: {}", stack.command("volume create", name));
             }
+        }
+        Ok(())
+    }
+
+    /// Leaves out the volumes that only images ask for, if the cluster cannot have any.
+    async fn check_storage(&mut self, stack: &Stack<'_>) -> anyhow::Result<()> {
+        if self.services.iter().all(|settings| settings.image_volumes.is_empty()) {
+            return Ok(());
+        }
+        let known = Known::read(lockstep_arbiter::catalogue::open(stack.arbiter())?).await?;
+        for settings in self.services.iter_mut().filter(|_| known.newest().catalogue.nodes.is_empty()) {
+            for NamedVolume { directory, .. } in &settings.image_volumes {
+                note!(
+                    "warning: `{}` has its image's VOLUME {directory} in memory, and loses it when it ends: a volume \
+                     needs storage nodes (lockstep agent --store)",
+                    settings.service.name
+                );
+            }
+            *settings = settings.without_image_volumes();
         }
         Ok(())
     }
@@ -267,7 +311,9 @@ impl<'a> Plan<'a> {
                 return Err(error);
             }
         } else {
-            awaited(update(stack.connect().await?, &settings.request(Mode::Update)?, grace, true).await?)?;
+            if !defer_image_volumes(stack, settings, &before).await? {
+                awaited(update(stack.connect().await?, &settings.request(Mode::Update)?, grace, true).await?)?;
+            }
             stack.managed.renewed().await?;
             let now = stack.state_of(vm)?;
             let follows = service.depends_on.iter().any(|(other, it)| it.restarts && booted.borrow().contains(other));

@@ -63,7 +63,8 @@ impl Request<'_> {
         }
         if program.is_container || !is_file {
             let (_, files) = lockstep_machine::image::open(&file)?;
-            if program.is_container {
+            // Compose has its own warnings.
+            if program.is_container && program.service.is_none() {
                 warn_of_data_in_memory(&files, &mounts, &covered)?;
             }
             if !mounts.host.is_empty() {

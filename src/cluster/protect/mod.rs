@@ -101,6 +101,18 @@ impl<'a> Request<'a> {
         matches!(self.mode, Mode::Update | Mode::Rollback)
     }
 
+    /// Whether a VM that runs with this specification would have to boot for the change. No record is written.
+    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    pub(crate) async fn needs_boot(&self, managed: &Managed, running: &Spec) -> anyhow::Result<bool> {
+        let mut wanted = running.at_next_boot();
+        self.change.apply(&mut wanted)?;
+        if wanted.net.as_ref().and_then(Card::membership).is_some() {
+            Reading::of(managed).await?.admit(self.vm, &mut wanted)?;
+        }
+        while self.choose_image(&*managed.view()?, running.at_next_boot(), &mut wanted).await? == image::Took::Long {}
+        Ok(running.until_boot_of(&wanted).next_boot.is_some())
+    }
+
     /// Writes the changed specification, unless the VM could not run with it.
     pub async fn write(&self, managed: &Managed) -> anyhow::Result<Written> {
         let (view, name) = (managed.view()?, self.vm);
