@@ -5,7 +5,8 @@
 //! - whenever they are not served for 15 s, status must name a cause;
 //! - after the repairs the cluster heals by itself, and the clients still have their connections.
 //!
-//! `scripts/campaign faults` runs the long version. `LOCKSTEP_FAULTS` sets the number of faults.
+//! `scripts/campaign faults` runs the long version. `LOCKSTEP_FAULTS` sets the number of faults, and
+//! `LOCKSTEP_CASE="TEXT|TEXT"` selects the kinds whose names contain one of these texts.
 
 mod faults;
 
@@ -19,7 +20,7 @@ use support::pair::needs_kvm;
 use support::readme::{self, HOSTS, PAUSE};
 use support::{PATIENCE, Random, count_from};
 
-use self::faults::{Fault, Faults, Kind};
+use self::faults::{Fault, Faults, Kind, READER_MIB};
 
 /// Status must name a cause within any such time without a commit.
 const STALL: Duration = Duration::from_secs(15);
@@ -191,6 +192,7 @@ impl Run<'_> {
         }
         self.is_served("the clients are served after the repairs");
         self.until("the cluster heals", |run| readme::has_healed(run.computers));
+        self.faults.has_failed_flush = false;
         report(format_args!("healed; {} commits", self.progress.0));
         lacked_room
     }
@@ -211,10 +213,12 @@ fn status_predicts_what_mixed_faults_do_and_no_commit_is_lost() {
     let seed = count_from("LOCKSTEP_SEED", 1);
     println!("LOCKSTEP_SEED={seed}");
     let mut random = Random::new(seed);
-    let mut kinds = faults::draw(&mut random, count_from("LOCKSTEP_FAULTS", 6) as usize);
-    let computers = &readme::cluster(&program(), "--restart always");
+    let wanted = std::env::var("LOCKSTEP_CASE").unwrap_or_default();
+    let mut kinds = faults::draw(&mut random, count_from("LOCKSTEP_FAULTS", 6) as usize, &wanted);
+    let memory = if kinds.contains(&Kind::GuestReads) { format!("--memory {READER_MIB}") } else { String::new() };
+    let computers = &readme::cluster(&program(), &format!("--restart always {memory}"));
     let tellers = Tellers::begin_slowly(computers, &mut random, PAUSE);
-    let (now, faults, counts) = (Instant::now(), Faults::new(computers), Counts::default());
+    let (faults, now, counts) = (Faults::new(computers, &kinds), Instant::now(), Counts::default());
     let mut run = Run { computers, random, faults, tellers, progress: (0, now), explained: now, injected: now, counts };
     run.until("the cluster is whole", |run| readme::has_healed(run.computers));
 

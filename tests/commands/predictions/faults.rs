@@ -1,8 +1,8 @@
-//! The faults of a host, its disk, its processes and its links, and how an operator repairs each.
+//! The faults of a host, its disk, its processes, its links and its guest, and how an operator repairs each.
 
-use support::Random;
 use support::computers::Computers;
 use support::readme::{self, HOSTS};
+use support::{Random, eventually};
 
 /// What fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,6 +11,10 @@ pub enum Kind {
     HungDisk,
     SlowDisk,
     FailingDisk,
+    /// One flush of the storage node fails: of a `log`, or of the volumes' `blocks`.
+    FailedFlush(&'static str),
+    /// The guest reads a large file twice, all of which goes into its log.
+    GuestReads,
     /// The host loses its power.
     Crash,
     /// All hosts do.
@@ -28,7 +32,7 @@ pub enum Kind {
 }
 
 /// Each kind is drawn as often as it stands here. Those of the disk are first, so that a short run has them all.
-const DECK: [Kind; 16] = [
+const DECK: [Kind; 20] = [
     Kind::FullDisk,
     Kind::HungDisk,
     Kind::SlowDisk,
@@ -45,11 +49,21 @@ const DECK: [Kind; 16] = [
     Kind::Kill("arbiter"),
     Kind::Kill("agent"),
     Kind::Kill("cluster"),
+    Kind::FailedFlush("log"),
+    Kind::FailedFlush("log"),
+    Kind::FailedFlush("blocks"),
+    Kind::GuestReads,
 ];
 
-/// The kinds of `count` faults, in a random order.
-pub fn draw(random: &mut Random, count: usize) -> Vec<Kind> {
-    let mut kinds: Vec<Kind> = DECK.into_iter().cycle().take(count).collect();
+/// The memory of a guest that is to read much, and the size of its file, which therefore never fits into its cache.
+pub const READER_MIB: u64 = 384;
+const LARGE_FILE: &str = "/var/lib/postgresql/data/large";
+
+/// The kinds of `count` faults, in a random order. `wanted` has parts of their names, separated by `|`.
+pub fn draw(random: &mut Random, count: usize, wanted: &str) -> Vec<Kind> {
+    let deck = DECK.into_iter().filter(|kind| wanted.split('|').any(|part| format!("{kind:?}").contains(part)));
+    let mut kinds: Vec<Kind> = deck.cycle().take(count).collect();
+    assert_eq!(kinds.len(), count, "no kind of fault has `{wanted}` in its name");
     (1..count).rev().for_each(|last| kinds.swap(last, random.index(last + 1)));
     kinds
 }
@@ -65,11 +79,29 @@ pub struct Fault {
 pub struct Faults<'a> {
     computers: &'a Computers,
     pub open: Vec<Fault>,
+    /// Whether a flush has failed since the cluster was whole. A log that loses two of its three copies stays stopped.
+    pub has_failed_flush: bool,
 }
 
 impl<'a> Faults<'a> {
-    pub fn new(computers: &'a Computers) -> Self {
-        Faults { computers, open: Vec::new() }
+    /// Prepares a cluster for faults of these kinds.
+    pub fn new(computers: &'a Computers, kinds: &[Kind]) -> Self {
+        let faults = Faults { computers, open: Vec::new(), has_failed_flush: false };
+        if kinds.contains(&Kind::GuestReads) {
+            // Zeros would take no room.
+            let write = format!("dd if=/dev/urandom of={LARGE_FILE} bs=1M count={READER_MIB} conv=fsync");
+            computers.run("you", &format!("lockstep exec -u postgres db {write}"));
+        }
+        if kinds.iter().any(|kind| matches!(kind, Kind::FailedFlush(_))) {
+            let compile = "gcc -O -shared -fPIC -x c -o /mnt/failing_flush.so -";
+            computers.start_typing("you", compile, include_str!("failing_flush.c"), true).ends().unwrap();
+            for host in HOSTS {
+                eventually("the cluster is whole", || readme::has_healed(computers).then_some(()));
+                computers.run(host, "echo /mnt/failing_flush.so >/etc/ld.so.preload");
+                assert!(faults.kill(host, &["store"]), "its next process has the library");
+            }
+        }
+        faults
     }
 
     pub fn has(&self, kind: Kind, host: usize) -> bool {
@@ -89,6 +121,19 @@ impl<'a> Faults<'a> {
             Kind::HungDisk => computers.hang_disk(name),
             Kind::SlowDisk => computers.slow_disk(name),
             Kind::FailingDisk => computers.fail_disk(name),
+            Kind::FailedFlush(_) if self.has_failed_flush => return false,
+            Kind::FailedFlush(file) => {
+                // A node that waits for others flushes nothing. The order must not outlast this step.
+                let order = format!("/run/fail-flush/{file}");
+                let wait = format!("timeout 3 sh -c 'while [ -e {order} ]; do sleep 0.05; done'");
+                let fail = format!("mkdir -pm 777 /run/fail-flush; touch {order}; {wait} || ! rm {order}");
+                self.has_failed_flush = computers.start(name, &fail).ends().is_ok();
+                return self.has_failed_flush;
+            }
+            Kind::GuestReads => {
+                let read = format!("sh -c 'trap \"\" HUP; cat {LARGE_FILE} {LARGE_FILE} >/dev/null 2>&1 &'");
+                return computers.start("you", &format!("timeout -s KILL 4 lockstep exec db {read}")).ends().is_ok();
+            }
             Kind::Crash => {
                 computers.crash(name);
                 let ends = [Kind::HungDisk, Kind::SlowDisk, Kind::FailingDisk];
@@ -130,7 +175,12 @@ impl<'a> Faults<'a> {
             }
             Kind::Crash => boot(),
             Kind::CutLink | Kind::CutClients => self.route("delete", fault),
-            Kind::PowerFailure | Kind::Kill(_) | Kind::KillPrimary | Kind::KillBackup => {
+            Kind::FailedFlush(_)
+            | Kind::GuestReads
+            | Kind::PowerFailure
+            | Kind::Kill(_)
+            | Kind::KillPrimary
+            | Kind::KillBackup => {
                 unreachable!("{fault:?} is never open")
             }
         }
