@@ -1,4 +1,4 @@
-//! Tests that agents do not take a planned switch for the loss of the old primary.
+//! Tests when agents ask for a planned switch, and that they do not take it for the loss of the old primary.
 
 use lockstep::agent::decide;
 use lockstep::agent::scheduler::Act;
@@ -43,4 +43,36 @@ fn the_old_primary_stays_as_the_backup() {
     assert_eq!(acts(Role::Unprotected, Phase::Live), []);
     let [Act::Place(place)] = &acts(Role::Primary, Phase::Protected)[..] else { panic!("one new placement") };
     assert_eq!((place.placement.backup.as_deref(), &place.placement.out[..]), (Some("a"), &[][..]));
+}
+
+/// After how many seconds the agent of `a` asks for a switch, if the disks of `a` and of its backup `b` have these
+/// faults, and the backup is in this state.
+fn switches_after(faults: [Option<&str>; 2], backup: Phase) -> Option<u64> {
+    let (mut view, mut sides) = (View::default(), Vec::new());
+    let replicas = [("a", "b", Role::Primary, Phase::Protected), ("b", "a", Role::Backup, backup)];
+    for ((host, peer, role, state), fault) in replicas.into_iter().zip(faults) {
+        let labels = fault.iter().map(|&fault| ("sick-disk".into(), fault.into())).collect();
+        let record = Host { name: host.into(), capacity_mib: 1024, labels, ..Host::default() };
+        view.hosts.insert(host.into(), HostView { record: Some(record), ..HostView::default() });
+        let (host, peer) = (host.into(), Some(peer.into()));
+        sides.push(Replica { host, role, state, generation: 1, peer, ..Replica::default() });
+    }
+    let is = Placement { primary: Some("a".into()), backup: Some("b".into()), protected: true, ..Placement::default() };
+    let (spec, placement) = (Some(Versioned::default()), Some(Versioned { is, version: 0 }));
+    view.vms.insert("vm".into(), Vm { spec, placement, sides, ..Vm::default() });
+    let mut times = Times::default();
+    (0..60).find(|seconds| {
+        times.look(seconds * 1_000_000_000, &view);
+        matches!(decide(&view, "a", &times)[..], [Act::Switch { .. }])
+    })
+}
+
+#[test]
+fn a_vm_leaves_a_broken_disk_only_for_a_backup_that_is_well() {
+    assert_eq!(switches_after([Some("hung"), None], Phase::Following), Some(3));
+    assert_eq!(switches_after([Some("failing"), None], Phase::Following), Some(3));
+    assert_eq!(switches_after([Some("hung"), None], Phase::Connecting), None);
+    for faults in [[None, None], [Some("full"), None], [Some("hung"), Some("hung")], [Some("hung"), Some("full")]] {
+        assert_eq!(switches_after(faults, Phase::Following), None, "{faults:?}");
+    }
 }

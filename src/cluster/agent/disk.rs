@@ -9,6 +9,7 @@ use lockstep_transport::timer::Pulse;
 use tokio::sync::watch;
 
 use crate::host_report::{DiskFault, DiskProbe};
+use crate::records::Host;
 
 /// The label that an agent gives its host while its disk is sick. Its value is the [`Sickness`].
 pub(super) const LABEL: &str = "sick-disk";
@@ -25,6 +26,11 @@ pub(super) enum Sickness {
     Hung,
     #[error("failing")]
     Failing,
+}
+
+/// Whether a host's disk hangs or fails, which can block a VM that runs there. A full one cannot.
+pub(super) fn is_broken(host: &Host) -> bool {
+    host.labels.get(LABEL).is_some_and(|label| *label != Sickness::Full.to_string())
 }
 
 /// A task that probes the disk now and then, until this is dropped.

@@ -232,6 +232,9 @@ impl<'a> Case<'a> {
             }
             return None;
         }
+        if self.escapes_broken_disk(replica, &protector) {
+            return Some(replica);
+        }
         if self.spec.net.is_none() || !self.fitting.times.is_cut_off(&replica.host) {
             return None;
         }
@@ -245,6 +248,14 @@ impl<'a> Case<'a> {
             self.replace_backup(&third, protector);
         }
         None
+    }
+
+    /// Whether the VM is to leave a host whose disk can block it, for a backup that has no such trouble.
+    fn escapes_broken_disk(&self, replica: &Replica, protector: &str) -> bool {
+        // The guest would stand still for a backup that does not reach the arbiters, and so has no record.
+        let follows = side_on(self.vm, protector).is_some_and(|backup| backup.state == Phase::Following);
+        let is_cut_off = self.spec.net.is_some() && self.agent(protector).is_some_and(|it| it.uplink == Some(false));
+        follows && !is_cut_off && self.fitting.times.has_better_disk(&replica.host, protector)
     }
 
     /// Replaces the backup that protects the VM by the one that an operator wants.

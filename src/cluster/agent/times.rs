@@ -8,8 +8,9 @@ use lockstep_hypervisor::status::Role;
 use lockstep_machine::stock::MAX_FILE_BYTES;
 use lockstep_replication::phase::Phase;
 
+use super::disk;
 use crate::placement::{Out, Placement};
-use crate::records::Replica;
+use crate::records::{Host, Replica};
 use crate::view::{Condition, View, Vm};
 
 /// Time limit for a chosen host to begin a transfer (or, if the guest is to boot, for its replica to be ready).
@@ -39,6 +40,10 @@ pub const LOST_NS: u64 = 3_000_000_000;
 
 /// How long a host's uplink must be down before a guest is moved away.
 pub const CUT_OFF_NS: u64 = 300_000_000;
+
+/// How long a host's disk must be reported as broken, and another one's as sound, before a guest moves between them.
+/// Agents probe at different times, so a shorter time would move guests between hosts whose shared storage pauses.
+const DISK_NS: u64 = 3_000_000_000;
 
 /// How long a replica may take to leave before the agent checks whether to kill it.
 pub const LEAVING_NS: u64 = 3_000_000_000;
@@ -98,6 +103,9 @@ pub struct Times {
     /// The generation of each VM at the last look.
     generations: BTreeMap<String, u64>,
     cut_off: BTreeMap<String, u64>,
+    /// Hosts whose disks hang or fail, and those whose disks have no fault.
+    broken_disks: BTreeMap<String, u64>,
+    sound_disks: BTreeMap<String, u64>,
     /// Guests that run, and guests that have ended, by VM and the placement's `boot` value.
     running: BTreeMap<(String, Option<u64>), u64>,
     ended: BTreeMap<(String, Option<u64>), u64>,
@@ -197,8 +205,12 @@ impl Times {
         let lost =
             view.vms.iter().filter(|(_, vm)| !is_somewhere(vm) && !may_be_saving(vm)).map(|(name, _)| name.clone());
         self.lost = kept(&self.lost, lost.collect(), now_ns);
-        let cut_off = view.hosts.keys().filter(|host| agent(host).is_some_and(|agent| agent.uplink == Some(false)));
-        self.cut_off = kept(&self.cut_off, cut_off.cloned().collect(), now_ns);
+        let hosts = |wanted: fn(&Host) -> bool| {
+            view.hosts.keys().filter(|host| agent(host).is_some_and(wanted)).cloned().collect()
+        };
+        self.cut_off = kept(&self.cut_off, hosts(|agent| agent.uplink == Some(false)), now_ns);
+        self.broken_disks = kept(&self.broken_disks, hosts(disk::is_broken), now_ns);
+        self.sound_disks = kept(&self.sound_disks, hosts(|agent| !agent.labels.contains_key(disk::LABEL)), now_ns);
         let guests = |wanted: fn(&Vm, &Placement) -> bool| {
             let placed = view.vms.iter().filter_map(|(name, vm)| Some((name, vm, &vm.placement.as_ref()?.is)));
             placed
@@ -256,6 +268,11 @@ impl Times {
     /// Whether a host's uplink has been down for too long.
     pub fn is_cut_off(&self, host: &str) -> bool {
         self.long(self.cut_off.get(host), CUT_OFF_NS)
+    }
+
+    /// Whether the disk of the host `from` has hung or failed for too long, while that of `to` has worked.
+    pub(super) fn has_better_disk(&self, from: &str, to: &str) -> bool {
+        self.long(self.broken_disks.get(from), DISK_NS) && self.long(self.sound_disks.get(to), DISK_NS)
     }
 
     /// Whether a host that was excluded after a failure may be tried again.
