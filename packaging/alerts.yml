@@ -37,6 +37,13 @@ groups:
         annotations:
           summary: "{{ $labels.vm }} has no backup, or would not survive the loss of its host. See `lockstep vms`."
 
+      - alert: LockstepVmInSafeMode
+        expr: max by (vm) (lockstep_vm_safe_mode)
+        for: 10m
+        labels: { severity: info }
+        annotations:
+          summary: "{{ $labels.vm }} runs in safe mode, which is slower. `lockstep vms` names the cause and the remedy."
+
       - alert: LockstepRedundancyLost
         expr: max without (instance, severity) (lockstep_cluster_findings{severity="risk"}) > 0
         for: 10m

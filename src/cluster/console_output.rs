@@ -1,10 +1,10 @@
-//! Reads the output of a VM that no agents manage from its console, which has the newest part while the guest runs.
+//! Reads the output of a VM from its console, which has the newest part while the guest runs.
 
 use lockstep_hypervisor::console::client::{Client, ClientError, Options, What};
 use lockstep_hypervisor::console::stored::Piece;
+use lockstep_hypervisor::console_port::wire::Start;
 
 use crate::locate::Consoles;
-use crate::logs::keep_last_lines;
 
 /// A client that types nothing.
 pub struct ConsoleOutput {
@@ -15,7 +15,15 @@ pub struct ConsoleOutput {
 impl ConsoleOutput {
     /// Attaches, and returns the last `lines` of the output so far.
     pub async fn attach(hosts: Consoles, lines: usize) -> anyhow::Result<(Self, Vec<Piece>)> {
-        let mut client = Client::start(Options { hosts, ..Options::new(Vec::<String>::new()) })?;
+        let (output, mut pieces) = Self::attach_at(hosts, 0).await?;
+        keep_last_lines(&mut pieces, lines);
+        Ok((output, pieces))
+    }
+
+    /// Attaches, and returns the output so far that the console has from this position on.
+    pub(crate) async fn attach_at(hosts: Consoles, position: u64) -> anyhow::Result<(Self, Vec<Piece>)> {
+        let mut client =
+            Client::start(Options { hosts, start: Start::At(position), ..Options::new(Vec::<String>::new()) })?;
         let (mut position, end) = loop {
             match client.next().await.ok_or(ClientError::Closed)?.what {
                 What::Attached { position, end, .. } => break (position, end),
@@ -30,7 +38,6 @@ impl ConsoleOutput {
             position = piece.end();
             pieces.push(piece);
         }
-        keep_last_lines(&mut pieces, lines);
         Ok((output, pieces))
     }
 
@@ -48,4 +55,20 @@ impl ConsoleOutput {
         }
         Ok(None)
     }
+}
+
+/// Removes all but the last lines. The last one need not be complete.
+pub fn keep_last_lines(pieces: &mut Vec<Piece>, lines: usize) {
+    if lines == 0 {
+        return pieces.clear();
+    }
+    let bytes = pieces
+        .iter()
+        .enumerate()
+        .rev()
+        .flat_map(|(index, piece)| piece.bytes.iter().enumerate().rev().map(move |(at, byte)| (index, at, *byte)));
+    let Some((index, at, _)) = bytes.skip(1).filter(|(.., byte)| *byte == b'\n').nth(lines - 1) else { return };
+    pieces.drain(..index);
+    pieces[0].bytes.drain(..=at);
+    pieces[0].position += at as u64 + 1;
 }

@@ -38,10 +38,10 @@
 //! | [`files`] | the port at which an agent serves images, logs and recordings |
 //! | [`space`] | limits an agent's files, and says what uses the space of each host |
 //! | [`ingress`] | opens the published ports of all VMs on a host |
-//! | [`logs`] | merges a VM's output from the files of all agents |
 //! | [`recovery`] | the records of a new cluster that one host makes of an old one |
 //! | [`look`], [`json`] | reads the state once for a command, and shows it to programs |
 //! | [`locate`], [`console_output`] | finds a VM's console by its name, and reads it |
+//! | [`logs`] | merges a VM's output from the files of all agents |
 //! | [`volumes`] | creates volumes |
 //! | [`recordings`] | finds and fetches the recordings of a VM |
 //! | [`managed`] | writes an order for the agents, and waits for its result |

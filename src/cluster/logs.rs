@@ -2,6 +2,7 @@
 //! it knew while it ran the guest.
 
 pub mod show;
+mod unstored;
 
 use std::collections::BTreeMap;
 use std::io::{Read, Seek};
@@ -13,8 +14,11 @@ use lockstep_hypervisor::console::times::Times;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use self::unstored::Unstored;
 use crate::files::{self, Directory, FilesError};
 use crate::view::View;
+
+pub use crate::console_output::keep_last_lines;
 
 /// How long an agent may take for its list. One that has just died is still in the records.
 const LIST_PATIENCE: Duration = Duration::from_secs(3);
@@ -31,6 +35,8 @@ struct Copy {
 #[derive(Debug, Default)]
 pub struct Listing {
     groups: BTreeMap<(u64, u64), Vec<Copy>>,
+    /// The console that has output which they lack.
+    unstored: Option<Unstored>,
     /// How many hosts have answered.
     pub answers: usize,
     /// The other hosts, each with the reason.
@@ -46,15 +52,19 @@ impl Listing {
             asked.spawn(async move {
                 let Some(address) = address else { return Err((host, "its agent is of an older release".to_owned())) };
                 match timeout(LIST_PATIENCE, files::list(&address, directory)).await {
-                    Ok(Ok(files)) => Ok((address, files)),
+                    Ok(Ok(files)) => Ok((host, address, files)),
                     Ok(Err(error)) => Err((host, error.to_string())),
                     Err(_) => Err((host, "it does not answer".into())),
                 }
             });
         }
-        let mut listing = Listing::default();
-        for answer in asked.join_all().await {
-            let Ok((address, files)) = answer.map_err(|failure| listing.failures.push(failure)) else { continue };
+        let runner = view.vms.get(vm).and_then(|vm| vm.runner());
+        let (mut listing, mut has_runners_files) = (Listing::default(), false);
+        let console = async { Some((runner?.host.clone(), Unstored::of(runner?).await)) };
+        let (answers, console) = tokio::join!(asked.join_all(), console);
+        for answer in answers {
+            let Ok((host, address, files)) = answer.map_err(|failure| listing.failures.push(failure)) else { continue };
+            has_runners_files |= runner.is_some_and(|runner| runner.host == host);
             listing.answers += 1;
             for file in files.iter().filter(|file| file.bytes <= MAX_FILE_BYTES) {
                 let Some(segment) = Segment::parse(&file.name) else { continue };
@@ -63,6 +73,13 @@ impl Listing {
             }
         }
         listing.groups.values_mut().for_each(|copies| copies.sort_by_key(|copy| (copy.segment, copy.address.clone())));
+        match console {
+            Some((_, Ok(console))) => listing.unstored = console.filter(|it| it.is_stuck || !has_runners_files),
+            Some((host, Err(why))) if has_runners_files || listing.failures.iter().all(|(other, _)| *other != host) => {
+                listing.failures.push((host, why));
+            }
+            Some((_, Err(_))) | None => {}
+        }
         listing
     }
 }
@@ -105,7 +122,14 @@ impl Reader {
                 return Ok(Some(pieces));
             }
         }
-        Ok(None)
+        let pieces = self.unstored(listing).await?;
+        Ok((!pieces.is_empty()).then_some(pieces))
+    }
+
+    /// The output after what was read that only the console has.
+    async fn unstored(&mut self, listing: &Listing) -> Result<Vec<Piece>, FilesError> {
+        let Some(console) = listing.unstored.as_ref().filter(|it| it.end > self.end) else { return Ok(Vec::new()) };
+        Ok(merge(console.after(self.end).await?, &mut self.end))
     }
 
     /// The last lines, as far as they are within about `most_bytes`. [`next`](Self::next) continues after them.
@@ -121,6 +145,7 @@ impl Reader {
             }
         }
         self.end = pieces.last().map_or(self.end, |last| (last.boot, last.end()));
+        pieces.extend(self.unstored(listing).await?);
         keep_last_lines(&mut pieces, lines);
         Ok(pieces)
     }
@@ -166,22 +191,6 @@ fn merge(mut pieces: Vec<Piece>, end: &mut (u64, u64)) -> Vec<Piece> {
         true
     });
     pieces
-}
-
-/// Removes all but the last lines. The last one need not be complete.
-pub fn keep_last_lines(pieces: &mut Vec<Piece>, lines: usize) {
-    if lines == 0 {
-        return pieces.clear();
-    }
-    let bytes = pieces
-        .iter()
-        .enumerate()
-        .rev()
-        .flat_map(|(index, piece)| piece.bytes.iter().enumerate().rev().map(move |(at, byte)| (index, at, *byte)));
-    let Some((index, at, _)) = bytes.skip(1).filter(|(.., byte)| *byte == b'\n').nth(lines - 1) else { return };
-    pieces.drain(..index);
-    pieces[0].bytes.drain(..=at);
-    pieces[0].position += at as u64 + 1;
 }
 
 #[cfg(test)]

@@ -135,3 +135,15 @@ tests:
           - exp_labels: { severity: warning, vm: db, volume: data }
             exp_annotations:
               summary: "The volume data is nearly full, or will be within 6 hours. See `lockstep volume resize`."
+
+  - interval: 1m
+    input_series:
+      - { series: 'lockstep_vm_safe_mode{instance="a",vm="db",cause="why",remedy="how"}', values: 1x20 }
+    alert_rule_test:
+      - { alertname: LockstepVmInSafeMode, eval_time: 5m }
+      - alertname: LockstepVmInSafeMode
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: info, vm: db }
+            exp_annotations:
+              summary: "db runs in safe mode, which is slower. `lockstep vms` names the cause and the remedy."

@@ -21,7 +21,7 @@ fn it_survives_a_power_failure_after_its_divergence_and_restarts_if_none_was_not
         let before = eventually("its output", || ask("logs noticed").map(|output| chain_length(&output)));
         eventually("more output", || (chain_length(&ask("logs noticed")?) > before + 10).then_some(()));
     };
-    for options in ["noticed", "unnoticed --backups 0 --restart always"] {
+    for options in ["noticed --compose-service shop/web", "unnoticed --backups 0 --restart always"] {
         computers.run("you", &format!("lockstep protect {options} -m 272 --root {image} -- /program later 0"));
     }
     let divergences = || Some(ask("events noticed")?.matches(": program[1] ").count());
@@ -31,6 +31,11 @@ fn it_survives_a_power_failure_after_its_divergence_and_restarts_if_none_was_not
     });
     goes_on();
     assert_eq!(vm("noticed").unwrap()["generation"], generation, "no other backup was needed");
+    for command in ["vms", "compose -p shop ps"] {
+        let shown = computers.run("you", &format!("lockstep {command}"));
+        let cause = "noticed: it runs in safe mode, which is slower: a backup has diverged (program[1] ";
+        assert!(shown.contains(cause) && shown.contains("lockstep restart noticed"), "{shown}");
+    }
 
     computers.crash_together(&HOSTS);
     for booting in HOSTS.map(|host| computers.start(host, "true")) {

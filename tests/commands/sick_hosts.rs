@@ -22,7 +22,7 @@ impl Site {
     #[track_caller]
     fn protected(&self, before: u64) -> (u64, &'static str, &'static str) {
         eventually("the VM is protected", || {
-            let vm = self.ask("vms")?.pop().filter(|vm| vm["condition"] == "protected")?;
+            let vm = self.ask("vms")?.into_iter().find(|vm| vm["name"] == "vm" && vm["condition"] == "protected")?;
             let host = |name: &Value| HOSTS.into_iter().find(|host| name == host);
             let generation = vm["generation"].as_u64().filter(|generation| *generation > before)?;
             Some((generation, host(&vm["runs_on"])?, host(&vm["backups"][0])?))
@@ -52,6 +52,15 @@ impl Site {
         self.0.run("you", &format!("timeout 60 lockstep exec vm -- sh -c '{WRITE}'"));
     }
 
+    /// The VM `alone` prints a word, and `logs` ends with it.
+    #[track_caller]
+    fn says(&self, word: &str) {
+        let print = format!("until [ -p /tmp/words ]; do sleep 0.1; done; echo {word} >/tmp/words");
+        self.0.run("you", &format!("lockstep exec alone -- sh -c '{print}'"));
+        let last = || self.0.start("you", "lockstep logs --tail 1 alone 2>/dev/null").ends().ok();
+        eventually(word, || (last()?.trim() == word).then_some(()));
+    }
+
     fn kill_replica(&self, host: &str) {
         let entry = self.0.run(host, "cat /var/lib/lockstep/cluster/agent/vm.side");
         self.0.run(host, &format!("kill -KILL {}", serde_json::from_str::<Value>(&entry).unwrap()["process"]["pid"]));
@@ -77,25 +86,39 @@ fn a_vm_writes_fails_over_and_is_protected_again_while_a_disk_hangs() {
     site.0.reach_registry("you", &registry);
     site.0.run("you", "lockstep protect vm -m 300 -v data:/data writer:1");
 
-    // The primary's disk. It has to report the loss of its backup, and its agent has to choose another.
+    // The primary's disk. The VM moves to its backup. One without a backup stays, and its output is not stored.
     site.whole();
-    let (generation, primary, backup) = site.protected(0);
-    site.0.hang_disk(primary);
+    let (generation, sick, backup) = site.protected(0);
+    let talker = "sh -c 'mkfifo /tmp/words; cat <>/tmp/words'";
+    site.0.run("you", &format!("lockstep protect alone -m 272 --backups 0 --primary {sick} writer:1 {talker}"));
+    site.says("before");
+    site.0.hang_disk(sick);
     site.writes();
-    site.is_labelled(primary, "hung");
-    site.kill_replica(backup);
-    let (generation, still, backup) = site.protected(generation);
-    assert_eq!(still, primary);
+    site.is_labelled(sick, "hung");
+    site.says("after");
+    assert_eq!(site.0.run("you", "lockstep logs alone 2>/dev/null"), "before\nafter\n");
+    eventually("its loss would be survived by the VM with a backup", || {
+        let status = site.ask("cluster status")?.pop()?;
+        let machine = status["machines"].as_array()?.iter().find(|machine| machine["name"] == sick)?;
+        (!machine["if_lost"].to_string().contains("VM vm ")).then_some(())
+    });
+    let (generation, primary, protector) = site.protected(generation);
+    assert_eq!((primary, protector), (backup, sick));
+    assert!(site.0.run("you", "lockstep events vm").contains("as asked"));
     site.writes();
-    site.0.heal_disk(primary);
+    site.0.heal_disk(sick);
+    site.0.run("you", "lockstep kill alone && lockstep rm alone");
 
     // The backup's disk. It takes over.
     site.whole();
-    site.0.hang_disk(backup);
+    site.0.hang_disk(sick);
     site.writes();
     site.kill_replica(primary);
-    let (generation, sick, _) = site.protected(generation);
-    assert_eq!(sick, backup);
+    // Its agent has to choose another backup, to which the VM then moves.
+    let generation = eventually("the host with the hung disk has handed the VM on", || {
+        let (generation, _, protector) = site.protected(generation);
+        (protector == sick).then_some(generation)
+    });
     site.writes();
     site.0.heal_disk(sick);
 

@@ -6,9 +6,11 @@ use std::net::TcpStream;
 
 use lockstep::cluster::view::View;
 use lockstep::testbed::agents::Agents;
+use lockstep::testbed::pair::words;
 use lockstep::testbed::process::Process;
 use lockstep::testbed::store::address;
 use support::eventually;
+use support::linux::{compiled_image, is_pvm};
 use support::pair::{Pair, Setup, needs_kvm, turn};
 use support::web::{ask, browse, get, json, site};
 
@@ -57,6 +59,35 @@ fn a_browser_shows_what_happened_to_a_vm_also_after_its_host_has_died() {
     let (status, answer) = ask(&sites[1], "POST /api/vms/vm/stop", "");
     assert_eq!(status, 200, "{answer}");
     assert_eq!(pair.side_mut(0).ends().unwrap().code(), Some(0));
+}
+
+/// A program that reads the time-stamp counter, in a copy of itself that is too large for the guest to rewrite.
+const LARGE: &str = r#"
+#include <fcntl.h>
+#include <stdio.h>
+#include <sys/sendfile.h>
+#include <unistd.h>
+int main(int count, char **words) {
+    while (count > 1) printf("%llu\n", __builtin_ia32_rdtsc()), fflush(stdout), usleep(100000);
+    int copy = creat("/tmp/large", 0755);
+    if (sendfile(copy, open(words[0], O_RDONLY), 0, 1 << 30) < 0 || ftruncate(copy, 600 << 20) || close(copy)) return 1;
+    return execl("/tmp/large", "large", "copy", NULL);
+}"#;
+
+#[test]
+fn the_page_and_the_metrics_name_the_cause_of_safe_mode() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut setup = Setup::program(compiled_image(directory.path(), LARGE), words("/program"));
+    (setup.memory_mib, setup.options) = (272, words("--http 0"));
+    let pair = Pair::start(&setup);
+    let (site, cause) = (site(pair.side(0)), "in /tmp/large, which is not rewritten because memory was short");
+    // With hardware virtualisation, the instruction is trapped.
+    eventually("the metric", || {
+        let is_it = |line: &str| line.starts_with("lockstep_vm_safe_mode{") && line.contains(cause);
+        (get(&site, "/metrics").lines().any(is_it) == is_pvm()).then_some(())
+    });
+    let page = browse(&site, "--dump-dom");
+    assert_eq!(page.contains(&format!("{cause}. For a lack of memory, raise --memory")), is_pvm(), "{page}");
 }
 
 #[test]

@@ -4,6 +4,7 @@ use lockstep_hypervisor::status::{GuestState, Health};
 use serde::Serialize;
 
 use super::Stack;
+use crate::health::{Problem, Subject};
 use crate::logs::show::{Showing, show};
 use crate::look::look_and_assess;
 
@@ -45,6 +46,8 @@ pub struct Listed {
     pub status: String,
     /// The result of its health check, if it has one and its host answers.
     pub health: Option<Health>,
+    /// If it runs in safe mode: the cause and the remedy.
+    pub safe_mode: Option<String>,
     /// The host that runs it.
     pub host: Option<String>,
     /// Its published ports, as `--publish` takes them.
@@ -69,6 +72,7 @@ impl Stack<'_> {
                 None if vm.is_lost_for_good() => State::Dead,
                 None => State::Restarting,
             };
+            let mut problems = assessment.about(Subject::Vm(name.clone())).map(|finding| &finding.problem);
             Some(Listed {
                 project: self.project.name.clone(),
                 service,
@@ -76,6 +80,7 @@ impl Stack<'_> {
                 state,
                 status: ended.unwrap_or_else(|| assessment.vms[&name].state.to_string()),
                 health: status.and_then(|status| status.health),
+                safe_mode: problems.find(|it| matches!(it, Problem::SafeMode { .. })).map(Problem::to_string),
                 host: runner.map(|runner| runner.host.clone()),
                 ports: spec.publish.clone(),
                 name,

@@ -12,7 +12,7 @@ use crate::host_report::{DiskFault, Service};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Nothing needs to be done.
+    /// Everything works, with all its redundancy.
     Notice,
     /// Everything works, but with less redundancy than it should have.
     Risk,
@@ -106,6 +106,8 @@ pub enum Problem {
     BackupUnfit { host: String },
     /// A replica of the VM cannot use the arbiter.
     NoFailover { host: String, arbiter: String },
+    /// The VM is protected in safe mode, which slows it down.
+    SafeMode { cause: String, remedy: String },
     /// What the agents are doing with the VM, or wait for.
     Advice { advice: String },
 }
@@ -141,7 +143,7 @@ impl Finding {
             | NoBackup { .. }
             | BackupUnfit { .. }
             | NoFailover { .. } => Severity::Risk,
-            Advice { .. } => Severity::Notice,
+            SafeMode { .. } | Advice { .. } => Severity::Notice,
         }
     }
 }
@@ -256,6 +258,7 @@ impl fmt::Display for Problem {
             FileSystemFull { volume } => write!(f, "its volume `{volume}` is full (lockstep volume resize {volume})"),
             NoBackup { advice: None } => f.write_str("it has no backup that could take over"),
             NoBackup { advice: Some(advice) } | Advice { advice } => f.write_str(advice),
+            SafeMode { cause, remedy } => write!(f, "it runs in safe mode, which is slower: {cause}. {remedy}"),
             BackupUnfit { host } => write!(f, "its backup on {host} may not be able to take over"),
             NoFailover { host, arbiter } => write!(f, "{host} cannot use the arbiter: {arbiter}"),
         }

@@ -11,6 +11,7 @@
 //! | `observation` | asks every process, with time limits |
 //! | `progress` | finds replicas whose outputs or disk requests do not complete |
 //! | `finding` | the problems, their severity, and their texts |
+//! | `safe_mode` | why a VM runs in safe mode, and the remedy |
 //! | `survival` | whether the loss of some machines would be survived |
 //! | `machines` | which process is on which machine, and what is wrong with each machine |
 //! | `storage` | the state of volumes and machine logs |
@@ -20,6 +21,7 @@ mod finding;
 mod machines;
 mod observation;
 mod progress;
+mod safe_mode;
 mod storage;
 mod survival;
 #[cfg(test)]

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use lockstep_arbiter::Claim;
-use lockstep_hypervisor::status::{ArbiterStatus, Health, Role, Status};
+use lockstep_hypervisor::status::details::SafeModeCause;
+use lockstep_hypervisor::status::{ArbiterStatus, Health, LogKindStatus, Role, Status};
 use lockstep_replication::phase::Phase;
 use lockstep_store::catalogue::{NodeRecord, Owner};
 use lockstep_store::chain::config::Config;
@@ -166,6 +167,43 @@ fn a_sick_disk_is_named_as_the_cause_and_nothing_on_it_is_counted() {
 }
 
 #[test]
+fn the_loss_of_a_host_whose_disk_hangs_is_survived_although_it_runs_the_vm() {
+    let hang = |seen: &mut Observation| {
+        let disks = vec![Disk { fault: Some(DiskFault::Hung { seconds: None }), ..Disk::default() }];
+        seen.agents.insert("a".into(), HostReport { disks, ..HostReport::default() });
+    };
+    assert_eq!(dispensable(&after(hang)), "a");
+    let restored = after(|seen| {
+        hang(seen);
+        vm(seen).sides.pop();
+        (vm(seen).sides[0].role, status(seen, "a").role) = (Role::Unprotected, Role::Unprotected);
+    });
+    assert_eq!(dispensable(&restored), "a");
+    let without_successor = after(|seen| {
+        hang(seen);
+        seen.figures.insert("b".into(), Err(String::new()));
+    });
+    assert_eq!(without_successor.machines["a"].if_lost, [Harm::VmDown("db".into())]);
+}
+
+#[test]
+fn safe_mode_is_a_notice_with_its_cause_and_its_remedy() {
+    let cause = |has_diverged| Some(SafeModeCause { has_diverged, suspect: Some("java[7] has `rdtsc`".into()) });
+    for (cause, text) in [
+        (cause(false), "java[7] has `rdtsc`. For a lack of memory, raise --memory"),
+        (cause(true), "a backup has diverged (java[7] has `rdtsc`). A new boot ends it"),
+        (None, "See lockstep events db"),
+    ] {
+        let health = after(|seen| {
+            status(seen, "a").log_kinds.push(LogKindStatus { kind: "safe-mode".into(), ..LogKindStatus::default() });
+            seen.safe_modes.extend(cause.map(|cause| ("db".into(), cause)));
+        });
+        says(&health, Severity::Notice, text);
+        assert_eq!((health.vms["db"].state, health.has_trouble()), (VmState::Protected, false));
+    }
+}
+
+#[test]
 fn a_vm_whose_writes_do_not_complete_is_stalled_and_no_loss_is_called_survived() {
     let stalled = |text, fault: fn(&mut Observation)| {
         let health = after(fault);
@@ -206,8 +244,8 @@ fn a_replica_that_was_not_seen_to_work_is_not_counted() {
     assert_eq!(dispensable(&after(|seen| drop(seen.figures.insert("b".into(), Err(String::new()))))), "bc");
     assert_eq!(dispensable(&after(|seen| drop(vm(seen).sides.pop()))), "bc");
     assert_eq!(dispensable(&after(|seen| status(seen, "b").arbiter = cut_off())), "bc");
-    // Without the arbiter, the primary cannot go on alone either.
-    assert_eq!(dispensable(&after(|seen| status(seen, "a").arbiter = cut_off())), "c");
+    // Without the arbiter, the primary cannot go on alone, but its backup can.
+    assert_eq!(dispensable(&after(|seen| status(seen, "a").arbiter = cut_off())), "ac");
     let health = after(|seen| drop(seen.figures.insert("a".into(), Err(String::new()))));
     assert_eq!((health.vms["db"].state, dispensable(&health).as_str()), (VmState::Unknown, ""));
 }

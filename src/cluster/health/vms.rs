@@ -11,6 +11,7 @@ use serde::{Serialize, Serializer};
 use super::finding::{Finding, Problem, Subject};
 use super::machines::Machines;
 use super::observation::Observation;
+use super::safe_mode;
 use super::storage::user_of;
 use super::survival::{Dependencies, Dependency, Harm, Quorum};
 use crate::agent::advice::advice;
@@ -92,6 +93,9 @@ pub(super) fn examine(
             Some(runner) => {
                 problems = case.outages(runner, &mut dependencies.stopped);
                 dependencies.others.push(case.dependency(runner, &mut problems));
+                if case.status(runner).is_some_and(|status| status.safe_mode().is_some()) {
+                    problems.push(safe_mode::problem(name, seen.safe_modes.get(name)));
+                }
                 if runner.role != Role::Primary && case.wants_backup(runner) {
                     problems.push(Problem::NoBackup { advice: advice.take() });
                 }
@@ -206,13 +210,19 @@ impl Case<'_> {
         let peer =
             runner.peer.as_ref().or(self.vm.backups().next().map(|replica| &replica.host)).filter(|_| is_primary);
         let (own, peers) = (self.no_failover(runner), peer.and_then(|host| self.backup_problem(host)));
-        let has_register = self.vm.register.is_some() || runner.generation == 0;
+        let arbiter = self.status(runner).and_then(|status| status.arbiter.as_ref());
+        let has_register = (self.vm.register.is_some() || runner.generation == 0)
+            && arbiter.is_none_or(|arbiter| !arbiter.register.forbids_failover());
         let can_go_on_alone = has_register && own.is_none() && !self.machines.has_broken_disk(&runner.host);
-        // A backup that lives, but cannot take over, also keeps the agents from restoring the VM.
-        let can_be_replaced = can_go_on_alone && peers.is_none();
-        let counted = peer.filter(|_| peers.is_none() || !can_go_on_alone);
-        let machines: Vec<String> = [&runner.host].into_iter().chain(counted).cloned().collect();
-        let needed = if can_go_on_alone { 1 } else { machines.len() };
+        let successor = peer.filter(|_| has_register && peers.is_none());
+        let (machines, needed) = match (can_go_on_alone, successor) {
+            (true, _) => ([&runner.host].into_iter().chain(successor).cloned().collect(), 1),
+            // A takeover needs nothing from the runner, whatever is wrong with it.
+            (false, Some(successor)) => (vec![successor.clone()], 1),
+            (false, None) => ([&runner.host].into_iter().chain(peer).cloned().collect(), 1 + peer.iter().len()),
+        };
+        // A replica that lives, but cannot go on, also keeps the agents from restoring the VM.
+        let can_be_replaced = has_register && (peer.is_none() || (can_go_on_alone && peers.is_none()));
         problems.extend(own.or(peers));
         Dependency {
             harm: Harm::VmDown(self.name.clone()),

@@ -176,6 +176,10 @@ pub async fn show(managed: &Managed, name: &str, showing: &Showing) -> anyhow::R
     }
     if let Some(lines) = showing.tail {
         printer.print(reader.tail(&listing, lines, usize::MAX).await?, Some(&reader))?;
+        // What the guest has written meanwhile would be more lines than were asked for.
+        if !showing.follows {
+            return printer.end_lines();
+        }
     }
     let mut has_run = None;
     loop {

@@ -14,9 +14,10 @@ use super::history::{Read, Scrollback};
 use super::input::{InputError, InputTable};
 use super::pacing::Pacing;
 use super::state::{ConsoleState, MAX_OUTPUT};
-use super::stored::Piece;
+use super::stored::{Piece, STUCK_AFTER_NS};
 use super::times::Times;
 use crate::console_port::wire::Ended;
+use crate::status::details::StoringStatus;
 use crate::status::{ConsoleStatus, Health, Role};
 use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Stream};
 use lockstep_machine::machine::snapshot::Boot;
@@ -75,6 +76,8 @@ struct Inner {
     takes_eof: bool,
     /// See [`Piece::boot`].
     boot: u64,
+    /// When the files with the output were last up to date. `None`: there are none.
+    stored_at_ns: Option<u64>,
     /// Whether the guest serves `exec`.
     takes_exec: bool,
     /// The guest has a stock kernel.
@@ -108,6 +111,7 @@ impl ConsoleBuffer {
                 pacing: Pacing::default(),
                 takes_eof: false,
                 boot: 0,
+                stored_at_ns: None,
                 takes_exec: false,
                 is_stock: false,
                 relay: Relay::default(),
@@ -304,6 +308,17 @@ impl ConsoleBuffer {
     /// Sets the time at which the guest has booted, which tells its output from that of other boots.
     pub(crate) fn set_boot(&self, boot_time_ns: u64) {
         self.lock().boot = boot_time_ns;
+    }
+
+    /// The files have all output that this host is to store.
+    pub(super) fn note_stored(&self) {
+        self.lock().stored_at_ns = Some(boot_clock_ns());
+    }
+
+    pub(super) fn storing_status(&self) -> Option<StoringStatus> {
+        let inner = self.lock();
+        let is_stuck = boot_clock_ns().saturating_sub(inner.stored_at_ns?) > STUCK_AFTER_NS;
+        Some(StoringStatus { boot: inner.boot, is_stuck })
     }
 
     pub(super) fn is_live(&self) -> bool {

@@ -22,6 +22,7 @@ use crate::control::handler::Tunnel;
 #[doc(hidden)]
 pub use crate::control::handler::{ControlError, ControlHandler, Pending, Requester};
 use crate::status::Status;
+use crate::status::details::Details;
 use lockstep_machine::os::task;
 use lockstep_transport::accept::{Acceptor, with_write_timeout};
 use lockstep_transport::{Listener, Stranger, Stream};
@@ -351,8 +352,16 @@ async fn parked(
 }
 
 fn answer_status(shared: &Shared, out: &mut Vec<u8>) {
+    #[derive(serde::Serialize)]
+    struct Both {
+        #[serde(flatten)]
+        status: Status,
+        #[serde(flatten)]
+        details: Details,
+    }
     let status = Status { console: shared.console.console_status(), ..shared.control.status() };
-    let json = serde_json::to_vec(&status).ok().filter(|json| json.len() <= PAYLOAD_MAX);
+    let details = Details { safe_mode: shared.control.safe_mode_cause(), storing: shared.console.storing_status() };
+    let json = serde_json::to_vec(&Both { status, details }).ok().filter(|json| json.len() <= PAYLOAD_MAX);
     ServerMessage::Status(json.as_deref().unwrap_or(b"{}")).encode(out);
 }
 

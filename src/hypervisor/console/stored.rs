@@ -34,6 +34,8 @@ const TIMES: &str = ".times";
 const KEPT_SEGMENTS: usize = 64;
 /// The time between two looks at the console.
 const PAUSE: Duration = Duration::from_millis(100);
+/// Readers ask the console when the files have not been up to date for this long.
+pub(super) const STUCK_AFTER_NS: u64 = 1_000_000_000;
 /// How long the end of a replica waits for its last output to be stored. The disk may hang.
 const LAST_PATIENCE: Duration = Duration::from_secs(5);
 
@@ -166,6 +168,7 @@ impl Storing {
     pub fn start(console: Arc<ConsoleBuffer>, directory: PathBuf) -> io::Result<Self> {
         let (finish, finished) = mpsc::channel();
         let (runs, ended) = mpsc::channel();
+        console.note_stored();
         let store = move || {
             let _runs = runs;
             let (mut writer, mut has_failed) = (Writer { directory, file: None, end: (0, 0) }, false);
@@ -179,6 +182,9 @@ impl Storing {
                         tracing::warn!(%error, "cannot store the guest's output in {}", writer.directory.display());
                     }
                     has_failed = written.is_err();
+                }
+                if !has_failed {
+                    console.note_stored();
                 }
                 was_live = is_live;
                 if end != Err(RecvTimeoutError::Timeout) {

@@ -10,11 +10,17 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::console_port::wire::{Answer, Command, Reader};
 use crate::status::Status;
+use crate::status::details::SafeModeCause;
 
 /// Answers requests about the machine. Its methods run on the server's thread and must not block.
 pub trait ControlHandler: Send + Sync {
     /// The status of this host and its machine.
     fn status(&self) -> Status;
+    /// Why the guest runs in safe mode, if it does.
+    #[doc(hidden)]
+    fn safe_mode_cause(&self) -> Option<SafeModeCause> {
+        None
+    }
     /// Executes `command` for the client `requester`.
     fn command(&self, command: Command, requester: &Requester) -> Result<Pending, ControlError>;
     /// Takes a snapshot for the client `requester`. Returns the frames of a log that starts from it. If the last one is

@@ -3,8 +3,10 @@
 use crate::console_port::wire::{Answer, ClientMessage, Command, Reader, ServerMessage};
 use crate::console_port::{DialError, open};
 use crate::status::Status;
+use crate::status::details::Details;
 use lockstep_machine::log::frame::{Frame, FrameKind};
 use lockstep_transport::Stream;
+use serde::de::DeserializeOwned;
 use std::io::ErrorKind;
 use std::time::Duration;
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
@@ -42,6 +44,14 @@ pub enum RequestErrorKind {
 /// The status of the host at `address`.
 pub async fn status(address: &str, patience: Duration) -> Result<Status, RequestError> {
     parse(request(address, patience, ClientMessage::StatusRequest, status_json).await, address)
+}
+
+/// The same, with its details.
+#[doc(hidden)]
+pub async fn details(address: &str, patience: Duration) -> Result<(Status, Details), RequestError> {
+    let json = request(address, patience, ClientMessage::StatusRequest, status_json).await;
+    let json = json.map_err(|why| RequestError { address: address.into(), why: why.into() })?;
+    Ok((parse(Ok(json.clone()), address)?, parse(Ok(json), address)?))
 }
 
 /// Sends `command` to the host at `address` and returns the answer. For a snapshot, use [`snapshot`].
@@ -117,7 +127,7 @@ fn status_json(message: ServerMessage<'_>) -> Option<Vec<u8>> {
     }
 }
 
-fn parse(json: Result<Vec<u8>, DialError>, address: &str) -> Result<Status, RequestError> {
+fn parse<T: DeserializeOwned>(json: Result<Vec<u8>, DialError>, address: &str) -> Result<T, RequestError> {
     json.map_err(RequestErrorKind::Dial)
         .and_then(|json| serde_json::from_slice(&json).map_err(RequestErrorKind::Status))
         .map_err(|why| RequestError { address: address.into(), why })

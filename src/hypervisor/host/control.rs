@@ -27,6 +27,7 @@ use crate::keeper::{Keeper, Limits, Saved, Tap};
 use crate::migration::{VmHandle, snapshot};
 use crate::net::port::Port;
 use crate::net::user::tunnel;
+use crate::status::details::SafeModeCause;
 use crate::status::{GuestState, Health, Meter, Role, Status, VolumeStatus};
 
 /// A request of the operator to a host's driver.
@@ -111,6 +112,7 @@ impl Summary {
 pub struct HostControl {
     console: Arc<ConsoleBuffer>,
     status: Mutex<Status>,
+    safe_mode_cause: Mutex<Option<SafeModeCause>>,
     summary: watch::Sender<Summary>,
     events: broadcast::Sender<Event>,
     waits_for: watch::Sender<Option<String>>,
@@ -146,6 +148,7 @@ impl HostControl {
             events: broadcast::Sender::new(MAX_EVENTS),
             waits_for: watch::Sender::new(None),
             status: Mutex::new(status),
+            safe_mode_cause: Mutex::new(None),
             safepoints: Mutex::new(None),
             vm: Mutex::new(None),
             network: Mutex::new(None),
@@ -213,6 +216,10 @@ impl HostControl {
             }
             changed
         });
+    }
+
+    pub(super) fn set_safe_mode_cause(&self, cause: Option<SafeModeCause>) {
+        *self.safe_mode_cause.lock().unwrap_or_else(PoisonError::into_inner) = cause;
     }
 
     /// Makes a new result of the health check an event, unless the other host runs the guest and does so.
@@ -373,6 +380,10 @@ impl ControlHandler for HostControl {
         status.uptime_ms = self.began.elapsed().as_millis() as u64;
         status.program = lockstep_transport::program_version().into();
         status
+    }
+
+    fn safe_mode_cause(&self) -> Option<SafeModeCause> {
+        self.safe_mode_cause.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn command(&self, command: Command, requester: &Requester) -> Result<Pending, ControlError> {

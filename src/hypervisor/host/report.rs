@@ -6,6 +6,7 @@ use super::log_copy::LogCopy;
 use super::machine_log::HostLog;
 use super::outgoing::Totals;
 use super::state::HostState;
+use crate::status::details::SafeModeCause;
 use crate::status::{GuestState, LogKindStatus, Role, SAFE_MODE, Status, TransferStatus};
 use lockstep_machine::log::describe::Kind;
 use lockstep_machine::log::summary::Total;
@@ -49,7 +50,10 @@ fn common<'a>(host: &mut HostState, replica: &'a ReplicaCommon, counts: bool) ->
     let log_copy_given_up = host.log_copy.as_ref().and_then(LogCopy::given_up).map(str::to_owned);
     let memory_mib = host.guest.as_ref().map(|guest| guest.boot.memory_bytes >> 20);
     let logged = host.guest.as_ref().and_then(Guest::recording).map(|recording| recording.outgoing.totals());
-    let is_safe = host.guest.as_ref().is_some_and(|guest| guest.safe_mode.is_on());
+    let safe_mode = host.guest.as_ref().map(|guest| &guest.safe_mode).filter(|mode| mode.is_on());
+    let cause = safe_mode.map(|mode| SafeModeCause { has_diverged: mode.is_forced(), suspect: mode.suspect() });
+    let is_safe = cause.is_some();
+    host.control.set_safe_mode_cause(cause);
     let log_kinds =
         logged.map(|totals| kinds(totals, host.kind_rates.per_second(&totals), is_safe)).unwrap_or_default();
     let machine_log = host.machine_log.as_ref().and_then(HostLog::status);

@@ -9,6 +9,8 @@ use std::fmt;
 
 mod arbiter;
 mod backends;
+#[doc(hidden)]
+pub mod details;
 pub mod histogram;
 mod log;
 mod usage;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use lockstep_cluster::health::{Assessment, Harm, MachineState, Severity, VmState};
+use lockstep_cluster::health::{Assessment, Harm, MachineState, Problem, Severity, Subject, VmState};
 use lockstep_cluster::host_report::DiskFault;
 use lockstep_cluster::view::Vm;
 use lockstep_hypervisor::status::{Role, Status};
@@ -99,6 +99,12 @@ pub fn of_assessed_vms(metrics: &mut Metrics, health: &Assessment) {
         let state = vm.state.to_string();
         let help = "1 for the VM's state, as `lockstep vms` shows it";
         metrics.gauge("lockstep_vm_state", help, &[("vm", name), ("state", &state)], 1.0);
+        for finding in health.about(Subject::Vm(name.clone())) {
+            if let Problem::SafeMode { cause, remedy } = &finding.problem {
+                let labels = [("vm", name.as_str()), ("cause", cause), ("remedy", remedy)];
+                metrics.gauge("lockstep_vm_safe_mode", "1 while the VM runs in the slower safe mode", &labels, 1.0);
+            }
+        }
         if !vm.if_lost.is_empty() || vm.state == VmState::Stalled {
             metrics.clear("lockstep_vm_protected", name);
         }

@@ -48,7 +48,9 @@ impl SafeMode {
         streams.suspect(&self.0.memory)
     }
 
-    pub(super) fn is_forced(&self) -> bool {
+    /// Whether a host has [forced](Self::force) it.
+    #[doc(hidden)]
+    pub fn is_forced(&self) -> bool {
         self.0.is_forced.load(SeqCst)
     }
 

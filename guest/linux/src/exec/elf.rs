@@ -110,6 +110,7 @@ impl Elf {
             let text = match Text::new(&self.pages, self.file.size(), &self.segments) {
                 Err(ENOMEM) if self.file.size() >= LARGE => {
                     report!("linux: {} runs unchanged: too little memory to rewrite it (--memory)", name());
+                    super::generated::note_lack_of_memory(&self.name);
                     return Ok(None);
                 }
                 text => text?,

@@ -4,6 +4,7 @@
 //! On PVM, the others cannot be trapped. So each page is checked when it is first executed, and a find turns on the
 //! machine's safe mode. What a program writes to the page later is not checked: JIT compilers would pay for that.
 
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::rc::Rc;
 use alloc::string::String;
@@ -77,6 +78,14 @@ pub fn main_program_starts() {
     blame(Evidence::None, "is the main program, and no cause is known");
 }
 
+/// The files for whose rewriting there was too little memory.
+static TOO_LARGE: Single<BTreeSet<Rc<[u8]>>> = Single::new(BTreeSet::new());
+
+/// The file at this path runs unchanged, and more memory would help.
+pub fn note_lack_of_memory(path: &Rc<[u8]>) {
+    TOO_LARGE.borrow_mut().insert(path.clone());
+}
+
 /// Keeps the safe mode on while an address space has it.
 struct Unchecked;
 
@@ -100,7 +109,10 @@ pub fn check(rip: u64, address: u64) {
         return;
     }
     let (found, what) = match area.traits.not_rewritten {
-        true => (unrewritten::may_have(code), format!("{}, which is not rewritten", user::text(&area.name))),
+        true => {
+            let why = if TOO_LARGE.borrow_mut().contains(&area.name) { " because memory was short" } else { "" };
+            (unrewritten::may_have(code), format!("{}, which is not rewritten{why}", user::text(&area.name)))
+        }
         false => (unrewritten::reaches(code, (rip - start) as usize), "generated code".into()),
     };
     match found.filter(|_| memory.borrow().unchecked.is_none()) {

@@ -93,8 +93,9 @@ fn up(project: &Project, arbiter: Option<&ArbiterUri>, args: UpArgs) -> anyhow::
 
 fn table(all: &[Listed]) -> Table<6> {
     let mut table = Table::new(["NAME", "IMAGE", "SERVICE", "STATUS", "HOST", "PORTS"]);
-    for Listed { name, image, service, status, health, host, ports, .. } in all.iter().cloned() {
+    for Listed { name, image, service, status, health, safe_mode, host, ports, .. } in all.iter().cloned() {
         let status = health.map_or_else(|| status.clone(), |health| format!("{status} ({health})"));
+        let status = if safe_mode.is_some() { format!("{status}, safe mode") } else { status };
         table.row([name, image, service, status, host.unwrap_or("-".into()), ports.join(", ")]);
     }
     table
@@ -118,12 +119,16 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
             let mut listed = stack.list(&services).await?;
             listed.retain(|service| all || !matches!(service.state, State::Created | State::Exited));
             let objects = listed.iter().map(|service| serde_json::to_string(service).map(|line| line + "\n"));
-            Ok(print(&match format.as_deref() {
+            print(&match format.as_deref() {
                 _ if quiet => lines(listed.iter().map(|service| &service.name)),
                 _ if only_services => lines(listed.iter().map(|service| &service.service)),
                 Some("json") => objects.collect::<Result<_, _>>()?,
                 _ => table(&listed).to_string(),
-            })?)
+            })?;
+            for Listed { name, safe_mode, .. } in listed.iter().filter(|_| !quiet && !only_services) {
+                safe_mode.iter().for_each(|text| note!("{name}: {text}"));
+            }
+            Ok(())
         }
         Command::Logs { show, no_log_prefix, .. } => stack.logs(&services, &show.into(), !no_log_prefix).await,
         Command::Restart { no_deps, stopped } => {

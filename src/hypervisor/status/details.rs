@@ -1,0 +1,35 @@
+//! What a host reports beside its [`Status`](super::Status), which is a released type and takes no new fields. Both are
+//! in one JSON object.
+
+use serde::{Deserialize, Serialize};
+
+/// See the module. Hosts of earlier releases give none of it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Details {
+    /// Why the guest runs in safe mode. `None`: it does not.
+    pub safe_mode: Option<SafeModeCause>,
+    /// How this host stores the guest's output. `None`: it is not meant to.
+    pub storing: Option<StoringStatus>,
+}
+
+/// Why a guest runs in safe mode.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SafeModeCause {
+    /// Whether a backup has diverged. Otherwise the guest's kernel has found code that cannot be replayed.
+    pub has_diverged: bool,
+    /// The program that the guest's kernel blames, and why.
+    pub suspect: Option<String>,
+}
+
+/// How a host stores its guest's output in files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoringStatus {
+    /// When the guest booted, as the files' names have it.
+    pub boot: u64,
+    /// Whether the writes fail or hang, so that only the console has the newest output.
+    pub is_stuck: bool,
+}
