@@ -10,11 +10,22 @@ use lockstep::testbed::process;
 
 use crate::stored::{RELEASES, in_project};
 
-/// Adds the commands and options below `command` that are accepted, also those that the help does not show.
+/// The words that the help of an option quotes and that it accepts. The help lists values only if there are no others.
+fn quoted_values(argument: &clap::Arg) -> Vec<String> {
+    let help = argument.get_long_help().map(ToString::to_string).unwrap_or_default();
+    let alone = clap::Command::new("alone").arg(clap::Arg::new("it").value_parser(argument.get_value_parser().clone()));
+    let quoted = help.split('`').skip(1).step_by(2);
+    quoted.filter(|word| alone.clone().try_get_matches_from(["alone", word]).is_ok()).map(str::to_owned).collect()
+}
+
+/// Adds the commands, options and values below `command` that are accepted, also those that the help does not list.
 fn add_accepted(command: &clap::Command, words: &str, items: &mut BTreeSet<String>) {
     for argument in command.get_arguments() {
         let names = argument.get_long().into_iter().chain(argument.get_all_aliases().unwrap_or_default());
-        items.extend(names.map(|name| format!("option{words} --{name}")));
+        for name in names {
+            items.insert(format!("option{words} --{name}"));
+            items.extend(quoted_values(argument).iter().map(|value| format!("value{words} --{name} {value}")));
+        }
     }
     for inner in command.get_subcommands() {
         for name in inner.get_all_aliases().chain([inner.get_name()]) {
