@@ -58,7 +58,8 @@ const EXTENDED_EDX: u32 = 1 << 11 | 1 << 20 | 1 << 29;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this host cannot offer the guest's processor: CPUID leaf {leaf:#x}, {register}: needed {needed:#010x}, offered \
-         {offered:#010x} (use a host of the same vendor with all features of the guest; --cpu boots one with fewer)"
+         {offered:#010x} ({})",
+    self.remedy()
 )]
 pub struct CpuMismatch {
     /// The leaf.
@@ -69,6 +70,25 @@ pub struct CpuMismatch {
     pub needed: u32,
     /// What this host's KVM supports.
     pub offered: u32,
+}
+
+impl CpuMismatch {
+    fn remedy(&self) -> String {
+        let [leaf1, leaf7, extended] = Cpu::HIGHEST.bits();
+        let (of_cpu, names) = match (self.leaf, self.register) {
+            (1, "ecx") => (leaf1 | XSAVE, &[(17, "PCID"), (30, "RDRAND")][..]),
+            (7, "ebx") => (leaf7, &[(10, "INVPCID"), (18, "RDSEED")][..]),
+            (0x8000_0001, "ecx") => (extended, &[][..]),
+            (0 | 0x8000_0000 | STATE | MACHINE, _) | (0x8000_0008, "eax") => (!0, &[][..]),
+            _ => (0, &[][..]),
+        };
+        let bit = (self.needed & !self.offered & !of_cpu).trailing_zeros();
+        if bit == u32::BITS {
+            return "use a host of the same vendor with all features of the guest; --cpu boots one with fewer".into();
+        }
+        let name = names.iter().find(|it| it.0 == bit).map_or_else(|| format!("bit {bit}"), |it| it.1.into());
+        format!("it lacks {name}, which can depend on its Linux and its microcode; boot the guest anew on this host")
+    }
 }
 
 /// The registers of `leaf` (subleaf 0) in `host`; zeros where it is missing.

@@ -94,7 +94,9 @@ impl StockMachine {
         cpuid::check(&boot.cpuid, &vcpu::host_cpuid()?).map_err(KvmError::Cpu)?;
         let vm = Arc::new(Vm::new(kvm.create_vm().map_err(failed("KVM_CREATE_VM"))?, ram.clone())?);
         create_controllers(vm.fd())?;
-        let vcpu = |number| Vcpu::new(vm.fd(), number, &cpuid::of_processor(&boot.cpuid, number, header.cpus));
+        let msrs = kvm.get_msr_index_list().map_err(failed("KVM_GET_MSR_INDEX_LIST"))?;
+        let leaves = |number| cpuid::of_processor(&boot.cpuid, number, header.cpus);
+        let vcpu = |number| Vcpu::new(vm.fd(), number, &leaves(number), msrs.as_slice());
         let mut vcpus = Vcpus::new((0..header.cpus).map(vcpu).collect::<Result<_, _>>()?);
         let power_on_state = Chips::of(vm.fd(), &vcpus.park())?;
         let (memory, image) = (ram.low().clone(), boot.image[..boot.image.len() - files.len()].to_vec());

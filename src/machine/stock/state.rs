@@ -112,8 +112,8 @@ impl Clocks {
 
     /// Sets the clocks to what they show `age` later.
     pub fn set(&self, vm: &VmFd, vcpus: &[impl Deref<Target = Vcpu>], age: Duration) -> Result<(), KvmError> {
-        // Without scaling, the counter has this host's frequency. KVM's clock stays right.
-        if vm.check_extension(Cap::TscControl) && vcpus[0].fd.get_tsc_khz() != Ok(self.tsc_khz) {
+        let own_khz = vcpus[0].fd.get_tsc_khz().map_err(failed("KVM_GET_TSC_KHZ"))?;
+        if must_scale(self.tsc_khz, own_khz, vm.check_extension(Cap::TscControl))? {
             vcpus.iter().try_for_each(|vcpu| vcpu.fd.set_tsc_khz(self.tsc_khz).map_err(failed("KVM_SET_TSC_KHZ")))?;
         }
         let tsc = self.tsc.wrapping_add((age.as_micros() * u128::from(self.tsc_khz) / 1000) as u64);
@@ -124,6 +124,15 @@ impl Clocks {
         let clock = self.clock_ns.saturating_add(age.as_nanos() as u64);
         vm.set_clock(&kvm_clock_data { clock, ..Default::default() }).map_err(failed("KVM_SET_CLOCK"))
     }
+}
+
+/// Whether to give the counter the guest's frequency. Linux programs its timers with the one that it found at boot, so
+/// a host that cannot scale must be within 1 % of it. A faster host would do, but the guest could not return from it.
+fn must_scale(guest_khz: u32, own_khz: u32, can_scale: bool) -> Result<bool, KvmError> {
+    if !can_scale && guest_khz.abs_diff(own_khz) > guest_khz / 100 {
+        return Err(KvmError::Missing("TSC scaling for a stock kernel from a host with another TSC frequency"));
+    }
+    Ok(can_scale && guest_khz != own_khz)
 }
 
 /// The ways in which a stock guest ends.
@@ -169,5 +178,17 @@ impl State {
         let decode =
             |bytes: &[u8]| bincode::decode_from_slice(bytes, CONFIG).ok().filter(|(_, length)| *length == bytes.len());
         state.devices.of_stock_machine().and_then(decode).map(|(state, _)| state).ok_or(StockError::InvalidState)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_frequency_is_scaled_or_refused() {
+        let scales = |own_khz, can_scale| must_scale(3_000_000, own_khz, can_scale).ok();
+        assert_eq!([2_100_000, 3_000_000].map(|khz| scales(khz, true)), [Some(true), Some(false)]);
+        assert_eq!([2_100_000, 2_999_000, 3_600_000].map(|khz| scales(khz, false)), [None, Some(false), None]);
     }
 }

@@ -13,18 +13,26 @@ use crate::machine::vcpu::{KvmError, failed};
 use crate::machine::vcpu_state::{returnable_events, returnable_sregs};
 
 const TSC: u32 = 0x10;
+const ARCH_CAPABILITIES: u32 = 0x10a;
+const TSX_CTRL: u32 = 0x122;
+/// In [`ARCH_CAPABILITIES`]: there is [`TSX_CTRL`].
+const HAS_TSX_CTRL: u64 = 1 << 7;
+const MISC_ENABLE: u32 = 0x1a0;
+/// In [`MISC_ENABLE`]. Firmware sets it, and KVM does not. Without it, Linux clears ERMS but keeps FSRM, and `memmove`
+/// of Linux 6.1 then overruns its buffers.
+const FAST_STRINGS: u64 = 1;
 
 /// The MSRs that a guest with our CPUID can change or depends on, where the host has them. That of KVM's wall clock is
 /// missing on purpose: it has no state, and setting it would write to the guest's memory.
 const MSRS: [u32; 17] = [
+    ARCH_CAPABILITIES,
+    TSX_CTRL,
+    MISC_ENABLE,
     0x48,        // SPEC_CTRL
-    0x10a,       // ARCH_CAPABILITIES
-    0x122,       // TSX_CTRL
     0x140,       // MISC_FEATURES_ENABLES
     0x174,       // SYSENTER_CS
     0x175,       // SYSENTER_ESP
     0x176,       // SYSENTER_EIP
-    0x1a0,       // MISC_ENABLE
     0x277,       // PAT
     0x4b56_4d01, // KVM_SYSTEM_TIME_NEW
     0xc000_0081, // STAR
@@ -63,8 +71,18 @@ fn msr_list(msrs: impl Iterator<Item = (u32, u64)>) -> Result<Msrs, KvmError> {
     Msrs::from_entries(&entries).map_err(|_| KvmError::State("it has too many model-specific registers"))
 }
 
+/// Those of a state's MSRs that this processor has. A host with `kvm.ignore_msrs=1` and release 0.4 also sends others,
+/// as zeros.
+fn msrs_to_set(state: &[(u32, u64)], own: &[u32]) -> Result<Vec<(u32, u64)>, KvmError> {
+    match state.iter().find(|(index, value)| *value != 0 && !own.contains(index)) {
+        Some((index, _)) => Err(KvmError::Failed { what: "it does not have the guest's MSR", code: (*index).into() }),
+        None => Ok(state.iter().filter(|(index, _)| own.contains(index)).copied().collect()),
+    }
+}
+
 impl Vcpu {
-    pub fn new(vm: &VmFd, number: u8, cpuid: &[CpuidLeaf]) -> Result<Self, KvmError> {
+    /// `listed`: the MSRs of `KVM_GET_MSR_INDEX_LIST`.
+    pub fn new(vm: &VmFd, number: u8, cpuid: &[CpuidLeaf], listed: &[u32]) -> Result<Self, KvmError> {
         let fd = vm.create_vcpu(number.into()).map_err(failed("KVM_CREATE_VCPU"))?;
         let leaves = to_kvm(cpuid).ok_or(KvmError::Missing("room for the guest's CPUID leaves"))?;
         fd.set_cpuid2(&leaves).map_err(failed("KVM_SET_CPUID2"))?;
@@ -76,9 +94,17 @@ impl Vcpu {
             fd.set_xcrs(&registers).map_err(failed("KVM_SET_XCRS"))?;
         }
         let vcpu = Vcpu { fd, msrs: Vec::new() };
+        vcpu.set_msrs(&[(MISC_ENABLE, vcpu.get_msr(MISC_ENABLE)? | FAST_STRINGS)])?;
+        // With `kvm.ignore_msrs=1`, every probe succeeds. Older KVMs have TSX_CTRL without listing it.
+        let has_tsx_ctrl = vcpu.get_msr(ARCH_CAPABILITIES).is_ok_and(|value| value & HAS_TSX_CTRL != 0);
+        let is_real = |msr: &u32| listed.contains(msr) || (*msr == TSX_CTRL && has_tsx_ctrl);
         let has = |msr: &u32| vcpu.get_msrs(&[*msr]).and_then(|value| vcpu.set_msrs(&value)).is_ok();
-        let msrs = MSRS.into_iter().filter(has).chain([TSC_DEADLINE]).collect();
+        let msrs = MSRS.into_iter().filter(is_real).filter(has).chain([TSC_DEADLINE]).collect();
         Ok(Vcpu { msrs, ..vcpu })
+    }
+
+    fn get_msr(&self, index: u32) -> Result<u64, KvmError> {
+        Ok(self.get_msrs(&[index])?[0].1)
     }
 
     fn get_msrs(&self, indexes: &[u32]) -> Result<Vec<(u32, u64)>, KvmError> {
@@ -98,7 +124,7 @@ impl Vcpu {
     }
 
     pub fn tsc(&self) -> Result<u64, KvmError> {
-        Ok(self.get_msrs(&[TSC])?[0].1)
+        self.get_msr(TSC)
     }
 
     pub fn set_tsc(&self, value: u64) -> Result<(), KvmError> {
@@ -139,7 +165,7 @@ impl Vcpu {
         unsafe { fd.set_xsave(&state.xsave) }.map_err(failed("KVM_SET_XSAVE"))?;
         fd.set_debug_regs(&state.debug).map_err(failed("KVM_SET_DEBUGREGS"))?;
         fd.set_lapic(&state.apic).map_err(failed("KVM_SET_LAPIC"))?;
-        self.set_msrs(&state.msrs)?;
+        self.set_msrs(&msrs_to_set(&state.msrs, &self.msrs)?)?;
         // Last, because setting the general registers clears pending events.
         fd.set_vcpu_events(&state.events).map_err(failed("KVM_SET_VCPU_EVENTS"))
     }
@@ -149,5 +175,16 @@ impl Vcpu {
         let (regs, sregs) = super::loader::registers(entry, self.fd.get_sregs().map_err(failed("KVM_GET_SREGS"))?);
         self.fd.set_sregs(&sregs).map_err(failed("KVM_SET_SREGS"))?;
         self.fd.set_regs(&regs).map_err(failed("KVM_SET_REGS"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_msr_that_this_host_lacks_matters_only_if_it_has_a_value() {
+        assert_eq!(msrs_to_set(&[(TSX_CTRL, 0), (MISC_ENABLE, 1)], &[MISC_ENABLE]).unwrap(), [(MISC_ENABLE, 1)]);
+        assert!(msrs_to_set(&[(TSX_CTRL, 3)], &[MISC_ENABLE]).unwrap_err().to_string().ends_with("MSR 0x122"));
     }
 }
