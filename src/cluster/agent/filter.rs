@@ -131,7 +131,8 @@ pub fn on_host<'a>(view: &'a View, host: &str) -> BTreeMap<&'a str, u64> {
         if placed || replica.is_some() {
             let reported = replica.and_then(|replica| replica.memory_mib);
             let wanted = vm.spec.as_ref().map(|spec| spec.is.memory_mib);
-            there.insert(name.as_str(), wanted.max(reported).unwrap_or(0));
+            let memory_mib = wanted.max(reported).unwrap_or(0);
+            there.insert(name.as_str(), vm.spec.as_ref().map_or(memory_mib, |spec| spec.is.counted_mib(memory_mib)));
         }
     }
     there
@@ -193,8 +194,8 @@ impl<'a> Fitting<'a> {
         let there = on_host(self.view, host);
         let taken: u64 = there.iter().filter(|(vm, _)| **vm != wanted.vm).map(|(_, memory_mib)| memory_mib).sum();
         let free_mib = agent.capacity_mib.saturating_sub(taken);
-        if free_mib < wanted.spec.memory_mib {
-            let (capacity_mib, wanted_mib) = (agent.capacity_mib, wanted.spec.memory_mib);
+        let (capacity_mib, wanted_mib) = (agent.capacity_mib, wanted.spec.counted_mib(wanted.spec.memory_mib));
+        if free_mib < wanted_mib {
             return Err(PlacementError::Capacity { free_mib, capacity_mib, wanted_mib });
         }
         if let Some(here) = self.cpu(wanted).filter(|here| !cpus_match(here, &agent.cpu, wanted.spec.allow_other_cpu)) {
@@ -306,6 +307,20 @@ mod tests {
         };
         assert_eq!(fits("--workdir=/"), Ok(()));
         assert!(fits("--kernel=/k").unwrap_err().to_string().contains("PVM"));
+    }
+
+    #[test]
+    fn a_protected_stock_kernel_needs_room_for_a_checkpoint() {
+        let mut view = View::default();
+        let host = Host { capacity_mib: 199, ..Host::default() };
+        view.hosts.insert("a".into(), HostView { record: Some(host), ..HostView::default() });
+        let fits = |option: &str, backups| {
+            let guest = Guest { root: Some("/k".into()), options: vec![option.into()], ..Guest::default() };
+            let spec = Spec { guest: Some(guest), memory_mib: 100, backups, ..Spec::default() };
+            Fitting { view: &view, times: &Times::default() }.fits(&Wanted { vm: "vm", spec: &spec, other: None }, "a")
+        };
+        assert_eq!([fits("--workdir=/", 1), fits("--kernel=/k", 0)], [Ok(()), Ok(())]);
+        assert!(matches!(fits("--kernel=/k", 1), Err(PlacementError::Capacity { wanted_mib: 200, .. })));
     }
 
     #[test]

@@ -212,7 +212,7 @@ pub fn reconcile(view: &View, me: &str, here: &Here, times: &Times) -> (Vec<Acti
         }
         if let Some(what) = case.start() {
             if no_room(view, me, &there, name, &spec.is).is_none() {
-                there.insert(name, spec.is.memory_mib);
+                there.insert(name, spec.is.counted_mib(spec.is.memory_mib));
                 add(what);
                 continue;
             }
@@ -239,7 +239,8 @@ fn processes_here<'a>(view: &'a View, me: &str, here: &Here) -> BTreeMap<&'a str
         if runs || replica.is_some() {
             let reported = replica.and_then(|replica| replica.memory_mib);
             let wanted = vm.spec.as_ref().map(|spec| spec.is.memory_mib);
-            there.insert(name.as_str(), reported.or(wanted).unwrap_or(0));
+            let memory_mib = reported.or(wanted).unwrap_or(0);
+            there.insert(name.as_str(), vm.spec.as_ref().map_or(memory_mib, |spec| spec.is.counted_mib(memory_mib)));
         }
     }
     there
@@ -259,7 +260,7 @@ fn no_room(view: &View, me: &str, there: &BTreeMap<&str, u64>, vm: &str, spec: &
     }
     let capacity_mib = view.hosts.get(me)?.record.as_ref()?.capacity_mib;
     let free_mib = capacity_mib.saturating_sub(there.values().sum());
-    let wanted_mib = spec.memory_mib;
+    let wanted_mib = spec.counted_mib(spec.memory_mib);
     (wanted_mib > free_mib).then_some(PlacementError::Capacity { free_mib, capacity_mib, wanted_mib })
 }
 

@@ -56,6 +56,16 @@ fn read(root: Option<&Tree>, path: &str) -> anyhow::Result<Vec<u8>> {
     }
 }
 
+impl super::Spec {
+    /// The memory that a replica counts for on its host, if the guest has `memory_mib`. A stock kernel is not slowed
+    /// down, so one checkpoint can be as large as its memory, and both hosts hold it beside that.
+    pub(crate) fn counted_mib(&self, memory_mib: u64) -> u64 {
+        let is_stock = |guest: &super::Guest| guest.program().is_ok_and(|program| program.kernel.is_some());
+        let has_checkpoints = self.backups > 0 && self.guest.as_ref().is_some_and(is_stock);
+        memory_mib.saturating_mul(1 + u64::from(has_checkpoints))
+    }
+}
+
 impl Program {
     /// Refuses the settings of one kind of guest for the other kind.
     pub fn check_kind(&self) -> anyhow::Result<()> {

@@ -13,7 +13,7 @@ use lockstep_machine::os::host_events::HostEvents;
 use tokio::sync::mpsc::{Receiver, Sender, channel, error::TrySendError};
 
 use super::VmHandle;
-use super::checkpoints::Checkpoints;
+use super::checkpoints::{Checkpoints, Part};
 use super::chunk::compressed;
 use super::precopy::{self, Changes, CopyError, Destination, LastPart};
 use super::progress::Bar;
@@ -355,7 +355,7 @@ impl Copier {
         let Some(every) = self.settings.checkpoint_every else { return Ok(()) };
         let cancel = self.cancel.clone();
         let at_pause = move || cancel.unless_set(|| at_pause(Pause::Checkpoint)).is_ok();
-        checkpoints.take(vm, changes, Cadence::new(every), at_pause, |checkpoint| self.send_last(checkpoint))
+        checkpoints.take(vm, changes, Cadence::new(every), at_pause, |part| self.send_part(part))
     }
 
     /// Sends the whole state. Returns what the guest changes after it.
@@ -385,11 +385,15 @@ impl Copier {
     }
 
     fn send_last(&mut self, last: LastPart) -> Result<(), CopyError> {
-        for chunk in last.chunks {
-            let chunk = if self.compress { compressed(chunk) } else { chunk };
-            self.queue(Sent::Chunk(chunk))?;
-        }
-        self.queue(Sent::State { entries: last.state.position.entries(), bytes: last.state.to_bytes() })
+        last.chunks.into_iter().try_for_each(|chunk| self.send_part(Part::Chunk(chunk)))?;
+        self.send_part(Part::State(&last.state))
+    }
+
+    fn send_part(&mut self, part: Part<'_>) -> Result<(), CopyError> {
+        self.queue(match part {
+            Part::Chunk(chunk) => Sent::Chunk(if self.compress { compressed(chunk) } else { chunk }),
+            Part::State(state) => Sent::State { entries: state.position.entries(), bytes: state.to_bytes() },
+        })
     }
 
     fn queue(&mut self, sent: Sent) -> Result<(), CopyError> {

@@ -1,19 +1,22 @@
 //! Checkpoints, on the primary: what the guest has changed, again and again, for a backup that does not replay.
 //!
-//! The guest stands still only while its changed pages are copied. Comparing and packing them comes afterwards.
+//! The guest stands still only while its changed pages are copied. They are compared and packed afterwards,
+//! as fast as the link takes them, so the primary holds no second copy.
 
 mod sent_pages;
 
 use std::sync::Arc;
 use std::task::Wake;
+use std::time::Duration;
 
 use lockstep_machine::machine::pages::DirtyLog;
 use lockstep_machine::stock::is_stock;
 
 use self::sent_pages::SentPages;
 use super::VmHandle;
-use super::chunk::{PAGE, Packer};
-use super::precopy::{self, Changes, CopyError, LastPart};
+use super::chunk::PAGE;
+use super::precopy::{self, Changes, CopyError};
+use super::state::GuestState;
 use crate::execution::schedule::{Cadence, Schedule};
 
 /// The checkpoints for one backup.
@@ -26,6 +29,12 @@ pub(crate) struct Checkpoints {
     pub missing: Option<DirtyLog>,
 }
 
+/// A checkpoint is sent as chunks, and then the rest of its state.
+pub(crate) enum Part<'a> {
+    Chunk(Vec<u8>),
+    State(&'a GuestState),
+}
+
 impl Checkpoints {
     /// Takes checkpoints until the schedule is cancelled or the guest leaves. `at_pause` is called on the vCPU thread,
     /// and returns whether the checkpoint is still wanted.
@@ -35,7 +44,7 @@ impl Checkpoints {
         mut changes: Changes,
         mut cadence: Cadence,
         at_pause: impl Fn() -> bool + Clone + Send + 'static,
-        mut send: impl FnMut(LastPart) -> Result<(), CopyError>,
+        mut send: impl FnMut(Part<'_>) -> Result<(), CopyError>,
     ) -> Result<(), CopyError> {
         let (mut sent, mut buffer) = (SentPages::new(self.sends_changes), Vec::new());
         while let Some(is_awaited) = self.schedule.wait(cadence) {
@@ -48,14 +57,14 @@ impl Checkpoints {
             });
             let Ok((Some(taken), rest)) = stopped else { break };
             let ((numbers, state), pages) = taken?;
-            let (mut packer, mut chunks) = (Packer::default(), Vec::new());
-            for (&number, page) in numbers.iter().zip(pages.as_chunks::<PAGE>().0) {
-                sent.pack(number, page, &mut packer);
-                chunks.extend(packer.is_full().then(|| packer.take(false)));
+            let mut sending = Duration::ZERO;
+            for chunk in sent.chunks(numbers.iter().copied().zip(pages.as_chunks::<PAGE>().0)) {
+                let before = self.schedule.since_taken();
+                send(Part::Chunk(chunk))?;
+                sending += self.schedule.since_taken().saturating_sub(before);
             }
-            chunks.extend((!packer.is_empty()).then(|| packer.take(false)));
-            cadence = cadence.after(is_awaited, numbers.len(), self.schedule.since_taken());
-            send(LastPart { chunks, state })?;
+            cadence = cadence.after(is_awaited, numbers.len(), self.schedule.since_taken().saturating_sub(sending));
+            send(Part::State(&state))?;
             (changes, buffer) = (rest, pages);
             // One burst must not keep its memory for good.
             buffer.clear();

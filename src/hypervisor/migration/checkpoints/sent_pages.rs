@@ -23,8 +23,23 @@ impl SentPages {
         SentPages { is_on, newer: Pages::new(), older: Pages::new() }
     }
 
-    /// Adds what the backup needs to have `page`. It must get everything that is packed here.
-    pub fn pack(&mut self, number: u32, page: &[u8; PAGE], packer: &mut Packer) {
+    /// What the backup needs to have these pages. Each chunk is packed when it is asked for, and must be sent.
+    pub fn chunks<'a>(
+        &mut self,
+        mut pages: impl Iterator<Item = (u32, &'a [u8; PAGE])>,
+    ) -> impl Iterator<Item = Vec<u8>> {
+        let mut packer = Packer::default();
+        std::iter::from_fn(move || {
+            while !packer.is_full()
+                && let Some((number, page)) = pages.next()
+            {
+                self.pack(number, page, &mut packer);
+            }
+            (!packer.is_empty()).then(|| packer.take(false))
+        })
+    }
+
+    fn pack(&mut self, number: u32, page: &[u8; PAGE], packer: &mut Packer) {
         let is_zero = *page == [0; PAGE];
         let known = self.newer.remove(&number).or_else(|| self.older.remove(&number));
         if is_zero || !known.as_ref().is_some_and(|known| packer.changes(number, known, page)) {
@@ -82,6 +97,16 @@ mod tests {
         }
         assert!(sent.newer.len() + sent.older.len() <= 2 * GENERATION);
         assert_eq!(packer.take(false).len(), 4104, "page 0 was sent once");
+    }
+
+    #[test]
+    fn a_large_checkpoint_is_never_packed_as_a_whole() {
+        let (mut sent, read) = (SentPages::new(false), std::cell::Cell::new(0));
+        let pages = (1..=4096).inspect(|number| read.set(*number)).map(|number| (number, &[1; PAGE]));
+        let mut chunks = sent.chunks(pages);
+        let first = chunks.next().unwrap().len();
+        assert_eq!(read.get() as usize, first / PAGE);
+        assert!(read.get() < 1024 && first + chunks.map(|chunk| chunk.len()).sum::<usize>() >= 4096 * PAGE);
     }
 
     proptest! {
