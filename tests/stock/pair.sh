@@ -5,10 +5,12 @@
 source "${0%/*}/common.sh"
 
 both=127.0.0.1:7701,127.0.0.1:7711
+programs=(lockstep lockstep)
+[ ! -e released ] || programs[1]=./released
 
 # HOST ARGUMENT...: starts lockstep as host 0 or 1.
 start() {
-    lockstep "$2" --name stock --arbiter arbiter --host "host-$1" --channel "127.0.0.1:77${1}0" \
+    "${programs[$1]}" "$2" --name stock --arbiter arbiter --host "host-$1" --channel "127.0.0.1:77${1}0" \
         --control "127.0.0.1:77${1}1" --disk disk,cache=writeback --net user "${@:3}" >>"host-$1.log" 2>&1 &
     pids[$1]=$!
 }
@@ -46,15 +48,20 @@ refuses '*need at least * MiB*' run --kernel vmlinuz -m 32
 mkdir arbiter
 truncate -s 1M disk
 live=0
+# Only the first host seems to have every MSR.
+echo 1 >/sys/module/kvm/parameters/ignore_msrs
 # A boot with a backup takes the emulated processor five times as long.
 start 0 primary --start-alone --timeout 5000 "${guest[@]}" -- "${quick[@]}"
 await "it has started" lockstep status 127.0.0.1:7701
+echo 0 >/sys/module/kvm/parameters/ignore_msrs
 mkfifo keys
 exec {keys}<>keys
 lockstep console $both <keys >console.log 2>console-client.log &
 lockstep forward $both 7007:7 >forward.log 2>&1 &
 await "it has booted" grep -q booted console.log
 connect 7007
+ask 'dd if=/dev/cpu/1/msr bs=8 skip=$((0x1a0 / 8)) count=1 2>/dev/null | od -An -tu2 -N 2'
+((answer & 1)) || fail "MISC_ENABLE is $answer, without fast strings"
 ask 'nproc; cat /sys/class/misc/hw_random/rng_current; head -c 16 /dev/hwrng | wc -c; cat /sys/class/rtc/rtc0/date'
 expect "$answer" "2 virtio_rng.0 16 $(date +%Y)-*"
 refuses '*stock kernel*' exec $both true
