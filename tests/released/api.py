@@ -1,21 +1,23 @@
 #!/usr/bin/env python3
 """Prints a Rust file that names the public items of a release, and so compiles only while they exist.
 
-    api.py DIRECTORY
+    api.py DIRECTORY PREVIOUS
 
 DIRECTORY has rustdoc's JSON for the release's crates. Unlike `cargo-semver-checks`, this accepts an item that has moved
 to another crate, or whose old path is hidden. It checks names, the numbers of parameters, `Send` and `Sync`, but no
-other types, and no members that have type parameters.
+other types, and no members that have type parameters. It keeps the lines of the file PREVIOUS that name anything else,
+such as the old paths of methods that have moved.
 """
 
 import json
+import re
 import sys
 from pathlib import Path
 
 # Test code, and packages that only re-export.
 LEFT_OUT = {"lockstep_accept", "lockstep_protocol", "lockstep_ensemble_workload", "lockstep_fuzz"}
 
-HEAD = """//! The public items of the last release. `scripts/keep-release` writes this file.
+HEAD = """//! The public items of the releases. `scripts/keep-release` writes this file.
 #![allow(unused, deprecated, clippy::all, clippy::restriction, reason = "they only have to compile")]
 
 fn any<T>() -> T {
@@ -47,6 +49,11 @@ def kind(item):
     return next(iter(item["inner"].items()))
 
 
+def is_hidden(item):
+    """Such an item is public only for our other crates, or for an earlier release."""
+    return "doc(hidden)" in str(item["attrs"])
+
+
 def is_generic(inner):
     return any("lifetime" not in parameter["kind"] for parameter in inner["generics"]["params"])
 
@@ -68,7 +75,7 @@ class Crate:
 
     def public(self, numbers):
         items = (self.index.get(number) for number in numbers)
-        return [item for item in items if item and item["visibility"] == "public"]
+        return [item for item in items if item and item["visibility"] == "public" and not is_hidden(item)]
 
     def children(self, module):
         """The names in a module, each with its item if that is of this crate."""
@@ -111,8 +118,17 @@ class Crate:
         yield from calls(path, [(item["name"], item) for item in methods])
 
 
-print(HEAD)
+def named(line):
+    """What a line checks."""
+    found = re.fullmatch(r"(\w+!\([\w:]+): (.*)\);", line)
+    return {(found[1], word) for word in re.findall(r"\w+", found[2])} if found else set()
+
+
+lines = []
 for file in sorted(Path(sys.argv[1]).glob("lockstep*.json")):
     if file.stem not in LEFT_OUT:
         crate = Crate(file)
-        print("\n".join(crate.lines(file.stem, crate.root)))
+        lines += crate.lines(file.stem, crate.root)
+checked = set().union(*map(named, lines))
+lines += [line for line in Path(sys.argv[2]).read_text().splitlines() if named(line) - checked]
+print(HEAD, *lines, sep="\n")

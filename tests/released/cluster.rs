@@ -1,10 +1,49 @@
-//! The files of a whole cluster open: its keys and roster, its arbiter's records, a named volume, a VM's output, and a
-//! pulled image.
+//! The files of a whole cluster open: its keys and roster, its arbiter's records, a named volume, a network, a VM's
+//! output, and a pulled image. So do those of Compose on a lone machine.
 
+use serde_json::Value;
 use support::computers::{Computers, Layout};
 use support::eventually;
 
 use crate::stored::RELEASES;
+
+/// Whether a JSON value has all that a released one has, apart from the ports that the system chooses.
+fn covers(now: &str, released: &str) -> bool {
+    fn has(now: &Value, released: &Value) -> bool {
+        match released {
+            Value::Object(fields) => fields.iter().all(|(name, it)| now.get(name).is_some_and(|now| has(now, it))),
+            Value::Array(all) => all.iter().enumerate().all(|(at, it)| now.get(at).is_some_and(|now| has(now, it))),
+            _ => now == released,
+        }
+    }
+    has(&serde_json::from_str(now).unwrap(), &serde_json::from_str(released).unwrap())
+}
+
+#[test]
+fn a_project_of_a_lone_machine_starts_again_and_is_unchanged() {
+    for release in RELEASES.iter().filter(|release| release.has_compose) {
+        let computers = Computers::up(Layout::Routed, &["a"]);
+        // The agent's records have absolute paths.
+        computers
+            .run("a", &format!("mkdir /run/stored; tar -xJf {} -C /run/stored ./user", release.archive().display()));
+        let run = |command: &str| computers.run("a", &format!("cd /run/stored/user; HOME=$PWD; {command}"));
+
+        let [first, second] = ["booted\n", "booted\nbooted\n"].map(|marks| format!("from the project\n{marks}"));
+        let output = eventually("the service has booted again", || {
+            Some(run("lockstep compose logs --no-log-prefix 2>/dev/null"))
+                .filter(|it| it.matches("booted").count() >= 3)
+        });
+        assert_eq!(output, first + &second);
+        assert_eq!(run("lockstep compose up -d 2>/dev/null"), "shop-db: nothing changes\n");
+        let services = run("cat services.json");
+        eventually("it is listed as before", || {
+            covers(&run("lockstep compose ps --format json"), &services).then_some(())
+        });
+
+        let member = run("lockstep run --name solo --network home --pull never -m 272 127.0.0.1:5000/program:1");
+        assert!(member.contains("from the pulled image"), "{member}");
+    }
+}
 
 #[test]
 fn a_cluster_starts_again_from_the_files_of_its_host() {
@@ -22,6 +61,15 @@ fn a_cluster_starts_again_from_the_files_of_its_host() {
             (output.matches("booted").count() >= 3).then_some(output)
         });
         assert_eq!(output, first + &second);
+
+        if release.has_compose {
+            let times = computers.run("a", "lockstep logs --timestamps db");
+            assert!(times.starts_with(&computers.run("a", "cat ~/timestamps.txt")), "{times}");
+            let networks = computers.run("a", "cat ~/networks.json");
+            eventually("it has its address and its names", || {
+                covers(&computers.run("a", "lockstep network list --json"), &networks).then_some(())
+            });
+        }
 
         // Its settings mean the same to this release, so to name them again changes nothing.
         let again = "lockstep update db -v data:/data:size=16M -e KEPT=secret --hostname kept -p 7000:7000";

@@ -35,8 +35,13 @@ TIMES = "--timeout 60000"
 
 def fields(value: Any, path: str = "") -> Iterator[str]:
     """The paths of all fields in a JSON value, as jq writes them."""
-    if isinstance(value, dict):
+    if isinstance(value, dict) and path.endswith(".machines"):
+        yield from fields(list(value.values()), path)
+    elif isinstance(value, dict):
         for name, inner in value.items():
+            # An agent's own labels depend on its host.
+            if path.endswith(".labels") and name != "rack":
+                continue
             yield f"{path}.{name}"
             yield from fields(inner, f"{path}.{name}")
     elif isinstance(value, list):
@@ -158,6 +163,8 @@ class Survey:
             ("arbiter members", "127.0.0.1:2888"),
             ("volume list", ""),
             ("volume status", "data"),
+            ("versions", ""),
+            ("df", ""),
         ]:
             if self.has(command):
                 self.note_json(command, self.run(f"{command} --json {arguments}"))

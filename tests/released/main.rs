@@ -1,7 +1,7 @@
 //! Tests that what users have stored with a release still opens, and that what they call is still there.
 //!
 //! `COMMIT.tar.xz` has the files that a release wrote, `interface.txt` the interfaces of all releases, and `api.rs` the
-//! public Rust items of the last one. `scripts/keep-release` adds a release; `writer` says what its files contain.
+//! public Rust items of those from 0.3 on. `scripts/keep-release` adds a release; `writer` says what its files contain.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
 #[rustfmt::skip]

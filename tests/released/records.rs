@@ -135,3 +135,16 @@ fn a_root_image_runs_on_this_kernel() {
         assert!(output.contains("from the root image"), "{output}");
     }
 }
+
+#[test]
+fn increments_count_as_snapshots() {
+    with_each(|stored| {
+        if !stored.release.has_compose {
+            return;
+        }
+        let arbiter = "--arbiter @/catalogue";
+        let _node = stored.start(&format!("store {arbiter} --listen 127.0.0.1:7720 --data node --snapshot-every 0"));
+        let history = stored.run_when_ready(&format!("history logged --json {arbiter}"));
+        assert!(history.lines().count() >= 4, "two whole snapshots, and two increments: {history}");
+    });
+}

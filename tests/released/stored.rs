@@ -20,13 +20,16 @@ pub struct Release {
     pub has_store: bool,
     /// Whether it had `lockstep cluster`.
     pub has_roster: bool,
+    /// Whether it had Compose, networks, times of output, and increments of snapshots.
+    pub has_compose: bool,
 }
 
 /// All releases, the oldest first.
-pub const RELEASES: [Release; 3] = [
-    Release { number: "0.1", revision: Revision::V3, has_store: false, has_roster: false },
-    Release { number: "0.2", revision: Revision::V4, has_store: true, has_roster: false },
-    Release { number: "0.3", revision: Revision::V5, has_store: true, has_roster: true },
+pub const RELEASES: [Release; 4] = [
+    Release { number: "0.1", revision: Revision::V3, has_store: false, has_roster: false, has_compose: false },
+    Release { number: "0.2", revision: Revision::V4, has_store: true, has_roster: false, has_compose: false },
+    Release { number: "0.3", revision: Revision::V5, has_store: true, has_roster: true, has_compose: false },
+    Release { number: "0.4", revision: Revision::V5, has_store: true, has_roster: true, has_compose: true },
 ];
 
 /// The numbers and commits of the releases.

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Has `lockstep` run two clusters, kills all their processes at once, and copies their files to DIRECTORY. These do not
+# Has `lockstep` run three clusters, kills all their processes at once, and copies their files to DIRECTORY. These do not
 # depend on the processor. scripts/keep-release runs this as the first process of new mount, network and PID namespaces.
 #
 #   cluster.sh LOCKSTEP PROGRAM DIRECTORY
@@ -41,7 +41,7 @@ done
 lockstep protect web --arbiter $arbiter --guest transcript --memory 16 --timeout 5000 --require rack=7 --restart \
     --primary alpha -- hz=50
 
-# The other has a roster and one host, with a pulled image, a named volume, and a VM's output.
+# A registry for the others.
 cd /run/image
 echo 'from the pulled image' >../layer/greeting
 tar -c -f layer.tar -C ../layer .
@@ -54,12 +54,42 @@ docker-registry serve registry.yml >/dev/null 2>&1 &
 waits skopeo --insecure-policy copy --dest-tls-verify=false docker-archive:../image.tar docker://127.0.0.1:5000/program:1
 rm -rf /home/.[!.]*
 
+# Compose makes the second one for a user of a lone machine, who also has a network of `run`.
+mkdir /run/stored/user
+cd /run/stored/user
+cat >compose.yaml <<'END'
+name: shop
+services:
+  db:
+    image: 127.0.0.1:5000/program:1
+    restart: always
+    mem_limit: 272m
+    environment: {KEPT: secret}
+    volumes: ["data:/data", "./greeting:/greeting:ro"]
+    x-lockstep: {cpu: x86-64}
+volumes:
+  data: {x-lockstep: {size: 16M}}
+END
+echo 'from the project' >greeting
+(
+    HOME=$PWD
+    lockstep compose up -d
+    waits sh -c 'lockstep compose logs | grep booted'
+    lockstep compose ps --format json >services.json
+    lockstep network --local create home
+    lockstep run --name solo --network home -m 272 127.0.0.1:5000/program:1 </dev/null
+)
+
+# The third has a roster and one host, with a pulled image, a named volume, a network, and a VM's output.
 cd /
 lockstep cluster init --name a --address 10.0.1.1 >/run/init.log 2>&1 &
 waits grep 'cluster join' /run/init.log
+lockstep network create lan
 lockstep protect db --backups 0 --restart always -m 272 --cpu x86-64 -v data:/data:size=16M -e KEPT=secret \
-    --hostname kept -p 7000:7000 127.0.0.1:5000/program:1
+    --hostname kept -p 7000:7000 --network lan --network-alias sql 127.0.0.1:5000/program:1
 waits sh -c 'lockstep logs db | grep booted'
+lockstep logs --timestamps db >~/timestamps.txt
+lockstep network list --json >~/networks.json
 
 kill -STOP -1
 kill -KILL -1

@@ -111,18 +111,20 @@ if has image; then
     stop
 fi
 
-# A storage node, its catalogue, a volume with a snapshot, and the log of a VM whose only host fails.
+# A storage node, its catalogue, a volume with a snapshot, and the log of a VM whose only host fails. That log
+# has whole snapshots and increments.
 if has store; then
     mkdir catalogue
     export LOCKSTEP_ARBITER=/stored/catalogue
-    start node store --id 1 --listen 127.0.0.1:7720 --data node --snapshot-every 5
+    start node store --id 1 --listen 127.0.0.1:7720 --data node --snapshot-every 0
     node=$!
     waits lockstep volume create data --size 1M --chain 1
     lockstep run --memory 16 --disk chain://data --guest disk -- seed=3 size=65536 operations=30 </dev/null
     lockstep volume snapshot data first
-    guest logged primary --name logged --host alpha --start-alone --log-quorum 1/1 --memory 16 --guest transcript
+    guest logged primary --name logged --host alpha --start-alone --log-quorum 1/1 --snapshot-after 200ms --memory 16 \
+        --guest transcript -- hz=1000
     types one
-    waits sh -c 'find node -name "*.snapshot" | sed -n 2p | grep .'
+    until find node -name '*.increment' | sed -n 2p | grep .; do sleep 1; done
     types two
     waits shows '2: two'
     crash "$running" "$node"
