@@ -15,17 +15,26 @@ use crate::versioned_file::{Folder, Published, Version, VersionedFile};
 const MAX_BYTES: u64 = 64 << 20;
 /// Older versions of a value that are kept.
 const KEPT: u64 = 3;
+/// Where a directory has the catalogue.
+const FOLDER: &str = "store";
 
 /// Opens the catalogue at an arbiter. For an ensemble, this returns before a server has answered.
 pub fn open(uri: &ArbiterUri) -> Result<Arc<dyn SharedValue>, ArbiterError> {
     Ok(match uri {
-        ArbiterUri::File(directory) => Arc::new(ValueFile::open(directory, "store", "catalogue")?),
+        ArbiterUri::File(directory) => Arc::new(ValueFile::open(directory, FOLDER, "catalogue")?),
         ArbiterUri::ZooKeeper(ensemble) => over(zookeeper::Sessions::open(ensemble)?),
         ArbiterUri::Etcd(ensemble) => Arc::new(etcd::Etcd::open(ensemble)?.catalogue()),
     })
 }
 
-/// The same over existing sessions.
+/// Opens the catalogue in a directory, if anybody has done so before.
+pub(super) fn in_directory(directory: &Path) -> Result<Option<Arc<dyn SharedValue>>, ArbiterError> {
+    let path = directory.join(FOLDER);
+    let exists = path.try_exists().map_err(|source| ArbiterError::Storage { what: "find", path, source })?;
+    exists.then(|| open(&ArbiterUri::File(directory.into()))).transpose()
+}
+
+/// Opens the catalogue over existing sessions.
 pub fn over(sessions: Arc<zookeeper::Sessions>) -> Arc<dyn SharedValue> {
     Arc::new(zookeeper::value::Value::at(format!("{}/store", sessions.root()), sessions))
 }

@@ -395,6 +395,10 @@ impl Arbiter for Etcd {
         Ok(Arc::new(Value::at(names::events_path(&self.root, vm), self.ensemble.clone())))
     }
 
+    fn catalogue(&self) -> Result<Option<Arc<dyn SharedValue>>, ArbiterError> {
+        Ok(Some(Arc::new(Etcd::catalogue(self))))
+    }
+
     fn location(&self) -> String {
         self.ensemble.location().into()
     }

@@ -184,6 +184,12 @@ pub trait Arbiter: Send + Sync {
     /// The value for the newest events of `vm`. It is for people, and decides nothing.
     fn events(&self, vm: &str) -> Result<Arc<dyn SharedValue>, ArbiterError>;
 
+    /// The [`catalogue`] of the storage nodes. `None`: there certainly is none.
+    #[doc(hidden)]
+    fn catalogue(&self) -> Result<Option<Arc<dyn SharedValue>>, ArbiterError> {
+        Ok(None)
+    }
+
     /// Where the registers are, for people.
     fn location(&self) -> String;
 }

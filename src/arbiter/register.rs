@@ -231,6 +231,10 @@ impl<D: Directory + Clone> Arbiter for RegisterFile<D> {
         Ok(Arc::new(ValueFile::open_private(&self.directory.path(), "events", vm)?))
     }
 
+    fn catalogue(&self) -> Result<Option<Arc<dyn SharedValue>>, ArbiterError> {
+        crate::catalogue::in_directory(&self.directory.path())
+    }
+
     fn location(&self) -> String {
         self.directory.path().display().to_string()
     }

@@ -279,6 +279,10 @@ impl Arbiter for ZooKeeper {
         Ok(Arc::new(value::Value::at(path, self.sessions.clone())))
     }
 
+    fn catalogue(&self) -> Result<Option<Arc<dyn SharedValue>>, ArbiterError> {
+        Ok(Some(crate::catalogue::over(self.sessions.clone())))
+    }
+
     fn location(&self) -> String {
         self.sessions.location().into()
     }

@@ -1,6 +1,8 @@
 //! The catalogue of a store: its nodes, its volumes with their chains, and the logs of virtual machines with their
 //! nodes. The arbiter holds it as one value, which only changes by compare-and-set.
 
+mod writer;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +32,8 @@ const DELETED: usize = 1000;
 /// See [`Catalogue::allow_growth`]. It is a key of the owner's metadata, which older programs keep as it is.
 const MAY_GROW: &str = "may_grow";
 
+#[doc(hidden)]
+pub use self::writer::Writer;
 #[doc(hidden)]
 pub use lockstep_arbiter::{SharedValue as Register, SharedValueError as RegisterError};
 
@@ -234,6 +238,7 @@ impl Catalogue {
         Ok(self.volume_mut(name)?.owner.as_mut().map_or(0, |owner| {
             owner.is_live = false;
             owner.number += 1;
+            owner.set_writer(owner.writer());
             // No host of that machine may take the volume back.
             if let Some(vm) = owner.metadata.get_mut("vm") {
                 *vm = "".into();
@@ -404,9 +409,15 @@ pub struct Known {
 impl Known {
     /// Reads the catalogue from the arbiter.
     pub async fn read(register: Arc<dyn SharedValue>) -> Result<Self, CatalogueError> {
-        let known = Known { register, newest: watch::Sender::default() };
+        let known = Known::unread(register);
         known.renew().await?;
         Ok(known)
+    }
+
+    /// Knows an empty catalogue until it is renewed or changed.
+    #[doc(hidden)]
+    pub fn unread(register: Arc<dyn SharedValue>) -> Self {
+        Known { register, newest: watch::Sender::default() }
     }
 
     /// The newest catalogue that is known.

@@ -14,6 +14,7 @@ mod postgres;
 mod restored_postgres;
 mod s3;
 mod sick_disks;
+mod stale_log;
 mod transfer;
 mod usage;
 mod volume;

@@ -17,6 +17,7 @@ mod several;
 use std::cmp::Ordering;
 use std::io;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use bytes::Bytes;
 use lockstep_arbiter::catalogue;
 use lockstep_machine::machine::blocks::SECTOR;
 use lockstep_machine::os::task;
-use lockstep_store::catalogue::{Catalogue, CatalogueError, Known, Owner as Entry};
+use lockstep_store::catalogue::{Catalogue, CatalogueError, Known, Owner as Entry, Writer as LastWriter};
 use lockstep_store::chain::message::Refusal;
 use lockstep_store::client::{ChainVolume, refusal};
 use lockstep_store::volume::Volume as _;
@@ -55,6 +56,8 @@ struct Volume {
     vm: String,
     /// Whether the guest follows the volume's size.
     may_grow: bool,
+    /// This host restores its VM, so nobody else may have changed the volume.
+    restores: AtomicBool,
     /// Reads for whatever host has the volume.
     reader: Mutex<Option<Arc<ChainVolume>>>,
     /// This host's right to change the volume.
@@ -200,6 +203,11 @@ fn entered_name(owner: Owner) -> io::Result<String> {
     }
 }
 
+/// Who may have changed the volume last, unless that is the VM `vm`.
+fn other_writer(catalogue: &Catalogue, name: &str, vm: &str) -> Option<LastWriter> {
+    catalogue.volume(name).ok()?.owner.as_ref()?.writer().filter(|writer| *writer != LastWriter::Vm(vm.into()))
+}
+
 /// Enters the metadata of a host that goes live, and saw entry `seen` last. Returns the number of the new entry, or the
 /// generation of the host that keeps the volume.
 fn enter_live(
@@ -318,9 +326,12 @@ impl Fencing for Arc<Volume> {
         let metadata = ImageMetadata { vm: self.vm.clone(), ..metadata.clone() };
         loop {
             let (known, name, metadata) = (self.known.clone(), self.name.clone(), metadata.clone());
-            let may_grow = self.may_grow;
+            let (may_grow, restores) = (self.may_grow, self.restores.load(SeqCst));
             let entered = self.calls.wait(async move {
                 let change = known.change(move |new| {
+                    if restores && other_writer(&new.catalogue, &name, &metadata.vm).is_some() {
+                        return Ok(Err(entry(&new.catalogue, &name)?.map_or(0, |(_, newest)| newest.generation)));
+                    }
                     let entered = enter_live(&mut new.catalogue, &name, &metadata, seen)?;
                     if may_grow && entered.is_ok() {
                         new.catalogue.allow_growth(&name)?;
@@ -343,6 +354,11 @@ impl Fencing for Arc<Volume> {
                 Err(error) => return Err(self.metadata_error("claim the volume for")(error)),
             }
         }
+    }
+
+    fn begin_restore(&self) -> Option<LastWriter> {
+        self.restores.store(true, SeqCst);
+        other_writer(&self.known.newest().catalogue, &self.name, &self.vm)
     }
 }
 
@@ -416,6 +432,7 @@ fn open_volume(spec: &DiskSpec, vm: &str, name: &str) -> Result<(Arc<Volume>, u6
         path,
         vm: vm.into(),
         may_grow: spec.format == Some(Format::Volumes),
+        restores: false.into(),
         reader: Mutex::default(),
         writer: Mutex::default(),
         claiming: Mutex::default(),

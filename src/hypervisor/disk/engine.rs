@@ -158,7 +158,7 @@ pub struct Shared {
     progress: Condvar,
     waker: Mutex<Option<Arc<Waker>>>,
     /// Shared, writable images: who may change the image, and this host's right to do so.
-    fences: Option<Box<dyn Fencing>>,
+    pub fences: Option<Box<dyn Fencing>>,
     fence: Mutex<Option<Arc<dyn Right>>>,
 }
 

@@ -30,6 +30,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use lockstep_arbiter::versioned_file::{Directory, Folder, Published, Version, VersionedFile, VersionedFileError};
+use lockstep_store::catalogue::Writer;
 use nix::libc;
 
 use super::metadata::{ImageMetadata, MAX_BYTES, MetadataError};
@@ -47,6 +48,13 @@ pub trait Fencing: Send + Sync {
     /// newer generation in which the VM has gone live elsewhere.
     #[allow(clippy::type_complexity, reason = "two outcomes, and an error")]
     fn take(&self, metadata: &ImageMetadata, seen: u64) -> Result<Result<(u64, Arc<dyn Right>), u64>, MetadataError>;
+
+    /// This host is to restore its VM. Returns who else may have changed the image last, if its metadata does not say
+    /// so. Otherwise [`take`](Self::take) fails if that happens later.
+    #[doc(hidden)]
+    fn begin_restore(&self) -> Option<Writer> {
+        None
+    }
 }
 
 /// A host's right to change a shared image.

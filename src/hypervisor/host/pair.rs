@@ -27,6 +27,7 @@ use super::control::HostControl;
 use super::exit_report::ExitReport;
 use super::guest::{Guest, Recording};
 use super::machine_log::NewLog;
+use super::machine_log::earlier::BootArbiter;
 use super::outgoing::Outgoing;
 use super::state::{HostState, NextRole};
 use super::{HostError, LogSettings, Outcome, backup, primary, relief, system};
@@ -91,8 +92,9 @@ pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
     control.set_network(backends.network.clone());
     let network_task = backends.network.clone().map(|port| task::spawn(port.run()));
     let relief = control.keeper().map(|keeper| task::spawn(relief::follow(keeper.clone(), control.clone())));
+    let arbiter = BootArbiter::new(arbiter, matches!(start, Start::Primary(_)));
     let mut host = HostState {
-        arbiter_client: ArbiterClient::new(arbiter, me.clone(), Times::default())
+        arbiter_client: ArbiterClient::new(arbiter.clone(), me.clone(), Times::default())
             .map_err(system("start the arbiter's threads"))?,
         settings,
         log_settings,
@@ -121,7 +123,7 @@ pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
     };
     host.use_machine_log(settings.machine_log);
     let mut restores = matches!(start, Start::MachineLog);
-    let result = run_roles(&mut host, start, rejoin, &mut restores).await;
+    let result = run_roles(&mut host, &arbiter, start, rejoin, &mut restores).await;
     if let Some((network_task, network)) = network_task.zip(host.backends.network.as_ref()) {
         if result.is_err() {
             // The other host need not wait for the clients of this one.
@@ -136,7 +138,13 @@ pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
 }
 
 /// Clears `restores` when the first role is followed by another.
-async fn run_roles(host: &mut HostState, start: Start, rejoin: bool, restores: &mut bool) -> Result<(), HostError> {
+async fn run_roles(
+    host: &mut HostState,
+    arbiter: &BootArbiter,
+    start: Start,
+    rejoin: bool,
+    restores: &mut bool,
+) -> Result<(), HostError> {
     let mut next_role = match start {
         Start::Backup => backup::Driver::new(host).drive().await?,
         Start::MachineLog => backup::Driver::from_machine_log(host).drive().await?,
@@ -147,6 +155,7 @@ async fn run_roles(host: &mut HostState, start: Start, rejoin: bool, restores: &
             primary::Driver::new(host, machine, recording).drive().await?
         }
     };
+    arbiter.end_boot();
     loop {
         next_role = match next_role {
             NextRole::Primary(protocol) => primary::Driver::survivor(host, protocol)?.drive().await?,

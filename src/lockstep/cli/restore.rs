@@ -112,6 +112,11 @@ fn run_copy(args: &RestoreArgs, at: When, name: &str) -> anyhow::Result<ExitCode
     solo::run_copy_with(snapshot.path(), &machine, control, args.pair.limits.clone())
 }
 
+/// The end of a restore that no agent should try again.
+fn for_good(text: String) -> (ExitReport, ExitCode) {
+    (ExitReport { ended: true, text, ..ExitReport::default() }, ExitCode::from(super::FAILED))
+}
+
 fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitReport, ExitCode)> {
     let root = args.root.as_deref().map(root_image::open).transpose()?;
     let cpu = cpuid::CpuKind::of(&cpuid::template(&vcpu::host_cpuid()?));
@@ -138,21 +143,25 @@ fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitR
         match known.newest().catalogue.logs.get(name) {
             Some(log) if log.has_ended => {
                 note!(
-                    "`{name}` has ended: boot it again with `lockstep primary`, or under agents with `lockstep protect \
-                     {name} --boot-anew`. `lockstep restore {name} --at … --as …` starts a copy of it as it was before"
+                    "`{name}` has ended, or has booted again without this log: boot it with `lockstep primary`, or under \
+                     agents with `lockstep protect {name} --boot-anew`. `lockstep restore {name} --at … --as …` starts a \
+                     copy of it as it was before"
                 );
-                // An agent must not try again.
-                let text = "the guest has ended, and its hosts were lost before they told how".into();
-                return Ok((ExitReport { ended: true, text, ..ExitReport::default() }, ExitCode::from(super::FAILED)));
+                return Ok(for_good("the guest has ended, and its hosts were lost before they told how".into()));
             }
             Some(_) => {}
             // The agents would try host after host for ever.
             None if args.only_after.is_some() => {
                 let text = "its hosts were lost before its log began, or the log was deleted".into();
                 note!("`{name}` cannot be restored: {text}");
-                return Ok((ExitReport { ended: true, text, ..ExitReport::default() }, ExitCode::from(super::FAILED)));
+                return Ok(for_good(text));
             }
             None => bail!("the storage nodes have no log of a VM `{name}` (lockstep primary --log-quorum)"),
+        }
+        if let Some(writer) = plugged.1.as_ref().and_then(|disk| disk.begin_restore()) {
+            let text = format!("{writer} has used its disk since it was lost");
+            note!("`{name}` cannot be restored: {text}. Its old memory would corrupt the disk, so boot it anew");
+            return Ok(for_good(text));
         }
         // An agent has named the image already.
         if root.is_none() && args.only_after.is_none() {

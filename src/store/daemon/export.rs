@@ -98,6 +98,14 @@ impl Export {
     /// This node's catalogue may be old. If a virtual machine has taken the volume since, the generation is too, and
     /// the chain refuses it.
     async fn writer(&self) -> io::Result<Arc<ChainVolume>> {
+        let number = self.number;
+        if self.snapshot.is_none() && self.known.newest().catalogue.must_record_nbd(number) {
+            let record = self.known.change(move |new| {
+                new.catalogue.record_nbd(number);
+                Ok(())
+            });
+            record.await.map_err(io::Error::other)?;
+        }
         let generation = self.free_generation().ok_or(io::ErrorKind::PermissionDenied)?;
         self.open(&self.writer, Some(generation)).await
     }

@@ -3,6 +3,8 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use lockstep_store::catalogue::Writer;
+
 use super::{Volume, lock};
 use crate::disk::fence::{Fencing, Right};
 use crate::disk::metadata::{ImageMetadata, MetadataError};
@@ -53,5 +55,9 @@ impl Fencing for Several {
             }
         }
         Ok(Ok((number, Arc::new(rights))))
+    }
+
+    fn begin_restore(&self) -> Option<Writer> {
+        self.first.begin_restore().or_else(|| self.others.iter().find_map(|other| other.volume.begin_restore()))
     }
 }

@@ -4,6 +4,7 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use lockstep_replication::output_gate::{Gated, OutputGate, Protection};
+use lockstep_store::catalogue::Writer;
 
 use super::DiskPort;
 use crate::disk::DiskError;
@@ -33,6 +34,17 @@ impl DiskPort {
         }
         state.checked = true;
         Ok(())
+    }
+
+    /// This host is to restore the VM from its log. Returns who else may have changed the image since the VM ran: then
+    /// the VM's memory does not fit it any more.
+    #[doc(hidden)]
+    pub fn begin_restore(&self) -> Option<Writer> {
+        self.shared.fences.as_ref()?.begin_restore().or_else(|| {
+            // A released volume has no VM.
+            let last = self.shared.state().metadata.as_ref()?.vm.clone();
+            (!last.is_empty() && last != self.vm).then_some(Writer::Vm(last))
+        })
     }
 
     /// Changes the metadata file in memory and durably beside the image. Changes are made one at a time. The state is

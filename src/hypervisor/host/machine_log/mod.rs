@@ -4,6 +4,7 @@
 //! first recovers the log, with the entries that it lacks. If it has no machine at all, because all hosts were lost, it
 //! also gets the newest snapshot.
 
+pub(super) mod earlier;
 mod error;
 pub mod replayer;
 pub(super) mod snapshots;
@@ -216,9 +217,7 @@ impl HostLog {
             let access = persist(move || async move {
                 let known = catalogue.get().await?;
                 known.renew().await?;
-                // A log whose machine has ended is that of an earlier one.
-                let is_own = known.newest().catalogue.logs.get(vm).is_some_and(|log| !log.has_ended);
-                let access = LogAccess::open(&known, vm, Settings::default()).filter(|_| is_own);
+                let access = LogAccess::open(&known, vm, Settings::default()).filter(|_| has_open_log(&known, vm));
                 access.ok_or_else(|| MachineLogError::None(vm.clone()))
             });
             let access = access.await?;
@@ -232,6 +231,8 @@ impl HostLog {
             let end = log.recovered().end;
             let first = match entries {
                 Some(entries) => entries,
+                // A boot may have ended the log just before this host claimed it.
+                None if !has_open_log(&catalogue.get().await?, vm) => return Err(MachineLogError::None(vm.clone())),
                 None => {
                     let (file, record) = persist(|| newest_snapshot(&access, end, &recovery)).await?;
                     let entry = record.entry;
@@ -441,6 +442,11 @@ impl Catalogue {
         };
         self.known.get_or_try_init(|| read).await.cloned()
     }
+}
+
+/// Whether the VM has a log that can be continued. One that has ended is that of an earlier boot.
+fn has_open_log(known: &Known, vm: &str) -> bool {
+    known.newest().catalogue.logs.get(vm).is_some_and(|log| !log.has_ended)
 }
 
 /// Repeats `work` while the arbiter or the nodes do not answer. The machine cannot go on without them, and they may come
