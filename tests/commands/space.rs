@@ -70,10 +70,10 @@ fn history_gives_way_to_a_volume_and_to_its_budget() {
 
     protect("cache", "", "dd if=/dev/urandom of=/tmp/cache bs=1M count=50");
     let usage = || lines(&computers, "df --store /var/lib/lockstep/store-1").expect("the usage").remove(0);
-    eventually("a long history", || (figure(&usage(), "history", "reclaimable_bytes") > 440 * MIB).then_some(()));
+    eventually("a long history", || (figure(&usage(), "history", "reclaimable_bytes") > 600 * MIB).then_some(()));
     let sum = computers.run("a", "lockstep exec cache -- md5sum /tmp/cache");
     computers.run("a", "lockstep volume create large --size 1G --chain 1");
-    computers.leave_room("a", 150 * MIB);
+    computers.leave_room("a", 250 * MIB);
     until(&computers, "qemu-img info nbd://127.0.0.1/large");
     computers.run("a", "qemu-img bench -f raw -w -c 320 -s 1M -d 4 --pattern 7 nbd://127.0.0.1/large");
     assert!(figure(&usage(), "volumes", "used_bytes") > 320 * MIB);

@@ -4,6 +4,7 @@
 mod cut_link;
 mod failed_switch;
 mod guest;
+mod log_room;
 mod logged;
 mod machine_log;
 mod named;

@@ -70,6 +70,8 @@ pub(super) struct PrimaryRole {
     snapshots: Option<SnapshotThread>,
     /// The machine log has no snapshot from after the last divergence yet.
     needs_snapshot: bool,
+    /// The guest waits, because the machine log is short of room.
+    is_slowed: bool,
     back_off: BackOff,
 }
 
@@ -91,6 +93,7 @@ impl PrimaryRole {
             awaited_end: 0,
             snapshots: None,
             needs_snapshot: false,
+            is_slowed: false,
             back_off: BackOff::default(),
         }
     }
@@ -215,6 +218,7 @@ impl<'a> Driver<'a> {
         }
         self.feed(Input::Appended { entries: count, log: log.clone(), is_awaited })?;
         self.role.horizon_timer.postpone();
+        self.pace();
         // The message has been sent, so this is the only reference to the buffer, and it can be reused without copying.
         if let Some(copy) = &mut self.host.log_copy {
             copy.append(Batch { first, count, bytes: log.into(), is_awaited });

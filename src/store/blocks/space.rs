@@ -90,7 +90,7 @@ impl Store {
         let old = inner.slots.len() * BLOCK_BYTES;
         let more = self.options.growth_bytes.max(wanted * BLOCK_BYTES);
         let new = (old + more).min(self.options.max_bytes) / (64 * BLOCK_BYTES) * (64 * BLOCK_BYTES);
-        if new <= old {
+        if new <= old || new - old > inner.growth_left {
             inner.can_grow = false;
             return Ok(());
         }
@@ -98,6 +98,7 @@ impl Store {
         // The database can double before its reserve gets short. More blocks do not make it grow that much.
         if reserve(&*self.index_file, 2, &self.options)? && grow().map_err(io("extend the file of blocks"))? {
             inner.slots.grow(new / BLOCK_BYTES);
+            inner.growth_left -= new - old;
         } else {
             inner.can_grow = false;
             // This gives back what was allocated behind the end.
@@ -109,6 +110,12 @@ impl Store {
     /// The bytes by which the file of blocks grows, at least.
     fn step_bytes(&self) -> u64 {
         self.options.growth_bytes.max(2 * self.options.headroom_bytes)
+    }
+
+    /// The file of blocks may grow by so many bytes from now on.
+    pub(crate) fn limit_growth(&self, bytes: u64) -> Result<(), StoreError> {
+        self.changing()?.growth_left = bytes;
+        Ok(())
     }
 
     /// Notices room that others have made on the disk, which has `free_bytes` now. A full store gets no writes, so it

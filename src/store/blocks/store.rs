@@ -86,6 +86,8 @@ pub(super) struct Inner {
     pub taken: u64,
     /// Whether the file of blocks may be able to grow.
     pub can_grow: bool,
+    /// The bytes by which it may grow. Machine logs need the rest of the disk.
+    pub growth_left: u64,
     /// Whether the disk had the space that the database may need until the next checkpoint.
     pub has_reserve: bool,
     pub is_full: bool,
@@ -172,6 +174,7 @@ impl Store {
             batches: 0,
             unflushed: 0,
             taken: 0,
+            growth_left: u64::MAX,
             can_grow: true,
             has_reserve: true,
             is_full: false,

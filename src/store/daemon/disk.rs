@@ -15,7 +15,6 @@ use std::time::Duration;
 use lockstep_transport::timer::Pulse;
 use nix::errno::Errno;
 use nix::sys::stat::{major, minor};
-use nix::sys::statvfs::statvfs;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -23,6 +22,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::blocks::error::StoreError;
 use crate::blocks::store::Store;
 use crate::chain::storage::BLOCK_BYTES;
+use crate::space::FileSystem;
 use crate::wire::DiskHealth;
 
 /// The pause between two probes.
@@ -158,15 +158,17 @@ impl Disk {
     }
 
     fn look_at_space(&self) -> Result<(), StoreError> {
-        let free_bytes = || statvfs(&self.directory).map(|space| space.blocks_available() * space.fragment_size());
         // If the disk fails, the probe says so.
-        let Ok(free) = free_bytes() else { return Ok(()) };
-        self.store.look_for_room(free)?;
-        let free = free_bytes().unwrap_or(free);
+        let Ok(disk) = FileSystem::of(&self.directory) else { return Ok(()) };
+        let free = disk.free_for_volumes();
+        self.store.limit_growth(if free < disk.free { free } else { u64::MAX })?;
+        self.store.look_for_room(disk.free)?;
+        let disk = FileSystem::of(&self.directory).unwrap_or(disk);
+        let free = disk.free_for_volumes();
         let (store_is_full, has_spare_room) = (self.store.is_full()?, self.store.has_spare_room(free)?);
         self.observe(|observed| {
             (observed.store_is_full, observed.has_spare_room) = (store_is_full, has_spare_room);
-            observed.file_system_is_full = free < LEAST_FREE_BYTES;
+            observed.file_system_is_full = disk.free < LEAST_FREE_BYTES;
         });
         Ok(())
     }

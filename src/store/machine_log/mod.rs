@@ -21,6 +21,7 @@
 //! | [`archive`] | keeps old snapshots and entries in an object store |
 //! | `renewal` | finds the nodes that have begun a new copy of a log after a failed flush |
 //! | [`upkeep`] | drops old entries, and replaces lost nodes |
+//! | `room` | says how much a log may grow before no snapshot fits beside it |
 //! | [`repair`] | replaces the lost nodes of a log that nobody writes |
 //! | [`snapshots`] | stores snapshots of the machine on the same nodes |
 //! | [`keeper`] | has those snapshots made when they are due, and archives or deletes old ones |
@@ -46,6 +47,7 @@ mod renewal;
 pub mod repair;
 #[cfg(feature = "node")]
 pub mod retention;
+mod room;
 #[cfg(feature = "node")]
 pub mod server;
 pub mod snapshots;

@@ -24,13 +24,14 @@ use super::archive::Archive;
 use super::client::LogAccess;
 use super::files::{self, Sizes};
 use super::keeper::{self, LEAST, Policy, Replayer};
-use super::snapshots::{SnapshotFile, SnapshotFiles, SnapshotRecord};
+use super::room::Room;
+use super::snapshots::{SnapshotFile, SnapshotFiles, SnapshotRecord, bytes_of_entries};
 use super::writer::Settings;
 use crate::blocks::open::{BLOCKS, IMAGES, INDEX, LOGS};
 use crate::catalogue::Known;
 use crate::space::reclaim::{Disposable, Holder, Reason, Reclaimer};
 use crate::space::usage::{Tally, bytes_below};
-use crate::space::{FileSystem, Kind};
+use crate::space::{self, FileSystem, Kind};
 
 /// Time between two looks at the snapshots on this node.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -53,6 +54,7 @@ struct Snapshots {
     /// How many answers in a row were the same.
     repeats: u32,
     has_disk: Option<bool>,
+    has_ended: bool,
     /// Those up to this entry are to be deleted on all nodes.
     given_up: Option<u64>,
 }
@@ -129,6 +131,7 @@ impl Retention {
                 let Some(access) = is_member.then(|| LogAccess::open(known, vm, Settings::default())).flatten() else {
                     continue;
                 };
+                self.logs().entry(access.log).or_default().has_ended = log.has_ended;
                 let [asking, deleting] = tasks.entry(access.log).or_default();
                 if is_idle(deleting) && !self.snapshots(access.log).unwanted().is_empty() {
                     *deleting = Some(tokio::spawn(self.clone().delete(vm.clone(), access.clone(), archive.clone())));
@@ -257,6 +260,8 @@ impl Holder for History {
                 }
             }
         }
+        let running = logs.values().filter(|log| !log.has_ended).filter_map(|log| log.up_to_safe.last());
+        space::expect_snapshot(running.map(|safe| safe.bytes).max(), found.iter().map(|file| file.bytes).sum());
         found
     }
 
@@ -297,17 +302,46 @@ pub fn newest_snapshots(data: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(newest)
 }
 
+/// The bytes of a log's newest snapshot on this node, and of what is before it.
+#[derive(Default)]
+struct LogBytes {
+    newest: u64,
+    old_snapshots: u64,
+    old_entries: u64,
+}
+
+impl LogBytes {
+    fn of(log: &Path) -> io::Result<Self> {
+        let inventory = SnapshotFiles::new(log).inventory()?;
+        let Some(newest) = inventory.snapshots().last().map(|file| file.record) else { return Ok(LogBytes::default()) };
+        let old_snapshots = inventory.freed_bytes().range(..newest.entry).map(|(_, bytes)| bytes).sum();
+        Ok(LogBytes { newest: newest.bytes, old_snapshots, old_entries: Sizes::of(log).below(newest.batch) })
+    }
+}
+
+/// The space for one of the logs in `directory`.
+pub(super) fn room(directory: &Path, number: u64) -> io::Result<Room> {
+    let mut room = Room::default();
+    for (own, log) in files::logs(directory).map_err(io::Error::other)? {
+        let bytes = LogBytes::of(&log)?;
+        room.history += bytes.old_snapshots + bytes.old_entries;
+        if own == number {
+            (room.snapshot, room.entries) = (bytes.newest, bytes_of_entries(&log).saturating_sub(bytes.old_entries));
+        }
+    }
+    let disk = FileSystem::of(directory)?;
+    Ok(Room { spare: disk.free.saturating_sub(disk.last_reserve()), file_system: disk.identity(), ..room })
+}
+
 /// Counts the volumes, machine logs, history and images of the node with the directory `data`. It need not run.
 pub fn count(data: &Path, tally: &mut Tally) -> io::Result<()> {
     tally.add(data, Kind::Volumes, bytes_below(&data.join(BLOCKS)) + bytes_below(&data.join(INDEX)), 0)?;
     let (directory, mut old_snapshots, mut old_entries) = (data.join(LOGS), 0, 0);
     let logs = if directory.exists() { files::logs(&directory).map_err(io::Error::other)? } else { Vec::new() };
     for (_, log) in logs {
-        let inventory = SnapshotFiles::new(&log).inventory()?;
-        if let Some(newest) = inventory.snapshots().last() {
-            old_snapshots += inventory.freed_bytes().range(..newest.record.entry).map(|(_, bytes)| bytes).sum::<u64>();
-            old_entries += Sizes::of(&log).below(newest.record.batch);
-        }
+        let bytes = LogBytes::of(&log)?;
+        old_snapshots += bytes.old_snapshots;
+        old_entries += bytes.old_entries;
     }
     tally.add(data, Kind::Images, bytes_below(&own_images(data)), 0)?;
     let history = old_snapshots + old_entries;

@@ -32,7 +32,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 pub use client::{Coverage, NodeFault, SnapshotError};
 #[cfg(feature = "node")]
-pub(super) use files::{SnapshotFiles, history_floor};
+pub(super) use files::{SnapshotFiles, bytes_of_entries, history_floor};
 pub use series::Series;
 
 /// A host that makes the snapshots of its machine [says so](super::client::LogAccess::announce_snapshots) this often.
@@ -130,6 +130,8 @@ pub(crate) enum Qualifier {
     HostMakesThem,
     /// Of `Store`: the content is this increment. The extension of the answer is `true`.
     Increment(Increment),
+    /// Of `List`: the node's [`Room`](super::room::Room) follows that extension. Nodes of release 0.4 leave it out.
+    Room,
 }
 
 /// The part of a snapshot that follows the bytes which it shares with its base.

@@ -6,6 +6,7 @@ use super::NodeId;
 use super::catalogue::replacement;
 use super::client::{Command, LogAccess, LogState};
 use super::renewal::{new_copies, renewed};
+use super::room::Rooms;
 use crate::catalogue::{Catalogue, Known};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,6 +23,7 @@ const FEW_ENTRIES: u64 = 1000;
 const PATIENCE: Duration = Duration::from_secs(600);
 
 /// See the module.
+#[derive(Clone)]
 pub struct Upkeep {
     pub(super) access: LogAccess,
     pub(super) writer: mpsc::WeakUnboundedSender<Command>,
@@ -65,6 +67,20 @@ impl Upkeep {
                 self.look_at_snapshots().await;
             }
         }
+    }
+
+    /// Asks the nodes for their space. It needs no arbiter, and waits little for a silent node.
+    #[doc(hidden)]
+    pub async fn rooms(&self) -> Rooms {
+        let configuration = self.state.borrow().configuration.as_ref().clone();
+        Rooms { nodes: self.access.rooms(&configuration).await, configuration }
+    }
+
+    /// Has the entries before the oldest snapshot dropped now, because their space is needed.
+    #[doc(hidden)]
+    pub fn look_at_snapshots_soon(&self) {
+        let upkeep = self.clone();
+        tokio::spawn(async move { upkeep.look_at_snapshots().await });
     }
 
     async fn look_at_snapshots(&self) {

@@ -16,6 +16,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::OnceLock;
+#[cfg(feature = "node")]
+use std::sync::{Mutex, PoisonError};
 
 use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
 use serde::{Deserialize, Serialize};
@@ -26,6 +28,9 @@ const RESERVE_BYTES: u64 = 1 << 30;
 const OUTPUT_BYTES: u64 = 1 << 30;
 /// The default budget of images. A user's cache has the same.
 const IMAGE_BYTES: u64 = 4 << 30;
+/// What volumes leave to the entries of logs.
+#[cfg(feature = "node")]
+const LOG_BYTES: u64 = 64 << 20;
 /// A [`ScratchWriter`] looks at the free space after so many bytes.
 const UNCHECKED_BYTES: u64 = 4 << 20;
 
@@ -97,6 +102,17 @@ pub fn limits() -> Limits {
     LIMITS.get().copied().unwrap_or_default()
 }
 
+/// See [`expect_snapshot`].
+#[cfg(feature = "node")]
+static NEXT_SNAPSHOT: Mutex<Option<(u64, u64)>> = Mutex::new(None);
+
+/// The storage node of this process has running logs whose snapshots have up to so many bytes, or has none. Its
+/// `history` gives way by itself.
+#[cfg(feature = "node")]
+pub(crate) fn expect_snapshot(bytes: Option<u64>, history: u64) {
+    *NEXT_SNAPSHOT.lock().unwrap_or_else(PoisonError::into_inner) = bytes.map(|bytes| (bytes, history));
+}
+
 /// The space of a file system at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -108,6 +124,7 @@ pub struct FileSystem {
     /// The bytes that nobody uses. Only root may take those that are not `free`.
     unused: u64,
     device: u64,
+    identity: u64,
     limits: Limits,
 }
 
@@ -126,7 +143,22 @@ impl FileSystem {
     fn new(found: &Statvfs, device: u64) -> Self {
         let [size, free, unused] = [found.blocks(), found.blocks_available(), found.blocks_free()]
             .map(|blocks| blocks.saturating_mul(found.fragment_size()));
-        FileSystem { size, free, unused, device, limits: limits() }
+        FileSystem { size, free, unused, device, identity: found.filesystem_id(), limits: limits() }
+    }
+
+    /// A number that is the same for all processes that use it. Two file systems may have the same.
+    #[doc(hidden)]
+    pub fn identity(&self) -> u64 {
+        self.identity
+    }
+
+    /// The free bytes that volumes may take. They leave the room to make and store the snapshot that would shorten a
+    /// log, and for the log until then.
+    #[cfg(feature = "node")]
+    pub(crate) fn free_for_volumes(&self) -> u64 {
+        let next = *NEXT_SNAPSHOT.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = |(bytes, history): (u64, u64)| (self.last_reserve() + 2 * bytes + LOG_BYTES).saturating_sub(history);
+        self.free.saturating_sub(next.map_or(0, kept))
     }
 
     /// The bytes that are kept free. History gives way to keep them, and no ordinary snapshot takes them.

@@ -6,6 +6,8 @@
 
 pub(super) mod earlier;
 mod error;
+mod growth;
+mod pace;
 pub mod replayer;
 pub(super) mod snapshots;
 pub mod stream;

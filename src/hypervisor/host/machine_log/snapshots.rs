@@ -1,7 +1,7 @@
 //! Makes the snapshots of a machine that runs on this host, and stores them with its log.
 //!
 //! A snapshot is due when the guest has computed for some time, because a restore takes about as long to replay that.
-//! So an idle guest gets almost none. Most snapshots are increments, with only the pages that have changed.
+//! So an idle guest gets almost none. One is also due when the log has [grown](super::growth) much. Most snapshots are increments, with only the pages that have changed.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -20,8 +20,10 @@ use lockstep_store::machine_log::snapshots::{ANNOUNCEMENT_PAUSE, Series, Snapsho
 use lockstep_store::space::ScratchWriter;
 use tempfile::NamedTempFile;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
+use super::growth::{Growth, SHORTAGE_PAUSE, STEP_BYTES};
+use super::pace::Pace;
 use crate::host::outgoing::{Outgoing, Place};
 use crate::migration::VmHandle;
 use crate::migration::precopy::{self, CopyError, Destination, Still};
@@ -34,8 +36,8 @@ const REST_FACTOR: u32 = 4;
 const LONGEST_SNAPSHOT: Duration = Duration::from_secs(30);
 /// The shortest time between two looks at what the guest has computed.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
-/// The time between two attempts at an urgent snapshot.
-const URGENT_PAUSE: Duration = Duration::from_secs(2);
+/// The time after a failed snapshot until the next attempt. Unless it is urgent, this doubles up to the second value.
+const RETRY_PAUSE: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(30)];
 
 /// How long the guest computes before its first snapshot on this host, and before each later one.
 #[derive(Clone, Copy, Debug)]
@@ -62,26 +64,50 @@ impl Schedule {
 /// The thread that makes the snapshots. It ends when this is dropped.
 pub(in crate::host) struct SnapshotThread {
     _alive: watch::Sender<()>,
-    first: watch::Receiver<First>,
+    /// The bytes that this host has logged, in steps.
+    logged: watch::Sender<u64>,
+    outcome: watch::Receiver<Outcome>,
+    pace: Pace,
 }
 
-/// What has become of a thread's first snapshot.
-enum First {
-    Pending,
-    /// The last attempt has failed, for this reason.
-    Failed(String),
-    /// A write quorum has it.
-    Stored,
+/// What the thread has found and done.
+struct Outcome {
+    /// A write quorum has one of its snapshots.
+    has_stored: bool,
+    /// How many attempts in a row have failed, and why the last one has.
+    failures: Option<(u32, String)>,
+    /// See [`Growth::limit`].
+    limit: u64,
+    /// See [`Growth::lacks_room`].
+    lacks_room: bool,
 }
 
 impl SnapshotThread {
-    /// Starts it for the machine that logs to `outgoing`.
-    pub fn start(vm: VmHandle, outgoing: Arc<Outgoing>, log: &MachineLog, schedule: Schedule) -> io::Result<Self> {
+    /// Starts it for the machine that logs to `outgoing`. This host has `logged` so many bytes.
+    pub fn start(
+        vm: VmHandle,
+        outgoing: Arc<Outgoing>,
+        log: &MachineLog,
+        schedule: Schedule,
+        logged: u64,
+    ) -> io::Result<Self> {
         let (alive, mut dropped) = watch::channel(());
-        let (access, progress) = (log.access().clone(), log.progress());
-        let (outcome, first) = watch::channel(First::Pending);
-        let mut maker =
-            Maker { vm, outgoing, access, progress, dropped: dropped.clone(), previous: None, first: outcome };
+        let growth = Growth::new(log.upkeep(), vm.boot.memory_bytes, logged);
+        let pace = Pace::new(Instant::now().into_std(), logged);
+        let logged = watch::Sender::new(logged);
+        let (told, outcome) =
+            watch::channel(Outcome { has_stored: false, failures: None, limit: u64::MAX, lacks_room: false });
+        let mut maker = Maker {
+            vm,
+            outgoing,
+            access: log.access().clone(),
+            progress: log.progress(),
+            dropped: dropped.clone(),
+            previous: None,
+            logged: logged.subscribe(),
+            growth,
+            outcome: told,
+        };
         std::thread::Builder::new().name("snapshots".into()).spawn(move || {
             set_ordinary_priority();
             let work = async {
@@ -96,17 +122,26 @@ impl SnapshotThread {
                 Err(error) => tracing::warn!(%error, "this host makes no snapshots"),
             }
         })?;
-        Ok(SnapshotThread { _alive: alive, first })
+        Ok(SnapshotThread { _alive: alive, logged, outcome, pace })
+    }
+
+    /// This host has logged so many bytes by now. Returns whether the guest has to wait, because its log is short of room.
+    pub fn stalls(&mut self, logged: u64) -> bool {
+        if logged - *self.logged.borrow() >= STEP_BYTES {
+            self.logged.send_replace(logged);
+        }
+        self.pace.update(Instant::now().into_std(), logged, self.outcome.borrow().limit);
+        self.pace.is_stalled()
     }
 
     /// Whether a write quorum has one of its snapshots.
     pub fn has_stored(&self) -> bool {
-        matches!(*self.first.borrow(), First::Stored)
+        self.outcome.borrow().has_stored
     }
 
-    /// Why an urgent snapshot is not stored yet, if an attempt has failed.
+    /// Why the last attempt has failed.
     pub fn problem(&self) -> Option<String> {
-        if let First::Failed(text) = &*self.first.borrow() { Some(text.clone()) } else { None }
+        self.outcome.borrow().failures.as_ref().map(|(_, text)| text.clone())
     }
 }
 
@@ -118,7 +153,9 @@ struct Maker {
     dropped: watch::Receiver<()>,
     /// The snapshots so far, and what has changed since the last one.
     previous: Option<(Series, RestingLog)>,
-    first: watch::Sender<First>,
+    logged: watch::Receiver<u64>,
+    growth: Growth,
+    outcome: watch::Sender<Outcome>,
 }
 
 /// A snapshot, or an increment, in a file of this host.
@@ -140,44 +177,76 @@ impl Maker {
 
     async fn run(&mut self, Schedule { first, after, is_urgent }: Schedule) -> Infallible {
         let mut due = self.work().saturating_add(first);
-        let (mut announced_at, mut problem) = (None::<Instant>, None);
+        let (mut announced_at, mut retry_at) = (None::<Instant>, None::<Instant>);
         loop {
             // Without announcements, the nodes make the snapshots that this host cannot make.
-            if problem.is_none() && announced_at.is_none_or(|at| at.elapsed() >= ANNOUNCEMENT_PAUSE) {
+            if retry_at.is_none() && announced_at.is_none_or(|at| at.elapsed() >= ANNOUNCEMENT_PAUSE) {
                 announced_at = self.access.announce_snapshots().await.ok().map(|()| Instant::now());
             }
-            let left = due.saturating_sub(self.work());
+            let logged = self.look_at_room(retry_at.is_some()).await;
+            let left = match retry_at {
+                Some(at) => at.saturating_duration_since(Instant::now()),
+                None if self.growth.is_due(logged) => Duration::ZERO,
+                None => due.saturating_sub(self.work()),
+            };
             if !left.is_zero() {
-                sleep(left.clamp(LOOK_PAUSE, ANNOUNCEMENT_PAUSE)).await;
+                let longest = if self.growth.lacks_room() { SHORTAGE_PAUSE } else { ANNOUNCEMENT_PAUSE };
+                let end = Instant::now() + left.min(longest);
+                sleep(LOOK_PAUSE).await;
+                let _ = timeout_at(end, self.logged.changed()).await;
                 continue;
             }
+            self.previous.take_if(|(series, _)| series.is_long() || self.growth.wants_whole(logged));
             let (began, work, is_increment) = (Instant::now(), self.work(), self.previous.is_some());
-            let failed = self.make().await.err().map(|error| format!("{error:#}"));
-            if is_increment && let Some(text) = &failed {
-                tracing::debug!("no increment, so the next snapshot is whole: {text}");
-                continue;
-            }
-            // The same problem may last for hours.
-            if let Some(text) = failed.as_ref().filter(|_| failed != problem && !self.vm.events.ended()) {
-                tracing::warn!("no new snapshot: {text}");
-            }
-            if let Some(text) = failed.as_ref().filter(|_| is_urgent && !matches!(*self.first.borrow(), First::Stored))
-            {
-                self.first.send_replace(First::Failed(text.clone()));
-                problem = failed;
-                sleep(URGENT_PAUSE).await;
-                continue;
-            }
+            let made = self.make().await.map_err(|error| format!("{error:#}"));
             // Waiting for sick nodes must not put off the next attempt for long.
-            let rest = after.max(began.elapsed().min(LONGEST_SNAPSHOT) * REST_FACTOR);
-            (problem, due) = (failed, work.saturating_add(rest));
+            let rest = began.elapsed().min(LONGEST_SNAPSHOT) * REST_FACTOR;
+            match made {
+                Ok(()) => {
+                    self.outcome.send_modify(|outcome| (outcome.has_stored, outcome.failures) = (true, None));
+                    (retry_at, due) = (None, work.saturating_add(after.max(rest)));
+                }
+                Err(text) if is_increment => tracing::debug!("no increment, so the next snapshot is whole: {text}"),
+                Err(text) => {
+                    let ([first, longest], failures) = (RETRY_PAUSE, self.note_failure(text));
+                    let pause = first.saturating_mul(2u32.saturating_pow(failures - 1)).max(rest).min(longest);
+                    let hurries = is_urgent && !self.outcome.borrow().has_stored;
+                    retry_at = Some(Instant::now() + if hurries { first } else { pause });
+                }
+            }
         }
     }
 
+    /// Renews the limit of the log. Returns the bytes that this host has logged.
+    async fn look_at_room(&mut self, has_failed: bool) -> u64 {
+        let (logged, lacked_room) = (*self.logged.borrow_and_update(), self.outcome.borrow().lacks_room);
+        self.growth.renew(logged, has_failed).await;
+        let (limit, lacks_room) = (self.growth.limit(), self.growth.lacks_room());
+        if lacks_room && !lacked_room {
+            tracing::warn!(
+                "the guest is slowed: its log leaves the storage nodes no room for a snapshot (lockstep df)"
+            );
+        }
+        self.outcome.send_modify(|outcome| (outcome.limit, outcome.lacks_room) = (limit, lacks_room));
+        logged
+    }
+
+    /// Returns how many attempts in a row have failed.
+    fn note_failure(&self, text: String) -> u32 {
+        let (count, before) = self.outcome.borrow().failures.clone().unwrap_or_default();
+        // The same problem may last for hours.
+        if text != before && !self.vm.events.ended() {
+            tracing::warn!("no new snapshot: {text}");
+        }
+        self.outcome.send_modify(|outcome| outcome.failures = Some((count + 1, text)));
+        count + 1
+    }
+
     async fn make(&mut self) -> anyhow::Result<()> {
-        let previous = self.previous.take().filter(|(series, _)| !series.is_long());
+        let previous = self.previous.take();
         let (series, changes) = previous.and_then(|(series, changes)| Some((series, changes.resume()?))).unzip();
         let Taken { file, memory_bytes, entry, wall_ns, place, changes } = self.take(changes)?;
+        let logged = *self.logged.borrow();
         let Place { batch, skip_bytes } = place.await.context("the log has ended")?;
         self.progress
             .wait_for(|progress| progress.allows_snapshot(entry))
@@ -186,7 +255,7 @@ impl Maker {
         let record = SnapshotRecord { entry, batch, skip_bytes, wall_ns, bytes: 0 };
         let series = series.unwrap_or_default().store(&self.access, record, file.path(), memory_bytes).await?;
         self.previous = Some((series, changes));
-        self.first.send_replace(First::Stored);
+        self.growth.cover(logged);
         Ok(())
     }
 

@@ -96,13 +96,23 @@ impl Driver<'_> {
             };
             let outgoing = self.role.recording.outgoing.clone();
             // After an error, the next call tries again.
-            self.role.snapshots = log.written().and_then(|log| SnapshotThread::start(vm, outgoing, log, schedule).ok());
+            let start = |log| SnapshotThread::start(vm, outgoing, log, schedule, self.host.rate.total()).ok();
+            self.role.snapshots = log.written().and_then(start);
+        }
+        self.pace();
+    }
+
+    /// Slows the guest if its log is short of room on the storage nodes.
+    pub(super) fn pace(&mut self) {
+        let is_slowed = self.role.snapshots.as_mut().is_some_and(|snapshots| snapshots.stalls(self.host.rate.total()));
+        if std::mem::replace(&mut self.role.is_slowed, is_slowed) != is_slowed {
+            self.stall_or_resume();
         }
     }
 
-    /// The vCPU waits while the backup or the storage nodes lack too much of the log.
+    /// The vCPU waits while the backup or the storage nodes lack too much of the log, or it grows too fast.
     pub(super) fn stall_or_resume(&self) {
         let waits = self.host.machine_log.as_ref().is_some_and(|log| log.progress().is_stalled);
-        self.role.recording.outgoing.set_stalled(waits || !self.protocol.may_append());
+        self.role.recording.outgoing.set_stalled(waits || self.role.is_slowed || !self.protocol.may_append());
     }
 }

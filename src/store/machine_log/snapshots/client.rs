@@ -5,6 +5,7 @@ use crate::link;
 use crate::machine_log::NodeId;
 use crate::machine_log::client::{LogAccess, RegisterError};
 use crate::machine_log::configuration::{Configuration, Member};
+use crate::machine_log::room::Room;
 use crate::wire::{Caller, FrameError, read_extended};
 use lockstep_transport::Stream;
 use serde::de::DeserializeOwned;
@@ -23,6 +24,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 const ANSWER_TIME: Duration = Duration::from_secs(30);
 /// Nodes that are slower than a quorum get as much time again, and this long at least.
 const MORE_TIME: Duration = Duration::from_millis(200);
+/// How long a node may take to say how much room it has.
+const ROOM_TIME: Duration = Duration::from_secs(2);
 
 /// Why a node has not done what it was asked.
 #[derive(Debug, thiserror::Error)]
@@ -169,6 +172,25 @@ impl LogAccess {
             }
         };
         Ok(self.ask_all(Needed::ReadQuorum, ask).await?.iter().any(|(_, host_makes_them)| *host_makes_them))
+    }
+
+    /// The space of those nodes that tell it in time.
+    pub(in crate::machine_log) async fn rooms(&self, configuration: &Configuration) -> BTreeMap<NodeId, Room> {
+        let mut asked = JoinSet::new();
+        for &Member { node, .. } in configuration.members() {
+            let (address, log) = ((self.addresses)(node), self.log);
+            asked.spawn(timeout(ROOM_TIME, async move {
+                let call = call_qualified(address, (node, log), SnapshotRequest::List, Some(Qualifier::Room));
+                let mut stream = call.await.ok()?;
+                let answer = read_extended::<Result<Vec<SnapshotRecord>, Refusal>, (bool, Option<Room>)>(&mut stream);
+                Some((node, answer.await.ok()?.1?.1?))
+            }));
+        }
+        let mut rooms = BTreeMap::new();
+        while let Some(answer) = asked.join_next().await {
+            rooms.extend(answer.ok().and_then(Result::ok).flatten());
+        }
+        rooms
     }
 
     /// The snapshots of which a reachable node has a whole copy, oldest first. At least a read quorum has answered, so

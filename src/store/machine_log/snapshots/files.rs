@@ -4,8 +4,8 @@
 use super::inventory::{self, BASE, Inventory};
 use super::{Content, Part, Refusal, SnapshotFile};
 use crate::clock::random;
-use crate::machine_log::files::Sizes;
 use crate::space::FileSystem;
+use crate::space::usage::bytes_below;
 use nix::fcntl::posix_fallocate;
 use std::fs::{self, File};
 use std::io;
@@ -18,6 +18,8 @@ const SNAPSHOTS: usize = 10_000;
 /// Bytes of the disk that even the first snapshot leaves to the logs.
 const LEFT_BYTES: u64 = 64 << 20;
 
+/// Where the files are, below those of the log.
+const DIRECTORY: &str = "snapshots";
 /// The end of the name while it is received.
 const UNFINISHED: &str = "new";
 /// The end of the name after its checksum was found to be wrong.
@@ -57,7 +59,7 @@ impl Drop for Unfinished {
 impl SnapshotFiles {
     /// The snapshots of the log whose files are in `log`.
     pub fn new(log: &Path) -> Self {
-        SnapshotFiles { directory: log.join("snapshots") }
+        SnapshotFiles { directory: log.join(DIRECTORY) }
     }
 
     fn files(&self) -> io::Result<Vec<PathBuf>> {
@@ -128,8 +130,10 @@ impl SnapshotFiles {
     /// The bytes that must stay free beside a new snapshot. The more it is needed, the fewer they are.
     fn floor(&self, disk: &FileSystem, part: &Part) -> io::Result<u64> {
         let new = &part.snapshot.record;
-        // Entries are dropped only behind a snapshot, so without one they would fill the disk.
-        let frees_more = || self.directory.parent().is_some_and(|log| Sizes::of(log).below(u64::MAX) > part.bytes());
+        // Entries are dropped only behind a snapshot, so without one they would fill the disk. A whole snapshot also
+        // makes the earlier ones dispensable.
+        let replaced = if part.increment.is_none() { self.inventory()?.freed_bytes().values().sum() } else { 0 };
+        let frees_more = || self.directory.parent().is_some_and(|log| bytes_of_entries(log) + replaced > part.bytes());
         Ok(match self.list()?.last().map(|newest| newest.record) {
             // No machine boots without it.
             None if new.entry == 0 => 0,
@@ -209,6 +213,12 @@ impl SnapshotFiles {
 fn check_base(inventory: &Inventory, part: &Part) -> Result<(), Refusal> {
     let missing = part.increment.filter(|_| !inventory.completes(part));
     missing.map_or(Ok(()), |increment| Err(Refusal::Missing(increment.base.0)))
+}
+
+/// The bytes of all segments of the log in this directory.
+pub fn bytes_of_entries(log: &Path) -> u64 {
+    let paths = fs::read_dir(log).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.filter(|path| !path.ends_with(DIRECTORY)).map(|path| bytes_below(&path)).sum()
 }
 
 /// The bytes that old snapshots leave free: the reserve, and room to make and store the next snapshot of this size.

@@ -6,7 +6,7 @@ use super::{
     ANNOUNCEMENT_PAUSE, Part, Qualifier, Refusal, SnapshotFile, SnapshotRequest, TransferError, receive, send,
 };
 use crate::machine_log::files::{FilesError, logs};
-use crate::machine_log::{Addresses, NodeId};
+use crate::machine_log::{Addresses, NodeId, retention};
 use crate::wire::{FrameError, put};
 use lockstep_transport::accept::with_write_timeout;
 use serde::Serialize;
@@ -79,7 +79,13 @@ impl SnapshotServer {
                     Ok(files.list()?.into_iter().map(|snapshot| snapshot.record).collect::<Vec<_>>())
                 };
                 let host_makes_them = self.host_makes_them(log, qualifier == Some(Qualifier::HostMakesThem));
-                tell(writer, &(on_disk(&files, list).await, host_makes_them)).await
+                let list = on_disk(&files, list).await;
+                if qualifier != Some(Qualifier::Room) {
+                    return tell(writer, &(list, host_makes_them)).await;
+                }
+                let directory = self.directory.clone();
+                let room = on_disk(&files, move |_| Ok(retention::room(&directory, log)?)).await;
+                tell(writer, &(list, host_makes_them, room.ok())).await
             }
             SnapshotRequest::Delete { entry } => {
                 tell(writer, &on_disk(&files, move |files| Ok(files.delete(entry)?)).await).await
