@@ -3,11 +3,15 @@
 use std::fs::{self, File};
 use std::path::PathBuf;
 
+use lockstep::testbed::PATIENCE;
 use lockstep::testbed::pair::words;
 use lockstep::testbed::process::{Process, run};
 use lockstep::testbed::store::address;
+use lockstep_hypervisor::control::request;
+use lockstep_machine::os::task::Runtime;
 use nix::sys::statvfs::statvfs;
 use support::console::reports;
+use support::eventually;
 use support::pair::Setup;
 use tempfile::TempDir;
 
@@ -80,11 +84,18 @@ fn without_room_for_a_snapshot_the_guest_is_slowed_and_says_so() {
     let filler = node.disk.join("filler");
     nix::fcntl::posix_fallocate(File::create(&filler).unwrap(), 0, (node.free() - 95 * MIB) as i64).unwrap();
     let reader = node.reader("100ms");
-    reader.hears("that it is slowed", |line| line.contains("the guest is slowed").then_some(())).unwrap();
-    reader.hears("the failure", |line| line.contains("no new snapshot").then_some(())).unwrap();
+    let (control, runtime) = (reader.control().unwrap(), Runtime::single_threaded().unwrap());
+    let becomes = |lacks_room: bool| {
+        eventually(&format!("the snapshots fail for lack of room: {lacks_room}"), || {
+            let status = runtime.block_on(request::details(&control, PATIENCE)).ok()?.1.snapshots?;
+            (status.lacks_room == lacks_room && status.failure.is_some() == lacks_room).then_some(())
+        })
+    };
+    becomes(true);
     let logged = reports(&reader, "its log", |status| Some(status.log_bytes));
     reports(&reader, "that the guest still runs", |status| (status.log_bytes > logged + MIB).then_some(()));
     assert!(node.free() > 32 * MIB);
     fs::remove_file(filler).unwrap();
+    becomes(false);
     reports(&reader, "that the guest is fast again", |status| (status.log_bytes > 100 * MIB).then_some(()));
 }

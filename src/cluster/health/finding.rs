@@ -104,6 +104,10 @@ pub enum Problem {
     NoBackup { advice: Option<String> },
     /// The VM's backup was not observed to be able to take over.
     BackupUnfit { host: String },
+    /// The VM's snapshots keep failing, so its log is not shortened.
+    SnapshotsFail { error: String },
+    /// The storage nodes have no room for the VM's next snapshot, so it is slowed.
+    LogLacksRoom,
     /// A replica of the VM cannot use the arbiter.
     NoFailover { host: String, arbiter: String },
     /// The VM is protected in safe mode, which slows it down.
@@ -142,6 +146,8 @@ impl Finding {
             | FewCopies { .. }
             | NoBackup { .. }
             | BackupUnfit { .. }
+            | SnapshotsFail { .. }
+            | LogLacksRoom
             | NoFailover { .. } => Severity::Risk,
             SafeMode { .. } | Advice { .. } => Severity::Notice,
         }
@@ -260,6 +266,10 @@ impl fmt::Display for Problem {
             NoBackup { advice: Some(advice) } | Advice { advice } => f.write_str(advice),
             SafeMode { cause, remedy } => write!(f, "it runs in safe mode, which is slower: {cause}. {remedy}"),
             BackupUnfit { host } => write!(f, "its backup on {host} may not be able to take over"),
+            SnapshotsFail { error } => write!(f, "its snapshots keep failing, so its log grows: {error}"),
+            LogLacksRoom => {
+                f.write_str("it is slowed: the storage nodes lack room for its next snapshot (lockstep df)")
+            }
             NoFailover { host, arbiter } => write!(f, "{host} cannot use the arbiter: {arbiter}"),
         }
     }

@@ -22,6 +22,7 @@ mod machines;
 mod observation;
 mod progress;
 mod safe_mode;
+mod snapshots;
 mod storage;
 mod survival;
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lockstep_arbiter::ensemble::Server;
 use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_hypervisor::status::details::SafeModeCause;
+use lockstep_hypervisor::status::details::{SafeModeCause, SnapshotStatus};
 use lockstep_store::catalogue::{Catalogue, CatalogueError, Known};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::link;
@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::progress::{self, Stall};
-use super::safe_mode;
+use super::{safe_mode, snapshots};
 use crate::figures::{self, Figures};
 use crate::files;
 use crate::host_report::{DISK_PATIENCE, HostReport};
@@ -45,6 +45,8 @@ pub struct Observation {
     pub(super) stalls: BTreeMap<String, Stall>,
     /// Why VMs run in safe mode.
     pub(super) safe_modes: BTreeMap<String, SafeModeCause>,
+    /// What keeps the logs of VMs from being shortened.
+    pub(super) snapshots: BTreeMap<String, SnapshotStatus>,
     /// The arbiters, by their addresses. Empty if only the replicas were asked.
     pub(super) arbiters: BTreeMap<String, ArbiterMode>,
     /// The storage nodes that answer.
@@ -83,9 +85,12 @@ impl Observation {
     /// Asks the replicas in `view`, and nobody else.
     pub async fn of_replicas(view: Arc<View>) -> Observation {
         let figures = figures::ask(&view, PATIENCE).await;
-        let (stalls, safe_modes) =
-            tokio::join!(progress::watch(&view, &figures, PATIENCE), safe_mode::ask(&view, &figures, PATIENCE));
-        Observation { view, figures, stalls, safe_modes, ..Observation::default() }
+        let (stalls, safe_modes, snapshots) = tokio::join!(
+            progress::watch(&view, &figures, PATIENCE),
+            safe_mode::ask(&view, &figures, PATIENCE),
+            snapshots::ask(&view, &figures, PATIENCE)
+        );
+        Observation { view, figures, stalls, safe_modes, snapshots, ..Observation::default() }
     }
 
     /// Asks all processes. `view` has the records, or why they cannot be read. `ask_daemons` is called if the cluster

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use lockstep_arbiter::Claim;
-use lockstep_hypervisor::status::details::SafeModeCause;
+use lockstep_hypervisor::status::details::{SafeModeCause, SnapshotStatus};
 use lockstep_hypervisor::status::{ArbiterStatus, Health, LogKindStatus, Role, Status};
 use lockstep_replication::phase::Phase;
 use lockstep_store::catalogue::{NodeRecord, Owner};
@@ -218,6 +218,14 @@ fn a_vm_whose_writes_do_not_complete_is_stalled_and_no_loss_is_called_survived()
     stalled("its log has no quorum", |seen| seen.sick_nodes.extend([(2, DiskHealth::Hung), (3, DiskHealth::Full)]));
     stalled("its packets have been held", |seen| seen.stalls.extend([("db".into(), Stall::Network)]));
     stalled("it waits for an answer", |seen| status(seen, "a").waits_for = Some("an answer".into()));
+}
+
+#[test]
+fn a_log_that_cannot_be_shortened_is_a_risk() {
+    let status = SnapshotStatus { failure: Some("its disk is full".into()), lacks_room: true };
+    let health = after(|seen| seen.snapshots.extend([("db".into(), status)]));
+    says(&health, Severity::Risk, "its snapshots keep failing, so its log grows: its disk is full");
+    says(&health, Severity::Risk, "it is slowed");
 }
 
 #[test]

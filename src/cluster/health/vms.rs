@@ -11,9 +11,9 @@ use serde::{Serialize, Serializer};
 use super::finding::{Finding, Problem, Subject};
 use super::machines::Machines;
 use super::observation::Observation;
-use super::safe_mode;
 use super::storage::user_of;
 use super::survival::{Dependencies, Dependency, Harm, Quorum};
+use super::{safe_mode, snapshots};
 use crate::agent::advice::advice;
 use crate::agent::filter::{Fitting, Wanted};
 use crate::agent::times::Times;
@@ -96,6 +96,7 @@ pub(super) fn examine(
                 if case.status(runner).is_some_and(|status| status.safe_mode().is_some()) {
                     problems.push(safe_mode::problem(name, seen.safe_modes.get(name)));
                 }
+                problems.extend(seen.snapshots.get(name).into_iter().flat_map(snapshots::problems));
                 if runner.role != Role::Primary && case.wants_backup(runner) {
                     problems.push(Problem::NoBackup { advice: advice.take() });
                 }

@@ -360,7 +360,11 @@ fn answer_status(shared: &Shared, out: &mut Vec<u8>) {
         details: Details,
     }
     let status = Status { console: shared.console.console_status(), ..shared.control.status() };
-    let details = Details { safe_mode: shared.control.safe_mode_cause(), storing: shared.console.storing_status() };
+    let details = Details {
+        safe_mode: shared.control.safe_mode_cause(),
+        storing: shared.console.storing_status(),
+        snapshots: shared.control.snapshot_status(),
+    };
     let json = serde_json::to_vec(&Both { status, details }).ok().filter(|json| json.len() <= PAYLOAD_MAX);
     ServerMessage::Status(json.as_deref().unwrap_or(b"{}")).encode(out);
 }

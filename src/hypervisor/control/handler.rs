@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::console_port::wire::{Answer, Command, Reader};
 use crate::status::Status;
-use crate::status::details::SafeModeCause;
+use crate::status::details::{SafeModeCause, SnapshotStatus};
 
 /// Answers requests about the machine. Its methods run on the server's thread and must not block.
 pub trait ControlHandler: Send + Sync {
@@ -19,6 +19,11 @@ pub trait ControlHandler: Send + Sync {
     /// Why the guest runs in safe mode, if it does.
     #[doc(hidden)]
     fn safe_mode_cause(&self) -> Option<SafeModeCause> {
+        None
+    }
+    /// The snapshots that this host makes for the machine log, if it does.
+    #[doc(hidden)]
+    fn snapshot_status(&self) -> Option<SnapshotStatus> {
         None
     }
     /// Executes `command` for the client `requester`.

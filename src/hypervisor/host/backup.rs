@@ -500,6 +500,7 @@ impl RoleDriver for Driver<'_> {
 
     fn report(&mut self) {
         let received = self.role.target.as_ref().map(Target::status);
+        self.host.control.set_snapshot_status(None);
         super::report::backup(self.host, &self.protocol, received, &self.role.connect_error);
     }
 

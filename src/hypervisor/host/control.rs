@@ -27,7 +27,7 @@ use crate::keeper::{Keeper, Limits, Saved, Tap};
 use crate::migration::{VmHandle, snapshot};
 use crate::net::port::Port;
 use crate::net::user::tunnel;
-use crate::status::details::SafeModeCause;
+use crate::status::details::{SafeModeCause, SnapshotStatus};
 use crate::status::{GuestState, Health, Meter, Role, Status, VolumeStatus};
 
 /// A request of the operator to a host's driver.
@@ -130,6 +130,7 @@ pub struct HostControl {
     has_reported_loss: AtomicBool,
     keeper: OnceLock<Arc<Keeper>>,
     snapshot_after: OnceLock<Duration>,
+    snapshot_status: Mutex<Option<SnapshotStatus>>,
 }
 
 /// Maximum number of events that wait for a receiver.
@@ -160,6 +161,7 @@ impl HostControl {
             has_reported_loss: AtomicBool::new(false),
             keeper: OnceLock::new(),
             snapshot_after: OnceLock::new(),
+            snapshot_status: Mutex::new(None),
         })
     }
 
@@ -276,6 +278,10 @@ impl HostControl {
         self.snapshot_after.get().copied()
     }
 
+    pub(super) fn set_snapshot_status(&self, status: Option<SnapshotStatus>) {
+        *self.snapshot_status.lock().unwrap_or_else(PoisonError::into_inner) = status;
+    }
+
     /// The VM's events from now on, as this host sees them.
     pub fn events(&self) -> broadcast::Receiver<Event> {
         self.events.subscribe()
@@ -384,6 +390,10 @@ impl ControlHandler for HostControl {
 
     fn safe_mode_cause(&self) -> Option<SafeModeCause> {
         self.safe_mode_cause.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn snapshot_status(&self) -> Option<SnapshotStatus> {
+        self.snapshot_status.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn command(&self, command: Command, requester: &Requester) -> Result<Pending, ControlError> {

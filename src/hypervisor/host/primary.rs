@@ -504,6 +504,7 @@ impl RoleDriver for Driver<'_> {
     fn report(&mut self) {
         let progress = self.role.source.as_ref().map(Source::status);
         let join_waits_for = self.join_waits_for();
+        self.host.control.set_snapshot_status(self.role.snapshots.as_ref().map(SnapshotThread::status));
         super::report::primary(self.host, &self.protocol, progress, join_waits_for);
     }
 

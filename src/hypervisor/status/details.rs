@@ -12,6 +12,18 @@ pub struct Details {
     pub safe_mode: Option<SafeModeCause>,
     /// How this host stores the guest's output. `None`: it is not meant to.
     pub storing: Option<StoringStatus>,
+    /// The snapshots of the machine log. `None`: this host makes none.
+    pub snapshots: Option<SnapshotStatus>,
+}
+
+/// What keeps a host from shortening its machine log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SnapshotStatus {
+    /// Why the last snapshot has failed, if several in a row have.
+    pub failure: Option<String>,
+    /// Whether the guest is slowed as far as possible, because the nodes have no room for the next one.
+    pub lacks_room: bool,
 }
 
 /// Why a guest runs in safe mode.

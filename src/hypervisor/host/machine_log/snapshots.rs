@@ -27,6 +27,7 @@ use super::pace::Pace;
 use crate::host::outgoing::{Outgoing, Place};
 use crate::migration::VmHandle;
 use crate::migration::precopy::{self, CopyError, Destination, Still};
+use crate::status::details::SnapshotStatus;
 
 /// The guest is paused for the last pages when at most this many bytes are left.
 const FEW_BYTES: u64 = 1 << 20;
@@ -38,6 +39,8 @@ const LONGEST_SNAPSHOT: Duration = Duration::from_secs(30);
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
 /// The time after a failed snapshot until the next attempt. Unless it is urgent, this doubles up to the second value.
 const RETRY_PAUSE: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(30)];
+/// So many failures in a row are reported in the status.
+const LASTING_FAILURES: u32 = 3;
 
 /// How long the guest computes before its first snapshot on this host, and before each later one.
 #[derive(Clone, Copy, Debug)]
@@ -142,6 +145,13 @@ impl SnapshotThread {
     /// Why the last attempt has failed.
     pub fn problem(&self) -> Option<String> {
         self.outcome.borrow().failures.as_ref().map(|(_, text)| text.clone())
+    }
+
+    /// What keeps the log from being shortened.
+    pub fn status(&self) -> SnapshotStatus {
+        let outcome = self.outcome.borrow();
+        let lasting = outcome.failures.as_ref().filter(|(count, _)| *count >= LASTING_FAILURES);
+        SnapshotStatus { failure: lasting.map(|(_, text)| text.clone()), lacks_room: outcome.lacks_room }
     }
 }
 
