@@ -63,11 +63,13 @@ impl Store {
             let is_hole = inner.aside.surplus.is_empty();
             let Some(piece) = inner.aside.surplus.pop().or_else(|| inner.aside.holes.pop()) else { break };
             // The database comes first, as when the file grows.
-            let may_take = !is_hole || reserve(&*self.index_file, 2, &self.options)?;
+            let bytes = if is_hole { (piece.end - piece.start) * BLOCK_BYTES } else { 0 };
+            let may_take = !is_hole || (bytes <= inner.growth_left && reserve(&*self.index_file, 2, &self.options)?);
             if !(may_take && self.take_back(inner, piece.clone())?) {
                 inner.aside.holes.push(piece);
                 return Ok(false);
             }
+            inner.growth_left -= bytes;
         }
         Ok(true)
     }
