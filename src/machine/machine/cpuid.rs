@@ -11,6 +11,7 @@ use std::fmt;
 
 use lockstep_abi::cpu::{XSAVE, host, state};
 
+use super::backend::Backend;
 use super::cpu::{Cpu, Level};
 use super::revision::Revision;
 use super::snapshot::CpuidLeaf;
@@ -20,8 +21,8 @@ use super::vcpu_state::XSAVE_BYTES;
 pub(crate) const STATE: u32 = 0xd;
 /// Bytes of an XSAVE area with only x87 and SSE.
 const LEGACY_BYTES: u32 = 576;
-/// lockstep's own leaf: the number of the [`Revision`] in `eax`, the kind of [`host`] in `ebx`. Releases without it
-/// refuse such a guest. Leaf 0x4000_0001 stays empty, because guests look for the features of KVM there.
+/// lockstep's own leaf: the number of the [`Revision`] in `eax`, the kind of [`host`] in `ebx`, and 1 in `ecx` for
+/// the back end `process`. Releases without it refuse such a guest. Leaf 0x4000_0001 stays empty, because guests look for the features of KVM there.
 pub(crate) const MACHINE: u32 = 0x4000_0002;
 /// Bits of a guest's physical addresses, so that it can move to any host with at least as many.
 pub(crate) const ADDRESS_BITS: u32 = 39;
@@ -112,7 +113,7 @@ pub fn template(host: &CpuId) -> Vec<CpuidLeaf> {
 pub fn template_for(host: &CpuId, cpu: Cpu, revision: Revision) -> Vec<CpuidLeaf> {
     let [_, ebx, ecx, edx] = registers(host, 0);
     let [signature, ..] = registers(host, 1);
-    let [_, host_kind, ..] = registers(host, MACHINE);
+    let [_, host_kind, backend, _] = registers(host, MACHINE);
     let mut address_width = registers(host, 0x8000_0008)[0] & 0xffff;
     let [mut leaf1, leaf7, extended] = cpu.bits();
     let (mut highest, mut highest_own, mut more) = (7, 0x4000_0000, Vec::new());
@@ -129,7 +130,7 @@ pub fn template_for(host: &CpuId, cpu: Cpu, revision: Revision) -> Vec<CpuidLeaf
             (highest, leaf1) = (STATE, leaf1 | XSAVE);
         }
         highest_own = MACHINE;
-        more.push(CpuidLeaf { leaf: MACHINE, subleaf: None, registers: [revision.number(), host_kind, 0, 0] });
+        more.push(CpuidLeaf { leaf: MACHINE, subleaf: None, registers: [revision.number(), host_kind, backend, 0] });
     }
     let text = |bytes: &[u8; 4]| u32::from_le_bytes(*bytes);
     let leaves = [
@@ -237,14 +238,18 @@ pub fn difference(guest: &[CpuidLeaf], host: &CpuId) -> Option<String> {
     models.or_else(|| difference_in_kind(guest, host))
 }
 
-/// The same without the model: another kind of KVM, or of core.
+/// The same without the model: another back end, or another kind of KVM or of core.
 pub fn difference_in_kind(guest: &[CpuidLeaf], host: &CpuId) -> Option<String> {
     const NAMES: [(u32, [&str; 2]); 2] = [
         (host::SOFTWARE, ["hardware virtualisation", "KVM without hardware virtualisation"]),
         (host::EFFICIENCY_CORES, ["performance cores", "efficiency cores"]),
     ];
     let there = Some(Description::of(guest)).filter(|booted| booted.revision >= Revision::V5)?.host;
-    let here = registers(host, MACHINE)[1];
+    let [_, here, backend, _] = registers(host, MACHINE);
+    if backend != registers_in(guest, MACHINE)[2] {
+        let name = |is_process| if is_process { "the back end `process`" } else { "KVM" };
+        return Some(contrast(name(backend == 0), name(backend != 0)));
+    }
     let (bit, names) = NAMES.into_iter().find(|(bit, _)| (there ^ here) & bit != 0)?;
     Some(contrast(names[usize::from(there & bit != 0)], names[usize::from(here & bit != 0)]))
 }
@@ -253,12 +258,12 @@ fn contrast(there: &str, here: &str) -> String {
     format!("the guest booted on {there}, and this host has {here}")
 }
 
-/// Completes what KVM says that it supports: adds the kind of host, and what ring 3 can use on it anyway.
-pub(super) fn complete(supported: &mut CpuId, host_kind: u32) {
+/// Completes what a back end says that it supports: adds the kind of host, and what ring 3 can use on it anyway.
+pub(super) fn complete(supported: &mut CpuId, host_kind: u32, backend: Backend) {
     let mut entries: Vec<kvm_cpuid_entry2> = supported.as_slice().to_vec();
     entries.retain(|entry| entry.function != MACHINE);
-    let revision = Revision::CURRENT.number();
-    entries.push(kvm_cpuid_entry2 { function: MACHINE, eax: revision, ebx: host_kind, ..Default::default() });
+    let (eax, ecx) = (Revision::CURRENT.number(), u32::from(backend == Backend::Process));
+    entries.push(kvm_cpuid_entry2 { function: MACHINE, eax, ebx: host_kind, ecx, ..Default::default() });
     if host_kind & host::SOFTWARE != 0 {
         let [leaf1, leaf7, extended] = Cpu::HIGHEST.bits();
         for entry in entries.iter_mut().filter(|entry| entry.index == 0) {
@@ -379,12 +384,14 @@ mod tests {
     }
 
     #[test]
-    fn another_kind_of_kvm_or_core_is_named() {
-        for (kind, end) in
-            [(host::SOFTWARE, "without hardware virtualisation"), (host::EFFICIENCY_CORES, "efficiency cores")]
-        {
+    fn another_back_end_or_kind_of_kvm_or_core_is_named() {
+        for (kind, backend, end) in [
+            (host::SOFTWARE, Backend::Kvm, "without hardware virtualisation"),
+            (host::EFFICIENCY_CORES, Backend::Kvm, "efficiency cores"),
+            (host::SOFTWARE, Backend::Process, "`process`"),
+        ] {
             let mut other = host();
-            complete(&mut other, kind);
+            complete(&mut other, kind, backend);
             assert!(difference(&template(&host()), &other).is_some_and(|said| said.ends_with(end)));
             assert_eq!(
                 difference(&template_for(&host(), Cpu::BASELINE, Revision::V4), &other),

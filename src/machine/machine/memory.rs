@@ -103,8 +103,14 @@ pub(super) fn allocated_at(start: *const u8, bytes: usize) -> io::Result<Vec<u64
 /// # Safety
 /// They must be guest memory, and there must be no references into them.
 pub(super) unsafe fn discard(start: *mut u8, bytes: usize) -> Result<(), nix::Error> {
-    // SAFETY: guest memory is a private anonymous mapping; the rest is guaranteed by the caller.
-    unsafe { madvise(NonNull::new(start.cast()).ok_or(nix::Error::EFAULT)?, bytes, MmapAdvise::MADV_DONTNEED) }
+    let start = NonNull::new(start.cast()).ok_or(nix::Error::EFAULT)?;
+    // SAFETY: guaranteed by the caller.
+    let advise = |advice| unsafe { madvise(start, bytes, advice) };
+    // The first is for shared memory, which the second would not clear. Private memory refuses it.
+    match advise(MmapAdvise::MADV_REMOVE) {
+        Err(nix::Error::EINVAL) => advise(MmapAdvise::MADV_DONTNEED),
+        result => result,
+    }
 }
 
 /// Asks the host for huge pages, which save most of the faults at the guest's first accesses. A host may have none.

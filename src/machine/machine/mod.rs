@@ -2,6 +2,7 @@
 //!
 //! It uses no clock, no socket and no tokio. Everything non-deterministic comes in through the [`interface`].
 
+pub mod backend;
 pub mod blank;
 pub mod blocks;
 pub mod boot;
@@ -18,6 +19,8 @@ pub mod memory_digest;
 pub mod packets;
 pub mod pages;
 pub mod preemption;
+#[doc(hidden)]
+pub mod process;
 pub mod processors;
 pub(crate) mod ram;
 pub mod revision;
@@ -31,6 +34,7 @@ pub mod threads;
 pub mod vcpu;
 pub mod vcpu_state;
 
+pub use backend::Backend;
 pub use blank::Blank;
 pub use revision::Revision;
 pub use run::debug::DebuggedState;

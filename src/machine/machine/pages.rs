@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use vm_memory::Bytes;
+use vm_memory::{Bytes, VolatileSlice};
 
 use super::memory;
 use super::ram::Ram;
@@ -260,14 +260,23 @@ impl Pages {
     /// # Panics
     /// If there is no such page.
     pub fn read(&self, page: u32, bytes: &mut [u8; PAGE as usize]) {
-        let from = self.inner.ram.volatile(page as usize).expect("the page lies in the guest's memory");
-        from.read_slice(bytes, 0).expect("it has the size of a page");
+        match self.readable(page) {
+            Some(from) => from.read_slice(bytes, 0).expect("it has the size of a page"),
+            None => bytes.fill(0),
+        }
     }
 
     /// The same, to the end of `bytes`.
     pub fn append_to(&self, page: u32, bytes: &mut Vec<u8>) {
-        let from = self.inner.ram.volatile(page as usize).expect("the page lies in the guest's memory");
-        from.write_all_volatile_to(0, bytes, PAGE as usize).expect("it has the size of a page");
+        match self.readable(page) {
+            Some(from) => from.write_all_volatile_to(0, bytes, PAGE as usize).expect("it has the size of a page"),
+            None => bytes.extend_from_slice(&[0; PAGE as usize]),
+        }
+    }
+
+    fn readable(&self, page: u32) -> Option<VolatileSlice<'_>> {
+        assert!((page as usize) < self.count(), "the page lies in the guest's memory");
+        self.inner.ram.readable(page as usize)
     }
 
     /// vCPU thread: the pages written since the last digest, and maybe others.

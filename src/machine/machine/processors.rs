@@ -5,12 +5,15 @@
 //! number of its processor. While there may be such code ([`NEW_CODE`](lockstep_abi::pv::NEW_CODE)), the guest stays on
 //! one processor.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::sync::LazyLock;
 
 use lockstep_abi::cpu::host;
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::{Pid, getpid};
+
+use super::backend::Backend;
 
 /// The performance cores of a hybrid processor. Linux has a performance monitor for each kind of core.
 static PERFORMANCE_CORES: LazyLock<Vec<usize>> =
@@ -19,8 +22,16 @@ static PERFORMANCE_CORES: LazyLock<Vec<usize>> =
 static IS_SOFTWARE: LazyLock<bool> = LazyLock::new(|| {
     use std::arch::x86_64::__cpuid;
     let has_extensions = __cpuid(1).ecx & 1 << 5 != 0 || __cpuid(0x8000_0001).ecx & 1 << 2 != 0;
-    !has_extensions || Path::new("/sys/module/kvm_pvm").exists()
+    Backend::current() == Backend::Process || !has_extensions || Path::new("/sys/module/kvm_pvm").exists()
 });
+
+/// The calling thread.
+const THIS: Pid = Pid::from_raw(0);
+
+thread_local! {
+    /// The processor to which [`pin`] has confined this thread, and those that it had before.
+    static PINNED: Cell<Option<(usize, CpuSet)>> = const { Cell::new(None) };
+}
 
 /// The numbers in a list such as `0-7,16`.
 fn parse_list(text: &str) -> Vec<usize> {
@@ -39,6 +50,8 @@ fn of_one_kind(allowed: Vec<usize>, performance: &[usize]) -> Vec<usize> {
 
 /// The processors on which this process runs guests.
 fn usable() -> Vec<usize> {
+    // The calling thread may be the first one.
+    pin(None);
     let Ok(all) = sched_getaffinity(getpid()) else { return Vec::new() };
     of_one_kind((0..CpuSet::count()).filter(|&number| all.is_set(number) == Ok(true)).collect(), &PERFORMANCE_CORES)
 }
@@ -57,8 +70,6 @@ pub fn is_hybrid() -> bool {
 /// Pins the calling thread to the first processor for guests, or allows all of them again. With hardware
 /// virtualisation, KVM answers `cpuid` itself, and the thread may always use all.
 pub fn stay_on_first(stays: bool) {
-    /// The calling thread.
-    const THIS: Pid = Pid::from_raw(0);
     let mut wanted = CpuSet::new();
     for number in usable().into_iter().take(if stays && *IS_SOFTWARE { 1 } else { usize::MAX }) {
         // Cannot fail: the number is from a set of the same size.
@@ -66,6 +77,20 @@ pub fn stay_on_first(stays: bool) {
     }
     if let Err(error) = sched_setaffinity(THIS, &wanted) {
         tracing::warn!(%error, "the guest may run on any processor, and its replay may diverge");
+    }
+}
+
+/// Pins the calling thread to one of its processors, or gives it all of them back.
+pub(super) fn pin(wanted: Option<usize>) {
+    let pinned = PINNED.get();
+    if pinned.map(|(processor, _)| processor) == wanted {
+        return;
+    }
+    let Ok(all) = pinned.map_or_else(|| sched_getaffinity(THIS), |(_, all)| Ok(all)) else { return };
+    let mut only = CpuSet::new();
+    let set = wanted.map_or(Ok(all), |processor| only.set(processor).map(|()| only));
+    if set.and_then(|set| sched_setaffinity(THIS, &set)).is_ok() {
+        PINNED.set(wanted.map(|processor| (processor, all)));
     }
 }
 

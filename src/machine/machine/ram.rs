@@ -8,7 +8,7 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use lockstep_abi::root_image;
 use vm_memory::mmap::FromRangesError;
@@ -18,6 +18,10 @@ use super::memory::{self, Memory, MemoryError};
 use super::revision::Revision;
 use super::safepoint::PAGE;
 use super::snapshot::Boot;
+
+mod shared;
+
+use shared::SharedFile;
 
 /// Where the RAM behind a gap begins.
 pub(crate) const ABOVE_GAP: u64 = 4 << 30;
@@ -55,11 +59,15 @@ pub(crate) struct Ram {
     high: Option<(u64, Arc<MmapRegion>)>,
     /// Where the gap in `low` begins, if it has one.
     gap: Option<u64>,
+    /// The file that has the pages, once they are [shared](Self::share).
+    shared: Arc<OnceLock<SharedFile>>,
+    /// It was mapped for a machine, and not given to one with contents.
+    is_new: bool,
 }
 
 impl From<Memory> for Ram {
     fn from(low: Memory) -> Self {
-        Ram { low, high: None, gap: None }
+        Ram { low, high: None, gap: None, shared: Arc::default(), is_new: false }
     }
 }
 
@@ -67,7 +75,7 @@ impl Ram {
     /// Maps the zeroed RAM of this boot.
     pub fn map(boot: &Boot) -> Result<Self, MemoryError> {
         let (size, range) = (boot.memory_bytes, high_range(boot));
-        let mut ram = Ram::from(memory::map(size)?);
+        let mut ram = Ram { is_new: true, ..Ram::from(memory::map(size)?) };
         if !range.is_empty() {
             let address_bits =
                 boot.cpuid.iter().find(|leaf| leaf.leaf == 0x8000_0008).map(|leaf| leaf.registers[0] & 63);
@@ -88,7 +96,8 @@ impl Ram {
         let length = (size + gap).next_multiple_of(memory::GRANULE) as usize;
         let low =
             Memory::from_ranges(&[(GuestAddress(0), length)]).map_err(|source| MemoryError::Map { size, source })?;
-        Ok(Ram { low, high: None, gap: Some(size.min(memory::MAX_LOW)) }.with_huge_pages())
+        Ok(Ram { low, high: None, gap: Some(size.min(memory::MAX_LOW)), shared: Arc::default(), is_new: true }
+            .with_huge_pages())
     }
 
     fn with_huge_pages(self) -> Self {
@@ -154,10 +163,23 @@ impl Ram {
         self.host_address(page).map(|host| unsafe { VolatileSlice::new(host, PAGE as usize) })
     }
 
+    /// The same for reading. `None` also for a page of zeros that a read would give memory.
+    pub fn readable(&self, page: usize) -> Option<VolatileSlice<'_>> {
+        self.volatile(page).filter(|_| !self.is_hole(page))
+    }
+
+    fn is_hole(&self, page: usize) -> bool {
+        self.shared.get().is_some_and(|file| file.is_hole(page))
+    }
+
     /// The current bytes of page number `page`. Call this only while the guest does not run.
     pub fn page(&self, page: usize) -> Option<&[u8]> {
+        let host = self.host_address(page)?;
+        if self.is_hole(page) {
+            return Some(&[0; PAGE as usize]);
+        }
         // SAFETY: as in `memory::page`.
-        self.host_address(page).map(|host| unsafe { std::slice::from_raw_parts(host, PAGE as usize) })
+        Some(unsafe { std::slice::from_raw_parts(host, PAGE as usize) })
     }
 
     /// Reads bytes of one page at a guest-physical address. Returns false if there is no RAM.
@@ -173,6 +195,7 @@ impl Ram {
             if let Some(host) = self.host_address(first).filter(|_| first < end) {
                 // SAFETY: pages of one of these mappings, into which there are no references.
                 unsafe { memory::discard(host, (end - first) * PAGE as usize) }?;
+                self.shared.get().into_iter().for_each(|file| file.discarded(first..end));
             }
         }
         Ok(())
@@ -180,6 +203,9 @@ impl Ram {
 
     /// The pages for which the host has allocated memory, one bit each. All others are zero.
     pub fn allocated(&self) -> io::Result<Vec<u64>> {
+        if let Some(file) = self.shared.get() {
+            return file.allocated();
+        }
         let banks = self.banks().map(|bank| memory::allocated_at(bank.host, bank.bytes as usize));
         Ok(banks.collect::<io::Result<Vec<_>>>()?.concat())
     }

@@ -57,6 +57,8 @@ pub enum RootImageError {
 pub struct RootImage {
     start: NonNull<std::ffi::c_void>,
     id: RootImageId,
+    /// For the processes of the back end `process`, which map it too.
+    file: File,
 }
 
 // SAFETY: the mapping is read-only and belongs to this value alone.
@@ -100,7 +102,7 @@ pub fn open(path: &Path) -> Result<RootImageId, RootImageError> {
     // SAFETY: a new mapping of a file, which no other code uses.
     let start = unsafe { mmap(None, length, ProtFlags::PROT_READ, MapFlags::MAP_PRIVATE, &file, 0) };
     let mut image =
-        RootImage { start: start.map_err(|error| read(error.into()))?, id: RootImageId { bytes, digest: 0 } };
+        RootImage { start: start.map_err(|error| read(error.into()))?, id: RootImageId { bytes, digest: 0 }, file };
     if image.contents()[SUPERBLOCK..][..4] != MAGIC {
         return Err(RootImageError::Format { path: path.into() });
     }
@@ -132,6 +134,11 @@ impl RootImage {
     /// Its identity.
     pub fn id(&self) -> RootImageId {
         self.id
+    }
+
+    /// Its file, open for reading.
+    pub(super) fn file(&self) -> &File {
+        &self.file
     }
 
     /// Its address in this process.

@@ -353,13 +353,14 @@ impl Machine {
     fn execute<D: Inputs + Outputs>(&mut self, interface: &mut D) -> Result<Option<EndReason>, Halt> {
         let least_count = self.least_count();
         let description = *self.vcpu.description();
+        let watched_vm = self.debug.is_some().then(|| self.vcpu.vm().clone());
         self.devices.preemption.is_preempted = false;
         let mut is_safe = self.begin_in_safe_mode(interface)?;
         loop {
             self.set_traps().map_err(failed("set breakpoints"))?;
             let exit = self.vcpu.run();
-            if let Some(debug) = &mut self.debug
-                && debug.has_run(exit.as_ref().err()).map_err(failed("watch memory"))?
+            if let (Some(debug), Some(vm)) = (&mut self.debug, &watched_vm)
+                && debug.has_run(vm, exit.as_ref().err()).map_err(failed("watch memory"))?
             {
                 return Err(self.writes_watched());
             }

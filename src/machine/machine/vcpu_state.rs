@@ -80,6 +80,27 @@ pub(super) fn defined_sregs(mut s: kvm_sregs) -> kvm_sregs {
     s
 }
 
+/// The segment that the first eight bytes of a descriptor describe.
+pub(super) fn segment(selector: u16, descriptor: u64) -> kvm_segment {
+    let bits = |at: u32, count: u32| (descriptor >> at & ((1 << count) - 1)) as u8;
+    let limit = (descriptor & 0xffff | descriptor >> 32 & 0xf_0000) as u32;
+    kvm_segment {
+        base: descriptor >> 16 & 0xff_ffff | descriptor >> 56 << 24,
+        limit: if bits(55, 1) == 1 { limit << 12 | 0xfff } else { limit },
+        selector,
+        type_: bits(40, 4),
+        s: bits(44, 1),
+        dpl: bits(45, 2),
+        present: bits(47, 1),
+        avl: bits(52, 1),
+        l: bits(53, 1),
+        db: bits(54, 1),
+        g: bits(55, 1),
+        unusable: 0,
+        padding: 0,
+    }
+}
+
 /// A segment register with its hidden part.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Segment {

@@ -5,6 +5,8 @@ use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction
 use nix::time::ClockId;
 use nix::unistd::{Pid, getpid, gettid};
 
+use crate::machine::process;
+
 /// Not a real-time signal, because those are queued: a thread that receives them faster than it handles them would make
 /// no progress.
 pub const KICK: Signal = Signal::SIGUSR1;
@@ -34,9 +36,10 @@ impl GuestThread {
         GuestThread { thread: gettid(), clock: ClockId::from_raw(clock) }
     }
 
-    /// The processor time that it has used, in nanoseconds.
+    /// The processor time that it and its guest's processes have used, in nanoseconds.
     pub fn used_ns(self) -> Option<u64> {
-        self.clock.now().ok().map(|time| std::time::Duration::from(time).as_nanos() as u64)
+        let own = std::time::Duration::from(self.clock.now().ok()?);
+        Some(own.as_nanos() as u64 + process::used_ns(Some(self.thread)))
     }
 
     /// Interrupts its guest, if that runs at this moment.

@@ -9,13 +9,13 @@
 
 use std::sync::atomic::{AtomicU8, Ordering::SeqCst};
 
-use kvm_bindings::{kvm_debugregs, kvm_dtable, kvm_regs, kvm_segment, kvm_sregs, kvm_userspace_memory_region};
+use kvm_bindings::{kvm_debugregs, kvm_dtable, kvm_regs, kvm_segment, kvm_sregs};
 use lockstep_abi::inquiry::{ANSWER_BYTES, SELECTORS};
 use lockstep_abi::pv;
 use vm_memory::{Bytes, MmapRegion, VolatileMemory};
 
-use super::{Exit, KvmError, Vcpu, failed};
-use crate::machine::vcpu_state::{Events, VcpuState};
+use super::{Exit, KvmError, Vcpu};
+use crate::machine::vcpu_state::{self, Events, VcpuState};
 
 /// The port at which the code of this module exits. Guests do not use it.
 pub const PORT: u16 = 0xf6;
@@ -133,12 +133,12 @@ impl Vcpu {
         let Some(before) = traps.before.take() else { return Ok(()) };
         let mut sregs = self.sregs()?;
         (sregs.idt, sregs.tr.base) = (before.interrupts, before.task);
-        self.fd.set_sregs(&sregs).map_err(failed("KVM_SET_SREGS"))?;
+        self.processor.set_sregs(&sregs)?;
         if let Some(debug) = before.step {
-            let mut regs = self.fd.get_regs().map_err(failed("KVM_GET_REGS"))?;
+            let mut regs = self.processor.regs()?;
             regs.rflags &= !TRAP_FLAG;
-            self.fd.set_regs(&regs).map_err(failed("KVM_SET_REGS"))?;
-            self.fd.set_debug_regs(&debug).map_err(failed("KVM_SET_DEBUGREGS"))?;
+            self.processor.set_regs(&regs)?;
+            self.processor.set_debug_regs(&debug)?;
         }
         Ok(())
     }
@@ -156,14 +156,14 @@ impl Vcpu {
         self.complete_access()?;
         let mut sregs = self.sregs()?;
         (sregs.cs, sregs.ss) = (self.segment(&sregs, word(1)), self.segment(&sregs, word(4)));
-        self.fd.set_sregs(&sregs).map_err(failed("KVM_SET_SREGS"))?;
-        let mut regs = self.fd.get_regs().map_err(failed("KVM_GET_REGS"))?;
+        self.processor.set_sregs(&sregs)?;
+        let mut regs = self.processor.regs()?;
         (regs.rip, regs.rflags, regs.rsp) = (word(0), word(2) & !RESUME_FLAG, word(3));
-        self.fd.set_regs(&regs).map_err(failed("KVM_SET_REGS"))?;
+        self.processor.set_regs(&regs)?;
         self.clear_traps()?;
         let mut events = self.events()?;
         events.exception.nr = exception;
-        self.fd.set_vcpu_events(&events).map_err(failed("KVM_SET_VCPU_EVENTS"))?;
+        self.processor.set_events(&events)?;
         Ok(number)
     }
 
@@ -184,10 +184,10 @@ impl Vcpu {
         let at = |offset: usize| BASE + offset as u64;
         let mut sregs = self.sregs()?;
         (sregs.cs, sregs.ss) = (self.segment(&sregs, SELECTORS.0), self.segment(&sregs, SELECTORS.1));
-        self.fd.set_sregs(&sregs).map_err(failed("KVM_SET_SREGS"))?;
+        self.processor.set_sregs(&sregs)?;
         let (rsp, r8) = (at(INQUIRY_STACK - 8), at(ANSWER));
         let regs = kvm_regs { rip: entry, rflags: 0x202, rsp, rdi, rsi, rdx, rcx, r8, ..Default::default() };
-        self.fd.set_regs(&regs).map_err(failed("KVM_SET_REGS"))?;
+        self.processor.set_regs(&regs)?;
         self.set_traps_for(&[], Catch::Exceptions)?;
         self.traps.iter().for_each(|traps| traps.write(INQUIRY_STACK - 8, &at(RETURN).to_le_bytes()));
         let mut signals = 0;
@@ -202,7 +202,7 @@ impl Vcpu {
         if memory.read_obj::<u64>(STACK - 40).ok() != Some(at(RETURN)) {
             return Err(KvmError::State("the guest's kernel has failed to answer"));
         }
-        let length = self.fd.get_regs().map_err(failed("KVM_GET_REGS"))?.rax;
+        let length = self.processor.regs()?.rax;
         let mut answer = (length <= ANSWER_BYTES as u64).then(|| vec![0; length as usize]);
         answer.iter_mut().for_each(|bytes| memory.read_slice(bytes, ANSWER).expect("it lies in this memory"));
         self.complete_access()?;
@@ -210,16 +210,8 @@ impl Vcpu {
     }
 
     fn new_traps(&self) -> Result<Traps, KvmError> {
-        let memory = MmapRegion::new(SIZE).map_err(|_| KvmError::Missing("memory for breakpoints"))?;
-        let region = kvm_userspace_memory_region {
-            slot: 2,
-            flags: 0,
-            guest_phys_addr: BASE,
-            memory_size: SIZE as u64,
-            userspace_addr: memory.as_ptr() as u64,
-        };
-        // SAFETY: the region is the whole mapping, which lives as long as this vCPU. No guest runs without it.
-        unsafe { self.vm.fd.set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))?;
+        // SAFETY: the memory lives as long as this vCPU. No guest runs without it.
+        let memory = unsafe { self.vm.add_debugger_memory(BASE, SIZE) }?;
         let traps = Traps { memory, replaced: Vec::new(), before: None };
         for exception in 0..EXCEPTIONS {
             traps.write(CODE + (exception * DISTANCE) as usize, &[0xe6, PORT as u8]); // out PORT, al
@@ -229,7 +221,7 @@ impl Vcpu {
     }
 
     /// Makes the processor use the copies of its tables.
-    fn enter_traps(&self, traps: &Traps, catch: Catch) -> Result<Before, KvmError> {
+    fn enter_traps(&mut self, traps: &Traps, catch: Catch) -> Result<Before, KvmError> {
         let mut sregs = self.sregs()?;
         let (interrupts, task) = (sregs.idt, sregs.tr.base);
         let (mut table, mut state) = ([0; TASK - TABLE], [0; 104]);
@@ -248,12 +240,12 @@ impl Vcpu {
         traps.write(TABLE, &table);
         traps.write(TASK, &state);
         (sregs.idt.base, sregs.tr.base) = (BASE + TABLE as u64, BASE + TASK as u64);
-        self.fd.set_sregs(&sregs).map_err(failed("KVM_SET_SREGS"))?;
+        self.processor.set_sregs(&sregs)?;
         let step = if catch == Catch::Step {
-            let debug = self.fd.get_debug_regs().map_err(failed("KVM_GET_DEBUGREGS"))?;
-            let mut regs = self.fd.get_regs().map_err(failed("KVM_GET_REGS"))?;
+            let debug = self.processor.debug_regs()?;
+            let mut regs = self.processor.regs()?;
             regs.rflags |= TRAP_FLAG;
-            self.fd.set_regs(&regs).map_err(failed("KVM_SET_REGS"))?;
+            self.processor.set_regs(&regs)?;
             Some(debug)
         } else {
             None
@@ -265,23 +257,7 @@ impl Vcpu {
     fn segment(&self, sregs: &kvm_sregs, selector: u64) -> kvm_segment {
         let mut descriptor = [0; 8];
         self.read_virtual(sregs.gdt.base + (selector & !7), &mut descriptor);
-        let descriptor = u64::from_le_bytes(descriptor);
-        let bits = |at: u32, count: u32| (descriptor >> at & ((1 << count) - 1)) as u8;
-        let limit = (descriptor & 0xffff | descriptor >> 32 & 0xf_0000) as u32;
-        kvm_segment {
-            base: descriptor >> 16 & 0xff_ffff | descriptor >> 56 << 24,
-            limit: if bits(55, 1) == 1 { limit << 12 | 0xfff } else { limit },
-            selector: selector as u16,
-            type_: bits(40, 4) | 1,
-            s: bits(44, 1),
-            dpl: bits(45, 2),
-            present: bits(47, 1),
-            avl: bits(52, 1),
-            l: bits(53, 1),
-            db: bits(54, 1),
-            g: bits(55, 1),
-            unusable: 0,
-            padding: 0,
-        }
+        let segment = vcpu_state::segment(selector as u16, u64::from_le_bytes(descriptor));
+        kvm_segment { type_: segment.type_ | 1, ..segment }
     }
 }

@@ -83,7 +83,7 @@ impl Vcpu {
         self.walk(page_map, address).is_some_and(|(entry, _)| entry & NO_EXECUTE != 0)
     }
 
-    /// Where this process can write the byte at a virtual address. In the root image, only this process sees the
+    /// Where this process can write the byte at a virtual address. In the root image, only this guest sees the
     /// change.
     pub(super) fn writable(&self, address: u64) -> Option<NonNull<u8>> {
         let physical = self.physical(address)?;
@@ -91,12 +91,12 @@ impl Vcpu {
             Some(pages) => {
                 NonNull::new(self.vm.ram.host_address(pages.start)?.wrapping_add((physical % PAGE) as usize))
             }
-            None => self.vm.root.as_ref()?.writable(physical.checked_sub(root_image::BASE)?),
+            None => self.vm.writable_in_root_image(physical.checked_sub(root_image::BASE)?),
         }
     }
 
     /// The guest-physical address behind a virtual one; `None` if the guest has mapped nothing there.
     pub fn physical(&self, address: u64) -> Option<u64> {
-        self.fd.translate_gva(address).ok().filter(|found| found.valid != 0).map(|found| found.physical_address)
+        self.processor.physical(address)
     }
 }

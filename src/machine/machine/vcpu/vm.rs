@@ -1,40 +1,69 @@
-//! KVM's virtual machine and its memory slots, for both kinds of machine.
+//! A virtual machine's memory as its back end maps it, for both kinds of machine.
 
+use std::ptr::NonNull;
 use std::sync::Arc;
 
 use kvm_bindings::{KVM_MEM_LOG_DIRTY_PAGES, KVM_MEM_READONLY, kvm_userspace_memory_region};
 use kvm_ioctls::VmFd;
 use lockstep_abi::{pv, root_image};
+use nix::sys::mman::{ProtFlags, mprotect};
+use vm_memory::MmapRegion;
 
 use super::{KvmError, failed};
+use crate::machine::process::Spaces;
 use crate::machine::ram::Ram;
 use crate::machine::root_image::RootImage;
+use crate::machine::safepoint::PAGE;
 
 /// KVM's memory slots for the low and the high RAM.
 const RAM_SLOTS: [u32; 2] = [0, 4];
 
 /// The part of a virtual machine that all threads may use.
 pub struct Vm {
-    pub(super) fd: VmFd,
+    host: Host,
     /// In [`RAM_SLOTS`]. KVM uses it as long as the virtual machine exists.
     pub(super) ram: Ram,
     /// Slot 1, likewise.
     pub(super) root: Option<Arc<RootImage>>,
 }
 
+enum Host {
+    Kvm(VmFd),
+    Process(Arc<Spaces>),
+}
+
 impl Vm {
     /// Gives the virtual machine `fd` this RAM, and no root image.
     pub(crate) fn new(fd: VmFd, ram: Ram) -> Result<Self, KvmError> {
-        let vm = Vm { fd, ram, root: None };
+        let vm = Self::in_kvm(fd, ram, None)?;
         vm.log_written_pages(false).map(|()| vm)
     }
 
-    pub(crate) fn fd(&self) -> &VmFd {
-        &self.fd
+    /// KVM gets the RAM at the first call of [`log_written_pages`](Self::log_written_pages).
+    pub(super) fn in_kvm(fd: VmFd, ram: Ram, root: Option<Arc<RootImage>>) -> Result<Self, KvmError> {
+        let vm = Vm { host: Host::Kvm(fd), ram, root };
+        vm.map_root_image(true).map(|()| vm)
     }
 
-    /// Turns KVM's log of pages written by the guest on or off. Works while the guest runs, too.
+    pub(super) fn in_processes(spaces: Arc<Spaces>, ram: Ram, root: Option<Arc<RootImage>>) -> Self {
+        Vm { host: Host::Process(spaces), ram, root }
+    }
+
+    /// # Panics
+    /// If it is not in KVM.
+    pub(crate) fn fd(&self) -> &VmFd {
+        match &self.host {
+            Host::Kvm(fd) => fd,
+            Host::Process(_) => panic!("this machine is not in KVM"),
+        }
+    }
+
+    /// Turns the log of pages written by the guest on or off. Works while the guest runs, too.
     pub fn log_written_pages(&self, log: bool) -> Result<(), KvmError> {
+        if let Host::Process(spaces) = &self.host {
+            spaces.log_written_pages(log);
+            return Ok(());
+        }
         for (slot, bank) in RAM_SLOTS.into_iter().zip(self.ram.of_guest()) {
             let region = kvm_userspace_memory_region {
                 slot,
@@ -44,13 +73,13 @@ impl Vm {
                 userspace_addr: bank.host as u64,
             };
             // SAFETY: the region is one whole mapping, which `self` keeps alive at least as long as the VM.
-            unsafe { self.fd.set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))?;
+            unsafe { self.fd().set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))?;
         }
         Ok(())
     }
 
     /// Gives the guest its root image, if it has one, or takes it away.
-    pub(super) fn map_root_image(&self, is_mapped: bool) -> Result<(), KvmError> {
+    fn map_root_image(&self, is_mapped: bool) -> Result<(), KvmError> {
         let Some(root) = &self.root else { return Ok(()) };
         let region = kvm_userspace_memory_region {
             slot: 1,
@@ -60,12 +89,15 @@ impl Vm {
             userspace_addr: root.address(),
         };
         // SAFETY: the region is empty or the whole mapping of the image, which `self` keeps alive.
-        unsafe { self.fd.set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))
+        unsafe { self.fd().set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))
     }
 
     /// Makes KVM forget its translations to the root image. Call it after the host has erased the guest's page tables:
     /// shadow page tables follow only the guest's own writes, so they would still map pages that the guest has not.
     pub fn forget_root_image_mappings(&self) -> Result<(), KvmError> {
+        if let Host::Process(_) = self.host {
+            return self.forget_translations();
+        }
         self.map_root_image(false)?;
         self.map_root_image(true)
     }
@@ -73,13 +105,17 @@ impl Vm {
     /// Makes KVM and the processor forget all translations. Call it after the host has written pages that may be page
     /// tables. KVM has no call for this, but does it whenever a memory slot is deleted.
     pub fn forget_translations(&self) -> Result<(), KvmError> {
+        if let Host::Process(spaces) = &self.host {
+            spaces.forget_translations();
+            return Ok(());
+        }
         let start = self.ram.host_address(0).ok_or(KvmError::Missing("guest memory at 0"))?;
         for memory_size in [pv::SIZE, 0] {
             let (guest_phys_addr, userspace_addr) = (pv::BASE + pv::SIZE, start as u64);
             let region =
                 kvm_userspace_memory_region { slot: 3, flags: 0, guest_phys_addr, memory_size, userspace_addr };
             // SAFETY: the region lies in `ram`, and is gone before the guest runs again.
-            unsafe { self.fd.set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))?;
+            unsafe { self.fd().set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))?;
         }
         Ok(())
     }
@@ -87,9 +123,12 @@ impl Vm {
     /// The pages that the guest has written since the last call, one bit each. May include pages that were not written.
     /// Of the RAM above 3 GiB, it leaves out the words of zeros at the end.
     pub fn take_written_pages(&self) -> Result<Vec<u64>, KvmError> {
+        if let Host::Process(spaces) = &self.host {
+            return Ok(spaces.take_written_pages());
+        }
         let mut written = Vec::new();
         for (slot, bank) in RAM_SLOTS.into_iter().zip(self.ram.of_guest()) {
-            let words = self.fd.get_dirty_log(slot, bank.bytes as usize).map_err(failed("KVM_GET_DIRTY_LOG"))?;
+            let words = self.fd().get_dirty_log(slot, bank.bytes as usize).map_err(failed("KVM_GET_DIRTY_LOG"))?;
             if written.is_empty() {
                 written = words;
             } else {
@@ -98,5 +137,51 @@ impl Vm {
             }
         }
         Ok(written)
+    }
+
+    /// Makes a run [fail](KvmError::is_memory_fault) before the guest writes to one of these pages, or ends that. In
+    /// between, the host must not write to them either.
+    pub(in crate::machine) fn protect(&self, pages: &[usize], is_protected: bool) -> Result<(), KvmError> {
+        if let Host::Process(spaces) = &self.host {
+            spaces.protect(pages, is_protected);
+            return Ok(());
+        }
+        let rights = if is_protected { ProtFlags::PROT_READ } else { ProtFlags::PROT_READ | ProtFlags::PROT_WRITE };
+        for frame in pages.iter().filter_map(|&page| NonNull::new(self.ram.host_address(page)?.cast())) {
+            // SAFETY: a page of guest memory, which stays readable.
+            unsafe { mprotect(frame, PAGE as usize, rights) }
+                .map_err(|error| KvmError::Failed { what: "mprotect, error", code: error as u64 })?;
+        }
+        Ok(())
+    }
+
+    /// Gives the guest memory at an address that has none. Digests and copies leave it out.
+    ///
+    /// # Safety
+    /// The guest must not run after the result is dropped.
+    pub(super) unsafe fn add_debugger_memory(&self, address: u64, bytes: usize) -> Result<MmapRegion, KvmError> {
+        const MISSING: KvmError = KvmError::Missing("memory for breakpoints");
+        if let Host::Process(spaces) = &self.host {
+            return spaces.add_debugger_memory(address, bytes).ok_or(MISSING);
+        }
+        let memory = MmapRegion::new(bytes).map_err(|_| MISSING)?;
+        let region = kvm_userspace_memory_region {
+            slot: 2,
+            flags: 0,
+            guest_phys_addr: address,
+            memory_size: bytes as u64,
+            userspace_addr: memory.as_ptr() as u64,
+        };
+        // SAFETY: the region is the whole mapping, which the caller keeps.
+        unsafe { self.fd().set_user_memory_region(region) }.map_err(failed("KVM_SET_USER_MEMORY_REGION"))?;
+        Ok(memory)
+    }
+
+    /// Where this process can change a byte of the root image, but not its file.
+    pub(super) fn writable_in_root_image(&self, offset: u64) -> Option<NonNull<u8>> {
+        match &self.host {
+            Host::Kvm(_) => self.root.as_ref()?.writable(offset),
+            Host::Process(spaces) => spaces.writable_in_root_image(offset),
+        }
     }
 }

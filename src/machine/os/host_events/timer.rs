@@ -110,7 +110,9 @@ impl HostEvents {
         let Some(thread) = self.guest_thread.get().filter(|_| !state.idle) else { return u64::MAX };
         state.delay = match state.delay {
             Delay::Asked => thread.used_ns().map_or(Delay::None, Delay::Since),
-            Delay::Since(ns) if thread.used_ns().is_some_and(|used| used - ns >= OVERDUE_NS) => Delay::Overdue,
+            Delay::Since(ns) if thread.used_ns().is_some_and(|used| used.saturating_sub(ns) >= OVERDUE_NS) => {
+                Delay::Overdue
+            }
             unchanged => unchanged,
         };
         match state.delay {

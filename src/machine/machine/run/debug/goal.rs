@@ -17,8 +17,8 @@ use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::incident::Incident;
 use crate::machine::interface::{EndReason, Halt, Inputs, Outputs};
 use crate::machine::safepoint::{PAGE, Subjects};
-use crate::machine::vcpu::KvmError;
 use crate::machine::vcpu::traps::{self, Catch};
+use crate::machine::vcpu::{KvmError, Vm};
 
 /// The threads whose instructions count as steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -444,8 +444,8 @@ impl Machine {
 }
 
 impl super::Debug {
-    /// Called after each `KVM_RUN`. Returns whether that has failed because the guest writes to a protected frame.
-    pub(in crate::machine::run) fn has_run(&mut self, error: Option<&KvmError>) -> Result<bool, KvmError> {
-        Ok(self.watches.unprotect()? && error.is_some_and(KvmError::is_memory_fault))
+    /// Called after each run of the vCPU. Returns whether that has failed because the guest writes to a protected frame.
+    pub(in crate::machine::run) fn has_run(&mut self, vm: &Vm, error: Option<&KvmError>) -> Result<bool, KvmError> {
+        Ok(self.watches.unprotect(vm)? && error.is_some_and(KvmError::is_memory_fault))
     }
 }

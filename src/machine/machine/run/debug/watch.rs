@@ -1,17 +1,14 @@
 //! Notices writes to watched memory.
 //!
-//! Under PVM, debug registers have no effect at ring 3. So the host write-protects the watched frames in its own address
-//! space, and `KVM_RUN` fails before any instruction that writes to one: a program's or the kernel's, through any
-//! mapping. The debugger executes that instruction without the protection, and compares the watched bytes.
+//! Under PVM, debug registers have no effect at ring 3. So the host write-protects the watched frames, and a run fails
+//! before any instruction that writes to one: a program's or the kernel's, through any mapping.
+//! The debugger executes that instruction without the protection, and compares the watched bytes.
 
 use std::ops::Range;
-use std::ptr::NonNull;
-
-use nix::sys::mman::{ProtFlags, mprotect};
 
 use crate::machine::ram::Ram;
 use crate::machine::safepoint::PAGE;
-use crate::machine::vcpu::{KvmError, Vcpu};
+use crate::machine::vcpu::{KvmError, Vcpu, Vm};
 
 /// The bytes of some ranges; `None` for those that are not mapped.
 pub type Values = Vec<Option<Vec<u8>>>;
@@ -37,7 +34,7 @@ pub(super) struct Watches {
     values: Values,
     /// The pieces that have changed.
     pub changed: Vec<Range<u64>>,
-    /// The addresses in this process of the frames that were last protected.
+    /// The numbers of the frames that were last protected.
     frames: Vec<usize>,
     is_protected: bool,
 }
@@ -81,10 +78,7 @@ impl Watches {
     /// Write-protects the frames. Until [`unprotect`](Self::unprotect), the host must not write to guest memory.
     pub fn protect(&mut self, vcpu: &Vcpu, ram: &Ram) -> Result<(), KvmError> {
         let Some(page_map) = self.page_map.filter(|_| !self.pieces.is_empty()) else { return Ok(()) };
-        let frame = |piece: &Range<u64>| {
-            let page = ram.pages_at(vcpu.physical_in(page_map, piece.start)?, 1)?;
-            ram.host_address(page.start).map(|address| address as usize)
-        };
+        let frame = |piece: &Range<u64>| Some(ram.pages_at(vcpu.physical_in(page_map, piece.start)?, 1)?.start);
         let frames: Vec<usize> = self.pieces.iter().filter_map(frame).collect();
         if frames.iter().any(|frame| !self.frames.contains(frame)) {
             // KVM emulates the writes to a frame that it still shadows as a page table, and would take a protected one
@@ -92,23 +86,14 @@ impl Watches {
             vcpu.vm().forget_translations()?;
         }
         (self.frames, self.is_protected) = (frames, true);
-        self.set_rights(ProtFlags::PROT_READ)
+        vcpu.vm().protect(&self.frames, true)
     }
 
     /// Makes the frames writable again. Returns whether any was protected.
-    pub fn unprotect(&mut self) -> Result<bool, KvmError> {
+    pub fn unprotect(&mut self, vm: &Vm) -> Result<bool, KvmError> {
         if !std::mem::take(&mut self.is_protected) {
             return Ok(false);
         }
-        self.set_rights(ProtFlags::PROT_READ | ProtFlags::PROT_WRITE).map(|()| !self.frames.is_empty())
-    }
-
-    fn set_rights(&self, rights: ProtFlags) -> Result<(), KvmError> {
-        for frame in self.frames.iter().filter_map(|&frame| NonNull::new(frame as *mut _)) {
-            // SAFETY: a page of guest memory, which stays readable. The host writes to it only between two runs.
-            unsafe { mprotect(frame, PAGE as usize, rights) }
-                .map_err(|error| KvmError::Failed { what: "mprotect, error", code: error as u64 })?;
-        }
-        Ok(())
+        vm.protect(&self.frames, false).map(|()| !self.frames.is_empty())
     }
 }

@@ -1,0 +1,80 @@
+//! The back end `process`: the deterministic machine's processor without KVM.
+//!
+//! Ring 3 runs natively in *stubs*: sandboxed processes whose address space has nothing but pages of the guest. Whatever
+//! traps there comes to the vCPU's thread, which interprets ring 0 and the instructions that access devices.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `registers` | the processor's state |
+//! | `physical` | what lies at each guest-physical address, and which pages were written |
+//! | `paging` | walks the guest's page tables |
+//! | `interpreter` | executes one instruction, or delivers an exception |
+//! | `stub` | starts a stub, confines it, and talks to it |
+//! | `shadow` | keeps a stub's mappings equal to an address space of the guest |
+//! | `spaces` | the shadows of all stubs, for all threads |
+//! | `placement` | chooses the host's processors for the stubs |
+//! | `vcpu` | runs the guest from exit to exit |
+
+mod interpreter;
+mod paging;
+mod physical;
+mod placement;
+mod registers;
+mod shadow;
+mod spaces;
+mod stub;
+mod vcpu;
+
+use std::arch::x86_64::{__cpuid_count, _xgetbv};
+use std::io;
+
+use kvm_bindings::{CpuId, kvm_cpuid_entry2};
+use nix::libc;
+
+use super::cpuid::STATE;
+use super::vcpu::KvmError;
+
+pub(super) use spaces::Spaces;
+pub use stub::spawner::start_spawner;
+pub use stub::usage::{ram_bytes, used_ns};
+pub(super) use vcpu::ProcessVcpu;
+
+/// The failure of a run before the guest writes to a protected page.
+pub(super) const WRITES_PROTECTED: &str = "the guest writes to watched memory, in its instruction at";
+
+/// The CPUID leaves of the host, as far as templates use them.
+pub(super) fn supported_cpuid() -> Result<CpuId, KvmError> {
+    const FSGSBASE_IS_ON: u64 = 2;
+    const OSXSAVE: u32 = 1 << 27;
+    // SAFETY: reads a number that the kernel has given to this process.
+    if unsafe { libc::getauxval(libc::AT_HWCAP2) } & FSGSBASE_IS_ON == 0 || __cpuid_count(1, 0).ecx & OSXSAVE == 0 {
+        return Err(KvmError::Missing("a processor with FSGSBASE and XSAVE under Linux 5.9 or later"));
+    }
+    let leaves = [0, 1, 7, 0x8000_0000, 0x8000_0001, 0x8000_0008].map(|leaf| (leaf, 0));
+    let entry = |(function, index)| {
+        let native = __cpuid_count(function, index);
+        // CPUID also lists components that the host's kernel has turned off.
+        let eax = if (function, index) == (STATE, 0) { host_components() as u32 } else { native.eax };
+        kvm_cpuid_entry2 {
+            function,
+            index,
+            eax,
+            ebx: native.ebx,
+            ecx: native.ecx,
+            edx: native.edx,
+            ..Default::default()
+        }
+    };
+    let entries: Vec<_> = leaves.into_iter().chain((0..8).map(|index| (STATE, index))).map(entry).collect();
+    Ok(CpuId::from_entries(&entries).expect("there is room for 14 leaves"))
+}
+
+/// The host's XCR0. Call it only if the host has XSAVE.
+fn host_components() -> u64 {
+    // SAFETY: `supported_cpuid` has checked that.
+    unsafe { _xgetbv(0) }
+}
+
+fn failed(call: &'static str) -> impl FnOnce(io::Error) -> KvmError {
+    move |error| KvmError::Call { call, source: kvm_ioctls::Error::new(error.raw_os_error().unwrap_or(libc::EIO)) }
+}

@@ -1,0 +1,190 @@
+//! Guest-physical memory: where each page lies in this process and in the files that stubs map, and which pages of RAM
+//! the guest has written.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::ptr::NonNull;
+use std::sync::Arc;
+
+use lockstep_abi::root_image;
+use vm_memory::{Bytes, MmapRegion, VolatileSlice};
+
+use crate::machine::ram::{Bank, Ram};
+use crate::machine::root_image::RootImage;
+use crate::machine::safepoint::PAGE;
+
+/// The files that a stub has open, by their descriptors there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    Ram = 0,
+    RootImage = 1,
+    /// The debugger's pages, and the stubs' mailboxes behind them.
+    Extra = 2,
+}
+
+/// The bytes of [`Source::Extra`] for the debugger's own memory, and for its copies of pages of the root image.
+const DEBUGGER: Range<u64> = 0..1 << 20;
+const COPIES: Range<u64> = DEBUGGER.end..256 << 20;
+/// Where the debugger's part of [`Source::Extra`] ends.
+pub const EXTRA_BYTES: u64 = COPIES.end;
+
+/// A page of guest-physical memory.
+#[derive(Clone, Copy)]
+pub struct Frame {
+    pub source: Source,
+    /// Its offset in that file.
+    pub offset: u64,
+    pub is_writable: bool,
+    host: *mut u8,
+}
+
+impl Frame {
+    /// Its number, if it is RAM.
+    pub fn page(&self) -> Option<usize> {
+        (self.source == Source::Ram).then_some((self.offset / PAGE) as usize)
+    }
+
+    /// Its address in this process, as long as its [`Physical`] lives.
+    pub fn as_ptr(&self) -> *const u8 {
+        self.host
+    }
+}
+
+/// The memory of one guest.
+pub struct Physical {
+    /// Keeps the `banks` mapped.
+    _ram: Ram,
+    banks: Vec<Bank>,
+    root: Option<Arc<RootImage>>,
+    extra: Arc<MmapRegion>,
+    /// The addresses of the debugger's memory.
+    debugger: Range<u64>,
+    /// The pages of the root image that have breakpoints: their offsets there, and those of their copies.
+    copies: BTreeMap<u64, u64>,
+    /// The written pages, one bit each, while they are logged.
+    written: Option<Vec<u64>>,
+    /// The pages that the guest must not write.
+    pub protected: Vec<usize>,
+}
+
+// SAFETY: the pointers in `banks` lead into the RAM, which all threads may use.
+unsafe impl Send for Physical {}
+
+impl Physical {
+    /// `extra` maps at least [`EXTRA_BYTES`].
+    pub fn new(ram: &Ram, root: Option<Arc<RootImage>>, extra: Arc<MmapRegion>) -> Self {
+        assert!(extra.size() as u64 >= EXTRA_BYTES);
+        Physical {
+            _ram: ram.clone(),
+            banks: ram.banks().collect(),
+            root,
+            extra,
+            debugger: 0..0,
+            copies: BTreeMap::new(),
+            written: None,
+            protected: Vec::new(),
+        }
+    }
+
+    /// The page with this address. `None`: a device or nothing is there.
+    pub fn frame(&self, address: u64) -> Option<Frame> {
+        let address = address & !(PAGE - 1);
+        for bank in &self.banks {
+            if let Some(offset) = address.checked_sub(bank.start).filter(|&offset| offset < bank.bytes) {
+                let (host, offset) = (bank.host.wrapping_add(offset as usize), bank.first_page as u64 * PAGE + offset);
+                return Some(Frame { source: Source::Ram, offset, is_writable: true, host });
+            }
+        }
+        if self.debugger.contains(&address) {
+            return Some(self.extra(DEBUGGER.start + address - self.debugger.start, true));
+        }
+        let (root, offset) = (self.root.as_ref()?, address.checked_sub(root_image::BASE)?);
+        if let Some(&copy) = self.copies.get(&offset) {
+            return Some(self.extra(copy, false));
+        }
+        let host = root.address().wrapping_add(offset) as *mut u8;
+        (offset < root.id().bytes).then_some(Frame { source: Source::RootImage, offset, is_writable: false, host })
+    }
+
+    fn extra(&self, offset: u64, is_writable: bool) -> Frame {
+        Frame { source: Source::Extra, offset, is_writable, host: self.extra.as_ptr().wrapping_add(offset as usize) }
+    }
+
+    fn slice(&self, frame: &Frame) -> VolatileSlice<'_> {
+        // SAFETY: `frame` returns only pages of mappings that `self` keeps. The guest's accesses are as good as volatile.
+        unsafe { VolatileSlice::new(frame.host, PAGE as usize) }
+    }
+
+    /// Reads bytes of one page. Returns false if there is no memory.
+    pub fn read(&self, address: u64, bytes: &mut [u8]) -> bool {
+        self.frame(address).is_some_and(|frame| self.slice(&frame).read_slice(bytes, (address % PAGE) as usize).is_ok())
+    }
+
+    /// Reads the aligned word with this address.
+    pub fn word(&self, address: u64) -> Option<u64> {
+        let frame = self.frame(address)?;
+        // SAFETY: an aligned word in that page.
+        Some(unsafe { frame.host.cast::<u64>().add((address % PAGE / 8) as usize).read_volatile() })
+    }
+
+    /// Writes bytes of one page. Returns false if there is no writable memory.
+    pub fn write(&mut self, address: u64, bytes: &[u8]) -> bool {
+        let Some(frame) = self.frame(address).filter(|frame| frame.is_writable) else { return false };
+        self.mark(&frame);
+        self.slice(&frame).write_slice(bytes, (address % PAGE) as usize).is_ok()
+    }
+
+    pub fn is_protected(&self, frame: &Frame) -> bool {
+        frame.page().is_some_and(|page| self.protected.contains(&page))
+    }
+
+    pub fn is_logged(&self) -> bool {
+        self.written.is_some()
+    }
+
+    /// Whether a stub may write this page without telling.
+    pub fn is_open(&self, frame: &Frame) -> bool {
+        let is_known = match (&self.written, frame.page()) {
+            (Some(written), Some(page)) => written.get(page / 64).is_some_and(|word| word >> (page % 64) & 1 == 1),
+            (None, _) | (_, None) => true,
+        };
+        frame.is_writable && is_known && !self.is_protected(frame)
+    }
+
+    /// Notes that the guest writes this page, or may do so.
+    pub fn mark(&mut self, frame: &Frame) {
+        if let (Some(written), Some(page)) = (&mut self.written, frame.page()) {
+            written.resize(written.len().max(page / 64 + 1), 0);
+            written[page / 64] |= 1 << (page % 64);
+        }
+    }
+
+    pub fn log_written_pages(&mut self, log: bool) {
+        self.written = log.then(|| self.written.take().unwrap_or_default());
+    }
+
+    pub fn take_written_pages(&mut self) -> Vec<u64> {
+        self.written.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Puts memory for the debugger at `address`. Returns its offset in [`Source::Extra`].
+    pub fn add_debugger_memory(&mut self, address: u64, bytes: u64) -> Option<u64> {
+        (bytes <= DEBUGGER.end - DEBUGGER.start).then(|| {
+            self.debugger = address..address + bytes;
+            DEBUGGER.start
+        })
+    }
+
+    /// Replaces a page of the root image by a copy. Returns where the copy has the byte at `offset`, and whether it is new.
+    pub fn copy_of_root_image(&mut self, offset: u64) -> Option<(NonNull<u8>, bool)> {
+        let (page, known) = (offset & !(PAGE - 1), self.copies.len() as u64);
+        let is_new = !self.copies.contains_key(&page);
+        if is_new {
+            let copy = Some(COPIES.start + known * PAGE).filter(|copy| COPIES.contains(copy))?;
+            let contents = self.root.as_ref()?.contents().get(page as usize..)?.get(..PAGE as usize)?;
+            self.slice(&self.extra(copy, true)).write_slice(contents, 0).ok()?;
+            self.copies.insert(page, copy);
+        }
+        Some((NonNull::new(self.extra(self.copies[&page] + offset % PAGE, true).host)?, is_new))
+    }
+}

@@ -1,0 +1,115 @@
+//! Turns a new process into a stub.
+//!
+//! A guest can take control of its stubs, so these limits are the boundary. A stub has three open files, all with memory
+//! of its own guest, and can only map them, wait for the hypervisor, and return from a signal.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::num::NonZero;
+
+use nix::errno::Errno;
+use nix::libc::{self, c_long};
+use nix::sys::mman::{MapFlags, ProtFlags, mmap_anonymous, mprotect};
+use nix::sys::signal::{SigSet, Signal};
+use seccompiler::{
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
+    TargetArch, sock_filter,
+};
+
+use super::layout::{self, FILTER, OWN, SLOT, STACK};
+use crate::machine::safepoint::PAGE;
+
+/// Interrupts the guest. Other processes ignore this signal, so it does no harm if a stub's number was used again.
+pub const KICK: Signal = Signal::SIGURG;
+
+/// The signals that stop the guest.
+const HANDLED: [Signal; 7] =
+    [Signal::SIGSEGV, Signal::SIGBUS, Signal::SIGILL, Signal::SIGFPE, Signal::SIGTRAP, Signal::SIGSYS, KICK];
+
+/// The page of code of every stub.
+pub struct CodePage([u8; PAGE as usize]);
+
+/// The guest's system calls become signals. The stub's own may be only these; any other ends it.
+fn filter() -> BpfProgram {
+    let rule = |index, value: i32| {
+        let condition = SeccompCondition::new(index, SeccompCmpArgLen::Qword, SeccompCmpOp::Eq, value as u64);
+        SeccompRule::new(vec![condition.expect("a call has arguments 0 to 5")]).expect("there is one condition")
+    };
+    // No anonymous or private memory, which would not count as the guest's.
+    let shared = libc::MAP_SHARED | libc::MAP_FIXED;
+    let rules = BTreeMap::from([
+        (libc::SYS_futex, vec![rule(1, libc::FUTEX_WAIT), rule(1, libc::FUTEX_WAKE)]),
+        (libc::SYS_mmap, vec![rule(3, shared), rule(3, shared | libc::MAP_POPULATE)]),
+        (libc::SYS_mprotect, Vec::new()),
+        (libc::SYS_munmap, Vec::new()),
+        (libc::SYS_rt_sigreturn, Vec::new()),
+    ]);
+    let own = SeccompFilter::new(rules, SeccompAction::KillProcess, SeccompAction::Allow, TargetArch::x86_64);
+    let own: BpfProgram = own.and_then(TryInto::try_into).expect("the rules are constant");
+
+    // seccompiler cannot compare the instruction pointer, which is at offset 8 of `seccomp_data`.
+    let statement = |code: u32, k, jt, jf| sock_filter { code: code as u16, jt, jf, k };
+    let load = |offset| statement(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset, 0, 0);
+    let skip = |value, if_equal, otherwise| statement(libc::BPF_JMP | libc::BPF_JEQ, value, if_equal, otherwise);
+    let mut filter = vec![
+        load(12),
+        skip((OWN.start >> 32) as u32, 0, 3),
+        load(8),
+        statement(libc::BPF_ALU | libc::BPF_AND, !(PAGE as u32 - 1), 0, 0),
+        skip(OWN.start as u32, 1, 0),
+        statement(libc::BPF_RET, libc::SECCOMP_RET_TRAP, 0, 0),
+    ];
+    filter.extend(own);
+    filter
+}
+
+impl CodePage {
+    pub fn new() -> Self {
+        let (mut page, code, filter) = ([0; PAGE as usize], layout::code(), filter());
+        page[..FILTER][..code.len()].copy_from_slice(code);
+        let mut program = [filter.len() as u64, OWN.start + FILTER as u64 + 16].map(u64::to_le_bytes).concat();
+        for sock_filter { code, jt, jf, k } in filter {
+            program.extend([&code.to_le_bytes()[..], &[jt, jf], &k.to_le_bytes()].concat());
+        }
+        page[FILTER..][..program.len()].copy_from_slice(&program);
+        CodePage(page)
+    }
+}
+
+/// Makes a system call whose arguments are numbers, or addresses of what it only reads.
+fn call(number: c_long, [first, second, third, fourth]: [u64; 4]) -> nix::Result<()> {
+    // SAFETY: the callers' calls write to no memory of this process.
+    Errno::result(unsafe { libc::syscall(number, first, second, third, fourth, 0) }).map(drop)
+}
+
+/// Continues as the stub with this slot. It does not allocate.
+///
+/// # Safety
+/// The process must have one thread, no `rseq` area, blocked signals, and only the files of a stub. It loses its memory.
+pub unsafe fn become_stub(page: &CodePage, slot: usize) -> nix::Result<Infallible> {
+    const SA_RESTORER: u64 = 0x0400_0000;
+    /// Far from the stub's own addresses, near which the host would put the pages by itself.
+    const FIRST_PLACE: usize = 1 << 44;
+    let bytes = NonZero::new(2 * PAGE as usize).ok_or(Errno::EINVAL)?;
+    // SAFETY: a new mapping, which gets the code twice.
+    let pages = unsafe {
+        let pages = mmap_anonymous(NonZero::new(FIRST_PLACE), bytes, ProtFlags::PROT_WRITE, MapFlags::MAP_PRIVATE)?;
+        (0..2).for_each(|index| pages.cast().add(index).write(page.0));
+        mprotect(pages, bytes.get(), ProtFlags::PROT_READ | ProtFlags::PROT_EXEC)?;
+        pages.as_ptr() as u64
+    };
+
+    // The kernel's own structures, because the C library would add a restorer of its own.
+    let stack = [SLOT + STACK.start, 0, STACK.end - STACK.start];
+    call(libc::SYS_sigaltstack, [stack.as_ptr() as u64, 0, 0, 0])?;
+    let action = [layout::handler(), (libc::SA_SIGINFO | libc::SA_ONSTACK) as u64 | SA_RESTORER, OWN.start, u64::MAX];
+    for signal in HANDLED {
+        call(libc::SYS_rt_sigaction, [signal as u64, action.as_ptr() as u64, 0, 8])?;
+    }
+    HANDLED.into_iter().collect::<SigSet>().thread_unblock()?;
+    call(libc::SYS_prctl, [libc::PR_SET_NO_NEW_PRIVS as u64, 1, 0, 0])?;
+    call(libc::SYS_prctl, [libc::PR_SET_TSC as u64, libc::PR_TSC_SIGSEGV as u64, 0, 0])?;
+    // SAFETY: `code.s` begins with a function of these arguments, which does not return.
+    let start: extern "C" fn(u64, u64) -> ! = unsafe { std::mem::transmute(pages) };
+    start(pages, layout::slot_offset(slot))
+}
