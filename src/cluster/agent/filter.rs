@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use lockstep_machine::machine::Backend;
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_machine::stock::{self, StockError};
 use lockstep_replication::cpus_match;
@@ -152,7 +153,17 @@ const NO_STOCK_KERNELS: &str = "no-stock-kernels";
 
 /// The label by which an agent tells what this host's KVM lacks.
 pub fn label_of_kvm() -> Option<(String, String)> {
-    matches!(stock::check_host(), Err(StockError::NeedsHardware)).then(|| (NO_STOCK_KERNELS.into(), "pvm".into()))
+    let why = if Backend::current() == Backend::Kvm { "pvm" } else { Backend::current().name() };
+    matches!(stock::check_host(), Err(StockError::NeedsHardware)).then(|| (NO_STOCK_KERNELS.into(), why.into()))
+}
+
+/// The label with a host's back end.
+#[doc(hidden)]
+pub const BACKEND_LABEL: &str = "lockstep-backend";
+
+/// Agents of releases without that label have only KVM.
+fn backend(agent: &Host) -> &str {
+    agent.labels.get(BACKEND_LABEL).map_or(Backend::Kvm.name(), String::as_str)
 }
 
 fn instruction_sets(agent: &Host) -> Option<Cpu> {
@@ -184,6 +195,12 @@ impl<'a> Fitting<'a> {
         runs.or_else(|| wanted.other.and_then(|other| Some(self.agent(other)?.cpu.as_str())))
     }
 
+    /// The back end that a VM needs: that of the host which runs it or is to boot it.
+    fn backend(&self, wanted: &Wanted) -> Option<&'a str> {
+        let runs = self.view.vms.get(wanted.vm).and_then(Vm::runner).and_then(|replica| self.agent(&replica.host));
+        runs.or_else(|| self.agent(wanted.other?)).map(backend)
+    }
+
     /// Checks whether a host is suitable for a replica of a VM.
     pub fn fits(&self, wanted: &Wanted, host: &str) -> Result<(), PlacementError> {
         let Some(known) = self.view.hosts.get(host) else { return Err(PlacementError::Unknown) };
@@ -201,6 +218,12 @@ impl<'a> Fitting<'a> {
         if let Some(here) = self.cpu(wanted).filter(|here| !cpus_match(here, &agent.cpu, wanted.spec.allow_other_cpu)) {
             return Err(PlacementError::Cpu { there: agent.cpu.clone(), here: here.into() });
         }
+        if let Some(here) = self.backend(wanted).filter(|&here| here != backend(agent) && !wanted.spec.allow_other_cpu)
+        {
+            let why =
+                format!("its back end is {}, and the VM's is {here} (--allow-other-cpu mixes them)", backend(agent));
+            return Err(PlacementError::Out { why });
+        }
         if let Some(needed) = wanted.spec.guest.as_ref().and_then(|guest| guest.cpu.as_ref()?.parse().ok())
             && !instruction_sets(agent).is_some_and(|offered| offered.covers(needed))
         {
@@ -208,7 +231,10 @@ impl<'a> Fitting<'a> {
         }
         let is_stock = |guest: &Guest| guest.program().is_ok_and(|program| program.kernel.is_some());
         if agent.labels.contains_key(NO_STOCK_KERNELS) && wanted.spec.guest.as_ref().is_some_and(is_stock) {
-            let why = "its KVM has no hardware virtualisation (PVM), which a stock kernel (--kernel) needs".into();
+            let why = match backend(agent) == Backend::Kvm.name() {
+                true => "its KVM has no hardware virtualisation (PVM), which a stock kernel (--kernel) needs".into(),
+                false => format!("its back end is {}, and a stock kernel (--kernel) needs KVM", backend(agent)),
+            };
             return Err(PlacementError::Out { why });
         }
         let image = wanted.spec.guest.as_ref().and_then(|guest| guest.image.as_ref());
@@ -292,6 +318,27 @@ mod tests {
             Fitting { view: &view, times: &Times::default() }.choose(&wanted, None).unwrap()
         };
         assert_eq!([100, 200].map(choice), ["sound", "sick"]);
+    }
+
+    #[test]
+    fn a_pair_has_one_back_end_unless_other_processors_are_allowed() {
+        let mut view = View::default();
+        for (name, backend) in [("earlier", None), ("kvm", Some("kvm")), ("p", Some("process")), ("q", Some("process"))]
+        {
+            let labels = backend.map(|backend| (BACKEND_LABEL.into(), backend.into())).into_iter().collect();
+            let host = Host { capacity_mib: 1 << 20, labels, ..Host::default() };
+            view.hosts.insert(name.into(), HostView { record: Some(host), ..HostView::default() });
+        }
+        let fits = |first, second, allow_other_cpu| {
+            let wanted = Wanted { vm: "vm", spec: &Spec { allow_other_cpu, ..Spec::default() }, other: Some(first) };
+            Fitting { view: &view, times: &Times::default() }.fits(&wanted, second).map_err(|why| why.to_string())
+        };
+        assert_eq!(
+            [fits("earlier", "kvm", false), fits("p", "q", false), fits("p", "kvm", true)],
+            [Ok(()), Ok(()), Ok(())]
+        );
+        assert!(fits("earlier", "p", false).unwrap_err().contains("its back end is process, and the VM's is kvm"));
+        assert!(fits("p", "kvm", false).is_err());
     }
 
     #[test]

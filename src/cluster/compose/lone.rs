@@ -149,6 +149,11 @@ pub(super) async fn open() -> anyhow::Result<(Managed, InUse)> {
     let lock = host.file("commands.lock")?;
     // This waits for a daemon that is ending.
     lock.lock_shared()?;
+    if let Some(text) =
+        lockstep_machine::machine::Backend::fallback().filter(|_| !host.arbiter_listens().unwrap_or(true))
+    {
+        note!("{text}");
+    }
     host.start(&["compose".into(), "serve".into()], Lifetime::OutlivesParent)?;
     let ready = timeout(START_PATIENCE, host.await_ready()).await.context("it takes too long").flatten();
     let log = host.0.join("log");

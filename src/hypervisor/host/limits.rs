@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use anyhow::{Context, ensure};
 use caps::{CapSet, Capability};
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_machine::machine::vcpu;
+use lockstep_machine::machine::{Backend, process, vcpu};
 use lockstep_machine::os::confinement::{self, ThreadKind};
 use nix::sys::prctl;
 use nix::sys::statfs::statfs;
@@ -86,6 +86,12 @@ impl Limits {
             confinement::expect_change_of_user();
         } else if unistd::geteuid().is_root() {
             become_own_user().context("cannot continue as a user of its own (--run-as root goes without one)")?;
+        }
+        if Backend::current() == Backend::Process {
+            // `confine` reports a user who does not exist.
+            let user = self.run_as.as_ref().and_then(|name| User::from_name(name).ok()?);
+            process::start_spawner(user.map(|user| (user.uid, user.gid)))
+                .context("cannot prepare the guest's processes (back end `process`)")?;
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! What a VM's process takes of its host.
 
+use lockstep_machine::machine::process;
 use lockstep_machine::os::clock::boot_clock_ns;
 use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -30,7 +31,8 @@ pub(crate) struct Meter {
 }
 
 fn cpu_ns() -> u64 {
-    clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).map_or(0, |time| std::time::Duration::from(time).as_nanos() as u64)
+    let own = clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).map(std::time::Duration::from).unwrap_or_default();
+    own.as_nanos() as u64 + process::used_ns(None)
 }
 
 impl Meter {
@@ -46,7 +48,11 @@ impl Meter {
             self.cpu_per_mille = cpu_ns.saturating_sub(self.since.1) / (elapsed_ns / 1000);
             self.since = (now_ns, cpu_ns);
         }
-        let pages: u64 = std::fs::read_to_string("/proc/self/statm").ok()?.split(' ').nth(1)?.parse().ok()?;
-        Some(Usage { cpu_ns, cpu_per_mille: self.cpu_per_mille, resident_bytes: pages * PAGE_BYTES })
+        let sizes = std::fs::read_to_string("/proc/self/statm").ok()?;
+        let bytes = |field| Some(sizes.split(' ').nth(field)?.parse::<u64>().ok()? * PAGE_BYTES);
+        let (resident, shared) = (bytes(1)?, bytes(2)?);
+        // This process has mapped only some pages of the RAM that it shares with its guest's processes.
+        let resident_bytes = process::ram_bytes().map_or(resident, |ram| resident.saturating_sub(shared) + ram);
+        Some(Usage { cpu_ns, cpu_per_mille: self.cpu_per_mille, resident_bytes })
     }
 }

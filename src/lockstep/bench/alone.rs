@@ -113,9 +113,10 @@ pub fn run<L: Log + Send + 'static>(
     Ok(Ran { printed: String::from_utf8_lossy(&bytes).into_owned(), took, processor, log })
 }
 
-/// Processor time that the calling thread has used; zero if the system does not report it.
+/// Processor time that the calling thread and its guest's processes have used; zero if the system does not report it.
 pub fn processor_time() -> Duration {
     nix::time::clock_gettime(nix::time::ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
+        + Duration::from_nanos(lockstep_machine::machine::process::used_ns(Some(nix::unistd::gettid())))
 }
 
 /// The same interval as in `lockstep record`.

@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use lockstep_machine::machine::Backend;
 use serde::Serialize;
 
 /// The target of a figure.
@@ -73,7 +74,7 @@ pub struct Setting {
     pub cores: usize,
     /// The kernel's release.
     pub kernel: String,
-    /// The loaded KVM module.
+    /// The loaded KVM module, or the back end that runs instead.
     pub kvm: String,
     /// Seconds since 1970, UTC.
     pub measured_at_s: u64,
@@ -120,7 +121,11 @@ impl Setting {
             cpu: model.map_or_else(|| "unknown".into(), |(_, name)| name.to_owned()),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             kernel: first_line("/proc/sys/kernel/osrelease").unwrap_or_else(|| "unknown".into()),
-            kvm: if kvm.is_empty() { "unknown".into() } else { kvm.join(", ") },
+            kvm: match Backend::current() {
+                Backend::Kvm if kvm.is_empty() => "unknown".into(),
+                Backend::Kvm => kvm.join(", "),
+                other => format!("none (back end `{other}`)"),
+            },
             measured_at_s: now,
             date: date(now),
             load: first_line("/proc/loadavg").and_then(|l| Some(l.split(' ').next()?.to_owned())).unwrap_or_default(),
@@ -208,7 +213,7 @@ impl Report {
     pub fn markdown(&self) -> String {
         let Setting { cpu, cores, kernel, kvm, load, .. } = &self.setting;
         let mut text =
-            format!("`{}` on {cpu}, {cores} cores, Linux {kernel}, {kvm}; load before: {load}.\n", self.command());
+            format!("`{}` on {cpu}, {cores} cores, Linux {kernel}, KVM: {kvm}; load before: {load}.\n", self.command());
         if self.setting.debug_build {
             text += "**Built without optimisation: these figures mean nothing.**\n";
         }
@@ -288,7 +293,7 @@ mod tests {
         ];
         let mut report = Report { setting, rows, failed: vec![("net".into(), "needs\nroot".into())] };
         let expected = "\
-            `lockstep bench --markdown --quick compute kill net` on EPYC, 2 cores, Linux 6.18, kvm_pvm; load before: \
+            `lockstep bench --markdown --quick compute kill net` on EPYC, 2 cores, Linux 6.18, KVM: kvm_pvm; load before: \
             0.02.\n\n\
             | name | figure | target | measured | details |\n\
             | --- | --- | --- | --- | --- |\n\

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
-use lockstep_cluster::agent::filter::label_of_kvm;
+use lockstep_cluster::agent::filter::{BACKEND_LABEL, label_of_kvm};
 use lockstep_cluster::agent::reporter::Reporter;
 use lockstep_cluster::agent::run::{self, Settings};
 use lockstep_cluster::files::Server;
@@ -16,6 +16,7 @@ use lockstep_cluster::replica::own_ip;
 use lockstep_cluster::space::{AgentSpace, CountOthers};
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::units;
+use lockstep_machine::machine::Backend;
 use lockstep_machine::machine::{cpuid, vcpu};
 use lockstep_machine::os::task;
 use lockstep_store::space::usage::bytes_below;
@@ -39,7 +40,7 @@ use super::args::http::HttpArgs;
 /// Ctrl-C or SIGTERM ends only the agent. Its VMs continue to run, and a restarted agent finds
 /// them. (With systemd, set `KillMode=process`.)
 ///
-/// The agent needs /dev/kvm. For guests on a bridge or with a routed address it also needs the right
+/// For guests on a bridge or with a routed address, the agent needs the right
 /// to create TAP devices (root, or CAP_NET_ADMIN).
 #[derive(Clone, Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
@@ -92,7 +93,7 @@ pub struct AgentArgs {
     /// Directory for the agent's records of its processes, and for their logs; by default /var/lib/lockstep/agent-NAME
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Run the VMs as this user of the host, who needs access to /dev/kvm and to the directories of disk images. By
+    /// Run the VMs as this user of the host, who needs access to the directories of disk images, and with KVM to /dev/kvm. By
     /// default each VM takes a user ID of its own, but still reads files as root
     #[arg(long, value_name = "USER", value_parser = user)]
     run_as: Option<User>,
@@ -212,7 +213,8 @@ pub fn run(args: AgentArgs) -> anyhow::Result<ExitCode> {
     let data = args
         .data
         .unwrap_or_else(|| format!("/var/lib/lockstep/agent-{}", lockstep_arbiter::names::escape(&name)).into());
-    let labels: BTreeMap<String, String> = args.label.into_iter().chain(label_of_kvm()).collect();
+    let backend = (BACKEND_LABEL.into(), Backend::current().name().into());
+    let labels: BTreeMap<String, String> = args.label.into_iter().chain(label_of_kvm()).chain([backend]).collect();
     let host = Host {
         version: VERSION,
         process: Process::this(getrandom::u64()?),

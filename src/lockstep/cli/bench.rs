@@ -48,7 +48,7 @@ pub fn run(args: BenchArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let chosen = choose(&args.names)?;
-    // Nearly all measurements need KVM. If it is missing, this reports it once, with the same message as the other
+    // Nearly all measurements run guests. If the back end is missing, this reports it once, with the same message as the other
     // subcommands.
     vcpu::host_cpuid()?;
     let bar =

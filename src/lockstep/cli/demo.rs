@@ -20,7 +20,7 @@ use crate::testbed::pair::{Pair, Vm};
 ///
 /// Starts a primary and a backup as two processes on this machine, attaches to the guest's console, and starts to count
 /// in the guest's shell. Halfway, it kills the primary with SIGKILL, and the count continues on the backup without a
-/// gap. This needs only /dev/kvm.
+/// gap. This needs no root and no set-up.
 ///
 /// With --net, two hosts and a client are simulated by network namespaces, which are removed at the end (needs root and
 /// the `ip` command). The guest is a server with the Redis protocol. Clients increment counters in it, each over one

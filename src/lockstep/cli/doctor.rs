@@ -52,7 +52,7 @@ impl Finding {
     }
 
     fn skipped(check: &'static str) -> Self {
-        Finding { verdict: Verdict::Skipped, ..Finding::ok(check, "it needs KVM") }
+        Finding { verdict: Verdict::Skipped, ..Finding::ok(check, "it needs a back end that works") }
     }
 
     fn lines(&self) -> String {
@@ -70,14 +70,14 @@ pub fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
         findings.push(finding);
         shown
     };
-    let kvm = host::kvm();
-    let has_kvm = kvm.verdict != Verdict::Failed;
-    let always = [kvm, host::kernel(), host::processor(), host::priority(), host::network(), host::keys()];
+    let [kvm, backend] = host::kvm_and_backend();
+    let runs_guests = backend.verdict == Verdict::Ok;
+    let always = [kvm, backend, host::kernel(), host::processor(), host::priority(), host::network(), host::keys()];
     for finding in always.into_iter().chain(host::firewall()) {
         found(finding)?;
     }
     for (check, trial) in [("replay", trial::replay as fn() -> anyhow::Result<String>), ("failover", trial::failover)] {
-        found(match has_kvm.then(trial) {
+        found(match runs_guests.then(trial) {
             Some(Ok(detail)) => Finding::ok(check, detail),
             Some(Err(error)) => Finding::failed(check, format!("{error:#}"), trial::REMEDY),
             None => Finding::skipped(check),

@@ -78,10 +78,12 @@ use clap::{CommandFactory, FromArgMatches};
 use lockstep_hypervisor::output::print;
 use lockstep_image::cache;
 use lockstep_image::program::ProgramError;
+use lockstep_machine::machine::Backend;
 use lockstep_machine::machine::interface::EndReason;
 use lockstep_machine::machine::root_image;
 use lockstep_transport::Settings;
 
+use self::args::backend::{self, Guests};
 use self::args::docker_habits;
 
 /// Exit status: the command failed, or the request is not possible.
@@ -110,6 +112,10 @@ pub struct Cli {
     #[arg(long, value_name = "USER", global = true, env = lockstep_transport::USERS_VARIABLE)]
     #[arg(value_delimiter = ',', value_parser = user_id)]
     trust_user: Vec<u32>,
+    /// What runs guests on this host: `kvm`, or `process`, which needs no /dev/kvm. By default it is the one in
+    /// LOCKSTEP_BACKEND, or else KVM if that is usable
+    #[arg(long, value_name = "NAME", global = true)]
+    backend: Option<Backend>,
     #[command(subcommand)]
     command: Command,
 }
@@ -178,6 +184,18 @@ enum Command {
     Man(man::ManArgs),
 }
 
+impl Command {
+    fn guests(&self) -> Guests {
+        use Command::*;
+        match self {
+            Run(_) | Record(_) | Replay(_) | Debug(_) | Primary(_) | Backup(_) | Restore(_) => Guests::Runs,
+            Agent(_) | Bench(_) | Demo(_) => Guests::Runs,
+            Doctor(_) => Guests::Checks,
+            _ => Guests::Elsewhere,
+        }
+    }
+}
+
 fn user_id(name: &str) -> Result<u32, String> {
     let named = || nix::unistd::User::from_name(name).ok().flatten().map(|user| user.uid.as_raw());
     name.parse().ok().or_else(named).ok_or_else(|| "there is no such user".into())
@@ -236,6 +254,7 @@ pub fn exit_status(error: &anyhow::Error) -> u8 {
 
 /// Runs the subcommand.
 pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
+    backend::settle(cli.backend, cli.command.guests())?;
     lockstep_transport::configure(Settings { keys: cli.keys, insecure_plaintext: cli.insecure_plaintext });
     lockstep_transport::trust_users(cli.trust_user);
     if let Some(images) = cache::directory() {

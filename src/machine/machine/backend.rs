@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 use super::vcpu::{self, KvmError};
 
 /// The environment variable that names a back end.
+#[doc(hidden)]
 pub const VARIABLE: &str = "LOCKSTEP_BACKEND";
 
 /// What runs a guest's instructions.
@@ -22,8 +23,11 @@ pub enum Backend {
 /// `None`: [`VARIABLE`] names none.
 static CHOSEN: OnceLock<Option<Backend>> = OnceLock::new();
 
+/// Why KVM is not the default here.
+static NO_KVM: OnceLock<String> = OnceLock::new();
+
 impl Backend {
-    /// The back end of this process: the one that it has [chosen](Self::choose), or that [`VARIABLE`] names. Otherwise it
+    /// The back end of this process: the one that it has [chosen](Self::choose), or that `LOCKSTEP_BACKEND` names. Otherwise it
     /// is KVM if that is usable.
     pub fn current() -> Backend {
         Self::checked().unwrap_or(Backend::Kvm)
@@ -33,15 +37,30 @@ impl Backend {
     pub(crate) fn checked() -> Result<Backend, KvmError> {
         let chosen = CHOSEN.get_or_init(|| match std::env::var_os(VARIABLE).filter(|name| !name.is_empty()) {
             Some(name) => name.to_str()?.parse().ok(),
-            None if vcpu::usable_kvm().is_ok() => Some(Backend::Kvm),
-            None => Some(Backend::Process),
+            None => Some(vcpu::usable_kvm().map_or_else(
+                |error| {
+                    NO_KVM.get_or_init(|| match error {
+                        KvmError::Open(cause) => format!("/dev/kvm: {cause}"),
+                        other => other.to_string(),
+                    });
+                    Backend::Process
+                },
+                |()| Backend::Kvm,
+            )),
         });
-        chosen.ok_or(KvmError::State("LOCKSTEP_BACKEND is neither `kvm` nor `process`"))
+        chosen.ok_or(KvmError::Missing("the back end in LOCKSTEP_BACKEND (use kvm or process)"))
     }
 
     /// Makes this the back end of this process. Returns false if it uses another one already.
     pub fn choose(self) -> bool {
         *CHOSEN.get_or_init(|| Some(self)) == Some(self)
+    }
+
+    /// What to tell the user if the back end is `process` only because KVM is not usable.
+    #[doc(hidden)]
+    pub fn fallback() -> Option<String> {
+        Self::current();
+        NO_KVM.get().map(|why| format!("guests run on the back end `process`, because KVM is not usable ({why})"))
     }
 
     /// Its name, as `--backend` takes it.
@@ -54,7 +73,11 @@ impl Backend {
 
     /// What messages call the back end of this process.
     pub(super) fn title() -> &'static str {
-        if CHOSEN.get() == Some(&Some(Backend::Process)) { "back end `process`" } else { "KVM" }
+        match CHOSEN.get() {
+            Some(Some(Backend::Process)) => "back end `process`",
+            Some(Some(Backend::Kvm)) | None => "KVM",
+            Some(None) => "program",
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use super::backend::Backend;
 use super::blocks::Requests;
 use super::boot;
 use super::execution_point::ExecutionPoint;
@@ -19,7 +20,7 @@ use super::safe_mode::SafeMode;
 use super::safepoint::{PAGE, Safepoints};
 use super::snapshot::{Boot, MachineState, STATE_VERSION, StateError};
 use super::system_calls::CallNames;
-use super::vcpu::Vcpu;
+use super::vcpu::{KvmError, Vcpu};
 use super::vcpu_state::VcpuState;
 use crate::machine::devices::Devices;
 
@@ -55,6 +56,9 @@ impl Blank {
     fn with_ram(boot: &Boot, ram: Ram, tracking: Tracking) -> Result<Self, MachineError> {
         let memory = ram.low().clone();
         let digests = tracking == Tracking::On;
+        if digests && Revision::of(boot) < Revision::V5 && Backend::current() == Backend::Process {
+            return Err(KvmError::Missing("KVM's hidden state (logs of releases before 0.3 replay only on KVM)").into());
+        }
         let root = boot.root.map(root_image::find).transpose()?;
         let vcpu = Vcpu::with_ram(ram.clone(), root, &boot.cpuid, digests)?;
         let power_on_state = vcpu.state()?;

@@ -48,8 +48,8 @@ use crate::machine::{MachineError, processors};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StockError {
-    /// This host's KVM has no hardware virtualisation.
-    #[error("this host's KVM has no hardware virtualisation (PVM), and a stock kernel (--kernel) needs VT-x or AMD-V")]
+    /// This host's back end has no hardware virtualisation.
+    #[error("{}, and a stock kernel (--kernel) needs VT-x or AMD-V", without_hardware().0)]
     NeedsHardware,
     /// Something needs the deterministic machine.
     #[error("the guest runs a stock kernel (--kernel), which cannot be replayed")]
@@ -101,11 +101,21 @@ impl From<StockError> for MachineError {
             StockError::Kvm(error) => error.into(),
             StockError::Memory(error) => error.into(),
             StockError::Devices(error) => StateError::Device(error).into(),
-            StockError::NeedsHardware => KvmError::Missing("VT-x or AMD-V for a stock kernel (it is PVM)").into(),
+            StockError::NeedsHardware => KvmError::Missing(without_hardware().1).into(),
             StockError::NoReplay => KvmError::State("that of a stock kernel, which cannot be replayed").into(),
             StockError::InvalidState => KvmError::State("it may be of a later release").into(),
             boot => BootError::Memory(GuestMemoryError::IOError(io::Error::other(boot))).into(),
         }
+    }
+}
+
+/// What this host has instead of hardware virtualisation, and what it therefore lacks.
+fn without_hardware() -> (&'static str, &'static str) {
+    match crate::machine::Backend::current() {
+        crate::machine::Backend::Kvm => {
+            ("this host's KVM has no hardware virtualisation (PVM)", "VT-x or AMD-V for a stock kernel (it is PVM)")
+        }
+        _ => ("this host runs guests on the back end `process`, not on KVM", "VT-x or AMD-V for a stock kernel"),
     }
 }
 

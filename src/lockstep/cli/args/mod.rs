@@ -1,6 +1,7 @@
 //! The options that several commands take, and how a command line is read. Each group converts itself to the types of
 //! the crates.
 
+pub(super) mod backend;
 pub mod cluster;
 pub mod config;
 pub mod container;

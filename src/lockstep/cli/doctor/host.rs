@@ -8,24 +8,49 @@ use caps::{CapSet, Capability};
 use lockstep_abi::cpu::host;
 use lockstep_machine::machine::cpu::Level;
 use lockstep_machine::machine::vcpu::{self, KvmError, Vcpu};
-use lockstep_machine::machine::{cpuid, memory, processors};
+use lockstep_machine::machine::{Backend, cpuid, memory, processors};
 use lockstep_machine::os::priority::set_realtime_priority;
 use lockstep_transport::KeysError;
 use nix::libc;
 
-use super::Finding;
+use super::{Finding, Verdict};
 
-/// Whether KVM makes a machine as lockstep needs it.
-pub(super) fn kvm() -> Finding {
-    let made = || -> anyhow::Result<Vcpu> {
-        Ok(Vcpu::new(memory::map(memory::MIN)?, None, &cpuid::template(&vcpu::host_cpuid()?), true)?)
+fn make_machine() -> anyhow::Result<Vcpu> {
+    Ok(Vcpu::new(memory::map(memory::MIN)?, None, &cpuid::template(&vcpu::host_cpuid()?), true)?)
+}
+
+/// What KVM offers, and whether the back end makes a machine as lockstep needs it.
+pub(super) fn kvm_and_backend() -> [Finding; 2] {
+    let backend = Backend::current();
+    if backend == Backend::Kvm {
+        let kvm = kvm(make_machine().map(drop));
+        let is_there = kvm.verdict != Verdict::Failed;
+        return [kvm, if is_there { Finding::ok("backend", backend.name()) } else { Finding::skipped("backend") }];
+    }
+    let kvm = match vcpu::usable_kvm() {
+        Ok(()) => Finding::ok("kvm", "usable, but not chosen"),
+        Err(error) => Finding { verdict: Verdict::Warning, ..kvm(Err(error.into())) },
     };
-    let error = match made() {
-        Ok(_) if processors::host_kind() & host::SOFTWARE == 0 => {
+    let detail = format!(
+        "{backend}: stock kernels (--kernel) cannot run, and generated code with `rdtsc` needs the slower safe mode"
+    );
+    let remedy = "It needs Linux 5.15 or later, and a container must allow seccomp filters and memfd_create.";
+    [
+        kvm,
+        make_machine().map_or_else(
+            |error| Finding::failed("backend", format!("{error:#}"), remedy),
+            |_| Finding::ok("backend", detail),
+        ),
+    ]
+}
+
+fn kvm(made: anyhow::Result<()>) -> Finding {
+    let error = match made {
+        Ok(()) if processors::host_kind() & host::SOFTWARE == 0 => {
             let bits = std::fs::read_to_string("/sys/module/kvm_intel/parameters/eptad").unwrap_or_default();
             return Finding::ok("kvm", describe_hardware(&bits));
         }
-        Ok(_) => {
+        Ok(()) => {
             let detail = "no hardware virtualisation (PVM): stock kernels (--kernel) cannot run, and generated code with \
                           `rdtsc` needs the slower safe mode";
             return Finding::warning(

@@ -153,8 +153,8 @@ fn on_child(handler: SigHandler) -> nix::Result<()> {
 /// Leaves the spawner nothing of the hypervisor's but a copy of its memory.
 fn detach(inheritance: &Inheritance) -> nix::Result<()> {
     const NAME: &CStr = c"lockstep-spawn";
-    // The terminal's signals are for the hypervisor.
-    unistd::setsid()?;
+    // The terminal's signals are for the hypervisor. Another session would also be another group for the scheduler.
+    unistd::setpgid(Pid::from_raw(0), Pid::from_raw(0))?;
     unistd::chdir(c"/")?;
     if let Some(place) = &inheritance.strings {
         // Agents and operators find a VM's process by these.
