@@ -61,8 +61,8 @@ fn hosts_join_in_the_foreground_and_are_told_what_is_wrong() {
         computers.refuses("b", &join, text);
         computers.on_router(&format!("ip rule delete {rule}"));
     }
-    computers.run("w", "mount --bind /dev/null /dev/kvm");
-    computers.refuses("w", &join, "With --witness");
+    computers.run("w", "! [ -e /dev/kvm ] || mount --bind /dev/null /dev/kvm");
+    computers.refuses("w", &format!("LOCKSTEP_BACKEND=kvm {join}"), "With --witness");
     eventually("the token expires", || {
         let refused = computers.start("w", &format!("{} --witness --name a", short_lived.trim())).ends();
         refused.unwrap_err().contains("the token has expired").then_some(())

@@ -176,7 +176,6 @@ fn protection_by_checkpoints_that_cannot_be() {
     refused(&["checkpoint=25", "--disk", &own_disk], &["mode=separate", "--protect checkpoint=25"]);
 }
 
-/// Runs in a new mount namespace in which `/dev/kvm` is another device.
 #[test]
 fn networks_that_are_none() {
     let net = |spec: &'static str| ["run", "--guest", "idle", "--detached", "--control", "127.0.0.1:0", "--net", spec];
@@ -187,8 +186,9 @@ fn networks_that_are_none() {
     assert_refused(&["run", "--pcap", "/tmp/x.pcap"], &["--net"]);
 }
 
+/// Runs in a new mount namespace in which `/dev/kvm` is another device.
 #[test]
-fn a_host_without_kvm() {
+fn a_host_without_kvm_says_so_when_it_is_asked_for() {
     let directory = tempfile::tempdir().expect("a directory");
     let log = directory.path().join("a.log");
     let ran = recording::machine::record(&recording::machine::boot("no-such-guest"), &log, Default::default());
@@ -201,8 +201,15 @@ fn a_host_without_kvm() {
         &["backup", "--name", "vm", "--arbiter", arbiter, "--control", "127.0.0.1:0"],
     ] {
         let mut command = Command::new("unshare");
-        command.args(["--mount", "sh", "-c", "mount --bind /dev/null /dev/kvm && exec \"$@\"", "sh", LOCKSTEP]);
-        command.args(arguments);
+        command.args([
+            "--mount",
+            "sh",
+            "-c",
+            "! [ -e /dev/kvm ] || mount --bind /dev/null /dev/kvm && exec \"$@\"",
+            "sh",
+            LOCKSTEP,
+        ]);
+        command.args(arguments).args(["--backend", "kvm"]);
         assert_one_line(&spawn(command).output().unwrap(), &["/dev/kvm"]);
     }
 }

@@ -142,7 +142,8 @@ fn a_vm_that_is_to_end_with_its_parent_does_so() {
 /// Runs `lockstep run` as the user `nobody`, who may use /dev/kvm in this command's own view of the file system.
 fn as_nobody(directory: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new("unshare");
-    let script = r#"cp -a /dev/kvm "$0" && chmod 666 "$0" && mount --bind "$0" /dev/kvm && exec "$@""#;
+    let script =
+        r#"! [ -e /dev/kvm ] || { cp -a /dev/kvm "$0" && chmod 666 "$0" && mount --bind "$0" /dev/kvm; } && exec "$@""#;
     command.args(["--mount", "sh", "-c", script]).arg(directory.join("kvm")).arg(program());
     command.args(["run", "--run-as", "nobody"]).args(arguments).env_remove("RUST_BACKTRACE");
     command

@@ -109,9 +109,7 @@ fn run_after(setup: &str, script: &str, cargo: &str) -> (String, Option<i32>) {
     // Copy the script into a new directory, because it runs other scripts beside it.
     let scripts = here.join("scripts");
     std::fs::create_dir(&scripts).expect("a directory");
-    for name in ["test", "demo", "emulate"] {
-        std::fs::copy(root().join("scripts").join(name), scripts.join(name)).expect("a copy");
-    }
+    std::fs::copy(root().join("scripts/test"), scripts.join("test")).expect("a copy");
     std::fs::create_dir(here.join("tests")).expect("a directory");
     std::fs::write(here.join("tests/tiers.txt"), TIERS).expect("a file");
     program(&scripts, "test-emulated", cargo);
@@ -119,6 +117,7 @@ fn run_after(setup: &str, script: &str, cargo: &str) -> (String, Option<i32>) {
     let output = Command::new("unshare")
         .args(["--mount", "sh", "-c", &format!("{setup} && PATH=$0 exec bash \"$0\"/scripts/{script}")])
         .arg(here)
+        .env_remove("LOCKSTEP_BACKEND")
         .output()
         .expect("unshare");
     let said = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
@@ -191,13 +190,6 @@ fn without_kvm_the_tests_that_need_it_are_named() {
     let left = "left out, because there is no /dev/kvm: pairs";
     let end = format!("{left} long (2)\n{left} short (1)\n1 passed, 0 failed, 3 left out\n");
     assert!(said.contains("ran: pure::c\n") && said.contains(&end) && status == Some(0), "{status:?}: {said}");
-}
-
-#[test]
-fn without_kvm_the_demo_names_what_the_emulator_needs_before_it_builds() {
-    let (said, status) = run_after(WITHOUT_KVM, "demo", "echo building");
-    assert!(said.contains("QEMU emulates") && said.contains("apt-get install qemu-system-x86"), "{said}");
-    assert!(!said.contains("building") && status == Some(1), "{status:?}: {said}");
 }
 
 /// The names of the suites that the script runs.

@@ -160,7 +160,7 @@ fn a_broker_is_reached_at_its_port_without_root_and_without_set_up() {
     let (registry, home) = (Registry::start(), tempfile::tempdir().unwrap());
     registry.push("eclipse-mosquitto:latest", &Image::mosquitto());
     // In this command's own view of the file system, the user `nobody` may use KVM and reaches the program.
-    let script = r#"cp -a /dev/kvm kvm && chmod 666 kvm && mount --bind kvm /dev/kvm
+    let script = r#"if [ -e /dev/kvm ]; then cp -a /dev/kvm kvm; chmod 666 kvm; mount --bind kvm /dev/kvm; fi
         touch lockstep && mount --bind "$0" lockstep && chown 65534 .
         exec setpriv --reuid 65534 --regid 65534 --clear-groups --pdeathsig KILL ./lockstep "$@""#;
     let mut command = Command::new("unshare");

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use lockstep::machine::Backend;
 use lockstep::machine::cpuid::CpuKind;
 use lockstep::machine::interface::EndReason;
 use lockstep::machine::{Machine, Tracking};
@@ -52,7 +53,7 @@ fn a_guest_sees_the_template_and_nothing_else() {
     let wanted: Vec<_> = told.chain(nothing.map(|(leaf, subleaf)| (leaf, subleaf, answer(leaf, subleaf)))).collect();
     let leaves: Vec<(u32, u32)> = wanted.iter().map(|&(leaf, subleaf, _)| (leaf, subleaf)).collect();
     // KVM's software virtualisation (PVM) adds the host's features, because it cannot hide them from ring 3.
-    let adds_features = Path::new("/sys/module/kvm_pvm").exists();
+    let adds_features = Backend::current() == Backend::Kvm && Path::new("/sys/module/kvm_pvm").exists();
     for ((leaf, subleaf, wanted), seen) in wanted.into_iter().zip(seen_by_a_guest(&leaves)) {
         let has_all = wanted.iter().zip(seen).all(|(&wanted, seen)| seen & wanted == wanted);
         let same = match leaf {

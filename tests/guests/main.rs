@@ -1,6 +1,7 @@
 //! Tests of guests: the built-in one, unmodified Linux programs, and the same images on other machines.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
+mod backends;
 mod basics;
 mod compose;
 mod containers;

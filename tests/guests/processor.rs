@@ -4,9 +4,10 @@ use std::path::Path;
 
 use lockstep::guest::write_stress_image;
 use lockstep::log::entry::Body;
+use lockstep::machine::Backend;
 use lockstep::machine::cpu::Cpu;
 use lockstep::machine::{cpuid, vcpu};
-use support::linux::{UNREPLAYABLE, compiled_image, is_pvm};
+use support::linux::{UNREPLAYABLE, compiled_image, is_software};
 use support::recording::machine::{read_log, write_log};
 use support::recording::process::{lockstep, path, start, text};
 
@@ -40,7 +41,7 @@ fn registers_survive_preemptions_and_signals_at_every_level() {
     let (image, log) = (directory.path().join("image"), directory.path().join("log"));
     write_stress_image(&image).unwrap();
     // Only hardware virtualisation can trap `rdtsc` in generated code.
-    let clock = if is_pvm() { &[][..] } else { &["rdtsc"] };
+    let clock = if is_software() { &[][..] } else { &["rdtsc"] };
     for cpu in [Cpu::BASELINE, offered()].map(|cpu| cpu.to_string()) {
         let arguments = ["--cpu", &cpu, "--root", path(&image), "--", "/stress", "2"];
         let said = recorded_and_replayed(&log, &[&arguments, clock].concat());
@@ -75,7 +76,7 @@ fn generated_code_that_reads_the_clock_is_named_and_replays() {
         assert!(text(&lockstep(&["replay", path(&log)])).contains("stdout: equivalent"), "{how}: {said}");
         said.contains("program[1] has `rdtsc` in generated code")
     };
-    assert_eq!(record("at-once"), is_pvm());
+    assert_eq!(record("at-once"), is_software());
     assert!(!record("never"), "the same bytes in a constant cost nothing");
 }
 
@@ -127,7 +128,9 @@ fn programs_see_the_processor_that_was_asked_for() {
     let (program, log) = (compiled(directory.path(), FEATURES), directory.path().join("log"));
     let program = program.each_ref().map(String::as_str);
     assert_eq!(recorded_and_replayed(&log, &program), offered().to_string());
-    assert_eq!(recorded_and_replayed(&log, &[&["--previous-machine"][..], &program].concat()), "x86-64");
+    if Backend::current() == Backend::Kvm {
+        assert_eq!(recorded_and_replayed(&log, &[&["--previous-machine"][..], &program].concat()), "x86-64");
+    }
     for cpu in ["x86-64", "x86-64-v2", "x86-64-v2+aes", "x86-64-v3+pclmul+sha"] {
         let arguments = [&["--cpu", cpu][..], &program].concat();
         if offered().covers(cpu.parse().unwrap()) {

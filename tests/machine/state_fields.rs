@@ -6,7 +6,7 @@ use lockstep::machine::execution_point::ExecutionPoint;
 use lockstep::machine::interface::{EndReason, Event, Halt};
 use lockstep::machine::snapshot::{Boot, MachineState, SafepointState, StateError};
 use lockstep::machine::vcpu::KvmError;
-use lockstep::machine::{Blank, Machine, MachineError, Tracking};
+use lockstep::machine::{Backend, Blank, Machine, MachineError, Tracking};
 use support::Random;
 use support::recording::image::image;
 use support::recording::machine::{boot, boot_image};
@@ -88,7 +88,11 @@ fn a_state_that_cannot_be_is_refused_by_name() {
     let error = made(&|state| state.vcpu.msrs.truncate(4));
     assert!(matches!(error, MachineError::Kvm(KvmError::State(_))), "{error}");
     let error = made(&|state| state.vcpu.control[0] = 0x8000_0000); // paging without protection
-    assert!(matches!(error, MachineError::Kvm(KvmError::Call { call: "KVM_SET_SREGS", .. })), "{error}");
+    let is_named = match Backend::current() {
+        Backend::Kvm => matches!(error, MachineError::Kvm(KvmError::Call { call: "KVM_SET_SREGS", .. })),
+        _ => matches!(error, MachineError::Kvm(KvmError::State(_))),
+    };
+    assert!(is_named, "{error}");
 }
 
 #[test]

@@ -2,7 +2,6 @@
 //! the time between its last check for input and its `hlt`. Timer ticks are off, because the next tick would wake a
 //! guest that has missed the input.
 
-use kvm_bindings::KVM_MAX_CPUID_ENTRIES;
 use lockstep::guest;
 use lockstep::machine::blocks::Requests;
 use lockstep::machine::digest::Digest;
@@ -10,7 +9,7 @@ use lockstep::machine::execution_point::ExecutionPoint;
 use lockstep::machine::interface::{ConsoleInput, EndReason, Event, Halt, Inputs, Outputs, Question, Readiness, Until};
 use lockstep::machine::packets::Packets;
 use lockstep::machine::snapshot::{Boot, MachineState};
-use lockstep::machine::{Machine, Tracking, cpuid};
+use lockstep::machine::{Machine, Tracking, cpuid, vcpu};
 
 /// Types one line at a given exit, and stops the guest when it waits for more.
 struct Typist {
@@ -71,7 +70,7 @@ impl Outputs for Typist {
 
 /// Boots the shell without a timer. Returns the end and the output.
 fn shell(boot: &Boot, at_exit: Option<u64>) -> (Result<EndReason, Halt>, String) {
-    let mut machine = Machine::new(boot, Tracking::Off).expect("a machine; these tests need /dev/kvm");
+    let mut machine = Machine::new(boot, Tracking::Off).expect("a machine");
     let mut door = Typist { at_exit, typed: false, screen: Vec::new() };
     let end = machine.run(&mut door);
     (end, String::from_utf8_lossy(&door.screen).into_owned())
@@ -79,8 +78,7 @@ fn shell(boot: &Boot, at_exit: Option<u64>) -> (Result<EndReason, Halt>, String)
 
 #[test]
 fn a_line_typed_at_any_exit_is_answered() {
-    let kvm = kvm_ioctls::Kvm::new().expect("/dev/kvm does not open: this test needs KVM");
-    let host = kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES).expect("CPUID of this host");
+    let host = vcpu::host_cpuid().expect("CPUID of this host");
     let boot = Boot {
         name: "typed".into(),
         memory_bytes: 64 << 20,

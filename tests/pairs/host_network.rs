@@ -39,8 +39,8 @@ fn a_bridge_keeps_the_mac_address_of_its_uplink() {
 #[test]
 fn doctor_names_a_firewall_like_dockers_until_it_admits_guests() {
     in_new_network(|| {
-        // Without KVM, it skips its trials.
-        let doctor = "unshare --mount sh -c 'mount --bind /dev/null /dev/kvm; $LOCKSTEP doctor' | sed -n /firewall/p";
+        // Without a back end, it skips its trials.
+        let doctor = "LOCKSTEP_BACKEND=none $LOCKSTEP doctor | sed -n /firewall/p";
         assert_eq!(shell(doctor), "");
         shell("iptables -P FORWARD DROP; iptables -A FORWARD -i docker0 -o docker0 -j ACCEPT");
         assert!(shell(doctor).starts_with("warning"));

@@ -2,7 +2,7 @@
 
 use lockstep::testbed::pair::{Host, words};
 use support::console::Console;
-use support::linux::{UNREPLAYABLE, chain_length, compiled_image, is_pvm};
+use support::linux::{UNREPLAYABLE, chain_length, compiled_image, is_software};
 use support::load::kills;
 use support::pair::{Pair, Setup};
 
@@ -47,7 +47,7 @@ fn survives_kills(mut pair: Pair, is_in_safe_mode: bool) {
 #[test]
 fn code_that_the_kernel_has_found_is_protected_from_its_start() {
     let directory = tempfile::tempdir().unwrap();
-    survives_kills(alone(&directory, "at-once"), is_pvm());
+    survives_kills(alone(&directory, "at-once"), is_software());
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn code_that_is_written_later_is_protected_after_one_divergence() {
     let mut backup = pair.vm.backup(&pair.vm.hosts[1], &channel, &["--log", &log]).unwrap();
     assert_eq!(backup.ends().unwrap().code(), Some(3), "{:?}", backup.said());
     // With hardware virtualisation, the kernel does not watch generated code.
-    let event = format!("diverged on beta: program[1] {}", if is_pvm() { "runs generated code" } else { "" });
+    let event = format!("diverged on beta: program[1] {}", if is_software() { "runs generated code" } else { "" });
     pair.side(0).hears("the event", |line| line.contains(&event).then_some(())).unwrap();
     pair.waits_for(0, "unprotected");
     survives_kills(pair, true);

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use lockstep::machine::root_image;
+use lockstep::machine::{Backend, root_image};
 use lockstep::testbed::process;
 
 /// Makes the root image of a program, and registers it in this process. Other test programs that run at the same time
@@ -97,9 +97,9 @@ pub fn compiled_image(directory: &Path, code: &str) -> String {
     image.display().to_string()
 }
 
-/// Whether KVM has no hardware virtualisation here, and so cannot trap `rdtsc`.
-pub fn is_pvm() -> bool {
-    Path::new("/sys/module/kvm_pvm").exists()
+/// Whether guests run without hardware virtualisation here: on PVM, or on the back end `process`.
+pub fn is_software() -> bool {
+    Backend::current() == Backend::Process || Path::new("/sys/module/kvm_pvm").exists()
 }
 
 /// `program WHEN LINES` prints a chain of numbers: each line begins with the last one of the line before. 0 lines: no

@@ -34,7 +34,7 @@ pub fn boot(command_line: &str) -> Boot {
 
 /// A boot record for any image, with this command line and this host's processor.
 pub fn boot_image(image: Vec<u8>, command_line: &str) -> Boot {
-    let host = vcpu::host_cpuid().unwrap_or_else(|error| panic!("this test needs KVM: {error}"));
+    let host = vcpu::host_cpuid().unwrap_or_else(|error| panic!("this test runs a guest: {error}"));
     Boot {
         name: "test".into(),
         memory_bytes: 32 << 20,

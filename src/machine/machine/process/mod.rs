@@ -23,6 +23,8 @@ mod registers;
 mod shadow;
 mod spaces;
 mod stub;
+#[cfg(test)]
+mod test_machine;
 mod vcpu;
 
 use std::arch::x86_64::{__cpuid_count, _xgetbv};

@@ -324,3 +324,6 @@ impl Shadow {
         true
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -120,8 +120,14 @@ impl Interpreter<'_> {
     fn cpuid(&mut self) {
         const OSXSAVE: u32 = 1 << 27;
         let [leaf, subleaf] = [RAX, RCX].map(|index| self.registers.general[index] as u32);
-        let found = self.registers.cpuid.iter().find(|it| it.leaf == leaf && it.subleaf.is_none_or(|it| it == subleaf));
-        let mut values = found.map_or([0; 4], |found| found.registers);
+        let find = |leaf| {
+            let mut leaves = self.registers.cpuid.iter();
+            leaves.find(|it| it.leaf == leaf && it.subleaf.is_none_or(|it| it == subleaf)).map(|it| it.registers)
+        };
+        let first = |leaf| self.registers.cpuid.iter().find(|it| it.leaf == leaf).map_or([0; 4], |it| it.registers);
+        // Beyond the highest leaf of a range, Intel answers with the highest basic leaf.
+        let is_beyond = first(0)[1].to_le_bytes() == *b"Genu" && leaf > first(leaf & 0xc000_0000)[0];
+        let mut values = find(if is_beyond { first(0)[0] } else { leaf }).unwrap_or_default();
         if leaf == 1 && self.registers.system.cr4 & CR4_OSXSAVE != 0 {
             values[2] |= OSXSAVE;
         }
