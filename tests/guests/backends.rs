@@ -128,7 +128,7 @@ fn what_only_kvm_can_do_is_refused_by_name() {
     let files = Files::new();
     files.fails(PROCESS, "record --log log --previous-machine", "replay only on KVM");
     files.succeeds(PROCESS, "run --previous-machine --guest mix -- 1 1");
-    files.fails(PROCESS, "run --kernel image", "a stock kernel (--kernel) needs VT-x or AMD-V");
+    files.fails(PROCESS, "run --kernel root/program", "a stock kernel (--kernel) needs VT-x or AMD-V");
     // bswap eax
     fs::write(files.0.path().join("guest"), image(&[0x0f, 0xc8])).unwrap();
     files.fails(PROCESS, "run --guest ./guest", "only KVM can execute the guest's instruction at 0x100000");
@@ -154,6 +154,7 @@ fn a_guest_that_takes_its_stub_over_only_fails() {
         ("allocate", ended(Signal::SIGSYS)),
         ("unmap", ended(Signal::SIGSEGV)),
         ("lie", "the guest has damaged its process".into()),
+        ("block", "a process of the guest ignores the signal".into()),
     ] {
         files.fails(PROCESS, &format!("run --root image -m 272 -- /program {guest} {}", path(&file)), &message);
     }

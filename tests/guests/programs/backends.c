@@ -47,6 +47,14 @@ static void call_from_stub(long number, long first, long second, long third, lon
     __asm__ volatile("jmp *%0" : : "b"(place), "a"(number), "D"(first), "S"(second), "d"(third), "r"(r10) : "memory");
 }
 
+/* Returns from the stub's last signal once more: into an endless loop, and with all signals blocked. */
+static void block_signals(void) {
+    /* mov rsp, rdi; mov qword [rdi + 296], -1 (the mask); lea rax, [loop]; mov [rdi + 168], rax (rip);
+       mov eax, 15; jmp rsi; loop: jmp loop */
+    GENERATED("\x48\x89\xfc\x48\xc7\x87\x28\x01\0\0\xff\xff\xff\xff\x48\x8d\x05\x0e\0\0\0\x48\x89\x87\xa8\0\0\0"
+              "\xb8\x0f\0\0\0\xff\xe6\xeb\xfe")(*(long *)(MAILBOX + 16), (long)memmem(STUB, 2048, "\x0f\x05", 2), 0, 0);
+}
+
 /* Writes every other page, so that no two mapped pages are neighbours. */
 static void scatter(void) {
     long pages = 2 * 70000, sum = 0;
@@ -80,11 +88,9 @@ int main(int count, char **words) {
     if (!strcmp(name, "create")) call_from_stub(SYS_creat, (long)argument, 0644, 0, 0);
     if (!strcmp(name, "allocate")) call_from_stub(SYS_mmap, 0, 1 << 30, PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS);
     if (!strcmp(name, "unmap")) call_from_stub(SYS_munmap, (long)STUB, 1 << 20, 0, 0);
-    if (!strcmp(name, "lie")) {
-        /* Gives the turn back with a frame that is not there, and goes on. */
-        memset(MAILBOX + 16, 0x7e, 8);
-        for (*(volatile int *)MAILBOX = 0;;) GENERATED("\xeb\xfe")(0, 0, 0, 0);
-    }
+    /* Keeps giving the turn back, with a frame that is not there: mov [rdi + 16], rsi; mov dword [rdi], 0; jmp back */
+    if (!strcmp(name, "lie")) GENERATED("\x48\x89\x77\x10\xc7\x07\0\0\0\0\xeb\xf4")((long)MAILBOX, 0x7e7e7e7e7e7e, 0, 0);
+    if (!strcmp(name, "block")) block_signals();
     if (!strcmp(name, "scatter")) scatter();
     if (!strcmp(name, "chain")) chain(atoi(argument));
     if (!strcmp(name, "wait")) chain(3), puts("waiting"), pause();

@@ -38,7 +38,7 @@ const DATA: u16 = 0x2b;
 /// How often a thread that waits for a stub checks that it is still there.
 const CHECK_EVERY: libc::timespec = libc::timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 /// The processor time after which a stub that ignores a kick is given up. Only its guest can make it do that.
-const DEAF_NS: u64 = 5_000_000_000;
+const DEAF_NS: u64 = 2_000_000_000;
 
 /// The words of `mcontext_t`, up to the address of the XSAVE area.
 type Context = [u64; 24];
