@@ -8,13 +8,11 @@ use std::time::Duration;
 use lockstep::testbed::process::program;
 use support::computers::Computers;
 use support::net::tellers::{Tellers, audit};
-use support::pair::needs_kvm;
 use support::readme::{self, HOSTS};
 use support::{Random, count_from};
 
 /// The number of power failures, and the choices of their moments.
 fn plan() -> (u64, Random) {
-    needs_kvm();
     let seed = count_from("LOCKSTEP_SEED", 1);
     println!("LOCKSTEP_SEED={seed}");
     (count_from("LOCKSTEP_ROUNDS", 2), Random::new(seed))

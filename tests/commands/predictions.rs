@@ -16,7 +16,6 @@ use lockstep::testbed::process::program;
 use serde_json::Value;
 use support::computers::Computers;
 use support::net::tellers::{Tellers, audit};
-use support::pair::needs_kvm;
 use support::readme::{self, HOSTS, PAUSE};
 use support::{PATIENCE, Random, count_from};
 
@@ -209,7 +208,6 @@ impl Run<'_> {
 
 #[test]
 fn status_predicts_what_mixed_faults_do_and_no_commit_is_lost() {
-    needs_kvm();
     let seed = count_from("LOCKSTEP_SEED", 1);
     println!("LOCKSTEP_SEED={seed}");
     let mut random = Random::new(seed);

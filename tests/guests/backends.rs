@@ -128,7 +128,15 @@ fn what_only_kvm_can_do_is_refused_by_name() {
     let files = Files::new();
     files.fails(PROCESS, "record --log log --previous-machine", "replay only on KVM");
     files.succeeds(PROCESS, "run --previous-machine --guest mix -- 1 1");
-    files.fails(PROCESS, "run --kernel root/program", "a stock kernel (--kernel) needs VT-x or AMD-V");
+    // The least that passes for a bzImage.
+    let mut kernel = vec![0; 8192];
+    for (offset, bytes) in
+        [(0x1f1, &b"\x04"[..]), (0x1fe, b"\x55\xaa"), (0x202, b"HdrS\x0f\x02"), (0x211, b"\x01"), (0x236, b"\x01")]
+    {
+        kernel[offset..][..bytes.len()].copy_from_slice(bytes);
+    }
+    fs::write(files.0.path().join("kernel"), kernel).unwrap();
+    files.fails(PROCESS, "run --kernel kernel", "a stock kernel (--kernel) needs VT-x or AMD-V");
     // bswap eax
     fs::write(files.0.path().join("guest"), image(&[0x0f, 0xc8])).unwrap();
     files.fails(PROCESS, "run --guest ./guest", "only KVM can execute the guest's instruction at 0x100000");

@@ -6,7 +6,6 @@ use lockstep::cluster::view::View;
 use lockstep::testbed::agents::Agents;
 use serde_json::Value;
 use support::eventually;
-use support::pair::needs_kvm;
 
 pub const HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
 
@@ -30,7 +29,6 @@ impl Cluster {
     /// Starts `arbiters` arbiters and an agent on each host.
     #[track_caller]
     pub fn start(arbiters: usize, capacity_mib: u64) -> Cluster {
-        needs_kvm();
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         Cluster { agents: Agents::start(arbiters, &HOSTS, capacity_mib).unwrap(), _turn: turn }
     }
@@ -38,7 +36,6 @@ impl Cluster {
     /// Starts an arbiter and an agent on each of these hosts.
     #[track_caller]
     pub fn of(hosts: &[&'static str], capacity_mib: u64) -> Cluster {
-        needs_kvm();
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         Cluster { agents: Agents::start(1, hosts, capacity_mib).unwrap(), _turn: turn }
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU16, Ordering::SeqCst};
 
 use support::console::reports;
 use support::disk_pair::{DiskPair, Disks, image};
-use support::pair::{Setup, needs_kvm};
+use support::pair::Setup;
 use support::{eventually, seed};
 use tempfile::TempDir;
 
@@ -116,7 +116,6 @@ fn a_primary_that_slept_changes_nothing_on_qemu_nbd() {
 
 #[test]
 fn the_example_in_the_documentation_runs() {
-    needs_kvm();
     let document = include_str!("../../docs/guide/disks.md");
     let example = document.split("```").find(|block| block.contains("nbdkit file")).expect("an example");
     let port = free_port();

@@ -8,7 +8,7 @@ use lockstep::testbed::site::Site;
 use lockstep::testbed::store::Store;
 use support::console::status;
 use support::eventually;
-use support::pair::{needs_kvm, turn};
+use support::pair::turn;
 
 /// Runs `lockstep keys`. A program with the name `ssh` beside the keys stands for the other hosts.
 fn keys(directory: &Path, arguments: &str) {
@@ -34,7 +34,6 @@ fn nbd_clients_on_other_hosts_need_keys() {
 fn a_host_of_another_site_is_refused_and_the_next_one_joins() {
     use std::os::unix::fs::PermissionsExt;
 
-    needs_kvm();
     let _turn = turn();
     let site = Site::new(2, 0).unwrap();
     let vm = Vm::new([0, 1].map(|host| Host::of(&site, host)), words("--memory 32 --guest shell")).unwrap();

@@ -12,12 +12,11 @@ use nix::libc::linger;
 use nix::sys::socket::{setsockopt, sockopt};
 use support::net::open;
 use support::net::start;
-use support::pair::{Setup, needs_kvm, turn};
+use support::pair::{Setup, turn};
 use support::{PATIENCE, eventually};
 
 /// A guest that serves Redis clients, and a client connection.
 fn serving(site: &Site, card: &str) -> (Process, Connection) {
-    needs_kvm();
     let words = ["run", "--detached", "--memory", "512", "--net"].map(str::to_owned);
     let words = [&words[..], &[net_option() + card], &Setup::redis().boots()].concat();
     let guest = Process::lockstep("guest", Some(&site.host(0)), &words).unwrap();

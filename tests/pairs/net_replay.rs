@@ -15,7 +15,7 @@ use support::disk_pair::volume;
 use support::linux::redis_image;
 use support::net::open;
 use support::net::start;
-use support::pair::{Setup, needs_kvm, turn};
+use support::pair::{Setup, turn};
 use support::recording;
 use support::recording::machine::{read_log, write_log};
 use support::{Random, count_from, eventually, seed};
@@ -37,7 +37,6 @@ impl Recorder {
     /// Starts a recording of another server, with more options.
     #[track_caller]
     fn of(log: &Path, options: &[String], server: &Setup) -> Recorder {
-        needs_kvm();
         let site = Site::new(2, 0).unwrap();
         let words = ["record", "--detached", "--digest-interval", "100", "--memory", "512", "--log"].map(str::to_owned);
         // Overwrite the log each time, because the logs of long runs would fill the disk.

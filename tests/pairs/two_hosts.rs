@@ -11,7 +11,7 @@ use lockstep::testbed::process::{Process, program};
 use lockstep::testbed::site::Namespace;
 use support::console::{Console, status};
 use support::load::{Job, Load};
-use support::pair::{lost, needs_kvm, turn};
+use support::pair::{lost, turn};
 use support::{Random, eventually, seed};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/two-hosts");
@@ -27,7 +27,6 @@ impl Hosts {
     #[track_caller]
     fn up() -> Hosts {
         assert!(nix::unistd::geteuid().is_root(), "this test makes network namespaces and needs root");
-        needs_kvm();
         keys::provide().unwrap();
         let turn = turn();
         let hosts = Hosts { id: format!("t{:05}", std::process::id() % 100_000), _turn: turn };

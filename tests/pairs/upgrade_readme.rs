@@ -3,7 +3,7 @@
 
 use lockstep::testbed::process::program;
 use support::net::tellers::{Tellers, audit};
-use support::pair::{needs_kvm, turn};
+use support::pair::turn;
 use support::readme::{self, HOSTS, PAUSE};
 use support::{Random, eventually, seed};
 
@@ -12,7 +12,6 @@ const REPLACE_NODE: &str = r#"kill $(grep -Po '"pid": *\K[0-9]+' /var/lib/lockst
 
 #[test]
 fn the_readmes_cluster_is_upgraded_under_load() {
-    needs_kvm();
     let _turn = turn();
     let computers = readme::cluster(&super::released(), "");
     let tellers = Tellers::begin_slowly(&computers, &mut Random::new(seed()), PAUSE);

@@ -11,7 +11,7 @@ use lockstep::testbed::process::Process;
 use lockstep::testbed::store::address;
 use support::eventually;
 use support::linux::{compiled_image, is_pvm};
-use support::pair::{Pair, Setup, needs_kvm, turn};
+use support::pair::{Pair, Setup, turn};
 use support::web::{ask, browse, get, json, site};
 
 /// The kinds of a VM's events, the oldest first.
@@ -92,7 +92,6 @@ fn the_page_and_the_metrics_name_the_cause_of_safe_mode() {
 
 #[test]
 fn a_process_that_is_stopped_answers_the_requests_that_have_begun() {
-    needs_kvm();
     let words = "run --name vm --http 0 --control 127.0.0.1:0 --detached --guest transcript -- tick";
     let mut vm = Process::lockstep("vm", None, words.split(' ')).unwrap();
     let site = site(&vm);
@@ -111,7 +110,6 @@ fn a_process_that_is_stopped_answers_the_requests_that_have_begun() {
 
 #[test]
 fn every_daemon_tells_how_it_is() {
-    needs_kvm();
     let _turn = turn();
     let files = tempfile::tempdir().unwrap();
     let start = |name: &str, options: String| {

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use lockstep::log::entry::Body;
 use lockstep::log::file::LogReader;
+use lockstep::machine::Revision;
 use lockstep::testbed::process::{self, Process};
 use serde_json::Value;
 use support::console::Console;
@@ -28,6 +29,7 @@ fn machines_replay_and_continue() {
     for release in RELEASES {
         let stored = release.unpack(None);
         logs_replay(&stored);
+        the_back_end_process_replays_or_says_why_not(&stored);
         a_replay_starts_and_ends_in_the_middle(&stored);
         a_recording_continues_a_snapshot(&stored);
         a_server_keeps_its_data(&stored);
@@ -108,6 +110,21 @@ fn logs_replay(stored: &Stored) {
         assert!(result["end"].as_str().is_some_and(|text| text.contains(end)), "{log}: {result}");
         assert!(result["digests"].as_u64() > Some(0), "{log}: {result}");
     }
+}
+
+fn the_back_end_process_replays_or_says_why_not(stored: &Stored) {
+    if stored.release.revision >= Revision::V5 {
+        for log in ["transcript.log", "pair.log", "linux.log --root root.img"] {
+            let (_, result) = replay(stored, &format!("--backend process {log}"));
+            assert!(result["digests"].as_u64() > Some(0), "{log}: {result}");
+        }
+    } else {
+        let refusal = stored.start("replay --backend process transcript.log").succeeds().unwrap_err();
+        assert!(format!("{refusal:#}").contains("replay only on KVM"), "{refusal:#}");
+    }
+    let guest = Guest::start(stored, "run --backend process --detached --from transcript.snapshot");
+    guest.answers("more", &transcript(&["one", "more"]));
+    guest.stop();
 }
 
 fn a_replay_starts_and_ends_in_the_middle(stored: &Stored) {

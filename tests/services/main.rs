@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use support::pair::{needs_kvm, turn};
+use support::pair::turn;
 use support::{PATIENCE, count_from};
 
 use catalogue::{Service, service, services};
@@ -26,7 +26,6 @@ fn patience() -> Duration {
 
 /// Tries a service with this host's own packages: a program, and one more file or directory.
 fn of_this_host(service: &Service, program: &str, added: &str) -> Verdicts {
-    needs_kvm();
     let _turn = turn();
     let files = Files { directory: "/".into(), image: support::linux::image_with(program, added).into() };
     let directory = tempfile::tempdir().expect("a directory");

@@ -10,14 +10,12 @@ use lockstep::testbed::store::{Store, address};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use support::eventually;
-use support::pair::needs_kvm;
 use support::web::{browse, get, site};
 
 use crate::nodes::{start, turn};
 
 #[test]
 fn a_wiped_node_of_an_agent_gets_its_volumes_and_logs_back() {
-    needs_kvm();
     let _turn = turn();
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mut agents = Agents::start(1, &[], 0).unwrap();

@@ -143,13 +143,6 @@ pub fn turn() -> MutexGuard<'static, ()> {
     TURN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Panics if KVM is not available.
-#[track_caller]
-pub fn needs_kvm() {
-    let kvm = std::fs::File::options().read(true).write(true).open("/dev/kvm");
-    assert!(kvm.is_ok(), "/dev/kvm cannot be opened: this test runs machines and needs KVM");
-}
-
 /// Waits until a process has ended because it lost the guest.
 #[track_caller]
 pub fn lost(replica: &mut Process) {
@@ -163,7 +156,6 @@ impl Pair {
     /// Two hosts without processes.
     #[track_caller]
     pub fn new(hosts: [Host; 2], setup: &Setup) -> Pair {
-        needs_kvm();
         let turn = turn();
         Pair {
             sides: [None, None],

@@ -23,6 +23,7 @@ use crate::control::handler::Tunnel;
 pub use crate::control::handler::{ControlError, ControlHandler, Pending, Requester};
 use crate::status::Status;
 use crate::status::details::Details;
+use lockstep_machine::machine::Backend;
 use lockstep_machine::os::task;
 use lockstep_transport::accept::{Acceptor, with_write_timeout};
 use lockstep_transport::{Listener, Stranger, Stream};
@@ -361,6 +362,7 @@ fn answer_status(shared: &Shared, out: &mut Vec<u8>) {
     }
     let status = Status { console: shared.console.console_status(), ..shared.control.status() };
     let details = Details {
+        backend: Some(Backend::current().name().into()),
         safe_mode: shared.control.safe_mode_cause(),
         storing: shared.console.storing_status(),
         snapshots: shared.control.snapshot_status(),

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::summary::Total;
-use lockstep_machine::machine::Backend;
 use lockstep_machine::machine::safepoint::Safepoints;
 use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_machine::os::task;
@@ -386,7 +385,6 @@ impl ControlHandler for HostControl {
         status.usage = self.meter.lock().unwrap_or_else(PoisonError::into_inner).read();
         status.uptime_ms = self.began.elapsed().as_millis() as u64;
         status.program = lockstep_transport::program_version().into();
-        status.backend = Backend::current().name().into();
         status
     }
 

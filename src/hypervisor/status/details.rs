@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 #[non_exhaustive]
 pub struct Details {
+    /// What runs the guest on this host: `kvm` or `process`.
+    pub backend: Option<String>,
     /// Why the guest runs in safe mode. `None`: it does not.
     pub safe_mode: Option<SafeModeCause>,
     /// How this host stores the guest's output. `None`: it is not meant to.

@@ -170,8 +170,6 @@ pub struct Status {
     pub process: String,
     /// The version of the program; empty in answers of the first release.
     pub program: String,
-    /// What runs the guest on this host: `kvm` or `process`; empty in answers of releases that have only KVM.
-    pub backend: String,
     /// The role of this host for the machine.
     pub role: Role,
     /// The phase of the protocol.
@@ -328,9 +326,6 @@ impl fmt::Display for Status {
             ),
             ("uptime", duration(self.uptime_ms.saturating_mul(1_000_000))),
         ];
-        if !self.backend.is_empty() {
-            rows.insert(rows.len() - 1, ("back end", self.backend.clone()));
-        }
         if !self.program.is_empty() {
             rows.insert(rows.len() - 1, ("version", self.program.clone()));
         }

@@ -35,6 +35,22 @@ pub struct StatusArgs {
     pub json: bool,
 }
 
+/// What is shown of a host.
+#[derive(serde::Serialize)]
+struct Shown {
+    #[serde(flatten)]
+    status: lockstep_hypervisor::status::Status,
+    /// Earlier releases do not say.
+    backend: Option<String>,
+}
+
+impl std::fmt::Display for Shown {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.status)?;
+        self.backend.iter().try_for_each(|backend| write!(f, "\n{:<14} {backend}", "back end"))
+    }
+}
+
 /// How long a host may take to answer.
 const PATIENCE: Duration = Duration::from_secs(2);
 
@@ -53,7 +69,9 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
             let (mut failed, mut answered) = (None, false);
             let addresses = consoles.borrow().clone();
             for address in &addresses {
-                let status = request::status(address, PATIENCE).await;
+                let status = request::details(address, PATIENCE)
+                    .await
+                    .map(|(status, details)| Shown { status, backend: details.backend });
                 answered |= status.is_ok();
                 match status {
                     Ok(status) if args.json => text += &serde_json::to_string(&status)?,
