@@ -130,9 +130,15 @@ fn what_only_kvm_can_do_is_refused_by_name() {
     files.succeeds(PROCESS, "run --previous-machine --guest mix -- 1 1");
     // The least that passes for a bzImage.
     let mut kernel = vec![0; 8192];
-    for (offset, bytes) in
-        [(0x1f1, &b"\x04"[..]), (0x1fe, b"\x55\xaa"), (0x202, b"HdrS\x0f\x02"), (0x211, b"\x01"), (0x236, b"\x01")]
-    {
+    for (offset, bytes) in [
+        (0x1f1, &b"\x04"[..]),
+        (0x1fe, b"\x55\xaa"),
+        (0x202, b"HdrS\x0f\x02"),
+        (0x211, b"\x01"),
+        (0x22f, b"\x7f"),
+        (0x236, b"\x01\0\xff\x07"),
+        (0x25b, b"\x01"),
+    ] {
         kernel[offset..][..bytes.len()].copy_from_slice(bytes);
     }
     fs::write(files.0.path().join("kernel"), kernel).unwrap();

@@ -215,6 +215,7 @@ impl Machine {
     /// Runs the guest until it ends. After an error, do not run the machine again, except after [`Halt::Requested`].
     pub fn run<D: Inputs + Outputs>(&mut self, interface: &mut D) -> Result<EndReason, Halt> {
         let result = self.run_to_end(interface);
+        processors::pin(None);
         self.tracer.iter_mut().flat_map(Tracer::unfinished).for_each(|line| interface.report(&line));
         result
     }

@@ -51,6 +51,10 @@ const GENERAL: [i32; 16] = {
     ]
 };
 const FLOAT: usize = 23;
+/// What follows a [`Context`] in the kernel's frame, in bytes from its start: the mask of signals, and `siginfo_t`.
+const MASK: usize = size_of::<libc::mcontext_t>();
+const DETAILS: usize = MASK + 8;
+type Details = [u64; 3];
 
 /// Why ring 3 has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -183,10 +187,7 @@ impl Stubs {
         let (process, mut kicked_at_ns) = (self.processes[stub], None);
         while let turn @ 1.. = self.turn(stub).load(SeqCst) {
             let result = self.futex(stub, libc::FUTEX_WAIT, turn);
-            if result == Err(Errno::EINTR) {
-                self.is_interrupted = true;
-                kick(process);
-            }
+            self.is_interrupted |= result == Err(Errno::EINTR);
             if matches!(result, Err(Errno::EINTR | Errno::ETIMEDOUT)) {
                 if let Some(code) = self.parent.end() {
                     return Err(KvmError::Failed { what: "a process of the guest has ended, with the status", code });
@@ -220,7 +221,7 @@ impl Stubs {
         let address: u64 = self.get(stub, offset_of!(Mailbox, context));
         let offset = Self::in_stack(
             address.wrapping_add(offset_of!(libc::ucontext_t, uc_mcontext) as u64),
-            size_of::<Context>(),
+            DETAILS + size_of::<Details>(),
         )?;
         Ok((offset, self.get(stub, offset)))
     }
@@ -248,6 +249,7 @@ impl Stubs {
         context[libc::REG_EFL as usize] = registers.rflags & flags::USER | flags::INTERRUPT | flags::FIXED;
         context[libc::REG_CSGSFS as usize] = u64::from(CODE) | u64::from(DATA) << 48;
         self.set(stub, offset, context);
+        self.set(stub, offset + MASK, sandbox::blocked());
         let float = self.float(stub, &context)?;
         for part in [0..xsave::SOFTWARE.start, xsave::SOFTWARE.end..float.len()] {
             float.write_slice(&registers.float[part.clone()], part.start).map_err(|_| broken(context[FLOAT]))?;
@@ -265,12 +267,10 @@ impl Stubs {
         (registers.general, registers.rip) = (GENERAL.map(word), word(libc::REG_RIP));
         registers.rflags = registers.rflags & !(flags::USER | flags::RESUME) | word(libc::REG_EFL) & flags::USER;
         self.float(stub, &context)?.copy_to(&mut registers.float[..]);
-        // The kernel's `siginfo_t` follows its `ucontext`, whose mask of signals has eight bytes.
-        let details = offset + size_of::<libc::mcontext_t>() + 8;
         let trap = match self.get::<u64>(stub, offset_of!(Mailbox, signal)) as i32 {
             _ if word(libc::REG_CSGSFS) as u16 != CODE => Trap::OtherMode,
             signal => {
-                let [_, code, address]: [u64; 3] = self.get(stub, Self::in_stack(SLOT + details as u64, 24)?);
+                let [_, code, address]: Details = self.get(stub, offset + DETAILS);
                 let (vector, error) = (word(libc::REG_TRAPNO) as u8, word(libc::REG_ERR) as u32);
                 match signal {
                     // Another process has sent it.

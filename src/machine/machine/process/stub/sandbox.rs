@@ -26,6 +26,11 @@ pub const KICK: Signal = Signal::SIGURG;
 const HANDLED: [Signal; 7] =
     [Signal::SIGSEGV, Signal::SIGBUS, Signal::SIGILL, Signal::SIGFPE, Signal::SIGTRAP, Signal::SIGSYS, KICK];
 
+/// The signals that are blocked while the guest runs, one bit each.
+pub fn blocked() -> u64 {
+    HANDLED.into_iter().fold(u64::MAX, |mask, signal| mask & !(1 << (signal as u32 - 1)))
+}
+
 /// The page of code of every stub.
 pub struct CodePage([u8; PAGE as usize]);
 
@@ -106,7 +111,9 @@ pub unsafe fn become_stub(page: &CodePage, slot: usize) -> nix::Result<Infallibl
     for signal in HANDLED {
         call(libc::SYS_rt_sigaction, [signal as u64, action.as_ptr() as u64, 0, 8])?;
     }
-    HANDLED.into_iter().collect::<SigSet>().thread_unblock()?;
+    // The handler makes the calls in its mailbox, which the guest's other stubs can write. So no kick may start it before
+    // the filter is there. The hypervisor unblocks the other signals in the first frame.
+    SigSet::from(Signal::SIGILL).thread_unblock()?;
     call(libc::SYS_prctl, [libc::PR_SET_NO_NEW_PRIVS as u64, 1, 0, 0])?;
     call(libc::SYS_prctl, [libc::PR_SET_TSC as u64, libc::PR_TSC_SIGSEGV as u64, 0, 0])?;
     // SAFETY: `code.s` begins with a function of these arguments, which does not return.
