@@ -10,7 +10,7 @@ use lockstep::testbed::pair::words;
 use lockstep::testbed::process::Process;
 use lockstep::testbed::store::address;
 use support::eventually;
-use support::linux::{compiled_image, is_pvm};
+use support::linux::{compiled_image, is_software};
 use support::pair::{Pair, Setup, turn};
 use support::web::{ask, browse, get, json, site};
 
@@ -84,10 +84,10 @@ fn the_page_and_the_metrics_name_the_cause_of_safe_mode() {
     // With hardware virtualisation, the instruction is trapped.
     eventually("the metric", || {
         let is_it = |line: &str| line.starts_with("lockstep_vm_safe_mode{") && line.contains(cause);
-        (get(&site, "/metrics").lines().any(is_it) == is_pvm()).then_some(())
+        (get(&site, "/metrics").lines().any(is_it) == is_software()).then_some(())
     });
     let page = browse(&site, "--dump-dom");
-    assert_eq!(page.contains(&format!("{cause}. For a lack of memory, raise --memory")), is_pvm(), "{page}");
+    assert_eq!(page.contains(&format!("{cause}. For a lack of memory, raise --memory")), is_software(), "{page}");
 }
 
 #[test]
