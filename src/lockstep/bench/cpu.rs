@@ -1,12 +1,16 @@
 //! Measures the CPU time of a process's threads, from `/proc/PID/task/*`. The totals are in nanoseconds, from the
 //! scheduler (`schedstat`). The share in guest mode comes from the kernel's count of clock ticks in guest mode
-//! (`guest_time` in `stat`).
+//! (`guest_time` in `stat`). The stubs of the back end `process` count as the vCPU's thread, and their user time as guest
+//! mode.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use nix::unistd::Pid;
+
+/// The name of a stub's process.
+const STUB: &str = "lockstep-stub";
 
 /// CPU time so far.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -25,10 +29,12 @@ impl Cpu {
     /// The CPU time of all threads of a process. Threads with the same name are added up.
     pub fn of(process: Pid) -> anyhow::Result<Self> {
         let mut threads = BTreeMap::<String, Thread>::new();
-        for task in std::fs::read_dir(format!("/proc/{process}/task")).context("cannot see the process's threads")? {
-            let task = task?.path();
-            // The thread has ended meanwhile.
-            let Some((name, thread)) = thread(&task) else { continue };
+        let tasks = std::fs::read_dir(format!("/proc/{process}/task")).context("cannot see the process's threads")?;
+        let tasks: Vec<PathBuf> = tasks.flatten().map(|task| task.path()).collect();
+        // A thread may have ended meanwhile.
+        let stubs = tasks.iter().flat_map(|task| descendants(task)).filter_map(|task| thread(&task));
+        let stubs = stubs.filter(|(name, _)| name == STUB).map(|(_, stub)| ("vcpu".to_owned(), stub));
+        for (name, thread) in tasks.iter().filter_map(|task| thread(task)).chain(stubs) {
             let sum = threads.entry(name).or_default();
             sum.total_ns += thread.total_ns;
             sum.ticks += thread.ticks;
@@ -68,6 +74,13 @@ impl Cpu {
     }
 }
 
+/// The first threads of the processes that a thread has started, and of those that they have.
+fn descendants(task: &Path) -> Vec<PathBuf> {
+    let children = std::fs::read_to_string(task.join("children")).unwrap_or_default();
+    let children = children.split_whitespace().map(|child| PathBuf::from(format!("/proc/{child}/task/{child}")));
+    children.flat_map(|child| descendants(&child).into_iter().chain([child])).collect()
+}
+
 fn thread(task: &Path) -> Option<(String, Thread)> {
     let stat = std::fs::read_to_string(task.join("stat")).ok()?;
     let schedstat = std::fs::read_to_string(task.join("schedstat")).ok()?;
@@ -82,7 +95,8 @@ fn parse(stat: &str, schedstat: &str) -> Option<(String, Thread)> {
     let fields: Vec<&str> = tail.split_whitespace().collect();
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
     let total_ns = schedstat.split(' ').next()?.parse().ok()?;
-    Some((name, Thread { total_ns, ticks: field(14)? + field(15)?, guest_ticks: field(43)? }))
+    let guest_ticks = field(if name == STUB { 14 } else { 43 })?;
+    Some((name, Thread { total_ns, ticks: field(14)? + field(15)?, guest_ticks }))
 }
 
 #[cfg(test)]

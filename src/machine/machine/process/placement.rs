@@ -26,9 +26,6 @@ impl Placement {
     /// Called before a stub's turn. A refusal of the host only costs time: the stub stays where it was allowed before.
     pub fn before_turn(&mut self, stub: usize, process: Pid) {
         let Ok(here) = sched_getcpu() else { return };
-        if std::env::var_os("NOPIN").is_some() {
-            return;
-        }
         self.stubs.resize(self.stubs.len().max(stub + 1), None);
         if self.stubs[stub].replace(here) != Some(here) {
             let mut only = CpuSet::new();
