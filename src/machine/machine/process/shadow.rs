@@ -288,7 +288,7 @@ impl Shadow {
         let Some(level2) = level2.filter(|_| MAPPABLE.contains(&address)) else { return false };
         let (region, calls) =
             (self.regions.entry(start).or_insert_with(|| Region::new(memory, start, level2)), &mut self.calls);
-        let (calls_before, was_mapped) = (calls.len(), region.rights[index] != 0);
+        let calls_before = calls.len();
         if region.level2 != level2 || level2 & LARGE == 0 {
             region.update(memory, space, level2, calls);
         }
@@ -306,6 +306,10 @@ impl Shadow {
         if self.faulted == region.address(index) {
             self.faulted = 0;
         }
+        if region.rights[index] & needed != 0 && calls.len() == calls_before {
+            // Only the guest's own calls in the stub can have taken the page away.
+            region.set_rights(index..index + 1, 0);
+        }
         if region.rights[index] == 0 {
             region.map_around(memory, space, index, self.faulted, if self.is_crowded { 0 } else { RUNS_AHEAD }, calls);
         }
@@ -316,10 +320,6 @@ impl Shadow {
                     && region.page(memory, space, other).map(|it| granted(memory, it)) == Some(rights)
             };
             region.change(run_around(index, lacks), rights, calls);
-        } else if was_mapped && calls.len() == calls_before {
-            // Only the guest's own calls in the stub can have taken the page away.
-            region.set_rights(index..index + 1, 0);
-            region.map_run(memory, space, index, 0, calls);
         }
         true
     }

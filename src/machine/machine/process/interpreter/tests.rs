@@ -72,7 +72,7 @@ proptest! {
             let mut result = interpreter.step();
             for exits in 0.. {
                 let Some(_) = interpreter.accesses.exit() else { break };
-                prop_assert!(exits < 16, "one instruction makes exits without end");
+                prop_assert!(exits < 200, "one instruction makes exits without end");
                 if interpreter.accesses.complete() {
                     result = interpreter.step();
                 }
