@@ -146,3 +146,15 @@ fn a_program_with_fixed_addresses_has_all_of_the_small_code_model() {
     assert!(fits.status.success(), "{fits:?}");
     assert!(String::from_utf8_lossy(&collides.stderr).contains("some belong to the kernel"), "{collides:?}");
 }
+
+#[test]
+fn one_function_that_is_too_large_to_rewrite_runs_unchanged() {
+    let directory = tempfile::tempdir().unwrap();
+    // je; inc eax
+    support::linux::compiled_image(
+        directory.path(),
+        r#"int main(int n) { if (!n) asm(".fill 9 << 20, 4, 0xc0ff0074"); }"#,
+    );
+    let [_, reported] = run(&directory, LOCKSTEP, "run --root image --memory 272 -- /program");
+    assert!(reported.contains("runs unchanged: too little memory to rewrite it"), "{reported}");
+}

@@ -105,7 +105,7 @@ pub fn scan_more(
                 continue;
             }
             decoder.set_ip(function.start);
-            if !found.function(image, &mut decoder, index as u32, function, &mut branches) {
+            if !found.function(image, &mut decoder, index as u32, function, &mut branches, progress)? {
                 // The function contains data, so none of it can be trusted to be code.
                 found.statistics.unreadable_functions += 1;
                 found.unreadable.push(function.start);
@@ -132,19 +132,25 @@ impl Found {
         index: u32,
         function: &Function,
         branches: &mut Vec<Branch>,
-    ) -> bool {
+        progress: &dyn Fn() -> bool,
+    ) -> Result<bool, Error> {
+        /// The instructions between two reports of progress. One function may be most of a file.
+        const STEP: usize = 4096;
         let mut instruction = Instruction::default();
         let mut before = 0;
         let first_branch = branches.len();
-        let mut starts = Vec::with_capacity((function.end - function.start) as usize / 4);
+        let mut starts = Vec::with_capacity(STEP.min((function.end - function.start) as usize / 4));
         let mut compiled = true;
         while decoder.ip() < function.end {
             decoder.decode_out(&mut instruction);
             let (address, next) = (instruction.ip(), instruction.next_ip());
             if instruction.is_invalid() || next > function.end {
-                return false;
+                return Ok(false);
             }
             starts.push(address);
+            if starts.len() % STEP == 0 && !progress() {
+                return Err(Error::Size);
+            }
             let flow = instruction.flow_control();
             let to = match flow {
                 FlowControl::Next => {
@@ -223,13 +229,13 @@ impl Found {
                 && let Err(next) = starts.binary_search(&target)
                 && !(starts[next - 1] == target - 1 && has_lock(target - 1))
             {
-                return false;
+                return Ok(false);
             }
             if branch.to == (To::Indirect { compiled: true }) {
                 branch.to = To::Indirect { compiled };
             }
         }
-        true
+        Ok(true)
     }
 }
 
