@@ -109,8 +109,9 @@ fn a_snapshot_of_a_running_guest_goes_on_is_recorded_and_replays() {
     assert!(start > 50, "{whole}");
     let (_, entries) = read_log(&second);
     assert_eq!(whole["digests"], digests(&entries));
-    // Replay from the last entry, and from entries before the first snapshot in the log.
-    let last = start + entries.len() as u64 - 1;
+    // Replay from the last digest, and from entries before the first snapshot in the log. A snapshot may follow that
+    // digest, and a replay from there would check nothing.
+    let last = start + (0..entries.len()).rfind(|&at| digests(&entries[at..]) > 0).expect("a digest") as u64;
     let late = replayed(&["--from-entry", &last.to_string(), path(&second)]);
     let begun = late["from_entry"].as_u64().expect("a number");
     assert!(begun > start && begun <= last, "{late}");

@@ -21,7 +21,7 @@ const CONTROL: &str = "127.0.0.1:7701";
 #[test]
 fn machines_replay_and_continue() {
     if std::env::var_os(INSIDE).is_none() {
-        return start_emulated();
+        return start_emulated("emulated::machines_replay_and_continue");
     }
     for words in ["tuntap add tap0 mode tap", "address add 10.9.0.1/24 dev tap0", "link set tap0 up"] {
         process::run(&format!("ip {words}")).unwrap();
@@ -29,7 +29,6 @@ fn machines_replay_and_continue() {
     for release in RELEASES {
         let stored = release.unpack(None);
         logs_replay(&stored);
-        the_back_end_process_replays_or_says_why_not(&stored);
         a_replay_starts_and_ends_in_the_middle(&stored);
         a_recording_continues_a_snapshot(&stored);
         a_server_keeps_its_data(&stored);
@@ -42,9 +41,16 @@ fn machines_replay_and_continue() {
     }
 }
 
-fn start_emulated() {
+#[test]
+fn the_back_end_process_replays_or_says_why_not() {
+    if std::env::var_os(INSIDE).is_none() {
+        return start_emulated("emulated::the_back_end_process_replays_or_says_why_not");
+    }
+    RELEASES.iter().for_each(|release| runs_without_kvm(&release.unpack(None)));
+}
+
+fn start_emulated(test: &str) {
     let this = std::env::current_exe().unwrap();
-    let test = "emulated::machines_replay_and_continue";
     let on_path = |name: &str| {
         let found = std::env::split_paths(&std::env::var_os("PATH").unwrap()).find(|place| place.join(name).exists());
         found.unwrap_or_else(|| panic!("there is no `{name}`")).join(name)
@@ -54,6 +60,8 @@ fn start_emulated() {
         .args([this.clone(), process::program()])
         .args(["ip", "tar", "xz"].map(on_path))
         .args(RELEASES.map(|release| release.archive()))
+        // Its clock stands still while other tests have the processors, but this limit does not.
+        .env("EMULATE_LIMIT", "1400")
         .output()
         .unwrap();
     // Indented, so that nobody counts the inner test's result.
@@ -112,7 +120,7 @@ fn logs_replay(stored: &Stored) {
     }
 }
 
-fn the_back_end_process_replays_or_says_why_not(stored: &Stored) {
+fn runs_without_kvm(stored: &Stored) {
     if stored.release.revision >= Revision::V5 {
         for log in ["transcript.log", "pair.log", "linux.log --root root.img"] {
             let (_, result) = replay(stored, &format!("--backend process {log}"));

@@ -26,7 +26,7 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     let flipped = || prop::sample::select(vec![0, 0, 0, 1, 2, 4, 0x20, 0x40, 1 << 63]);
-    let target = prop::sample::select(vec![LEAVES[0], LEAVES[1], 2 * LARGE_PAGE | LARGE, 1 << 30]);
+    let target = prop::sample::select(vec![LEAVES[0], LEAVES[1], (2 * LARGE_PAGE) | LARGE, 1 << 30]);
     let intent = prop::sample::select(vec![Intent::Read, Intent::Write, Intent::Execute]);
     prop_oneof![
         4 => (0..2_usize, 0..USED, 1..9_u64, 0..USED, flipped()).prop_map(|(a, b, c, d, e)| Step::Entries(a, b, c, d, e)),
