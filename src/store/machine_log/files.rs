@@ -40,8 +40,8 @@ const AHEAD_BYTES: u64 = 256 << 10;
 /// None follow while flushes have more bytes than this: writing them would cost more than the metadata.
 const SHORT_BYTES: u64 = 8 << 10;
 
-/// How many readers go on where they stopped. Others search their entry from the start of its segment.
-const CURSORS: usize = 16;
+/// How many places are remembered at which readers have stopped. Any other entry is searched from the start of its segment.
+const CURSORS: usize = 64;
 
 /// The files of a log cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -388,8 +388,9 @@ impl LogFiles {
             let mut reader = SegmentReader::open(&segment.path)?;
             // The next record begins with this entry.
             let mut entry = segment.first;
-            if let Some(at) = self.cursors.iter().position(|at| at.entry == next && at.path == segment.path) {
-                reader.seek(self.cursors.remove(at).map_or(0, |cursor| cursor.offset))?;
+            // The cursor stays. A late answer is asked for again, and a search would make the next one late too.
+            if let Some(cursor) = self.cursors.iter().find(|at| at.entry == next && at.path == segment.path) {
+                reader.seek(cursor.offset)?;
                 entry = next;
             }
             while next < segment.end {
@@ -409,6 +410,7 @@ impl LogFiles {
                     continue;
                 }
                 if header.end() > below || (!batches.is_empty() && header.length as usize > left) {
+                    self.cursors.retain(|known| known.entry != next);
                     self.cursors.truncate(CURSORS - 1);
                     self.cursors.push_front(Cursor { entry: next, path: segment.path.clone(), offset });
                     return Ok(batches);

@@ -424,11 +424,13 @@ impl Writer {
         RequestBody::Begin { start: self.log.start, durable: self.durable.unwrap_or(0), history }
     }
 
-    /// Another node that has this entry, if possible at the same site. After each failure it is another one.
+    /// Another node that has this entry and answers, if possible at the same site. After each failure it is another one.
     fn source_for(&self, follower: &Follower, entry: u64, failures: usize) -> Option<NodeId> {
         let is_near = |other: &&Follower| other.member.site == follower.member.site;
         let has_it = |other: &&Follower| {
-            other.member.node != follower.member.node && other.stored.is_some_and(|stored| stored > entry)
+            other.member.node != follower.member.node
+                && !other.is_unreachable()
+                && other.stored.is_some_and(|stored| stored > entry)
         };
         let sources = || self.followers.iter().filter(has_it);
         let count = sources().count();

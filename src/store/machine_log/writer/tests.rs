@@ -78,6 +78,22 @@ fn a_lost_node_delays_nobody_and_gets_what_it_has_missed_from_another_one() {
 }
 
 #[test]
+fn a_node_that_does_not_answer_is_not_asked_to_help_another() {
+    let mut writer = writer(&[0, 1]);
+    for end in 1..=20 {
+        append(&mut writer);
+        (0..2).for_each(|node| drop(store(&mut writer, node, end)));
+    }
+    // Node 1 is lost, and each copy to node 2 is late.
+    let mut copies = Vec::new();
+    for round in 1..=6 {
+        on(&mut writer, round * 10_000, Input::Tick);
+        copies.extend([store(&mut writer, 0, 20), store(&mut writer, 2, 3)].iter().flat_map(|actions| sent(actions)));
+    }
+    assert_eq!(copies[2..], ["Copy 0 to 2 3"; 4]);
+}
+
+#[test]
 fn the_machine_is_stalled_while_too_much_is_not_durable() {
     let mut writer = writer(&[0, 1, 2]);
     let stalled = (0..10).map(|_| append(&mut writer).contains(&Action::Stall)).collect::<Vec<_>>();

@@ -216,3 +216,20 @@ fn a_full_disk_takes_no_entries_but_still_the_nodes_state() {
     assert_eq!((files.state().generation, files.state().log.end), (3, next + 1));
     assert_eq!(files.read(next / 2, next + 1, 1 << 20).unwrap().len() as u64, next + 1 - next / 2);
 }
+
+/// A search from the start of a large segment takes longer than the writer waits, so a copy would never catch up.
+#[test]
+fn a_repeated_read_does_not_search_its_entry_again() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut files = filled(directory.path(), 40);
+    assert_eq!(firsts(&mut files, 0, 6).len(), 3);
+    // A search would stumble over the second batch, of which this leaves nothing.
+    let path = segments(directory.path()).remove(0);
+    let mut bytes = fs::read(&path).unwrap();
+    let payload = bytes.windows(100).position(|window| window == [1; 100]).unwrap();
+    bytes[payload + 100..payload + 200].fill(0xff);
+    fs::write(&path, bytes).unwrap();
+    for _ in 0..2 {
+        assert_eq!(firsts(&mut files, 6, 8), [(6, 1)]);
+    }
+}
