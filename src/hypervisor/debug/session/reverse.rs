@@ -105,6 +105,11 @@ impl Session {
             return self.step_backward(Who::Any).map(drop);
         }
         while place.moves.pop_if(|last| matches!(last, Move::Change(_))).is_some() {}
+        // The last safepoint before the change. The place's own point may lie far back, where a search has begun.
+        let polls = self.machine.safepoints().count();
+        if polls > place.point.polls {
+            place = Place::at(ExecutionPoint::new(place.point.exits, polls));
+        }
         self.go_to_or_before(&place)
     }
 
