@@ -62,6 +62,8 @@ fn start_emulated(test: &str) {
         .args(RELEASES.map(|release| release.archive()))
         // Its clock stands still while other tests have the processors, but this limit does not.
         .env("EMULATE_LIMIT", "1400")
+        // For `iretq` at ring 3, QEMU 7.2 reads the stack as ring 0 does, which SMAP forbids in a stub.
+        .env("EMULATE_OPTIONS", "clearcpuid=smap")
         .output()
         .unwrap();
     // Indented, so that nobody counts the inner test's result.
