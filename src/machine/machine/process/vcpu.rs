@@ -369,6 +369,11 @@ impl Processor for ProcessVcpu {
     }
 
     fn set_regs(&mut self, regs: &kvm_regs) -> Result<(), KvmError> {
+        // As in KVM: a debugger that ends its step at an access to a device takes the step's exception back.
+        let exception = &mut self.registers.events.exception;
+        if exception.nr == DEBUG && self.registers.rflags & !regs.rflags & flags::TRAP != 0 {
+            exception.injected = 0;
+        }
         self.registers.set_regs(regs);
         Ok(())
     }
