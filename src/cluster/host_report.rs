@@ -34,6 +34,16 @@ pub struct HostReport {
     pub unreachable: Vec<String>,
 }
 
+/// The answer of a machine's daemon.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Daemon {
+    /// By how many seconds its clock differs from this computer's.
+    pub clock_difference_s: u64,
+    /// Its report. It is empty if the daemon is of an earlier release.
+    pub report: HostReport,
+}
+
 /// The file system of a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

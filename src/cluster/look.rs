@@ -1,4 +1,4 @@
-//! Reads a cluster's state once, with a time limit: the records, and what its processes say.
+//! Reads a cluster's state once, with a time limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,6 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::{Session, Sessions};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::health::{Assessment, Observation, assess};
 use crate::view::View;
 use crate::{ClusterError, is_transient};
 
@@ -83,19 +82,5 @@ pub async fn look_through(sessions: &Sessions) -> anyhow::Result<View> {
     Ok(view)
 }
 
-/// Asks all processes of the cluster with these records.
-pub async fn observe(sessions: &Arc<Sessions>, view: Result<Arc<View>, String>) -> Observation {
-    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
-    let ask_daemons = crate::membership::ask_daemons;
-    #[cfg(not(all(feature = "arbiter", feature = "store", feature = "tls")))]
-    let ask_daemons = |_| async { Default::default() };
-    Observation::of_cluster(sessions, view, ask_daemons).await
-}
-
-/// Reads the records once, asks all processes, and judges the result.
-pub async fn look_and_assess(arbiter: &ArbiterUri) -> anyhow::Result<(Observation, Assessment)> {
-    let sessions = open(arbiter)?;
-    let seen = observe(&sessions, Ok(Arc::new(look_through(&sessions).await?))).await;
-    let health = assess(&seen);
-    Ok((seen, health))
-}
+#[doc(hidden)]
+pub use crate::health::{look_and_assess, observe};

@@ -18,6 +18,9 @@ use tokio::time::Instant;
 
 use crate::process::Process;
 
+/// The environment variable by which a process knows that an agent has started it.
+pub const MANAGED_VARIABLE: &str = "LOCKSTEP_MANAGED";
+
 /// The program that this process runs, even if its file was replaced or deleted.
 const OWN_PROGRAM: &str = "/proc/self/exe";
 /// How long the status of a child may come after its end.

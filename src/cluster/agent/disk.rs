@@ -8,30 +8,11 @@ use lockstep_machine::os::task;
 use lockstep_transport::timer::Pulse;
 use tokio::sync::watch;
 
+use super::sick_disk::Sickness;
 use crate::host_report::{DiskFault, DiskProbe};
-use crate::records::Host;
-
-/// The label that an agent gives its host while its disk is sick. Its value is the [`Sickness`].
-pub(super) const LABEL: &str = "sick-disk";
 
 /// Time between two probes.
 const PAUSE: Duration = Duration::from_secs(2);
-
-/// What is wrong with a disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Sickness {
-    #[error("full")]
-    Full,
-    #[error("hung")]
-    Hung,
-    #[error("failing")]
-    Failing,
-}
-
-/// Whether a host's disk hangs or fails, which can block a VM that runs there. A full one cannot.
-pub(super) fn is_broken(host: &Host) -> bool {
-    host.labels.get(LABEL).is_some_and(|label| *label != Sickness::Full.to_string())
-}
 
 /// A task that probes the disk now and then, until this is dropped.
 pub(super) struct Disk(watch::Receiver<Option<Sickness>>);

@@ -9,7 +9,7 @@ use lockstep_machine::machine::cpu::Cpu;
 use lockstep_machine::stock::{self, StockError};
 use lockstep_replication::cpus_match;
 
-use super::disk;
+use super::sick_disk;
 use super::times::Times;
 use crate::placement::Why;
 use crate::records::Host;
@@ -291,7 +291,7 @@ impl<'a> Fitting<'a> {
                 Ok(()) => {
                     let cut_off = wanted.spec.net.is_some() && agent.uplink == Some(false);
                     let taken: u64 = on_host(self.view, host).values().sum();
-                    let is_sick = agent.labels.contains_key(disk::LABEL);
+                    let is_sick = agent.labels.contains_key(sick_disk::LABEL);
                     fitting.push((cut_off, is_sick, Reverse(agent.capacity_mib.saturating_sub(taken)), host));
                 }
                 Err(reason) => reasons.0.push((host.clone(), reason)),
@@ -309,7 +309,7 @@ mod tests {
     #[test]
     fn a_host_with_a_sick_disk_is_the_last_choice() {
         let mut view = View::default();
-        for (name, capacity_mib, label) in [("sick", 200, disk::LABEL), ("sound", 100, "rack")] {
+        for (name, capacity_mib, label) in [("sick", 200, sick_disk::LABEL), ("sound", 100, "rack")] {
             let host = Host { capacity_mib, labels: [(label.into(), "full".into())].into(), ..Host::default() };
             view.hosts.insert(name.into(), HostView { record: Some(host), ..HostView::default() });
         }

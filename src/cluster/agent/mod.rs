@@ -47,6 +47,7 @@ pub mod reporter;
 mod routes;
 pub mod run;
 pub mod scheduler;
+mod sick_disk;
 mod start;
 pub mod times;
 

@@ -20,19 +20,15 @@ use tokio::process::Command;
 use tokio::sync::mpsc;
 
 use super::reconciler::{Here, Process as State, Started};
+use super::reporter::NODE;
 use super::{environment, plug};
 use crate::files::Directory;
 use crate::process::Process;
 use crate::supervisor::{Child, Launch, Lifetime, Supervised};
 
-pub use crate::supervisor::installed_program;
+pub use crate::supervisor::{MANAGED_VARIABLE, installed_program};
 
-/// The environment variable by which a process knows that an agent has started it.
-pub const MANAGED_VARIABLE: &str = "LOCKSTEP_MANAGED";
-
-/// The files with the processes of the host's storage node and of its [ingress](crate::ingress). Their output is in
-/// the same with `.log`.
-pub(super) const NODE: &str = "storage.node";
+/// The file with the process of the host's [ingress](crate::ingress). Its output is in the same with `.log`.
 const INGRESS: &str = "ports.ingress";
 /// The file in which the ingress reports the ports that it cannot open.
 const CLOSED_PORTS: &str = "ports.ingress.closed";

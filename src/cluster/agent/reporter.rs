@@ -8,9 +8,11 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::process_table::NODE;
 use crate::host_report::{DiskFault, DiskProbe, Failure, HostReport, Service};
 use crate::process::Process;
+
+/// The agent's file with the process of its storage node. The node's output is in the same with `.log`.
+pub(crate) const NODE: &str = "storage.node";
 
 /// How much of the end of a log is searched for its last error.
 const TAIL_BYTES: u64 = 4096;

@@ -25,7 +25,7 @@ use lockstep_transport::timer::Pulse;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::disk::{self, Disk, Sickness};
+use super::disk::Disk;
 use super::images::{Images, Root};
 use super::plug;
 use super::presence::Presence;
@@ -33,6 +33,7 @@ use super::process_table::{ProcessTable, ProcessTableError};
 use super::reconciler::{Action, What, host_record, reconcile};
 use super::routes::Routes;
 use super::scheduler::{Act, Place, decide};
+use super::sick_disk::{self, Sickness};
 use super::times::Times;
 use crate::ClusterError;
 use crate::follow::{Following, Seen, ViewResult};
@@ -430,7 +431,7 @@ impl Agent {
         host.unreachable = self.processes.closed_ports().into_iter().chain(self.routes.failures()).collect();
         host.uplink = self.settings.uplink.as_deref().map(plug::has_carrier);
         host.labels = self.settings.host.labels.clone();
-        host.labels.extend(self.disk.sickness().map(|sickness| (disk::LABEL.into(), sickness.to_string())));
+        host.labels.extend(self.disk.sickness().map(|sickness| (sick_disk::LABEL.into(), sickness.to_string())));
         self.record.send_if_modified(|latest| std::mem::replace(latest, host) != *latest);
     }
 

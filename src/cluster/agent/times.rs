@@ -8,7 +8,7 @@ use lockstep_hypervisor::status::Role;
 use lockstep_machine::stock::MAX_FILE_BYTES;
 use lockstep_replication::phase::Phase;
 
-use super::disk;
+use super::sick_disk;
 use crate::placement::{Out, Placement};
 use crate::records::{Host, Replica};
 use crate::view::{Condition, View, Vm};
@@ -209,8 +209,8 @@ impl Times {
             view.hosts.keys().filter(|host| agent(host).is_some_and(wanted)).cloned().collect()
         };
         self.cut_off = kept(&self.cut_off, hosts(|agent| agent.uplink == Some(false)), now_ns);
-        self.broken_disks = kept(&self.broken_disks, hosts(disk::is_broken), now_ns);
-        self.sound_disks = kept(&self.sound_disks, hosts(|agent| !agent.labels.contains_key(disk::LABEL)), now_ns);
+        self.broken_disks = kept(&self.broken_disks, hosts(sick_disk::is_broken), now_ns);
+        self.sound_disks = kept(&self.sound_disks, hosts(|agent| !agent.labels.contains_key(sick_disk::LABEL)), now_ns);
         let guests = |wanted: fn(&Vm, &Placement) -> bool| {
             let placed = view.vms.iter().filter_map(|(name, vm)| Some((name, vm, &vm.placement.as_ref()?.is)));
             placed

@@ -16,7 +16,9 @@
 //! | `machines` | which process is on which machine, and what is wrong with each machine |
 //! | `storage` | the state of volumes and machine logs |
 //! | `vms` | the state of VMs |
+//! | `check` | reads the records, and has all processes asked |
 
+mod check;
 mod finding;
 mod machines;
 mod observation;
@@ -31,12 +33,17 @@ mod vms;
 
 use std::collections::BTreeMap;
 
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+pub use check::observe_own_cluster;
+pub use check::{look_and_assess, observe};
 pub use finding::{Finding, Problem, Severity, Subject};
 pub use machines::{ArbiterRole, MachineHealth, MachineState};
-pub use observation::{Daemon, Observation};
+pub use observation::Observation;
 pub use progress::Stall;
 pub use survival::Harm;
 pub use vms::{VmHealth, VmState};
+
+pub use crate::host_report::Daemon;
 
 use self::machines::Machines;
 use self::survival::Dependencies;

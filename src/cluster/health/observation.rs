@@ -20,7 +20,7 @@ use super::progress::{self, Stall};
 use super::{safe_mode, snapshots};
 use crate::figures::{self, Figures};
 use crate::files;
-use crate::host_report::{DISK_PATIENCE, HostReport};
+use crate::host_report::{DISK_PATIENCE, Daemon, HostReport};
 use crate::versions::four_letters;
 use crate::view::View;
 
@@ -57,16 +57,6 @@ pub struct Observation {
     pub(super) agents: BTreeMap<String, HostReport>,
     /// The daemons that answer, by machine.
     pub(super) daemons: BTreeMap<String, Daemon>,
-}
-
-/// The answer of a machine's daemon.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Daemon {
-    /// By how many seconds its clock differs from this computer's.
-    pub clock_difference_s: u64,
-    /// Its report. It is empty if the daemon is of an earlier release.
-    pub report: HostReport,
 }
 
 /// What an arbiter says about itself.

@@ -32,11 +32,13 @@ mod survey;
 
 use lockstep_transport::enrolment::Token;
 
-pub(crate) use self::report::ask_daemons;
-pub use self::report::observe;
+pub(crate) use self::report::{OwnCluster, ask_daemons};
 pub use self::service::start;
 
 /// The command that adds a host to the cluster of the host at `address`.
 fn join_command(address: std::net::IpAddr, token: &Token) -> String {
     format!("lockstep cluster join {address} {}\n", token.secret())
 }
+
+#[doc(hidden)]
+pub use crate::health::observe_own_cluster as observe;

@@ -7,15 +7,14 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_transport::roster::{self, Roster};
 use tokio::task::JoinSet;
 
 use super::local::{MEMBER_PORT, Membership, now_s};
 use super::port::{self, Answer};
 use super::record::Arbiters;
-use crate::health::{Daemon, Observation};
-use crate::host_report::{DiskProbe, Failure, HostReport, Service};
-use crate::look::look_through;
+use crate::host_report::{Daemon, DiskProbe, Failure, HostReport, Service};
 
 /// How much of the end of a process's output is searched for its last error.
 const TAIL_BYTES: usize = 4096;
@@ -107,19 +106,30 @@ pub async fn ask_daemons(roster: Arc<Roster>) -> BTreeMap<String, Daemon> {
     }
 }
 
-/// Asks all processes of this computer's cluster, also if its arbiters have no majority.
-pub async fn observe() -> anyhow::Result<Observation> {
-    let (me, arbiters) = (Membership::required()?, Arbiters::open()?);
-    let id = me.id.as_str();
-    let view = look_through(&arbiters.sessions).await.map(Arc::new).map_err(|error| format!("{error:#}"));
-    let mut answers = BTreeMap::new();
-    let kept = &mut answers;
-    let ask_daemons = |roster: Arc<Roster>| async move {
+/// The cluster that this computer is a member of.
+pub struct OwnCluster {
+    /// Sessions with its arbiters.
+    pub sessions: Arc<Sessions>,
+    me: Membership,
+    answers: BTreeMap<String, Answer>,
+}
+
+impl OwnCluster {
+    /// Fails if there is none.
+    pub fn open() -> anyhow::Result<Self> {
+        let me = Membership::required()?;
+        Ok(OwnCluster { sessions: Arbiters::open()?.sessions, me, answers: BTreeMap::new() })
+    }
+
+    /// What the daemons say of their machines.
+    pub async fn ask_daemons(&mut self, roster: Arc<Roster>) -> BTreeMap<String, Daemon> {
         let daemons;
-        (*kept, daemons) = ask_all(&roster, id).await;
+        (self.answers, daemons) = ask_all(&roster, &self.me.id).await;
         daemons
-    };
-    let seen = Observation::of_cluster(&arbiters.sessions, view, ask_daemons).await;
-    port::heed(&seen.roster.clone().unwrap_or_default(), &answers)?;
-    Ok(seen)
+    }
+
+    /// Adopts a newer roster that they have sent. Fails if they say that this computer was removed.
+    pub fn heed(&self, known: &Roster) -> anyhow::Result<()> {
+        port::heed(known, &self.answers)
+    }
 }
