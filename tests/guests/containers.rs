@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 
 use lockstep::testbed::agents::Agents;
 use lockstep::testbed::process::{self, Process};
-use lockstep_cluster::view::View;
+use lockstep_cluster::state::View;
 use nix::sys::signal::Signal;
 use serde_json::json;
 use support::eventually;

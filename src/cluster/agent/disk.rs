@@ -8,8 +8,8 @@ use lockstep_machine::os::task;
 use lockstep_transport::timer::Pulse;
 use tokio::sync::watch;
 
-use super::sick_disk::Sickness;
-use crate::host_report::{DiskFault, DiskProbe};
+use crate::host::report::{DiskFault, DiskProbe};
+use crate::scheduling::sick_disk::Sickness;
 
 /// Time between two probes.
 const PAUSE: Duration = Duration::from_secs(2);

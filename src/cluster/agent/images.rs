@@ -13,11 +13,10 @@ use lockstep_machine::os::task;
 use tokio::time::Instant;
 
 use super::reconciler::Origin;
-use crate::files::Directory;
-use crate::images;
-use crate::space::AgentSpace;
+use crate::files::space::AgentSpace;
+use crate::files::{Directory, images};
 use crate::spec::{Guest, Spec};
-use crate::view::{View, Vm};
+use crate::state::{View, Vm};
 
 /// The pause before an image that no host could send is looked for again,
 const RETRY_AFTER: Duration = Duration::from_secs(60);

@@ -14,8 +14,8 @@ use lockstep_transport::timer::Pulse;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
-use crate::paths::{Paths, node_of};
-use crate::publish::Publication;
+use crate::records::paths::{Paths, node_of};
+use crate::records::publication::Publication;
 use crate::records::{Document, Host};
 
 /// Time between two beats of the agent's thread, and between two looks at them.

@@ -20,15 +20,15 @@ use tokio::process::Command;
 use tokio::sync::mpsc;
 
 use super::reconciler::{Here, Process as State, Started};
-use super::reporter::NODE;
 use super::{environment, plug};
 use crate::files::Directory;
-use crate::process::Process;
-use crate::supervisor::{Child, Launch, Lifetime, Supervised};
+use crate::host::process::Process;
+use crate::host::reporter::NODE;
+use crate::host::supervisor::{Child, Launch, Lifetime, Supervised};
 
-pub use crate::supervisor::{MANAGED_VARIABLE, installed_program};
+pub use crate::host::supervisor::{MANAGED_VARIABLE, installed_program};
 
-/// The file with the process of the host's [ingress](crate::ingress). Its output is in the same with `.log`.
+/// The file with the process of the host's [ingress](crate::agent::ingress). Its output is in the same with `.log`.
 const INGRESS: &str = "ports.ingress";
 /// The file in which the ingress reports the ports that it cannot open.
 const CLOSED_PORTS: &str = "ports.ingress.closed";

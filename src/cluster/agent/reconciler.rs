@@ -7,12 +7,12 @@ use lockstep_hypervisor::host::exit_report::ExitReport;
 use lockstep_hypervisor::status::Role;
 use lockstep_replication::phase::Phase;
 
-use super::filter::{PlacementError, avoided};
-use super::times::{Times, boots};
-use crate::placement::Placement;
+use crate::records::placement::Placement;
 use crate::records::{Failure, GuestEnd, Host, Replica};
+use crate::scheduling::filter::{PlacementError, avoided};
+use crate::scheduling::times::{Times, boots};
 use crate::spec::Spec;
-use crate::view::{View, Vm};
+use crate::state::{View, Vm};
 
 /// A process that an agent has started on its host.
 #[derive(Clone, Debug, PartialEq, Eq)]

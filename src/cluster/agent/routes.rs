@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::plug;
 use crate::spec::{Card, LinkKind};
-use crate::view::{View, Vm};
+use crate::state::{View, Vm};
 
 /// How long the command may take.
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -27,24 +27,21 @@ use tokio::time::Instant;
 
 use super::disk::Disk;
 use super::images::{Images, Root};
-use super::plug;
 use super::presence::Presence;
 use super::process_table::{ProcessTable, ProcessTableError};
 use super::reconciler::{Action, What, host_record, reconcile};
 use super::routes::Routes;
-use super::scheduler::{Act, Place, decide};
-use super::sick_disk::{self, Sickness};
-use super::times::Times;
-use crate::ClusterError;
-use crate::follow::{Following, Seen, ViewResult};
-use crate::history;
-use crate::ingress;
-use crate::paths::Paths;
-use crate::placement::Placement;
-use crate::records::{Host, Replica};
-use crate::space::AgentSpace;
-use crate::view::View;
-use crate::write::{Placing, Writer, Written};
+use super::{ingress, plug};
+use crate::files::space::AgentSpace;
+use crate::records::paths::Paths;
+use crate::records::placement::Placement;
+use crate::records::{Host, Replica, history};
+use crate::scheduling::scheduler::{Act, Place, decide};
+use crate::scheduling::sick_disk::{self, Sickness};
+use crate::scheduling::times::Times;
+use crate::state::watcher::{Following, Seen, ViewResult};
+use crate::state::writer::{Placing, Writer, Written};
+use crate::state::{ClusterError, View};
 
 /// Time between two steps when nothing changes.
 const LOOK_EVERY: Duration = Duration::from_millis(100);

@@ -6,14 +6,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use anyhow::Context;
 use lockstep_transport::roster::{self, Kind};
 
-use super::filter::shared_cpu;
 use super::plug;
 use super::process_table::Order;
 use super::reconciler::Origin;
 use super::run::Agent;
 use crate::files::Directory;
+use crate::scheduling::filter::shared_cpu;
 use crate::spec::{Card, LinkKind, Spec};
-use crate::view::View;
+use crate::state::View;
 
 impl Agent {
     /// Starts a replica of a VM for the placement with this number and `boot` value.

@@ -11,8 +11,8 @@ use lockstep_image::container::Config;
 use lockstep_image::store::Store;
 
 use super::Stack;
-use crate::figures::REPLICA_PATIENCE;
-use crate::view::Vm;
+use crate::state::Vm;
+use crate::state::replica_status::REPLICA_PATIENCE;
 
 /// The time between two looks at a VM.
 const LOOK_EVERY: Duration = Duration::from_millis(100);

@@ -9,8 +9,8 @@ use lockstep_hypervisor::output::print;
 use lockstep_store::catalogue::Known;
 
 use super::{Stack, image_volumes, lone, settings, together};
-use crate::update::stop_quietly;
-use crate::{lifecycle, networks, volumes};
+use crate::operations::update::stop_quietly;
+use crate::operations::{lifecycle, networks, volumes};
 
 /// The options of `down`.
 #[derive(Clone, Debug, Default)]

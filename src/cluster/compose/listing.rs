@@ -4,9 +4,8 @@ use lockstep_hypervisor::status::{GuestState, Health};
 use serde::Serialize;
 
 use super::Stack;
-use crate::health::{Problem, Subject};
-use crate::logs::show::{Showing, show};
-use crate::look::look_and_assess;
+use crate::health::{Problem, Subject, look_and_assess};
+use crate::operations::logs::show::{Showing, show};
 
 /// Where a service is in its life, in Docker's words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -21,11 +21,11 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::follow::Following;
-use crate::managed::Managed;
-use crate::supervisor::{Child, Launch, Lifetime, Supervised};
-use crate::view::View;
-use crate::{look, volumes};
+use crate::host::supervisor::{Child, Launch, Lifetime, Supervised};
+use crate::operations::orders::Managed;
+use crate::operations::volumes;
+use crate::state::watcher::Following;
+use crate::state::{View, reader};
 
 /// The ports of the arbiter's clients and peers, the storage node and the agent. They are not the usual ones, which a
 /// service may publish.
@@ -217,7 +217,7 @@ pub async fn serve() -> anyhow::Result<()> {
     let (mut following, mut has_vms, mut needed_at) = (None, false, Instant::now());
     loop {
         if following.is_none() && host.arbiter_listens()? {
-            following = Some(Following::start(look::open(&host.arbiter()?)?));
+            following = Some(Following::start(reader::open(&host.arbiter()?)?));
         }
         let due = if following.is_some() { commands.len() } else { 1 };
         for (process, words) in processes.iter_mut().zip(&commands).take(due) {

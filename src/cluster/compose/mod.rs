@@ -30,8 +30,8 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_compose::{Project, Service};
 use lockstep_hypervisor::process::GRACE;
 
-use crate::managed::Managed;
-use crate::view::Vm;
+use crate::operations::orders::Managed;
+use crate::state::Vm;
 
 pub use down::Down;
 

@@ -23,14 +23,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::images::Images;
 use super::{image_volumes, vm_name};
-use crate::protect::{Change, Mode, NamedRoot, Request};
+use crate::operations::protect::{Change, Mode, NamedRoot, Request};
+use crate::operations::volumes;
 use crate::spec::boot::{DEFAULT_MIB, LEAST_MIB, Root, Unkept, check_host_name, signal_number};
 use crate::spec::health_check::{HealthCheck, Nanoseconds};
 use crate::spec::mounts::{FileAccess, NamedVolume, WrittenMount};
 use crate::spec::program::{Program, Variable};
 use crate::spec::protection::LogChoice;
 use crate::spec::{Card, Guest, Log, RestartPolicy, Spec};
-use crate::volumes;
 
 /// The ports for those that a service publishes without a number. They are below those of outgoing connections.
 const FREE_PORTS: Range<u16> = 30_000..32_768;

@@ -8,9 +8,9 @@ use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::process::GRACE;
 
 use super::{Stack, together};
-use crate::lifecycle;
-use crate::managed::Until;
-use crate::view::Vm;
+use crate::operations::lifecycle;
+use crate::operations::orders::Until;
+use crate::state::Vm;
 
 pub(super) fn awaited(status: ExitCode) -> anyhow::Result<()> {
     ensure!(status == ExitCode::SUCCESS, "interrupted: the same command goes on from here");

@@ -16,13 +16,13 @@ use super::images::Images;
 use super::settings::Settings;
 use super::start::awaited;
 use super::{Stack, in_rounds, lone, service_of, together};
-use crate::managed::Managed;
-use crate::networks;
-use crate::protect::Mode;
+use crate::operations::networks;
+use crate::operations::orders::Managed;
+use crate::operations::protect::Mode;
+use crate::operations::update::{print_changes, update};
 use crate::spec::mounts::NamedVolume;
-use crate::update::{print_changes, update};
-use crate::view::Vm;
-use crate::write::Written;
+use crate::state::Vm;
+use crate::state::writer::Written;
 
 /// The options of `up`.
 #[derive(Clone, Debug, Default)]

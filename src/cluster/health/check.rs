@@ -6,8 +6,8 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::Sessions;
 
 use super::{Assessment, Observation, assess};
-use crate::look::{look_through, open};
-use crate::view::View;
+use crate::state::View;
+use crate::state::reader::{look_through, open};
 
 /// Asks all processes of the cluster with these records.
 pub async fn observe(sessions: &Arc<Sessions>, view: Result<Arc<View>, String>) -> Observation {

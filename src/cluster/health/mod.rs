@@ -8,6 +8,7 @@
 //!
 //! | module | what is in it |
 //! | --- | --- |
+//! | [`versions`] | which version each process runs |
 //! | `observation` | asks every process, with time limits |
 //! | `progress` | finds replicas whose outputs or disk requests do not complete |
 //! | `finding` | the problems, their severity, and their texts |
@@ -17,9 +18,11 @@
 //! | `storage` | the state of volumes and machine logs |
 //! | `vms` | the state of VMs |
 //! | `check` | reads the records, and has all processes asked |
+//! | [`json`] | hosts, VMs and events as `--json` and the HTTP API show them |
 
 mod check;
 mod finding;
+pub mod json;
 mod machines;
 mod observation;
 mod progress;
@@ -29,6 +32,7 @@ mod storage;
 mod survival;
 #[cfg(test)]
 mod tests;
+pub mod versions;
 mod vms;
 
 use std::collections::BTreeMap;
@@ -43,7 +47,7 @@ pub use progress::Stall;
 pub use survival::Harm;
 pub use vms::{VmHealth, VmState};
 
-pub use crate::host_report::Daemon;
+pub use crate::host::report::Daemon;
 
 use self::machines::Machines;
 use self::survival::Dependencies;

@@ -17,12 +17,12 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::progress::{self, Stall};
+use super::versions::four_letters;
 use super::{safe_mode, snapshots};
-use crate::figures::{self, Figures};
 use crate::files;
-use crate::host_report::{DISK_PATIENCE, Daemon, HostReport};
-use crate::versions::four_letters;
-use crate::view::View;
+use crate::host::report::{DISK_PATIENCE, Daemon, HostReport};
+use crate::state::View;
+use crate::state::replica_status::{self, Figures};
 
 /// How long a replica or a storage node may take to answer.
 const PATIENCE: Duration = Duration::from_millis(1500);
@@ -74,7 +74,7 @@ pub(super) enum ArbiterMode {
 impl Observation {
     /// Asks the replicas in `view`, and nobody else.
     pub async fn of_replicas(view: Arc<View>) -> Observation {
-        let figures = figures::ask(&view, PATIENCE).await;
+        let figures = replica_status::ask(&view, PATIENCE).await;
         let (stalls, safe_modes, snapshots) = tokio::join!(
             progress::watch(&view, &figures, PATIENCE),
             safe_mode::ask(&view, &figures, PATIENCE),

@@ -12,8 +12,8 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::figures::Figures;
-use crate::view::View;
+use crate::state::View;
+use crate::state::replica_status::Figures;
 
 /// A queue in which nothing completes for this long is stalled.
 const STALL_TIME: Duration = Duration::from_secs(3);

@@ -7,8 +7,8 @@ use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::details::SnapshotStatus;
 
 use super::finding::Problem;
-use crate::figures::{Figures, status_of};
-use crate::view::View;
+use crate::state::View;
+use crate::state::replica_status::{Figures, status_of};
 
 /// What the replicas that write logs say about their snapshots, by VM.
 pub(super) async fn ask(view: &View, figures: &Figures, patience: Duration) -> BTreeMap<String, SnapshotStatus> {

@@ -16,11 +16,11 @@ use serde_json::json;
 
 use super::observation::ArbiterMode;
 use super::*;
-use crate::host_report::{Disk, DiskFault, Failure, HostReport, Service};
-use crate::placement::Placement;
+use crate::host::report::{Disk, DiskFault, Failure, HostReport, Service};
+use crate::records::placement::Placement;
 use crate::records::{Host, Replica};
 use crate::spec::{Log, Spec};
-use crate::view::{HostView, Versioned, View, Vm};
+use crate::state::{HostView, Versioned, View, Vm};
 
 const HOSTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 

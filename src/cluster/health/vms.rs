@@ -14,11 +14,11 @@ use super::observation::Observation;
 use super::storage::user_of;
 use super::survival::{Dependencies, Dependency, Harm, Quorum};
 use super::{safe_mode, snapshots};
-use crate::agent::advice::advice;
-use crate::agent::filter::{Fitting, Wanted};
-use crate::agent::times::Times;
 use crate::records::Replica;
-use crate::view::{Condition, Vm};
+use crate::scheduling::advice::advice;
+use crate::scheduling::filter::{Fitting, Wanted};
+use crate::scheduling::times::Times;
+use crate::state::{Condition, Vm};
 
 /// The state of a VM, the worst first. A [`Condition`] only says which replicas it has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,7 +9,7 @@ use lockstep_store::wire::DiskHealth;
 use tokio::task::JoinSet;
 
 use super::record::Arbiters;
-use crate::volumes::{COPIES, health_of};
+use crate::operations::volumes::{COPIES, health_of};
 
 /// The address of a node's host.
 pub fn address_of(node: &NodeRecord) -> Option<IpAddr> {

@@ -28,9 +28,9 @@ use super::record::Arbiters;
 use super::report::Reporter;
 use super::{copies, seats};
 use crate::agent::process_table::processes_of;
-use crate::background::Background;
-use crate::host_report::Service;
-use crate::supervisor::{Launch, Lifetime, Supervised, installed_program};
+use crate::host::background_io::Background;
+use crate::host::report::Service;
+use crate::host::supervisor::{Launch, Lifetime, Supervised, installed_program};
 
 /// Time between two looks at the processes, and at a group of arbiters that is changing.
 const PAUSE: Duration = Duration::from_millis(200);

@@ -21,7 +21,7 @@ use super::local::{self, AGENT_PORT, DATA, MEMBER_PORT, Membership, PEER_PORT, S
 use super::port::{self, Answer, Applicant, Application};
 use super::record::Arbiters;
 use super::service::{self, Then};
-use crate::replica::own_ip;
+use crate::records::replica_entry::own_ip;
 
 /// The largest accepted difference between the clocks of two machines, in seconds.
 const CLOCK_DIFFERENCE_S: u64 = 300;

@@ -34,11 +34,10 @@ use lockstep_transport::enrolment::Token;
 
 pub(crate) use self::report::{OwnCluster, ask_daemons};
 pub use self::service::start;
+#[doc(hidden)]
+pub use crate::released::in_membership::*;
 
 /// The command that adds a host to the cluster of the host at `address`.
 fn join_command(address: std::net::IpAddr, token: &Token) -> String {
     format!("lockstep cluster join {address} {}\n", token.secret())
 }
-
-#[doc(hidden)]
-pub use crate::health::observe_own_cluster as observe;

@@ -36,7 +36,7 @@ use tokio::time::timeout;
 use super::local::{MEMBER_PORT, now_s};
 use super::record::{Arbiters, Record};
 use super::report::Reporter;
-use crate::host_report::{DISK_PATIENCE, HostReport};
+use crate::host::report::{DISK_PATIENCE, HostReport};
 
 /// The version of these messages.
 const VERSION: u32 = 2;

@@ -19,7 +19,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::local::now_s;
-use crate::look;
+use crate::state::reader;
 
 /// The most tokens that are kept. Expired ones stay, so that their holders are told why they are refused.
 const TOKENS: usize = 64;
@@ -64,7 +64,7 @@ pub struct Arbiters {
 impl Arbiters {
     /// Starts to open sessions.
     pub fn open() -> anyhow::Result<Self> {
-        let sessions = look::open(&OWN_CLUSTER.parse()?)?;
+        let sessions = reader::open(&OWN_CLUSTER.parse()?)?;
         let value = Arc::new(Value::at(roster_path(sessions.root()), sessions.clone()));
         Ok(Arbiters { sessions, value, requests: Arc::new(Semaphore::new(REQUESTS)) })
     }

@@ -35,9 +35,9 @@ use super::record::Record;
 use super::service::{self, Then};
 use super::{copies, seats};
 use crate::agent::process_table::processes_of;
-use crate::paths::Paths;
-use crate::recovery::{Disk, VolumeOutcome, recover_vms, recover_volumes};
-use crate::view::View;
+use crate::records::paths::Paths;
+use crate::state::View;
+use crate::state::recovery::{Disk, VolumeOutcome, recover_vms, recover_volumes};
 
 /// The operator who recovers a cluster.
 pub trait Operator {
@@ -173,9 +173,9 @@ impl<'a> Old<'a> {
         }
         tree.put(&catalogue_path(), serde_json::to_vec_pretty(&catalogue)?.into());
 
-        let (paths, mut records) = (Paths::below(DEFAULT_ROOT), crate::tree::Tree::default());
+        let (paths, mut records) = (Paths::below(DEFAULT_ROOT), crate::state::raw_nodes::Tree::default());
         for (path, data) in self.tree.contents() {
-            records.put((path.into(), Some(crate::tree::Node { data: data.into(), version: 0 })));
+            records.put((path.into(), Some(crate::state::raw_nodes::Node { data: data.into(), version: 0 })));
         }
         let write = |path: String, data: Vec<u8>| tree.put(&path, data.into());
         let vms = recover_vms(&View::of(&records, &paths), &paths, &self.me.name, &volumes, write);

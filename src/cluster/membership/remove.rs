@@ -19,12 +19,12 @@ use super::local::{self, Membership};
 use super::port::{self, Answer};
 use super::record::{Arbiters, Record};
 use super::survey::Survey;
-use crate::agent::filter::{Fitting, Wanted};
-use crate::agent::times::Times;
-use crate::placement::{Placement, Wish};
-use crate::view::{Condition, View, Vm};
-use crate::volumes::COPIES;
-use crate::write::{Placing, Writer};
+use crate::operations::volumes::COPIES;
+use crate::records::placement::{Placement, Wish};
+use crate::scheduling::filter::{Fitting, Wanted};
+use crate::scheduling::times::Times;
+use crate::state::writer::{Placing, Writer};
+use crate::state::{Condition, View, Vm};
 
 /// Time between two looks at the cluster.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -237,7 +237,7 @@ impl Removal<'_> {
             let placing = Placing { vm: name, instead_of, spec_version, placement: &wanted, added: BTreeMap::new() };
             // The next look shows whether it was written.
             if let Ok(written) = Writer::new(self.arbiters.sessions.clone()).place(&placing).await {
-                *attempts += u32::from(written == crate::write::Written::Done);
+                *attempts += u32::from(written == crate::state::writer::Written::Done);
             }
         }
         Ok(left)

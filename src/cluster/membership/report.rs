@@ -1,4 +1,4 @@
-//! A daemon's [report on its machine](crate::host_report), and how others get it.
+//! A daemon's [report on its machine](crate::host::report), and how others get it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, PipeWriter, Read, Write};
@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use super::local::{MEMBER_PORT, Membership, now_s};
 use super::port::{self, Answer};
 use super::record::Arbiters;
-use crate::host_report::{Daemon, DiskProbe, Failure, HostReport, Service};
+use crate::host::report::{Daemon, DiskProbe, Failure, HostReport, Service};
 
 /// How much of the end of a process's output is searched for its last error.
 const TAIL_BYTES: usize = 4096;

@@ -17,9 +17,9 @@ use super::daemon::{self, End};
 use super::local::{self, DATA, Membership};
 use super::record::Arbiters;
 use super::{copies, join_command, port, seats};
-use crate::look::look_through;
-use crate::supervisor::installed_program;
-use crate::volumes::state_of;
+use crate::host::supervisor::installed_program;
+use crate::operations::volumes::state_of;
+use crate::state::reader::look_through;
 
 const UNIT: &str = "lockstep-cluster.service";
 const UNIT_TEXT: &str = include_str!("../../../packaging/systemd/lockstep-cluster.service");

@@ -10,8 +10,8 @@ use lockstep_transport::roster::{self, Member, Roster};
 
 use super::record::Arbiters;
 use super::{copies, port};
-use crate::look::look_through;
-use crate::view::View;
+use crate::state::View;
+use crate::state::reader::look_through;
 
 /// What the machines and the arbiters say.
 pub struct Survey {

@@ -29,7 +29,7 @@ use lockstep_image::roots::RootId;
 use lockstep_replication::{Method, ReleaseOn};
 use serde::{Deserialize, Serialize};
 
-use crate::placement::Placement;
+use crate::records::placement::Placement;
 use crate::records::{Document, MAX_BYTES, VERSION};
 
 /// A VM that the cluster's agents run and protect.
@@ -360,7 +360,7 @@ impl Document for Spec {
 }
 
 #[doc(hidden)]
-pub use self::LinkKind as Link;
+pub use crate::released::in_spec::*;
 
 #[cfg(test)]
 mod tests {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use lockstep_cluster::records::Host;
-use lockstep_cluster::view::{Condition, View};
+use lockstep_cluster::state::{Condition, View};
 use lockstep_hypervisor::console::client::{Client, Options, What};
 use lockstep_hypervisor::console_port::wire::Start;
 use lockstep_machine::os::task;

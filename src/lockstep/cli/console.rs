@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use lockstep_cluster::locate::Consoles;
+use lockstep_cluster::state::consoles::Consoles;
 use lockstep_hypervisor::console::client::{Client, ClientError, Event, Keyboard, Options, Timing, What};
 use lockstep_hypervisor::console::end_key::EndKey;
 use lockstep_hypervisor::console::terminal::{Escape, Key, RawMode};

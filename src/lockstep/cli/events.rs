@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context, ensure};
 use lockstep_arbiter::SharedValue;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::history::{self, KEPT, RecentEvents};
+use lockstep_cluster::records::history::{self, KEPT, RecentEvents};
 use lockstep_hypervisor::host::events::{Event, What};
 use tokio::sync::{broadcast, oneshot};
 use tokio::time::timeout;
@@ -106,4 +106,4 @@ pub async fn print_events(
 }
 
 #[doc(hidden)]
-pub use lockstep_cluster::json::event_json;
+pub use lockstep_cluster::health::json::event_json;

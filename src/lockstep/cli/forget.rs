@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use anyhow::ensure;
-use lockstep_cluster::managed::Managed;
-use lockstep_cluster::view::Vm;
+use lockstep_cluster::operations::orders::Managed;
+use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::process::runtime;
 
 use super::args::cluster::ClusterArgs;

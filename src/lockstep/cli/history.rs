@@ -149,7 +149,7 @@ pub fn make(catalogue: &CatalogueArgs, name: &str, when: When, to: &Path) -> any
     })?;
     ensure!(reader.boot().disk.is_none(), "`{name}` has a disk, and its contents of that moment are not known");
     if let Some(id) = reader.boot().root {
-        runtime.block_on(lockstep_cluster::images::open(&catalogue.arbiter, id, None))?;
+        runtime.block_on(lockstep_cluster::files::images::open(&catalogue.arbiter, id, None))?;
     }
     replay_to(reader, when, to, &watch, |_| ())?;
     Ok(())

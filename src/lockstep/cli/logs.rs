@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::console_output::ConsoleOutput;
-use lockstep_cluster::logs::show::{Printer, Showing, parse_since, show};
-use lockstep_cluster::managed::Managed;
+use lockstep_cluster::operations::console_output::ConsoleOutput;
+use lockstep_cluster::operations::logs::show::{Printer, Showing, parse_since, show};
+use lockstep_cluster::operations::orders::Managed;
 use lockstep_hypervisor::process::runtime;
 
 use super::args::hosts::Hosts;

@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::managed::Managed;
-use lockstep_cluster::networks::local::Local;
-use lockstep_cluster::networks::{self, Network};
+use lockstep_cluster::operations::networks::local::Local;
+use lockstep_cluster::operations::networks::{self, Network};
+use lockstep_cluster::operations::orders::Managed;
 use lockstep_hypervisor::process::runtime;
 
 use super::tables::Table;

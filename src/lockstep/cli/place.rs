@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
-use lockstep_cluster::agent::filter::{Fitting, Wanted};
-use lockstep_cluster::agent::times::Times;
-use lockstep_cluster::managed::{Managed, Until, order};
-use lockstep_cluster::placement::{Placement, Wish};
-use lockstep_cluster::view::{View, Vm};
-use lockstep_cluster::write::{Placing, Written};
+use lockstep_cluster::operations::orders::{Managed, Until, order};
+use lockstep_cluster::records::placement::{Placement, Wish};
+use lockstep_cluster::scheduling::filter::{Fitting, Wanted};
+use lockstep_cluster::scheduling::times::Times;
+use lockstep_cluster::state::writer::{Placing, Written};
+use lockstep_cluster::state::{View, Vm};
 
 use super::args::cluster::ClusterArgs;
 

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use clap::builder::{ArgPredicate, Resettable};
 use lockstep_arbiter::ensemble::despite_election;
+use lockstep_cluster::operations::volumes;
 use lockstep_cluster::spec::protection::{self, Quorum};
-use lockstep_cluster::volumes;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::host::exit_report::ExitReport;
@@ -18,8 +18,7 @@ use lockstep_replication::{Method, Settings};
 use super::args::keep::KeepArgs;
 use super::args::machine::{MachineArgs, TimeArgs, open_disk};
 use super::args::pair::PairArgs;
-use super::args::protection::SnapshotArgs;
-use super::args::protection::{ReleaseArgs, method};
+use super::args::protection::{ReleaseArgs, SnapshotArgs, method};
 use super::launch::replica::{channel_runtime, run_side, with_exit_report};
 
 /// Run a guest as the primary of a pair: waits for a backup, then boots the guest. Later, a new backup can join at any

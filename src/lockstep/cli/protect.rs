@@ -8,8 +8,8 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use clap::builder::Resettable;
-use lockstep_cluster::managed::{Until, order};
-use lockstep_cluster::protect::{Change, Mode, NamedRoot, Request};
+use lockstep_cluster::operations::orders::{Until, order};
+use lockstep_cluster::operations::protect::{Change, Mode, NamedRoot, Request};
 use lockstep_cluster::spec::protection::LogChoice;
 use lockstep_cluster::spec::{RestartPolicy, Spec};
 use lockstep_hypervisor::net::user::publish::Ports;

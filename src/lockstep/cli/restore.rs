@@ -22,8 +22,7 @@ use tempfile::NamedTempFile;
 use super::args::keep::{KeepArgs, Keeping};
 use super::args::machine::{MachineArgs, TimeArgs, open_disk};
 use super::args::pair::{DEFAULT_CONTROL, PairArgs};
-use super::args::protection::ReleaseArgs;
-use super::args::protection::SnapshotArgs;
+use super::args::protection::{ReleaseArgs, SnapshotArgs};
 use super::args::publish::PublishArgs;
 use super::launch::replica::{channel_runtime, run_side, with_exit_report};
 use super::launch::solo;
@@ -165,7 +164,7 @@ fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitR
         }
         // An agent has named the image already.
         if root.is_none() && args.only_after.is_none() {
-            lockstep_cluster::images::open_for(&args.pair.arbiter, name).await?;
+            lockstep_cluster::files::images::open_for(&args.pair.arbiter, name).await?;
         }
         let settings = Settings {
             only_after: Some(claim.generation),

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::managed::Managed;
-use lockstep_cluster::stop;
+use lockstep_cluster::operations::orders::Managed;
+use lockstep_cluster::operations::stop;
 use lockstep_hypervisor::control::commands::stop_at;
 use lockstep_hypervisor::process::{GRACE, runtime};
 use lockstep_hypervisor::units;

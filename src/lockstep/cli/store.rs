@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use lockstep_cluster::replica::reachable;
-use lockstep_cluster::space::{ImagesOfLogs, unneeded_images};
+use lockstep_cluster::files::space::{ImagesOfLogs, unneeded_images};
+use lockstep_cluster::records::replica_entry::reachable;
 use lockstep_hypervisor::host::machine_log::replayer::WithImages;
 use lockstep_hypervisor::process::{raise_descriptor_limit, runtime};
 use lockstep_hypervisor::units;
@@ -171,7 +171,7 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
         let arbiter = args.catalogue.arbiter.clone();
         let replayer = WithImages(Box::new(move |id| {
             let (arbiter, images) = (arbiter.clone(), images.clone());
-            Box::pin(async move { lockstep_cluster::images::open(&arbiter, id, Some(images)).await })
+            Box::pin(async move { lockstep_cluster::files::images::open(&arbiter, id, Some(images)).await })
         }));
         let plan = Plan { id, data, site, archive: args.archive, listener, nbd, register };
         let policy = Policy { every: Duration::from_secs(args.snapshot_every), history: args.history, archive };

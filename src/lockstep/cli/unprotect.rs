@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use lockstep_cluster::managed::{Managed, Until, order};
+use lockstep_cluster::operations::orders::{Managed, Until, order};
 use lockstep_cluster::spec::Spec;
 use lockstep_hypervisor::process::runtime;
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::builder::Resettable;
-use lockstep_cluster::managed::Managed;
-use lockstep_cluster::protect::Mode;
-use lockstep_cluster::update::update;
+use lockstep_cluster::operations::orders::Managed;
+use lockstep_cluster::operations::protect::Mode;
+use lockstep_cluster::operations::update::update;
 use lockstep_hypervisor::process::{GRACE, runtime};
 use lockstep_hypervisor::units;
 

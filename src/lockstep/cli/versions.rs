@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use lockstep_cluster::look::look_through;
-use lockstep_cluster::versions::{self, ProcessVersion};
+use lockstep_cluster::health::versions::{self, ProcessVersion};
+use lockstep_cluster::state::reader::look_through;
 use lockstep_hypervisor::process::runtime;
 use lockstep_transport::program_version;
 use serde_json::json;

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use lockstep_cluster::json::assessed_vm_json;
-use lockstep_cluster::look::look_and_assess;
+use lockstep_cluster::health::json::assessed_vm_json;
+use lockstep_cluster::health::look_and_assess;
 use lockstep_hypervisor::process::runtime;
 
 use super::args::cluster::ClusterArgs;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use lockstep_arbiter::catalogue;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::volumes::{
+use lockstep_cluster::operations::volumes::{
     CHAIN_PATIENCE, COPIES, POLL_PAUSE, health_of, least_used, unreachable, wait_for_chain,
 };
 use lockstep_hypervisor::process::runtime;
@@ -31,7 +31,7 @@ use tokio::time::{sleep, timeout};
 
 use super::tables::Table;
 
-pub use lockstep_cluster::volumes::{NODE_PATIENCE, state_of};
+pub use lockstep_cluster::operations::volumes::{NODE_PATIENCE, state_of};
 
 /// The list of nodes and volumes to use.
 #[derive(Clone, Debug, clap::Args)]

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use lockstep_cluster::health::{Assessment, Harm, MachineState, Problem, Severity, Subject, VmState};
-use lockstep_cluster::host_report::DiskFault;
-use lockstep_cluster::view::Vm;
+use lockstep_cluster::host::report::DiskFault;
+use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::status::{Role, Status};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};

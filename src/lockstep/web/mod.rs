@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use hyper::http::uri::Authority;
-use lockstep_cluster::figures::{self, REPLICA_PATIENCE};
-use lockstep_cluster::follow::Following;
-use lockstep_cluster::view::View;
+use lockstep_cluster::state::View;
+use lockstep_cluster::state::replica_status::{self, REPLICA_PATIENCE};
+use lockstep_cluster::state::watcher::Following;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::{Role, Status};
@@ -146,7 +146,7 @@ async fn of_agent(host: &str, following: &Following) -> Report {
     }
     let mut here = View { vms: seen.view.vms.clone(), ..View::default() };
     here.vms.values_mut().for_each(|vm| vm.sides.retain(|replica| replica.host == host));
-    for status in figures::ask(&here, REPLICA_PATIENCE).await.values().flatten() {
+    for status in replica_status::ask(&here, REPLICA_PATIENCE).await.values().flatten() {
         metrics::of_replica(&mut metrics, status);
     }
     let is_listed = seen.view.hosts.get(host).is_some_and(|host| host.record.is_some());

@@ -8,17 +8,16 @@ use anyhow::{Context, anyhow};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_arbiter::zookeeper::{Sessions, value};
 use lockstep_arbiter::{Claim, SharedValue};
-use lockstep_cluster::console_output::ConsoleOutput;
-use lockstep_cluster::figures::REPLICA_PATIENCE;
-use lockstep_cluster::follow::Following;
-use lockstep_cluster::health::{Assessment, Observation, assess};
-use lockstep_cluster::history::RecentEvents;
-use lockstep_cluster::json::{assessed_vm_json, event_json, host_json};
-use lockstep_cluster::logs::{Listing, Reader};
-use lockstep_cluster::look::{self, observe};
-use lockstep_cluster::paths::Paths;
+use lockstep_cluster::health::json::{assessed_vm_json, event_json, host_json};
+use lockstep_cluster::health::{Assessment, Observation, assess, observe};
+use lockstep_cluster::operations::console_output::ConsoleOutput;
+use lockstep_cluster::operations::logs::{Listing, Reader};
 use lockstep_cluster::records::Replica;
-use lockstep_cluster::view::{View, Vm};
+use lockstep_cluster::records::history::RecentEvents;
+use lockstep_cluster::records::paths::Paths;
+use lockstep_cluster::state::replica_status::REPLICA_PATIENCE;
+use lockstep_cluster::state::watcher::Following;
+use lockstep_cluster::state::{View, Vm, reader};
 use lockstep_hypervisor::console::stored::Piece;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::status::{RegisterStatus, Role, Status};
@@ -101,7 +100,7 @@ pub struct Data {
 impl Source {
     /// The cluster of this arbiter, if the arbiter has records.
     pub fn cluster(arbiter: ArbiterUri) -> Self {
-        match look::open(&arbiter) {
+        match reader::open(&arbiter) {
             Ok(sessions) => Source::Cluster { following: Arc::new(Following::start(sessions.clone())), sessions },
             Err(error) => Source::Nothing(error.to_string()),
         }

@@ -1,7 +1,7 @@
 //! Carries out `--backend`, or finds the back end of a command that runs VMs.
 
 use anyhow::{Context, ensure};
-use lockstep_cluster::agent::filter::BACKEND_LABEL;
+use lockstep_cluster::scheduling::filter::BACKEND_LABEL;
 use lockstep_machine::machine::backend::{Backend, VARIABLE};
 use lockstep_machine::machine::vcpu;
 

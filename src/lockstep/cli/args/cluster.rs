@@ -21,6 +21,6 @@ pub struct ClusterArgs {
 impl ClusterArgs {
     /// Starts to open sessions to the ensemble.
     pub fn open(&self) -> Result<Arc<Sessions>, ClusterError> {
-        lockstep_cluster::look::open(&self.arbiter)
+        lockstep_cluster::state::reader::open(&self.arbiter)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::locate::{self, Consoles};
+use lockstep_cluster::state::consoles::{self, Consoles};
 use lockstep_hypervisor::console_port::wire::Command;
 use lockstep_hypervisor::control::commands::tell;
 use lockstep_hypervisor::control::local_vms;
@@ -97,7 +97,7 @@ impl Hosts {
             let address = |part: &String| Ok(local_vms::find(part)?.unwrap_or_else(|| part.clone()));
             return Ok(watch::channel(self.machine.iter().map(address).collect::<anyhow::Result<_>>()?).1);
         };
-        locate::follow(name, uri).await
+        consoles::follow(name, uri).await
     }
 }
 

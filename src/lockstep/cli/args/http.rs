@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use lockstep_arbiter::SharedValue;
 use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_cluster::follow::Following;
+use lockstep_cluster::state::watcher::Following;
 
 use super::listen;
 use crate::web::{self, Reporter, Source};

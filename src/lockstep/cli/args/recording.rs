@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use indicatif::HumanBytes;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::recordings::{self, Recording};
+use lockstep_cluster::files::recordings::{self, Recording};
 use lockstep_hypervisor::process::runtime;
 use lockstep_machine::log::frame;
 

@@ -12,7 +12,7 @@ use lockstep_cluster::compose::images::Images;
 use lockstep_cluster::compose::listing::{Listed, State};
 use lockstep_cluster::compose::up::{Plan, Up};
 use lockstep_cluster::compose::{Down, Stack, lone};
-use lockstep_cluster::logs::show::Showing;
+use lockstep_cluster::operations::logs::show::Showing;
 use lockstep_compose::{Project, PullPolicy, Service, Source};
 use lockstep_hypervisor::process::{runtime, signalled};
 use lockstep_machine::os::clock::wall_clock_ns;

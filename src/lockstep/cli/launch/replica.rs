@@ -7,9 +7,9 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use lockstep_arbiter::Opened;
 use lockstep_cluster::agent::process_table::MANAGED_VARIABLE;
-use lockstep_cluster::process::Process;
+use lockstep_cluster::host::process::Process;
 use lockstep_cluster::records::Replica;
-use lockstep_cluster::replica::{Entry, Listed, reachable};
+use lockstep_cluster::records::replica_entry::{Entry, Listed, reachable};
 use lockstep_hypervisor::console::buffer::ConsoleBuffer;
 use lockstep_hypervisor::console::server;
 use lockstep_hypervisor::console::stored::{self, Storing};
@@ -56,7 +56,7 @@ pub(in crate::cli) struct Listing {
 impl Listing {
     /// Tells agents which root image a backup of this replica needs.
     pub(in crate::cli) fn has_image(&mut self, image: Option<RootImageId>) {
-        self.entry.iter_mut().for_each(|entry| entry.side.image = image.map(lockstep_cluster::images::id_of));
+        self.entry.iter_mut().for_each(|entry| entry.side.image = image.map(lockstep_cluster::files::images::id_of));
     }
 }
 
@@ -117,7 +117,7 @@ impl PairArgs {
         let me = me.allowing_other_cpu(self.allow_other_cpu);
         let advice = format!("lockstep backup --name {vm} --arbiter {} --primary {}", self.arbiter, addresses[1]);
         if let (Some(port), Some(sessions)) = (&plugged.0, &sessions) {
-            port.set_directory(lockstep_cluster::networks::directory(vm, sessions.clone()));
+            port.set_directory(lockstep_cluster::operations::networks::directory(vm, sessions.clone()));
         }
         let entry = sessions.map(|sessions| {
             let [control, channel] = addresses;

@@ -4,10 +4,11 @@ use std::fmt::Write;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use lockstep_cluster::health::{Assessment, Finding, MachineState, Observation, Severity, Subject, assess};
-use lockstep_cluster::membership;
+use lockstep_cluster::health::{
+    Assessment, Finding, MachineState, Observation, Severity, Subject, assess, observe_own_cluster,
+};
 use lockstep_cluster::spec::protection::{self, default_quorum};
-use lockstep_cluster::view::Vm;
+use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::process::runtime;
 use lockstep_transport::roster::{Kind, Roster};
 use serde::Serialize;
@@ -130,7 +131,7 @@ impl Report {
 
 /// Runs `lockstep cluster status`.
 pub fn run(json: bool, check: bool) -> anyhow::Result<ExitCode> {
-    let seen = runtime()?.block_on(membership::observe())?;
+    let seen = runtime()?.block_on(observe_own_cluster())?;
     let report = Report { roster: seen.roster.clone().unwrap_or_default(), health: assess(&seen), seen };
     print(&if json { format!("{}\n", report.json()) } else { report.text() })?;
     let fails = report.seen.error.is_some() || (check && report.health.has_trouble());

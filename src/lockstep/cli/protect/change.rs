@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
+use lockstep_cluster::operations::volumes;
 use lockstep_cluster::spec::boot::{DEFAULT_MIB, check_memory};
 use lockstep_cluster::spec::kernel::needs_replay;
 use lockstep_cluster::spec::mounts::Mount;
 use lockstep_cluster::spec::program::{Program, Variable};
-use lockstep_cluster::spec::protection::LogChoice;
-use lockstep_cluster::spec::{Guest, Log, Spec, protection};
-use lockstep_cluster::volumes;
+use lockstep_cluster::spec::protection::{self, LogChoice};
+use lockstep_cluster::spec::{Guest, Log, Spec};
 use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_replication::{Method, ReleaseOn, Settings};
 

@@ -32,7 +32,7 @@ pub mod pair {
 }
 
 pub mod shared {
-    pub use lockstep_cluster::images as cluster_images;
+    pub use lockstep_cluster::files::images as cluster_images;
     pub use lockstep_hypervisor::control::commands as operate;
     pub use lockstep_hypervisor::units;
 
@@ -42,9 +42,9 @@ pub mod shared {
     pub use crate::cli::launch::solo;
 
     pub mod cluster {
-        pub use lockstep_cluster::figures::{REPLICA_PATIENCE as SIDE_PATIENCE, lag, status_of};
-        pub use lockstep_cluster::json::{host_json, vm_json};
-        pub use lockstep_cluster::look::{look_through, read, session};
+        pub use lockstep_cluster::health::json::{host_json, vm_json};
+        pub use lockstep_cluster::state::reader::{look_through, read, session};
+        pub use lockstep_cluster::state::replica_status::{REPLICA_PATIENCE as SIDE_PATIENCE, lag, status_of};
 
         pub use crate::cli::args::cluster::ClusterArgs;
         pub use crate::cli::tables::cluster::{Room, backups, hosts_table, memory, print_once, runs_on, vms_table};
@@ -85,7 +85,7 @@ pub mod shared {
     }
 
     pub mod remote {
-        pub use lockstep_cluster::locate::Consoles;
+        pub use lockstep_cluster::state::consoles::Consoles;
 
         pub use crate::cli::args::hosts::{Hosts, LookupArgs, address};
     }

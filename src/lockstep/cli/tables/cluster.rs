@@ -3,11 +3,10 @@
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use lockstep_cluster::figures::{Figures, lag, status_of};
-use lockstep_cluster::health::{Assessment, Observation, Subject, assess};
-use lockstep_cluster::look::look_and_assess;
+use lockstep_cluster::health::{Assessment, Observation, Subject, assess, look_and_assess};
 use lockstep_cluster::records::Replica;
-use lockstep_cluster::view::{Condition, HostView, View, Vm};
+use lockstep_cluster::state::replica_status::{Figures, lag, status_of};
+use lockstep_cluster::state::{Condition, HostView, View, Vm};
 use lockstep_hypervisor::process::runtime;
 use lockstep_hypervisor::status::{LogStatus, Role, Status, duration};
 use lockstep_replication::phase::Phase;

@@ -1,7 +1,7 @@
 //! Shows what a VM uses, and how its program fares.
 
-use lockstep_cluster::figures::{Figures, status_of};
-use lockstep_cluster::view::{View, Vm};
+use lockstep_cluster::state::replica_status::{Figures, status_of};
+use lockstep_cluster::state::{View, Vm};
 use lockstep_hypervisor::status::VolumeUsage;
 
 use super::Table;

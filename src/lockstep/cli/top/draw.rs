@@ -3,9 +3,9 @@
 
 use std::cmp::Reverse;
 
-use lockstep_cluster::figures::{lag, status_of};
 use lockstep_cluster::health::{Finding, Severity, Subject, VmHealth, VmState};
-use lockstep_cluster::view::{Condition, Vm};
+use lockstep_cluster::state::replica_status::{lag, status_of};
+use lockstep_cluster::state::{Condition, Vm};
 use lockstep_hypervisor::status::duration;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};

@@ -17,10 +17,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_cluster::follow::{Following, ViewResult};
-use lockstep_cluster::health::Observation;
-use lockstep_cluster::look;
-use lockstep_cluster::view::View;
+use lockstep_cluster::health::{Observation, observe};
+use lockstep_cluster::state::watcher::{Following, ViewResult};
+use lockstep_cluster::state::{View, reader};
 use lockstep_hypervisor::process::{Signals, runtime};
 use lockstep_hypervisor::units;
 use lockstep_machine::os::task;
@@ -60,7 +59,7 @@ pub fn run(args: TopArgs) -> anyhow::Result<ExitCode> {
     let sessions = args.cluster.open()?;
     runtime()?.block_on(async {
         // If the cluster cannot be read at all, this is an error, not an empty screen.
-        look::read_any(&sessions).await?;
+        reader::read_any(&sessions).await?;
         watch_it(args, sessions).await
     })
 }
@@ -158,7 +157,7 @@ async fn ask(
     loop {
         let seen = views.borrow_and_update().clone();
         if let Ok(seen) = seen {
-            observed.send_replace(look::observe(&sessions, Ok(seen.view)).await);
+            observed.send_replace(observe(&sessions, Ok(seen.view)).await);
         }
         tokio::select! {
             () = sleep(every) => {}

@@ -3,9 +3,9 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use lockstep_cluster::figures::{Figures, lag, status_of};
 use lockstep_cluster::health::{Assessment, Observation, assess};
-use lockstep_cluster::view::{View, Vm};
+use lockstep_cluster::state::replica_status::{Figures, lag, status_of};
+use lockstep_cluster::state::{View, Vm};
 use lockstep_hypervisor::status::Status;
 use ratatui::crossterm::event::{KeyCode, KeyModifiers};
 use ratatui::widgets::TableState;
@@ -231,7 +231,7 @@ pub(super) mod tests {
     use super::*;
     use lockstep_arbiter::Claim;
     use lockstep_cluster::records::{Host, Replica, VERSION};
-    use lockstep_cluster::view::HostView;
+    use lockstep_cluster::state::HostView;
     use lockstep_hypervisor::status::Role;
     use lockstep_replication::phase::Phase;
 

@@ -1,7 +1,7 @@
 //! `lockstep volume delete` for a volume of storage nodes.
 
 use anyhow::bail;
-use lockstep_cluster::volumes;
+use lockstep_cluster::operations::volumes;
 
 use super::{CatalogueArgs, local};
 

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 
 use anyhow::{Context, ensure};
-use lockstep_cluster::volumes::Local;
+use lockstep_cluster::operations::volumes::Local;
 use lockstep_hypervisor::disk::lock::{self, Hold};
 use serde_json::json;
 

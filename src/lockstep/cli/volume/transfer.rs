@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::ensure;
-use lockstep_cluster::volumes::{least_used, unreachable, wait_for_chain};
+use lockstep_cluster::operations::volumes::{least_used, unreachable, wait_for_chain};
 use lockstep_hypervisor::process::signalled;
 use lockstep_store::catalogue::Known;
 use lockstep_store::chain::config::NodeId;

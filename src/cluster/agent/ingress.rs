@@ -1,0 +1,139 @@
+//! Opens the published ports of all VMs on this host, whether or not they run here.
+//!
+//! This is a process of its own, so that its clients' connections outlive the host's agent. They also outlive the
+//! arbiters: without a view, the ports stay as they are.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_hypervisor::host::exit_report::write_atomically;
+use lockstep_hypervisor::net::user::entry::{Entry, Hosts, Open};
+use lockstep_hypervisor::net::user::publish::Scope;
+use lockstep_machine::os::task;
+use lockstep_transport::timer::Pulse;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::host::background_io::Background;
+use crate::spec::Spec;
+use crate::state::watcher::Following;
+use crate::state::{View, Vm};
+
+/// Time between two attempts to open a port that is in use.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The VMs whose ports are to be open. Clients of a guest that has ended for good are refused.
+pub fn published(view: &View) -> impl Iterator<Item = (&String, &Vm, &Spec)> {
+    view.vms.iter().filter_map(|(name, vm)| {
+        let spec = &vm.spec.as_ref()?.is;
+        let has_ended = vm.placement.as_ref().is_some_and(|placement| placement.is.ended.is_some());
+        (!spec.publish.is_empty() && !has_ended).then_some((name, vm, spec))
+    })
+}
+
+/// The ports of one VM.
+struct Published {
+    entry: Entry,
+    consoles: watch::Sender<Vec<String>>,
+    /// By their `--publish` option.
+    open: BTreeMap<String, Vec<Open>>,
+}
+
+#[derive(Default)]
+struct Ingress {
+    vms: BTreeMap<String, Published>,
+    finishing: JoinSet<()>,
+}
+
+impl Ingress {
+    /// Closes the ports of the VMs that are not `wanted`, and ends their connections.
+    fn keep_only(&mut self, wanted: impl Fn(&String) -> bool) {
+        for (_, Published { entry, .. }) in self.vms.extract_if(.., |name, _| !wanted(name)) {
+            self.finishing.spawn(task::any(entry.finish()));
+        }
+        while self.finishing.try_join_next().is_some() {}
+    }
+
+    /// Opens and closes ports. Returns why some cannot be opened, by VM.
+    async fn follow(&mut self, view: &View) -> BTreeMap<String, String> {
+        let wanted: BTreeMap<_, _> = published(view).map(|(name, vm, spec)| (name, (vm, spec))).collect();
+        self.keep_only(|name| wanted.contains_key(name));
+        for (name, vm) in &mut self.vms {
+            vm.open.retain(|ports, _| wanted[name].1.publish.contains(ports));
+        }
+        // The tasks that are stopped close their sockets, whose ports may be wanted again.
+        tokio::task::yield_now().await;
+        let failure =
+            |(name, (vm, spec)): (&String, _)| Some((name.clone(), self.open(name, vm, spec).err()?.to_string()));
+        wanted.into_iter().filter_map(failure).collect()
+    }
+
+    fn open(&mut self, name: &str, vm: &Vm, spec: &Spec) -> anyhow::Result<()> {
+        let published = match self.vms.remove(name) {
+            Some(published) => published,
+            None => {
+                let (consoles, addresses) = watch::channel(Vec::new());
+                let entry = Entry::start(Hosts::Consoles { addresses, vm: Some(name.into()) })?;
+                Published { entry, consoles, open: BTreeMap::new() }
+            }
+        };
+        let Published { entry, consoles, open } = self.vms.entry(name.into()).or_insert(published);
+        let now: Vec<String> = vm.sides.iter().map(|replica| replica.control.clone()).collect();
+        consoles.send_if_modified(|before| std::mem::replace(before, now) != *before);
+        let mut result = Ok(());
+        for ports in spec.ports() {
+            if let std::collections::btree_map::Entry::Vacant(place) = open.entry(ports.to_string()) {
+                match ports.open(Scope::Everywhere) {
+                    Ok(listeners) => {
+                        listeners.iter().for_each(|listener| note!("`{name}`: {listener}"));
+                        place.insert(
+                            listeners.into_iter().map(|listener| entry.serve(listener)).collect::<Result<_, _>>()?,
+                        );
+                    }
+                    Err(error) => result = Err(error.into()),
+                }
+            }
+        }
+        result
+    }
+}
+
+/// Keeps the ports open until `stop` completes. An agent's ingress has a `report`: the file that gets the reasons for
+/// closed ports. It also ends when no VM has ports.
+pub async fn run(sessions: Arc<Sessions>, report: Option<&Path>, stop: impl Future<Output = ()>) {
+    let following = Following::start(sessions);
+    let (mut views, mut stop) = (following.views(), pin!(stop));
+    let (mut ingress, mut printed, mut pulse) = (Ingress::default(), None, Pulse::default());
+    let (mut reporting, mut reported, mut has_failed) = (Background::default(), None, false);
+    loop {
+        let view = views.borrow_and_update().as_ref().ok().map(|seen| seen.view.clone());
+        if let Some(view) = view {
+            let closed = ingress.follow(&view).await;
+            if printed.replace(closed.clone()).as_ref() != Some(&closed) {
+                closed.iter().for_each(|(vm, why)| note!("`{vm}`: {why}"));
+            }
+            let due = report.filter(|_| reporting.is_busy() || reported.as_ref() != Some(&closed)).map(Path::to_owned);
+            let write = move |file: PathBuf| write_atomically(&file, &serde_json::to_vec(&closed)?).map(|()| closed);
+            if let Some(result) = due.and_then(|file| reporting.run(move || write(file))) {
+                if let (Err(error), false) = (&result, has_failed) {
+                    tracing::warn!(%error, "cannot tell the agent which ports are closed");
+                }
+                (has_failed, reported) = (result.is_err(), result.ok());
+            }
+            if report.is_some() && ingress.vms.is_empty() && ingress.finishing.is_empty() && !reporting.is_busy() {
+                return;
+            }
+        }
+        tokio::select! {
+            () = &mut stop => break,
+            changed = views.changed() => if changed.is_err() { break },
+            () = pulse.tick(RETRY) => {}
+        }
+    }
+    ingress.keep_only(|_| false);
+    ingress.finishing.join_all().await;
+}

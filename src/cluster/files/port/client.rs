@@ -1,0 +1,127 @@
+//! Requests to an agent's port.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use lockstep_store::space::usage::FileSystemUsage;
+use lockstep_store::wire;
+use lockstep_transport::{Service, Stream};
+use tokio::time::timeout;
+
+use super::{Answer, Directory, Listed, PATIENCE, Request, image_name, is_name, receive_file, send, send_file};
+use crate::host::report::HostReport;
+
+/// How long an agent may take to accept a connection. A host that is down does not refuse it.
+const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
+
+/// Why a request to an agent has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum FilesError {
+    /// The agent has no such file.
+    #[error("the agent has no such file")]
+    Missing,
+    /// The agent refuses, for this reason.
+    #[error("the agent refuses: {0}")]
+    Refused(String),
+    /// The answer does not fit the request.
+    #[error("the answer is not that of an agent")]
+    NoAgent,
+    /// The connection or the local file has failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+async fn ask(address: &str, request: Request) -> Result<(Stream, Answer), FilesError> {
+    let mut stream = lockstep_transport::connect(address, Service::Control, CONNECT_PATIENCE).await?;
+    send(&mut stream, &request).await?;
+    let answer = answer(&mut stream).await?;
+    Ok((stream, answer))
+}
+
+async fn answer(stream: &mut Stream) -> Result<Answer, FilesError> {
+    match timeout(PATIENCE, wire::read(stream)).await.map_err(io::Error::from)? {
+        Ok((Answer::Refused(why), _)) => Err(FilesError::Refused(why)),
+        Ok((Answer::Missing, _)) => Err(FilesError::Missing),
+        Ok((answer, _)) => Ok(answer),
+        Err(wire::FrameError::Connection(error)) => Err(error.into()),
+        Err(_) => Err(FilesError::NoAgent),
+    }
+}
+
+/// The files in a directory of the agent at `address`, by name. Their names are safe to use in a local directory.
+pub async fn list(address: &str, directory: Directory) -> Result<Vec<Listed>, FilesError> {
+    match ask(address, Request::List(directory)).await? {
+        (_, Answer::Listed(files)) if files.iter().all(|file| is_name(&file.name)) => Ok(files),
+        _ => Err(FilesError::NoAgent),
+    }
+}
+
+/// Writes a file of the agent at `address`, from the offset `from` on, to `out`. `progress` gets the bytes so far, and
+/// how many there are. Returns that number.
+pub async fn fetch(
+    address: &str,
+    (directory, name): (Directory, &str),
+    from: u64,
+    out: &File,
+    mut progress: impl FnMut(u64, u64),
+) -> Result<u64, FilesError> {
+    let (mut stream, Answer::Follows(bytes)) = ask(address, Request::Fetch(directory, name.into(), from)).await? else {
+        return Err(FilesError::NoAgent);
+    };
+    let mut done = 0;
+    let received = |piece: &[u8]| {
+        done += piece.len() as u64;
+        progress(done, bytes);
+    };
+    receive_file(&mut stream, bytes, out.try_clone()?, received).await?;
+    Ok(bytes)
+}
+
+/// Whether the host of the agent at `address` has a file at this path.
+pub async fn has_file(address: &str, path: &Path) -> Result<bool, FilesError> {
+    match ask(address, Request::HasFile(path.into())).await {
+        Ok((_, Answer::Stored)) => Ok(true),
+        Ok(_) => Err(FilesError::NoAgent),
+        Err(FilesError::Missing) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// What uses the space of the host of the agent at `address`.
+pub(crate) async fn usage(address: &str) -> Result<Vec<FileSystemUsage>, FilesError> {
+    match ask(address, Request::Usage).await? {
+        (_, Answer::Usage(json)) => serde_json::from_str(&json).map_err(|_| FilesError::NoAgent),
+        _ => Err(FilesError::NoAgent),
+    }
+}
+
+/// What the agent at `address` observes of its host.
+pub async fn report(address: &str) -> Result<HostReport, FilesError> {
+    match ask(address, Request::Report).await? {
+        (_, Answer::Report(json)) => serde_json::from_str(&json).map_err(|_| FilesError::NoAgent),
+        _ => Err(FilesError::NoAgent),
+    }
+}
+
+/// Gives a root image with this digest to the agent at `address`, unless it has it. `progress` is as for [`fetch`].
+pub async fn put(
+    address: &str,
+    digest: u128,
+    image: File,
+    mut progress: impl FnMut(u64, u64),
+) -> Result<(), FilesError> {
+    let bytes = image.metadata()?.len();
+    let (mut stream, mut last) = ask(address, Request::PutImage(image_name(digest), bytes)).await?;
+    if let Answer::Ready = last {
+        let mut done = 0;
+        let sent = |piece: &[u8]| {
+            done += piece.len() as u64;
+            progress(done, bytes);
+        };
+        send_file(image, bytes, &mut stream, sent).await?;
+        last = answer(&mut stream).await?;
+    }
+    if let Answer::Stored = last { Ok(()) } else { Err(FilesError::NoAgent) }
+}

@@ -1,0 +1,79 @@
+//! Hosts, VMs and events as `--json` and the HTTP API show them.
+
+use lockstep_hypervisor::host::events::Event;
+use serde_json::{Value, json};
+
+use super::{Assessment, Observation, Subject};
+use crate::records::Replica;
+use crate::scheduling::advice::advice;
+use crate::spec::Spec;
+use crate::state::replica_status::{Figures, lag, status_of};
+use crate::state::{HostView, Versioned, View, Vm};
+
+/// A host, for programs.
+pub fn host_json(name: &str, host: &HostView) -> Value {
+    json!({
+        "name": name,
+        "agent": host.record,
+        "runs": host.runs,
+        "protects": host.protects,
+        "guests_mib": host.guests_mib,
+        "cpu": host.cpu,
+    })
+}
+
+/// A VM with its assessment, for programs.
+pub fn assessed_vm_json(seen: &Observation, health: &Assessment, name: &str) -> Value {
+    let (mut json, vm) = (vm_json(&seen.view, name, &seen.view.vms[name], &seen.figures), &health.vms[name]);
+    json["state"] = json!(vm.state);
+    json["stopped"] = json!(vm.is_stopped);
+    json["if_lost"] = json!(vm.if_lost);
+    json["findings"] = json!(health.about(Subject::Vm(name.into())).collect::<Vec<_>>());
+    json
+}
+
+/// A VM's records and figures, for programs.
+pub fn vm_json(view: &View, name: &str, vm: &Vm, figures: &Figures) -> Value {
+    let replica = |replica: &Replica| {
+        json!({
+            "record": replica,
+            "over": vm.is_over(replica),
+            "status": status_of(figures, replica),
+            "unreachable": figures.get(&replica.control).and_then(|answer| answer.as_ref().err()),
+        })
+    };
+    let register = vm.register.as_ref().map(|claim| {
+        json!({
+            "generation": claim.generation,
+            "process": format!("{:016x}", claim.host),
+            "host": claim.host_name,
+            "shared_with": claim.shared_with.map(|process| format!("{process:016x}")),
+        })
+    });
+    let running = |spec: &Versioned<Spec>| Spec { next_boot: None, ..spec.is.clone() };
+    json!({
+        "name": name,
+        "condition": vm.condition(),
+        "degraded": vm.degraded_volume().is_some(),
+        "volume": vm.runner().and_then(|replica| replica.volume.as_ref()),
+        "generation": vm.generation(),
+        "runs_on": vm.runner().map(|replica| &replica.host),
+        "backups": vm.backups().map(|replica| &replica.host).collect::<Vec<_>>(),
+        "lag_ns": lag(vm, figures),
+        "machine_log": vm.runner().and_then(|replica| status_of(figures, replica)?.machine_log.as_ref()),
+        "register": register,
+        "spec": vm.spec.as_ref().map(|spec| spec.is.at_next_boot().without_secrets()),
+        "running_spec": vm.spec.as_ref().filter(|spec| spec.is.next_boot.is_some()).map(running).map(Spec::without_secrets),
+        "previous_spec": vm.spec.as_ref().and_then(|spec| spec.is.rolled_back()).map(Spec::without_secrets),
+        "placement": vm.placement.as_ref().map(|placement| &placement.is),
+        "advice": advice(view, name),
+        "sides": vm.sides.iter().map(replica).collect::<Vec<_>>(),
+    })
+}
+
+/// An event for programs.
+pub fn event_json(event: &Event) -> Value {
+    let mut line = json!(event);
+    line["text"] = event.to_string().into();
+    line
+}

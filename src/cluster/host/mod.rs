@@ -1,0 +1,15 @@
+//! The processes and disks of this host.
+//!
+//! | module | what is in it |
+//! | --- | --- |
+//! | [`background_io`] | writes files for a loop that must go on while their disk hangs |
+//! | [`process`] | identifies a process, and says whether it still runs |
+//! | `supervisor` | starts the child processes of a host's daemon and of its agent |
+//! | [`report`] | what only a host can observe: whether its disks work, and why its processes end |
+//! | [`reporter`] | makes that report for an agent |
+
+pub mod background_io;
+pub mod process;
+pub mod report;
+pub mod reporter;
+pub(crate) mod supervisor;

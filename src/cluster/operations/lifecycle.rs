@@ -1,0 +1,124 @@
+//! Starts, restarts and removes a VM that the agents manage, without a change of its settings.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use lockstep_image::reference::Reference;
+use lockstep_image::store::Pulled;
+use lockstep_store::catalogue::Known;
+use tokio::time::timeout;
+
+use super::orders::{Managed, Until};
+use super::protect::{Change, Mode, Request};
+use super::update::stop_quietly;
+use crate::spec::Spec;
+use crate::state::Vm;
+
+/// How long the agents may take to record the end of a guest.
+const VERDICT_PATIENCE: Duration = Duration::from_secs(10);
+
+struct Unchanged;
+
+impl Change for Unchanged {
+    fn apply(&self, _: &mut Spec) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    fn pull(&self, name: &Reference) -> anyhow::Result<(Pulled, PathBuf)> {
+        bail!("{name} would have to be pulled: use lockstep update")
+    }
+}
+
+/// The state of a VM that the agents can boot.
+fn bootable(managed: &Managed, name: &str) -> anyhow::Result<Vm> {
+    let guest = managed.specified(name)?.0.is.at_next_boot().guest;
+    ensure!(guest.is_some(), "`{name}` was booted by hand, so the agents cannot boot it again");
+    Ok(managed.vm(&*managed.view()?, name)?.clone())
+}
+
+/// Waits until the agents have recorded what has become of a VM whose processes have just gone, as after `stop`.
+pub(crate) async fn await_verdict(managed: &Managed, name: &str) -> anyhow::Result<()> {
+    let is_open = |vm: &Vm| {
+        let Some(placement) = vm.placement.as_ref().map(|placement| &placement.is) else { return false };
+        let is_decided = [placement.boot, placement.restore, placement.lost].contains(&Some(vm.generation()));
+        vm.sides.is_empty() && !vm.has_ended() && !is_decided
+    };
+    let what = format!("the agents to record the end of `{name}`");
+    let decided = managed.until(&what, |view| (!view.vms.get(name).is_some_and(is_open)).then_some(()));
+    // Without agents, the caller says what it sees.
+    timeout(VERDICT_PATIENCE, decided).await.unwrap_or(Ok(()))
+}
+
+/// Boots a VM that has ended, and waits until it runs as specified.
+pub async fn start(managed: &Managed, name: &str) -> anyhow::Result<ExitCode> {
+    managed.wait(name, &order_start(managed, name).await?, Until::AsSpecified).await
+}
+
+/// Lets the agents boot a VM if it has ended. Returns its state before that.
+pub(crate) async fn order_start(managed: &Managed, name: &str) -> anyhow::Result<Vm> {
+    await_verdict(managed, name).await?;
+    let before = bootable(managed, name)?;
+    ensure!(
+        !before.is_lost_for_good(),
+        "`{name}` was lost with its hosts. If you are sure that none of them still runs it: lockstep restart {name}"
+    );
+    if before.has_ended() {
+        let request = Request::new(name, Mode::BootAnew, &Unchanged);
+        managed.write(async |managed| request.write(managed).await).await?;
+    }
+    Ok(before)
+}
+
+/// Stops a VM, whose program has `grace` to end, and starts it again.
+pub async fn restart(managed: &mut Managed, name: &str, grace: Duration) -> anyhow::Result<ExitCode> {
+    bootable(managed, name)?;
+    match stop_quietly(managed, name, grace).await? {
+        ExitCode::SUCCESS => start(managed, name).await,
+        interrupted => Ok(interrupted),
+    }
+}
+
+/// Deletes the records and the machine log of a VM that has ended. With a `grace`, any other VM is stopped first.
+pub async fn remove(managed: &mut Managed, name: &str, grace: Option<Duration>) -> anyhow::Result<()> {
+    await_verdict(managed, name).await?;
+    let vm = managed.vm(&*managed.view()?, name)?.clone();
+    if !vm.sides.is_empty() || (vm.spec.is_some() && !vm.stays_down()) {
+        let grace = grace.with_context(|| format!("`{name}` has not ended: stop it first, or add --force"))?;
+        ensure!(stop_quietly(managed, name, grace).await? == ExitCode::SUCCESS, "`{name}` is not removed");
+        let is_gone = |vm: Option<&Vm>| vm.is_none_or(|vm| vm.sides.is_empty()).then_some(());
+        managed.until(&format!("the processes of `{name}` to end"), |view| is_gone(view.vms.get(name))).await?;
+        await_verdict(managed, name).await?;
+    }
+    // The log goes first, so that the same command completes a removal that was interrupted.
+    let known = Known::read(lockstep_arbiter::catalogue::open(&managed.arbiter)?).await?;
+    // If it is still down after that, the log is not that of a new boot.
+    managed.renewed().await?;
+    check_down(name, managed.vm(&*managed.view()?, name)?)?;
+    if let Some(log) = known.newest().catalogue.logs.get(name) {
+        ensure!(
+            log.has_ended || grace.is_some() || vm.spec.is_some(),
+            "`{name}` did not end, and `lockstep restore {name}` would continue it: add --force"
+        );
+        let (name, number) = (name.to_owned(), log.number);
+        let is_same = move |log: Option<u64>| log == Some(number);
+        let delete = known.change(move |new| {
+            Ok(is_same(new.catalogue.logs.get(&name).map(|log| log.number)) && new.catalogue.delete_log(&name))
+        });
+        delete.await?;
+    }
+    let forget = async |managed: &Managed| {
+        let view = managed.view()?;
+        let vm = managed.vm(&view, name)?;
+        check_down(name, vm)?;
+        Ok(managed.writer.forget(name, vm).await?)
+    };
+    managed.remove(name, |_| true, forget).await
+}
+
+fn check_down(name: &str, vm: &Vm) -> anyhow::Result<()> {
+    let is_down = vm.sides.is_empty() && (vm.spec.is_none() || vm.stays_down());
+    ensure!(is_down, "`{name}` is not removed: it has been started again, or no agent has recorded its end");
+    Ok(())
+}

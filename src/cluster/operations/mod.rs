@@ -1,0 +1,23 @@
+//! What operators do with a cluster's VMs, volumes and networks: one function for each command.
+//!
+//! | module | what is in it |
+//! | --- | --- |
+//! | [`orders`] | writes an order for the agents, and waits for its result |
+//! | [`volumes`] | creates and deletes volumes, and finds the VM that has one |
+//! | [`networks`] | the networks between VMs, and the addresses of their members |
+//! | [`protect`] | lets the agents manage a VM, or changes its specification |
+//! | [`stop`] | stops a VM |
+//! | [`update`] | boots it again with a new image or setting |
+//! | [`lifecycle`] | starts, restarts and removes it |
+//! | [`console_output`] | reads its output from its console |
+//! | [`logs`] | merges its output from the files of all agents |
+
+pub mod console_output;
+pub mod lifecycle;
+pub mod logs;
+pub mod networks;
+pub mod orders;
+pub mod protect;
+pub mod stop;
+pub mod update;
+pub mod volumes;

@@ -1,0 +1,356 @@
+//! Gives orders to the agents: reads the state of a VM, writes an order, and waits until the VM is in the wanted state.
+
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use lockstep_arbiter::ensemble::ELECTION;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::output::wait::Wait;
+use lockstep_hypervisor::process::runtime;
+use lockstep_hypervisor::status::{GuestState, Role};
+use tokio::time::{Instant, timeout};
+
+use crate::records::Replica;
+use crate::records::placement::Placement;
+use crate::scheduling::advice::advice;
+use crate::scheduling::times::boots;
+use crate::spec::Spec;
+use crate::state::replica_status::REPLICA_PATIENCE;
+use crate::state::watcher::Following;
+use crate::state::writer::{Writer, Written};
+use crate::state::{Condition, Versioned, View, Vm, consoles, reader};
+
+/// How long a VM must be down without an explanation before it is reported as lost.
+const SURE_AFTER: Duration = Duration::from_millis(500);
+
+/// How long a guest that has just booted must run before the command succeeds. Most programs that cannot start have
+/// ended by then.
+const STARTED_AFTER: Duration = Duration::from_secs(1);
+
+/// A cluster whose VMs are managed by agents.
+pub struct Managed {
+    following: Following,
+    location: String,
+    pub(crate) arbiter: ArbiterUri,
+    /// Writes orders for the agents.
+    pub writer: Writer,
+    /// Whether [`wait`](Self::wait) prints nothing.
+    pub(crate) is_quiet: bool,
+}
+
+/// What to wait for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Until {
+    /// The VM runs, with the specified number of backups.
+    AsSpecified,
+    /// The VM runs on the hosts that the user wants.
+    Moved,
+    /// The VM has neither a primary nor a backup, or a guest runs that has booted after this generation.
+    Stopped(u64),
+}
+
+/// The error of a guest that cannot boot, or has ended by itself before it had run for [`STARTED_AFTER`].
+#[derive(Debug, thiserror::Error)]
+#[error("{what}. {advice}")]
+pub(crate) struct NotStarted {
+    /// What has happened.
+    pub what: String,
+    advice: String,
+}
+
+/// Writes an order for the agents (see [`Managed::write`]). Waits until the VM is in the wanted state, if there is one.
+pub fn order(
+    arbiter: &ArbiterUri,
+    vm: &str,
+    until: Option<Until>,
+    attempt: impl AsyncFnMut(&Managed) -> anyhow::Result<Written>,
+) -> anyhow::Result<ExitCode> {
+    runtime()?.block_on(async {
+        let managed = Managed::open(arbiter).await?;
+        let before = managed.view()?.vms.get(vm).cloned().unwrap_or_default();
+        managed.write(attempt).await?;
+        match until {
+            Some(until) => managed.wait(vm, &before, until).await,
+            None => Ok(ExitCode::SUCCESS),
+        }
+    })
+}
+
+impl Managed {
+    /// Connects to the cluster and reads its state.
+    pub async fn open(arbiter: &ArbiterUri) -> anyhow::Result<Self> {
+        let sessions = reader::open(arbiter)?;
+        // If the ensemble cannot be reached, this fails at once.
+        reader::read_any(&sessions).await?;
+        let location = sessions.location().to_owned();
+        let managed = Managed {
+            following: Following::start(sessions.clone()),
+            location,
+            arbiter: arbiter.clone(),
+            writer: Writer::new(sessions).patient(),
+            is_quiet: false,
+        };
+        let mut views = managed.following.views();
+        let ready = async { while views.borrow_and_update().is_err() && views.changed().await.is_ok() {} };
+        timeout(ELECTION, ready).await.with_context(|| format!("no answer from {}", managed.location))?;
+        Ok(managed)
+    }
+
+    /// The current state of the cluster.
+    pub fn view(&self) -> anyhow::Result<Arc<View>> {
+        match &*self.following.views().borrow() {
+            Ok(seen) => Ok(seen.view.clone()),
+            Err(error) => bail!("{error}"),
+        }
+    }
+
+    /// Waits until the state includes everything that was written before this call.
+    pub async fn renewed(&self) -> anyhow::Result<()> {
+        let mut views = self.following.views();
+        let now_ns = lockstep_machine::os::clock::boot_clock_ns();
+        self.following.renew();
+        let renewed = views.wait_for(|latest| latest.as_ref().is_ok_and(|seen| seen.read_at_ns >= now_ns));
+        timeout(ELECTION, renewed).await.with_context(|| format!("no answer from {}", self.location))??;
+        Ok(())
+    }
+
+    /// Waits until `look` finds something in the state. `what`: what that is, for messages.
+    pub async fn until<T>(&self, what: &str, look: impl Fn(&View) -> Option<T>) -> anyhow::Result<T> {
+        let (mut views, mut wait) = (self.following.views(), Wait::default());
+        wait.set(Some(what.into()));
+        let mut interrupted = std::pin::pin!(lockstep_hypervisor::process::signalled());
+        loop {
+            if let Some(found) = views.borrow_and_update().as_ref().ok().and_then(|seen| look(&seen.view)) {
+                return Ok(found);
+            }
+            tokio::select! {
+                changed = views.changed() => changed.context("the connection to the cluster was closed")?,
+                word = wait.notice() => note!("{word}"),
+                _ = &mut interrupted => bail!("stopped waiting for {what}"),
+            }
+        }
+    }
+
+    /// Writes an order that is based on the current state. Tries again if another writer was faster.
+    pub async fn write(&self, mut attempt: impl AsyncFnMut(&Self) -> anyhow::Result<Written>) -> anyhow::Result<()> {
+        while attempt(self).await? == Written::Overtaken {
+            self.renewed().await?;
+        }
+        Ok(())
+    }
+
+    /// The same for an order that removes a VM's records. If the answer to it is lost, the next attempt finds nothing to
+    /// remove: `remains` says whether there is anything left.
+    pub async fn remove(
+        &self,
+        name: &str,
+        remains: impl Fn(&Vm) -> bool,
+        mut attempt: impl AsyncFnMut(&Self) -> anyhow::Result<Written>,
+    ) -> anyhow::Result<()> {
+        while attempt(self).await? == Written::Overtaken {
+            self.renewed().await?;
+            if !self.view()?.vms.get(name).is_some_and(&remains) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The state of a VM.
+    pub fn vm<'a>(&self, view: &'a View, name: &str) -> anyhow::Result<&'a Vm> {
+        view.vms.get(name).with_context(|| format!("there is no VM `{name}` in {} (lockstep vms)", self.location))
+    }
+
+    /// The console ports of a VM's hosts. The host that runs it comes first.
+    pub(crate) async fn consoles(&self, name: &str) -> anyhow::Result<Vec<String>> {
+        Ok(consoles::follow(name, &self.arbiter).await?.borrow().clone())
+    }
+
+    /// The specification of a VM, and its placement on hosts.
+    #[allow(clippy::type_complexity, reason = "a pair of what one VM's nodes hold")]
+    pub fn specified(&self, name: &str) -> anyhow::Result<(Versioned<Spec>, Option<Versioned<Placement>>)> {
+        let view = self.view()?;
+        let vm = self.vm(&view, name)?;
+        let spec = vm.spec.clone();
+        let spec = spec.with_context(|| format!("`{name}` is not managed by the agents: lockstep protect {name}"))?;
+        Ok((spec, vm.placement.clone()))
+    }
+
+    /// Waits until a VM is in the wanted state, and prints what happens meanwhile. Ctrl-C ends only the waiting.
+    /// `before`: the VM before the order was given.
+    pub async fn wait(&self, name: &str, before: &Vm, until: Until) -> anyhow::Result<ExitCode> {
+        // The state must include what was just written.
+        self.renewed().await?;
+        let mut views = self.following.views();
+        let (mut reported, mut silent, mut down) = (String::new(), false, None);
+        let (mut boots, mut arrived_at) = (before.runner().is_none(), None);
+        let (mut running_since, mut has_run) = (None, false);
+        let mut interrupted = std::pin::pin!(lockstep_hypervisor::process::signalled());
+        loop {
+            let now = views.borrow_and_update().clone();
+            match now {
+                Ok(seen) => {
+                    silent = false;
+                    let nothing = Vm::default();
+                    let vm = seen.view.vms.get(name).unwrap_or(&nothing);
+                    let line = format!("{name}: {}", describe(&seen.view, name, vm));
+                    // The VM's processes disappear a moment before the agents can record its end.
+                    let ended = vm.placement.as_ref().is_some_and(|placement| placement.is.ended.is_some());
+                    let is_down = vm.condition() == Condition::Down && vm.register.is_some() && !ended;
+                    down = is_down.then(|| down.unwrap_or_else(Instant::now));
+                    let is_sure = down.is_none_or(|since| since.elapsed() >= SURE_AFTER);
+                    let has_arrived = arrived(vm, before, name, until, has_run)?;
+                    running_since = vm.runner().map(|_| running_since.unwrap_or_else(Instant::now));
+                    if let Some((runner, since)) = vm.runner().zip(running_since).filter(|_| !has_run) {
+                        has_run = since.elapsed() >= STARTED_AFTER && guest_runs(runner).await;
+                    }
+                    boots |= vm.runner().is_none();
+                    let runner = vm.runner().filter(|_| has_arrived && boots && until == Until::AsSpecified);
+                    arrived_at = runner.map(|_| arrived_at.unwrap_or_else(Instant::now));
+                    let is_young = match runner.zip(arrived_at) {
+                        Some((runner, at)) => at.elapsed() < STARTED_AFTER || has_ended(runner).await,
+                        None => false,
+                    };
+                    if line != reported && !self.is_quiet && is_sure && !is_young {
+                        lockstep_hypervisor::output::print(&format!("{line}\n"))?;
+                        reported = line;
+                    }
+                    if has_arrived && !is_young {
+                        return Ok(ExitCode::SUCCESS);
+                    }
+                }
+                Err(error) if !std::mem::replace(&mut silent, true) => note!("{error}; waiting"),
+                Err(_) => {}
+            }
+            // Changes at the same moment are printed as one line.
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            tokio::select! {
+                () = tokio::time::sleep(SURE_AFTER), if down.is_some() || running_since.is_some() => {}
+                changed = views.changed() => changed.context("the connection to the cluster was closed")?,
+                _ = &mut interrupted => {
+                    note!("stopped waiting; the agents continue (see the progress with lockstep vms)");
+                    return Ok(ExitCode::FAILURE);
+                }
+            }
+        }
+    }
+}
+
+/// Whether a replica says that its guest has ended. Its record changes only when the last outputs have left.
+async fn has_ended(runner: &Replica) -> bool {
+    let status = request::status(&runner.control, REPLICA_PATIENCE).await;
+    status.is_ok_and(|status| matches!(status.guest, GuestState::Ended(_)))
+}
+
+/// Whether a replica says that its guest has not ended.
+async fn guest_runs(runner: &Replica) -> bool {
+    let status = request::status(&runner.control, REPLICA_PATIENCE).await;
+    status.is_ok_and(|status| !matches!(status.guest, GuestState::Ended(_)))
+}
+
+/// Whether the wanted state is reached. An error means that it cannot be reached any more. `has_run`: a guest was seen
+/// to run for [`STARTED_AFTER`].
+fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until, has_run: bool) -> anyhow::Result<bool> {
+    let placement = vm.placement.as_ref().map(|placement| &placement.is);
+    if let Until::Stopped(generation) = until {
+        let boot = placement.and_then(|placement| placement.boot).unwrap_or(0);
+        return Ok(vm.sides.is_empty() || (vm.runner().is_some() && boot >= generation));
+    }
+    let Some(spec) = &vm.spec else { bail!("`{name}` is no longer managed by the agents") };
+    if let Some(placement) = placement {
+        // A failure from before the order, or with settings that are replaced since, says nothing about the next boot.
+        let is_old = before.placement.as_ref().is_some_and(|before| before.is.number >= placement.number)
+            || spec.is.next_boot.is_some();
+        let restarts = spec.is.restarts_after(placement);
+        let was_stopped = placement.ended.is_some() && placement.ends_in_a_row() == 0;
+        let failure = |what, advice| match has_run || was_stopped {
+            true => anyhow::anyhow!("{what}. {advice}"),
+            false => NotStarted { what, advice }.into(),
+        };
+        match (&placement.ended, &placement.boot_error) {
+            (Some(_), _) if restarts && is_old && until == Until::AsSpecified => return Ok(false),
+            (Some(end), _) if restarts => {
+                let how = if placement.has_crashed() { "crashed" } else { "ended" };
+                return Err(failure(
+                    format!("`{name}` has {how}: {end}"),
+                    "The agents boot it again (--restart)".into(),
+                ));
+            }
+            (Some(end), _) => {
+                let advice = format!("To boot it again: lockstep protect {name} --boot-anew");
+                return Err(failure(format!("`{name}` no longer runs: {end}"), advice));
+            }
+            (None, Some(error)) if !is_old => {
+                let advice = format!("The agents keep trying; to correct it: lockstep protect {name} …");
+                return Err(failure(format!("`{name}` does not boot: {error}"), advice));
+            }
+            (None, _) => {}
+        }
+        let was_booted = before.runner().is_none() && placement.boot == Some(before.generation());
+        let is_lost = vm.runner().is_none() && placement.lost == Some(vm.generation());
+        if was_booted && is_lost && placement.lost > placement.boot && spec.is.log.is_none() {
+            bail!("`{name}` was lost right after its boot (lockstep events {name})");
+        }
+    }
+    let settled = match (spec.is.backups, vm.runner()) {
+        (_, None) => false,
+        // The other host may not know yet that it is not wanted.
+        (0, Some(replica)) => replica.role == Role::Unprotected && vm.backups().next().is_none(),
+        (_, Some(_)) => vm.condition() == Condition::Protected,
+    };
+    let placed = placement.is_some_and(|placement| placement.wish.is_none() && placement.leaving.is_none());
+    let refused = placement.and_then(|placement| placement.note.as_ref()).filter(|_| until == Until::Moved);
+    match (placed, refused) {
+        (true, Some(note)) => bail!("`{name}`: {note}"),
+        (placed, _) => Ok(settled && (placed || until == Until::AsSpecified)),
+    }
+}
+
+/// The state of a VM, in one line.
+fn describe(view: &View, name: &str, vm: &Vm) -> String {
+    let placement = vm.placement.as_ref().map(|placement| &placement.is);
+    let part = |part: Option<&String>| part.map_or("nobody", String::as_str).to_owned();
+    let backup = || part(placement.and_then(|placement| placement.backup.as_ref()));
+    let text = match (vm.runner(), vm.condition()) {
+        (Some(replica), Condition::Protected) => {
+            format!("runs on {}, protected by {}", replica.host, part(replica.peer.as_ref()))
+        }
+        (Some(replica), Condition::Joining) => {
+            format!(
+                "runs on {}, unprotected; its state is being copied to {}",
+                replica.host,
+                part(replica.peer.as_ref())
+            )
+        }
+        (Some(replica), _) => match placement.and_then(|placement| placement.backup.as_ref()) {
+            Some(backup) => format!("runs on {}, unprotected; a backup starts on {backup}", replica.host),
+            None => format!("runs on {}, unprotected", replica.host),
+        },
+        (None, _) if boots(vm) && vm.spec.as_ref().is_some_and(|spec| spec.is.backups == 0) => {
+            format!("starts on {}", part(placement.and_then(|placement| placement.primary.as_ref())))
+        }
+        (None, _) if boots(vm) => {
+            let on = placement.and_then(|placement| placement.primary.as_ref());
+            format!("waits on {} for its backup on {}", part(on), backup())
+        }
+        (None, Condition::Waiting) => "no host runs it at the moment".into(),
+        (None, _) => match placement.and_then(|placement| placement.primary.as_ref()) {
+            Some(primary) if placement.is_some_and(|placement| placement.boot == Some(vm.generation())) => {
+                format!("starts on {primary}")
+            }
+            _ => "no host runs it".into(),
+        },
+    };
+    // If a host could not do its part, the reason is shown.
+    let trouble =
+        placement.and_then(|placement| placement.out.last()).map(|out| format!(" ({}: {})", out.host, out.text));
+    let trouble = trouble.filter(|_| vm.condition() != Condition::Protected).unwrap_or_default();
+    match advice(view, name) {
+        Some(advice) => format!("{text}{trouble}: {advice}"),
+        None => format!("{text}{trouble}"),
+    }
+}

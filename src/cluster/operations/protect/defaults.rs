@@ -1,0 +1,36 @@
+//! The settings with which a new VM begins, before a request changes them.
+
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_replication::{Method, ReleaseOn};
+use lockstep_transport::roster::{self, Kind};
+
+use super::Request;
+use crate::spec::{Log, Spec, protection};
+use crate::state::View;
+
+/// The time-out in a cluster with a roster, in ms. It tolerates busy hosts and routed networks. Less would gain little,
+/// since a volume needs as long to drop a dead node.
+const TIMEOUT_MS: u64 = 1000;
+
+/// How many hosts the roster has, and how many of them run. `None`: the cluster was set up by hand.
+fn hosts(view: &View, arbiter: &ArbiterUri) -> Option<(usize, usize)> {
+    let roster = roster::known().filter(|_| arbiter.is_own_cluster())?;
+    let hosts = || roster.members.iter().filter(|(_, member)| member.kind == Kind::Host && !member.is_leaving);
+    let living = hosts().filter(|(name, _)| view.hosts.get(*name).is_some_and(|host| host.record.is_some()));
+    Some((hosts().count(), living.count()))
+}
+
+/// Whether a new VM would get a log if all hosts ran.
+pub(super) fn lacks_hosts_for_a_log(view: &View, arbiter: &ArbiterUri) -> bool {
+    hosts(view, arbiter).is_some_and(|(all, living)| living < 3 && all >= 3)
+}
+
+impl Request<'_> {
+    /// A cluster with a roster has a storage node on each host, so its VMs get a log if it would survive a loss.
+    pub(super) fn defaults(&self, view: &View, arbiter: &ArbiterUri) -> Spec {
+        let Some((_, living)) = hosts(view, arbiter) else { return Spec::default() };
+        let quorum = protection::default_quorum(living, self.method.unwrap_or(Method::Replay), self.disk);
+        let log = quorum.map(|quorum| Log { quorum: quorum.into(), release_on: ReleaseOn::Both });
+        Spec { timeout_ms: TIMEOUT_MS, log, ..Spec::default() }
+    }
+}

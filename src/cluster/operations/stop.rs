@@ -1,0 +1,87 @@
+//! Stops a VM of a cluster, so that it stays down.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use lockstep_hypervisor::control::commands::stop_at;
+
+use super::orders::{Managed, Until};
+use crate::records::placement::Placement;
+use crate::spec::Spec;
+use crate::state::writer::{Placing, Written};
+use crate::state::{Versioned, View};
+
+/// Stops a VM that agents may manage. The agents are informed, so that they do not start it again.
+pub async fn stop(name: &str, managed: &Managed, grace: Duration) -> anyhow::Result<ExitCode> {
+    loop {
+        let before = managed.view()?.vms.get(name).cloned().unwrap_or_default();
+        let (Some(spec), Some(placement)) = (&before.spec, &before.placement) else {
+            stop_at(&managed.consoles(name).await?, grace).await?;
+            return Ok(ExitCode::SUCCESS);
+        };
+        let runs = before.runner().map(|runner| runner.generation);
+        if runs.is_some() {
+            // The agents record how it ended.
+            if let Err(error) = async { stop_at(&managed.consoles(name).await?, grace).await }.await {
+                managed.renewed().await?;
+                // Otherwise it has ended by itself, or another host has taken over.
+                if managed.vm(&*managed.view()?, name)?.runner().map(|runner| runner.generation) == runs {
+                    return Err(error);
+                }
+                continue;
+            }
+        } else if !keep_down(name, managed, spec, placement).await? {
+            managed.renewed().await?;
+            continue;
+        }
+        let status = managed.wait(name, &before, Until::Stopped(runs.unwrap_or(0))).await?;
+        // A guest may have booted meanwhile. Or the one that ran has crashed just before it was asked to end, and would
+        // be booted again.
+        let is_down = managed.view()?.vms.get(name).is_none_or(|vm| {
+            let placement = vm.placement.as_ref().map(|placement| &placement.is);
+            let has_ended = |placement: &Placement| placement.ended.is_some() && !spec.is.restarts_after(placement);
+            vm.runner().is_none() && (!spec.is.restart || placement.is_none_or(has_ended))
+        });
+        if status != ExitCode::SUCCESS || is_down {
+            return Ok(status);
+        }
+    }
+}
+
+/// Records that a VM which does not run is to stay down. Returns false if its placement has changed meanwhile.
+async fn keep_down(
+    name: &str,
+    managed: &Managed,
+    spec: &Versioned<Spec>,
+    Versioned { is: placement, version }: &Versioned<Placement>,
+) -> anyhow::Result<bool> {
+    // A primary that is starting is not listed yet, and may still boot the guest. Only its agent knows of it.
+    let starting = placement.primary.as_ref().filter(|_| placement.ended.is_none() || placement.asked);
+    let (spec_version, is_to_boot) = (spec.version, spec.is.restarts_after(placement));
+    let stopped = Placement {
+        ended: placement.ended.clone().filter(|_| !is_to_boot).or(Some("stopped by an operator".into())),
+        crashes: 0,
+        exits: 0,
+        number: placement.number + 1,
+        wish: None,
+        asked: starting.is_some(),
+        ..placement.clone()
+    };
+    let placing =
+        Placing { vm: name, instead_of: Some(*version), spec_version, placement: &stopped, added: BTreeMap::new() };
+    if managed.writer.place(&placing).await? == Written::Overtaken {
+        return Ok(false);
+    }
+    let Some(host) = starting else { return Ok(true) };
+    managed.renewed().await?;
+    let answered = |view: &View| {
+        let Some(vm) = view.vms.get(name) else { return Some(true) };
+        if vm.runner().is_some() || vm.placement.as_ref().is_some_and(|now| now.is != stopped) {
+            return Some(false);
+        }
+        let agent = view.hosts.get(host).and_then(|host| host.record.as_ref());
+        agent.is_none_or(|agent| agent.without.get(name) == Some(&stopped.number)).then_some(true)
+    };
+    managed.until(&format!("{host} to say that it does not start `{name}`"), answered).await
+}

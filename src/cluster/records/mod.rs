@@ -1,0 +1,37 @@
+//! The records that a cluster keeps in the ZooKeeper ensemble that is its arbiter (`zk://`).
+//!
+//! ```text
+//! ROOT/vms/VM/generation       the VM's register (persistent; `lockstep_arbiter::zookeeper`)
+//! ROOT/vms/VM/sides/HOST       a replica: a process that runs or protects the VM (ephemeral; a JSON record)
+//! ROOT/vms/VM/events           the latest events of the VM (persistent; JSON; changed by compare-and-set)
+//! ROOT/vms/VM/spec             what the VM's owner wants (persistent; JSON)
+//! ROOT/vms/VM/placement        the hosts of its replicas (persistent; JSON; changed by compare-and-set)
+//! ROOT/networks                the names of the networks between VMs (persistent; JSON; changed by compare-and-set)
+//! ROOT/hosts/HOST              a host whose agent runs (ephemeral; a JSON record)
+//! ROOT/reservations/HOST       changes with every placement on a host, so that two agents cannot place there at once
+//!                              without noticing (persistent)
+//! ```
+//!
+//! Only the registers decide which host may run a VM. The other nodes give information, and say where replicas are to
+//! be started. A missing, old or wrong record misleads its readers but harms no VM. If the ensemble accepts no records,
+//! the pair runs on unaffected: [`publication`] is a separate task.
+//!
+//! | module | what is in it |
+//! | --- | --- |
+//! | [`paths`] | the paths of the tree above |
+//! | `documents` | the encoding of all records, and the records of hosts and replicas |
+//! | [`placement`] | the hosts of a VM's replicas |
+//! | [`history`] | the events of a VM |
+//! | [`publication`] | keeps a record in the ensemble while its process runs |
+//! | [`replica_entry`] | does so for a primary or a backup |
+
+mod documents;
+pub mod history;
+pub mod paths;
+pub mod placement;
+pub mod publication;
+pub mod replica_entry;
+
+pub use self::documents::{Document, Failure, GuestEnd, Host, MAX_BYTES, Record, RecordError, Replica, VERSION};
+#[doc(hidden)]
+pub use crate::released::in_records::*;

@@ -1,0 +1,141 @@
+//! Tells the operator what is wrong with a VM and what to do about it. It uses the same view and the same rules as the
+//! agents' decisions.
+
+use std::collections::BTreeSet;
+
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::ReleaseOn;
+
+use super::filter::{Fitting, Wanted};
+use super::times::{Times, boots, restart_pause_ns};
+use crate::spec::Spec;
+use crate::state::{View, Vm};
+
+fn list<'a>(hosts: impl IntoIterator<Item = &'a String>) -> String {
+    let hosts: BTreeSet<&str> = hosts.into_iter().map(String::as_str).collect();
+    hosts.into_iter().collect::<Vec<_>>().join(", ")
+}
+
+/// The message about a VM; `None` if there is nothing to report.
+pub fn advice(view: &View, name: &str) -> Option<String> {
+    let vm = view.vms.get(name)?;
+    if vm.register.is_none() && vm.runner().is_some_and(|runner| runner.generation > 0) {
+        return Some("its register is lost, so no failover is possible (lockstep register --help)".into());
+    }
+    let spec = &vm.spec.as_ref()?.is;
+    let placement = vm.placement.as_ref().map(|placement| &placement.is);
+    if !view.hosts.values().any(|host| host.record.is_some()) {
+        return Some("no agent runs, so this VM is not managed (lockstep agent)".into());
+    }
+    let times = Times::default();
+    let fitting = Fitting { view, times: &times };
+    let anew = format!("lockstep protect {name} --boot-anew");
+    if let Some(placement) = placement
+        && let Some(end) = &placement.ended
+    {
+        if spec.restarts_after(placement) {
+            let (kind, ends) = (if placement.has_crashed() { "crash" } else { "end" }, placement.ends_in_a_row());
+            let pause_s = restart_pause_ns(ends) / 1_000_000_000;
+            return Some(format!("{end}; {kind} {ends} in a row, so it is booted again after {pause_s} s"));
+        }
+        if placement.has_crashed() && spec.restarts() {
+            return Some(format!("{end}; --restart {} is used up. To boot it again: {anew}", spec.restart_name()));
+        }
+        return Some(format!("{end}; to boot it again: {anew}"));
+    }
+    let Some(runner) = vm.runner() else {
+        return is_not_running(vm, &fitting, &Wanted { vm: name, spec, other: None }, &anew);
+    };
+    let placement = placement?;
+    if let Some(wish) = &placement.wish {
+        return Some(format!("on its way to {}", list(std::iter::once(&wish.primary).chain(&wish.backup))));
+    }
+    if runner.role == Role::Unprotected && spec.backups > 0 && placement.backup.is_none() {
+        let wanted = Wanted { vm: name, spec, other: Some(&runner.host) };
+        if let Err(reasons) = fitting.choose(&wanted, None) {
+            return Some(format!("no host can be its backup: {reasons}"));
+        }
+    }
+    placement.note.clone().or_else(|| unreachable(view, name)).or_else(|| pending(spec))
+}
+
+/// Why clients do not reach a VM through some hosts.
+fn unreachable(view: &View, name: &str) -> Option<String> {
+    let agents = view.hosts.values().filter_map(|host| host.record.as_ref());
+    let reasons = agents.filter_map(|agent| Some(format!("on {}: {}", agent.name, agent.unreachable.get(name)?)));
+    reasons.reduce(|all, reason| format!("{all}; {reason}"))
+}
+
+/// What waits for the next boot.
+fn pending(spec: &Spec) -> Option<String> {
+    spec.next_boot.as_ref().map(|_| format!("its next boot changes the {}", spec.pending_changes().join(", ")))
+}
+
+fn is_not_running(vm: &Vm, fitting: &Fitting, wanted: &Wanted, anew: &str) -> Option<String> {
+    let placement = vm.placement.as_ref().map(|placement| &placement.is);
+    let held = vm.register.as_ref().map_or(0, |claim| claim.generation);
+    let booting = boots(vm);
+    if let Some(placement) = placement.filter(|placement| placement.boot == Some(held) && placement.asked) {
+        let hosts = placement.hosts().chain(placement.out.iter().map(|out| &out.host));
+        let silent = list(hosts.filter(|host| fitting.view.hosts.get(*host).is_none_or(|host| host.record.is_none())));
+        return (!silent.is_empty()).then(|| {
+            format!("it boots with its new settings when {silent} are back. Only if they do not boot it: {anew}")
+        });
+    }
+    if booting || placement.map_or(held == 0, |placement| placement.boot == Some(held)) {
+        let backup = placement.and_then(|placement| placement.backup.as_ref());
+        let primary = placement.and_then(|placement| placement.primary.as_deref());
+        if primary.is_some() && (backup.is_some() || wanted.spec.backups == 0) {
+            return None;
+        }
+        let reasons = fitting.choose(&Wanted { other: primary, ..*wanted }, None).err()?;
+        let what = if primary.is_some() { "be its first backup, for which it waits" } else { "boot it" };
+        return Some(format!("no host can {what}: {reasons}"));
+    }
+    let asking = vm.sides.iter().filter(|replica| replica.role == Role::Waiting);
+    let asking: Vec<&String> = asking.map(|replica| &replica.host).collect();
+    if !asking.is_empty() && placement.is_some_and(|placement| placement.restore.is_some()) {
+        return Some(format!("{} restores it from its log", list(asking)));
+    }
+    if !asking.is_empty() {
+        return Some(format!("{} has its state, and waits for the arbiter's answer", list(asking)));
+    }
+    let holder = vm.register.iter().map(|claim| &claim.host_name);
+    let hosts = list(placement.into_iter().flat_map(|placement| placement.hosts()).chain(holder));
+    if let Some(log) = &wanted.spec.log {
+        return Some(match fitting.choose(wanted, None) {
+            Err(reasons) => {
+                format!("lost with its hosts ({hosts}), and no host can restore it from its log: {reasons}")
+            }
+            Ok(_) if log.release_on == ReleaseOn::Backup => {
+                format!("lost; it is restored from its log when {hosts} are back and none of them runs it")
+            }
+            Ok(_) => format!("lost with its hosts ({hosts}); another one restores it from its log"),
+        });
+    }
+    if wanted.spec.at_next_boot().guest.is_none() {
+        return Some(format!("lost with its hosts ({hosts}); it was booted by hand, and can only be booted so again"));
+    }
+    if wanted.spec.restart {
+        return Some(format!("lost; it is booted again when {hosts} are back and none of them runs it"));
+    }
+    Some(format!("lost with its hosts ({hosts}). Only if none of them runs it when they are back: {anew}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::records::Replica;
+    use lockstep_arbiter::Claim;
+
+    #[test]
+    fn a_vm_that_cannot_fail_over_is_not_passed_over_in_silence() {
+        let replica = Replica { host: "a".into(), role: Role::Primary, generation: 2, ..Replica::default() };
+        let mut view = View::default();
+        view.vms.insert("vm".into(), Vm { sides: vec![replica], ..Vm::default() });
+        assert!(advice(&view, "vm").is_some_and(|advice| advice.contains("its register is lost")));
+        let claim = Claim { generation: 2, host: 1, host_name: "a".into(), shared_with: None, control: None };
+        view.vms.get_mut("vm").expect("it is there").register = Some(claim);
+        assert_eq!(advice(&view, "vm"), None);
+    }
+}

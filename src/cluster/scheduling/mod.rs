@@ -1,0 +1,15 @@
+//! Decides on which hosts the VMs run. These are functions of the cluster's state and of a given time, without I/O.
+//!
+//! | module | what is in it |
+//! | --- | --- |
+//! | `sick_disk` | the label of a host whose disk is full, hung or failing |
+//! | [`times`] | how long each state has lasted |
+//! | [`filter`] | which hosts are suitable for a VM, and which is the best |
+//! | [`scheduler`] | chooses the hosts of each VM's replicas |
+//! | [`advice`] | tells the operator why a VM does not run as specified, by the same rules |
+
+pub mod advice;
+pub mod filter;
+pub mod scheduler;
+pub(crate) mod sick_disk;
+pub mod times;

@@ -1,0 +1,541 @@
+//! Chooses the hosts of each VM's replicas. The decisions are a function of the cluster's state as the agent sees it,
+//! the agent's host, and how long each state has lasted.
+//!
+//! ```text
+//!                    ┌─ a host runs it ──► does the chosen backup protect it? ── no ──► choose another
+//!  a VM's placement ─┤                     does another host run it now? does an operator want to move it?
+//!                    └─ no host runs it ─► has it never run? ──► choose where it boots
+//!                                          has every host lost it? ──► choose where it is restored from its log
+//!                                          has it no log, and is it to be restarted? ──► choose where it boots
+//!                                          has its guest crashed, and is it to be restarted? ──► the same, after a pause
+//! ```
+//!
+//! One agent is responsible for each VM: that of the host which runs it, or else the first one by name. Agents that see
+//! different states may both believe that they are responsible. Then both write, but each write depends on the version
+//! that its agent has read, so only one succeeds.
+//!
+//! A placement says where replicas are to be *started*. It does not decide which of them runs the VM; the VM's register
+//! does.
+
+use std::collections::BTreeSet;
+
+use lockstep_hypervisor::status::Role;
+use lockstep_replication::ReleaseOn;
+use lockstep_replication::phase::Phase;
+
+use super::filter::{Fitting, Wanted};
+use super::times::{Times, boots, is_somewhere};
+use crate::records::placement::{Out, Placement, Why};
+use crate::records::{GuestEnd, Host, Replica};
+use crate::spec::Spec;
+use crate::state::{View, Vm};
+
+/// An action for a VM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Act {
+    /// Write its placement.
+    Place(Box<Place>),
+    /// Ask the replica at `control` to hand the VM over to its backup.
+    Switch {
+        /// The VM.
+        vm: String,
+        /// The console port of the replica that runs it.
+        control: String,
+        /// The version of the placement that requires this.
+        version: i32,
+    },
+}
+
+/// A placement that is to be written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Place {
+    /// The VM.
+    pub vm: String,
+    /// The version that it replaces; `None`: there is none yet.
+    pub instead_of: Option<i32>,
+    /// The version of the specification that it is based on.
+    pub spec_version: i32,
+    /// The placement.
+    pub placement: Placement,
+    /// The hosts that were not in the old placement.
+    pub added: Vec<String>,
+    /// The specification that is written with it, if the settings for the next boot take effect. Then no host is added.
+    pub spec: Option<Spec>,
+}
+
+/// The host whose agent is responsible for a VM.
+pub fn responsible<'a>(view: &'a View, vm: &Vm) -> Option<&'a str> {
+    let has_agent = |host: &&'a String| view.hosts[*host].record.is_some();
+    let runs = vm.runner().and_then(|replica| view.hosts.get_key_value(&replica.host));
+    let runs = runs.map(|(host, _)| host).filter(has_agent);
+    runs.or_else(|| view.hosts.keys().find(has_agent)).map(String::as_str)
+}
+
+/// The actions of the agent of host `me`: at most one for each VM. Further ones follow from the result.
+pub fn decide(view: &View, me: &str, times: &Times) -> Vec<Act> {
+    // A copy, so that the choice for each VM takes the new placements of earlier ones into account.
+    let mut view = view.clone();
+    let names: Vec<String> = view.vms.keys().cloned().collect();
+    let mut acts = Vec::new();
+    for name in names {
+        let vm = &view.vms[&name];
+        if responsible(&view, vm) != Some(me) {
+            continue;
+        }
+        let Some(act) = Case::of(&view, times, &name).and_then(Case::decide) else { continue };
+        if let (Act::Place(place), Some(vm)) = (&act, view.vms.get_mut(&name)) {
+            vm.placement.get_or_insert_default().is = place.placement.clone();
+        }
+        acts.push(act);
+    }
+    acts
+}
+
+/// The decision about one VM.
+struct Case<'a> {
+    fitting: Fitting<'a>,
+    name: &'a str,
+    vm: &'a Vm,
+    spec: &'a Spec,
+    spec_version: i32,
+    before: Placement,
+    next: Placement,
+    /// Whether the settings for the next boot take effect.
+    changes_spec: bool,
+}
+
+/// The VM's replica on a host.
+fn side_on<'a>(vm: &'a Vm, host: &str) -> Option<&'a Replica> {
+    vm.sides.iter().find(|replica| replica.host == host)
+}
+
+impl<'a> Case<'a> {
+    fn of(view: &'a View, times: &'a Times, name: &'a str) -> Option<Self> {
+        let vm = view.vms.get(name)?;
+        let spec = vm.spec.as_ref()?;
+        let before = vm.placement.as_ref().map(|placement| placement.is.clone()).unwrap_or_default();
+        let (fitting, next) = (Fitting { view, times }, before.clone());
+        Some(Case { fitting, name, vm, spec: &spec.is, spec_version: spec.version, before, next, changes_spec: false })
+    }
+
+    fn decide(mut self) -> Option<Act> {
+        let switch = match self.vm.runner() {
+            // A backup has just gone live. Only its next record says whether the old primary protects it.
+            Some(replica) if replica.state == Phase::Live => None,
+            Some(replica) => self.it_runs(replica),
+            None => {
+                self.is_not_running();
+                None
+            }
+        };
+        let known = self.vm.placement.as_ref();
+        if self.next == self.before {
+            let version = known?.version;
+            return switch.map(|replica| Act::Switch {
+                vm: self.name.into(),
+                control: replica.control.clone(),
+                version,
+            });
+        }
+        let parts = |of: &Placement| (of.primary.clone(), of.backup.clone(), of.asked, of.boot, of.restore);
+        if parts(&self.next) != parts(&self.before) {
+            self.next.number += 1;
+        }
+        let before: BTreeSet<&String> = self.before.hosts().collect();
+        let added = self.next.hosts().filter(|host| !before.contains(host)).cloned().collect();
+        Some(Act::Place(Box::new(Place {
+            vm: self.name.into(),
+            instead_of: known.map(|placement| placement.version),
+            spec_version: self.spec_version,
+            added,
+            spec: self.changes_spec.then(|| self.spec.booted()),
+            placement: self.next,
+        })))
+    }
+
+    fn agent(&self, host: &str) -> Option<&'a Host> {
+        self.fitting.view.hosts.get(host)?.record.as_ref()
+    }
+
+    /// Decides for a VM that `replica` runs. Returns `replica` if it is to hand the VM over to its backup now.
+    fn it_runs(&mut self, replica: &'a Replica) -> Option<&'a Replica> {
+        (self.next.ended, self.next.asked, self.next.restore) = (None, false, None);
+        self.next.boot_error = None;
+        if self.fitting.times.is_stable(self.name, &self.before) {
+            (self.next.crashes, self.next.exits) = (0, 0);
+        }
+        let protector = replica.peer.clone().filter(|_| replica.role == Role::Primary);
+        if self.next.primary.as_ref() != Some(&replica.host) {
+            self.changed_hands(replica, protector.as_ref());
+        }
+        match protector {
+            Some(protector) => self.it_is_protected(replica, protector),
+            None => {
+                self.it_is_unprotected(replica);
+                None
+            }
+        }
+    }
+
+    fn changed_hands(&mut self, replica: &Replica, protector: Option<&String>) {
+        let before = self.next.primary.replace(replica.host.clone());
+        self.next.leaving.take_if(|leaving| *leaving == replica.host);
+        if let Some(protector) = protector {
+            // After a planned switch, or for a pair that an operator has started.
+            (self.next.backup, self.next.protected, self.next.leaving) = (Some(protector.clone()), true, None);
+            return;
+        }
+        if let Some(before) = before {
+            self.leave_out(&before, Why::Lost, "it ran the VM and was lost".into());
+            self.give_up_wish(format!("{before} was lost"));
+        }
+        // If another host was about to become the backup, it still is.
+        if self.next.backup.as_ref() == Some(&replica.host) {
+            (self.next.backup, self.next.protected) = (None, false);
+        }
+    }
+
+    fn it_is_protected(&mut self, replica: &'a Replica, protector: String) -> Option<&'a Replica> {
+        match self.next.backup.clone() {
+            Some(backup) if backup == protector => {
+                (self.next.protected, self.next.leaving) = (true, None);
+                // Forget earlier failures of these two hosts: only failures in a row prolong an exclusion.
+                self.next.out.retain(|out| out.host != protector && out.host != replica.host);
+            }
+            // The reconciler will ask the backup to leave.
+            None if self.spec.backups == 0 => return None,
+            None => (self.next.backup, self.next.protected) = (Some(protector.clone()), true),
+            Some(successor) => match self.trouble(&successor, true) {
+                // The old backup protects the VM until the new one has joined.
+                None => {
+                    (self.next.leaving, self.next.protected) = (Some(protector), false);
+                    return None;
+                }
+                Some((why, trouble)) => {
+                    self.leave_out(&successor, why, trouble.clone());
+                    self.give_up_wish(format!("{successor}: {trouble}"));
+                    (self.next.backup, self.next.protected) = (Some(protector.clone()), true);
+                    self.next.leaving = None;
+                }
+            },
+        }
+        if self.spec.backups == 0 {
+            (self.next.backup, self.next.protected, self.next.wish) = (None, false, None);
+            return None;
+        }
+        if let Some(wish) = self.next.wish.clone() {
+            let wanted = if wish.primary == replica.host { wish.backup.as_ref() } else { Some(&wish.primary) };
+            match wanted {
+                Some(wanted) if *wanted == protector && wish.primary == protector => return Some(replica),
+                Some(wanted) if *wanted != protector => self.replace_backup(wanted, protector),
+                _ => (self.next.wish, self.next.note) = (None, None),
+            }
+            return None;
+        }
+        if self.escapes_broken_disk(replica, &protector) {
+            return Some(replica);
+        }
+        if self.spec.net.is_none() || !self.fitting.times.is_cut_off(&replica.host) {
+            return None;
+        }
+        let reached = |host: &str| self.agent(host).is_some_and(|agent| agent.uplink == Some(true));
+        if reached(&protector) {
+            return Some(replica);
+        }
+        // Neither host reaches the guest's clients. Look for a third one that does.
+        let question = Wanted { vm: self.name, spec: self.spec, other: Some(&replica.host) };
+        if let Some(third) = self.choose(&question, None).filter(|third| reached(third)) {
+            self.replace_backup(&third, protector);
+        }
+        None
+    }
+
+    /// Whether the VM is to leave a host whose disk can block it, for a backup that has no such trouble.
+    fn escapes_broken_disk(&self, replica: &Replica, protector: &str) -> bool {
+        // The guest would stand still for a backup that does not reach the arbiters, and so has no record.
+        let follows = side_on(self.vm, protector).is_some_and(|backup| backup.state == Phase::Following);
+        let is_cut_off = self.spec.net.is_some() && self.agent(protector).is_some_and(|it| it.uplink == Some(false));
+        follows && !is_cut_off && self.fitting.times.has_better_disk(&replica.host, protector)
+    }
+
+    /// Replaces the backup that protects the VM by the one that an operator wants.
+    fn replace_backup(&mut self, wanted: &str, protector: String) {
+        let other = self.next.primary.clone();
+        let question = Wanted { vm: self.name, spec: self.spec, other: other.as_deref() };
+        match self.fitting.fits(&question, wanted) {
+            Ok(()) => {
+                self.next.backup = Some(wanted.into());
+                (self.next.protected, self.next.leaving) = (false, Some(protector));
+            }
+            Err(reason) => self.give_up_wish(format!("{wanted}: {reason}")),
+        }
+    }
+
+    fn it_is_unprotected(&mut self, replica: &Replica) {
+        if self.next.protected
+            && let Some(backup) = self.next.backup.take()
+        {
+            self.leave_out(&backup, Why::Lost, "it was the VM's backup and was lost".into());
+            self.give_up_wish(format!("{backup} was lost"));
+        }
+        (self.next.protected, self.next.leaving) = (false, None);
+        if let Some(backup) = self.next.backup.clone()
+            && let Some((why, trouble)) = self.trouble(&backup, true)
+        {
+            self.leave_out(&backup, why, trouble.clone());
+            self.give_up_wish(format!("{backup}: {trouble}"));
+            self.next.backup = None;
+        }
+        if self.spec.backups == 0 {
+            (self.next.backup, self.next.wish) = (None, None);
+        } else if self.next.backup.is_none() {
+            let wish = self.next.wish.clone();
+            let named =
+                wish.and_then(|wish| if wish.primary == replica.host { wish.backup } else { Some(wish.primary) });
+            self.choose_backup(named.as_deref());
+        }
+    }
+
+    fn choose_backup(&mut self, named: Option<&str>) {
+        let other = self.next.primary.clone();
+        let question = Wanted { vm: self.name, spec: self.spec, other: other.as_deref() };
+        let chosen = self.choose(&question, named);
+        self.next.backup = chosen;
+    }
+
+    /// The best host. Takes the hosts into account that this decision has just excluded, which are not in the view yet.
+    fn choose(&self, question: &Wanted, named: Option<&str>) -> Option<String> {
+        let new = |out: &&Out| !self.before.out.contains(out);
+        if self.next.out.iter().any(|out| new(&out)) {
+            let mut view = self.fitting.view.clone();
+            if let Some(vm) = view.vms.get_mut(self.name) {
+                vm.placement.get_or_insert_default().is.out = self.next.out.clone();
+            }
+            return Fitting { view: &view, times: self.fitting.times }.choose(question, named).ok();
+        }
+        self.fitting.choose(question, named).ok()
+    }
+
+    /// Why a chosen host has not done its part; `None` if there is no problem. `deadline`: whether its time limit
+    /// applies. A host without an agent counts as lost, not as failed: it can be chosen again as soon as its agent is
+    /// back.
+    fn trouble(&self, host: &str, deadline: bool) -> Option<(Why, String)> {
+        if !self.before.names(host) {
+            return None;
+        }
+        if let Some(failure) = self.failure(host) {
+            return Some((Why::Failed, failure));
+        }
+        if self.fitting.times.is_gone(host) && side_on(self.vm, host).is_none() {
+            return Some((Why::Lost, "its agent is gone".into()));
+        }
+        (deadline && self.fitting.times.is_late(self.name)).then(|| (Why::Failed, "it did not start in time".into()))
+    }
+
+    /// The error that a host reports for its part in this placement.
+    fn failure(&self, host: &str) -> Option<String> {
+        let failure = self.agent(host)?.failed.get(self.name)?;
+        (failure.number == self.before.number).then(|| failure.text.clone())
+    }
+
+    fn leave_out(&mut self, host: &str, why: Why, text: String) {
+        let agent = self.agent(host).map(|agent| (agent.process.number.clone(), agent.beat)).unwrap_or_default();
+        let again = self.next.out(host).filter(|out| out.why == Why::Failed && why == Why::Failed);
+        let times = again.map_or(1, |out| out.times.saturating_add(1));
+        self.next.out.retain(|out| out.host != host);
+        self.next.out.push(Out { host: host.into(), agent, why, times, text });
+    }
+
+    fn give_up_wish(&mut self, why: String) {
+        if let Some(wish) = self.next.wish.take() {
+            let wanted: Vec<String> = std::iter::once(wish.primary).chain(wish.backup).collect();
+            self.next.note = Some(format!("not moved to {}: {why}", wanted.join(", ")));
+        }
+    }
+
+    fn is_not_running(&mut self) {
+        let held = self.vm.register.as_ref().map_or(0, |claim| claim.generation);
+        if self.vm.placement.is_none() && held == 0 && self.spec.guest.is_some() {
+            self.next.boot = Some(0);
+        }
+        if self.next.ended.is_some() {
+            return self.it_has_ended(held);
+        }
+        let (may_boot, booting) = (self.next.boot == Some(held), boots(self.vm));
+        if may_boot && self.spec.next_boot.is_some() {
+            return self.it_is_corrected(held);
+        }
+        if may_boot || booting {
+            return self.it_is_to_boot(booting);
+        }
+        // A replica is asking the arbiter whether it may run the VM, or is replaying the log.
+        if self.vm.sides.iter().any(|replica| replica.role == Role::Waiting) {
+            return;
+        }
+        if let Some(GuestEnd { text, crashed, exited, .. }) = self.its_end() {
+            (self.next.ended, self.next.wish, self.next.leaving) = (Some(text), None, None);
+            self.next.crashes = if crashed { self.before.crashes.saturating_add(1) } else { 0 };
+            self.next.exits = if exited { self.before.exits.saturating_add(1) } else { 0 };
+        } else if self.vm.placement.is_some() {
+            self.it_is_missing(held);
+        }
+    }
+
+    /// Boots a guest that has ended again, if its owner wants that.
+    fn it_has_ended(&mut self, held: u64) {
+        // A backup may still win a generation, to send the guest's last outputs.
+        if !self.spec.restarts_after(&self.before) || is_somewhere(self.vm) {
+            return;
+        }
+        if self.spec.next_boot.is_some() || self.fitting.times.may_restart(self.name, &self.before) {
+            self.boot_anew(held);
+        }
+    }
+
+    /// The specification has changed before the guest could boot. It takes effect when no process is left that could
+    /// still boot the old one. If one is faster, the change waits for the boot after that.
+    fn it_is_corrected(&mut self, held: u64) {
+        self.next.boot_error = None;
+        if self.none_has_it(None) {
+            self.boot_anew(held);
+        }
+    }
+
+    /// Allows a new guest to boot, with the settings for the next boot. The next decision chooses its hosts.
+    fn boot_anew(&mut self, held: u64) {
+        self.changes_spec = self.spec.next_boot.is_some();
+        let Placement { number, lost, .. } = self.next;
+        self.next = Placement { number, boot: Some(held), lost, ..Placement::default() };
+        if !self.changes_spec {
+            (self.next.crashes, self.next.exits) = (self.before.crashes, self.before.exits);
+            self.next.restarts = self.before.restarts.saturating_add(1);
+        }
+    }
+
+    /// No replica runs the VM, and no agent has reported the end of its guest.
+    fn it_is_missing(&mut self, held: u64) {
+        if held > 0 && self.fitting.times.is_lost(self.name, self.spec.timeout_ms) {
+            self.next.lost = Some(held);
+        }
+        if self.before.restore == Some(held) {
+            self.it_is_to_be_restored(held);
+        } else if let Some(log) = &self.spec.log {
+            let is_lost = match log.release_on {
+                // If one of its hosts still runs the VM, the storage nodes have ended its outputs before the VM goes on
+                // elsewhere.
+                ReleaseOn::Quorum | ReleaseOn::Both => self.fitting.times.is_lost(self.name, self.spec.timeout_ms),
+                // The outputs do not wait for the storage nodes, so a host that is cut off could contradict the others.
+                ReleaseOn::Backup => self.nobody_has_it(),
+            };
+            if is_lost {
+                self.it_is_to_be_restored(held);
+            }
+        } else if self.spec.restarts() && self.nobody_has_it() {
+            self.next.lost = Some(held);
+            if self.spec.next_boot.is_some() {
+                return self.boot_anew(held);
+            }
+            // Its processes may die whenever the guest starts.
+            if !self.fitting.times.may_restart(self.name, &self.before) {
+                return;
+            }
+            self.next.crashes = self.before.crashes.saturating_add(1);
+            self.next.restarts = self.before.restarts.saturating_add(1);
+            (self.next.boot, self.next.primary, self.next.backup) = (Some(held), None, None);
+            (self.next.protected, self.next.leaving) = (false, None);
+            self.it_is_to_boot(false);
+        }
+    }
+
+    /// Chooses the host that restores the VM from its log, after all its hosts were lost.
+    fn it_is_to_be_restored(&mut self, held: u64) {
+        // An earlier restored one may have been lost before anybody noted that it ran.
+        if self.next.restore != Some(held) {
+            (self.next.primary, self.next.backup) = (None, None);
+            (self.next.protected, self.next.leaving, self.next.asked) = (false, None, false);
+            self.give_up_wish("all its hosts were lost".into());
+        } else if let Some(primary) = self.next.primary.clone()
+            && let Some((why, trouble)) = self.trouble(&primary, true)
+        {
+            self.leave_out(&primary, why, trouble);
+            self.next.primary = None;
+        }
+        (self.next.restore, self.next.lost) = (Some(held), Some(held));
+        if self.next.primary.is_none() {
+            let question = Wanted { vm: self.name, spec: self.spec, other: None };
+            self.next.primary = self.choose(&question, None);
+        }
+    }
+
+    fn it_is_to_boot(&mut self, booting: bool) {
+        self.next.asked = false;
+        let mut error = None;
+        if let Some(primary) = self.next.primary.clone().filter(|_| !booting)
+            && let Some((why, trouble)) = self.trouble(&primary, true)
+        {
+            // The cause of a first failure may pass: storage nodes that are still starting, for example.
+            let again = self.before.out(&primary).is_some_and(|out| out.why == Why::Failed);
+            error = self.failure(&primary).filter(|_| again).map(|text| format!("{primary}: {text}"));
+            self.leave_out(&primary, why, trouble);
+            self.next.primary = None;
+        }
+        if self.next.primary.is_none() {
+            let question = Wanted { vm: self.name, spec: self.spec, other: None };
+            self.next.primary = self.choose(&question, self.spec.primary.as_deref());
+            if self.next.primary.is_none() {
+                if self.next.out == self.before.out {
+                    // Write nothing. `advice` tells the operator why no host is suitable.
+                    self.next = self.before.clone();
+                } else {
+                    // The exclusion must be written, because the time until the next attempt counts from then.
+                    (self.next.backup, self.next.boot_error) = (None, error);
+                }
+                return;
+            }
+            self.next.boot_error = None;
+            self.next.backup.take_if(|backup| Some(&*backup) == self.next.primary.as_ref());
+        }
+        if self.spec.backups == 0 {
+            self.next.backup = None;
+            return;
+        }
+        if let Some(backup) = self.next.backup.clone()
+            && let Some((why, trouble)) = self.trouble(&backup, booting)
+        {
+            self.leave_out(&backup, why, trouble);
+            self.next.backup = None;
+        }
+        if self.next.backup.is_none() {
+            self.choose_backup(self.spec.backup.as_deref());
+        }
+    }
+
+    /// How the guest has ended, if an agent has reported it. It has crashed or exited only if all reports say so.
+    fn its_end(&self) -> Option<GuestEnd> {
+        let agents = self.fitting.view.hosts.values().filter_map(|host| host.record.as_ref());
+        let ends = agents.filter_map(|agent| agent.ended.get(self.name)).filter(|end| end.boot == self.before.boot);
+        let ends: Vec<&GuestEnd> = ends.collect();
+        let (crashed, exited) = (ends.iter().all(|end| end.crashed), ends.iter().all(|end| end.exited));
+        Some(GuestEnd { crashed, exited, ..(*ends.first()?).clone() })
+    }
+
+    /// Whether no host has a process of the VM. First asks all hosts that may have one. All of them must answer.
+    fn nobody_has_it(&mut self) -> bool {
+        self.none_has_it(self.vm.register.as_ref().map(|claim| &claim.host_name))
+    }
+
+    /// The same for the hosts that the placement has or had, and `holder`.
+    fn none_has_it(&mut self, holder: Option<&String>) -> bool {
+        if !self.before.asked {
+            self.next.asked = true;
+            return false;
+        }
+        let out = self.before.out.iter().map(|out| &out.host);
+        let involved: BTreeSet<&String> = self.before.hosts().chain(holder).chain(out).collect();
+        let without = |host: &String| {
+            let answer = self.agent(host).and_then(|agent| agent.without.get(self.name));
+            answer == Some(&self.before.number) && side_on(self.vm, host).is_none()
+        };
+        involved.into_iter().all(without)
+    }
+}

@@ -1,0 +1,353 @@
+//! Combines all that an ensemble stores about a cluster into one view.
+
+use std::collections::BTreeMap;
+
+use lockstep_arbiter::Claim;
+use lockstep_arbiter::register::from_text;
+use lockstep_arbiter::zookeeper::{Session, Sessions};
+use lockstep_hypervisor::status::{Role, VolumeStatus};
+use lockstep_replication::phase::Phase;
+use serde::Serialize;
+
+use super::error::ClusterError;
+use super::raw_nodes::Tree;
+use crate::records::paths::{Paths, host_of, node_of, vm_of};
+use crate::records::placement::Placement;
+use crate::records::{Document, Host, Replica};
+use crate::spec::Spec;
+
+/// The hosts and VMs of a cluster.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct View {
+    /// The hosts by name: those whose agents run, and those that only appear in the records of replicas.
+    pub hosts: BTreeMap<String, HostView>,
+    /// The VMs, by name.
+    pub vms: BTreeMap<String, Vm>,
+    /// The versions of the hosts' reservations, by host.
+    pub reservations: BTreeMap<String, i32>,
+    /// Nodes that hold no record that this program understands, with the reason.
+    pub unreadable: Vec<(String, String)>,
+}
+
+/// A host.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct HostView {
+    /// The record of its agent; `None` if none runs.
+    pub record: Option<Host>,
+    /// The VMs that it runs.
+    pub runs: Vec<String>,
+    /// The VMs that it protects.
+    pub protects: Vec<String>,
+    /// Memory of the guests on it, in MiB, as far as known.
+    pub guests_mib: u64,
+    /// Its processor type.
+    pub cpu: Option<String>,
+}
+
+/// The content of a node that is written by compare-and-set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Versioned<D> {
+    /// The content.
+    pub is: D,
+    /// The node's version.
+    pub version: i32,
+}
+
+/// A VM.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Vm {
+    /// The register's value; `None` if there is none or it cannot be read.
+    pub register: Option<Claim>,
+    /// What the VM's owner wants; `None` if an operator runs the VM by hand.
+    pub spec: Option<Versioned<Spec>>,
+    /// The hosts of its replicas, as the agents have agreed.
+    pub placement: Option<Versioned<Placement>>,
+    /// Its replicas. The one that runs the VM is first.
+    pub sides: Vec<Replica>,
+}
+
+/// The condition of a VM.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Condition {
+    /// No host runs it.
+    Down,
+    /// Its replicas wait: for a backup before the first start, or for the arbiter.
+    Waiting,
+    /// It runs, and would be lost with its host.
+    Unprotected,
+    /// It runs, and its state is being sent to a backup.
+    Joining,
+    /// It runs, and would survive the loss of its host.
+    Protected,
+}
+
+impl std::fmt::Display for Condition {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(match self {
+            Condition::Down => "down",
+            Condition::Waiting => "waiting",
+            Condition::Unprotected => "unprotected",
+            Condition::Joining => "joining",
+            Condition::Protected => "protected",
+        })
+    }
+}
+
+impl Vm {
+    /// Whether the agents have recorded the end of its guest.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.placement.as_ref().is_some_and(|placement| placement.is.ended.is_some())
+    }
+
+    /// The same, and they are not to boot it again.
+    pub(crate) fn stays_down(&self) -> bool {
+        let both = self.spec.as_ref().zip(self.placement.as_ref());
+        self.has_ended() && both.is_some_and(|(spec, placement)| !spec.is.restarts_after(&placement.is))
+    }
+
+    /// Whether it was lost with all its replicas, and has neither a log nor a restart policy to bring it back.
+    pub(crate) fn is_lost_for_good(&self) -> bool {
+        let Some((spec, placement)) = self.spec.as_ref().zip(self.placement.as_ref()) else { return false };
+        let is_lost = placement.is.lost == Some(self.generation()) && placement.is.boot != placement.is.lost;
+        is_lost && self.sides.is_empty() && !self.has_ended() && spec.is.log.is_none() && !spec.is.restarts()
+    }
+
+    /// The newest generation in the register and in all records.
+    pub fn generation(&self) -> u64 {
+        let told = self.sides.iter().map(|replica| replica.generation).max().unwrap_or(0);
+        told.max(self.register.as_ref().map_or(0, |claim| claim.generation))
+    }
+
+    /// Whether this replica's record is outdated, because another one runs the VM now. A record may remain for some
+    /// seconds after its process has ended.
+    pub fn is_over(&self, replica: &Replica) -> bool {
+        runs(replica) && replica.generation < self.generation()
+    }
+
+    /// The replica that runs the VM.
+    pub fn runner(&self) -> Option<&Replica> {
+        self.sides.iter().find(|replica| runs(replica) && !self.is_over(replica))
+    }
+
+    /// The replicas that protect the VM, or are joining.
+    pub fn backups(&self) -> impl Iterator<Item = &Replica> {
+        self.sides.iter().filter(|replica| replica.role == Role::Backup && !self.is_replaced(replica))
+    }
+
+    /// Whether another backup protects the VM, in a later generation. The record of a dead one remains for a while.
+    fn is_replaced(&self, backup: &Replica) -> bool {
+        self.runner().is_some_and(|runner| {
+            let has_other = runner.peer.as_ref().is_some_and(|peer| *peer != backup.host);
+            runner.role == Role::Primary && has_other && (1..runner.generation).contains(&backup.generation)
+        })
+    }
+
+    /// The volume that is its disk, if it has fewer copies than it shall have.
+    pub fn degraded_volume(&self) -> Option<&VolumeStatus> {
+        self.runner()?.volume.as_ref().filter(|volume| volume.is_degraded())
+    }
+
+    /// Whether it has its backup, but its disk lacks copies. The agents have nothing to do then, so this is no
+    /// [`Condition`]. People are told instead of "protected".
+    pub fn is_degraded(&self) -> bool {
+        self.condition() == Condition::Protected && self.degraded_volume().is_some()
+    }
+
+    /// Its state, for people.
+    pub fn state(&self) -> String {
+        if self.is_degraded() { "degraded".into() } else { self.condition().to_string() }
+    }
+
+    /// The VM's condition.
+    pub fn condition(&self) -> Condition {
+        match self.runner() {
+            Some(replica) if replica.role == Role::Primary => Condition::Protected,
+            Some(replica) if matches!(replica.state, Phase::Transferring | Phase::Joining) => Condition::Joining,
+            Some(_) => Condition::Unprotected,
+            None if self.sides.iter().any(|replica| replica.role == Role::Waiting) => Condition::Waiting,
+            None => Condition::Down,
+        }
+    }
+}
+
+fn runs(replica: &Replica) -> bool {
+    // Replicas of earlier releases begin with this record, whatever they are.
+    let is_starting = replica.state == Phase::Unknown && replica.generation == 0;
+    matches!(replica.role, Role::Primary | Role::Unprotected) && !is_starting
+}
+
+impl View {
+    /// Reads the view in the state that this session's server knows.
+    pub async fn read(sessions: &Sessions, session: &Session) -> Result<View, ClusterError> {
+        Ok(View::of(&Tree::read(sessions, session).await?, &Paths::below(sessions.root())))
+    }
+
+    /// Builds the view from the nodes.
+    pub fn of(tree: &Tree, paths: &Paths) -> View {
+        let mut view = View::default();
+        for (node, held) in tree.below(&paths.hosts()) {
+            let Some(host) = view.document::<Host>(format!("{}/{node}", paths.hosts()), &held.data) else { continue };
+            // A host has one agent. If a second one runs, prefer the record under the host's own name.
+            if host.process.number.is_empty() || node_of(&host.name) == node || !view.hosts.contains_key(&host.name) {
+                let (name, cpu) = (host.name.clone(), Some(host.cpu.clone()));
+                view.hosts.insert(name, HostView { record: Some(host), cpu, ..HostView::default() });
+            }
+        }
+        for (node, held) in tree.below(&paths.reservations()) {
+            view.reservations.insert(host_of(node), held.version);
+        }
+        for (node, _) in tree.below(&paths.vms()) {
+            let name = vm_of(node);
+            let mut vm = Vm::default();
+            let path = paths.register(&name);
+            if let Some(held) = tree.get(&path) {
+                match from_text(&name, &held.data) {
+                    Ok(claim) => vm.register = Some(claim),
+                    Err(flaw) => view.unreadable.push((path, flaw.to_string())),
+                }
+            }
+            vm.spec = view.versioned(tree, paths.spec(&name));
+            vm.placement = view.versioned(tree, paths.placement(&name));
+            let sides = paths.sides(&name);
+            let read =
+                tree.below(&sides).filter_map(|(node, held)| view.document(format!("{sides}/{node}"), &held.data));
+            vm.sides = read.collect();
+            view.vms.insert(name, vm);
+        }
+        view.put_together();
+        view
+    }
+
+    fn document<D: Document>(&mut self, path: String, bytes: &[u8]) -> Option<D> {
+        match D::from_bytes(bytes) {
+            Ok(document) => Some(document),
+            Err(error) => {
+                self.unreadable.push((path, error.to_string()));
+                None
+            }
+        }
+    }
+
+    fn versioned<D: Document>(&mut self, tree: &Tree, path: String) -> Option<Versioned<D>> {
+        let held = tree.get(&path)?;
+        let version = held.version;
+        self.document(path, &held.data).map(|is| Versioned { is, version })
+    }
+
+    /// After this call, reads on this session return everything that was written before the call.
+    pub async fn renew(sessions: &Sessions, session: &Session) -> Result<(), ClusterError> {
+        let (location, root) = (sessions.location(), sessions.root());
+        let failed = |source| ClusterError::Read { location: location.into(), path: root.into(), source };
+        session.barrier(root).await.map_err(failed)
+    }
+
+    /// Sorts the replicas, and counts what runs on each host.
+    pub fn put_together(&mut self) {
+        for vm in self.vms.values_mut() {
+            let newest = vm.generation();
+            vm.sides.sort_by_key(|replica| (!(runs(replica) && replica.generation == newest), replica.host.clone()));
+        }
+        for (name, vm) in &self.vms {
+            let runner = vm.runner();
+            for replica in &vm.sides {
+                let host = self.hosts.entry(replica.host.clone()).or_default();
+                if runner == Some(replica) {
+                    host.runs.push(name.clone());
+                } else if vm.backups().any(|backup| backup == replica) {
+                    host.protects.push(name.clone());
+                }
+                host.guests_mib += replica.memory_mib.unwrap_or(0);
+                host.cpu.get_or_insert_with(|| replica.cpu.clone());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn replica(host: &str, role: Role, state: Phase, generation: u64) -> Replica {
+        Replica { host: host.into(), role, state, generation, memory_mib: Some(64), ..Replica::default() }
+    }
+
+    fn vm(register: u64, sides: &[Replica]) -> Vm {
+        let claim = Claim { generation: register, host: 1, host_name: "a".into(), shared_with: None, control: None };
+        Vm { register: (register > 0).then_some(claim), sides: sides.to_vec(), ..Vm::default() }
+    }
+
+    #[test]
+    fn a_replica_that_has_not_reported_yet_does_not_run_the_vm() {
+        assert_eq!(vm(0, &[replica("b", Role::Unprotected, Phase::Unknown, 0)]).runner(), None);
+    }
+
+    #[test]
+    fn how_a_vm_is() {
+        let protected = replica("a", Role::Primary, Phase::Protected, 1);
+        let backup = replica("b", Role::Backup, Phase::Following, 1);
+        for (vm, condition) in [
+            (vm(0, &[]), Condition::Down),
+            (vm(3, &[replica("a", Role::Retired, Phase::Stopped, 2)]), Condition::Down),
+            (vm(0, &[replica("a", Role::Waiting, Phase::Waiting, 0)]), Condition::Waiting),
+            (vm(1, &[protected.clone(), backup.clone()]), Condition::Protected),
+            (vm(1, &[replica("a", Role::Unprotected, Phase::Unprotected, 1), backup.clone()]), Condition::Unprotected),
+            (vm(1, &[replica("a", Role::Unprotected, Phase::Joining, 1), backup.clone()]), Condition::Joining),
+            // The primary died a moment ago, and its record is still there. First no host runs the VM, then the backup
+            // does.
+            (vm(2, &[protected.clone(), replica("b", Role::Waiting, Phase::Asking, 1)]), Condition::Waiting),
+            (
+                vm(2, &[protected.clone(), replica("b", Role::Unprotected, Phase::Unprotected, 2)]),
+                Condition::Unprotected,
+            ),
+            (
+                vm(0, &[protected.clone(), replica("b", Role::Unprotected, Phase::Unprotected, 2)]),
+                Condition::Unprotected,
+            ),
+        ] {
+            assert_eq!(vm.condition(), condition, "{vm:?}");
+        }
+        let after = vm(2, &[protected, replica("b", Role::Unprotected, Phase::Unprotected, 2)]);
+        assert_eq!(after.runner().map(|replica| replica.host.as_str()), Some("b"));
+        assert!(after.is_over(&after.sides[0]) && !after.is_over(&after.sides[1]));
+    }
+
+    #[test]
+    fn a_backup_that_was_replaced_protects_nothing() {
+        let primary = Replica { peer: Some("c".into()), ..replica("a", Role::Primary, Phase::Protected, 2) };
+        let backup = |host, generation| replica(host, Role::Backup, Phase::Following, generation);
+        let mut view = View::default();
+        view.vms.insert("vm".into(), vm(2, &[primary, backup("b", 1), backup("c", 2)]));
+        view.put_together();
+        assert_eq!(view.vms["vm"].backups().map(|backup| backup.host.as_str()).collect::<Vec<_>>(), ["c"]);
+        assert_eq!(["b", "c"].map(|host| view.hosts[host].protects.len()), [0, 1]);
+    }
+
+    #[test]
+    fn what_is_on_which_host() {
+        let mut view = View::default();
+        let over = replica("a", Role::Primary, Phase::Protected, 1);
+        view.vms.insert(
+            "one".into(),
+            vm(
+                2,
+                &[
+                    over,
+                    replica("b", Role::Primary, Phase::Protected, 2),
+                    replica("c", Role::Backup, Phase::Following, 2),
+                ],
+            ),
+        );
+        view.vms.insert("two".into(), vm(1, &[replica("c", Role::Unprotected, Phase::Unprotected, 1)]));
+        view.hosts.insert("d".into(), HostView { record: Some(Host::default()), ..HostView::default() });
+        view.put_together();
+        let of = |host: &str| {
+            (view.hosts[host].runs.join(","), view.hosts[host].protects.join(","), view.hosts[host].guests_mib)
+        };
+        assert_eq!(of("a"), ("".into(), "".into(), 64));
+        assert_eq!(of("b"), ("one".into(), "".into(), 64));
+        assert_eq!(of("c"), ("two".into(), "one".into(), 128));
+        assert_eq!(of("d"), ("".into(), "".into(), 0));
+        assert_eq!(view.vms["one"].sides[0].host, "b", "who runs it comes first");
+    }
+}

@@ -1,0 +1,26 @@
+//! The state of all hosts and VMs as one [`View`]: reads it, watches it, and changes it.
+//!
+//! | module | what is in it |
+//! | --- | --- |
+//! | `error` | why a request to the ensemble has failed |
+//! | [`raw_nodes`] | reads the ensemble's nodes, without decoding them |
+//! | `hosts_and_vms` | combines the nodes into the view |
+//! | [`reader`] | reads the view once, with a time limit |
+//! | [`watcher`] | keeps the view up to date |
+//! | [`writer`] | writes what agents and operators decide |
+//! | [`replica_status`] | asks the replicas for what their records lack |
+//! | [`consoles`] | finds a VM's console ports by its name, also after it has moved |
+//! | [`recovery`] | the state of a new cluster that one host makes of an old one |
+
+pub mod consoles;
+mod error;
+mod hosts_and_vms;
+pub mod raw_nodes;
+pub mod reader;
+pub mod recovery;
+pub mod replica_status;
+pub mod watcher;
+pub mod writer;
+
+pub use self::error::{ClusterError, is_transient};
+pub use self::hosts_and_vms::{Condition, HostView, Versioned, View, Vm};

@@ -1,0 +1,201 @@
+//! Keeps a view of the cluster up to date. Persistent watches report which nodes have changed, and only those are read
+//! again. After a session is lost, the next one reads everything.
+//!
+//! Each session sets its watches itself. The client does not restore persistent watches after a reconnection, and
+//! lockstep's sessions do not outlive their connections anyway.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockstep_arbiter::ensemble::{PATIENCE, Server};
+use lockstep_arbiter::zookeeper::{Session, Sessions};
+use lockstep_machine::os::clock::boot_clock_ns;
+use lockstep_machine::os::task;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+use zookeeper_client as zk;
+
+use super::View;
+use super::error::ClusterError;
+use super::raw_nodes::Tree;
+use crate::records::paths::Paths;
+
+/// How often everything is read again, even if the watches report no change.
+const READ_EVERY: Duration = Duration::from_secs(10);
+
+/// The same for a server without persistent watches.
+const READ_EVERY_WITHOUT: Duration = Duration::from_secs(1);
+
+/// Pause after a server has failed.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// The view, and how new it is.
+#[derive(Clone, Debug)]
+pub struct Seen {
+    /// The view.
+    pub view: Arc<View>,
+    /// Everything that was written before this time, on [`boot_clock_ns`], is included. Later changes are included as
+    /// far as the watches reported them.
+    pub read_at_ns: u64,
+}
+
+/// The current view, or why there is none.
+pub type ViewResult = Result<Seen, Arc<ClusterError>>;
+
+/// Follows a cluster until it is dropped.
+pub struct Following {
+    views: watch::Receiver<ViewResult>,
+    renew: Arc<Notify>,
+    task: JoinHandle<()>,
+}
+
+impl Following {
+    /// Starts to follow. Until the first view is read, the result is the error for "no answer".
+    pub fn start(sessions: Arc<Sessions>) -> Self {
+        Self::reading_every(sessions, READ_EVERY)
+    }
+
+    /// The same, with another time between two reads of everything.
+    pub(crate) fn reading_every(sessions: Arc<Sessions>, every: Duration) -> Self {
+        let (sender, views) = watch::channel::<ViewResult>(Err(Arc::new(sessions.no_answer().into())));
+        let renew = Arc::new(Notify::new());
+        let task = sessions.handle().clone().spawn(task::any(follow(sessions, sender, renew.clone(), every)));
+        Following { views, renew, task }
+    }
+
+    /// The current view; the receiver sees later ones too.
+    pub fn views(&self) -> watch::Receiver<ViewResult> {
+        self.views.clone()
+    }
+
+    /// Requests a full read that includes everything written before this call.
+    pub fn renew(&self) {
+        self.renew.notify_one();
+    }
+}
+
+impl Drop for Following {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn follow(sessions: Arc<Sessions>, sender: watch::Sender<ViewResult>, renew: Arc<Notify>, every: Duration) {
+    let mut but = None;
+    loop {
+        let (link, session) = match timeout(PATIENCE, sessions.prompt(but.as_deref())).await {
+            Ok(found) => found,
+            Err(_) => {
+                let _ = sender.send(Err(Arc::new(sessions.no_answer().into())));
+                continue;
+            }
+        };
+        let ended = tokio::select! {
+            Err(error) = follow_through(&sessions, &session, &sender, &renew, every) => Some(error),
+            () = session.gone() => None,
+            () = sessions.superseded(&link) => {
+                but = None;
+                continue;
+            }
+        };
+        tracing::debug!(server = link.address(), ?ended, "the cluster is followed through another server");
+        let _ = sender.send(Err(Arc::new(ended.unwrap_or_else(|| sessions.no_answer().into()))));
+        but = Some(link.address().to_owned());
+        sleep(PAUSE).await;
+    }
+}
+
+/// The watches of one session.
+struct Watches(Vec<zk::PersistentWatcher>);
+
+impl Watches {
+    async fn set(session: &Session, paths: &Paths) -> Result<Option<Self>, zk::Error> {
+        let mut all = Vec::new();
+        let mode = zk::AddWatchMode::PersistentRecursive;
+        let asked = [paths.vms(), paths.hosts(), paths.reservations()].map(|path| {
+            let client = session.client.clone();
+            async move { client.watch(&path, mode).await }
+        });
+        for asked in asked {
+            match asked.await {
+                Ok(watcher) => all.push(watcher),
+                // ZooKeeper has persistent watches since 3.6.
+                Err(zk::Error::Unimplemented) => return Ok(None),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Some(Watches(all)))
+    }
+
+    /// Waits for changes and returns the changed nodes.
+    async fn changed(&mut self) -> BTreeSet<String> {
+        let mut changed = BTreeSet::new();
+        let [vms, hosts, reservations] = &mut self.0[..] else { return std::future::pending().await };
+        loop {
+            // Take all events that are already there. If there are none, wait for the next.
+            let event = tokio::select! {
+                biased;
+                event = vms.changed() => event,
+                event = hosts.changed() => event,
+                event = reservations.changed() => event,
+                () = std::future::ready(()), if !changed.is_empty() => return changed,
+            };
+            match event.event_type {
+                // The session is lost, and no more events follow. The caller waits for the loss itself.
+                zk::EventType::Session => std::future::pending::<()>().await,
+                _ => drop(changed.insert(event.path)),
+            }
+        }
+    }
+}
+
+/// Follows the cluster through one session until it fails.
+async fn follow_through(
+    sessions: &Sessions,
+    session: &Session,
+    sender: &watch::Sender<ViewResult>,
+    renew: &Notify,
+    every: Duration,
+) -> Result<std::convert::Infallible, ClusterError> {
+    let paths = Paths::below(sessions.root());
+    let error = |source| ClusterError::Read { location: sessions.location().into(), path: paths.vms(), source };
+    let late = || ClusterError::from(sessions.no_answer());
+    // Set the watches first, so that changes during the read are reported.
+    let watches = timeout(PATIENCE, Watches::set(session, &paths)).await.map_err(|_| late())?;
+    let mut watches = watches.map_err(error)?;
+    let every = if watches.is_some() { every } else { READ_EVERY_WITHOUT };
+    let (mut read_at_ns, mut is_routine) = (0, false);
+    loop {
+        let all = async {
+            // A barrier costs each arbiter a flush, and the watches have kept this server's answers in step.
+            if !is_routine {
+                read_at_ns = boot_clock_ns();
+                View::renew(sessions, session).await?;
+            }
+            Tree::read(sessions, session).await
+        };
+        let mut tree = timeout(PATIENCE, all).await.map_err(|_| late())??;
+        let until = Instant::now() + every;
+        is_routine = loop {
+            let view = Arc::new(View::of(&tree, &paths));
+            let _ = sender.send(Ok(Seen { view, read_at_ns }));
+            let changed = tokio::select! {
+                biased;
+                () = renew.notified() => break false,
+                () = tokio::time::sleep_until(until) => break watches.is_some(),
+                changed = changed(&mut watches) => changed,
+            };
+            let reread = tree.reread(sessions, session, changed);
+            timeout(PATIENCE, reread).await.map_err(|_| late())??;
+        };
+    }
+}
+
+async fn changed(watches: &mut Option<Watches>) -> BTreeSet<String> {
+    match watches {
+        Some(watches) => watches.changed().await,
+        None => std::future::pending().await,
+    }
+}
