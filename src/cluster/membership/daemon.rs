@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 use super::local::{self, AGENT_OPTIONS, DATA, MEMBER_PORT, Membership, PEER_PORT, VM_PORTS};
 use super::port::{self, News};
 use super::record::Arbiters;
-use super::report::Reporter;
+use super::reporter::Reporter;
 use super::{copies, seats};
 use crate::agent::process_table::processes_of;
 use crate::host::background_io::Background;

@@ -16,6 +16,7 @@ use lockstep_transport::Keys;
 use lockstep_transport::enrolment::{self, Token};
 use lockstep_transport::roster::{self, ARBITER_PORT, HOST_KEYS, Kind, Member, Roster, Seat, SeatState};
 
+use super::connection::closed_ports;
 use super::join_command;
 use super::local::{self, AGENT_PORT, DATA, MEMBER_PORT, Membership, PEER_PORT, STORE_PORT, VM_PORTS, now_s};
 use super::port::{self, Answer, Applicant, Application};
@@ -121,7 +122,7 @@ async fn check_outbound(roster: &Roster) -> anyhow::Result<()> {
             .map(|port| SocketAddr::new(address, port))
     });
     // A port at which nothing listens now refuses at once.
-    let mut blocked = port::closed_ports(ports).await;
+    let mut blocked = closed_ports(ports).await;
     blocked.retain(|_, why| *why != ErrorKind::ConnectionRefused);
     for (name, member, address) in roster.machines() {
         let is_used = |port: &u16| match *port {

@@ -7,32 +7,36 @@
 //! | --- | --- |
 //! | `local` | this computer's files, keys and ports |
 //! | `record` | the roster and the tokens, at the arbiters |
+//! | `connection` | connects to other machines, with a time limit |
+//! | `reporter` | what a daemon observes of its disk and its children |
 //! | `port` | a daemon's port, for newcomers and for members that missed a change |
+//! | `daemon_reports` | asks all daemons for their reports |
 //! | `seats` | decides who runs an arbiter |
 //! | `copies` | adds storage nodes to volumes, and takes them out |
-//! | `report` | what a daemon observes of its disk and its children, and how others ask for it |
 //! | `survey` | what a removal has to move, and where |
 //! | `daemon`, `service` | the daemon, and how it is started |
 //! | [`join`] | how a host makes a cluster or joins one, and how an operator logs in |
 //! | [`remove`] | moves everything away from a host, and revokes its keys |
 //! | [`recover`] | makes a cluster of one host, after the others are lost |
 
+mod connection;
 mod copies;
 mod daemon;
+mod daemon_reports;
 pub mod join;
 mod local;
 mod port;
 mod record;
 pub mod recover;
 pub mod remove;
-mod report;
+mod reporter;
 mod seats;
 mod service;
 mod survey;
 
 use lockstep_transport::enrolment::Token;
 
-pub(crate) use self::report::{OwnCluster, ask_daemons};
+pub(crate) use self::daemon_reports::{OwnCluster, ask_daemons};
 pub use self::service::start;
 #[doc(hidden)]
 pub use crate::released::in_membership::*;

@@ -16,7 +16,6 @@
 //! 0.3 has version 1: it sends no such field, and ignores it.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -33,9 +32,10 @@ use tokio::net::{TcpListener, TcpStream, ToSocketAddrs};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::connection::{ANSWER_TIME, closed_ports, connect};
 use super::local::{MEMBER_PORT, now_s};
 use super::record::{Arbiters, Record};
-use super::report::Reporter;
+use super::reporter::Reporter;
 use crate::host::report::{DISK_PATIENCE, HostReport};
 
 /// The version of these messages.
@@ -45,8 +45,6 @@ const MAGIC: &[u8; 8] = b"lockstep";
 const BY_TOKEN: u8 = b't';
 const AS_MEMBER: u8 = b'm';
 
-/// Time limit for a connection to be accepted, and for a member's question.
-const ANSWER_TIME: Duration = Duration::from_secs(3);
 /// Time limit for an application.
 const APPLICATION_TIME: Duration = Duration::from_secs(30);
 /// The most ports that are tried for a newcomer.
@@ -254,16 +252,6 @@ fn add(roster: &mut Roster, name: &str, member: &Member) -> anyhow::Result<()> {
     }
     roster.members.insert(name.into(), member.clone());
     Ok(())
-}
-
-/// Those of these ports that accept no connection, each with the reason.
-pub async fn closed_ports(ports: impl IntoIterator<Item = SocketAddr>) -> BTreeMap<SocketAddr, ErrorKind> {
-    let probe = |at| async move { connect(at).await.err().map(|error| (at, error.kind())) };
-    JoinSet::from_iter(ports.into_iter().map(probe)).join_all().await.into_iter().flatten().collect()
-}
-
-async fn connect(address: impl ToSocketAddrs) -> std::io::Result<TcpStream> {
-    timeout(ANSWER_TIME, TcpStream::connect(address)).await?
 }
 
 /// Says what the client wants, and returns the server's hint.

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::Spec;
-use super::options::Setting;
 use super::program::{Program, Variable};
+use super::setting::Setting;
 use crate::records::Document;
 
 /// A setting's value, and whether it may be shown.

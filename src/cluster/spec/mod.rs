@@ -2,6 +2,7 @@
 //!
 //! | module | what is in it |
 //! | --- | --- |
+//! | `setting` | reads, sets and clears a field by the name of its option |
 //! | [`program`] | the settings of a Linux program, with [`mounts`] and [`health_check`] |
 //! | `options` | converts them to the words that records store, and back |
 //! | [`boot`], [`root_files`] | turn them into a root image and the kernel's command line |
@@ -18,6 +19,7 @@ pub(crate) mod options;
 pub mod program;
 pub mod protection;
 pub mod root_files;
+mod setting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

@@ -1,99 +1,14 @@
 //! Converts a [`Program`] to the words of a command line, and back. Records and `--json` have it in that form
 //! ([`Guest::options`]), and so an agent hands it to a replica. No other module looks into these words.
 
-use std::fmt::Display;
-use std::str::FromStr;
-
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 
 use super::Guest;
 use super::program::{Program, Variable};
+use super::setting::Setting;
 
 /// The options whose value is a word of its own. All others are `--NAME=VALUE`.
 const SEPARATE: [&str; 4] = ["env", "volume", "workdir", "user"];
-
-/// A field of a [`Program`], and its option.
-pub(super) struct Setting<'a> {
-    pub name: &'static str,
-    pub field: &'a mut dyn Field,
-    /// Whether `update` may print its value.
-    pub is_shown: bool,
-    /// Whether it makes sense only with other settings, so that `--unset` does not take it alone.
-    pub is_dependent: bool,
-}
-
-impl<'a> Setting<'a> {
-    pub fn shown(name: &'static str, field: &'a mut dyn Field) -> Self {
-        Setting { name, field, is_shown: true, is_dependent: false }
-    }
-
-    pub fn hidden(name: &'static str, field: &'a mut dyn Field) -> Self {
-        Setting { is_shown: false, ..Setting::shown(name, field) }
-    }
-
-    pub fn dependent(name: &'static str, field: &'a mut dyn Field) -> Self {
-        Setting { is_dependent: true, ..Setting::hidden(name, field) }
-    }
-}
-
-/// A flag, an optional value, or a list of values.
-pub(super) trait Field {
-    /// The value of each time that its option is given. That of a flag is `None`.
-    fn values(&self) -> Vec<Option<String>>;
-
-    /// Takes one of those.
-    fn add(&mut self, value: Option<&str>) -> anyhow::Result<()>;
-
-    fn clear(&mut self);
-}
-
-fn parse<T: FromStr<Err: Display>>(value: Option<&str>) -> anyhow::Result<T> {
-    value.context("it has no value")?.parse().map_err(|error| anyhow!("{error}"))
-}
-
-impl Field for bool {
-    fn values(&self) -> Vec<Option<String>> {
-        self.then_some(None).into_iter().collect()
-    }
-
-    fn add(&mut self, value: Option<&str>) -> anyhow::Result<()> {
-        anyhow::ensure!(value.is_none(), "it takes no value");
-        *self = true;
-        Ok(())
-    }
-
-    fn clear(&mut self) {
-        *self = false;
-    }
-}
-
-impl<T: FromStr<Err: Display> + Display> Field for Option<T> {
-    fn values(&self) -> Vec<Option<String>> {
-        self.iter().map(|value| Some(value.to_string())).collect()
-    }
-
-    fn add(&mut self, value: Option<&str>) -> anyhow::Result<()> {
-        parse(value).map(|value| *self = Some(value))
-    }
-
-    fn clear(&mut self) {
-        *self = None;
-    }
-}
-
-impl<T: FromStr<Err: Display> + Display> Field for Vec<T> {
-    fn values(&self) -> Vec<Option<String>> {
-        self.iter().map(|value| Some(value.to_string())).collect()
-    }
-
-    fn add(&mut self, value: Option<&str>) -> anyhow::Result<()> {
-        parse(value).map(|value| self.push(value))
-    }
-
-    fn clear(&mut self) {
-        Vec::clear(self);
-    }
-}
 
 /// The options in these words, each as its words. Those of a later release are among them.
 fn split(mut words: &[String]) -> impl Iterator<Item = &[String]> {

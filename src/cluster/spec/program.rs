@@ -12,7 +12,7 @@ use lockstep_machine::machine::system_calls::CallNames;
 
 use super::health_check::HealthCheck;
 use super::mounts::{self, Directory, FileAccess, Mounts, WrittenMount};
-use super::options::Setting;
+use super::setting::Setting;
 
 /// How a Linux program is started. What is not set comes from its image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

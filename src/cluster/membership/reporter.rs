@@ -1,20 +1,17 @@
-//! A daemon's [report on its machine](crate::host::report), and how others get it.
+//! Makes a daemon's [report on its machine](crate::host::report).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io::{self, PipeWriter, Read, Write};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use lockstep_arbiter::zookeeper::Sessions;
-use lockstep_transport::roster::{self, Roster};
-use tokio::task::JoinSet;
+use lockstep_transport::roster;
 
-use super::local::{MEMBER_PORT, Membership, now_s};
-use super::port::{self, Answer};
-use super::record::Arbiters;
-use crate::host::report::{Daemon, DiskProbe, Failure, HostReport, Service};
+use super::connection::closed_ports;
+use super::local::MEMBER_PORT;
+use crate::host::report::{DiskProbe, Failure, HostReport, Service};
 
 /// How much of the end of a process's output is searched for its last error.
 const TAIL_BYTES: usize = 4096;
@@ -73,63 +70,7 @@ impl Reporter {
 async fn unreachable_machines() -> Vec<String> {
     let roster = roster::current().unwrap_or_default();
     let ports = || roster.machines().map(|(name, _, address)| (name, SocketAddr::new(address, MEMBER_PORT)));
-    let closed = port::closed_ports(ports().map(|(_, port)| port).collect::<Vec<_>>()).await;
+    let closed = closed_ports(ports().map(|(_, port)| port).collect::<Vec<_>>()).await;
     let is_unreachable = |port| closed.get(&port).is_some_and(|error| *error != io::ErrorKind::ConnectionRefused);
     ports().filter(|(_, port)| is_unreachable(*port)).map(|(name, _)| name.clone()).collect()
-}
-
-/// Asks all daemons of a roster, as the member with this ID. Returns their answers, and what they say of their machines.
-pub async fn ask_all(roster: &Roster, id: &str) -> (BTreeMap<String, Answer>, BTreeMap<String, Daemon>) {
-    let asked = roster.machines().map(|(name, _, address)| {
-        let (name, id) = (name.clone(), id.to_owned());
-        async move {
-            let began_s = now_s();
-            let (answer, stream) = port::greet((address, MEMBER_PORT), &id).await.ok()?;
-            let daemon = async {
-                let (Answer::Greeting(greeting), Some(stream)) = (&answer, stream) else { return None };
-                let clock_difference_s = greeting.time_s.abs_diff(greeting.time_s.clamp(began_s, now_s().max(began_s)));
-                Some((name.clone(), Daemon { clock_difference_s, report: port::ask_for_report(stream).await? }))
-            };
-            let daemon = daemon.await;
-            Some(((name, answer), daemon))
-        }
-    });
-    let (answers, daemons): (_, Vec<_>) = JoinSet::from_iter(asked).join_all().await.into_iter().flatten().unzip();
-    (answers, daemons.into_iter().flatten().collect())
-}
-
-/// What the daemons of this computer's cluster say of their machines.
-pub async fn ask_daemons(roster: Arc<Roster>) -> BTreeMap<String, Daemon> {
-    match Membership::find() {
-        Ok(Some(me)) => ask_all(&roster, &me.id).await.1,
-        Ok(None) | Err(_) => BTreeMap::new(),
-    }
-}
-
-/// The cluster that this computer is a member of.
-pub struct OwnCluster {
-    /// Sessions with its arbiters.
-    pub sessions: Arc<Sessions>,
-    me: Membership,
-    answers: BTreeMap<String, Answer>,
-}
-
-impl OwnCluster {
-    /// Fails if there is none.
-    pub fn open() -> anyhow::Result<Self> {
-        let me = Membership::required()?;
-        Ok(OwnCluster { sessions: Arbiters::open()?.sessions, me, answers: BTreeMap::new() })
-    }
-
-    /// What the daemons say of their machines.
-    pub async fn ask_daemons(&mut self, roster: Arc<Roster>) -> BTreeMap<String, Daemon> {
-        let daemons;
-        (self.answers, daemons) = ask_all(&roster, &self.me.id).await;
-        daemons
-    }
-
-    /// Adopts a newer roster that they have sent. Fails if they say that this computer was removed.
-    pub fn heed(&self, known: &Roster) -> anyhow::Result<()> {
-        port::heed(known, &self.answers)
-    }
 }

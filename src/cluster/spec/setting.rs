@@ -1,0 +1,89 @@
+//! Reads, sets and clears the fields of a program by the names of their options.
+
+use std::fmt::Display;
+use std::str::FromStr;
+
+use anyhow::{Context, anyhow};
+
+/// A field of a program, and its option.
+pub(super) struct Setting<'a> {
+    pub name: &'static str,
+    pub field: &'a mut dyn Field,
+    /// Whether `update` may print its value.
+    pub is_shown: bool,
+    /// Whether it makes sense only with other settings, so that `--unset` does not take it alone.
+    pub is_dependent: bool,
+}
+
+impl<'a> Setting<'a> {
+    pub fn shown(name: &'static str, field: &'a mut dyn Field) -> Self {
+        Setting { name, field, is_shown: true, is_dependent: false }
+    }
+
+    pub fn hidden(name: &'static str, field: &'a mut dyn Field) -> Self {
+        Setting { is_shown: false, ..Setting::shown(name, field) }
+    }
+
+    pub fn dependent(name: &'static str, field: &'a mut dyn Field) -> Self {
+        Setting { is_dependent: true, ..Setting::hidden(name, field) }
+    }
+}
+
+/// A flag, an optional value, or a list of values.
+pub(super) trait Field {
+    /// The value of each time that its option is given. That of a flag is `None`.
+    fn values(&self) -> Vec<Option<String>>;
+
+    /// Takes one of those.
+    fn add(&mut self, value: Option<&str>) -> anyhow::Result<()>;
+
+    fn clear(&mut self);
+}
+
+fn parse<T: FromStr<Err: Display>>(value: Option<&str>) -> anyhow::Result<T> {
+    value.context("it has no value")?.parse().map_err(|error| anyhow!("{error}"))
+}
+
+impl Field for bool {
+    fn values(&self) -> Vec<Option<String>> {
+        self.then_some(None).into_iter().collect()
+    }
+
+    fn add(&mut self, value: Option<&str>) -> anyhow::Result<()> {
+        anyhow::ensure!(value.is_none(), "it takes no value");
+        *self = true;
+        Ok(())
+    }
+
+    fn clear(&mut self) {
+        *self = false;
+    }
+}
+
+impl<T: FromStr<Err: Display> + Display> Field for Option<T> {
+    fn values(&self) -> Vec<Option<String>> {
+        self.iter().map(|value| Some(value.to_string())).collect()
+    }
+
+    fn add(&mut self, value: Option<&str>) -> anyhow::Result<()> {
+        parse(value).map(|value| *self = Some(value))
+    }
+
+    fn clear(&mut self) {
+        *self = None;
+    }
+}
+
+impl<T: FromStr<Err: Display> + Display> Field for Vec<T> {
+    fn values(&self) -> Vec<Option<String>> {
+        self.iter().map(|value| Some(value.to_string())).collect()
+    }
+
+    fn add(&mut self, value: Option<&str>) -> anyhow::Result<()> {
+        parse(value).map(|value| self.push(value))
+    }
+
+    fn clear(&mut self) {
+        Vec::clear(self);
+    }
+}
