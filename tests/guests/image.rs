@@ -381,22 +381,21 @@ fn what_cannot_run_is_refused_before_there_is_a_machine() {
 
 macro_rules! system_calls {
     ($($number:literal $name:ident($($argument:ident)*) $serve:path $(, $note:literal)?;)*) => {
-        /// Number, name, arguments and missing features.
-        const CALLS: &[(u32, &str, &[&str], &str)] =
-            &[$(($number, stringify!($name), &[$(stringify!($argument)),*], concat!($($note)?))),*];
+        /// Name and missing features.
+        const CALLS: &[(&str, &str)] = &[$((stringify!($name), concat!($($note)?))),*];
     };
 }
 include!("../../guest/linux/src/syscall/table.rs");
 
 #[test]
 fn the_documentation_has_all_system_calls() {
-    let row = |(number, name, arguments, note): &(u32, &str, &[&str], &str)| {
-        format!("| {number} | `{name}({})` | {note} |\n", arguments.join(", "))
-    };
     let mut calls = CALLS.to_vec();
     calls.sort_unstable();
-    let table: String = calls.iter().map(row).collect();
-    let table = format!("| number | call | limits |\n| --- | --- | --- |\n{table}");
+    let (whole, limited): (Vec<_>, Vec<_>) = calls.into_iter().partition(|(_, note)| note.is_empty());
+    let line = |calls: &[(&str, &str)]| Vec::from_iter(calls.iter().map(|(name, _)| format!("`{name}`"))).join(" ");
+    let list: String = whole.chunks(6).map(|calls| line(calls) + "\n").collect();
+    let rows: String = limited.iter().map(|(name, note)| format!("| `{name}` | {note} |\n")).collect();
+    let table = format!("{list}\n| call | limits |\n| --- | --- |\n{rows}");
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/system-calls.md");
     let document = fs::read_to_string(&path).expect("docs/reference/system-calls.md");
     let (before, rest) = document.split_once("--test guests -->\n").expect("the table's first marker");
