@@ -9,23 +9,34 @@ fn code<'a>(words: impl IntoIterator<Item = &'a str>, separator: &str) -> String
     Vec::from_iter(words.into_iter().map(|word| format!("`{word}`"))).join(separator)
 }
 
-#[test]
-fn the_manual_has_the_table_of_keys() {
-    let mut table =
-        "| in | keys | result | what happens, or what to write instead |\n| --- | --- | --- | --- |\n".to_owned();
-    for (places, rows) in TABLE {
-        let places = if *places == [""] { "the top level".to_owned() } else { code(places.iter().copied(), ", ") };
-        for row in *rows {
-            let verdict = match row.verdict {
-                Verdict::Supported => "supported".to_owned(),
-                Verdict::Warning => "warning".to_owned(),
-                Verdict::Only(values) => format!("warning if {}, else refused", code(values.iter().copied(), " or ")),
-                Verdict::Refused => "refused".to_owned(),
-            };
-            table += &format!("| {places} | {} | {verdict} | {} |\n", code(row.keys(), ", "), row.text);
-        }
+/// The heading of the table that has a key with this verdict.
+fn heading(verdict: &Verdict) -> &'static str {
+    match verdict {
+        Verdict::Supported => "Supported",
+        Verdict::Warning => "Ignored with a warning",
+        Verdict::Only(_) | Verdict::Refused => "Refused",
     }
-    assert!(MANUAL.contains(&format!("\n\n{table}\n")), "docs/reference/compose.md needs this table:\n{table}");
+}
+
+#[test]
+fn the_manual_has_the_tables_of_keys() {
+    for (verdict, column) in
+        [(Verdict::Supported, "meaning"), (Verdict::Warning, "why"), (Verdict::Refused, "what to write instead")]
+    {
+        let mut table = format!("### {}\n\n| in | keys | {column} |\n| --- | --- | --- |\n", heading(&verdict));
+        for (places, rows) in TABLE {
+            let mut places =
+                if *places == [""] { "the top level ".to_owned() } else { code(places.iter().copied(), ", ") + " " };
+            for row in rows.iter().filter(|row| heading(&row.verdict) == heading(&verdict)) {
+                let mut keys = code(row.keys(), ", ");
+                if let Verdict::Only(values) = row.verdict {
+                    keys += &format!(", unless {}", code(values.iter().copied(), " or "));
+                }
+                table += &format!("| {}| {keys} | {} |\n", std::mem::take(&mut places), row.text);
+            }
+        }
+        assert!(MANUAL.contains(&format!("\n\n{table}\n")), "docs/reference/compose.md needs this table:\n{table}");
+    }
 }
 
 #[test]
