@@ -2,7 +2,7 @@
 //! primary host fails.
 //!
 //! It consists of layers. A crate uses only the crates that are listed before it. The same holds for the modules of
-//! this crate, the machine and the hypervisor (`tests/commands/layers.rs` checks this).
+//! this crate, the machine, the hypervisor and the cluster (`tests/commands/layers.rs` checks this).
 //!
 //! | crate | what it does |
 //! | --- | --- |
@@ -18,8 +18,8 @@
 //! | [`lockstep_cluster`] | many VMs and hosts: records, placement, agents |
 //! | `lockstep` | the commands |
 //!
-//! `src/compat` keeps the names of released packages working, as the hidden re-exports in each crate do for released
-//! paths. `guest/` has what runs in a guest.
+//! `src/compat` keeps the names of released packages working, as a crate's module `released` and its hidden
+//! re-exports do for released items. `guest/` has what runs in a guest.
 //!
 //! The modules of this crate:
 //!
