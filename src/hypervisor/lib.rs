@@ -19,6 +19,7 @@
 //! | [`host`] | runs one host of a pair: threads, files and sockets for the machine and the protocol |
 //! | [`process`] | the I/O runtime and the signal handling of a command |
 //! | [`debug`] | debugs a recorded run with gdb, forwards and backwards |
+//! | `released` | keeps the items of earlier releases working |
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
 
@@ -38,5 +39,6 @@ pub mod keeper;
 pub mod migration;
 pub mod net;
 pub mod process;
+mod released;
 pub mod status;
 pub mod units;

@@ -12,7 +12,17 @@ use crate::machine::safe_mode::SafeMode;
 use crate::machine::safepoint::{PAGE, Safepoints};
 use crate::machine::snapshot::{Boot, MachineState};
 use crate::machine::{Blank, Machine, MachineError, Tracking};
-use crate::stock::{StockMachine, is_stock};
+use crate::stock::{StockError, StockMachine, is_stock};
+
+/// Why a machine of either kind cannot be made.
+#[doc(hidden)]
+#[derive(Debug, thiserror::Error)]
+pub enum AnyError {
+    #[error(transparent)]
+    Deterministic(#[from] MachineError),
+    #[error(transparent)]
+    Stock(#[from] StockError),
+}
 
 /// A machine of either kind. Its methods are those of [`Machine`].
 pub enum AnyMachine {
@@ -41,10 +51,11 @@ macro_rules! either {
 #[allow(missing_docs, reason = "`Machine` describes them")]
 impl AnyMachine {
     /// The machine of the kind that `boot` asks for. A stock machine takes no digests.
-    pub fn new(boot: &Boot, tracking: Tracking) -> Result<Self, MachineError> {
+    #[doc(hidden)]
+    pub fn create(boot: &Boot, tracking: Tracking) -> Result<Self, AnyError> {
         match is_stock(boot) {
             true => Ok(AnyMachine::Stock(Box::new(StockMachine::new(boot)?))),
-            false => Machine::new(boot, tracking).map(Into::into),
+            false => Ok(Machine::new(boot, tracking)?.into()),
         }
     }
 
@@ -110,7 +121,8 @@ pub enum AnyBlank {
 
 impl AnyBlank {
     /// With zeroed memory.
-    pub fn new(boot: &Boot, tracking: Tracking) -> Result<Self, MachineError> {
+    #[doc(hidden)]
+    pub fn create(boot: &Boot, tracking: Tracking) -> Result<Self, AnyError> {
         Ok(match is_stock(boot) {
             true => AnyBlank::Stock(Box::new(StockMachine::blank(boot, None)?)),
             false => AnyBlank::Deterministic(Box::new(Blank::new(boot, tracking)?)),
@@ -118,7 +130,8 @@ impl AnyBlank {
     }
 
     /// With the memory of a machine that has booted from `boot`, and will never run again. It takes no digests.
-    pub fn inheriting(boot: &Boot, pages: &Pages) -> Result<Self, MachineError> {
+    #[doc(hidden)]
+    pub fn inherit(boot: &Boot, pages: &Pages) -> Result<Self, AnyError> {
         let ram = pages.bequeath();
         Ok(match is_stock(boot) {
             true => AnyBlank::Stock(Box::new(StockMachine::blank(boot, Some(ram))?)),
@@ -146,17 +159,19 @@ impl AnyBlank {
     }
 
     /// Checks that the processors here accept `state`.
-    pub fn check(&mut self, state: &MachineState) -> Result<(), MachineError> {
+    #[doc(hidden)]
+    pub fn check_state(&mut self, state: &MachineState) -> Result<(), AnyError> {
         match self {
-            AnyBlank::Deterministic(blank) => blank.check(state),
+            AnyBlank::Deterministic(blank) => Ok(blank.check(state)?),
             AnyBlank::Stock(machine) => Ok(machine.set_state(state, Duration::ZERO)?),
         }
     }
 
     /// The machine that continues from `state`. The clocks of a stock machine make up for the state's `age` at once.
-    pub fn finish(self, state: &MachineState, age: Duration) -> Result<AnyMachine, MachineError> {
+    #[doc(hidden)]
+    pub fn resume(self, state: &MachineState, age: Duration) -> Result<AnyMachine, AnyError> {
         match self {
-            AnyBlank::Deterministic(blank) => blank.finish(state).map(Into::into),
+            AnyBlank::Deterministic(blank) => Ok(blank.finish(state)?.into()),
             AnyBlank::Stock(mut machine) => {
                 machine.set_state(state, age)?;
                 Ok(AnyMachine::Stock(machine))

@@ -27,4 +27,5 @@ mod qemu_boot;
 mod qemu_disk;
 mod qemu_net;
 mod smoke;
+mod stock_errors;
 mod streams;

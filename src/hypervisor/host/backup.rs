@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lockstep_machine::any::AnyMachine;
+use lockstep_machine::any::{AnyBlank, AnyMachine};
 use lockstep_machine::log::boot::decode_boot;
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::log::entry::Entry;
@@ -40,7 +40,7 @@ use super::incoming::Incoming;
 use super::machine_log::News;
 use super::outgoing::Batch;
 use super::state::{HostState, NextRole, refuse};
-use super::{HostError, log_copy};
+use super::{HostError, PairError, log_copy};
 use crate::disk::DiskError;
 use crate::migration::target::{Checkpoint, Incomplete, Target};
 use crate::net::port::Port;
@@ -169,18 +169,18 @@ impl<'a> Driver<'a> {
     }
 
     /// Checks that this host can follow the guest, and configures its devices.
-    fn prepare_for(&mut self, boot: &Boot) -> Result<(), HostError> {
+    fn prepare_for(&mut self, boot: &Boot) -> Result<(), PairError> {
         self.host.check_kind(boot)?;
         if !self.host.me.allows_other_cpu()
             && let Some(difference) = cpuid::difference_in_kind(&boot.cpuid, &host_cpuid().map_err(MachineError::Kvm)?)
         {
-            return Err(HostError::OtherCpu(difference));
+            return Err(HostError::OtherCpu(difference).into());
         }
-        self.host.backends.configure(boot)
+        Ok(self.host.backends.configure(boot)?)
     }
 
     /// Creates the machine that the primary is about to boot, and lets it wait for the log.
-    fn load(&mut self, boot: &[u8]) -> Result<(), HostError> {
+    fn load(&mut self, boot: &[u8]) -> Result<(), PairError> {
         let boot = decode_boot(boot)?;
         self.prepare_for(&boot)?;
         let machine = Machine::new(&boot, Tracking::On)?;
@@ -189,7 +189,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Lets `machine`, which has not started, wait for its log.
-    fn follow_from_boot(&mut self, machine: Machine) -> Result<(), HostError> {
+    fn follow_from_boot(&mut self, machine: Machine) -> Result<(), PairError> {
         let machine = AnyMachine::from(machine);
         self.host.control.watch(machine.safepoints());
         self.role.stream = EntryStream::new();
@@ -241,7 +241,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn on_connected(&mut self, stream: std::io::Result<Stream>) -> Result<(), HostError> {
+    fn on_connected(&mut self, stream: std::io::Result<Stream>) -> Result<(), PairError> {
         match stream {
             Ok(stream) => {
                 self.host.connection = Some(Connection::new(stream));
@@ -256,13 +256,13 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn on_flushed(&mut self, rest: Result<Bytes, DiskError>) -> Result<(), HostError> {
+    fn on_flushed(&mut self, rest: Result<Bytes, DiskError>) -> Result<(), PairError> {
         self.restored(&rest?)?;
         self.run_protocol()?;
         self.on_messages()
     }
 
-    fn on_done(&mut self, done: Result<EndReason, Halt>) -> Result<(), HostError> {
+    fn on_done(&mut self, done: Result<EndReason, Halt>) -> Result<(), PairError> {
         match done {
             Ok(reason) => {
                 if let Some(guest) = &mut self.host.guest {
@@ -288,7 +288,7 @@ impl<'a> Driver<'a> {
 impl RoleDriver for Driver<'_> {
     type Action = Action;
 
-    async fn step(&mut self) -> Result<(), HostError> {
+    async fn step(&mut self) -> Result<(), PairError> {
         let network = self.role.forwards_until.and(self.host.backends.network.clone());
         let has_backlog = self.role.checkpoint.as_ref().is_some_and(Checkpoint::has_backlog);
         tokio::select! {
@@ -305,7 +305,7 @@ impl RoleDriver for Driver<'_> {
     }
 
     /// Carries out the protocol's actions. Some of them produce an event for the protocol.
-    fn perform(&mut self, action: Action) -> Result<(), HostError> {
+    fn perform(&mut self, action: Action) -> Result<(), PairError> {
         match action {
             Action::Connect => {
                 // The next primary says whether there is one.
@@ -343,7 +343,8 @@ impl RoleDriver for Driver<'_> {
                     self.host.copy_log(&boot, log_copy::Start::State);
                 }
                 let disk = self.host.backends.disk.clone().filter(|disk| disk.takes_a_copy());
-                self.role.target = Some(Target::new(&boot, self.host.tracking(), disk)?);
+                let blank = AnyBlank::create(&boot, self.host.tracking()).map_err(PairError::Target)?;
+                self.role.target = Some(Target::of(blank, &boot, disk)?);
             }
             Action::Apply(chunk) => {
                 let Some(target) = &mut self.role.target else {
@@ -430,7 +431,7 @@ impl RoleDriver for Driver<'_> {
         Ok(())
     }
 
-    fn settle(&mut self) -> Result<(), HostError> {
+    fn settle(&mut self) -> Result<(), PairError> {
         // Forward the requests that operators sent to this host just before it handed over.
         while self.protocol.phase() == Phase::Following
             && !self.broken
@@ -452,7 +453,7 @@ impl RoleDriver for Driver<'_> {
         0
     }
 
-    fn on_vcpu(&mut self, report: VcpuReport) -> Result<(), HostError> {
+    fn on_vcpu(&mut self, report: VcpuReport) -> Result<(), PairError> {
         match report {
             VcpuReport::WentLive(recording) => {
                 recording.events.start_timer();
@@ -468,21 +469,21 @@ impl RoleDriver for Driver<'_> {
         }
     }
 
-    fn on_log(&mut self, news: News) -> Result<(), HostError> {
+    fn on_log(&mut self, news: News) -> Result<(), PairError> {
         self.on_machine_log(news)
     }
 
-    fn on_accepted(&mut self, connection: Connection) -> Result<(), HostError> {
+    fn on_accepted(&mut self, connection: Connection) -> Result<(), PairError> {
         refuse(connection, Refusal::Busy);
         Ok(())
     }
 
-    fn on_switch(&mut self, reply: Reply) -> Result<(), HostError> {
+    fn on_switch(&mut self, reply: Reply) -> Result<(), PairError> {
         reply.refuse("this host does not run the machine".into());
         Ok(())
     }
 
-    fn refresh(&mut self) -> Result<(), HostError> {
+    fn refresh(&mut self) -> Result<(), PairError> {
         if self.role.forwards_until.take_if(|until| *until <= Instant::now()).is_some()
             && let Some(network) = &self.host.backends.network
         {

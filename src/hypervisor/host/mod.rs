@@ -23,6 +23,7 @@ pub mod machine_log;
 pub mod name_in_use;
 pub mod outgoing;
 pub mod pair;
+mod pair_error;
 mod primary;
 mod relief;
 pub mod replay;
@@ -39,6 +40,8 @@ use lockstep_machine::machine::MachineError;
 use lockstep_machine::machine::interface::{EndReason, Halt};
 use lockstep_replication::StopReason;
 
+#[doc(hidden)]
+pub use self::pair_error::PairError;
 use crate::disk::DiskError;
 
 /// Time between two horizons. A backup computes as fast as its primary, so when it has reached one horizon it needs all

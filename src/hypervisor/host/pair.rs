@@ -30,7 +30,7 @@ use super::machine_log::NewLog;
 use super::machine_log::earlier::BootArbiter;
 use super::outgoing::Outgoing;
 use super::state::{HostState, NextRole};
-use super::{HostError, LogSettings, Outcome, backup, primary, relief, system};
+use super::{LogSettings, Outcome, PairError, backup, primary, relief, system};
 use crate::migration::source;
 use crate::status::Role;
 
@@ -86,7 +86,8 @@ pub struct PairEnd {
 }
 
 /// Runs a host of a pair until its machine has ended or the protocol stops the host.
-pub async fn run(site: HostConfig, start: Start) -> Result<PairEnd, HostError> {
+#[doc(hidden)]
+pub async fn run_host(site: HostConfig, start: Start) -> Result<PairEnd, PairError> {
     let rejoin = site.rejoin;
     let HostConfig { me, settings, log_settings, transfer, backends, control, arbiter, listener, peers, .. } = site;
     control.set_network(backends.network.clone());
@@ -144,7 +145,7 @@ async fn run_roles(
     start: Start,
     rejoin: bool,
     restores: &mut bool,
-) -> Result<(), HostError> {
+) -> Result<(), PairError> {
     let mut next_role = match start {
         Start::Backup => backup::Driver::new(host).drive().await?,
         Start::MachineLog => backup::Driver::from_machine_log(host).drive().await?,
@@ -184,9 +185,9 @@ async fn run_roles(
 }
 
 /// Creates the machine; its guest starts later.
-fn prepare(host: &HostState, boot: &Boot) -> Result<(AnyMachine, Recording), HostError> {
+fn prepare(host: &HostState, boot: &Boot) -> Result<(AnyMachine, Recording), PairError> {
     host.check_kind(boot)?;
-    let machine = AnyMachine::new(boot, host.tracking())?;
+    let machine = AnyMachine::create(boot, host.tracking()).map_err(PairError::Machine)?;
     let safepoints = machine.safepoints();
     host.control.watch(safepoints.clone());
     host.backends.configure_network(boot)?;
@@ -207,7 +208,7 @@ fn loss(host: &HostState) -> Option<ExitReport> {
 }
 
 /// Stops the vCPU thread and closes all files. `restores`: this host was still restoring the guest.
-async fn finish(mut host: HostState, result: Result<(), HostError>, restores: bool) -> Result<PairEnd, HostError> {
+async fn finish(mut host: HostState, result: Result<(), PairError>, restores: bool) -> Result<PairEnd, PairError> {
     if result.is_err() {
         host.backends.not_live(Role::Retired);
         host.control.set_live(false);
@@ -236,4 +237,4 @@ fn outcome(host: &HostState) -> Outcome {
 }
 
 #[doc(hidden)]
-pub use HostConfig as Site;
+pub use crate::released::in_pair::*;

@@ -34,7 +34,7 @@ use super::machine_log::News;
 use super::machine_log::snapshots::SnapshotThread;
 use super::outgoing::Batch;
 use super::state::{HostState, NextRole, refuse};
-use super::{HostError, log_copy};
+use super::{PairError, log_copy};
 use crate::migration::source::{self, Sent, Source};
 use crate::net::forwarded;
 use crate::status::Role;
@@ -121,7 +121,7 @@ impl<'a> Driver<'a> {
     }
 
     /// The driver of a machine that has just gone live on this host.
-    pub fn survivor(host: &'a mut HostState, protocol: Box<Primary>) -> Result<Self, HostError> {
+    pub fn survivor(host: &'a mut HostState, protocol: Box<Primary>) -> Result<Self, PairError> {
         let recording = host.guest.as_ref().and_then(Guest::recording).cloned().expect("the guest runs here");
         host.let_out_durable();
         // Go live before the protocol releases outputs, so that all of them are in their queues.
@@ -185,7 +185,7 @@ impl<'a> Driver<'a> {
         self.host.copy_log(machine.boot(), log_copy::Start::Boot);
     }
 
-    fn start_guest(&mut self) -> Result<(), HostError> {
+    fn start_guest(&mut self) -> Result<(), PairError> {
         self.host.let_out_durable();
         let Some(machine) = self.role.unstarted.take() else { return Ok(()) };
         let generation = self.protocol.common().generation;
@@ -204,7 +204,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn on_logged(&mut self) -> Result<(), HostError> {
+    fn on_logged(&mut self) -> Result<(), PairError> {
         let spare = std::mem::take(&mut self.role.spare);
         let Some(batch) = self.role.recording.outgoing.take(spare) else { return Ok(()) };
         let Batch { first, count, bytes, is_awaited } = batch;
@@ -229,7 +229,7 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    fn on_transfer(&mut self, sent: Sent) -> Result<(), HostError> {
+    fn on_transfer(&mut self, sent: Sent) -> Result<(), PairError> {
         match sent {
             Sent::Chunk(bytes) => {
                 self.send(Message::Chunk(bytes.into()));
@@ -249,7 +249,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn on_done(&mut self, done: Result<EndReason, Halt>) -> Result<(), HostError> {
+    fn on_done(&mut self, done: Result<EndReason, Halt>) -> Result<(), PairError> {
         self.on_logged()?;
         if let Some(source) = &mut self.role.source {
             source.cancel();
@@ -272,7 +272,7 @@ impl<'a> Driver<'a> {
 impl RoleDriver for Driver<'_> {
     type Action = Action;
 
-    async fn step(&mut self) -> Result<(), HostError> {
+    async fn step(&mut self) -> Result<(), PairError> {
         let outgoing = self.role.recording.outgoing.clone();
         let follows = self.has_follower();
         let rests = outgoing.is_resting();
@@ -290,7 +290,7 @@ impl RoleDriver for Driver<'_> {
         }
     }
 
-    fn perform(&mut self, action: Action) -> Result<(), HostError> {
+    fn perform(&mut self, action: Action) -> Result<(), PairError> {
         match action {
             Action::Send(mut envelope) => {
                 // The protocol knows the clock of its last tick, which is old if the guest has been idle.
@@ -394,7 +394,7 @@ impl RoleDriver for Driver<'_> {
         Ok(())
     }
 
-    fn settle(&mut self) -> Result<(), HostError> {
+    fn settle(&mut self) -> Result<(), PairError> {
         self.retry_last_report()?;
         self.gather();
         // Report which outputs have left through the network. The console does not matter: its clients count bytes, and
@@ -431,7 +431,7 @@ impl RoleDriver for Driver<'_> {
         self.role.recording.events.guest_ns()
     }
 
-    fn on_vcpu(&mut self, report: VcpuReport) -> Result<(), HostError> {
+    fn on_vcpu(&mut self, report: VcpuReport) -> Result<(), PairError> {
         let Some(report) = self.put_behind_checkpoint(report) else { return Ok(()) };
         match report {
             VcpuReport::Done(done) => self.on_done(done),
@@ -464,11 +464,11 @@ impl RoleDriver for Driver<'_> {
         }
     }
 
-    fn on_log(&mut self, news: News) -> Result<(), HostError> {
+    fn on_log(&mut self, news: News) -> Result<(), PairError> {
         self.on_machine_log(news)
     }
 
-    fn on_accepted(&mut self, connection: Connection) -> Result<(), HostError> {
+    fn on_accepted(&mut self, connection: Connection) -> Result<(), PairError> {
         if self.host.connection.is_some() {
             refuse(connection, Refusal::Busy);
             return Ok(());
@@ -479,7 +479,7 @@ impl RoleDriver for Driver<'_> {
         self.on_messages()
     }
 
-    fn on_switch(&mut self, reply: Reply) -> Result<(), HostError> {
+    fn on_switch(&mut self, reply: Reply) -> Result<(), PairError> {
         if self.role.switch.is_some() {
             // An earlier request still waits for its answer.
             reply.refuse(NoSwitch::UnderWay.to_string());
@@ -489,7 +489,7 @@ impl RoleDriver for Driver<'_> {
         self.feed(Input::SwitchRequested)
     }
 
-    fn refresh(&mut self) -> Result<(), HostError> {
+    fn refresh(&mut self) -> Result<(), PairError> {
         // Without a backup, nothing else takes entries that nobody awaits. The machine log needs them, too.
         self.on_logged()?;
         self.tend_machine_log();

@@ -18,7 +18,6 @@ use lockstep_replication::output_gate::Gated;
 use lockstep_replication::{Identity, Method, ReleaseOn, Settings, StopReason};
 use lockstep_transport::timer::Timer;
 
-use super::HostError;
 use super::LogSettings;
 use super::arbiter_client::ArbiterClient;
 use super::backends::HostBackends;
@@ -27,6 +26,7 @@ use super::control::{HostControl, KindRates, Rate, Request};
 use super::guest::{Environment, Guest, VcpuReport, vcpu_report};
 use super::log_copy::{self, LogCopy};
 use super::machine_log::{HostLog, NewLog, News, news};
+use super::pair_error::{NeedsReplay, PairError};
 use crate::migration::{VmHandle, source};
 use crate::status::Role;
 
@@ -193,16 +193,14 @@ impl HostState {
     }
 
     /// Refuses a stock kernel if this host is set up for something that needs replay.
-    pub fn check_kind(&self, boot: &Boot) -> Result<(), HostError> {
+    pub fn check_kind(&self, boot: &Boot) -> Result<(), PairError> {
         let needs_replay = [
             (!self.takes_checkpoints(), "--protect replay"),
             (self.log_settings.file.is_some() && !self.log_settings.scratch, "--log"),
             (self.control.keeper().is_some(), "--keep-last"),
         ];
         let option = needs_replay.into_iter().find(|(is_given, _)| *is_given && stock::is_stock(boot));
-        let Some((_, option)) = option else { return Ok(()) };
-        let source = std::io::Error::other(format!("{option} needs replay, and such a kernel cannot be replayed"));
-        Err(HostError::System { what: "run a stock kernel (--kernel)", source })
+        option.map_or(Ok(()), |(_, option)| Err(PairError::StockKernel(NeedsReplay(option))))
     }
 
     /// Whether the machine of this host has to take digests.

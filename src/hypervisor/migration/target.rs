@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lockstep_machine::any::{AnyBlank, AnyMachine};
+use lockstep_machine::any::{AnyBlank, AnyError, AnyMachine};
 use lockstep_machine::log::file::LogError;
-use lockstep_machine::machine::pages::Pages;
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::machine::{Machine, MachineError, Tracking};
 use lockstep_machine::os::clock::boot_clock_ns;
@@ -85,30 +84,22 @@ impl Incomplete {
         Ok(())
     }
 
-    fn load(self, target: &mut Target) -> Result<(), RestoreError> {
-        self.chunks.iter().try_for_each(|chunk| target.apply(chunk))
+    /// Loads them into the `blank` of the machine that this host has handed over in a switch.
+    pub fn load_over(self, blank: AnyBlank, boot: &Boot) -> Result<Target, RestoreError> {
+        let mut target = Target::of(blank, boot, None)?;
+        self.chunks.iter().try_for_each(|chunk| target.apply(chunk))?;
+        Ok(target)
     }
 }
 
 impl Checkpoint {
     /// The first checkpoint: `target` has received the guest's memory, and `state` is all other state. Fails if this
     /// host could not continue from it.
-    pub fn first(mut target: Target, state: GuestState) -> Result<Self, MachineError> {
+    pub(crate) fn begin(mut target: Target, state: GuestState) -> Result<Self, AnyError> {
         target.bar.finish();
-        target.blank.check(&state.machine)?;
+        target.blank.check_state(&state.machine)?;
         let (backlog, next) = Default::default();
         Ok(Checkpoint { target, backlog, state, received_ns: boot_clock_ns(), next })
-    }
-
-    /// The first checkpoint after a switch: `chunks` change the `pages` of the machine that this host has handed over.
-    pub(crate) fn after_switch(
-        (boot, pages): (&Boot, &Pages),
-        chunks: Incomplete,
-        state: GuestState,
-    ) -> Result<Self, RestoreError> {
-        let mut target = Target::of(AnyBlank::inheriting(boot, pages)?, boot, None);
-        chunks.load(&mut target)?;
-        Ok(Self::first(target, state)?)
     }
 
     /// Keeps a chunk of the next checkpoint. Fails if the chunks need far more room than the guest's memory.
@@ -142,14 +133,9 @@ impl Checkpoint {
     }
 
     /// The machine of the last complete checkpoint, the rest of the guest's state, and when that arrived.
-    pub fn restore(self) -> Result<(Machine, GuestState, u64), MachineError> {
-        Ok((self.target.finish(&self.state)?, self.state, self.received_ns))
-    }
-
-    /// The same for a machine of either kind.
-    pub(crate) fn restore_any(self) -> Result<(AnyMachine, GuestState, u64), MachineError> {
+    pub(crate) fn restore_any(self) -> Result<(AnyMachine, GuestState, u64), AnyError> {
         let age = Duration::from_nanos(boot_clock_ns().saturating_sub(self.received_ns));
-        Ok((self.target.blank.finish(&self.state.machine, age)?, self.state, self.received_ns))
+        Ok((self.target.blank.resume(&self.state.machine, age)?, self.state, self.received_ns))
     }
 }
 
@@ -166,16 +152,16 @@ impl Target {
     /// Prepares a machine with the boot data `boot`. The image of `disk`, if given, is overwritten with the received
     /// copy.
     pub fn new(boot: &Boot, tracking: Tracking, disk: Option<Arc<DiskPort>>) -> Result<Self, RestoreError> {
-        let blank = AnyBlank::new(boot, tracking)?;
+        Self::of(AnyBlank::new(boot, tracking)?, boot, disk)
+    }
+
+    /// The same for a machine that exists.
+    pub(crate) fn of(blank: AnyBlank, boot: &Boot, disk: Option<Arc<DiskPort>>) -> Result<Self, RestoreError> {
         if let Some(disk) = &disk {
             disk.begin_receiving()?;
         }
-        Ok(Self::of(blank, boot, disk))
-    }
-
-    fn of(blank: AnyBlank, boot: &Boot, disk: Option<Arc<DiskPort>>) -> Self {
         let status = TransferStatus { total_bytes: boot.memory_bytes, ..TransferStatus::default() };
-        Target { blank, unpacker: Unpacker::default(), disk, status, bar: Bar::new("state of the guest") }
+        Ok(Target { blank, unpacker: Unpacker::default(), disk, status, bar: Bar::new("state of the guest") })
     }
 
     /// Loads a chunk into the machine or its disk.

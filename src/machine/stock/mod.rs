@@ -29,27 +29,23 @@ mod state;
 mod vcpu;
 mod vcpus;
 
-use std::io;
-
 use lockstep_abi::cpu::host;
-use vm_memory::GuestMemoryError;
 
 pub use self::cpuid::template;
 pub use self::kernel::{Kernel, MAX_CPUS, MAX_FILE_BYTES};
 pub use self::run::StockMachine;
-use crate::machine::boot::BootError;
 use crate::machine::devices::DeviceStateError;
 use crate::machine::memory::MemoryError;
-use crate::machine::snapshot::{Boot, StateError};
+use crate::machine::snapshot::Boot;
 use crate::machine::vcpu::{KvmError, host_cpuid};
-use crate::machine::{MachineError, processors};
+use crate::machine::{Backend, processors};
 
 /// Why a stock machine cannot be made, or cannot go on.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StockError {
     /// This host's back end has no hardware virtualisation.
-    #[error("{}, and a stock kernel (--kernel) needs VT-x or AMD-V", without_hardware().0)]
+    #[error("{}, and a stock kernel (--kernel) needs VT-x or AMD-V", without_hardware())]
     NeedsHardware,
     /// Something needs the deterministic machine.
     #[error("the guest runs a stock kernel (--kernel), which cannot be replayed")]
@@ -83,6 +79,9 @@ pub enum StockError {
     /// A state from another host cannot be decoded.
     #[error("the guest's state is not valid, or of a later release")]
     InvalidState,
+    /// A bug of ours.
+    #[error("the thread of a processor has panicked")]
+    Panicked,
     /// The devices' state.
     #[error(transparent)]
     Devices(#[from] DeviceStateError),
@@ -94,28 +93,11 @@ pub enum StockError {
     Kvm(#[from] KvmError),
 }
 
-/// Released programs match on all variants of [`MachineError`], so it has none for these.
-impl From<StockError> for MachineError {
-    fn from(error: StockError) -> Self {
-        match error {
-            StockError::Kvm(error) => error.into(),
-            StockError::Memory(error) => error.into(),
-            StockError::Devices(error) => StateError::Device(error).into(),
-            StockError::NeedsHardware => KvmError::Missing(without_hardware().1).into(),
-            StockError::NoReplay => KvmError::State("that of a stock kernel, which cannot be replayed").into(),
-            StockError::InvalidState => KvmError::State("it may be of a later release").into(),
-            boot => BootError::Memory(GuestMemoryError::IOError(io::Error::other(boot))).into(),
-        }
-    }
-}
-
-/// What this host has instead of hardware virtualisation, and what it therefore lacks.
-fn without_hardware() -> (&'static str, &'static str) {
-    match crate::machine::Backend::current() {
-        crate::machine::Backend::Kvm => {
-            ("this host's KVM has no hardware virtualisation (PVM)", "VT-x or AMD-V for a stock kernel (it is PVM)")
-        }
-        _ => ("this host runs guests on the back end `process`, not on KVM", "VT-x or AMD-V for a stock kernel"),
+/// Why this host has no hardware virtualisation.
+fn without_hardware() -> &'static str {
+    match Backend::current() {
+        Backend::Kvm => "this host's KVM has no hardware virtualisation (PVM)",
+        Backend::Process => "this host runs guests on the back end `process`, not on KVM",
     }
 }
 

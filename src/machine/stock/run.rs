@@ -79,8 +79,8 @@ impl StockMachine {
 
     /// A machine that is to get its memory and then its [state](Self::set_state). It has the memory `ram`, or zeros.
     pub(crate) fn blank(boot: &Boot, ram: Option<Ram>) -> Result<Self, StockError> {
-        check_host()?;
         let (header, files) = Header::split(&boot.image)?;
+        check_host()?;
         let ram = ram.map_or_else(|| Ram::map_with_gap(boot.memory_bytes, header.file_bytes()), Ok)?;
         let kvm = vcpu::open()?;
         for (cap, name) in [

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use nix::sys::pthread::pthread_kill;
 
+use super::StockError;
 use super::devices::{Devices, Request};
 use super::state::End;
 use super::vcpu::Vcpu;
@@ -49,7 +50,7 @@ impl Bus {
         let result = action(devices, &self.memory);
         while let Some(irq) = devices.take_interrupt() {
             if let Err(error) = self.interrupt(irq) {
-                devices.ask(Request::Fail(error));
+                devices.ask(Request::Fail(error.into()));
             }
         }
         result
@@ -165,8 +166,8 @@ impl Gate {
         for run in 1.. {
             let orders = self.opened.wait_while(lock(&self.orders), |orders| orders.runs < run);
             let Some(waker) = orders.unwrap_or_else(PoisonError::into_inner).waker.clone() else { return };
-            let panicked = |_| Err(KvmError::State("its thread has panicked"));
-            if let Err(error) = catch_unwind(AssertUnwindSafe(|| slot.run(bus, &waker))).unwrap_or_else(panicked) {
+            let run = AssertUnwindSafe(|| slot.run(bus, &waker).map_err(StockError::Kvm));
+            if let Err(error) = catch_unwind(run).unwrap_or(Err(StockError::Panicked)) {
                 slot.access(bus, &waker, |devices, _| devices.ask(Request::Fail(error)));
             }
             let mut orders = lock(&self.orders);

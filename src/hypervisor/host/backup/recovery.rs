@@ -10,13 +10,13 @@ use lockstep_store::machine_log::snapshots::SnapshotRecord;
 use tempfile::NamedTempFile;
 
 use super::Driver;
-use crate::host::HostError;
+use crate::host::PairError;
 use crate::host::machine_log::{MachineLogError, News};
 use crate::migration::snapshot;
 
 impl Driver<'_> {
     /// Handles news of the machine log.
-    pub(super) fn on_machine_log(&mut self, news: News) -> Result<(), HostError> {
+    pub(super) fn on_machine_log(&mut self, news: News) -> Result<(), PairError> {
         match news {
             News::Snapshot(file, SnapshotRecord { skip_bytes, .. }) => {
                 self.load_snapshot(&file)?;
@@ -33,7 +33,7 @@ impl Driver<'_> {
     }
 
     /// Makes the machine from a snapshot of its log.
-    fn load_snapshot(&mut self, file: &NamedTempFile) -> Result<(), HostError> {
+    fn load_snapshot(&mut self, file: &NamedTempFile) -> Result<(), PairError> {
         let mut reader = LogReader::open(file.path()).map_err(MachineLogError::File)?;
         self.host.backends.configure(reader.boot())?;
         let (machine, state) = snapshot::restore(&mut reader, Tracking::On)?;
@@ -44,7 +44,7 @@ impl Driver<'_> {
     }
 
     /// The storage nodes had these entries, and this host did not.
-    fn on_recovered(&mut self, batch: machine_log::Batch) -> Result<(), HostError> {
+    fn on_recovered(&mut self, batch: machine_log::Batch) -> Result<(), PairError> {
         let (skip, next) = (std::mem::take(&mut self.role.skip_bytes), self.role.stream.decoder().entries());
         let (end, log) = (batch.end(), batch.bytes.slice(skip.min(batch.bytes.len())..));
         let (first, count) = (batch.first.max(next), end.saturating_sub(batch.first.max(next)) as u32);
@@ -54,7 +54,7 @@ impl Driver<'_> {
     }
 
     /// This host has the whole log, and writes it from now on.
-    fn on_log_ready(&mut self, log: MachineLog) -> Result<(), HostError> {
+    fn on_log_ready(&mut self, log: MachineLog) -> Result<(), PairError> {
         let entries = self.role.stream.decoder().entries();
         let Some(machine_log) = &mut self.host.machine_log else { return Ok(()) };
         let next = machine_log.write(log);

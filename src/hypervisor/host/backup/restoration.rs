@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use super::{Driver, STATE_RETRY};
-use crate::host::HostError;
 use crate::host::guest::Guest;
 use crate::host::incoming::Incoming;
+use crate::host::{HostError, PairError};
 use crate::migration::state::GuestState;
 use crate::migration::target::{Checkpoint, RestoreError};
 use bytes::Bytes;
-use lockstep_machine::any::AnyMachine;
+use lockstep_machine::any::{AnyBlank, AnyMachine};
 use lockstep_machine::log::stream::EntryStream;
 use lockstep_machine::machine::MachineError;
 use lockstep_machine::os::clock::boot_clock_ns;
@@ -20,12 +20,12 @@ const LOAD_SLICE: Duration = Duration::from_millis(1);
 
 impl Driver<'_> {
     /// The state has been received completely.
-    pub(super) fn restored(&mut self, rest: &[u8]) -> Result<(), HostError> {
+    pub(super) fn restored(&mut self, rest: &[u8]) -> Result<(), PairError> {
         match self.restore(rest) {
             Ok(()) => self.inputs.push_back(Input::Loaded),
             // Try again later, because the guest's state may be different then. Meanwhile it continues to run without
             // this backup.
-            Err(HostError::Machine(error)) => {
+            Err(error @ (PairError::Machine(_) | PairError::Host(HostError::Machine(_)))) => {
                 let (error, seconds) = (&error as &dyn std::error::Error, STATE_RETRY.as_secs());
                 tracing::warn!(error, "cannot restore the guest's state on this host; trying again in {seconds} s");
                 self.role.connects_in = STATE_RETRY;
@@ -38,7 +38,7 @@ impl Driver<'_> {
 
     /// Creates the machine from the state, and lets it wait for the log after it. With checkpoints, the state is only
     /// kept.
-    fn restore(&mut self, rest: &[u8]) -> Result<(), HostError> {
+    fn restore(&mut self, rest: &[u8]) -> Result<(), PairError> {
         let state = GuestState::from_bytes(rest).map_err(RestoreError::State)?;
         if let Some(checkpoint) = &mut self.role.checkpoint {
             checkpoint.complete_later(state);
@@ -46,7 +46,7 @@ impl Driver<'_> {
         }
         let Some(target) = self.role.target.take() else { return self.replace_parked_machine(state) };
         if self.host.takes_checkpoints() {
-            self.role.checkpoint = Some(Checkpoint::first(target, state)?);
+            self.role.checkpoint = Some(Checkpoint::begin(target, state).map_err(PairError::Machine)?);
             return Ok(());
         }
         if let Some(copy) = &mut self.host.log_copy {
@@ -57,7 +57,7 @@ impl Driver<'_> {
     }
 
     /// Loads some more of the last complete checkpoint.
-    pub(super) fn load_checkpoint(&mut self) -> Result<(), HostError> {
+    pub(super) fn load_checkpoint(&mut self) -> Result<(), PairError> {
         Ok(self.role.checkpoint.as_mut().map_or(Ok(()), |checkpoint| checkpoint.load_for(LOAD_SLICE))?)
     }
 
@@ -75,10 +75,12 @@ impl Driver<'_> {
     }
 
     /// The first checkpoint after a switch is complete, and takes the memory of the machine that was handed over.
-    fn replace_parked_machine(&mut self, state: GuestState) -> Result<(), HostError> {
+    fn replace_parked_machine(&mut self, state: GuestState) -> Result<(), PairError> {
         let Some(guest) = &self.host.guest else { return Ok(()) };
         let (chunks, entries) = (std::mem::take(&mut self.role.first_checkpoint), state.position.entries());
-        self.role.checkpoint = Some(Checkpoint::after_switch((&guest.boot, &guest.pages), chunks, state)?);
+        let blank = AnyBlank::inherit(&guest.boot, &guest.pages).map_err(PairError::Target)?;
+        let target = chunks.load_over(blank, &guest.boot)?;
+        self.role.checkpoint = Some(Checkpoint::begin(target, state).map_err(PairError::Target)?);
         // The requests and packets that were left of that machine are out of date now.
         if let (Some(config), Some(disk)) = (&guest.boot.disk, &self.host.backends.disk) {
             disk.configure(config)?;
@@ -90,10 +92,10 @@ impl Driver<'_> {
 
     /// No further checkpoint will come. Creates the machine from the last one, and lets it wait for the log after it.
     /// `may_switch`: the primary lives, and may become the backup.
-    pub(super) fn restore_checkpoint(&mut self, may_switch: bool) -> Result<(), HostError> {
+    pub(super) fn restore_checkpoint(&mut self, may_switch: bool) -> Result<(), PairError> {
         let Some(mut checkpoint) = self.role.checkpoint.take() else { return Ok(()) };
         checkpoint.load_for(Duration::MAX)?;
-        let (machine, state, received_ns) = checkpoint.restore_any()?;
+        let (machine, state, received_ns) = checkpoint.restore_any().map_err(PairError::Machine)?;
         let written =
             may_switch.then(|| machine.pages().dirty_log_from_now()).transpose().map_err(MachineError::Kvm)?;
         self.follow_from(machine, &state, received_ns)?;
@@ -108,7 +110,7 @@ impl Driver<'_> {
         machine: impl Into<AnyMachine>,
         state: &GuestState,
         received_ns: u64,
-    ) -> Result<(), HostError> {
+    ) -> Result<(), PairError> {
         let machine = machine.into();
         let (entries, clock_ns) = (state.position.entries(), state.position.clock_ns());
         self.host.control.watch(machine.safepoints());

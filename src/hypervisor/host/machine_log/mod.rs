@@ -12,16 +12,6 @@ pub mod replayer;
 pub(super) mod snapshots;
 pub mod stream;
 
-#[doc(hidden)]
-pub mod keeper {
-    pub use lockstep_store::machine_log::keeper::Policy;
-    use lockstep_store::machine_log::{NodeId, keeper};
-
-    pub async fn keep(known: super::Known, me: NodeId, policy: Policy) {
-        keeper::keep(known, me, policy, super::replayer::KvmReplayer).await;
-    }
-}
-
 use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
@@ -49,6 +39,9 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::status::{LogNodePart, LogNodeStatus, LogStatus};
 
 pub use error::MachineLogError;
+
+#[doc(hidden)]
+pub use crate::released::in_machine_log::*;
 
 /// The machine log for a machine that boots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use lockstep_replication::common::Replica;
 use lockstep_replication::output_gate::{Gated, Protection};
 
 use super::Driver;
-use crate::host::HostError;
+use crate::host::PairError;
 use crate::host::driver::RoleDriver;
 use crate::host::guest::VcpuReport;
 use crate::migration::VmHandle;
@@ -73,7 +73,7 @@ impl Driver<'_> {
     }
 
     /// Handles such a report, if it need not wait any more.
-    pub(super) fn retry_last_report(&mut self) -> Result<(), HostError> {
+    pub(super) fn retry_last_report(&mut self) -> Result<(), PairError> {
         self.role.last_report.take().map_or(Ok(()), |report| self.on_vcpu(report))
     }
 }

@@ -9,13 +9,13 @@ use lockstep_replication::phase::Phase;
 use lockstep_store::machine_log::client::Progress;
 
 use super::Driver;
-use crate::host::HostError;
+use crate::host::PairError;
 use crate::host::machine_log::snapshots::{Schedule, SnapshotThread};
 use crate::host::machine_log::{HostLog, News};
 
 impl Driver<'_> {
     /// Handles news of the machine log.
-    pub(super) fn on_machine_log(&mut self, news: News) -> Result<(), HostError> {
+    pub(super) fn on_machine_log(&mut self, news: News) -> Result<(), PairError> {
         match news {
             News::Progress(progress) => self.on_progress(progress),
             News::Ready(log) => {
@@ -34,7 +34,7 @@ impl Driver<'_> {
 
     /// Passes `input` to the protocol when the entries below this number are durable in the machine log, if there is
     /// one.
-    pub(super) fn feed_when_durable(&mut self, entries: u64, input: Input) -> Result<(), HostError> {
+    pub(super) fn feed_when_durable(&mut self, entries: u64, input: Input) -> Result<(), PairError> {
         // The guest may end before the state that was captured earlier is durable.
         let place = self.role.when_durable.partition_point(|(before, _)| *before <= entries);
         self.role.when_durable.insert(place, (entries, input));
@@ -44,7 +44,7 @@ impl Driver<'_> {
         self.feed_durable()
     }
 
-    fn feed_durable(&mut self) -> Result<(), HostError> {
+    fn feed_durable(&mut self) -> Result<(), PairError> {
         let durable = self.host.machine_log.as_ref().map_or(u64::MAX, HostLog::durable);
         while let Some((_, input)) = self.role.when_durable.pop_front_if(|(entries, _)| *entries <= durable) {
             let is_state = matches!(input, Input::Captured { .. });
@@ -56,7 +56,7 @@ impl Driver<'_> {
         Ok(())
     }
 
-    fn on_progress(&mut self, progress: Progress) -> Result<(), HostError> {
+    fn on_progress(&mut self, progress: Progress) -> Result<(), PairError> {
         self.host.let_out_durable();
         self.stall_or_resume();
         self.feed_durable()?;

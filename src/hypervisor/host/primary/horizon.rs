@@ -11,7 +11,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::Driver;
 use crate::host::guest::Recording;
-use crate::host::{HORIZON_EVERY, HostError};
+use crate::host::{HORIZON_EVERY, PairError};
 
 /// Two timers that take turns, so that one of them is always set. If a timer is set that ends before all others, tokio
 /// interrupts its own wait, and each horizon would cost two more system calls.
@@ -73,7 +73,7 @@ impl Driver<'_> {
     }
 
     /// There may be entries.
-    pub(super) fn on_entries(&mut self) -> Result<(), HostError> {
+    pub(super) fn on_entries(&mut self) -> Result<(), PairError> {
         let was_quiet = self.has_follower() && self.role.horizon_timer.was_quiet();
         self.on_logged()?;
         // A guest that only answers now and then mostly waits again by now. A busy one would wake this thread more
@@ -99,7 +99,7 @@ impl Driver<'_> {
     }
 
     /// The timer has fired.
-    pub(super) fn on_horizon(&mut self) -> Result<(), HostError> {
+    pub(super) fn on_horizon(&mut self) -> Result<(), PairError> {
         self.role.recording.events.remind_of_packets();
         if self.role.recording.outgoing.gathers_on() {
             return Ok(());

@@ -118,6 +118,7 @@ pub struct Member {
     /// The console ports of its hosts.
     pub consoles: Vec<String>,
     /// Its last boot can never continue, and no other one has begun.
+    #[doc(hidden)]
     pub has_ended: bool,
 }
 

@@ -111,7 +111,7 @@ pub(in crate::cli) fn begin(
         if boot.root.is_some() && (!solo.detached || solo.docker.tty) {
             boot.command_line.insert_str(0, &terminals(solo));
         }
-        return Ok((AnyMachine::new(&boot, tracking)?, From::default()));
+        return Ok((AnyMachine::create(&boot, tracking)?, From::default()));
     };
     let in_file = || file.display().to_string();
     args.linux.open()?;

@@ -22,8 +22,8 @@ use crate::machine::devices::virtio::mmio::TransportState;
 use crate::machine::devices::virtio::net::{Nic, NicState};
 use crate::machine::memory::Memory;
 use crate::machine::snapshot::Boot;
-use crate::machine::vcpu::KvmError;
 use crate::os::clock::wall_clock_ns;
+use crate::stock::StockError;
 
 /// The command port of a PC's keyboard controller, and its command that resets the machine (`reboot=k`).
 const KEYBOARD_RESET: (u16, u8) = (0x64, 0xfe);
@@ -38,7 +38,7 @@ pub enum Request {
     Reset,
     End(End),
     /// Another host may be able to run the guest.
-    Fail(KvmError),
+    Fail(StockError),
 }
 
 pub struct Devices {

@@ -1,0 +1,65 @@
+//! Keeps released items working. A module `in_NAME` has the names that the module `NAME` has lost.
+#![allow(missing_docs, reason = "the items are documented where they are defined")]
+
+use std::io;
+
+use lockstep_machine::any::AnyMachine;
+use lockstep_machine::machine::{Machine, MachineError};
+use lockstep_machine::stock::StockError;
+
+use crate::host::{HostError, PairError};
+use crate::migration::state::GuestState;
+use crate::migration::target::{Checkpoint, RestoreError, Target};
+
+pub(crate) mod in_pair {
+    use crate::host::HostError;
+    pub use crate::host::pair::HostConfig as Site;
+    use crate::host::pair::{PairEnd, Start, run_host};
+
+    /// Runs a host of a pair until its machine has ended or the protocol stops the host.
+    pub async fn run(site: Site, start: Start) -> Result<PairEnd, HostError> {
+        run_host(site, start).await.map_err(super::nearest)
+    }
+}
+
+pub(crate) mod in_machine_log {
+    pub mod keeper {
+        use lockstep_store::catalogue::Known;
+        pub use lockstep_store::machine_log::keeper::Policy;
+        use lockstep_store::machine_log::{NodeId, keeper};
+
+        use crate::host::machine_log::replayer::KvmReplayer;
+
+        pub async fn keep(known: Known, me: NodeId, policy: Policy) {
+            keeper::keep(known, me, policy, KvmReplayer).await;
+        }
+    }
+}
+
+/// [`HostError`] has no variants for a stock machine.
+fn nearest(error: PairError) -> HostError {
+    match error {
+        PairError::Host(error) => error,
+        PairError::Machine(error) => HostError::Machine(error.into()),
+        PairError::Target(error) => RestoreError::Machine(error.into()).into(),
+        PairError::StockKernel(why) => {
+            HostError::System { what: "run a stock kernel (--kernel)", source: io::Error::other(why) }
+        }
+    }
+}
+
+impl Checkpoint {
+    /// The first checkpoint: `target` has received the guest's memory, and `state` is all other state. Fails if this
+    /// host could not continue from it.
+    pub fn first(target: Target, state: GuestState) -> Result<Self, MachineError> {
+        Ok(Self::begin(target, state)?)
+    }
+
+    /// The machine of the last complete checkpoint, the rest of the guest's state, and when that arrived.
+    pub fn restore(self) -> Result<(Machine, GuestState, u64), MachineError> {
+        match self.restore_any()? {
+            (AnyMachine::Deterministic(machine), state, received_ns) => Ok((*machine, state, received_ns)),
+            (AnyMachine::Stock(_), ..) => Err(StockError::NoReplay.into()),
+        }
+    }
+}
