@@ -187,6 +187,35 @@ fn a_port_moves_to_a_new_service_and_nobody_waits_for_one_that_keeps_crashing() 
 }
 
 #[test]
+fn messages_name_the_service_once_and_advise_what_works() {
+    let project = Project(User::with("busybox:1", &Image::busybox(json!({ "Env": ["PATH=/bin"] }))));
+    let (user, all) = (&project.0, "image: 'busybox:1', mem_limit: 272m");
+    let after_job =
+        format!("{{{all}, command: sleep 999, depends_on: {{job: {{condition: service_completed_successfully}}}}}}");
+    user.write(
+        "compose.yaml",
+        format!("name: shop\nservices: {{job: {{{all}, command: sleep 6}}, a: {after_job}, b: {after_job}, \
+             idle: {{{all}, command: sleep 999}}}}"),
+    );
+    user.gets("compose up --no-start");
+    // The arbiter of a lone machine runs only while a service does.
+    user.gets("compose start idle");
+
+    let ip = std::fs::read_to_string(user.home.path().join(".local/share/lockstep/compose/host/address")).unwrap();
+    let (vms, said) = user.gets(&format!("vms --arbiter zk://{ip}:27710"));
+    let (vms, start) = (vms + &said, "compose -p shop start");
+    assert!(vms.contains(&format!("created, and never started; to start it: lockstep {start} a\n")), "{vms}");
+
+    // The job outlasts the time after which a wait is reported, unless this machine is very slow.
+    let (_, said) = user.gets(&format!("{start} a b"));
+    assert!(said.matches("waiting for `shop-job` to end").count() <= 1, "{said}");
+    assert_eq!(states(user), ["running", "running", "running", "exited"]);
+
+    let (printed, _) = user.gets("compose stop --timeout 0 a");
+    assert!(printed.starts_with("shop-a: the machine is being stopped\n"), "{printed}");
+}
+
+#[test]
 fn mistakes_are_named_before_anything_starts() {
     let user = User::with("busybox:1", &Image::busybox(json!({ "Env": ["PATH=/bin"], "Cmd": ["sh"] })));
     user.is_refused("compose up", "compose.yaml");

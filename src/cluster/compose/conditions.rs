@@ -1,5 +1,6 @@
 //! Waits until services run, are healthy, or have done their jobs.
 
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -56,10 +57,16 @@ impl Stack<'_> {
         while !self.meets(vm, condition).await? {
             tokio::select! {
                 () = tokio::time::sleep(LOOK_EVERY) => {}
-                word = wait.notice() => note!("{word}"),
+                word = wait.notice() => self.announce(word),
             }
         }
         Ok(())
+    }
+
+    fn announce(&self, wait: String) {
+        if self.announced.lock().unwrap_or_else(PoisonError::into_inner).insert(wait.clone()) {
+            note!("{wait}");
+        }
     }
 
     /// Fails if it will not meet the condition.

@@ -22,7 +22,8 @@ mod settings;
 mod start;
 pub mod up;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -41,6 +42,8 @@ pub struct Stack<'a> {
     managed: Managed,
     /// `None`: it is a real cluster.
     lone: Option<lone::InUse>,
+    /// The waits that the user was told of. Several services may wait for the same.
+    announced: Mutex<BTreeSet<String>>,
 }
 
 /// The name of a service's VM.
@@ -81,7 +84,7 @@ impl<'a> Stack<'a> {
             Some(arbiter) => (Managed::open(arbiter).await?, None),
             None => lone::open().await.map(|(managed, lone)| (managed, Some(lone)))?,
         };
-        Ok(Stack { project, managed, lone })
+        Ok(Stack { project, managed, lone, announced: Mutex::default() })
     }
 
     /// The cluster's arbiter.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::records::Replica;
 use crate::records::placement::Placement;
-use crate::scheduling::advice::advice;
+use crate::scheduling::advice::{advice, boot_command};
 use crate::scheduling::times::boots;
 use crate::spec::Spec;
 use crate::state::replica_status::REPLICA_PATIENCE;
@@ -281,7 +281,7 @@ fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until, has_run: bool) -> any
                 ));
             }
             (Some(end), _) => {
-                let advice = format!("To boot it again: lockstep protect {name} --boot-anew");
+                let advice = format!("To boot it again: {}", boot_command(name, &spec.is));
                 return Err(failure(format!("`{name}` no longer runs: {end}"), advice));
             }
             (None, Some(error)) if !is_old => {

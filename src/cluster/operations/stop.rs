@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use lockstep_hypervisor::control::commands::stop_at;
+use lockstep_hypervisor::control::commands::stop_named;
 
 use super::orders::{Managed, Until};
 use crate::records::placement::Placement;
@@ -17,13 +17,13 @@ pub async fn stop(name: &str, managed: &Managed, grace: Duration) -> anyhow::Res
     loop {
         let before = managed.view()?.vms.get(name).cloned().unwrap_or_default();
         let (Some(spec), Some(placement)) = (&before.spec, &before.placement) else {
-            stop_at(&managed.consoles(name).await?, grace).await?;
+            stop_named(Some(name), &managed.consoles(name).await?, grace).await?;
             return Ok(ExitCode::SUCCESS);
         };
         let runs = before.runner().map(|runner| runner.generation);
         if runs.is_some() {
             // The agents record how it ended.
-            if let Err(error) = async { stop_at(&managed.consoles(name).await?, grace).await }.await {
+            if let Err(error) = async { stop_named(Some(name), &managed.consoles(name).await?, grace).await }.await {
                 managed.renewed().await?;
                 // Otherwise it has ended by itself, or another host has taken over.
                 if managed.vm(&*managed.view()?, name)?.runner().map(|runner| runner.generation) == runs {

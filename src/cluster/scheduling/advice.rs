@@ -16,6 +16,15 @@ fn list<'a>(hosts: impl IntoIterator<Item = &'a String>) -> String {
     hosts.into_iter().collect::<Vec<_>>().join(", ")
 }
 
+/// The command that boots a VM which has ended.
+pub(crate) fn boot_command(name: &str, spec: &Spec) -> String {
+    let service = spec.at_next_boot().guest.and_then(|guest| guest.program().ok()?.service);
+    match service.as_deref().and_then(|service| service.split_once('/')) {
+        Some((project, service)) => format!("lockstep compose -p {project} start {service}"),
+        None => format!("lockstep protect {name} --boot-anew"),
+    }
+}
+
 /// The message about a VM; `None` if there is nothing to report.
 pub fn advice(view: &View, name: &str) -> Option<String> {
     let vm = view.vms.get(name)?;
@@ -38,10 +47,14 @@ pub fn advice(view: &View, name: &str) -> Option<String> {
             let pause_s = restart_pause_ns(ends) / 1_000_000_000;
             return Some(format!("{end}; {kind} {ends} in a row, so it is booted again after {pause_s} s"));
         }
-        if placement.has_crashed() && spec.restarts() {
-            return Some(format!("{end}; --restart {} is used up. To boot it again: {anew}", spec.restart_name()));
+        let boot = boot_command(name, spec);
+        if placement.boot.is_none() && vm.register.is_none() {
+            return Some(format!("{end}, and never started; to start it: {boot}"));
         }
-        return Some(format!("{end}; to boot it again: {anew}"));
+        if placement.has_crashed() && spec.restarts() {
+            return Some(format!("{end}; --restart {} is used up. To boot it again: {boot}", spec.restart_name()));
+        }
+        return Some(format!("{end}; to boot it again: {boot}"));
     }
     let Some(runner) = vm.runner() else {
         return is_not_running(vm, &fitting, &Wanted { vm: name, spec, other: None }, &anew);

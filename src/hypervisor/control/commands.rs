@@ -84,17 +84,27 @@ pub async fn ask(addresses: &[String], command: Command, patience: Duration) -> 
 
 /// Ends a machine: by itself, or by force after `grace`.
 pub async fn stop_at(addresses: &[String], grace: Duration) -> anyhow::Result<()> {
+    stop_named(None, addresses, grace).await
+}
+
+/// The same, but the answers are printed with the VM's name, if it is given, instead of the host's address.
+#[doc(hidden)]
+pub async fn stop_named(name: Option<&str>, addresses: &[String], grace: Duration) -> anyhow::Result<()> {
+    let give = |command| async move {
+        let (asked, answer) = ask(addresses, command, PATIENCE).await?;
+        crate::output::print(&format!("{}: {answer}\n", name.unwrap_or(asked)))?;
+        anyhow::Ok(asked)
+    };
     if grace.is_zero() {
-        return tell(addresses, Command::Stop, PATIENCE).await;
+        return give(Command::Stop).await.map(drop);
     }
-    let (asked, answer) = ask(addresses, Command::PowerButton, PATIENCE).await?;
-    crate::output::print(&format!("{asked}: {answer}\n"))?;
+    let asked = give(Command::PowerButton).await?;
     if ends_within(addresses, asked, grace).await {
         return Ok(());
     }
-    match tell(addresses, Command::Stop, PATIENCE).await {
+    match give(Command::Stop).await {
         // It has ended by itself at the last moment.
         Err(_) if !may_run(addresses, asked).await => Ok(()),
-        stopped => stopped,
+        stopped => stopped.map(drop),
     }
 }
