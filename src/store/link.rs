@@ -120,7 +120,8 @@ pub async fn health_of(node: &NodeRecord) -> Option<(NodeState, DiskHealth)> {
 
 /// The machine logs of which the node at `address` has begun a new copy, each with the identity of that copy. `None`: it
 /// does not say, like those of release 0.4.
-pub(crate) async fn new_copies(address: String) -> Option<BTreeMap<u64, NodeId>> {
+#[doc(hidden)]
+pub async fn new_copies(address: String) -> Option<BTreeMap<u64, NodeId>> {
     let mut stream = call(Some(address), Caller::State).await.ok()?;
     let (_, extension, _) = read_extended::<NodeState, (DiskHealth, _)>(&mut stream).await.ok()?;
     Some(extension?.1)

@@ -194,8 +194,10 @@ fn messages_name_the_service_once_and_advise_what_works() {
         format!("{{{all}, command: sleep 999, depends_on: {{job: {{condition: service_completed_successfully}}}}}}");
     user.write(
         "compose.yaml",
-        format!("name: shop\nservices: {{job: {{{all}, command: sleep 6}}, a: {after_job}, b: {after_job}, \
-             idle: {{{all}, command: sleep 999}}}}"),
+        format!(
+            "name: shop\nservices: {{job: {{{all}, command: sleep 6}}, a: {after_job}, b: {after_job}, \
+             idle: {{{all}, command: sleep 999}}}}"
+        ),
     );
     user.gets("compose up --no-start");
     // The arbiter of a lone machine runs only while a service does.

@@ -114,6 +114,8 @@ pub enum Problem {
     SafeMode { cause: String, remedy: String },
     /// What the agents are doing with the VM, or wait for.
     Advice { advice: String },
+    /// A storage node's copy of the VM's log lacks entries, and so counts in no quorum.
+    LogCatchesUp { node: u64, machine: Option<String> },
 }
 
 impl Finding {
@@ -148,6 +150,7 @@ impl Finding {
             | BackupUnfit { .. }
             | SnapshotsFail { .. }
             | LogLacksRoom
+            | LogCatchesUp { .. }
             | NoFailover { .. } => Severity::Risk,
             SafeMode { .. } | Advice { .. } => Severity::Notice,
         }
@@ -269,6 +272,10 @@ impl fmt::Display for Problem {
             SnapshotsFail { error } => write!(f, "its snapshots keep failing, so its log grows: {error}"),
             LogLacksRoom => {
                 f.write_str("it is slowed: the storage nodes lack room for its next snapshot (lockstep df)")
+            }
+            LogCatchesUp { node, machine } => {
+                let place = machine.clone().unwrap_or_else(|| format!("storage node {node}"));
+                write!(f, "the copy of its log on {place} counts in no quorum until it has caught up")
             }
             NoFailover { host, arbiter } => write!(f, "{host} cannot use the arbiter: {arbiter}"),
         }

@@ -11,6 +11,7 @@
 //! | [`versions`] | which version each process runs |
 //! | `observation` | asks every process, with time limits |
 //! | `progress` | finds replicas whose outputs or disk requests do not complete |
+//! | `log_lag` | finds storage nodes that are still catching up with a machine log |
 //! | `finding` | the problems, their severity, and their texts |
 //! | `safe_mode` | why a VM runs in safe mode, and the remedy |
 //! | `survival` | whether the loss of some machines would be survived |
@@ -23,6 +24,7 @@
 mod check;
 mod finding;
 pub mod json;
+mod log_lag;
 mod machines;
 mod observation;
 mod progress;

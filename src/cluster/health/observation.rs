@@ -1,7 +1,7 @@
 //! Asks all processes of a cluster at once. Every question has a time limit, so this ends within seconds whatever
 //! hangs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,10 +18,11 @@ use tokio::time::timeout;
 
 use super::progress::{self, Stall};
 use super::versions::four_letters;
-use super::{safe_mode, snapshots};
+use super::{log_lag, safe_mode, snapshots};
 use crate::files;
 use crate::host::report::{DISK_PATIENCE, Daemon, HostReport};
 use crate::state::View;
+use crate::state::log_copies::NewCopies;
 use crate::state::replica_status::{self, Figures};
 
 /// How long a replica or a storage node may take to answer.
@@ -43,6 +44,10 @@ pub struct Observation {
     pub figures: Figures,
     /// What does not complete, by VM.
     pub(super) stalls: BTreeMap<String, Stall>,
+    /// The storage nodes that are catching up with a log, by VM.
+    pub(super) lagging: BTreeMap<String, BTreeSet<NodeId>>,
+    /// The copies of logs that storage nodes have begun anew.
+    pub(super) new_copies: NewCopies,
     /// Why VMs run in safe mode.
     pub(super) safe_modes: BTreeMap<String, SafeModeCause>,
     /// What keeps the logs of VMs from being shortened.
@@ -75,12 +80,13 @@ impl Observation {
     /// Asks the replicas in `view`, and nobody else.
     pub async fn of_replicas(view: Arc<View>) -> Observation {
         let figures = replica_status::ask(&view, PATIENCE).await;
-        let (stalls, safe_modes, snapshots) = tokio::join!(
+        let (stalls, lagging, safe_modes, snapshots) = tokio::join!(
             progress::watch(&view, &figures, PATIENCE),
+            log_lag::watch(&view, &figures, PATIENCE),
             safe_mode::ask(&view, &figures, PATIENCE),
             snapshots::ask(&view, &figures, PATIENCE)
         );
-        Observation { view, figures, stalls, safe_modes, snapshots, ..Observation::default() }
+        Observation { view, figures, stalls, lagging, safe_modes, snapshots, ..Observation::default() }
     }
 
     /// Asks all processes. `view` has the records, or why they cannot be read. `ask_daemons` is called if the cluster
@@ -102,7 +108,7 @@ impl Observation {
             daemons,
             storage
         );
-        let ((catalogue, nodes), error) = match storage {
+        let ((catalogue, nodes, new_copies), error) = match storage {
             Ok(storage) => (storage, error),
             Err(error) => (Default::default(), Some(format!("{:#}", anyhow::Error::from(error)))),
         };
@@ -110,7 +116,7 @@ impl Observation {
         let sick_nodes =
             nodes.iter().map(|(node, (_, disk))| (*node, *disk)).filter(|(_, disk)| *disk != DiskHealth::Ok).collect();
         let nodes = nodes.into_iter().map(|(node, (state, _))| (node, state)).collect();
-        Observation { roster, error, catalogue, arbiters, nodes, sick_nodes, agents, daemons, ..replicas }
+        Observation { roster, error, catalogue, arbiters, nodes, sick_nodes, new_copies, agents, daemons, ..replicas }
     }
 }
 
@@ -124,12 +130,13 @@ async fn all<K: Ord + Send + 'static, V: Send + 'static>(
 
 async fn ask_storage(
     sessions: &Arc<Sessions>,
-) -> Result<(Catalogue, BTreeMap<NodeId, (NodeState, DiskHealth)>), CatalogueError> {
+) -> Result<(Catalogue, BTreeMap<NodeId, (NodeState, DiskHealth)>, NewCopies), CatalogueError> {
     let known = Known::read(lockstep_arbiter::catalogue::over(sessions.clone())).await?;
     let catalogue = known.newest().catalogue.clone();
     let ask = |(number, node)| async move { Some((number, timeout(PATIENCE, link::health_of(&node)).await.ok()??)) };
     let questions: Vec<_> = catalogue.nodes.clone().into_iter().map(ask).collect();
-    Ok((catalogue, all(questions).await))
+    let (nodes, new_copies) = tokio::join!(all(questions), NewCopies::ask(&catalogue));
+    Ok((catalogue, nodes, new_copies))
 }
 
 async fn ask_agents(view: &View) -> BTreeMap<String, HostReport> {

@@ -1,5 +1,7 @@
 //! Finds out which volumes and machine logs work, and which machines they need.
 
+use std::collections::BTreeSet;
+
 use lockstep_store::catalogue::{LogRecord, VolumeRecord};
 use lockstep_store::chain::config::{Member, NodeId};
 use lockstep_store::chain::node::Standing;
@@ -100,15 +102,17 @@ fn examine_log(
             && !seen.sick_nodes.contains_key(node)
             && written.iter().all(|it| it.node != Some(*node) || (it.is_reachable && !it.is_full))
     };
-    let harm = Harm::NoQuorum(vm.clone());
+    let (harm, mut catching_up) = (Harm::NoQuorum(vm.clone()), BTreeSet::new());
     // While its nodes are changing, a log needs quorums of the old and of the new ones.
     for set in [&log.configuration.replicas].into_iter().chain(&log.configuration.next) {
-        let nodes = seen
-            .catalogue
-            .nodes
-            .iter()
-            .filter(|(_, it)| set.members().iter().any(|of| of.node.shares_disk(it.log_node)));
-        let working: Vec<NodeId> = nodes.map(|(number, _)| *number).filter(takes_entries).collect();
+        let mut working = Vec::new();
+        for (node, has_copy) in seen.new_copies.keepers(&seen.catalogue, log, set) {
+            if !has_copy || seen.lagging.get(vm).is_some_and(|nodes| nodes.contains(&node)) {
+                catching_up.insert(node);
+            } else if takes_entries(&node) {
+                working.push(node);
+            }
+        }
         let needed = set.write_quorum();
         if working.len() < needed && !dependencies.stopped.contains(&harm) {
             let problem = Problem::NoQuorum { working: working.len(), needed };
@@ -119,4 +123,8 @@ fn examine_log(
         let quorum = Quorum { machines: sound.cloned().collect(), needed, is_redundant: set.members().len() > needed };
         dependencies.others.push(Dependency { harm: harm.clone(), quorum, restorers: Vec::new() });
     }
+    findings.extend(catching_up.into_iter().map(|node| Finding {
+        subject: Subject::Vm(vm.clone()),
+        problem: Problem::LogCatchesUp { node, machine: machines.of_node(node).cloned() },
+    }));
 }

@@ -1,10 +1,11 @@
 //! Tests of [`assess`], on a healthy cluster into which each test puts faults.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use lockstep_arbiter::Claim;
 use lockstep_hypervisor::status::details::{SafeModeCause, SnapshotStatus};
-use lockstep_hypervisor::status::{ArbiterStatus, Health, LogKindStatus, Role, Status};
+use lockstep_hypervisor::status::{ArbiterStatus, Health, LogKindStatus, LogNodeStatus, LogStatus, Role, Status};
 use lockstep_replication::phase::Phase;
 use lockstep_store::catalogue::{NodeRecord, Owner};
 use lockstep_store::chain::config::Config;
@@ -226,6 +227,58 @@ fn a_log_that_cannot_be_shortened_is_a_risk() {
     let health = after(|seen| seen.snapshots.extend([("db".into(), status)]));
     says(&health, Severity::Risk, "its snapshots keep failing, so its log grows: its disk is full");
     says(&health, Severity::Risk, "it is slowed");
+}
+
+/// The status of a VM that logs 100 entries a second. 9,000 are durable, and the third node has so many.
+fn logging(entries: Option<u64>) -> Status {
+    let node = |(node, entries)| LogNodeStatus { node: Some(node), is_reachable: true, entries, ..Default::default() };
+    let nodes = [(1, Some(9000)), (2, Some(9000)), (3, entries)].map(node).into();
+    let machine_log = Some(LogStatus { entries: 9000, durable_entries: 9000, write_quorum: 2, nodes });
+    let log_kinds = vec![LogKindStatus { entries_per_s: 100, ..LogKindStatus::default() }];
+    Status { role: Role::Primary, state: Phase::Protected, machine_log, log_kinds, ..Status::default() }
+}
+
+#[track_caller]
+fn does_not_count_on_the_log_of_c(health: &Assessment) {
+    says(health, Severity::Risk, "VM db: the copy of its log on c counts in no quorum");
+    says(health, Severity::Risk, "if a or b is lost now, the log of db has no quorum");
+    assert_eq!((dispensable(health).as_str(), health.survives, health.vms["db"].state), ("c", 0, VmState::Degraded));
+}
+
+#[tokio::test]
+async fn a_copy_of_a_log_that_is_catching_up_is_not_counted_and_a_spare_is() {
+    for (first, later, counts) in [
+        (Some(10), Some(8000), false),
+        (None, None, false),
+        (Some(10), Some(9000), true),
+        (Some(8950), Some(8950), true),
+    ] {
+        let lagging =
+            log_lag::behind(&logging(first), Duration::from_millis(250), || async { Some(logging(later)) }).await;
+        let health = after(|seen| {
+            *status(seen, "a") = logging(first);
+            seen.lagging.insert("db".into(), lagging);
+        });
+        match counts {
+            true => assert_eq!((health.findings, health.survives), (Vec::new(), 1)),
+            false => does_not_count_on_the_log_of_c(&health),
+        }
+    }
+}
+
+#[test]
+fn a_new_copy_of_a_log_counts_only_when_it_has_replaced_the_old_one() {
+    let (mut seen, copy) = (cluster(3), lockstep_store::machine_log::NodeId(3).of_copy(1));
+    let log = seen.catalogue.logs["db"].clone();
+    let renewed = log.configuration.replicas.clone().with_copy(copy);
+    seen.new_copies.0.insert((3, log.number), copy);
+    let mut with = |configuration| {
+        seen.catalogue.logs.get_mut("db").unwrap().configuration = configuration;
+        assess(&seen)
+    };
+    does_not_count_on_the_log_of_c(&with(log.configuration.clone()));
+    does_not_count_on_the_log_of_c(&with(log.configuration.joint(renewed.clone())));
+    assert_eq!(with(log.configuration.only(renewed)).findings, []);
 }
 
 #[test]

@@ -11,6 +11,7 @@ use lockstep_transport::roster::{self, Member, Roster};
 use super::record::Arbiters;
 use super::{copies, port};
 use crate::state::View;
+use crate::state::log_copies::NewCopies;
 use crate::state::reader::look_through;
 
 /// What the machines and the arbiters say.
@@ -27,6 +28,7 @@ pub struct Survey {
     pub catalogue: Catalogue,
     /// The storage nodes that answer, and the condition of each one's disk.
     pub nodes: BTreeMap<NodeId, DiskHealth>,
+    new_copies: NewCopies,
 }
 
 impl Survey {
@@ -42,9 +44,10 @@ impl Survey {
             Err(error) => (Default::default(), Some(error)),
         };
         let roster = roster::known().unwrap_or_default();
-        let (answers, nodes) = tokio::join!(port::ask_all(&roster, id), copies::answering(&catalogue));
+        let (answers, nodes, new_copies) =
+            tokio::join!(port::ask_all(&roster, id), copies::answering(&catalogue), NewCopies::ask(&catalogue));
         port::heed(&roster, &answers)?;
-        Ok(Survey { roster, daemons: answers.into_keys().collect(), error, view, catalogue, nodes })
+        Ok(Survey { roster, daemons: answers.into_keys().collect(), error, view, catalogue, nodes, new_copies })
     }
 
     /// The storage node of a member.
@@ -54,11 +57,10 @@ impl Survey {
 
     /// Whether a log has its quorums without this storage node.
     pub fn has_quorums_without(&self, log: &LogRecord, lost: Option<NodeId>) -> bool {
-        let usable = || self.nodes.iter().filter(|(node, disk)| **disk == DiskHealth::Ok && Some(**node) != lost);
+        let is_usable = |node| self.nodes.get(&node) == Some(&DiskHealth::Ok) && Some(node) != lost;
         [&log.configuration.replicas].into_iter().chain(&log.configuration.next).all(|set| {
-            let keeps =
-                |node| set.members().iter().any(|member| member.node.shares_disk(self.catalogue.nodes[node].log_node));
-            usable().filter(|(node, _)| keeps(*node)).count() >= set.write_quorum()
+            let keepers = self.new_copies.keepers(&self.catalogue, log, set).into_iter();
+            keepers.filter(|(node, has_copy)| *has_copy && is_usable(*node)).count() >= set.write_quorum()
         })
     }
 }

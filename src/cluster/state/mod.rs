@@ -9,12 +9,14 @@
 //! | [`watcher`] | keeps the view up to date |
 //! | [`writer`] | writes what agents and operators decide |
 //! | [`replica_status`] | asks the replicas for what their records lack |
+//! | `log_copies` | asks the storage nodes which copies of the machine logs they have |
 //! | [`consoles`] | finds a VM's console ports by its name, also after it has moved |
 //! | [`recovery`] | the state of a new cluster that one host makes of an old one |
 
 pub mod consoles;
 mod error;
 mod hosts_and_vms;
+pub(crate) mod log_copies;
 pub mod raw_nodes;
 pub mod reader;
 pub mod recovery;

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use lockstep_cluster::health::{Assessment, Observation, Subject, assess, look_and_assess};
+use lockstep_cluster::health::{Assessment, Observation, Problem, Subject, assess, look_and_assess};
 use lockstep_cluster::records::Replica;
 use lockstep_cluster::state::replica_status::{Figures, lag, status_of};
 use lockstep_cluster::state::{Condition, HostView, View, Vm};
@@ -107,11 +107,23 @@ pub fn assessed_vms_table(view: &View, figures: &Figures, health: &Assessment) -
             lag(vm, figures).map_or_else(|| "-".into(), duration),
             figure(&|status| status.outputs_held.to_string()),
             figure(&|status| status.log_bytes_per_s.to_string()),
-            figure(&|status| status.machine_log.as_ref().map_or_else(|| "-".into(), LogStatus::reachable)),
+            figure(&|status| {
+                status.machine_log.as_ref().map_or_else(|| "-".into(), |log| log_nodes(name, log, health))
+            }),
             wanted(vm),
         ]);
     }
     table
+}
+
+/// How many nodes of a VM's log answer and have caught up, of how many.
+fn log_nodes(vm: &str, log: &LogStatus, health: &Assessment) -> String {
+    let catches_up = |number| {
+        let mut findings = health.about(Subject::Vm(vm.into()));
+        findings.any(|finding| matches!(finding.problem, Problem::LogCatchesUp { node, .. } if node == number))
+    };
+    let working = log.nodes.iter().filter(|node| node.is_reachable && !node.node.is_some_and(catches_up));
+    format!("{} of {}", working.count(), log.nodes.len())
 }
 
 /// The hosts where the agents want a VM that they manage.
