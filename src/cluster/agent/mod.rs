@@ -10,9 +10,9 @@
 //!                                  └─────► reconcile ► ProcessTable   processes of this host: start, ask to leave
 //! ```
 //!
-//! There is no leader. [`decide`](crate::scheduling::scheduler::decide) and [`reconcile()`] are functions of the
-//! cluster's state as the agent sees it. Two agents may see different states; then the versions that their writes depend
-//! on decide which write succeeds. Agents do not decide which replica may run a VM. The VM's register does.
+//! There is no leader. [`decide()`] and [`reconcile()`] are functions of the cluster's state as the agent sees it. Two
+//! agents may see different states; then the versions that their writes depend on decide which write succeeds. Agents
+//! do not decide which replica may run a VM. The VM's register does.
 //!
 //! | module | what is in it |
 //! | --- | --- |
