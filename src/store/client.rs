@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use crate::clock::{boot_clock_ns, random};
 use crate::extents;
 use crate::link::{NodeConnection, Outgoing};
 use crate::volume::{Extent, Volume};
-use crate::wire::{Answer, Answered, Caller, MAX_DATA};
+use crate::wire::{Answer, Answered, Caller, MAX_DATA, RawExtension};
 
 /// The time between two looks at the clock.
 const TICK: Duration = Duration::from_millis(50);
@@ -58,10 +59,16 @@ pub struct ChainVolume {
     asks: mpsc::UnboundedSender<Ask>,
     window: Arc<Semaphore>,
     end: Arc<OnceLock<Refusal>>,
+    promises_room: Arc<AtomicBool>,
+}
+
+enum Wishes {
+    One(Wish),
+    InOrder(Vec<Change>),
 }
 
 struct Ask {
-    wish: Wish,
+    wishes: Wishes,
     answer: oneshot::Sender<io::Result<Bytes>>,
     window: OwnedSemaphorePermit,
 }
@@ -146,12 +153,24 @@ impl ChainVolume {
         let waiting = BTreeMap::from([(CLAIM, Waiting::new(answer, None))]);
         let (links, connected, end) = (BTreeMap::new(), Arc::default(), Arc::default());
         let (known, own_end) = (known.clone(), Arc::clone(&end));
-        let mut task =
-            Task { local, known, catalogue, number, client, links, connected, received, waiting, end: own_end };
+        let promises_room = Arc::default();
+        let mut task = Task {
+            local,
+            known,
+            catalogue,
+            number,
+            client,
+            links,
+            connected,
+            received,
+            waiting,
+            end: own_end,
+            promises_room: Arc::clone(&promises_room),
+        };
         task.act(actions);
         tokio::spawn(task.run(inbox, answers));
         let window = Arc::new(Semaphore::new(WINDOW));
-        let volume = ChainVolume { size: volume.size, generation, patience, asks, window, end };
+        let volume = ChainVolume { size: volume.size, generation, patience, asks, window, end, promises_room };
         timeout(patience, claimed).await?.map_err(|_| volume.ended())??;
         Ok(volume)
     }
@@ -164,6 +183,25 @@ impl ChainVolume {
     /// Whether it can be used no more: another generation has the volume, or changes were lost.
     pub fn has_ended(&self) -> bool {
         self.end.get().is_some()
+    }
+
+    /// Whether the last answer has promised room for a few MiB of [writes in order](Self::write_in_order). Nodes of
+    /// release 0.4 promise nothing, and neither does a chain that has one of them.
+    #[doc(hidden)]
+    pub fn promises_room(&self) -> bool {
+        self.promises_room.load(SeqCst)
+    }
+
+    /// Makes writes of at most [`MAX_DATA`] bytes stable: offset and data. Whatever fails meanwhile, the volume has a
+    /// prefix of them. They wait for room if the promised one is gone.
+    #[doc(hidden)]
+    pub async fn write_in_order(&self, writes: Vec<(u64, Bytes)>) -> io::Result<()> {
+        if writes.is_empty() {
+            return Ok(());
+        }
+        let bytes = writes.iter().map(|(_, data)| data.len()).sum::<usize>().min(WINDOW);
+        let changes = writes.into_iter().map(|(at, data)| Change::Write { at, data }).collect();
+        self.ask_for(Wishes::InOrder(changes), bytes as u32).await.map(drop)
     }
 
     fn ended(&self) -> io::Error {
@@ -206,10 +244,14 @@ impl ChainVolume {
     }
 
     async fn ask(&self, wish: Wish, bytes: u32) -> io::Result<Bytes> {
+        self.ask_for(Wishes::One(wish), bytes).await
+    }
+
+    async fn ask_for(&self, wishes: Wishes, bytes: u32) -> io::Result<Bytes> {
         let work = async {
             let window = self.window.clone().acquire_many_owned(bytes.max(1)).await.map_err(io::Error::other)?;
             let (answer, answered) = oneshot::channel();
-            self.asks.send(Ask { wish, answer, window }).map_err(|_| self.ended())?;
+            self.asks.send(Ask { wishes, answer, window }).map_err(|_| self.ended())?;
             answered.await.map_err(|_| self.ended())?
         };
         timeout(self.patience, work).await?
@@ -283,13 +325,15 @@ struct Task {
     catalogue: watch::Receiver<Arc<Numbered>>,
     number: u64,
     client: Client,
-    links: BTreeMap<NodeId, NodeConnection<Request>>,
+    /// Each request says whether it relies on a promise of room.
+    links: BTreeMap<NodeId, NodeConnection<(Request, bool)>>,
     /// Told when there is a new connection.
     connected: Arc<Notify>,
     received: mpsc::UnboundedSender<Answering>,
     waiting: BTreeMap<u64, Waiting>,
     /// Why the client can go on no more.
     end: Arc<OnceLock<Refusal>>,
+    promises_room: Arc<AtomicBool>,
 }
 
 impl Task {
@@ -301,9 +345,12 @@ impl Task {
             let mut actions = Vec::new();
             tokio::select! {
                 ask = asks.recv() => match ask {
-                    Some(Ask { wish, answer, window }) => {
+                    Some(Ask { wishes, answer, window }) => {
                         self.learn_growth(&mut actions);
-                        let id = self.client.ask(boot_clock_ns(), wish, &mut actions);
+                        let id = match wishes {
+                            Wishes::One(wish) => self.client.ask(boot_clock_ns(), wish, &mut actions),
+                            Wishes::InOrder(changes) => self.client.ask_in_order(boot_clock_ns(), changes, &mut actions),
+                        };
                         self.waiting.insert(id, Waiting::new(answer, Some(window)));
                     }
                     None => is_open = false,
@@ -403,8 +450,14 @@ impl Task {
                 connected.notify_one();
                 Caller::Client { volume }
             };
-            NodeConnection::new(address, caller, move |answer| drop(received.send((answer, None))))
+            let promises_room = self.promises_room.clone();
+            let received = move |answer, promise: RawExtension| {
+                promises_room.store(promise.decode() == Some(true), SeqCst);
+                drop(received.send((answer, None)));
+            };
+            NodeConnection::with_overtaking(address, caller, received, |_| false)
         });
-        link.send(Outgoing::Now(request));
+        let is_promised = self.client.is_in_series(request.id);
+        link.send(Outgoing::Now((request, is_promised)));
     }
 }

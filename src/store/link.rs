@@ -18,7 +18,10 @@ use tokio::time::sleep;
 
 use crate::catalogue::NodeRecord;
 use crate::machine_log::NodeId;
-use crate::wire::{Caller, DiskHealth, FORMAT, FrameError, Hello, NodeState, put, read, read_extended};
+use crate::wire::{
+    Caller, DiskHealth, FORMAT, FrameError, Hello, NodeState, RawExtension, put, read, read_extended,
+    read_with_raw_extension,
+};
 
 /// How long a node may take to accept a connection.
 const CONNECT_TIME: Duration = Duration::from_secs(1);
@@ -55,14 +58,15 @@ impl<T: Serialize + Send + Sync + 'static> NodeConnection<T> {
         caller: impl Fn(u64) -> Caller + Send + Sync + 'static,
         received: impl Fn(R) + Send + Sync + 'static,
     ) -> Self {
-        Self::with_overtaking(address, caller, received, |_| false)
+        Self::with_overtaking(address, caller, move |answer, _| received(answer), |_| false)
     }
 
     /// Like [`new`](Self::new). An item for which `overtake` returns true does not wait for an [`Outgoing::Later`].
+    /// `received` also gets the extension of each answer.
     pub(crate) fn with_overtaking<R: DeserializeOwned + Send + 'static>(
         address: impl Fn() -> Option<String> + Send + Sync + 'static,
         caller: impl Fn(u64) -> Caller + Send + Sync + 'static,
-        received: impl Fn(R) + Send + Sync + 'static,
+        received: impl Fn(R, RawExtension) + Send + Sync + 'static,
         overtake: fn(&mut T) -> bool,
     ) -> Self {
         let (queue, mut waiting) = mpsc::unbounded_channel();
@@ -161,14 +165,15 @@ async fn talk<T: Serialize, R: DeserializeOwned>(
     stream: Stream,
     caller: Caller,
     waiting: &mut mpsc::UnboundedReceiver<Outgoing<T>>,
-    received: &impl Fn(R),
+    received: &impl Fn(R, RawExtension),
     overtake: fn(&mut T) -> bool,
 ) -> Result<(), FrameError> {
     let (reader, writer) = tokio::io::split(stream);
     let reading = async {
         let mut reader = BufReader::new(reader);
         loop {
-            received(read(&mut reader).await?.0);
+            let (answer, extension, _) = read_with_raw_extension(&mut reader).await?;
+            received(answer, extension);
         }
     };
     let writing = async {
@@ -232,8 +237,12 @@ mod tests {
         let address = socket.local_addr().unwrap().to_string();
         let listener = Listener::new(socket, Service::Storage).unwrap();
         let is_urgent = |item: &mut u32| *item >= 100;
-        let link =
-            NodeConnection::with_overtaking(move || Some(address.clone()), |_| Caller::State, |(): ()| (), is_urgent);
+        let link = NodeConnection::with_overtaking(
+            move || Some(address.clone()),
+            |_| Caller::State,
+            |(): (), _| (),
+            is_urgent,
+        );
         let (ready, later) = oneshot::channel();
         link.send(Outgoing::Now(1));
         link.send(Outgoing::Later(Box::pin(async { later.await.ok() })));

@@ -8,8 +8,8 @@
 //!
 //! | caller | sends | gets |
 //! | --- | --- | --- |
-//! | another node | [`NodeFrame`]s; the extension says whether it has room to spare | nothing |
-//! | a client | [`Request`](crate::chain::message::Request)s | [`Answer`]s |
+//! | another node | [`NodeFrame`]s; the extension says whether it has room to spare, and for which writes | nothing |
+//! | a client | [`Request`](crate::chain::message::Request)s; the extension says whether it relies on a promise of room | [`Answer`]s; the extension renews or ends that promise |
 //! | a host or node that uses the log of a machine | [`Request`](crate::machine_log::message::Request)s | [`Reply`](crate::machine_log::message::Reply)s |
 //! | a host or node that uses the snapshots of a machine; the extension qualifies its request | the content of one | [answers](crate::machine_log::snapshots) |
 //! | whoever asks for the state | | one [`NodeState`], with its [`DiskHealth`] as the extension |

@@ -59,7 +59,7 @@ pub mod repair;
 mod rows;
 mod shrink;
 mod slots;
-mod space;
+pub(crate) mod space;
 mod state;
 pub mod store;
 mod volume;

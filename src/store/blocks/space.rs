@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::error::{StoreError, io};
@@ -12,6 +13,18 @@ use crate::chain::storage::{BLOCK_BYTES, Event};
 
 /// Gets the events of a volume.
 pub type Listener = dyn Fn(Event) + Send + Sync;
+
+/// For which writes a store has free slots. They are allocated, so no other process can take their space.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Room {
+    /// Half of the headroom is used, or that is not known.
+    #[default]
+    Doubtful,
+    /// For those to which room was promised, even if the store is full.
+    ForPromised,
+    /// For so many that it can promise room.
+    Plenty,
+}
 
 /// Allocates space for a database that has grown to `times` its present size, and for its next changes. `false`: the
 /// disk does not have it.
@@ -62,7 +75,7 @@ impl Store {
             self.grow_if_low(&mut inner, count)?;
             let runs = inner.slots.take(blocks);
             inner.taken += count;
-            let news = inner.judge_space(self.headroom());
+            let news = self.judge_space(&mut inner);
             drop(inner);
             self.tell(news);
             Ok::<_, StoreError>(runs)
@@ -138,7 +151,7 @@ impl Store {
         inner.has_reserve = reserve(&*self.index_file, 1, &self.options)?;
         inner.can_grow = true;
         self.grow_if_low(&mut inner, 0)?;
-        let news = inner.judge_space(self.headroom());
+        let news = self.judge_space(&mut inner);
         drop(inner);
         self.tell(news);
         Ok(())
@@ -177,13 +190,22 @@ impl Store {
     pub fn is_full(&self) -> Result<bool, StoreError> {
         Ok(self.reading()?.is_full)
     }
-}
 
-impl Inner {
+    /// The room after the last write. This never waits for the disk.
+    pub(crate) fn room(&self) -> Room {
+        *lock(&self.room)
+    }
+
     /// Decides whether the store is full. `Some`: that has changed.
-    pub fn judge_space(&mut self, headroom: u64) -> Option<bool> {
-        let is_low = self.slots.free() < if self.is_full { 2 * headroom } else { headroom };
-        let is_full = is_low || !self.has_reserve;
-        (std::mem::replace(&mut self.is_full, is_full) != is_full).then_some(is_full)
+    pub(super) fn judge_space(&self, inner: &mut Inner) -> Option<bool> {
+        let (free, headroom) = (inner.slots.free(), self.headroom());
+        let is_low = free < if inner.is_full { 2 * headroom } else { headroom };
+        let is_full = is_low || !inner.has_reserve;
+        *lock(&self.room) = match free {
+            _ if !is_full && free >= headroom + headroom / 2 => Room::Plenty,
+            _ if free >= headroom / 2 => Room::ForPromised,
+            _ => Room::Doubtful,
+        };
+        (std::mem::replace(&mut inner.is_full, is_full) != is_full).then_some(is_full)
     }
 }

@@ -18,7 +18,7 @@ use super::repair::{Copies, DamagedBlock};
 use super::rows::Entry;
 use super::shrink::SetAside;
 use super::slots::Slots;
-use super::space::{Listener, reserve};
+use super::space::{Listener, Room, reserve};
 use super::state::State;
 use super::volume::Operation;
 use crate::chain::storage::{BLOCK_BYTES, View};
@@ -146,6 +146,7 @@ pub struct Store {
     flusher: Mutex<Option<mpsc::Sender<Done>>>,
     /// They are told when the store is full, and when it has room again.
     pub(super) listeners: Mutex<Vec<Weak<Listener>>>,
+    pub(super) room: Mutex<Room>,
     /// Where damaged blocks are repaired from.
     pub(super) copies: OnceLock<Box<Copies>>,
     max_batch: usize,
@@ -190,6 +191,7 @@ impl Store {
             turn_ended: Condvar::new(),
             flusher: Mutex::new(None),
             listeners: Mutex::new(Vec::new()),
+            room: Mutex::default(),
             copies: OnceLock::new(),
             max_batch,
         })
@@ -340,7 +342,7 @@ impl Store {
             // Somebody else may have given back space of the disk.
             inner.can_grow = true;
             self.grow_if_low(&mut inner, 0)?;
-            let news = inner.judge_space(self.headroom());
+            let news = self.judge_space(&mut inner);
             let is_clean = inner.state.about.cleaning.is_empty();
             drop(inner);
             if !is_clean && self.options.threads {

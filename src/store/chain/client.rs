@@ -2,6 +2,9 @@
 //!
 //! The chain carries out changes in the order of their numbers, each once. So a change that may have got lost is sent
 //! again with all that follow it.
+//!
+//! A [series](Client::ask_in_order) of changes shares one flush. The client keeps all of it until that is done, so it
+//! can also repeat what the nodes have lost with their power.
 
 use std::collections::BTreeMap;
 
@@ -40,11 +43,13 @@ struct Waiting {
     sent_at: u64,
     /// Whether `wish` is an empty change, because a disk had no space for the one that was asked for.
     is_full: bool,
+    is_in_series: bool,
 }
 
 impl Waiting {
+    /// Whether a full disk fails it.
     fn needs_space(&self) -> bool {
-        matches!(&self.wish, Wish::Change { change, .. } if change.needs_space())
+        !self.is_in_series && matches!(&self.wish, Wish::Change { change, .. } if change.needs_space())
     }
 }
 
@@ -121,9 +126,26 @@ impl Client {
         };
         *counter += 1;
         let id = *counter;
-        self.waiting.insert(id, Waiting { wish: wish.clone(), sent_at: now, is_full: false });
+        self.waiting.insert(id, Waiting { wish: wish.clone(), sent_at: now, is_full: false, is_in_series: false });
         self.send(id, wish, out);
         id
+    }
+
+    /// Asks for changes that take effect in this order, and are stable together. None of them is ever left out: while a
+    /// disk is full, they are repeated. Returns the number of the last one, which alone gets an [`Action::Done`].
+    #[doc(hidden)]
+    pub fn ask_in_order(&mut self, now: u64, changes: Vec<Change>, out: &mut Vec<Action>) -> u64 {
+        let last = self.newest_change + changes.len() as u64;
+        for change in changes {
+            let id = self.ask(now, Wish::Change { change, stable: self.newest_change + 1 == last }, out);
+            self.waiting.entry(id).and_modify(|waiting| waiting.is_in_series = true);
+        }
+        last
+    }
+
+    /// Whether a request without an answer belongs to a [series](Self::ask_in_order).
+    pub(crate) fn is_in_series(&self, id: u64) -> bool {
+        self.waiting.get(&id).is_some_and(|waiting| waiting.is_in_series)
     }
 
     /// The driver has received the data of a read. Returns whether the read was still waiting for it.
@@ -134,6 +156,15 @@ impl Client {
     /// A node has answered a request.
     pub fn on_reply(&mut self, now: u64, id: u64, reply: Reply, out: &mut Vec<Action>) {
         match reply {
+            Reply::Done if self.is_in_series(id) => {
+                if matches!(self.waiting[&id].wish, Wish::Change { stable: true, .. }) {
+                    // The last one of an earlier series gets its own answer.
+                    let is_last = |waiting: &Waiting| matches!(waiting.wish, Wish::Change { stable: true, .. });
+                    self.waiting.retain(|other, waiting| *other > id || !waiting.is_in_series || is_last(waiting));
+                    self.waiting.remove(&id);
+                    out.push(Action::Done(id));
+                }
+            }
             Reply::Done => {
                 if let Some(waiting) = self.waiting.remove(&id) {
                     out.push(if waiting.is_full { Action::Full(id) } else { Action::Done(id) });
@@ -181,7 +212,8 @@ impl Client {
                 let change = Change::Clear { at: 0, length: 0, may_free: true };
                 // A client whose answered changes are all stable can go on after a power failure of all nodes.
                 let stable = matches!(waiting.wish, Wish::Change { stable: true, .. });
-                *waiting = Waiting { wish: Wish::Change { change, stable }, sent_at: 0, is_full: true };
+                *waiting =
+                    Waiting { wish: Wish::Change { change, stable }, sent_at: 0, is_full: true, is_in_series: false };
             }
         }
         self.send_again(now, 0, out);

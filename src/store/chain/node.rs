@@ -281,6 +281,12 @@ impl Node {
         self.serving.spare_room.clone_from(nodes);
     }
 
+    /// Says whether the next requests may use the headroom of full disks, because their client was promised room.
+    #[doc(hidden)]
+    pub fn set_promised(&mut self, is_promised: bool) {
+        self.serving.is_promised = is_promised;
+    }
+
     /// Whether an [`Input::Tick`] has an effect.
     pub fn is_due(&self, now: u64) -> bool {
         self.pinged_at.is_none_or(|at| now >= at + self.settings.ping_ns)

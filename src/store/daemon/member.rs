@@ -232,6 +232,7 @@ impl Member {
             Wish::Change { .. } | Wish::Flush => (None, memory),
         };
         self.asked.insert((request.client, request.id), (answers, for_answer));
+        self.node.set_promised(self.shared.keeps_promise(self.number, self.node.config(), &request));
         self.on(Input::Request(request), for_data);
     }
 
@@ -272,7 +273,7 @@ impl Member {
     }
 
     fn frame(&self, content: Content) -> ExtendedFrame {
-        (NodeFrame { volume: self.number, content }, self.shared.disk.has_spare_room())
+        (NodeFrame { volume: self.number, content }, self.shared.disk.has_spare_room(), self.shared.store.room())
     }
 
     fn send(&self, to: NodeId, frame: Outgoing<ExtendedFrame>) {
@@ -289,7 +290,7 @@ impl Member {
         look: impl FnOnce(&StoredVolume) -> Result<Message, StoreError> + Send + 'static,
     ) {
         let (done, storage, from, volume) = (self.commands.done(), self.storage.clone(), self.shared.me, self.number);
-        let has_spare_room = self.shared.disk.has_spare_room();
+        let (has_spare_room, room) = (self.shared.disk.has_spare_room(), self.shared.store.room());
         let frame = async move {
             if !done.await {
                 return None;
@@ -298,6 +299,7 @@ impl Member {
                 Ok(message) => Some((
                     NodeFrame { volume, content: Content::Chain(Envelope { from, epoch, message }) },
                     has_spare_room,
+                    room,
                 )),
                 Err(error) => {
                     tracing::error!(error = &error as &dyn std::error::Error, "blocks cannot be copied");

@@ -11,6 +11,7 @@
 //! | `history` | logs the changes of a volume's chain |
 //! | `logs` | has machine logs repaired that nobody writes, and removes their old copies |
 //! | [`number`] | finds the number of a node that is started without one |
+//! | `promises` | promises room to clients whose writes complete early |
 //! | [`serve`] | accepts connections of other nodes and of clients |
 //! | [`export`] | a volume as NBD clients get it |
 //! | [`repair`] | finds damaged blocks, and gets them from other nodes |
@@ -30,6 +31,7 @@ mod history;
 mod logs;
 pub mod member;
 pub mod number;
+mod promises;
 pub mod repair;
 pub mod serve;
 
@@ -132,6 +134,7 @@ pub struct Shared {
     links: RwLock<BTreeMap<NodeId, Peer>>,
     /// The other nodes that have said that they have room to spare.
     spare_room: watch::Sender<BTreeSet<NodeId>>,
+    promises: std::sync::Mutex<promises::Promises>,
     /// Counts the connections to other nodes.
     connections: Arc<AtomicU64>,
     volumes: RwLock<BTreeMap<u64, Running>>,
@@ -151,8 +154,8 @@ struct Peer {
     link: NodeConnection<ExtendedFrame>,
 }
 
-/// A frame, and whether its sender has room to spare.
-type ExtendedFrame = (NodeFrame, bool);
+/// A frame, whether its sender has room to spare, and for which writes it has slots.
+type ExtendedFrame = (NodeFrame, bool, crate::blocks::space::Room);
 
 /// Prepares a frame to pass others that wait for a disk. `false`: it must stay behind them.
 fn overtake(frame: &mut NodeFrame) -> bool {
@@ -267,6 +270,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
         known: known.clone(),
         links: RwLock::default(),
         spare_room: watch::Sender::default(),
+        promises: Default::default(),
         connections: Arc::default(),
         volumes: RwLock::default(),
         memory_for_nodes: Arc::new(Semaphore::new(MEMORY)),
@@ -359,9 +363,9 @@ impl Shared {
             links.entry(node).or_insert_with(|| {
                 let (me, address, connections) = (self.me, record.address.clone(), self.connections.clone());
                 let caller = move |_| Caller::Node { node: me, process, connection: connections.fetch_add(1, SeqCst) };
-                let overtake = |(frame, _): &mut ExtendedFrame| overtake(frame);
+                let overtake = |(frame, ..): &mut ExtendedFrame| overtake(frame);
                 let link =
-                    NodeConnection::with_overtaking(move || Some(address.clone()), caller, |(): ()| (), overtake);
+                    NodeConnection::with_overtaking(move || Some(address.clone()), caller, |(): (), _| (), overtake);
                 Peer { process: record.process, link }
             });
         }

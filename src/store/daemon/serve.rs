@@ -13,15 +13,16 @@ use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use super::commands::Memory;
 use super::export::{self, Export};
 use super::member::{Asked, Event};
-use super::{Shared, overtake};
+use super::{Shared, overtake, promises};
 use crate::blocks::error::StoreError;
 use crate::blocks::repair::DamagedBlock;
+use crate::blocks::space::Room;
 use crate::chain::config::NodeId;
 use crate::chain::message::{Refusal, Reply, Request, Wish};
 use crate::chain::storage::Change;
 use crate::nbd::handshake::Exports;
 use crate::wire::{
-    ACCEPTED, Answer, Answered, Caller, Content, FrameError, Hello, MAX_DATA, NodeFrame, put, read, read_extended,
+    ACCEPTED, Answer, Answered, Caller, Content, FrameError, Hello, MAX_DATA, NodeFrame, put, read_extended,
     read_with_raw_extension,
 };
 
@@ -180,9 +181,11 @@ async fn hear_node(mut stream: Connection, sender: NodeId, shared: &Shared) -> R
     let ((queue, mut waiting), backlog) = (mpsc::unbounded_channel(), Arc::new(Semaphore::new(BACKLOG)));
     let reading = async {
         loop {
-            let (mut frame, has_spare_room, length) = read_extended::<NodeFrame, bool>(&mut stream).await?;
+            let (mut frame, extension, length) = read_with_raw_extension::<NodeFrame>(&mut stream).await?;
+            let room = extension.decode::<(bool, Room)>().map(|(_, room)| room);
+            promises::lock(&shared.promises).on_room(sender, room.unwrap_or_default());
             if matches!(frame.content, Content::Status(node, _) if node == sender) {
-                shared.spare_room.send_if_modified(|nodes| match has_spare_room {
+                shared.spare_room.send_if_modified(|nodes| match extension.decode() {
                     Some(true) => nodes.insert(sender),
                     Some(false) | None => nodes.remove(&sender),
                 });
@@ -217,7 +220,10 @@ async fn serve_client(stream: Connection, volume: u64, shared: &Shared) -> Resul
     let (answers, ready) = mpsc::unbounded_channel();
     let reading = async {
         loop {
-            let (request, length) = read::<Request>(&mut reader).await?;
+            let (request, is_promised, length) = read_extended::<Request, bool>(&mut reader).await?;
+            if is_promised == Some(true) {
+                promises::lock(&shared.promises).on_promised(volume, &request);
+            }
             let id = request.id;
             let refuse = |refusal| {
                 let _ = answers.send((Answer { id, result: Answered::Reply(Reply::Refused(refusal)) }, None));
@@ -246,20 +252,21 @@ async fn serve_client(stream: Connection, volume: u64, shared: &Shared) -> Resul
     };
     tokio::select! {
         ended = reading => ended,
-        ended = write_answers(ready, writer) => ended,
+        ended = write_answers(ready, writer, || shared.promises_room(volume)) => ended,
     }
 }
 
 async fn write_answers(
     mut ready: mpsc::UnboundedReceiver<(Answer, Memory)>,
     writer: impl AsyncWrite,
+    promises_room: impl Fn() -> bool,
 ) -> Result<(), FrameError> {
     let mut writer = with_write_timeout(writer);
     let mut buffer = Vec::new();
     // The memory of answers that are in the buffer.
     let mut memory = Vec::new();
     while let Some((answer, taken)) = ready.recv().await {
-        put(&mut buffer, &answer);
+        put(&mut buffer, &(answer, promises_room()));
         memory.push(taken);
         if buffer.len() < JOINED && !ready.is_empty() {
             continue;

@@ -23,6 +23,8 @@ pub(super) struct Serving {
     full_others: BTreeSet<NodeId>,
     /// See [`Node::set_spare_room`].
     pub spare_room: BTreeSet<NodeId>,
+    /// See [`Node::set_promised`].
+    pub is_promised: bool,
 }
 
 /// A change or a flush.
@@ -157,7 +159,7 @@ impl Node {
         if *change != Change::Claim && generation != self.clients.generation {
             return Err(Refusal::Generation(self.clients.generation));
         }
-        if change.needs_space() {
+        if change.needs_space() && !self.serving.is_promised {
             self.check_room()?;
         }
         self.snapshots.check(change)?;

@@ -4,7 +4,7 @@
 use lockstep_store::chain::config::NodeId;
 
 use crate::links::{seeds, whole};
-use crate::world::{ARBITER, World};
+use crate::world::{ARBITER, Bug, Room, World};
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -99,5 +99,45 @@ fn a_current_copy_waits_for_a_second_node_which_may_be_an_old_one() {
         assert_eq!((world.register.head(), world.register.copies()), (Some(current), 2), "seed {seed}");
         world.switch_on(late);
         finish(world, seed);
+    }
+}
+
+/// Whether a series is written whole although all nodes lose their power meanwhile, or are full for a while.
+fn writes_a_series(seed: u64, are_full: bool, bug: Bug) -> bool {
+    let mut world = whole(seed, 3, &[]);
+    world.bug = bug;
+    if are_full {
+        (1..=3).for_each(|node| world.set_room(node, Room::Full));
+        world.run_for(SECOND);
+    }
+    let client = world.begin_series();
+    if are_full {
+        world.run_for(3 * SECOND);
+        world.heal_disks();
+    } else {
+        if seed.is_multiple_of(2) {
+            // The changes are answered, and their flush is not.
+            (1..=3).for_each(|node| world.hang_disk(node, SECOND));
+        }
+        world.run_for(SECOND / 2000 * (seed % 20).pow(2));
+        (1..=3).for_each(|node| world.cut_power(node));
+        (1..=3).for_each(|node| world.switch_on(node));
+    }
+    world.run_for(13 * SECOND);
+    let has_written = world.has_written(client);
+    if bug == Bug::Nothing {
+        finish(world, seed);
+    }
+    has_written
+}
+
+#[test]
+fn a_series_loses_no_change_to_a_power_failure_or_a_full_disk() {
+    for (are_full, count) in [(false, 20), (true, 3)] {
+        seeds(count).for_each(|seed| assert!(writes_a_series(seed, are_full, Bug::Nothing), "seed {seed}"));
+        assert!(
+            (0..100).any(|seed| !writes_a_series(seed, are_full, Bug::SeriesOfPlainChanges)),
+            "the bug is not found"
+        );
     }
 }

@@ -28,6 +28,8 @@ pub(super) struct SimulatedClient {
     pub has_failed: bool,
     /// Whether a change of this client has found no space.
     pub found_no_space: bool,
+    /// The changes of a series before its last one, which alone gets an answer.
+    series: Vec<u64>,
 }
 
 /// How the clients of a schedule use the volume.
@@ -93,6 +95,7 @@ impl World {
             waiting,
             has_failed,
             found_no_space,
+            series: Vec::new(),
         };
         self.clients.insert(id, client);
         self.client_does(id, out);
@@ -162,11 +165,43 @@ impl World {
         self.client_does(id, out);
     }
 
+    /// A new client writes to each cell in a series. Returns that client.
+    pub fn begin_series(&mut self) -> NodeId {
+        let id = self.add_idle_client(1);
+        while !self.clients[&id].waiting.is_empty() {
+            self.step();
+        }
+        let (cells, first_value) = (2 * self.blocks(), self.next_value + 1);
+        self.next_value += cells;
+        let write = |cell| Change::Write { at: cell * CELL_BYTES, data: bytes_of(&[first_value + cell]) };
+        let wish = |cell| Wish::Change { change: write(cell), stable: cell + 1 == cells };
+        let (client, mut out) = (self.clients.get_mut(&id).unwrap(), Vec::new());
+        // The claim has the number 1.
+        client.waiting.extend((0..cells).map(|cell| (2 + cell, (self.now, wish(cell), first_value + cell))));
+        if self.bug == Bug::SeriesOfPlainChanges {
+            (0..cells).for_each(|cell| _ = client.client.ask(self.now, wish(cell), &mut out));
+        } else {
+            let last = client.client.ask_in_order(self.now, (0..cells).map(write).collect(), &mut out);
+            client.series = (2..last).collect();
+        }
+        self.client_does(id, out);
+        id
+    }
+
+    /// Whether all changes of a client are done.
+    pub fn has_written(&self, id: NodeId) -> bool {
+        let client = &self.clients[&id];
+        client.waiting.is_empty() && !client.has_failed && !client.found_no_space
+    }
+
     pub(super) fn client_does(&mut self, id: NodeId, actions: Vec<client::Action>) {
         for action in actions {
             match action {
                 client::Action::Send(to, request) => self.send(id, to, Packet::Request(request)),
-                client::Action::Done(request) => self.on_done(id, request),
+                client::Action::Done(request) => {
+                    let series = std::mem::take(&mut self.clients.get_mut(&id).unwrap().series);
+                    series.into_iter().chain([request]).for_each(|request| self.on_done(id, request));
+                }
                 client::Action::Full(request) => self.on_full(id, request),
                 client::Action::Failed(refusal) => self.on_failed(id, &refusal),
             }

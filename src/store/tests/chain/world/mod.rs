@@ -66,6 +66,8 @@ pub enum Bug {
     PingsWait,
     /// A full member is removed whenever another one is not full yet.
     AnyRoomIsEnough,
+    /// A series is asked for as ordinary changes, of which the last one is stable.
+    SeriesOfPlainChanges,
 }
 
 /// The nodes of a schedule with random faults.
