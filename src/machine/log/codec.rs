@@ -43,6 +43,8 @@ const WALL_CLOCK: u64 = 6;
 const PREEMPTION: u64 = 7;
 /// Console input that the short form cannot hold: more than the UART takes, or its end.
 const STREAM_INPUT: u64 = 8;
+/// Writes that complete before they are stable. Release 0.4 refuses this kind, because it would forget them.
+const DISK_EARLY: u64 = 9;
 
 /// The operator's commands, each at the index that is its number in the log.
 const CONTROLS: [Control; 5] = [Control::Pause, Control::Resume, Control::Reset, Control::Switch, Control::PowerButton];
@@ -215,6 +217,10 @@ impl Encoder {
                 short.put((*check).into(), 4);
                 out.extend_from_slice(short.bytes());
             }
+            Body::Disk(completions) if disk::are_early(completions) => {
+                short.put(DISK_EARLY, 1);
+                disk::encode_early(completions, short, out)?;
+            }
             Body::Disk(completions) => {
                 short.put(DISK, 1);
                 disk::encode(completions, short, out)?;
@@ -385,6 +391,7 @@ impl Decoder {
                     Body::DiskRequests { requests, bytes: length, check: bytes.take(4)? as u32 }
                 }
                 DISK => Body::Disk(disk::decode(&mut bytes)?),
+                DISK_EARLY => Body::Disk(disk::decode_early(&mut bytes)?),
                 CONTROL => {
                     let number = bytes.take(1)? as u8;
                     let control = CONTROLS.get(usize::from(number)).ok_or(CodecError::UnknownControl(number))?;

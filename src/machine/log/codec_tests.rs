@@ -236,6 +236,7 @@ fn the_extremes_come_back() {
         entry(max, max, Body::DiskRequests { requests: 256, bytes: u32::MAX, check: u32::MAX }),
         entry(max, max, Body::DiskRequests { requests: 1, bytes: 0, check: 0 }),
         entry(max, max, Body::Disk(vec![completion(LAST_ID, Outcome::Read(vec![9; MAX_REQUEST]))])),
+        entry(max, max, Body::Disk((0..256).map(|i| Completion::early(LAST_ID - i)).collect())),
         entry(max, max, Body::Disk((0..256).map(|i| completion(LAST_ID - i, Outcome::Read(vec![1; 1024]))).collect())),
         entry(
             max,
@@ -266,7 +267,7 @@ fn bytes_that_are_no_entry_are_refused_by_name() {
     let polls = |class: u8| class << 5;
     let digest_with = |rest: &[u8]| [&[digest], &[0; 16][..], rest].concat();
 
-    assert_eq!(refused(&[], &[7, 9]), UnknownKind(9));
+    assert_eq!(refused(&[], &[7, 10]), UnknownKind(10));
     assert_eq!(refused(&[], &[7, 255]), UnknownKind(255));
     assert_eq!(refused(&[], &[end, 6]), UnknownEnd(6));
     assert_eq!(refused(&[entry(0, 0, Body::End(EndReason::Stopped))], &[tick]), AfterEnd);
@@ -380,6 +381,7 @@ fn disk_entries_that_are_none_are_refused_by_name_and_before_they_are_waited_for
         (vec![], RequestCount(0)),
         (vec![completion(0, Outcome::Done); 257], RequestCount(257)),
         (vec![completion(LAST_ID + 1, Outcome::Done)], Overflow(Field::Request)),
+        (vec![completion(1, Outcome::Done), Completion::early(2)], Overflow(Field::Request)),
         (vec![completion(0, Outcome::Read(Vec::new()))], ReadLength(0)),
         (vec![completion(0, Outcome::Read(vec![0; MAX_REQUEST + 1]))], ReadLength(MAX_REQUEST as u64 + 1)),
         (vec![completion(0, Outcome::Read(vec![0; MAX_REQUEST / 2 + 1])); 2], ReadLength(MAX_REQUEST as u64 / 2 + 1)),

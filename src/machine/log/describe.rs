@@ -136,6 +136,10 @@ pub fn details(body: &Body) -> String {
         Body::DiskRequests { requests, bytes, check } => {
             format!("{requests} request{} {bytes} bytes to write check {check:08x}", plural(*requests))
         }
+        Body::Disk(completions) if completions.iter().any(|c| c.early_id().is_some()) => {
+            let count = completions.len() as u32;
+            format!("{count} write{} done early", plural(count))
+        }
         Body::Disk(completions) => {
             let failed = completions.iter().filter(|c| c.outcome == Outcome::Failed).count();
             let read: usize = completions.iter().map(|c| read_bytes(&c.outcome)).sum();

@@ -107,5 +107,26 @@ pub struct Completion {
     pub outcome: Outcome,
 }
 
+/// Marks the number in an [early](Completion::early) completion. The numbers of requests are below 2^61.
+const EARLY: u64 = 1 << 63;
+
+/// The most writes that have completed early and are not stable, and their bytes.
+#[doc(hidden)]
+pub const MAX_EARLY: (usize, usize) = (512, 4 << 20);
+
+impl Completion {
+    /// The guest learns that the write `id` is done before it is stable. For the host, the write stays in flight until
+    /// its ordinary completion. A batch has only early completions, or none.
+    #[doc(hidden)]
+    pub fn early(id: u64) -> Self {
+        Completion { id: id | EARLY, outcome: Outcome::Done }
+    }
+
+    /// The number of the write, if this is an early completion: its `id` is then no request's.
+    pub fn early_id(&self) -> Option<u64> {
+        (self.id >> 61 == EARLY >> 61 && self.outcome == Outcome::Done).then_some(self.id & !EARLY)
+    }
+}
+
 /// Completed requests, in any order. At most [`MAX_COUNT`], with at most [`MAX_REQUEST`] bytes of read data in all.
 pub type Completions = Vec<Completion>;

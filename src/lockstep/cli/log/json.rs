@@ -8,6 +8,9 @@ use lockstep_machine::machine::interface::EndReason;
 use serde_json::{Map, Value, json};
 
 fn completion_json(completion: &Completion) -> Value {
+    if let Some(id) = completion.early_id() {
+        return json!({ "id": id, "outcome": "early" });
+    }
     let id = completion.id;
     match &completion.outcome {
         Outcome::Done => json!({ "id": id, "outcome": "done" }),

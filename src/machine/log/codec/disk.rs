@@ -61,6 +61,34 @@ pub(super) fn encode(completions: &Completions, mut short: Short, out: &mut Vec<
     Ok(())
 }
 
+/// Whether these are early completions. Among others, an early one has an invalid number.
+pub(super) fn are_early(completions: &Completions) -> bool {
+    completions.iter().all(|completion| completion.early_id().is_some())
+}
+
+/// Appends early completions after the contents of `short`.
+pub(super) fn encode_early(completions: &Completions, mut short: Short, out: &mut Vec<u8>) -> Result<(), CodecError> {
+    check_count(completions.len() as u64)?;
+    short.varint(completions.len() as u64);
+    for id in completions.iter().filter_map(Completion::early_id) {
+        short.varint(id);
+        out.extend_from_slice(short.bytes());
+        short = Short::new();
+    }
+    Ok(())
+}
+
+/// Decodes early completions from the front of `bytes`.
+pub(super) fn decode_early(bytes: &mut Bytes<'_>) -> Result<Completions, CodecError> {
+    let count = bytes.varint()?.ok_or(CodecError::NotCanonical(Field::Request))?;
+    check_count(count)?;
+    let one = |_| match bytes.varint()?.ok_or(CodecError::NotCanonical(Field::Request))? {
+        id if id >> 61 == 0 => Ok(Completion::early(id)),
+        _ => Err(CodecError::Overflow(Field::Request)),
+    };
+    (0..count).map(one).collect()
+}
+
 /// Decodes completions from the front of `bytes`. Allocates only for data that is there.
 pub(super) fn decode(bytes: &mut Bytes<'_>) -> Result<Completions, CodecError> {
     let count = bytes.varint()?.ok_or(CodecError::NotCanonical(Field::Request))?;

@@ -78,6 +78,12 @@ impl DevicesState {
         DevicesState { version: STOCK_STATE_VERSION, stock, ..Devices::new(0, None, None).state() }
     }
 
+    /// The numbers of the disk's writes in flight that have [completed early](super::blocks::Completion::early).
+    #[doc(hidden)]
+    pub fn early_writes(&self) -> Vec<u64> {
+        self.blk.as_ref().map(virtio::blk::BlkState::early_writes).unwrap_or_default()
+    }
+
     pub(crate) fn of_stock_machine(&self) -> Option<&[u8]> {
         (self.version == STOCK_STATE_VERSION).then_some(&self.stock)
     }

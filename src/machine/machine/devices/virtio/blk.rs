@@ -12,9 +12,15 @@
 //! its data is not in guest memory. Data to write is copied when the request is taken. Data that was read comes in with
 //! the completing event, so it is the same on every replay (the paper's bounce buffers, section 3.4). So the host may
 //! carry out requests at any time and in any order.
+//!
+//! A write may complete [early](crate::machine::blocks::Completion::early). The device then keeps its data until the
+//! ordinary completion, so every state of the machine has what its disk may still lack.
 
 use std::collections::BTreeMap;
 
+use bincode::de::Decoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use virtio_bindings::bindings::virtio_blk::{
     VIRTIO_BLK_F_BLK_SIZE, VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_FLUSH, VIRTIO_BLK_F_RO, VIRTIO_BLK_F_SEG_MAX,
@@ -35,8 +41,10 @@ use crate::machine::blocks::{
 };
 use crate::machine::memory::Memory;
 use crate::machine::snapshot::DiskConfig;
+use early::EarlyWrites;
 use request::{Kind, Parts, Verdict};
 
+mod early;
 mod request;
 
 /// Kind of device: a disk.
@@ -63,7 +71,9 @@ const MAX_ZEROES_SECTORS: u32 = 1 << 15;
 const DISCARD_ALIGNMENT: u32 = 8;
 
 /// Version of [`BlkState`].
-const STATE_VERSION: u32 = 1;
+const STATE_VERSION: u32 = 2;
+/// The version of a state without early writes, so that release 0.4 can read it and has the same digests.
+const PLAIN_STATE_VERSION: u32 = 1;
 
 const OK: u8 = VIRTIO_BLK_S_OK as u8;
 const IO_ERROR: u8 = VIRTIO_BLK_S_IOERR as u8;
@@ -79,6 +89,7 @@ pub struct Blk {
     in_flight: BTreeMap<u64, InFlight>,
     /// Which chains are in flight: one bit per head.
     heads: Heads,
+    early: EarlyWrites,
     counters: Counters,
     /// The buffers of the current chain; a field only to reuse the allocation.
     buffers: Vec<Buffer>,
@@ -95,7 +106,7 @@ struct InFlight {
 }
 
 /// The disk's state, for digests and snapshots.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlkState {
     version: u32,
     config: DiskConfig,
@@ -103,7 +114,25 @@ pub struct BlkState {
     next_id: u64,
     in_flight: BTreeMap<u64, InFlight>,
     counters: Counters,
+    early: EarlyWrites,
 }
+
+impl Encode for BlkState {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        let BlkState { version, config, transport, next_id, in_flight, counters, early } = self;
+        (version, config, transport, next_id, in_flight, counters).encode(encoder)?;
+        if *version == STATE_VERSION { early.encode(encoder) } else { Ok(()) }
+    }
+}
+
+impl<Context> Decode<Context> for BlkState {
+    fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let (version, config, transport, next_id, in_flight, counters) = Decode::decode(decoder)?;
+        let early = if version == STATE_VERSION { Decode::decode(decoder)? } else { EarlyWrites::default() };
+        Ok(BlkState { version, config, transport, next_id, in_flight, counters, early })
+    }
+}
+bincode::impl_borrow_decode!(BlkState);
 
 /// What the disk has done since power-on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -157,6 +186,11 @@ impl BlkState {
     pub fn config(&self) -> DiskConfig {
         self.config
     }
+
+    /// The numbers of the writes that have completed early.
+    pub(crate) fn early_writes(&self) -> Vec<u64> {
+        self.early.ids().collect()
+    }
 }
 
 impl Blk {
@@ -168,6 +202,7 @@ impl Blk {
             next_id: 0,
             in_flight: BTreeMap::new(),
             heads: Heads::default(),
+            early: EarlyWrites::default(),
             counters: Counters::default(),
             buffers: Vec::with_capacity(MAX_SIZE.into()),
         }
@@ -183,7 +218,7 @@ impl Blk {
 
     /// The disk in `state`. The host must carry out its requests in flight again: see [`in_flight`](Self::in_flight).
     pub fn from_state(state: &BlkState) -> Result<Self, StateError> {
-        if state.version != STATE_VERSION {
+        if !(PLAIN_STATE_VERSION..=STATE_VERSION).contains(&state.version) {
             return Err(StateError::Version(state.version));
         }
         let transport = Transport::from_state(identity(&state.config), &state.transport)?;
@@ -197,8 +232,11 @@ impl Blk {
                 return Err(StateError::InFlight(id));
             }
         }
+        let is_free = |id| id < state.next_id && !state.in_flight.contains_key(&id);
+        state.early.check(state.config.sectors, is_free).map_err(StateError::InFlight)?;
         Ok(Blk {
             transport,
+            early: state.early.clone(),
             next_id: state.next_id,
             in_flight: state.in_flight.clone(),
             heads,
@@ -210,19 +248,20 @@ impl Blk {
     /// The state.
     pub fn state(&self) -> BlkState {
         BlkState {
-            version: STATE_VERSION,
+            version: if self.early.is_empty() { PLAIN_STATE_VERSION } else { STATE_VERSION },
             config: self.config,
             transport: self.transport.state(),
             next_id: self.next_id,
             in_flight: self.in_flight.clone(),
             counters: self.counters,
+            early: self.early.clone(),
         }
     }
 
-    /// Resets the disk to its state after power-on, except for the request numbers: the host may still complete earlier
-    /// requests.
+    /// Resets the disk to its state after power-on, except for the request numbers and the early writes: the host may
+    /// still complete earlier requests.
     pub fn power_on_again(&mut self) {
-        *self = Blk { next_id: self.next_id, ..Blk::new(self.config) };
+        *self = Blk { next_id: self.next_id, early: std::mem::take(&mut self.early), ..Blk::new(self.config) };
     }
 
     /// Moves the guest's requests into `requests`, which must be empty, as far as they fit. Call this again until it
@@ -250,10 +289,19 @@ impl Blk {
         let memory = &Reach::new(memory);
         let mut given_back = false;
         for completion in completions {
-            let Some(request) = self.in_flight.remove(&completion.id) else {
+            let id = completion.early_id().unwrap_or(completion.id);
+            if self.early.remove(completion.id) {
+                continue;
+            }
+            let Some(request) = self.in_flight.remove(&id) else {
                 self.counters.forgotten += 1;
                 continue;
             };
+            if completion.early_id().is_some()
+                && let Ok(Operation::Write { sector, data }) = request.kind.operation(memory)
+            {
+                self.early.insert(id, sector, data);
+            }
             self.heads.remove(request.head);
             if !self.transport.live() {
                 self.counters.forgotten += 1;
@@ -274,14 +322,16 @@ impl Blk {
 
     /// The requests in flight, in the order in which they were made. A host that continues a machine from a state must
     /// carry them out (again). The data to write is read from guest memory again: the driver does not change it before
-    /// the request completes.
+    /// the request completes. Writes that have completed early are among them.
     pub fn in_flight(&self, memory: &Memory) -> Requests {
         let memory = &Reach::new(memory);
         // A device never takes a request whose buffers are not in memory, so this drops only requests of an invalid
         // state.
         let again =
             |(&id, request): (&u64, &InFlight)| Some(Request { id, operation: request.kind.operation(memory).ok()? });
-        self.in_flight.iter().filter_map(again).collect()
+        let mut requests: Requests = self.in_flight.iter().filter_map(again).chain(self.early.requests()).collect();
+        requests.sort_by_key(|request| request.id);
+        requests
     }
 
     /// Why the disk needs a reset, if it does.

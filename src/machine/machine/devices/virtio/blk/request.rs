@@ -176,11 +176,11 @@ impl Parts {
 }
 
 /// Whether this is a valid length of a read or write, in bytes.
-fn is_valid_length(length: usize) -> bool {
+pub(super) fn is_valid_length(length: usize) -> bool {
     (1..=MAX_REQUEST).contains(&length) && length.is_multiple_of(SECTOR as usize)
 }
 
-fn is_within(sector: u64, sectors: u64, capacity: u64) -> bool {
+pub(super) fn is_within(sector: u64, sectors: u64, capacity: u64) -> bool {
     sector.checked_add(sectors).is_some_and(|end| end <= capacity)
 }
 
