@@ -243,6 +243,11 @@ impl Operation {
     }
 }
 
+/// The bits of a process's number that say what it knows. A [`Hello`] has no other room that release 0.4 ignores in both
+/// roles. If one of its random numbers has the mark, that backup refuses the state or the entry, and loses nothing.
+pub(crate) const MARK_BITS: u64 = 0xff_ffff << 40;
+pub(crate) const EARLY_WRITES: u64 = 0x5e_a71d << 40;
+
 /// The sender's identity and settings.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, bincode::Encode, bincode::Decode)]
 pub struct Hello {
@@ -294,6 +299,12 @@ impl Hello {
     /// of release 0.3 does not. A primary has become the backup by such a switch.
     pub fn knows_new_checkpoints(&self) -> bool {
         self.role == Role::Primary || self.method == Self::NEW_CHECKPOINTS
+    }
+
+    /// Whether the sender, as a backup, keeps the writes that have completed early. One of release 0.4 does not.
+    #[doc(hidden)]
+    pub fn knows_early_writes(&self) -> bool {
+        self.host & MARK_BITS == EARLY_WRITES
     }
 
     /// Why `me`, which needs a peer in `role`, cannot work with the sender.

@@ -3,8 +3,9 @@
 //!
 //! The vCPU appends the entry of an output to the log, passes the output to its back end together with the entry's
 //! number, and continues. The output may leave once the protocol has released a larger number, while there is no hold,
-//! and before the lease ends. If outputs wait for the machine log, its entry must also be durable there. The gate does
-//! not know whether the machine runs on this host; the back end does.
+//! and before the lease ends. If outputs wait for the machine log, its entry must also be durable there. It also
+//! waits until what the guest had flushed before it is stable on the disk. The gate does not
+//! know whether the machine runs on this host; the back end does.
 
 use std::collections::VecDeque;
 
@@ -26,6 +27,8 @@ pub struct OutputGate {
     below: u64,
     /// Entries below this number are durable in the machine log. `u64::MAX`: outputs do not wait for that.
     durable: u64,
+    /// Outputs of entries from this number on wait for the disk.
+    stable: u64,
     on_hold: bool,
     lease_until_ns: u64,
 }
@@ -33,7 +36,7 @@ pub struct OutputGate {
 impl Default for OutputGate {
     fn default() -> Self {
         let (protection, durable, lease_until_ns) = (Protection::HeldFrom(0), u64::MAX, u64::MAX);
-        OutputGate { protection, below: 0, durable, on_hold: false, lease_until_ns }
+        OutputGate { protection, below: 0, durable, stable: u64::MAX, on_hold: false, lease_until_ns }
     }
 }
 
@@ -48,9 +51,22 @@ impl OutputGate {
         entry < self.below() && self.is_open(now_ns)
     }
 
-    /// Outputs of entries below this number are released, and durable as far as that matters.
+    /// Outputs of entries below this number are released, and wait neither for the machine log nor for the disk.
     pub fn below(&self) -> u64 {
-        self.below.min(self.durable)
+        self.below.min(self.durable).min(self.stable)
+    }
+
+    /// Outputs of entries from this number on wait for the disk.
+    #[doc(hidden)]
+    pub fn stable(&self) -> u64 {
+        self.stable
+    }
+
+    /// What the guest has flushed before this entry is stable, and the outputs of later ones wait (`u64::MAX`: none
+    /// does). The disk's own gate is not told.
+    #[doc(hidden)]
+    pub fn set_stable(&mut self, below: u64) {
+        self.stable = below;
     }
 
     /// Entries below this number are durable in the machine log, or nothing waits for that.

@@ -8,6 +8,7 @@
 #[allow(dead_code, reason = "the suite `pairs` uses the rest")]
 mod matrix;
 mod upgrade_readme;
+mod upgrade_volume;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

@@ -94,7 +94,9 @@ fn a_guest_waits_for_its_nodes_and_can_be_switched_and_stopped_meanwhile() {
 #[test]
 fn a_vm_that_is_lost_together_with_all_nodes_finds_what_it_wrote() {
     let (_turn, mut store) = nodes::start(None, "16M");
-    writes_through_a_restore(&mut store, "chain://v", |store, vm| {
+    // The guest is always ahead of its volume, so a snapshot has writes that are not stable.
+    writes_through_a_restore(&mut store, "chain://v --snapshot-after 20ms", |store, vm| {
+        vm.has_snapshot();
         vm.hosts.iter().for_each(|(_, host)| host.signal(Signal::SIGKILL));
         kill_nodes(store);
         restart_nodes(store);

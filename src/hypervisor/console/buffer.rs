@@ -212,7 +212,16 @@ impl ConsoleBuffer {
     pub(crate) fn write_replayed(&self, entry: u64, stream: Stream, bytes: &[u8]) {
         let mut inner = self.lock();
         inner.note_output(entry, stream, bytes);
+        let position = inner.history.produced();
+        inner.history.withhold(entry, position);
         inner.history.append_replayed(bytes);
+    }
+
+    /// See [`OutputGate::set_stable`].
+    pub(crate) fn set_stable(&self, below: impl Fn() -> u64) {
+        if self.lock().history.held.gate.stable() != below() {
+            self.change_gate(&|gate| gate.set_stable(below()));
+        }
     }
 
     /// The replay reached `input`, recorded as log entry `entry`.
@@ -274,7 +283,8 @@ impl ConsoleBuffer {
         inner.input.drop_queued();
         self.publish_waiting(&inner);
         (inner.live, inner.safe_below) = (None, 0);
-        inner.history.held.gate = OutputGate::default();
+        let stable = std::mem::take(&mut inner.history.held.gate).stable();
+        inner.history.held.gate.set_stable(stable);
         inner.role = role;
         inner.attachments.clear();
         inner.relay = Relay::default();

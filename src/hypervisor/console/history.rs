@@ -28,6 +28,9 @@ pub struct Scrollback {
     released: u64,
     /// Outputs not yet released.
     pub held: HeldOutputs<Held>,
+    /// Entry and position of outputs that count as released, but wait for the disk here. Another host may know that they
+    /// need not, so a client may be beyond them.
+    withheld: VecDeque<(u64, u64)>,
     /// How long outputs were held for a backup.
     pub delays: Histogram,
 }
@@ -59,8 +62,17 @@ impl Scrollback {
 
     /// An empty stream that keeps the newest `capacity` bytes (and all that is held, if that is more).
     pub fn new(capacity: usize) -> Self {
-        let (held, delays) = Default::default();
-        Scrollback { ring: VecDeque::new(), start: 0, capacity, errors: VecDeque::new(), released: 0, held, delays }
+        let (held, withheld, delays) = Default::default();
+        Scrollback {
+            ring: VecDeque::new(),
+            start: 0,
+            capacity,
+            errors: VecDeque::new(),
+            released: 0,
+            held,
+            withheld,
+            delays,
+        }
     }
 
     /// Position after the last byte that the guest has written.
@@ -95,6 +107,13 @@ impl Scrollback {
         self.release_all();
     }
 
+    /// The output from `position` on, of this entry, is about to count as released. It still waits for the disk.
+    pub(super) fn withhold(&mut self, entry: u64, position: u64) {
+        if entry >= self.held.gate.stable() {
+            self.withheld.push_back((entry, position));
+        }
+    }
+
     /// Marks positions as standard error. They must follow all that were marked before.
     pub(super) fn mark_error(&mut self, positions: Range<u64>) {
         match self.errors.back_mut() {
@@ -120,14 +139,18 @@ impl Scrollback {
 
     /// Releases all output so far, whatever the gate's state: another host has it in its log.
     pub fn release_all(&mut self) {
-        self.held.take();
+        for (entry, Held { end, .. }) in self.held.take() {
+            self.withhold(entry, self.released);
+            self.released = end;
+        }
         self.released = self.produced();
         self.forget_old();
     }
 
     /// Releases the outputs that may leave at `now_ns`. True if there were any.
     pub fn let_go(&mut self, now_ns: u64) -> bool {
-        let before = self.released;
+        let before = (self.released, self.withheld.len());
+        while self.withheld.pop_front_if(|(entry, _)| *entry < self.held.gate.stable()).is_some() {}
         while let Some((_, Held { end, made_ns })) = self.held.pop(now_ns) {
             self.released = end;
             // Without a backup (any more) no output is delayed. With one, those whose acknowledgement was faster than
@@ -137,7 +160,7 @@ impl Scrollback {
             }
         }
         self.forget_old();
-        self.released > before
+        (self.released, self.withheld.len()) != before
     }
 
     /// Appends up to `max` released bytes from position `from` on to `buffer`.
@@ -148,7 +171,8 @@ impl Scrollback {
         if from < self.start {
             return Read::Gap(self.start);
         }
-        let length = (self.released - from).min(max as u64) as usize;
+        let end = self.withheld.front().map_or(self.released, |(_, position)| *position);
+        let length = end.saturating_sub(from).min(max as u64) as usize;
         if length == 0 {
             return Read::Nothing;
         }
@@ -177,7 +201,10 @@ impl Scrollback {
 
     /// Replaces everything with `bytes`, which begin at position `start` and may leave.
     pub fn restore(&mut self, start: u64, bytes: &[u8]) {
+        let stable = self.held.gate.stable();
         *self = Scrollback { start, ..Scrollback::new(self.capacity) };
+        self.held.gate.set_stable(stable);
+        self.withhold(0, start);
         self.append_replayed(bytes);
     }
 

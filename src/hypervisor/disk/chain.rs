@@ -5,7 +5,8 @@
 //! already on their way. So no check by this host's own clock or files is needed.
 //!
 //! A change is complete when it is on the stable storage of every node. Until then it is in flight, and whoever runs
-//! the guest makes it again. So the guest can outlive the memory of all nodes: it waits for them, and goes on.
+//! the guest makes it again. So the guest can outlive the memory of all nodes: it waits for them, and goes on. That also
+//! holds for a write that the guest was told of early.
 //!
 //! A volume has no locks, so the catalogue also keeps two machines apart. A host takes the volume only from a host of
 //! the same VM, or from the one that had it when this host opened it.
@@ -39,6 +40,7 @@ use super::fence::{Fencing, Right, passed_by};
 use super::medium::Medium;
 use super::metadata::{ImageMetadata, MetadataError, hex, random};
 use super::open::{Opened, Owner, with_faults};
+use super::prefix;
 use super::spec::{DiskSpec, Format, chain_volume};
 use super::volumes::{Growing, Volumes};
 use crate::status::VolumeStatus;
@@ -245,6 +247,26 @@ impl Medium for Arc<Volume> {
         })?;
         self.last_write.set(owner, at, data);
         Ok(bytes.len())
+    }
+
+    fn promises_room(&self) -> bool {
+        matches!(&*lock(&self.writer), Writer::Owns(client) if client.promises_room() && !client.has_ended())
+    }
+
+    fn write_in_order(&self, writes: &[(u64, &[u8])]) -> io::Result<()> {
+        // A record of the chain is atomic.
+        let joined = prefix::join(writes, MAX_DATA as usize);
+        let mut joined: Vec<_> = joined.into_iter().map(|(at, data)| (at, Bytes::from(data))).collect();
+        let (Some((last_at, last)), mut owner) = (joined.last().cloned(), Weak::new()) else { return Ok(()) };
+        self.change(|client| {
+            owner = Arc::downgrade(&client);
+            let (at, data) = &joined[0];
+            let same = self.last_write.take_same(&client, *at, data);
+            joined[0] = (at + same as u64, data.slice(same..));
+            async move { client.write_in_order(joined).await }
+        })?;
+        self.last_write.set(owner, last_at, last);
+        Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {

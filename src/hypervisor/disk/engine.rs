@@ -15,6 +15,7 @@ use lockstep_machine::machine::blocks::{Operation, Outcome};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
 use lockstep_machine::os::priority::set_realtime_priority;
+use tokio::sync::Notify;
 
 use super::copy::ToCopy;
 use super::fence::{Fencing, Right};
@@ -23,6 +24,8 @@ use super::metadata::{ImageMetadata, MetadataError};
 use super::port::Waker;
 use super::queue::{Comparison, Job, Queue};
 use crate::status::DiskStatus;
+
+mod batches;
 
 /// How many threads carry out requests. The vCPU thread itself makes reads that need no waiting.
 const THREADS: usize = 4;
@@ -86,6 +89,8 @@ pub struct State {
     pub last_entry: u64,
     pub changed: bool,
     pub counters: DiskStatus,
+    /// Why early writes are being repeated.
+    pub trouble: Option<String>,
     /// Kinds of errors that were already logged.
     reported: BTreeSet<(&'static str, i32)>,
     tasks: VecDeque<Task>,
@@ -125,6 +130,7 @@ impl State {
             last_entry: 0,
             changed: false,
             counters: DiskStatus::default(),
+            trouble: None,
             reported: BTreeSet::new(),
             tasks: VecDeque::new(),
             waiters: 0,
@@ -156,6 +162,8 @@ pub struct Shared {
     work: Condvar,
     /// Signalled when a request has ended.
     progress: Condvar,
+    /// Notified when outputs have waited for early writes that are stable now.
+    pub more_is_stable: Notify,
     waker: Mutex<Option<Arc<Waker>>>,
     /// Shared, writable images: who may change the image, and this host's right to do so.
     pub fences: Option<Box<dyn Fencing>>,
@@ -171,6 +179,7 @@ impl Shared {
             state: Mutex::new(state),
             work: Condvar::new(),
             progress: Condvar::new(),
+            more_is_stable: Notify::new(),
             waker: Mutex::new(None),
             fences,
             fence: Mutex::new(None),
@@ -194,6 +203,14 @@ impl Shared {
     pub fn wait<'a>(&self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
         state.waiters += 1;
         state = self.progress.wait(state).unwrap_or_else(PoisonError::into_inner);
+        state.waiters -= 1;
+        state
+    }
+
+    /// The same, but no longer than `patience`.
+    pub fn wait_at_most<'a>(&self, mut state: MutexGuard<'a, State>, patience: Duration) -> MutexGuard<'a, State> {
+        state.waiters += 1;
+        state = self.progress.wait_timeout(state, patience).unwrap_or_else(PoisonError::into_inner).0;
         state.waiters -= 1;
         state
     }
@@ -330,9 +347,10 @@ impl Shared {
         self.progress.notify_all();
     }
 
-    fn next_job(&self, state: &mut State) -> Option<Job> {
+    /// Begins work, and wakes another thread if there is more.
+    fn next<T>(&self, state: &mut State, begin: fn(&mut Queue, u64) -> Option<T>) -> Option<T> {
         let now_ns = boot_clock_ns();
-        let job = state.queue.begin(now_ns)?;
+        let job = begin(&mut state.queue, now_ns)?;
         if state.queue.has_work(now_ns) {
             self.work.notify_one();
         }
@@ -358,7 +376,12 @@ impl Shared {
                 state = self.publish_metadata(unpublished, seen);
                 continue;
             }
-            let Some(job) = self.next_job(&mut state) else {
+            if let Some(batch) = self.next(&mut state, Queue::begin_batch) {
+                drop(state);
+                state = self.carry_out(&batch, &mut buffer);
+                continue;
+            }
+            let Some(job) = self.next(&mut state, Queue::begin) else {
                 state = self.wait_for_work(state);
                 continue;
             };

@@ -10,7 +10,8 @@ use std::time::Duration;
 use lockstep_machine::machine::blocks::{MAX_REQUEST, Operation, Outcome};
 use lockstep_store::nbd::remote::{Remote, Unreachable};
 
-use super::medium::Medium;
+use super::medium::{Medium, Place};
+use super::prefix;
 use crate::status::{VolumeStatus, VolumeUsage};
 
 /// The largest block size that a medium may require, bytes.
@@ -181,6 +182,47 @@ impl Image {
                 Ok(Outcome::Done)
             }
         }
+    }
+
+    /// See [`Medium::promises_room`].
+    pub(super) fn promises_room(&self) -> bool {
+        self.medium.promises_room()
+    }
+
+    /// Where a request goes, if it is a write.
+    pub(super) fn place(&self, operation: &Operation) -> Place {
+        match (operation, operation.extent()) {
+            (Operation::Write { .. }, Some((at, length))) => self.medium.place(at, length),
+            _ => Place::Unknown,
+        }
+    }
+
+    /// See [`Medium::write_in_order`].
+    pub(super) fn write_in_order(
+        &self,
+        writes: &[(u64, &[u8])],
+        buffer: &mut Buffer,
+        may: MayChange,
+    ) -> Result<(), ImageError> {
+        may()?;
+        match self.medium.write_in_order(writes) {
+            // They have completed early on a host with another medium.
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => writes.iter().try_for_each(|(at, data)| {
+                self.write(*at, data, buffer, may)?;
+                self.execute(&Operation::Flush, buffer, may).map(drop)
+            }),
+            result => result.map_err(|error| ImageError::of("write", error)),
+        }
+    }
+
+    /// How many of these writes, of which the image has a prefix, are stable on it.
+    pub(super) fn count_stable(&self, writes: &[(u64, &[u8])], buffer: &mut Buffer) -> Result<usize, ImageError> {
+        let count = prefix::longest(writes, |at, length| match self.read(at, length, buffer) {
+            // No node has the block. Writing it again mends it.
+            Err(ImageError::Io(_, error)) if error.kind() == io::ErrorKind::InvalidData => Ok(None),
+            read => read.map(Some),
+        })?;
+        self.execute(&Operation::Flush, buffer, &|| Ok(())).map(|_| count)
     }
 
     /// Reads if that needs no waiting.

@@ -18,6 +18,18 @@ use nix::unistd::{Whence, lseek};
 
 use crate::status::{VolumeStatus, VolumeUsage};
 
+/// Where a write goes.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Place {
+    /// To the storage.
+    Stored,
+    /// To this host's memory.
+    Memory,
+    /// It may be out of range, or find no room.
+    Unknown,
+}
+
 /// Storage that is addressed by byte position. Any number of threads may call it at the same time.
 pub trait Medium: Send + Sync {
     /// Reads at `at`. Returns the number of bytes read.
@@ -54,6 +66,25 @@ pub trait Medium: Send + Sync {
     /// Whether [`sync`](Self::sync) has nothing to do, and returns at once.
     fn is_synced(&self) -> bool {
         false
+    }
+
+    /// Whether it has promised room for the next few MiB of [writes in order](Self::write_in_order).
+    #[doc(hidden)]
+    fn promises_room(&self) -> bool {
+        false
+    }
+
+    /// Where a write of this range goes.
+    #[doc(hidden)]
+    fn place(&self, _at: u64, _length: u64) -> Place {
+        Place::Stored
+    }
+
+    /// Makes writes stable: position and data. Whatever fails meanwhile, the medium has a prefix of them. Fails with
+    /// [`Unsupported`](io::ErrorKind::Unsupported) where that needs a flush after each.
+    #[doc(hidden)]
+    fn write_in_order(&self, _writes: &[(u64, &[u8])]) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Makes calls give up that have waited this long for storage nodes, also those that wait already. They fail with

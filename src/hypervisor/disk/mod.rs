@@ -6,6 +6,7 @@
 //! | [`port`] | connects the vCPU thread, the disk threads and the replication protocol |
 //! | [`queue`] | decides which request may begin, and which waits for what (pure data) |
 //! | `engine` | runs the threads that carry out requests |
+//! | `prefix` | finds out which early writes an image has already |
 //! | [`image`] | builds whole requests from single system calls |
 //! | [`medium`] | makes the system calls on files and block devices |
 //! | [`open`] | opens and locks the image that the option names |
@@ -33,6 +34,7 @@ pub mod metadata;
 mod nbd;
 pub mod open;
 pub mod port;
+mod prefix;
 mod qcow2;
 pub mod queue;
 pub mod spec;

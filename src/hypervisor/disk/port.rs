@@ -8,7 +8,7 @@
 //! ```
 //!
 //! `submit` makes a read on the vCPU thread if its bytes are in the page cache, because a change of threads would cost
-//! several times more than the read. It also completes a flush that has nothing to do.
+//! several times more than the read. It also completes a flush that has nothing to do, or only early writes to cover.
 
 pub mod copying;
 mod role;
@@ -236,6 +236,30 @@ impl DiskPort {
         self.shared.something_is_ready();
     }
 
+    /// After [`resubmit`](Self::resubmit): these of the writes have completed early. All outputs wait for them, because
+    /// a state does not say which were flushed.
+    pub(crate) fn resubmit_early(&self, ids: &[u64]) {
+        let mut state = self.shared.state();
+        for id in ids {
+            state.queue.logged_early(0, *id);
+        }
+        state.queue.note_flush(0);
+    }
+
+    /// Sets whether writes may complete early: every host that may continue the guest keeps them until they are stable.
+    pub(crate) fn allow_early_writes(&self, is_allowed: bool) {
+        let mut state = self.shared.state();
+        state.queue.allow_early(is_allowed);
+        if !is_allowed && state.queue.has_work(boot_clock_ns()) {
+            self.shared.one_is_ready();
+        }
+    }
+
+    /// Waits until [`stable_below`](Disk::stable_below) may have grown. Cancelling the wait loses nothing.
+    pub(crate) async fn more_is_stable(&self) {
+        self.shared.more_is_stable.notified().await;
+    }
+
     /// Backup: whether the image is not a copy of the primary's. It may then contain other data, so it is not changed.
     fn lacks_a_copy(&self, state: &mut State) -> bool {
         let lacks = self.mode == Mode::Separate && state.follows && !state.is_copy;
@@ -275,7 +299,7 @@ impl DiskPort {
             lost_to_generation: state.lost,
             volume: self.shared.image.volume(),
             volumes: self.shared.image.usage(),
-            trouble,
+            trouble: trouble.or_else(|| state.trouble.clone()),
             ..state.counters.clone()
         }
     }
@@ -316,19 +340,43 @@ impl Disk for DiskPort {
         self.mode == Mode::Shared
     }
 
+    fn is_awaited(&self, requests: &Requests) -> bool {
+        self.holds_changes() && self.shared.state().queue.is_awaited(requests, |write| self.shared.image.place(write))
+    }
+
+    fn stable_below(&self) -> u64 {
+        self.shared.state().queue.stable_below()
+    }
+
+    fn has_early_writes(&self) -> bool {
+        self.shared.state().queue.has_early_writes()
+    }
+
+    fn take_after_end(&self, patience: Duration) -> Option<Completions> {
+        let mut state = self.shared.state();
+        state.queue.allow_early(false);
+        if !state.queue.has_done() {
+            state = self.shared.wait_at_most(state, patience);
+        }
+        state.queue.take()
+    }
+
     fn submit(&self, entry: u64, requests: Requests) {
         let at_once =
             |operation: &Operation| matches!(operation, Operation::Read { bytes, .. } if *bytes <= MAX_INLINE);
         let (mut ids, is_synced) = (Vec::new(), self.shared.image.is_synced());
+        let has_room = self.shared.image.promises_room();
         let mut state = self.shared.state();
+        state.queue.set_has_room(has_room);
         state.last_entry = state.last_entry.max(entry);
         for request in requests {
             state.changed |= request.operation.changes();
             if at_once(&request.operation) {
                 ids.push(request.id);
             }
-            let id = request.id;
+            let (id, place) = (request.id, self.shared.image.place(&request.operation));
             state.queue.push(entry, request, false);
+            state.queue.note_place(id, place);
             if is_synced && let Some(flush) = state.queue.begin_flush(id) {
                 self.shared.conclude(&mut state, &flush, Ok(Outcome::Done));
             }
@@ -358,7 +406,7 @@ impl Disk for DiskPort {
     fn completed(&self, entry: u64, completions: &Completions) {
         let mut state = self.shared.state();
         state.last_entry = state.last_entry.max(entry);
-        if state.queue.completed(entry, completions) {
+        if state.queue.completed(entry, completions) && state.queue.has_work(boot_clock_ns()) {
             self.shared.one_is_ready();
         }
     }
@@ -398,14 +446,20 @@ impl Disk for DiskPort {
             if matches!(completion.outcome, Outcome::ReadElsewhere { .. }) {
                 continue;
             }
-            match state.queue.logged(completion.id, completion.outcome == Outcome::Failed) {
+            let id = completion.early_id().unwrap_or(completion.id);
+            let comparison = match completion.early_id() {
+                Some(id) => state.queue.logged_early(entry, id),
+                None => state.queue.logged(id, completion.outcome == Outcome::Failed),
+            };
+            match comparison {
                 Comparison::Same => {}
                 Comparison::Differs => self.shared.broke(&mut state),
                 // This image already differs from the primary's, and this host does not go live.
                 Comparison::UnknownRequest if state.flaw.is_some() => {}
-                Comparison::UnknownRequest => return Err(DiskReplayError::NoSuchRequest(completion.id)),
+                Comparison::UnknownRequest => return Err(DiskReplayError::NoSuchRequest(id)),
             }
         }
+        state.queue.note_entry(entry);
         // A backup whose log has the data leaves the image alone, and must not wake the disk's threads for each read.
         if state.queue.has_work(boot_clock_ns()) {
             self.shared.something_is_ready();

@@ -25,6 +25,8 @@
 //! | another change begins | at once | at once |
 //! | a read stops blocking | when it is made | when it is made, or the log has its completion |
 //! | a request is removed | when the guest has its completion | when it is made, and the log has its completion |
+//!
+//! Writes that complete early take another way: see `queue/early.rs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -33,8 +35,11 @@ use lockstep_machine::machine::blocks::{Operation, Outcome, Request};
 use lockstep_replication::output_gate::OutputGate;
 
 use super::spec::Mode;
+pub(super) use early::Batch;
+use early::{Early, Timing};
 
 mod completion;
+mod early;
 mod role;
 
 /// The state of a request.
@@ -76,6 +81,7 @@ struct Item {
     /// It came from the log, not from a live guest.
     replayed: bool,
     logged: Logged,
+    timing: Timing,
 }
 
 /// The range that a request touches, and whether it reads.
@@ -173,6 +179,7 @@ pub struct Queue {
     unexecuted_bytes: usize,
     /// Requests with lower ids may have been made before this host had the machine's state.
     unknown_below: u64,
+    early: Early,
 }
 
 impl Queue {
@@ -201,6 +208,7 @@ impl Queue {
             unexecuted: 0,
             unexecuted_bytes: 0,
             unknown_below: 0,
+            early: Early::default(),
         }
     }
 
@@ -230,6 +238,7 @@ impl Queue {
             blockers: 0,
             replayed,
             logged: Logged::Nothing,
+            timing: Timing::Late,
         };
         let conflicts = |(_, before): &(&u64, &Item)| before.blocks && self.conflicts(before.reach(), &item);
         // Reads only wait for changes. Without any, do not look at the thousands of reads that the backup has not
@@ -254,6 +263,7 @@ impl Queue {
         }
         self.numbers.insert(id, number);
         self.items.insert(number, Item { blockers, ..item });
+        self.note_request(number);
     }
 
     /// Whether `item` has to wait for an earlier request with the reach `before`.
@@ -292,7 +302,7 @@ impl Queue {
             _ if self.frozen => false,
             Mode::Separate => self.live || item.replayed,
             Mode::Shared if item.is_flush() => self.live,
-            Mode::Shared => self.may_leave(item.entry, now_ns),
+            Mode::Shared => self.entry_to_await(item).is_some_and(|entry| self.may_leave(entry, now_ns)),
         }
     }
 
@@ -323,18 +333,23 @@ impl Queue {
     }
 
     fn start(&mut self, number: u64) -> Option<Job> {
+        let entry = self.entry_to_await(self.items.get(&number)?);
         let item = self.items.get_mut(&number)?;
         self.ready.remove(&number);
         item.state = State::Running;
+        if item.timing == Timing::Late {
+            item.timing = Timing::Begun;
+        }
         self.running += 1;
         self.running_changes += usize::from(!item.is_read());
         let gated = self.mode == Mode::Shared && !item.is_read() && !item.is_flush();
-        Some(Job { number, operation: item.operation.clone(), gated: gated.then_some(item.entry) })
+        Some(Job { number, operation: item.operation.clone(), gated: entry.filter(|_| gated) })
     }
 
     /// Whether a request could begin at `now_ns`.
     pub fn has_work(&self, now_ns: u64) -> bool {
-        self.ready.iter().any(|number| self.may_begin(&self.items[number], now_ns))
+        self.next_batch(now_ns).next().is_some()
+            || self.ready.iter().any(|number| self.may_begin(&self.items[number], now_ns))
     }
 
     fn no_longer_running(&mut self, job: &Job) {
@@ -391,7 +406,7 @@ impl Queue {
         for later in freed {
             let other = self.items.get_mut(&later).expect("just seen");
             other.blockers -= 1;
-            if other.blockers == 0 && other.state == State::Waiting {
+            if other.blockers == 0 && other.state == State::Waiting && other.timing != Timing::Early {
                 self.ready.insert(later);
             }
         }
@@ -401,6 +416,7 @@ impl Queue {
         self.unblock(number);
         self.ready.remove(&number);
         if let Some(item) = self.items.remove(&number) {
+            self.note_removed(number, &item);
             if self.numbers.get(&item.id) == Some(&number) {
                 self.numbers.remove(&item.id);
             }
@@ -423,7 +439,7 @@ impl Queue {
 
     /// Whether there are completions for the guest.
     pub fn has_done(&self) -> bool {
-        !self.done.is_empty()
+        !self.done.is_empty() || self.next_early().is_some()
     }
 
     /// Whether changes from the log are not executed yet.
@@ -447,7 +463,7 @@ impl Queue {
         (self.unexecuted, self.unexecuted_bytes)
     }
 
-    /// Requests whose completions the guest does not have.
+    /// Requests whose completions the guest does not have, and early writes that are not stable.
     pub fn in_flight(&self) -> usize {
         self.numbers.len() - self.unconfirmed_reads.len() - self.taken.len()
     }

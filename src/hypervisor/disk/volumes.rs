@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use lockstep_abi::volumes::{AVAILABLE, IS_FULL, SIZE, SLOT_BYTES, STATUS, USED};
 
-use super::medium::{Medium, RawFile};
+use super::medium::{Medium, Place, RawFile};
 use crate::status::{VolumeStatus, VolumeUsage};
 
 /// A medium that may become larger while it is open.
@@ -152,6 +152,30 @@ impl Medium for Volumes {
 
     fn is_synced(&self) -> bool {
         self.0.iter().all(|slot| slot.medium.is_synced())
+    }
+
+    /// An idle volume gets no new promise, and must not slow the others. [`place`](Self::place) tells them apart.
+    fn promises_room(&self) -> bool {
+        self.0.iter().any(|slot| slot.medium.promises_room())
+    }
+
+    fn place(&self, at: u64, length: u64) -> Place {
+        match self.find(at) {
+            Ok((slot, at)) if at + length <= slot.size.load(SeqCst) && slot.medium.promises_room() => Place::Stored,
+            Ok((_, at)) if at == STATUS && at + length <= SLOT_BYTES => Place::Memory,
+            Ok(_) | Err(_) => Place::Unknown,
+        }
+    }
+
+    /// One volume gets its next writes only when those of the others before them are stable.
+    fn write_in_order(&self, writes: &[(u64, &[u8])]) -> io::Result<()> {
+        for run in writes.chunk_by(|(one, _), (next, _)| one / SLOT_BYTES == next / SLOT_BYTES) {
+            let (slot, _) = self.find(run[0].0)?;
+            let run: Vec<_> = run.iter().map(|&(at, data)| (at % SLOT_BYTES, data)).collect();
+            let end = run.iter().map(|(at, data)| at + data.len() as u64).max().unwrap_or(0);
+            slot.holding(0, end)?.write_in_order(&run)?;
+        }
+        Ok(())
     }
 
     fn set_timeout(&self, timeout: Option<Duration>) {

@@ -10,7 +10,7 @@ pub mod schedule;
 
 use std::time::Duration;
 
-use lockstep_machine::machine::blocks::{Completion, Completions, Outcome, Requests};
+use lockstep_machine::machine::blocks::{Completion, Completions, Operation, Outcome, Requests};
 use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Health, Stream};
 use lockstep_machine::machine::packets::{Offloads, Packets};
 use lockstep_machine::machine::system_calls::CallNames;
@@ -49,6 +49,10 @@ pub trait Console: Send + Sync {
     fn wait_for_readers(&self, _patience: Duration) -> bool {
         true
     }
+    /// Lets outputs wait for `_disk`, live or in a replay. It must be asked under the lock of the gate, because another
+    /// thread opens that.
+    #[doc(hidden)]
+    fn wait_for_disk(&self, _disk: &dyn Disk) {}
 }
 
 /// The network's back end. Called on the vCPU thread.
@@ -61,6 +65,9 @@ pub trait Network: Send + Sync {
     fn sent(&self, entry: u64, packets: Packets);
     /// The replayed guest sent `packets`, which is `entry` in the log.
     fn replayed_sent(&self, entry: u64, packets: &Packets);
+    /// See [`Console::wait_for_disk`].
+    #[doc(hidden)]
+    fn wait_for_disk(&self, _disk: &dyn Disk) {}
 }
 
 /// The network of a machine without a card, or of a replay that drops sent packets.
@@ -86,6 +93,28 @@ pub trait Disk: Send + Sync {
     /// Whether changes wait until their entry is released.
     fn holds_changes(&self) -> bool {
         true
+    }
+    /// Whether something waits until the entry of these requests is released. Called before they are submitted.
+    #[doc(hidden)]
+    fn is_awaited(&self, requests: &Requests) -> bool {
+        // Reads and flushes are carried out at once.
+        let is_output = |operation: &Operation| operation.changes() && *operation != Operation::Flush;
+        self.holds_changes() && requests.iter().any(|request| is_output(&request.operation))
+    }
+    /// The outputs of entries from this number on wait, because they follow a flush of early writes that are not stable.
+    #[doc(hidden)]
+    fn stable_below(&self) -> u64 {
+        u64::MAX
+    }
+    /// Whether there are writes that have completed early, and not yet in the ordinary way.
+    #[doc(hidden)]
+    fn has_early_writes(&self) -> bool {
+        false
+    }
+    /// [`take`](Self::take) for a guest that has ended. Waits at most this long.
+    #[doc(hidden)]
+    fn take_after_end(&self, _patience: Duration) -> Option<Completions> {
+        None
     }
     /// Whether the backup reads the disk itself. The log then has a checksum instead of the data that was read.
     fn backup_reads(&self) -> bool {
@@ -160,7 +189,15 @@ impl Backends {
     }
 }
 
+fn has_flush(requests: &Requests) -> bool {
+    requests.iter().any(|request| request.operation == Operation::Flush)
+}
+
 impl Console for crate::console::buffer::ConsoleBuffer {
+    fn wait_for_disk(&self, disk: &dyn Disk) {
+        self.set_stable(|| disk.stable_below());
+    }
+
     fn output(&self, entry: u64, bytes: &[u8]) {
         self.output(entry, bytes);
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lockstep_machine::log::codec::Encoder;
 use lockstep_machine::log::entry::{Body, Entry, output_check};
-use lockstep_machine::machine::blocks::{Completion, Completions, Operation, Outcome, Request, Requests};
+use lockstep_machine::machine::blocks::{Completion, Completions, Outcome, Requests};
 use lockstep_machine::machine::digest::Digest;
 use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{
@@ -18,11 +18,11 @@ use lockstep_machine::machine::interface::{
 use lockstep_machine::machine::packets::{Offloads, Packets};
 use lockstep_machine::machine::preemption::Part;
 use lockstep_machine::machine::snapshot::MachineState;
-use lockstep_machine::os::clock::wall_offset_ns;
+use lockstep_machine::os::clock::{boot_clock_ns, wall_offset_ns};
 use lockstep_machine::os::host_events::{Captured, HostEvents};
 
-use super::Backends;
 use super::schedule::Schedule;
+use super::{Backends, has_flush};
 
 /// Receives the log entries of a live machine.
 pub trait Log {
@@ -106,6 +106,12 @@ const READERS_PATIENCE: Duration = Duration::from_millis(5);
 
 /// How often a guest that waits for its last checkpoint looks whether the backup is still there.
 const CHECKPOINT_PATIENCE: Duration = Duration::from_millis(5);
+
+/// How often a guest that has ended and waits for its disk looks for an operator's request.
+const DISK_PATIENCE: Duration = Duration::from_millis(5);
+
+/// How long a guest that is stopped waits for its early writes, ns: longer than a chain needs to remove a dead node.
+const STOP_PATIENCE_NS: u64 = 6_000_000_000;
 
 /// How often the guest's wall clock is checked, in nanoseconds.
 const WALL_EVERY_NS: u64 = 10_000_000;
@@ -198,6 +204,28 @@ impl<L: Log> Recorder<L> {
         let completions = whole.unwrap_or(logged);
         self.backends.disk.completed(number, &completions);
         Ok(Event::Disk(completions))
+    }
+
+    /// The guest has ended. Waits until its early writes are stable, and logs that. A host that takes over meanwhile
+    /// runs the guest to the same end, and waits there too.
+    fn await_early_writes(&mut self, at: ExecutionPoint, reason: &EndReason) -> Result<(), Halt> {
+        let mut patience_ends = None;
+        while self.backends.disk.has_early_writes() {
+            if self.events.abandoned() {
+                return Err(Halt::Requested(at));
+            }
+            let (is_stopped, now_ns) = (*reason == EndReason::Stopped || self.events.take_due(0).stop, boot_clock_ns());
+            if is_stopped && now_ns >= *patience_ends.get_or_insert(now_ns + STOP_PATIENCE_NS) {
+                tracing::warn!(
+                    "the disk takes no writes: the guest ends as by a power failure, without its last outputs"
+                );
+                break;
+            }
+            if let Some(completions) = self.backends.disk.take_after_end(DISK_PATIENCE) {
+                self.disk_completions(at, completions)?;
+            }
+        }
+        Ok(())
     }
 
     /// The next event for the guest, apart from the time. Waits for one if the guest is idle.
@@ -434,12 +462,14 @@ impl<L: Log> Outputs for Recorder<L> {
     }
 
     fn disk(&mut self, at: ExecutionPoint, requests: &mut Requests) -> Result<(), Halt> {
-        // Only changes to an image that both hosts reach must wait. Reads and flushes are carried out at once.
-        let is_output = |request: &Request| request.operation.changes() && request.operation != Operation::Flush;
-        let waits = self.backends.disk.holds_changes() && requests.iter().any(is_output);
+        let (waits, flushes) = (self.backends.disk.is_awaited(requests), has_flush(requests));
         let entry = Entry { at, body: Body::disk_requests(requests) };
         let number = if waits { self.log.append(&entry) } else { self.log.append_deferred(&entry) }?;
         self.backends.disk.submit(number, std::mem::take(requests));
+        if flushes {
+            self.backends.network.wait_for_disk(&*self.backends.disk);
+            self.backends.console.wait_for_disk(&*self.backends.disk);
+        }
         Ok(())
     }
 
@@ -468,6 +498,7 @@ impl<L: Log> Outputs for Recorder<L> {
     }
 
     fn ended(&mut self, at: ExecutionPoint, reason: &EndReason) -> Result<(), Halt> {
+        self.await_early_writes(at, reason)?;
         let entry = self.log(at, Body::End(reason.clone()))?;
         self.backends.console.ended(entry, reason);
         Ok(())

@@ -1,6 +1,6 @@
 //! Replays a log: gives the machine all answers and events from the log, and checks all its outputs against the log.
 
-use super::{Backends, DiskReplayError};
+use super::{Backends, DiskReplayError, has_flush};
 use lockstep_machine::log::describe::describe;
 use lockstep_machine::log::entry::{Body, Entry, output_check};
 use lockstep_machine::machine::blocks::{Completion, Completions, Outcome, Requests};
@@ -188,6 +188,7 @@ impl<S: Source> Replayer<S> {
                 Halt::Failed { what: "replay a disk read", source: Box::new(error) }
             }
         })?;
+        self.backends.console.wait_for_disk(&*self.backends.disk);
         Ok(completions)
     }
 
@@ -344,7 +345,12 @@ impl<S: Source> Outputs for Replayer<S> {
         let own = Body::disk_requests(requests);
         let (number, ()) = self.meet(at, || describe(&own), |body| (*body == own).then_some(()))?;
         self.tally.outputs += 1;
+        let flushes = has_flush(requests);
         self.backends.disk.replayed(number, requests);
+        if flushes {
+            // A backup stores the output for `logs`.
+            self.backends.console.wait_for_disk(&*self.backends.disk);
+        }
         Ok(())
     }
 
@@ -375,6 +381,12 @@ impl<S: Source> Outputs for Replayer<S> {
     }
 
     fn ended(&mut self, at: ExecutionPoint, reason: &EndReason) -> Result<(), Halt> {
+        // The end has waited for the guest's early writes.
+        while let (number, Entry { at: logged_at, body: Body::Disk(_) }) = self.source.next_entry(at)?
+            && *logged_at == at
+        {
+            self.disk_completions(at, number)?;
+        }
         let own = Body::End(reason.clone());
         self.meet(at, || describe(&own), |body| (*body == own).then_some(())).map(|_| ())
     }

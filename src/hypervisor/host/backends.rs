@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockstep_machine::any::AnyMachine;
 use lockstep_machine::machine::snapshot::Boot;
 use lockstep_machine::os::host_events::HostEvents;
 use lockstep_replication::output_gate::{Gated, OutputGate, Protection};
@@ -12,7 +13,8 @@ use super::outgoing::Outgoing;
 use crate::console::buffer::ConsoleBuffer;
 use crate::disk::DiskError;
 use crate::disk::port::DiskPort;
-use crate::execution::Backends;
+use crate::execution::{Backends, Disk};
+use crate::migration::state::GuestState;
 use crate::net::port::Port;
 use crate::status::Role;
 
@@ -104,11 +106,46 @@ impl HostBackends {
         Ok(self.network.as_ref().map_or(Ok(()), |port| port.configure(boot))?)
     }
 
+    /// Gives console and disk their parts of the state from which `machine` was made. It is not known how far the disk's
+    /// requests had got, so they are repeated.
+    pub(super) fn restore(&self, machine: &AnyMachine, state: &GuestState) {
+        if let Some(disk) = &self.disk {
+            disk.resubmit(machine.disk_in_flight());
+            disk.resubmit_early(&state.machine.devices.early_writes());
+        }
+        self.let_out_stable();
+        self.console.restore(&state.console, state.position.entries());
+    }
+
+    /// Waits until [`let_out_stable`](Self::let_out_stable) has something to do. Cancelling the wait loses nothing.
+    pub(super) async fn more_is_stable(disk: Option<&DiskPort>) {
+        match disk {
+            Some(disk) => disk.more_is_stable().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Outputs may leave as far as the flushes before them are stable, and no further.
+    pub(super) fn let_out_stable(&self) {
+        let Some(disk) = &self.disk else { return };
+        if let Some(network) = &self.network {
+            network.change_gate(&|gate| gate.set_stable(disk.stable_below()));
+        }
+        self.console.set_stable(|| disk.stable_below());
+    }
+
+    /// Whether the disk has early writes that are not known to be stable. After the guest's end, they are given up, and
+    /// so are the outputs that wait for them.
+    pub(super) fn has_early_writes(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.has_early_writes())
+    }
+
     /// This host runs the machine from now on.
     pub fn go_live(&self, generation: u64, protection: Protection) -> Result<(), DiskError> {
         if let Some(disk) = &self.disk {
             disk.go_live(generation, protection)?;
         }
+        self.let_out_stable();
         self.console.go_live(generation, protection);
         if let Some(network) = &self.network {
             network.set_generation(generation);

@@ -521,6 +521,10 @@ impl RoleDriver for Driver<'_> {
                 console.ended(self.protocol.common().entries.saturating_sub(1), &reason);
                 console.go_live(self.protocol.common().generation, Protection::Unprotected);
                 tokio::time::sleep(LAST_OUTPUT_TIME).await;
+                if self.host.backends.has_early_writes() {
+                    // Clients would wait for the end, which waits for these.
+                    self.host.backends.not_live(Role::Retired);
+                }
             }
             _ => {
                 self.host.backends.not_live(Role::Retired);

@@ -3,6 +3,7 @@
 mod checkpoints;
 mod divergence;
 mod durability;
+mod early_writes;
 mod gathering;
 mod horizon;
 
@@ -26,6 +27,7 @@ use lockstep_replication::primary::{Action, NoSwitch, Primary};
 use lockstep_replication::{ReleaseOn, StopReason};
 use lockstep_store::machine_log;
 
+use super::backends::HostBackends;
 use super::channel::Connection;
 use super::control::Reply;
 use super::driver::{self, RoleDriver};
@@ -148,6 +150,7 @@ impl<'a> Driver<'a> {
     /// Begins the pending transfer if the guest runs here. A guest that pauses for a switch would take the request for
     /// its state with it.
     fn begin_transfer(&mut self) {
+        self.allow_early_writes();
         if self.role.transfer_to_come.is_none() || self.role.leaves || self.join_waits_for().is_some() {
             return;
         }
@@ -279,10 +282,15 @@ impl RoleDriver for Driver<'_> {
         // With checkpoints no output waits for the log, so it is enough to empty its buffer now and then.
         let sends_the_log = !(follows && self.host.takes_checkpoints()) || rests;
         let clear = self.host.connection.as_ref().is_some_and(|connection| !connection.is_congested());
+        let disk = self.host.backends.disk.clone();
         tokio::select! {
             biased;
             // The most frequent event while the guest computes comes first. It is rare enough not to delay the others.
             () = self.role.horizon_timer.due(), if follows && !rests => self.on_horizon(),
+            () = HostBackends::more_is_stable(disk.as_deref()) => {
+                self.host.backends.let_out_stable();
+                Ok(())
+            }
             event = self.host.next(self.protocol.next_deadline()) => self.on_event(event),
             () = outgoing.ready(), if sends_the_log => self.on_entries(),
             () = outgoing.rest_ends(), if rests => Ok(()),
@@ -397,6 +405,7 @@ impl RoleDriver for Driver<'_> {
     fn settle(&mut self) -> Result<(), PairError> {
         self.retry_last_report()?;
         self.gather();
+        self.allow_early_writes();
         // Report which outputs have left through the network. The console does not matter: its clients count bytes, and
         // get missing output from the other host.
         let below = self.host.backends.network.as_ref().map_or(u64::MAX, |port| port.left_below());
@@ -514,11 +523,13 @@ impl RoleDriver for Driver<'_> {
         let clean = ended && matches!(self.host.stopped, Some(StopReason::Ended));
         // Console clients may still fetch the last output of a guest that has ended; its packets leave now. All of them
         // may leave: the protocol lets a guest end only when its backup has everything, or when there is no backup.
-        if clean && let Some(network) = &self.host.backends.network {
+        self.host.backends.let_out_stable();
+        let has_last_outputs = clean && !self.host.backends.has_early_writes();
+        if has_last_outputs && let Some(network) = &self.host.backends.network {
             network.release(u64::MAX);
             network.drain().await;
         }
-        self.host.stop_outputs(clean);
+        self.host.stop_outputs(has_last_outputs);
         if clean && let Some(log) = &self.host.machine_log {
             log.end().await;
         }

@@ -62,11 +62,7 @@ pub async fn run<L: Log + Send + 'static>(
     let shown_ns = from.state.as_ref().map_or(0, |state| state.guest_clock_ns);
     let events = HostEvents::new(safepoints.clone(), shown_ns, shown_ns);
     if let Some(state) = &from.state {
-        backends.console.restore(&state.console, state.position.entries());
-        if let Some(disk) = &backends.disk {
-            // It is not known how far these requests had got, so they are repeated.
-            disk.resubmit(machine.disk_in_flight());
-        }
+        backends.restore(&machine, state);
     }
     let paused = machine.paused();
     let (boot, pages) = (machine.boot().clone(), machine.pages());
@@ -111,6 +107,7 @@ pub async fn run<L: Log + Send + 'static>(
     let ended = loop {
         tokio::select! {
             ended = done.recv() => break ended,
+            () = HostBackends::more_is_stable(backends.disk.as_deref()) => backends.let_out_stable(),
             request = control.requested() => {
                 let stops = match request {
                     Request::End => true,
@@ -148,6 +145,7 @@ pub async fn run<L: Log + Send + 'static>(
         }
     };
     events.end();
+    backends.let_out_stable();
     if let (Some(network), Some((Ok(_), ..))) = (&backends.network, &ended) {
         network.drain().await;
     }
@@ -177,7 +175,7 @@ pub async fn run<L: Log + Send + 'static>(
         let why = reason.as_ref().map_or("given up".into(), ToString::to_string);
         status.guest = Doing::Ended(why);
     });
-    if reason.is_none() {
+    if reason.is_none() || backends.has_early_writes() {
         backends.console.not_live(Role::Retired);
     }
     match &backends.disk {

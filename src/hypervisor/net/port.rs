@@ -36,7 +36,7 @@ use super::user::router::Directory;
 use super::user::service::Service;
 use super::user::switch::Switch;
 use super::wire::Wire;
-use crate::execution::Network;
+use crate::execution::{Disk, Network};
 use crate::status::NetStatus;
 
 /// Tells the vCPU thread that packets are waiting. `false`: the guest is computing, and the port must call the
@@ -437,6 +437,12 @@ impl Network for Port {
         if at_once {
             self.changed.notify_one();
         }
+    }
+
+    /// This sends nothing, so it needs no lock of the wire.
+    fn wait_for_disk(&self, disk: &dyn Disk) {
+        let mut state = self.state();
+        state.held.gate.set_stable(disk.stable_below());
     }
 
     fn replayed_sent(&self, entry: u64, packets: &Packets) {

@@ -160,6 +160,8 @@ impl DiskPort {
     pub fn ended(&self) -> Result<(), DiskError> {
         let mut state = self.shared.state();
         let separate = self.mode == Mode::Separate;
+        // Early writes are left only if the guest was stopped without them.
+        state.queue.halt_batches();
         if self.read_only || !separate && !state.queue.is_live() {
             return Ok(());
         }

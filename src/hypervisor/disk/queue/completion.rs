@@ -40,6 +40,7 @@ impl Queue {
             };
             batch.push(Completion { id: item.id, outcome });
             if item.is_read() && item.blocks {
+                item.logged = Logged::Done;
                 self.taken.insert(item.id, number);
             } else {
                 self.remove(number);
@@ -48,7 +49,7 @@ impl Queue {
         if bytes == 0 {
             self.batch_elsewhere = false;
         }
-        (!batch.is_empty()).then_some(batch)
+        if batch.is_empty() { self.take_early() } else { Some(batch) }
     }
 
     /// Whether the backup makes the reads of the last batch by itself.
@@ -67,7 +68,7 @@ impl Queue {
                 self.remove(number);
             }
         }
-        self.ready.len() > before
+        self.note_entry(entry) || self.ready.len() > before
     }
 
     /// The backup has executed the first `entries` entries. Returns whether other requests may begin now.

@@ -13,6 +13,7 @@ impl Queue {
         if std::mem::replace(&mut self.live, true) {
             return;
         }
+        self.inherit_early();
         let numbers: Vec<u64> = self.items.keys().copied().collect();
         for number in numbers {
             let item = self.items.get_mut(&number).expect("nobody removes any");
@@ -39,9 +40,13 @@ impl Queue {
         }
         self.done.clear();
         self.forget_unconfirmed_reads();
-        // From now on their completions come from the log. If this host goes live again, it executes them again on a
-        // shared image, because another host may have changed it. That includes requests that are running now, after
-        // they have ended.
+        self.keeping_early(Self::push_again);
+    }
+
+    /// From now on the completions of all requests come from the log. If this host goes live again, it executes them
+    /// again on a shared image, because another host may have changed it. That includes requests that are running now,
+    /// after they have ended.
+    fn push_again(&mut self) {
         self.orphans = self.running;
         self.numbers.clear();
         self.ready.clear();

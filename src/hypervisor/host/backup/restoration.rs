@@ -114,10 +114,7 @@ impl Driver<'_> {
         let machine = machine.into();
         let (entries, clock_ns) = (state.position.entries(), state.position.clock_ns());
         self.host.control.watch(machine.safepoints());
-        self.host.backends.console.restore(&state.console, entries);
-        if let Some(disk) = &self.host.backends.disk {
-            disk.resubmit(machine.disk_in_flight());
-        }
+        self.host.backends.restore(&machine, state);
         self.role.stream = EntryStream::continuing(&state.position);
         let incoming = Incoming::from_entry(machine.safepoints(), entries);
         let tap = self.host.control.tap(&machine, Some(state.guest_clock_ns))?;

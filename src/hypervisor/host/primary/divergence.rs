@@ -71,6 +71,9 @@ impl Driver<'_> {
             let why = problem.unwrap_or_else(|| "the log before it cannot be replayed".into());
             return Some(format!("a new snapshot from this host: {why}"));
         }
+        if self.join_waits_for_disk() {
+            return Some("the disk's last writes, because the backup is of release 0.4".into());
+        }
         let back_off = &self.role.back_off;
         back_off.lasts(Instant::now()).then(|| format!("a pause, because {} backups have failed", back_off.failures))
     }

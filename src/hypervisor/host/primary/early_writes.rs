@@ -1,0 +1,26 @@
+//! Decides whether writes may complete early. A backup of release 0.4 would refuse the state and the log.
+
+use lockstep_replication::common::Replica;
+use lockstep_replication::phase::Phase;
+
+use super::Driver;
+
+impl Driver<'_> {
+    fn may_complete_early(&self) -> bool {
+        let peer_knows = self.protocol.common().peer.as_ref().is_some_and(|peer| peer.knows_early_writes());
+        // A backup with checkpoints sees no entries.
+        !self.host.takes_checkpoints() && (peer_knows || self.protocol.phase() == Phase::Unprotected)
+    }
+
+    /// Tells the disk whether writes may complete early.
+    pub(super) fn allow_early_writes(&self) {
+        if let Some(disk) = &self.host.backends.disk {
+            disk.allow_early_writes(self.may_complete_early());
+        }
+    }
+
+    /// Whether a new backup has to wait until the early writes so far are stable.
+    pub(super) fn join_waits_for_disk(&self) -> bool {
+        !self.may_complete_early() && self.host.backends.has_early_writes()
+    }
+}

@@ -1,0 +1,185 @@
+//! Tests that a guest does not wait for its volume, and that its outputs and its end do, on whichever host.
+
+use std::path::Path;
+
+use lockstep::console::status::{Role, Status};
+use lockstep::replication::phase::Phase;
+use lockstep::testbed::pair::{Host, Vm, words};
+use lockstep::testbed::process::{Process, lockstep, run};
+use lockstep::testbed::store::{Node, Store, address};
+use nix::sys::signal::Signal;
+use support::console::{Console, reports};
+use support::linux::busybox_image;
+use support::pair::Setup;
+
+use crate::nodes;
+
+/// Flushes a file for each line of the input, and says whether it could.
+const SCRIPT: &str = r#"echo ready
+while read name && [ "$name" != end ]; do
+    if echo "$name" | busybox dd of="/data/$name" conv=fsync 2>/dev/null; then echo "stored $name"; else echo "lost $name"; fi
+done
+exit 7"#;
+
+/// A pair that runs the script on the volume `v`.
+struct Clerk {
+    vm: Vm,
+    /// The first one runs the guest.
+    hosts: Vec<Process>,
+    console: Console,
+}
+
+impl Clerk {
+    fn start(store: &Store, options: &str) -> Self {
+        let root = busybox_image(store.files.path(), "root", &[("run", SCRIPT)]);
+        let mut setup =
+            Setup { memory_mib: 300, arbiter: Some(store.arbiter.clone()), ..Setup::program(root, words("sh /run")) };
+        setup.primary_options = words(&format!("-v v:/data {options}"));
+        let host = |name| {
+            let ip = address();
+            Host { control: format!("{ip}:7701"), channel: format!("{ip}:7700"), ..Host::loopback(name) }
+        };
+        let vm = setup.vm(["first", "second"].map(host));
+        let primary = vm.primary(&vm.hosts[0], &[]).unwrap();
+        let disk = ["--disk", "chain://v,format=volumes"];
+        let backup = vm.backup(&vm.hosts[1], &primary.address("logging channel").unwrap(), &disk).unwrap();
+        let console = Console::attach(&vm.hosts.each_ref().map(|host| host.control.clone()), None);
+        console.shows("ready");
+        let clerk = Clerk { vm, hosts: vec![primary, backup], console };
+        clerk.stores("first");
+        // The nodes promise room with their answers.
+        clerk.stores("second");
+        clerk
+    }
+
+    fn stores(&self, name: &str) {
+        self.console.type_bytes(format!("{name}\n").as_bytes());
+        self.console.shows(&format!("stored {name}"));
+    }
+
+    /// Stops the nodes, and waits until the guest has flushed a file all the same, and said so.
+    fn stores_without(&self, store: &Store, name: &str) {
+        reports(&self.hosts[0], "an idle disk", |status| (status.disk.as_ref()?.in_flight == 0).then_some(()));
+        store.nodes.iter().for_each(|node| node.process.signal(Signal::SIGSTOP));
+        let produced = reports(&self.hosts[0], "its output", |status| Some(status.console.produced_bytes));
+        self.console.type_bytes(format!("{name}\n").as_bytes());
+        let has_said = |status: &Status| status.console.produced_bytes > produced + 2 * name.len() as u64 + 2;
+        reports(&self.hosts[0], "output that waits", |status| {
+            (has_said(status) && status.console.held_bytes > 0).then_some(())
+        });
+    }
+
+    /// Waits until the disk has waited for seconds, and checks that the output has too.
+    fn withholds(&self, name: &str) {
+        reports(&self.hosts[0], "what its disk waits for", |status| status.disk.as_ref()?.trouble.clone());
+        let text = self.console.seen().text();
+        assert!(!text.contains(&format!("stored {name}")), "{text}");
+    }
+
+    fn operates(&self, command: &str) {
+        let address = self.hosts[0].address("console").unwrap();
+        Process::start("command", lockstep(words(&format!("{command} {address}"))), None).unwrap().succeeds().unwrap();
+    }
+}
+
+/// The nodes lose what was on its way to them.
+fn restart(store: &mut Store) {
+    store.nodes.iter().for_each(|node| node.process.signal(Signal::SIGKILL));
+    store.nodes.iter_mut().for_each(|node| node.process.restart().unwrap());
+}
+
+#[test]
+fn outputs_and_the_end_wait_for_a_flush_through_a_switch_and_a_failover() {
+    let (_turn, mut store) = nodes::start(None, "16M");
+    let mut clerk = Clerk::start(&store, "");
+    clerk.stores_without(&store, "third");
+    clerk.operates("switch");
+    clerk.hosts.reverse();
+    reports(&clerk.hosts[0], "protection", |status| (status.state == Phase::Protected).then_some(()));
+    clerk.console.type_bytes(b"end\n");
+    clerk.withholds("third");
+    clerk.hosts.remove(0).kill();
+    reports(&clerk.hosts[0], "the take-over", |status| (status.role == Role::Unprotected).then_some(()));
+    clerk.withholds("third");
+    assert_eq!(clerk.hosts[0].ended(), None);
+
+    restart(&mut store);
+    clerk.console.shows("stored third");
+    assert_eq!(clerk.hosts[0].ends().unwrap().code(), Some(7), "{:?}", clerk.hosts[0].said());
+    let copy = store.files.path().join("v.img").display().to_string();
+    run(&format!("qemu-img convert -f raw -O raw {} {copy}", store.nbd(0))).unwrap();
+    run(&format!("/usr/sbin/e2fsck -f -n {copy}")).unwrap();
+    let read = std::process::Command::new("/usr/sbin/debugfs").args(["-R", "cat /third", &copy]).output().unwrap();
+    assert_eq!(read.stdout, b"third\n");
+}
+
+#[test]
+fn a_stop_gives_up_the_outputs_with_the_writes_and_the_log_replays() {
+    let (_turn, store) = nodes::start(None, "16M");
+    let log = store.files.path().join("run.lslog").display().to_string();
+    let mut clerk = Clerk::start(&store, &format!("--log {log}"));
+    clerk.stores_without(&store, "third");
+    // The guest ends by itself, but its status would claim the file.
+    clerk.console.type_bytes(b"end\n");
+    clerk.withholds("third");
+    clerk.operates("stop --grace 0");
+    for host in &mut clerk.hosts {
+        assert_eq!(host.ends().unwrap().code(), Some(0), "{:?}", host.said());
+    }
+    assert!(!clerk.console.seen().text().contains("stored third"));
+
+    let command = |line: String| Process::start("command", lockstep(words(&line)), None).unwrap().succeeds().unwrap();
+    command(format!("replay {log} {}", clerk.vm.follows.join(" ")));
+    assert!(command(format!("log {log}")).contains("done early"));
+}
+
+/// A file system in memory, until this is dropped.
+struct SmallDisk(String);
+
+impl SmallDisk {
+    fn at(directory: &Path) -> Self {
+        std::fs::create_dir(directory).unwrap();
+        run(&format!("mount -t tmpfs -o size=900m lockstep-test {}", directory.display())).unwrap();
+        SmallDisk(directory.display().to_string())
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = run(&format!("umount --lazy {}", self.0));
+    }
+}
+
+#[test]
+fn promised_room_is_there_after_another_volume_has_filled_the_node_and_then_the_guest_is_told() {
+    let _turn = nodes::turn();
+    let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let disk = SmallDisk::at(&files.path().join("disk"));
+    let arbiter = files.path().display().to_string();
+    let node = Node::start(1, Path::new(&disk.0).join("node"), &arbiter).unwrap();
+    node.process.address("NBD at").unwrap();
+    let store = Store { nodes: vec![node], arbiter, files };
+    support::eventually("the volume is created", || store.volume("create v --size 16M --chain 1").ok());
+    store.volume("create other --size 1G --chain 1").unwrap();
+    let clerk = Clerk::start(&store, "");
+    // Nothing tells the paused guest's host that the room is gone.
+    clerk.operates("pause");
+    // The node cannot grow any more, and its slots fill.
+    let space = nix::sys::statvfs::statvfs(Path::new(&disk.0)).unwrap();
+    run(&format!("fallocate -l {} {}/filler", space.blocks_available() * space.fragment_size() - (32 << 20), disk.0))
+        .unwrap();
+    let other = format!("nbd://{}/other", store.nodes[0].address);
+    let fill = format!("qemu-img bench -w -f raw --pattern 7 -s 1M -d 1 -c 1000 {other}");
+    support::eventually("the node is full", || run(&fill).err().filter(|error| error.to_string().contains("No space")));
+    clerk.operates("resume");
+    // The first batch is promised room, and its answer ends the promise.
+    clerk.console.type_bytes(b"third\n");
+    clerk
+        .console
+        .sees("an answer", |seen| ["stored third", "lost third"].into_iter().find(|it| seen.text().contains(it)));
+    clerk.console.type_bytes(b"fourth\n");
+    clerk.console.shows("lost fourth");
+    drop(clerk);
+    drop(store.nodes);
+    drop(disk);
+}
