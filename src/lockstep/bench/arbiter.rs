@@ -54,9 +54,10 @@ const MEMBERS: usize = 3;
 
 /// Runs the measurement.
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
-    let mut rows = bench.block_on(throughput(bench))?;
+    let mut rows = bench.rows();
+    rows.extend(bench.block_on(throughput(bench))?);
     rows.extend(bench.block_on(elections(bench))?);
-    Ok(rows)
+    Ok(rows.into())
 }
 
 async fn throughput(bench: &Bench) -> anyhow::Result<Vec<Row>> {

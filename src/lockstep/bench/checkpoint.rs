@@ -161,7 +161,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let checkpoints = INTERVALS_MS.map(|every_ms| Some(Method::Checkpoint { every_ms }));
     let variants = [&[None, Some(Method::Replay), Some(Method::ON_DEMAND)][..], &checkpoints].concat();
     let samples = bench.size(1, 3);
-    let mut rows = Vec::new();
+    let mut rows = bench.rows();
     for database in databases(scratch.path())? {
         let mut all: Vec<Samples> = variants.iter().map(|_| Samples::default()).collect();
         for sample in 1..=samples {
@@ -180,7 +180,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         }
         rows.extend(when_demanded(&database, Medians::of([alone, replay, on_demand])));
     }
-    Ok(rows)
+    Ok(rows.into())
 }
 
 /// Each figure unprotected, with replay, and with checkpoints.

@@ -22,7 +22,7 @@ const ECHO: u16 = 7;
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let samples = bench.size(2, 5);
-    let mut rows = Vec::new();
+    let mut rows = bench.rows();
     let mut add = |what: String, compared: &Comparison, unit: &str| {
         let what = format!("{what}: protected / unprotected, by CPU time");
         rows.push(Row::new(NAME, what, compared.by_cpu_time(), "").note(compared.cost(unit)));
@@ -56,7 +56,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     for delay_us in [0, 500, 2500, 10_000] {
         rows.push(distance(bench, &site, Duration::from_micros(delay_us), samples)?);
     }
-    Ok(rows)
+    Ok(rows.into())
 }
 
 /// Sends datagrams to the guest at this rate, which returns them.

@@ -65,7 +65,7 @@ const IMAGE_BYTES: u64 = 256 << 20;
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let scratch = tempfile::tempdir()?;
     let image = image(scratch.path())?;
-    let mut rows = Vec::new();
+    let mut rows = bench.rows();
     for load in &LOADS {
         let compared = compare(bench, &image, load)?;
         let (unprotected, protected) = compared.of(|w| w.rate);
@@ -79,7 +79,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         let messages = if load.operation == "write" { Messages::Awaited(load.depth) } else { Messages::WithHorizons };
         rows.push(floor::row(NAME, &compared.unprotected, &compared.protected, messages)?);
     }
-    Ok(rows)
+    Ok(rows.into())
 }
 
 /// Creates an image with all blocks allocated, so that the first write to a block is as fast as later ones.

@@ -90,7 +90,7 @@ fn ratio(what: &str, unit: &str, (guest, native): (Vec<f64>, Vec<f64>)) -> Row {
 }
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
-    let (samples, mut rows) = (bench.size(1, 3), Vec::new());
+    let (samples, mut rows) = (bench.size(1, 3), bench.rows());
     for Load { what, command, options, package, speed, unit } in LOADS {
         bench.say(format!("{NAME}: {what}"));
         let measure = |command| {
@@ -107,7 +107,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     }
     bench.say(format!("{NAME}: HTTPS"));
     rows.push(ratio("HTTPS requests to nginx, 16 KiB each", "requests/s", https(samples)?));
-    Ok(rows)
+    Ok(rows.into())
 }
 
 /// Writes nginx's configuration, keys and one page into `directory`.

@@ -12,12 +12,12 @@ pub const NAME: &str = "log-rate";
 const WARM_UP: Duration = Duration::from_secs(1);
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
-    let mut rows = Vec::new();
+    let mut rows = bench.rows();
     for (hz, most) in [(100, 2.0), (1000, 16.0)] {
         bench.say(format!("{NAME}: {hz} Hz"));
         rows.extend(bench.block_on(at(hz, most, bench.size(3, 10)))?);
     }
-    Ok(rows)
+    Ok(rows.into())
 }
 
 async fn at(hz: u32, most: f64, seconds: u64) -> anyhow::Result<Vec<Row>> {

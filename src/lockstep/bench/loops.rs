@@ -23,7 +23,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let scratch = tempfile::tempdir()?;
     let script = scratch.path().join("loops.js");
     std::fs::write(&script, SCRIPT)?;
-    let mut rows = Vec::new();
+    let mut rows = bench.rows();
     for name in ["spinning", "numeric", "allocating"] {
         bench.say(format!("{NAME}: {name}"));
         let guest = format!("-- node {} {name}", script.display());
@@ -52,5 +52,5 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
                 .note(format!("longest of {}: {:.0} ms", pauses.len(), largest(&pauses))),
         ]);
     }
-    Ok(rows)
+    Ok(rows.into())
 }

@@ -32,10 +32,11 @@ while True:
 ";
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
-    let mut rows = delays(bench)?;
+    let mut rows = bench.rows();
+    rows.extend(delays(bench)?);
     rows.push(restores(bench)?);
     rows.push(snapshots(bench)?);
-    Ok(rows)
+    Ok(rows.into())
 }
 
 fn store(options: &str) -> anyhow::Result<Store> {

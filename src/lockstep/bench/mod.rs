@@ -38,6 +38,7 @@ mod transfer;
 mod volume;
 mod window;
 
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
@@ -72,6 +73,12 @@ pub const MEASUREMENTS: &[Measurement] = &[
         about: "PostgreSQL with flushes that take 2 ms longer (only if named; needs root, postgresql and gcc)",
         by_name_only: true,
         run: cluster::speed::with_slow_disk,
+    },
+    Measurement {
+        name: cluster::speed::SQLITE,
+        about: "a service on SQLite with such flushes, protected and natively (only if named; needs root and gcc)",
+        by_name_only: true,
+        run: cluster::speed::sqlite,
     },
     Measurement {
         name: cluster::idle::NAME,
@@ -304,6 +311,29 @@ pub struct Bench {
     bar: ProgressBar,
     runtime: Runtime,
     stopped: watch::Receiver<bool>,
+    show: Box<dyn Fn(&Row) + Send + Sync>,
+    /// How many rows of the present measurement were shown.
+    shown: AtomicUsize,
+}
+
+/// The rows of a measurement, each of which is shown as soon as it is there.
+struct Rows<'a>(&'a Bench, Vec<Row>);
+
+impl Rows<'_> {
+    fn push(&mut self, row: Row) {
+        self.extend([row]);
+    }
+
+    fn extend(&mut self, rows: impl IntoIterator<Item = Row>) {
+        self.1.extend(rows);
+        self.0.show_new(&self.1);
+    }
+}
+
+impl From<Rows<'_>> for Vec<Row> {
+    fn from(rows: Rows<'_>) -> Self {
+        rows.1
+    }
 }
 
 impl Bench {
@@ -314,8 +344,19 @@ impl Bench {
         let (stop, stopped) = watch::channel(false);
         process::on_signal(move || {
             stop.send_replace(true);
+            crate::testbed::interrupt();
         })?;
-        Ok(Bench { quick, kills, bar, runtime, stopped })
+        Ok(Bench { quick, kills, bar, runtime, stopped, show: Box::new(|_| ()), shown: AtomicUsize::new(0) })
+    }
+
+    /// Calls `show` with each row as soon as it is measured.
+    pub(crate) fn showing(self, show: impl Fn(&Row) + Send + Sync + 'static) -> Self {
+        Bench { show: Box::new(show), ..self }
+    }
+
+    /// Whether a signal has come.
+    pub(crate) fn is_stopped(&self) -> bool {
+        *self.stopped.borrow()
     }
 
     /// Runs a measurement.
@@ -323,7 +364,19 @@ impl Bench {
         self.bar.set_message(measurement.name);
         // Reacts to a signal that came during a measurement that never waits.
         self.block_on(std::future::ready(()));
-        (measurement.run)(self)
+        self.shown.store(0, SeqCst);
+        (measurement.run)(self).inspect(|rows| self.show_new(rows))
+    }
+
+    /// Collects the rows that the present measurement will return.
+    fn rows(&self) -> Rows<'_> {
+        Rows(self, Vec::new())
+    }
+
+    fn show_new(&self, rows: &[Row]) {
+        // After a signal, a figure may be that of processes that were killed.
+        let new = rows.iter().skip(self.shown.swap(rows.len(), SeqCst)).filter(|_| !self.is_stopped());
+        new.for_each(|row| self.bar.suspend(|| (self.show)(row)));
     }
 
     /// `quick` for a quick run, otherwise `full`.

@@ -14,7 +14,7 @@ pub const NAME: &str = "output-delay";
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let seconds = bench.size(4, 15);
-    let mut rows = Vec::new();
+    let mut rows = bench.rows();
     for (arguments, busy) in [("1 hz=100", false), ("1 busy hz=100", true)] {
         let when = if busy { "under compute" } else { "guest otherwise idle" };
         bench.say(format!("{NAME}: {when}"));
@@ -36,7 +36,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
                 .note(format!("{lines} lines at a console client; p99 {:.0} µs", quantile(&samples, 0.99))),
         );
     }
-    Ok(rows)
+    Ok(rows.into())
 }
 
 /// How long the outputs of a guest that prints regularly were held.

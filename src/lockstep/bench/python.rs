@@ -39,7 +39,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         native.push(figures(Command::new(PYTHON).arg(&script))?);
         guest.push(figures(Command::new(program()).args(["run", "--", PYTHON]).arg(&script))?);
     }
-    let mut rows = Vec::new();
+    let mut rows = bench.rows();
     for (index, name) in NAMES.into_iter().enumerate() {
         let of = |all: &[[f64; 3]]| median(&all.iter().map(|sample| sample[index]).collect::<Vec<_>>());
         let (native, guest) = (of(&native), of(&guest));
@@ -59,5 +59,5 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
             quantile(&lags, 0.99)
         )),
     );
-    Ok(rows)
+    Ok(rows.into())
 }

@@ -239,35 +239,28 @@ impl Report {
     }
 }
 
+/// A line of the table. Its columns have fixed widths, because it is printed before the later rows are known.
+fn line([what, target, measured, met]: [&str; 4], note: &str) -> String {
+    format!("{what:<76}  {target:>12}  {measured:>14}  {met:<3}  {note}").trim_end().to_owned() + "\n"
+}
+
+impl Row {
+    /// Its line of the table.
+    pub(crate) fn line(&self) -> String {
+        line(self.cells().each_ref().map(String::as_str), &self.note)
+    }
+}
+
+/// The line of the table for a measurement that has failed.
+pub(crate) fn failure_line(name: &str, why: &str) -> String {
+    format!("{name}: not measured: {why}\n")
+}
+
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.setting)?;
-        let rows: Vec<[String; 4]> = self.rows.iter().map(Row::cells).collect();
-        let heads = ["what", "target", "measured", "met"];
-        let width = |column: usize| {
-            rows.iter().map(|row| row[column].chars().count()).chain([heads[column].len()]).max().unwrap_or(0)
-        };
-        let widths = [width(0), width(1), width(2), width(3)];
-        writeln!(f)?;
-        let mut line = |cells: [&str; 4], note: &str| {
-            let [what, target, measured, met] = cells;
-            let text = format!(
-                "{what:<w0$}  {target:>w1$}  {measured:>w2$}  {met:<w3$}  {note}",
-                w0 = widths[0],
-                w1 = widths[1],
-                w2 = widths[2],
-                w3 = widths[3]
-            );
-            writeln!(f, "{}", text.trim_end())
-        };
-        line(heads, "")?;
-        for (row, cells) in self.rows.iter().zip(&rows) {
-            line(cells.each_ref().map(String::as_str), &row.note)?;
-        }
-        for (name, why) in &self.failed {
-            writeln!(f, "{name}: not measured: {why}")?;
-        }
-        Ok(())
+        write!(f, "{}\n{}", self.setting, line(["what", "target", "measured", "met"], ""))?;
+        self.rows.iter().try_for_each(|row| f.write_str(&row.line()))?;
+        self.failed.iter().try_for_each(|(name, why)| f.write_str(&failure_line(name, why)))
     }
 }
 

@@ -35,7 +35,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let site = Site::new(2, 0)?;
     let _visit = Visit::to(&site.client())?;
     let samples = bench.size(2, 5);
-    let mut rows = Vec::new();
+    let mut rows = bench.rows();
     for link in [Some(LINK_GBIT), None] {
         match link {
             Some(gbit) => site.limit_channel(&format!("rate {gbit}gbit burst {gbit}mb latency 20ms"))?,
@@ -44,7 +44,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         rows.extend(on_a_link(bench, &site, link, samples)?);
     }
     rows.extend(switches(bench, &site)?);
-    Ok(rows)
+    Ok(rows.into())
 }
 
 /// The figures of one sample.

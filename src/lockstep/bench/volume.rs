@@ -158,7 +158,7 @@ pub fn reads(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let (record, volume) = bench.block_on(open(&store))?;
     let tail = record.chain.tail().context("the chain has no tail")? as usize - 1;
     let load = |blocks, writes| Load { store: &store, record: &record, volume: &volume, blocks, writes };
-    let mut rows = Vec::new();
+    let mut rows = bench.rows();
     for (what, load, target) in [
         ("reads of 4 KiB", load(SIZE / BLOCK, false), 2.5),
         ("reads of 64 blocks that are also written", load(64, true), 1.8),
@@ -185,7 +185,7 @@ pub fn reads(bench: &Bench) -> anyhow::Result<Vec<Row>> {
                 )),
         );
     }
-    Ok(rows)
+    Ok(rows.into())
 }
 
 /// Removes a file from this machine's cache, if all of it is on the disk.
@@ -241,7 +241,7 @@ pub fn nbd(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         },
     ];
     let samples = bench.size(2, 5);
-    let mut rows = Vec::new();
+    let mut rows = bench.rows();
     for Copy { what, target, arguments, cold } in copies {
         let mut rates = [const { Vec::new() }; 2];
         // The first time gives the blocks their place on the disk, or fills the cache.
@@ -265,7 +265,7 @@ pub fn nbd(bench: &Bench) -> anyhow::Result<Vec<Row>> {
             None => row,
         });
     }
-    Ok(rows)
+    Ok(rows.into())
 }
 
 /// Measures one write at a time.

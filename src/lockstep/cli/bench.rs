@@ -1,6 +1,6 @@
 //! `lockstep bench`: measures performance and compares it with targets.
 
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write};
 use std::panic::{self, AssertUnwindSafe};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -11,19 +11,20 @@ use lockstep_hypervisor::process;
 use lockstep_machine::machine::vcpu;
 use tokio::signal::unix::SignalKind;
 
-use crate::bench::report::{Report, Setting};
-use crate::bench::{Bench, MEASUREMENTS, Measurement, Stopped, measurement};
+use crate::bench::report::{Report, Setting, failure_line};
+use crate::bench::{Bench, MEASUREMENTS, Measurement, measurement};
 
 /// Measure how fast this host runs, protects and replays guests.
 ///
-/// Prints each figure with its target. Takes some minutes and uses two cores. Other work on the machine disturbs the
-/// results. The exit status does not depend on whether the targets are met.
+/// Prints each figure with its target as soon as it has it; with --json and --markdown, to standard error. Uses two
+/// cores, and other work on the machine disturbs the results. The exit status does not depend on whether the targets
+/// are met.
 #[derive(Clone, Debug, clap::Args)]
 pub struct BenchArgs {
     /// What to measure (see --list); by default everything that is not marked `only if named` there
     #[arg(value_name = "NAME")]
     names: Vec<String>,
-    /// Take fewer and shorter samples: ends within a minute and a half
+    /// Take fewer and shorter samples; a measurement that runs only if named can still take minutes
     #[arg(long)]
     quick: bool,
     /// How often `net` and `net-kill` kill a primary
@@ -55,13 +56,22 @@ pub fn run(args: BenchArgs) -> anyhow::Result<ExitCode> {
         if std::io::stderr().is_terminal() { ProgressBar::new(chosen.len() as u64) } else { ProgressBar::hidden() };
     bar.set_style(ProgressStyle::with_template("{spinner} {pos}/{len} {elapsed} {wide_msg}")?);
     bar.enable_steady_tick(Duration::from_millis(250));
-    let bench = Bench::new(args.quick, args.kills.map(|kills| kills as usize), bar.clone())?;
+    let is_table = !args.json && !args.markdown;
+    // The head of the table shows whether the output can be written.
+    let show = move |line: String| {
+        _ = if is_table { super::print(&line).is_ok() } else { std::io::stderr().write_all(line.as_bytes()).is_ok() }
+    };
+    let bench = Bench::new(args.quick, args.kills.map(|kills| kills as usize), bar.clone())?
+        .showing(move |row| show(row.line()));
     let mut report = Report { setting: Setting::here(args.quick), rows: Vec::new(), failed: Vec::new() };
+    if is_table {
+        bar.suspend(|| super::print(&report.to_string()))?;
+    }
     for measurement in chosen {
         match panic::catch_unwind(AssertUnwindSafe(|| bench.measure(measurement))) {
+            _ if bench.is_stopped() => return Ok(process::status(SignalKind::interrupt())),
             Ok(Ok(rows)) => report.rows.extend(rows),
             Ok(Err(error)) => report.failed.push((measurement.name.into(), format!("{error:#}"))),
-            Err(payload) if payload.is::<Stopped>() => return Ok(process::status(SignalKind::interrupt())),
             Err(payload) => panic::resume_unwind(payload),
         }
         bar.inc(1);
@@ -70,7 +80,7 @@ pub fn run(args: BenchArgs) -> anyhow::Result<ExitCode> {
     super::print(&match (args.json, args.markdown) {
         (true, _) => serde_json::to_string_pretty(&report)? + "\n",
         (false, true) => report.markdown(),
-        (false, false) => report.to_string(),
+        (false, false) => report.failed.iter().map(|(name, why)| failure_line(name, why)).collect(),
     })?;
     Ok(if report.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(super::FAILED) })
 }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::Context;
 
@@ -10,7 +11,7 @@ use crate::bench::postgres::{figures, programs};
 use crate::testbed::cluster::{Cluster, OPERATOR};
 use crate::testbed::eventually;
 use crate::testbed::load::redis::Connection;
-use crate::testbed::load::redis_benchmark;
+use crate::testbed::load::{redis_benchmark, sqlite};
 use crate::testbed::process::{Process, lockstep};
 use crate::testbed::site::{Visit, guests_address};
 
@@ -26,6 +27,8 @@ pub enum Service {
     Postgres,
     /// With `appendfsync always`.
     Redis,
+    /// With its default settings.
+    Sqlite,
 }
 
 impl Service {
@@ -47,6 +50,7 @@ impl Service {
                  exec redis-server --port {port} --dir {directory} --protected-mode no --save '' --appendonly yes \
                  --appendfsync always"
             ),
+            Service::Sqlite => format!("exec {} {directory}.db {port}", sqlite::PROGRAM),
         })
     }
 
@@ -55,6 +59,12 @@ impl Service {
         let programs = match self {
             Service::Postgres => [programs()?.join("initdb"), "/usr/bin/setpriv".into()].to_vec(),
             Service::Redis => ["/usr/bin/redis-server".into()].to_vec(),
+            Service::Sqlite => {
+                let (program, image) = sqlite::build(cluster.directory())?;
+                // For the native server.
+                cluster.start_on(0, ["cp", &program.display().to_string(), sqlite::PROGRAM])?.succeeds()?;
+                return Ok(image.display().to_string());
+            }
         };
         image_of(cluster, &format!("{self:?}"), &programs)
     }
@@ -141,6 +151,10 @@ impl Server {
                 let ask = || Connection::open(self.address)?.number("none");
                 cluster.network(OPERATOR).within(ask).is_ok_and(|answer| answer.is_ok())
             }
+            Service::Sqlite => {
+                let ask = || sqlite::Session::open(self.address, 0);
+                cluster.network(OPERATOR).within(ask).is_ok_and(|answer| answer.is_ok())
+            }
         }
     }
 
@@ -178,6 +192,10 @@ impl Server {
                 let rates = redis_benchmark::measure(self.address, test, load.clients, 1, requests)?;
                 Ok((requests as f64, rates[0].1))
             }
+            Service::Sqlite => {
+                let _visit = Visit::to(&cluster.network(OPERATOR))?;
+                Ok(sqlite::measure(self.address, load.clients, load.commits, Duration::from_secs(seconds))?)
+            }
         }
     }
 }
@@ -196,17 +214,22 @@ impl Drop for Server {
 pub struct Load {
     pub writes: bool,
     pub clients: usize,
+    /// The commits of each request. Only SQLite takes more than one.
+    pub commits: u16,
 }
 
 impl Load {
     /// The load for which the targets are set.
-    pub const WRITES: Load = Load { writes: true, clients: 8 };
-    pub const READS: Load = Load { writes: false, clients: 8 };
+    pub const WRITES: Load = Load { writes: true, clients: 8, commits: 1 };
+    pub const READS: Load = Load { writes: false, clients: 8, commits: 1 };
 }
 
 impl std::fmt::Display for Load {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (kind, plural) = (if self.writes { "writes" } else { "reads" }, if self.clients == 1 { "" } else { "s" });
-        write!(f, "{kind}, {} client{plural}", self.clients)
+        match self.commits {
+            1 => write!(f, "{kind}, {} client{plural}", self.clients),
+            commits => write!(f, "batches of {commits} commits"),
+        }
     }
 }

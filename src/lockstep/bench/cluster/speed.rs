@@ -10,6 +10,7 @@ use crate::testbed::cluster::Cluster;
 
 pub const NAME: &str = "cluster";
 pub const SLOW_DISK: &str = "cluster-slow-disk";
+pub const SQLITE: &str = "cluster-sqlite";
 
 /// One sample: transactions a second, and what each of them uses.
 type Sample = (f64, Usage);
@@ -78,7 +79,7 @@ fn rates(all: &[Samples; 4]) -> String {
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let cluster = &Cluster::start()?;
     let postgres = Candidates::start(bench, cluster, Service::Postgres, 5432)?;
-    let mut rows = Vec::new();
+    let mut rows = bench.rows();
     for load in [Load::WRITES, Load::READS] {
         let all = postgres.measure(bench, cluster, load)?;
         let [native, alone, logged, unlogged] = &all;
@@ -116,8 +117,11 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         rows.push(comparison(NAME, &format!("pgbench, {load}"), &postgres.measure(bench, cluster, load)?));
     }
     let redis = Candidates::start(bench, cluster, Service::Redis, 6379)?.measure(bench, cluster, Load::WRITES)?;
-    rows.push(comparison(NAME, &format!("Redis with `appendfsync always`, {}", Load::WRITES), &redis));
-    Ok(rows)
+    rows.push(
+        comparison(NAME, &format!("Redis with `appendfsync always`, {}", Load::WRITES), &redis)
+            .target(Target::AtLeast(0.35)),
+    );
+    Ok(rows.into())
 }
 
 fn comparison(name: &'static str, what: &str, all @ [_, alone, logged, _]: &[Samples; 4]) -> Row {
@@ -130,7 +134,26 @@ pub fn with_slow_disk(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let [native, _, logged, unlogged] = all.each_ref().map(Samples::rate);
     Ok(vec![
         comparison(SLOW_DISK, &format!("pgbench, {}", Load::WRITES), &all),
-        Row::new(SLOW_DISK, "  cluster / native with a synchronous standby", logged / native, ""),
-        Row::new(SLOW_DISK, "  the same without a log", unlogged / native, ""),
+        Row::new(SLOW_DISK, "  cluster / native with a synchronous standby", logged / native, "")
+            .target(Target::AtLeast(0.2)),
+        Row::new(SLOW_DISK, "  the same without a log", unlogged / native, "").target(Target::AtLeast(0.4)),
     ])
+}
+
+pub fn sqlite(bench: &Bench) -> anyhow::Result<Vec<Row>> {
+    let cluster = &Cluster::with_slow_disk()?;
+    let candidates = Candidates::start(bench, cluster, Service::Sqlite, 7000)?;
+    let mut rows = bench.rows();
+    for (clients, commits, least) in [(1, 1, 0.7), (8, 1, 1.5), (1, 300, 3.0)] {
+        let load = Load { writes: true, clients, commits };
+        let all = candidates.measure(bench, cluster, load)?;
+        let [native, _, logged, unlogged] = all.each_ref().map(Samples::rate);
+        rows.extend([
+            Row::new(SQLITE, format!("SQLite, {load}: cluster / native without a copy"), logged / native, "")
+                .target(Target::AtLeast(least))
+                .note(rates(&all)),
+            Row::new(SQLITE, "  the same without a log", unlogged / native, ""),
+        ]);
+    }
+    Ok(rows.into())
 }

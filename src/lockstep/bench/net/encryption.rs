@@ -27,7 +27,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         measured?;
         measure(bench, &site, true, &mut counts, &mut encrypted)?;
     }
-    let mut rows = Vec::new();
+    let mut rows = bench.rows();
     for (load, (plain, encrypted)) in LOADS.iter().zip(plain.loads.iter().zip(&encrypted.loads)) {
         let (unit, divisor) = load.unit;
         let ratio = of(plain, |w| w.cpu_ns) / of(encrypted, |w| w.cpu_ns);
@@ -38,5 +38,5 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let [plain, encrypted] = [plain, encrypted].map(|found| median(&found.round_trips_us));
     let row = Row::new(NAME, "latency of one client: TLS / plain text", encrypted / plain, "");
     rows.push(row.note(format!("{plain:.0} µs in plain text, {encrypted:.0} with TLS")));
-    Ok(rows)
+    Ok(rows.into())
 }

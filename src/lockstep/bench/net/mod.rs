@@ -126,7 +126,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         }
     }
     let [alone, protected] = &all;
-    let mut rows = Vec::new();
+    let mut rows = bench.rows();
     for ((load, native), alone) in [REQUESTS, PIPELINED].iter().zip(&native).zip(&alone.loads) {
         let (native, guest) = (median(native), of(alone, |w| w.rate));
         rows.push(
@@ -147,7 +147,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     rows.extend(latency(&alone.round_trips_us, &protected.round_trips_us, link_us));
     rows.extend(log(&protected.loads[3]));
     rows.extend(kills::at(bench, &site)?);
-    Ok(rows)
+    Ok(rows.into())
 }
 
 /// Runs all loads once, on new machines.

@@ -5,10 +5,13 @@
 //! | [`redis`] | one connection to a Redis server |
 //! | [`counting`] | clients that increment counters in the guest and check them |
 //! | [`redis_benchmark`] | the usual load generator for Redis, if it is installed |
+//! | `sqlite` | a small service on SQLite, and its clients |
 //! | [`zookeeper`] | clients of the arbiters, or of any ZooKeeper |
 #![allow(clippy::disallowed_methods, reason = "clients are the outside world, and measure time")]
 
 pub mod counting;
 pub mod redis;
 pub mod redis_benchmark;
+#[doc(hidden)]
+pub mod sqlite;
 pub mod zookeeper;
