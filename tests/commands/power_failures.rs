@@ -1,7 +1,10 @@
-//! Tests that PostgreSQL in the README's cluster loses no commit when all hosts lose their power under load, and their
-//! disks what was not flushed. With a machine log, its sessions go on as well.
+//! Tests that PostgreSQL and SQLite in the README's cluster lose no commit when all hosts lose their power under load,
+//! and their disks what was not flushed. With a machine log, their sessions go on as well. In every third round, one
+//! host stays down until the data has been found.
 //!
 //! `scripts/campaign cluster-power` runs the long version. `LOCKSTEP_ROUNDS` sets the number of power failures.
+
+mod sqlite;
 
 use std::time::Duration;
 
@@ -9,7 +12,7 @@ use lockstep::testbed::process::program;
 use support::computers::Computers;
 use support::net::tellers::{Tellers, audit};
 use support::readme::{self, HOSTS};
-use support::{Random, count_from};
+use support::{Random, count_from, eventually};
 
 /// The number of power failures, and the choices of their moments.
 fn plan() -> (u64, Random) {
@@ -26,11 +29,42 @@ fn cut_power(computers: &Computers, tellers: &Tellers, random: &mut Random) {
     computers.crash_together(&HOSTS);
 }
 
-fn boot(computers: &Computers) {
+fn boot(computers: &Computers, hosts: &[&str]) {
     // Any command boots a computer that is down.
-    for booting in HOSTS.map(|host| computers.start(host, "true")) {
+    for booting in hosts.iter().map(|host| computers.start(host, "true")).collect::<Vec<_>>() {
         booting.ends().unwrap();
     }
+}
+
+/// Boots the hosts after the power failure of this round, which counts from 1, and calls `check`.
+fn recover<T>(computers: &Computers, round: u64, has_log: bool, check: impl FnOnce() -> T) -> T {
+    if !round.is_multiple_of(3) {
+        boot(computers, &HOSTS);
+        return check();
+    }
+    let mut hosts = HOSTS;
+    hosts.rotate_left((round / 3 % 3) as usize);
+    println!("{} stays down", hosts[0]);
+    boot(computers, &hosts[1..]);
+    if !has_log {
+        // The agents cannot know that the silent host does not run the guest.
+        eventually("the VM is restarted", || computers.start("you", "lockstep restart db").ends().ok());
+    }
+    let checked = check();
+    boot(computers, &hosts[..1]);
+    checked
+}
+
+/// Boots the VM by hand. That also ends a row of losses, with each of which the pause before a restart doubles.
+fn boot_anew(computers: &Computers) {
+    computers.run("you", "lockstep stop db && lockstep protect db --boot-anew");
+}
+
+/// Checks each session's commits. The answer to its last one may not have arrived.
+#[track_caller]
+fn are_kept(round: u64, told: &[u64], stored: &[u64]) {
+    let is_kept = told.iter().zip(stored).all(|(told, stored)| (*told..=told + 1).contains(stored));
+    assert!(is_kept, "round {round}: clients were told of {told:?} commits, and there are {stored:?}");
 }
 
 #[test]
@@ -38,14 +72,13 @@ fn with_a_log_the_sessions_go_on() {
     let (rounds, mut random) = plan();
     let computers = &readme::cluster(&program(), "");
     let tellers = Tellers::begin(computers, &mut random);
-    for _ in 0..rounds {
+    for round in 1..=rounds {
         cut_power(computers, &tellers, &mut random);
-        boot(computers);
+        recover(computers, round, true, || tellers.go_on(2));
     }
-    tellers.go_on(2);
     let told = tellers.end();
     // After a boot, nothing comes from the guest's memory.
-    computers.run("you", "lockstep stop db && lockstep protect db --boot-anew");
+    boot_anew(computers);
     assert_eq!(audit(computers), told, "what is there, and what was committed");
     println!("{rounds} power failures with a log: {} commits, none lost", told.iter().sum::<u64>());
 }
@@ -60,15 +93,11 @@ fn without_a_log_it_boots_with_every_commit() {
     for round in 1..=rounds {
         cut_power(computers, &tellers, &mut random);
         let told = tellers.give_up();
-        boot(computers);
-        let stored = audit(computers);
-        // The answer to a session's last commit may not have arrived.
-        let is_kept = told.iter().zip(&stored).all(|(told, stored)| (*told..=told + 1).contains(stored));
-        assert!(is_kept, "round {round}: clients were told of {told:?} commits, and there are {stored:?}");
+        let stored = recover(computers, round, false, || audit(computers));
+        are_kept(round, &told, &stored);
         commits = stored.iter().sum();
-        // The pause before a restart doubles with each loss in a row.
         if round % 4 == 0 {
-            computers.run("you", "lockstep stop db && lockstep protect db --boot-anew");
+            boot_anew(computers);
             assert_eq!(audit(computers), stored);
         }
         tellers = Tellers::resume(computers, &mut random, Duration::ZERO, &stored);
