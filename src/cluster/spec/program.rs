@@ -1,7 +1,7 @@
 //! The settings of a Linux program. The command line fills them, `update` compares them, and a host [boots](super::boot)
 //! from them.
 //!
-//! A new setting needs a field and a row in `Program::settings`, an option in `src/lockstep/cli/args/linux.rs`, and its
+//! A new setting needs a field and a row in `Program::settings`, an option in `src/lockstep/cli/args/program.rs`, and its
 //! use in `boot.rs`. Records, `update` and `--unset` follow from the row.
 
 use std::convert::Infallible;

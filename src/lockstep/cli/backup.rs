@@ -15,7 +15,7 @@ use lockstep_machine::machine::{cpuid, root_image, vcpu};
 use lockstep_replication::Settings;
 
 use super::args::keep::KeepArgs;
-use super::args::machine::open_disk;
+use super::args::launch::open_disk;
 use super::args::pair::PairArgs;
 use super::args::protection::SnapshotArgs;
 use super::args::publish::PublishArgs;

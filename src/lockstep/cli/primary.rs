@@ -16,7 +16,7 @@ use lockstep_machine::machine::cpuid;
 use lockstep_replication::{Method, Settings};
 
 use super::args::keep::KeepArgs;
-use super::args::machine::{MachineArgs, TimeArgs, open_disk};
+use super::args::launch::{MachineArgs, TimeArgs, open_disk};
 use super::args::pair::PairArgs;
 use super::args::protection::{ReleaseArgs, SnapshotArgs, method};
 use super::launch::replica::{channel_runtime, run_side, with_exit_report};

@@ -23,7 +23,7 @@ use self::change::Setting;
 use super::agent::label;
 use super::args::cluster::ClusterArgs;
 use super::args::keep::KeepLimitArgs;
-use super::args::linux::LinuxArgs;
+use super::args::program::LinuxArgs;
 use super::args::protection::{ReleaseArgs, method};
 use super::args::pull::{self, Policy, PullArgs};
 

@@ -14,7 +14,7 @@ use lockstep_hypervisor::units;
 use lockstep_machine::log::file::{LogReader, LogWriter};
 use lockstep_machine::machine::Tracking;
 
-use super::args::machine::{MachineArgs, open_disk};
+use super::args::launch::{MachineArgs, open_disk};
 use super::args::solo::SoloArgs;
 use super::launch::solo::{Ran, begin, status, with_console};
 

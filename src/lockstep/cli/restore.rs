@@ -20,7 +20,7 @@ use lockstep_store::catalogue::Known;
 use tempfile::NamedTempFile;
 
 use super::args::keep::{KeepArgs, Keeping};
-use super::args::machine::{MachineArgs, TimeArgs, open_disk};
+use super::args::launch::{MachineArgs, TimeArgs, open_disk};
 use super::args::pair::{DEFAULT_CONTROL, PairArgs};
 use super::args::protection::{ReleaseArgs, SnapshotArgs};
 use super::args::publish::PublishArgs;

@@ -10,7 +10,7 @@ use lockstep_hypervisor::execution::recorder::{Log, NoLog, OnlyDigests};
 use lockstep_hypervisor::host::solo::From;
 use lockstep_machine::machine::Tracking;
 
-use super::args::machine::{MachineArgs, open_disk};
+use super::args::launch::{MachineArgs, open_disk};
 use super::args::solo::SoloArgs;
 use super::launch::solo::{begin, status, with_console};
 use crate::guest;

@@ -12,14 +12,14 @@ pub mod hosts;
 #[cfg_attr(not(feature = "http"), path = "no_http.rs")]
 pub mod http;
 pub mod keep;
+pub mod launch;
 pub mod limits;
-pub mod linux;
 pub mod listen;
-pub mod machine;
 pub mod networks;
 pub mod overwrite;
 pub mod own_cluster;
 pub mod pair;
+pub mod program;
 pub mod protection;
 pub mod publish;
 pub mod pull;

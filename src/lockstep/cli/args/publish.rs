@@ -9,7 +9,7 @@ use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_hypervisor::net::user::publish::{Ports, Scope};
 use lockstep_hypervisor::process::raise_descriptor_limit;
 
-use super::machine::plug_in;
+use super::launch::plug_in;
 
 /// The published ports.
 #[allow(

@@ -29,9 +29,9 @@ use lockstep_transport::Service;
 
 use super::background;
 use crate::cli::args::keep::{self, Keeping};
+use crate::cli::args::launch::MachineArgs;
 use crate::cli::args::limits::LimitArgs;
 use crate::cli::args::listen::listen;
-use crate::cli::args::machine::MachineArgs;
 use crate::cli::args::solo::{DockerArgs, SoloArgs};
 
 const HISTORY_BYTES: usize = 4 << 20;

@@ -36,9 +36,7 @@ pub mod shared {
     pub use lockstep_hypervisor::control::commands as operate;
     pub use lockstep_hypervisor::units;
 
-    pub use crate::cli::args::{
-        health as health_args, machine as machine_args, pair, publish as publish_args, secrets,
-    };
+    pub use crate::cli::args::{health as health_args, launch as machine_args, pair, publish as publish_args, secrets};
     pub use crate::cli::launch::solo;
 
     pub mod cluster {
@@ -60,7 +58,7 @@ pub mod shared {
         pub use lockstep_cluster::spec::boot::{LinuxBoot, check_memory};
         pub use lockstep_cluster::spec::root_files::warn_of_data_in_memory_for;
 
-        pub use crate::cli::args::linux::LinuxArgs;
+        pub use crate::cli::args::program::LinuxArgs;
     }
 
     pub mod http {
@@ -97,7 +95,7 @@ pub mod shared {
     pub mod volume_args {
         pub use lockstep_cluster::spec::mounts::{HostFiles, Mount, Mounts, NamedVolume, check_name};
 
-        pub use crate::cli::args::linux::checked_mount as checked;
+        pub use crate::cli::args::program::checked_mount as checked;
 
         pub fn merge(values: &mut Vec<String>, given: &[String]) {
             lockstep_cluster::spec::mounts::merge(values, given);

@@ -10,7 +10,7 @@ use lockstep_image::tree::Tree;
 
 use crate::cli::args::container::ContainerArgs;
 use crate::cli::args::health::HealthArgs;
-use crate::cli::args::linux::LinuxArgs;
+use crate::cli::args::program::LinuxArgs;
 
 type KernelSettings = anyhow::Result<Vec<(&'static str, String)>>;
 

@@ -28,7 +28,7 @@ use lockstep_machine::os::clock::wall_clock_ns;
 use lockstep_machine::stock;
 use lockstep_replication::Settings;
 
-use super::linux::LinuxArgs;
+use super::program::LinuxArgs;
 use super::publish::PublishArgs;
 use super::pull::PullArgs;
 use crate::guest;
