@@ -39,10 +39,30 @@ pub(crate) mod in_membership {
     pub use crate::health::observe_own_cluster as observe;
 }
 
+pub(crate) mod in_protection {
+    use lockstep_replication::Method;
+
+    use crate::spec::protection::Quorum;
+
+    pub fn default_quorum(hosts: usize, method: Method, disk: Option<&str>) -> Option<&'static str> {
+        let quorum = Quorum::default_for(hosts, method, disk.and_then(|disk| disk.parse().ok()).as_ref())?;
+        ["2/3", "3/5"].into_iter().find(|text| text.parse() == Ok(quorum))
+    }
+}
+
 pub(crate) mod in_records {
     pub use crate::records::Replica as Side;
 }
 
 pub(crate) mod in_spec {
     pub use crate::spec::LinkKind as Link;
+}
+
+pub(crate) mod in_volumes {
+    use crate::launch::Disk;
+    use crate::spec::mounts::NamedVolume;
+
+    pub fn replicated_disk(volumes: &[NamedVolume]) -> Option<String> {
+        Disk::replicated(volumes).map(|disk| disk.spelling().into())
+    }
 }

@@ -26,6 +26,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | [`guest`] | contains the built-in guest images (sources in `guest/`) |
+//! | `boot` | turns a launch into what a machine boots |
 //! | [`testbed`] | starts hosts, pairs and clients on one machine, for the demo, the benchmarks and the tests |
 //! | [`mod@bench`] | the benchmarks of `lockstep bench` |
 //! | [`web`] | the HTTP server of `--http`: the page, the JSON API, and the metrics |
@@ -37,6 +38,7 @@
 extern crate lockstep_hypervisor;
 
 pub mod bench;
+mod boot;
 pub mod cli;
 #[cfg(test)]
 #[path = "../../tests/support/damage.rs"]

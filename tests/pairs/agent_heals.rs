@@ -14,7 +14,7 @@ use lockstep::testbed::process::{Process, program};
 use lockstep::testbed::store::{Node, address};
 use nix::sys::signal::Signal;
 use support::console::Console;
-use support::linux::redis_image;
+use support::linux::{busybox_image, redis_image};
 use support::load::{Job, Load};
 use support::{Random, eventually, seed};
 use tokio::sync::watch;
@@ -327,6 +327,29 @@ fn an_agent_starts_processes_after_its_program_was_replaced() {
     assert!(Command::new("install").args([&new, &installed]).status().unwrap().success());
     gets_another_backup();
     assert!(used.exists(), "the new program was not started");
+}
+
+/// The program of another release knows no launch of this agent. `LOCKSTEP_RELEASED` may name a real one.
+#[test]
+fn another_program_boots_a_guest_from_options_and_gets_its_variables_apart() {
+    let mut cluster = Cluster::of(&["alpha"], 40);
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let [installed, new, words] = ["lockstep", "new", "words"].map(|name| directory.path().join(name));
+    std::fs::hard_link(program(), &installed).unwrap();
+    cluster.agents.boot_at(&installed, "beta", None, "--capacity 400").unwrap();
+    cluster.lists("beta");
+    let other = std::env::var_os("LOCKSTEP_RELEASED").map_or_else(program, Into::into);
+    let script = format!("#!/bin/sh\necho \"$@\" >>'{}'\nexec '{}' \"$@\"\n", words.display(), other.display());
+    std::fs::write(&new, script).unwrap();
+    std::fs::remove_file(&installed).unwrap();
+    assert!(Command::new("install").args([&new, &installed]).status().unwrap().success());
+
+    let image = busybox_image(directory.path(), "image", &[]);
+    let guest = format!("--root {image} --memory 300 --env A=\"\\é=secret -- busybox sleep 1000");
+    cluster.does(&format!("protect vm --backups 0 --timeout 2000 {guest}"));
+    assert!(cluster.does("exec vm busybox env").contains("A=\"\\é=secret\n"));
+    let words = std::fs::read_to_string(words).unwrap();
+    assert!(words.contains("--memory 300") && !words.contains("secret"), "{words}");
 }
 
 #[test]

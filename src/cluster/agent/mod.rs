@@ -19,7 +19,7 @@
 //! | `disk` | probes this host's disk |
 //! | [`reconciler`] | which processes to start or stop on this host |
 //! | [`plug`] | TAP devices, the uplink |
-//! | `environment` | passes a program's variables to its replica |
+//! | `input` | the standard input of a replica, which has its secrets |
 //! | [`process_table`] | the processes that the agent has started |
 //! | `images` | the root images of this host |
 //! | `routes` | moves routed addresses to this host |
@@ -32,9 +32,9 @@
 )]
 
 mod disk;
-mod environment;
 mod images;
 pub mod ingress;
+mod input;
 pub mod plug;
 mod presence;
 pub mod process_table;

@@ -11,9 +11,10 @@ use nix::net::if_::InterfaceFlags;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-/// The router of every guest with a routed address. It has the same addresses on all hosts, so a guest that has moved
-/// need not look for it again.
-pub const ROUTER: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 1);
+#[doc(inline)]
+pub use crate::launch::ROUTER;
+
+/// The Ethernet address of that router.
 const ROUTER_MAC: &str = "52:55:a9:fe:00:01";
 
 /// Why there is no TAP device.

@@ -20,7 +20,7 @@ use tokio::process::Command;
 use tokio::sync::mpsc;
 
 use super::reconciler::{Here, Process as State, Started};
-use super::{environment, plug};
+use super::{input, plug};
 use crate::files::Directory;
 use crate::host::process::Process;
 use crate::host::reporter::NODE;
@@ -313,7 +313,13 @@ impl ProcessTable {
 
     /// Starts a process.
     pub fn start(&mut self, order: Order) -> Result<u32, ProcessTableError> {
-        let Order { vm, number, boot, primary, tap, arguments, arbiter, user } = order;
+        self.start_with(order, None)
+    }
+
+    /// The same, with an encoded launch as its standard input.
+    pub(super) fn start_with(&mut self, order: Order, launch: Option<Vec<u8>>) -> Result<u32, ProcessTableError> {
+        let Order { vm, number, boot, primary, tap, mut arguments, arbiter, user } = order;
+        let input = launch.or_else(|| input::take_variables(&mut arguments));
         let own = self.own_directory(&vm);
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&own);
         let given = made.and_then(|()| chown(&own, user, None));
@@ -329,7 +335,7 @@ impl ProcessTable {
         std::fs::remove_file(&path)
             .or_else(unless_missing)
             .map_err(|source| ProcessTableError::Write { path, source })?;
-        let job = Job { name: vm.clone(), log: self.log(&vm), temporary: own, arguments, arbiter };
+        let job = Job { name: vm.clone(), log: self.log(&vm), temporary: own, arguments, input, arbiter };
         let child = job.start(&self.directory, &self.ended)?;
         let (pid, process) = (child.process.pid, child.process.clone());
         self.children.insert(vm.clone(), child);
@@ -362,7 +368,7 @@ impl ProcessTable {
     fn keep_daemon(&mut self, file: &str, arguments: Vec<String>, arbiter: String) -> Result<(), ProcessTableError> {
         // `processes_of` looks for the directory with a slash at its end.
         let (log, temporary) = (self.directory.join(format!("{file}.log")), self.directory.join(""));
-        let job = Job { name: String::new(), log, temporary, arguments, arbiter };
+        let job = Job { name: String::new(), log, temporary, arguments, input: None, arbiter };
         let daemon = self.daemons.get_mut(file).expect("the table has both daemons");
         let Some(process) = daemon.keep(|| job.start(&self.directory, &self.ended))? else { return Ok(()) };
         let bytes = serde_json::to_vec(process).expect("strings and numbers can be written");
@@ -386,14 +392,14 @@ struct Job {
     log: PathBuf,
     temporary: PathBuf,
     arguments: Vec<String>,
+    input: Option<Vec<u8>>,
     arbiter: String,
 }
 
 impl Job {
     /// Starts it for the agent with this directory. `ended` gets its name after its end.
     fn start(self, directory: &Path, ended: &mpsc::UnboundedSender<String>) -> Result<Child, ProcessTableError> {
-        let Job { name, log, temporary, mut arguments, arbiter } = self;
-        let variables = environment::separate(&mut arguments);
+        let Job { name, log, temporary, arguments, input, arbiter } = self;
         let output = OpenOptions::new().create(true).append(true).mode(PRIVATE).open(&log).or_else(|error| {
             note!("cannot write {}: {error}; the messages of that process are lost", log.display());
             OpenOptions::new().write(true).open("/dev/null")
@@ -407,7 +413,7 @@ impl Job {
                 // The agent's port finds the images that its processes use through the cache's index.
                 command.env("XDG_CACHE_HOME", directory);
             }
-            command.stdin(environment::as_input(&variables)?).stdout(output.try_clone()?).stderr(output.try_clone()?);
+            command.stdin(input::open(input.as_deref())?).stdout(output.try_clone()?).stderr(output.try_clone()?);
             Ok(())
         };
         let launch =

@@ -1,9 +1,8 @@
-//! Starts a replica on this host, with a command line built from the VM's placement and specification.
+//! Starts a replica on this host, and hands it what the VM's placement and specification say.
 
 use std::sync::atomic::AtomicU16;
 use std::sync::atomic::Ordering::Relaxed;
 
-use anyhow::Context;
 use lockstep_transport::roster::{self, Kind};
 
 use super::plug;
@@ -11,6 +10,8 @@ use super::process_table::Order;
 use super::reconciler::Origin;
 use super::run::Agent;
 use crate::files::Directory;
+use crate::host::supervisor::is_own_program_installed;
+use crate::launch::{Handover, Start};
 use crate::scheduling::filter::shared_cpu;
 use crate::spec::{Card, LinkKind, Spec};
 use crate::state::View;
@@ -26,7 +27,7 @@ impl Agent {
         };
         note!("`{vm}` (placement {number}): starting {what}");
         let started = match self.order(place, origin, spec, view).await {
-            Ok(order) => self.processes.start(order).map_err(anyhow::Error::from),
+            Ok((order, launch)) => self.processes.start_with(order, launch).map_err(anyhow::Error::from),
             Err(error) => Err(error),
         };
         if let Err(error) = started {
@@ -36,15 +37,15 @@ impl Agent {
         }
     }
 
+    /// The process, and its launch if it can take one.
     async fn order(
         &self,
         (vm, number, boot): (&str, u64, Option<u64>),
         origin: &Origin,
         spec: &Spec,
         view: &View,
-    ) -> anyhow::Result<Order> {
-        let card = spec.net.as_ref();
-        let link = card.map(Card::link);
+    ) -> anyhow::Result<(Order, Option<Vec<u8>>)> {
+        let link = spec.net.as_ref().map(Card::link);
         let tap = matches!(link, Some(LinkKind::Bridge | LinkKind::Routed(_))).then(|| plug::device_of(self.me(), vm));
         match (&tap, link, &self.settings.bridge) {
             (Some(device), Some(LinkKind::Routed(_)), _) => plug::plug_routed(device).await?,
@@ -72,53 +73,27 @@ impl Agent {
             let directory = Directory::Recordings(vm.into()).path(&std::path::absolute(&self.settings.data)?);
             add(&["--keep-recordings", &keep.recordings.to_string(), "--recordings", &directory.to_string_lossy()]);
         }
-        if let Some(disk) = &spec.disk {
-            add(&["--disk", disk]);
-        }
-        if let Some(Card { tap: named, settings }) = card {
-            let device = tap.as_deref().or(named.as_deref()).unwrap_or_default();
-            let device = if link == Some(LinkKind::User) { "user".into() } else { format!("tap={device}") };
-            // Only the primary that boots the guest takes the other settings.
-            let boots = matches!(origin, Origin::Boot { .. }) && !settings.is_empty();
-            let settings = if boots { format!(",{settings}") } else { String::new() };
-            add(&["--net", &format!("{device}{settings}")]);
-        }
-        if let Some(root) = spec.guest.as_ref().and_then(|guest| guest.root.as_ref()) {
-            add(&["--root", root]);
-        }
-        // A backup gets these settings from its primary.
         if let Origin::Boot { after } | Origin::Log { after } = origin {
-            add(&["--heartbeat", &spec.heartbeat_ms.to_string(), "--timeout", &spec.timeout_ms.to_string()]);
             add(&["--only-after", &after.to_string()]);
-            if let Some(log) = &spec.log {
-                add(&["--release-on", &log.release_on.to_string()]);
-            }
         }
-        if let Origin::Boot { after } = origin {
-            let guest = spec.guest.as_ref().context("its guest is not known")?;
-            if guest.root.is_none() {
-                add(&["--guest", &guest.name]);
+        let start = match origin {
+            Origin::Boot { after } => {
+                // A VM that has outlived all other hosts does not wait for a backup.
+                if spec.backups == 0 || (*after > 0 && self.is_only_host()) {
+                    add(&["--start-alone"]);
+                }
+                Start::Boot { shared: shared_cpu(view, spec, &self.settings.host) }
             }
-            add(&["--memory", &spec.memory_mib.to_string(), "--protect", &spec.method.to_string()]);
-            match guest.cpu.clone().or_else(|| Some(shared_cpu(view, spec, &self.settings.host)?.to_string())) {
-                Some(cpu) => add(&["--cpu", &cpu]),
-                None => add(&["--previous-machine"]),
-            }
-            add(&guest.options.iter().map(String::as_str).collect::<Vec<_>>());
-            if let Some(log) = &spec.log {
-                add(&["--log-quorum", &log.quorum]);
-            }
-            // A VM that has outlived all other hosts does not wait for a backup.
-            if spec.backups == 0 || (*after > 0 && self.is_only_host()) {
-                add(&["--start-alone"]);
-            }
-            add(&["--"]);
-            arguments.extend(guest.arguments.iter().cloned());
-        }
+            Origin::Primary { .. } => Start::Backup,
+            Origin::Log { .. } => Start::Restore,
+        };
+        let handover = Handover { vm, spec, tap: tap.as_deref(), start };
+        let launch = is_own_program_installed().then(|| handover.launch()?.to_bytes()).transpose()?;
+        arguments.extend(if launch.is_some() { vec!["--launch-on-stdin".into()] } else { handover.words()? });
         let primary = if let Origin::Primary { channel } = origin { channel.clone() } else { String::new() };
         let arbiter = self.settings.arbiter.with_password();
         let user = self.settings.run_as.as_ref().map(|user| user.uid.as_raw());
-        Ok(Order { vm: vm.into(), number, boot, primary, tap, arguments, arbiter, user })
+        Ok((Order { vm: vm.into(), number, boot, primary, tap, arguments, arbiter, user }, launch))
     }
 
     /// Whether this is a cluster with a roster, which lists no other host.

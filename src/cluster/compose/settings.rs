@@ -1,28 +1,28 @@
-//! Turns a service into the specification of its VM.
+//! Turns a service into the launch and the specification of its VM.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io::Write;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{anyhow, bail, ensure};
 use lockstep_compose::{FileMount, FileSource, Healthcheck, Port, Project, Restart, Service, Test};
 use lockstep_hypervisor::files;
 use lockstep_hypervisor::net::user::membership::{Membership, Networks, check_alias, check_network};
-use lockstep_hypervisor::net::user::publish::Ports;
+use lockstep_hypervisor::net::user::publish::{Ports, Protocol};
 use lockstep_image::container::Config;
 use lockstep_image::reference::Reference;
 use lockstep_image::store::Pulled;
 use lockstep_machine::machine::cpu::Cpu;
-use lockstep_replication::{ReleaseOn, Settings as Times};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::images::Images;
 use super::{image_volumes, vm_name};
+use crate::launch::{self, BootedBy, Card, Disk, Guest, Launch, MachineLog, Processor, Protection};
 use crate::operations::protect::{Change, Mode, NamedRoot, Request};
 use crate::operations::volumes;
 use crate::spec::boot::{DEFAULT_MIB, LEAST_MIB, Root, Unkept, check_host_name, signal_number};
@@ -30,7 +30,7 @@ use crate::spec::health_check::{HealthCheck, Nanoseconds};
 use crate::spec::mounts::{FileAccess, NamedVolume, WrittenMount};
 use crate::spec::program::{Program, Variable};
 use crate::spec::protection::LogChoice;
-use crate::spec::{Card, Guest, Log, RestartPolicy, Spec};
+use crate::spec::{RestartPolicy, Spec};
 
 /// The ports for those that a service publishes without a number. They are below those of outgoing connections.
 const FREE_PORTS: Range<u16> = 30_000..32_768;
@@ -41,16 +41,12 @@ pub(super) struct Settings<'a> {
     pub service: &'a Service,
     pub vm: String,
     image: (Pulled, PathBuf),
-    program: Program,
+    /// Without its disk, which follows from its volumes, and its protection, which depends on the VM's record.
+    launch: Launch,
     /// The first volumes of the program: those that only its image asks for.
     pub image_volumes: Vec<NamedVolume>,
-    arguments: Vec<String>,
-    memory_mib: u64,
-    cpu: Option<String>,
     log: Option<LogChoice>,
     avoid: BTreeSet<String>,
-    pub networks: Networks,
-    publish: Vec<String>,
     /// Whether the service or its image has one.
     pub has_health_check: bool,
     /// Whether there is only one host.
@@ -81,21 +77,14 @@ fn source_of(project: &Project, service: &Service, file: &FileMount) -> anyhow::
 }
 
 fn host_files(source: &Path, target: &str) -> anyhow::Result<WrittenMount> {
-    let source = source.to_str().with_context(|| format!("{} is not UTF-8", source.display()))?;
-    mount(source, target, "ro")
-}
-
-fn mount(source: &str, target: &str, options: &str) -> anyhow::Result<WrittenMount> {
-    ensure!(!source.contains(':') && !target.contains(':'), "{source} at {target}: a mount's paths cannot have a `:`");
-    format!("{source}:{target}:{options}").parse().map_err(anyhow::Error::msg)
+    WrittenMount::host(source, target).map_err(anyhow::Error::msg)
 }
 
 fn add_mounts(project: &Project, service: &Service, program: &mut Program) -> anyhow::Result<()> {
     for used in &service.volumes {
         let volume = &project.volumes[&used.volume];
-        let size = volume.size_bytes.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
-        let options = format!("{}{size}", if used.read_only { "ro" } else { "rw" });
-        program.volumes.push(mount(&volume.name, &used.target, &options)?);
+        let named = WrittenMount::named(&volume.name, &used.target, used.read_only, volume.size_bytes);
+        program.volumes.push(named.map_err(anyhow::Error::msg)?);
         program
             .volumes
             .extend(volume.initial_contents.iter().map(|it| host_files(it, &used.target)).next().transpose()?);
@@ -132,7 +121,7 @@ fn health_check(given: &Healthcheck) -> HealthCheck {
     }
 }
 
-/// The values of [`Program::entrypoint`] and [`Guest::arguments`].
+/// The values of [`Program::entrypoint`] and [`Launch::arguments`].
 fn command(service: &Service, config: &Config) -> (Option<String>, Vec<String>) {
     let words = match (service.entrypoint.as_deref(), service.command.as_deref()) {
         (None, None) => return (None, Vec::new()),
@@ -183,9 +172,7 @@ fn warn_of_missing_cluster(Service { name, protection: own, .. }: &Service) {
 }
 
 fn published(port: &Port, number: u16) -> Ports {
-    let host = port.host_ip.map_or(number.to_string(), |ip| SocketAddr::new(ip, number).to_string());
-    let text = format!("{host}:{}/{}", port.target, if port.is_udp { "udp" } else { "tcp" });
-    text.parse().expect("ports are not 0")
+    Ports::one(port.host_ip, number, port.target, if port.is_udp { Protocol::Udp } else { Protocol::Tcp })
 }
 
 impl<'a> Settings<'a> {
@@ -228,35 +215,45 @@ impl<'a> Settings<'a> {
         };
         // They are mounted first, because the service's own volumes may be inside them.
         for NamedVolume { name, directory, .. } in &image_volumes {
-            program.volumes.push(mount(name, directory, "rw")?);
+            program.volumes.push(WrittenMount::named(name, directory, false, None).map_err(anyhow::Error::msg)?);
         }
         add_mounts(project, service, &mut program)?;
         // The disk's sizes only go into the kernel's command line.
         let disk = vec![0; image_volumes.len() + service.volumes.len()];
         program.boot(Root::Image(&root), &arguments, &disk, Unkept::Accept)?;
         program.host_files_in_root = !program.mounts()?.host.is_empty();
+        let has_health_check = !program.health.kernel_settings(&config, true)?.is_empty();
+        let launch = Launch {
+            program,
+            arguments,
+            processor: cpu.map_or(Processor::Offered, Processor::Given),
+            memory_mib: memory_mib(service),
+            card: (!networks.is_empty()).then(|| Card::member(Membership::new(&vm, networks))),
+            ..Launch::new(Guest::Linux { root: launch::Root::Container(pulled.name.clone()), kernel: None })
+        };
+        let avoid = own.avoid.iter().map(|other| vm_name(project, &project.services[other])).collect();
         Ok(Settings {
             service,
             vm,
-            has_health_check: !program.health.kernel_settings(&config, true)?.is_empty(),
             image: (pulled, root),
-            program,
+            launch,
             image_volumes,
-            arguments,
-            memory_mib: memory_mib(service),
-            cpu: cpu.map(|cpu| cpu.to_string()),
             log,
-            avoid: own.avoid.iter().map(|other| vm_name(project, &project.services[other])).collect(),
-            networks,
-            publish: Vec::new(),
+            avoid,
+            has_health_check,
             is_alone,
         })
+    }
+
+    /// The names of its networks.
+    pub fn networks(&self) -> impl Iterator<Item = &String> {
+        self.launch.card.iter().filter_map(Card::membership).flat_map(|membership| membership.networks.keys())
     }
 
     /// The same, with the image's `VOLUME`s in the guest's memory.
     pub fn without_image_volumes(&self) -> Self {
         let mut settings = Settings { image_volumes: Vec::new(), ..self.clone() };
-        settings.program.volumes.drain(..self.image_volumes.len());
+        settings.launch.program.volumes.drain(..self.image_volumes.len());
         settings
     }
 
@@ -281,7 +278,7 @@ impl<'a> Settings<'a> {
             taken.push(one.clone());
             chosen.push(one);
         }
-        self.publish = chosen.iter().map(Ports::to_string).collect();
+        self.launch.ports = chosen;
         Ok(())
     }
 
@@ -289,26 +286,39 @@ impl<'a> Settings<'a> {
     pub fn request(&self, mode: Mode) -> anyhow::Result<Request<'_>> {
         let mut request = Request::new(&self.vm, mode, self);
         request.root = Some(NamedRoot::Container(self.service.image.parse()?));
-        request.mounts = self.program.mounts()?;
+        request.mounts = self.launch.program.mounts()?;
         Ok(request)
+    }
+
+    /// The log and the time-out stay unless the service names them: their defaults depend on the hosts that run now.
+    fn protection(&self, mut pair: Protection) -> anyhow::Result<Protection> {
+        if self.is_alone {
+            return Ok(pair);
+        }
+        if let Some(LogChoice(quorum)) = self.log {
+            pair.log = quorum.map(MachineLog::new);
+        }
+        if let Some(timeout) = self.service.protection.timeout {
+            pair.timeout_ms = timeout.as_millis().try_into()?;
+        }
+        // A Compose file has no options, which the check would name.
+        ensure!(pair.check_times().is_ok(), "the timeout must be {}ms or more", 2 * pair.heartbeat_ms);
+        Ok(pair)
     }
 }
 
 impl Change for Settings<'_> {
-    /// The log and the time-out stay unless the service names them: their defaults depend on the hosts that run now.
     fn apply(&self, spec: &mut Spec) -> anyhow::Result<()> {
         let own = &self.service.protection;
-        spec.guest = Some(Guest {
-            root: Some(self.image.0.name.clone()),
-            cpu: self.cpu.clone(),
-            options: self.program.options(),
-            arguments: self.arguments.clone(),
-            ..Guest::default()
-        });
-        spec.memory_mib = self.memory_mib;
-        spec.disk = volumes::replicated_disk(&self.program.mounts()?.named);
-        spec.net = (!self.networks.is_empty()).then(|| Card::member(&Membership::new(&self.vm, self.networks.clone())));
-        spec.publish.clone_from(&self.publish);
+        let launch = Launch {
+            disk: Disk::replicated(&self.launch.program.mounts()?.named),
+            protection: Some(self.protection(Protection::of(spec)?)?),
+            ..self.launch.clone()
+        };
+        launch.check(BootedBy::Agents)?;
+        // The service replaces both whole.
+        (spec.guest, spec.publish) = Default::default();
+        launch.store(spec)?;
         (spec.restart, spec.restart_policy) = match self.service.restart {
             Restart::No => (false, None),
             Restart::Always | Restart::UnlessStopped => (true, Some(RestartPolicy::Always)),
@@ -321,12 +331,6 @@ impl Change for Settings<'_> {
         spec.backups = own.backups.unwrap_or(1);
         spec.avoid.clone_from(&self.avoid);
         spec.require.clone_from(&own.require);
-        if let Some(LogChoice(quorum)) = self.log {
-            spec.log = quorum.map(|quorum| Log { quorum: quorum.to_string(), release_on: ReleaseOn::Both });
-        }
-        spec.timeout_ms = own.timeout.map_or(Ok(spec.timeout_ms), |timeout| timeout.as_millis().try_into())?;
-        let least_ms = 2 * spec.heartbeat_ms;
-        ensure!(Times::times_are_sane(spec.heartbeat_ms, spec.timeout_ms), "the timeout must be {least_ms}ms or more");
         Ok(())
     }
 

@@ -264,7 +264,7 @@ impl<'a> Plan<'a> {
 
     /// Creates the networks and the missing VMs, and returns those. So every name resolves before any service starts.
     async fn create(&self, stack: &Stack<'_>) -> anyhow::Result<BTreeSet<String>> {
-        for name in BTreeSet::from_iter(self.services.iter().flat_map(|settings| settings.networks.keys())) {
+        for name in BTreeSet::from_iter(self.services.iter().flat_map(Settings::networks)) {
             if networks::create(&stack.managed, name).await? {
                 print(&format!("network {name}: created\n"))?;
             }

@@ -4,6 +4,7 @@
 use std::ffi::{CStr, OsStr};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -38,6 +39,12 @@ pub fn installed_program() -> PathBuf {
     // The name of a file descriptor, or of another process's program, may lead to anything by now.
     let lasts = |path: &PathBuf| !path.starts_with("/proc") && !path.starts_with("/dev/fd");
     path.filter(lasts).unwrap_or_else(|| OWN_PROGRAM.into())
+}
+
+/// Whether a child would run the very program that this process runs.
+pub(crate) fn is_own_program_installed() -> bool {
+    let file = |path: &Path| std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    file(Path::new(OWN_PROGRAM)).is_some_and(|own| Some(own) == file(&installed_program()))
 }
 
 /// What becomes of a child when this process ends.

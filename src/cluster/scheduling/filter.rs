@@ -229,8 +229,7 @@ impl<'a> Fitting<'a> {
         {
             return Err(PlacementError::InstructionSets { needed: needed.to_string() });
         }
-        let is_stock = |guest: &Guest| guest.program().is_ok_and(|program| program.kernel.is_some());
-        if agent.labels.contains_key(NO_STOCK_KERNELS) && wanted.spec.guest.as_ref().is_some_and(is_stock) {
+        if agent.labels.contains_key(NO_STOCK_KERNELS) && wanted.spec.guest.as_ref().is_some_and(Guest::is_stock) {
             let why = match backend(agent) == Backend::Kvm.name() {
                 true => "its KVM has no hardware virtualisation (PVM), which a stock kernel (--kernel) needs".into(),
                 false => format!("its back end is {}, and a stock kernel (--kernel) needs KVM", backend(agent)),

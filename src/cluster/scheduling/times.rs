@@ -138,7 +138,7 @@ fn may_be_saving(vm: &Vm) -> bool {
 
 fn boot_patience_ns(vm: &Vm) -> u64 {
     let guest = vm.spec.as_ref().and_then(|spec| spec.is.guest.as_ref());
-    let stock = guest.filter(|guest| guest.program().is_ok_and(|program| program.kernel.is_some()));
+    let stock = guest.filter(|guest| guest.is_stock());
     let bytes = stock.and_then(|guest| guest.image.as_ref()).map_or(0, |image| image.id.bytes.min(MAX_FILE_BYTES));
     PATIENCE_NS + (bytes >> 20) * PATIENCE_PER_MIB_NS
 }

@@ -60,8 +60,7 @@ impl super::Spec {
     /// The memory that a replica counts for on its host, if the guest has `memory_mib`. A stock kernel is not slowed
     /// down, so one checkpoint can be as large as its memory, and both hosts hold it beside that.
     pub(crate) fn counted_mib(&self, memory_mib: u64) -> u64 {
-        let is_stock = |guest: &super::Guest| guest.program().is_ok_and(|program| program.kernel.is_some());
-        let has_checkpoints = self.backups > 0 && self.guest.as_ref().is_some_and(is_stock);
+        let has_checkpoints = self.backups > 0 && self.guest.as_ref().is_some_and(super::Guest::is_stock);
         memory_mib.saturating_mul(1 + u64::from(has_checkpoints))
     }
 }
@@ -76,10 +75,10 @@ impl Program {
             ensure!(cpus.is_none(), "--cpus is for a stock kernel (--kernel): any other guest has one processor");
             return Ok(());
         }
-        match others.options().first().and_then(|option| option.split('=').next()) {
+        match others.first_option() {
             None => Ok(()),
-            Some("--volume") => bail!("--volume is for a program on lockstep's own kernel: give --kernel a --disk"),
-            Some(option) => bail!("{option} is for a program on lockstep's own kernel, and not for --kernel"),
+            Some("volume") => bail!("--volume is for a program on lockstep's own kernel: give --kernel a --disk"),
+            Some(option) => bail!("--{option} is for a program on lockstep's own kernel, and not for --kernel"),
         }
     }
 

@@ -1,4 +1,5 @@
 //! The specification of a VM: what its owner wants, and all that an agent needs to start its replicas on any host.
+//! It is a record, which every release reads, so its settings are words. `launch` has them typed.
 //!
 //! | module | what is in it |
 //! | --- | --- |
@@ -24,11 +25,12 @@ mod setting;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
+use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_hypervisor::keeper;
 use lockstep_hypervisor::net::user::membership::Membership;
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_image::roots::RootId;
-use lockstep_replication::{Method, ReleaseOn};
+use lockstep_replication::{Method, ReleaseOn, Settings};
 use serde::{Deserialize, Serialize};
 
 use crate::records::placement::Placement;
@@ -185,6 +187,9 @@ pub struct Card {
     pub settings: String,
 }
 
+/// How a record says that [`Card::tap`] is not the link. Agents that know only TAP devices cannot open this one.
+const NO_DEVICE: &str = "";
+
 /// What a [`Card`] is connected to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkKind<'a> {
@@ -199,14 +204,24 @@ pub enum LinkKind<'a> {
 }
 
 impl Card {
+    /// The reverse of [`link`](Self::link). A routed address must be among the `settings`.
+    pub(crate) fn new(link: LinkKind, settings: String) -> Self {
+        let tap = match link {
+            LinkKind::Bridge => None,
+            LinkKind::Tap(device) => Some(device.into()),
+            LinkKind::User | LinkKind::Routed(_) => Some(NO_DEVICE.into()),
+        };
+        Card { tap, settings }
+    }
+
     /// A card with user-mode networking.
     pub fn user() -> Self {
-        Card { tap: Some(String::new()), settings: String::new() }
+        Card::new(LinkKind::User, String::new())
     }
 
     /// The same for a member of networks between VMs.
     pub fn member(membership: &Membership) -> Self {
-        Card { settings: membership.to_string(), ..Card::user() }
+        Card::new(LinkKind::User, membership.to_string())
     }
 
     /// Its place in networks between VMs.
@@ -219,7 +234,7 @@ impl Card {
         let address = |setting: &str| setting.strip_prefix("ip=")?.split('/').next()?.parse().ok();
         match self.tap.as_deref() {
             None => LinkKind::Bridge,
-            Some("") => self.settings.split(',').find_map(address).map_or(LinkKind::User, LinkKind::Routed),
+            Some(NO_DEVICE) => self.settings.split(',').find_map(address).map_or(LinkKind::User, LinkKind::Routed),
             Some(device) => LinkKind::Tap(device),
         }
     }
@@ -227,6 +242,7 @@ impl Card {
 
 impl Default for Spec {
     fn default() -> Self {
+        let pair = Settings::default();
         Spec {
             version: VERSION,
             id: None,
@@ -234,10 +250,10 @@ impl Default for Spec {
             memory_mib: 64,
             disk: None,
             net: None,
-            heartbeat_ms: 20,
-            timeout_ms: 200,
+            heartbeat_ms: pair.heartbeat_ns / 1_000_000,
+            timeout_ms: pair.timeout_ns / 1_000_000,
             backups: 1,
-            method: Method::Replay,
+            method: pair.method,
             log: None,
             avoid: BTreeSet::new(),
             require: BTreeMap::new(),
@@ -300,6 +316,17 @@ impl Spec {
         let next = self.next_boot.iter_mut().flat_map(|next| &mut next.guest);
         self.guest.iter_mut().chain(next).for_each(Guest::hide_values);
         self
+    }
+
+    /// Its disk, if this program understands it.
+    #[doc(hidden)]
+    pub fn disk_spec(&self) -> Option<DiskSpec> {
+        self.disk.as_ref()?.parse().ok()
+    }
+
+    /// How many images its disk has.
+    pub(crate) fn disk_images(&self) -> usize {
+        self.disk_spec().map_or(0, |disk| 1 + disk.also.len())
     }
 
     /// Its published ports, as far as this program understands them.

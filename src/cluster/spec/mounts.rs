@@ -158,7 +158,40 @@ pub struct WrittenMount {
     mount: Mount,
 }
 
+/// The mounts of a Compose service.
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
 impl WrittenMount {
+    /// A named volume. A service boots anew if the spelling changes.
+    pub(crate) fn named(name: &str, directory: &str, read_only: bool, bytes: Option<u64>) -> Result<Self, String> {
+        check_name(name)?;
+        let size = bytes.map(|bytes| whole_blocks(bytes, &bytes.to_string())).transpose()?;
+        let mount = Mount::Named(NamedVolume { name: name.into(), directory: absolute(directory)?, read_only, size });
+        let size = bytes.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
+        Self::spelled(name, directory, &format!("{}{size}", if read_only { "ro" } else { "rw" }), mount)
+    }
+
+    /// A read-only copy of this host's files at an absolute path.
+    pub(crate) fn host(source: &Path, target: &str) -> Result<Self, String> {
+        let mount = Mount::Host(HostFiles { source: source.into(), target: absolute(target)?, read_only: true });
+        Self::spelled(source.to_str().ok_or_else(|| format!("{} is not UTF-8", source.display()))?, target, "ro", mount)
+    }
+
+    fn spelled(source: &str, target: &str, options: &str, mount: Mount) -> Result<Self, String> {
+        if source.contains(':') || target.contains(':') {
+            return Err(format!("{source} at {target}: a mount's paths cannot have a `:`"));
+        }
+        Ok(WrittenMount { text: format!("{source}:{target}:{options}"), mount })
+    }
+}
+
+impl WrittenMount {
+    /// The same mount, if its files of this host are relative to `directory`.
+    pub(crate) fn below(&self, directory: &str) -> Self {
+        let Mount::Host(files) = &self.mount else { return self.clone() };
+        let mount = Mount::Host(HostFiles { source: Path::new(directory).join(&files.source), ..files.clone() });
+        WrittenMount { text: format!("{directory}/{}", self.text), mount }
+    }
+
     /// What it means.
     pub fn mount(&self) -> &Mount {
         &self.mount
@@ -187,8 +220,12 @@ impl std::fmt::Display for WrittenMount {
 
 /// Parses the size of a named volume, and rounds it up to whole blocks.
 fn volume_size(text: &str) -> Result<u64, String> {
-    match units::bytes(text)? {
-        bytes @ LEAST_BYTES..=lockstep_abi::volumes::STATUS => Ok(bytes.next_multiple_of(BLOCK_BYTES)),
+    whole_blocks(units::bytes(text)?, text)
+}
+
+fn whole_blocks(bytes: u64, text: &str) -> Result<u64, String> {
+    match bytes {
+        LEAST_BYTES..=lockstep_abi::volumes::STATUS => Ok(bytes.next_multiple_of(BLOCK_BYTES)),
         _ => Err(format!("a volume cannot have the size {text}: it needs 16M or more, and less than 16T")),
     }
 }

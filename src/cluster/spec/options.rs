@@ -1,5 +1,5 @@
 //! Converts a [`Program`] to the words of a command line, and back. Records and `--json` have it in that form
-//! ([`Guest::options`]), and so an agent hands it to a replica. No other module looks into these words.
+//! ([`Guest::options`]), and so do the programs of other releases. No other module looks into these words.
 
 use anyhow::Context;
 
@@ -52,21 +52,15 @@ impl Program {
     /// The reverse of [`options`](Self::options).
     pub fn from_options(words: &[String]) -> anyhow::Result<Self> {
         let mut program = Program::default();
-        program.add_options(words).map(|()| program)
-    }
-
-    pub(super) fn add_options(&mut self, words: &[String]) -> anyhow::Result<()> {
-        let mut settings = self.settings();
         for option in split(words) {
             let (word, value) = match option[0].split_once('=') {
                 Some((word, value)) => (word, Some(value)),
                 None => (option[0].as_str(), option.get(1).map(String::as_str)),
             };
-            let setting = settings.iter_mut().find(|setting| word.strip_prefix("--") == Some(setting.name));
-            let unknown = || format!("this version of lockstep does not know the program's option {word}");
-            setting.with_context(unknown)?.field.add(value).with_context(|| word.to_owned())?;
+            program
+                .add(word.strip_prefix("--").with_context(|| format!("{word} is no option of a program"))?, value)?;
         }
-        Ok(())
+        Ok(program)
     }
 }
 
@@ -74,6 +68,11 @@ impl Guest {
     /// The settings of its Linux program. Fails if a later release has written one that this one does not know.
     pub fn program(&self) -> anyhow::Result<Program> {
         Program::from_options(&self.options)
+    }
+
+    /// Whether it is a stock kernel.
+    pub(crate) fn is_stock(&self) -> bool {
+        self.program().is_ok_and(|program| program.kernel.is_some())
     }
 
     /// Replaces them.

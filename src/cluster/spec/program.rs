@@ -1,13 +1,14 @@
 //! The settings of a Linux program. The command line fills them, `update` compares them, and a host [boots](super::boot)
 //! from them.
 //!
-//! A new setting needs a field and a row in `Program::settings`, an option in `src/lockstep/cli/args/program.rs`, and its
-//! use in `boot.rs`. Records, `update` and `--unset` follow from the row.
+//! A new setting needs a field and a row in `Program::settings`, an option in `src/lockstep/cli/args/program.rs`, and
+//! its use in `boot.rs`. Records, the way to a replica, `update` and `--unset` follow from the row.
 
 use std::convert::Infallible;
 use std::fmt;
 use std::str::FromStr;
 
+use anyhow::Context;
 use lockstep_machine::machine::system_calls::CallNames;
 
 use super::health_check::HealthCheck;
@@ -59,7 +60,7 @@ pub struct Program {
 
 impl Program {
     /// Each field with the name of its option, in the order in which records have them.
-    pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
+    pub(crate) fn settings(&mut self) -> Vec<Setting<'_>> {
         let Program {
             env,
             volumes,
@@ -110,6 +111,18 @@ impl Program {
         ]
     }
 
+    /// Takes a value of the option with this name.
+    pub(crate) fn add(&mut self, name: &str, value: Option<&str>) -> anyhow::Result<()> {
+        let setting = self.settings().into_iter().find(|setting| setting.name == name);
+        let unknown = || format!("this version of lockstep does not know the program's option --{name}");
+        setting.with_context(unknown)?.field.add(value).with_context(|| format!("--{name}"))
+    }
+
+    /// The name of the first option that it has.
+    pub(crate) fn first_option(&self) -> Option<&'static str> {
+        self.clone().settings().iter().find(|setting| !setting.field.values().is_empty()).map(|setting| setting.name)
+    }
+
     /// Its volumes, by kind. Fails if they contradict each other.
     pub fn mounts(&self) -> anyhow::Result<Mounts> {
         let mounts = Mounts::sorted(self.volumes.iter().map(|volume| volume.mount().clone()))?;
@@ -146,7 +159,9 @@ impl Program {
         mounts::merge(&mut self.volumes, &std::mem::take(&mut given.volumes));
         self.tmpfs.retain(|directory| !given.tmpfs.contains(directory));
         self.health.make_way_for(&given.health);
-        self.add_options(&given.options())?;
+        for (own, given) in self.settings().into_iter().zip(given.settings()) {
+            own.field.take_from(given.field);
+        }
         self.tmpfs.sort();
         Ok(())
     }

@@ -8,6 +8,9 @@ use lockstep_hypervisor::host::machine_log::NewLog;
 use lockstep_replication::{Method, ReleaseOn};
 use lockstep_store::catalogue::Known;
 
+#[doc(hidden)]
+pub use crate::released::in_protection::*;
+
 /// A quorum of storage nodes. It is written as `2/3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quorum {
@@ -37,6 +40,18 @@ impl std::fmt::Display for Quorum {
 }
 
 impl Quorum {
+    /// That for a VM in a cluster of so many hosts, each with a storage node. `None`: a log would not survive the loss
+    /// of a host, or the VM cannot have one.
+    #[doc(hidden)]
+    pub fn default_for(hosts: usize, method: Method, disk: Option<&DiskSpec>) -> Option<Self> {
+        check(method, Some(ReleaseOn::Both), disk).ok()?;
+        match hosts {
+            0..3 => None,
+            3..5 => Some(Quorum { write: 2, nodes: 3 }),
+            5.. => Some(Quorum { write: 3, nodes: 5 }),
+        }
+    }
+
     /// The number of nodes that keep the log.
     pub fn nodes(self) -> usize {
         self.nodes
@@ -78,18 +93,6 @@ impl std::str::FromStr for LogChoice {
             "none" => Ok(LogChoice(None)),
             _ => text.parse().map(|quorum| LogChoice(Some(quorum))).map_err(|why| format!("{why}; or `none`")),
         }
-    }
-}
-
-/// The `--log-quorum` for a VM in a cluster of so many hosts, each with a storage node. `None`: a log would not survive
-/// the loss of a host, or the VM cannot have one.
-pub fn default_quorum(hosts: usize, method: Method, disk: Option<&str>) -> Option<&'static str> {
-    let disk = disk.and_then(|disk| disk.parse().ok());
-    check(method, Some(ReleaseOn::Both), disk.as_ref()).ok()?;
-    match hosts {
-        0..3 => None,
-        3..5 => Some("2/3"),
-        5.. => Some("3/5"),
     }
 }
 

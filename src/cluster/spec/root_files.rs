@@ -5,7 +5,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_image::tree::Tree;
 use lockstep_image::{bind, cache, container};
 
@@ -79,12 +78,13 @@ pub(super) fn warn_of_data_off_the_disk(image: &Tree, mount_points: &[String]) -
 
 /// The same warning for a VM that an agent will boot. This computer need not have its root image.
 pub fn warn_of_data_in_memory_for(spec: &Spec) -> anyhow::Result<()> {
-    let (Some(guest @ Guest { root: Some(root), .. }), Some(disk)) = (&spec.guest, &spec.disk) else { return Ok(()) };
+    let (Some(guest @ Guest { root: Some(root), .. }), images @ 1..) = (&spec.guest, spec.disk_images()) else {
+        return Ok(());
+    };
     let program = guest.program()?;
     if program.is_container || program.kernel.is_some() {
         return Ok(());
     }
-    let images = 1 + disk.parse::<DiskSpec>().context("--disk")?.also.len();
     let mount_points = program.mounts()?.mount_points(images);
     match lockstep_machine::image::open(Path::new(root)) {
         Ok((_, files)) => warn_of_data_off_the_disk(&files, &mount_points)?,

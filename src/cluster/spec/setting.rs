@@ -1,12 +1,13 @@
 //! Reads, sets and clears the fields of a program by the names of their options.
 
+use std::any::Any;
 use std::fmt::Display;
 use std::str::FromStr;
 
 use anyhow::{Context, anyhow};
 
 /// A field of a program, and its option.
-pub(super) struct Setting<'a> {
+pub(crate) struct Setting<'a> {
     pub name: &'static str,
     pub field: &'a mut dyn Field,
     /// Whether `update` may print its value.
@@ -30,14 +31,21 @@ impl<'a> Setting<'a> {
 }
 
 /// A flag, an optional value, or a list of values.
-pub(super) trait Field {
+pub(crate) trait Field: Any {
     /// The value of each time that its option is given. That of a flag is `None`.
     fn values(&self) -> Vec<Option<String>>;
 
     /// Takes one of those.
     fn add(&mut self, value: Option<&str>) -> anyhow::Result<()>;
 
+    /// Takes what the same field of another program has. A list grows by it.
+    fn take_from(&mut self, given: &mut dyn Field);
+
     fn clear(&mut self);
+}
+
+fn taken<T: Any + Default>(field: &mut dyn Any) -> T {
+    std::mem::take(field.downcast_mut().expect("it is the same field"))
 }
 
 fn parse<T: FromStr<Err: Display>>(value: Option<&str>) -> anyhow::Result<T> {
@@ -55,12 +63,16 @@ impl Field for bool {
         Ok(())
     }
 
+    fn take_from(&mut self, given: &mut dyn Field) {
+        *self |= taken::<Self>(given);
+    }
+
     fn clear(&mut self) {
         *self = false;
     }
 }
 
-impl<T: FromStr<Err: Display> + Display> Field for Option<T> {
+impl<T: FromStr<Err: Display> + Display + 'static> Field for Option<T> {
     fn values(&self) -> Vec<Option<String>> {
         self.iter().map(|value| Some(value.to_string())).collect()
     }
@@ -69,18 +81,26 @@ impl<T: FromStr<Err: Display> + Display> Field for Option<T> {
         parse(value).map(|value| *self = Some(value))
     }
 
+    fn take_from(&mut self, given: &mut dyn Field) {
+        *self = taken::<Self>(given).or(self.take());
+    }
+
     fn clear(&mut self) {
         *self = None;
     }
 }
 
-impl<T: FromStr<Err: Display> + Display> Field for Vec<T> {
+impl<T: FromStr<Err: Display> + Display + 'static> Field for Vec<T> {
     fn values(&self) -> Vec<Option<String>> {
         self.iter().map(|value| Some(value.to_string())).collect()
     }
 
     fn add(&mut self, value: Option<&str>) -> anyhow::Result<()> {
         parse(value).map(|value| self.push(value))
+    }
+
+    fn take_from(&mut self, given: &mut dyn Field) {
+        self.extend(taken::<Self>(given));
     }
 
     fn clear(&mut self) {

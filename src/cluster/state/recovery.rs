@@ -8,7 +8,6 @@ use std::fmt;
 
 use lockstep_arbiter::Claim;
 use lockstep_arbiter::register::to_text;
-use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_store::catalogue::{Catalogue, VolumeRecord};
 use lockstep_store::chain::config::{Config, Member, NodeId};
 use lockstep_store::chain::storage::{BLOCK_BYTES, Contents, Version};
@@ -168,7 +167,7 @@ fn outcome_of(vm: &Vm, volumes: &BTreeMap<String, VolumeOutcome>) -> VmOutcome {
         return VmOutcome::Ended;
     }
     let next = spec.at_next_boot();
-    let disk = next.disk.and_then(|disk| disk.parse::<DiskSpec>().ok());
+    let disk = next.disk_spec();
     let images = disk.iter().flat_map(|disk| [&disk.file].into_iter().chain(&disk.also));
     let mut used = images.filter_map(|image| image.to_str()?.strip_prefix("chain://"));
     match used.find(|name| volumes.get(*name) != Some(&VolumeOutcome::Served)) {

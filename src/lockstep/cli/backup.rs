@@ -6,19 +6,20 @@ use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command};
+use lockstep_cluster::launch::{Card, Disk};
 use lockstep_hypervisor::disk::open::Owner;
-use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_hypervisor::host::exit_report::{ExitReport, scratch_log};
 use lockstep_hypervisor::host::pair::Start;
-use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_machine::machine::{cpuid, root_image, vcpu};
 use lockstep_replication::Settings;
 
+use super::args::handed::HandedArgs;
 use super::args::keep::KeepArgs;
-use super::args::launch::open_disk;
+use super::args::launch::of_devices;
 use super::args::pair::PairArgs;
 use super::args::protection::SnapshotArgs;
 use super::args::publish::PublishArgs;
+use super::launch::devices::{disk_of, open_disk, open_port};
 use super::launch::replica::{channel_runtime, run_side, with_exit_report};
 
 /// Run as the backup of a pair: replays the primary, and takes over when it fails.
@@ -35,13 +36,15 @@ pub struct BackupArgs {
     keep: KeepArgs,
     #[command(flatten)]
     snapshots: SnapshotArgs,
+    #[command(flatten)]
+    handed: HandedArgs,
     /// Name of the VM, the same as on the primary
     #[arg(long)]
     name: String,
     /// The link of the guest's network card, used when this host runs the guest: `user`, `tap=NAME` or `socket=PATH`. The
     /// addresses are those of the primary
     #[arg(long, value_name = "SPEC")]
-    net: Option<NetSpec>,
+    net: Option<Card>,
     #[command(flatten)]
     publish: PublishArgs,
     /// Also write the packets that the guest's network card sends and receives on this host to this file, for Wireshark
@@ -54,7 +57,7 @@ pub struct BackupArgs {
     /// `mode=` and `reads=` must be the same as on the primary. `cache=`, `format=` and `stamp=` may differ (see
     /// `lockstep primary --help`).
     #[arg(long, value_name = "SPEC")]
-    disk: Option<DiskSpec>,
+    disk: Option<Disk>,
     /// The root image of the Linux program in the guest, the same as on the primary. Not needed if this host has used
     /// the image before
     #[arg(long, value_name = "IMAGE")]
@@ -102,12 +105,14 @@ pub fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn backup(args: BackupArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
-    let keeping = args.pair.begin(args.disk.as_ref(), &args.keep, &args.name)?;
-    let root = args.root.as_deref().map(root_image::open).transpose()?;
+    let of_options = || of_devices(args.root.clone(), args.disk.clone(), args.net.clone(), &args.publish);
+    let launch = args.handed.launch_or(of_options)?;
+    let keeping = args.pair.begin(disk_of(&launch), &args.keep, &args.name)?;
+    let root = launch.guest.root_image().map(root_image::open).transpose()?;
     let cpu = cpuid::CpuKind::of(&cpuid::template(&vcpu::host_cpuid()?));
     channel_runtime()?.block_on(async {
-        let disk = open_disk(&args.disk, Owner::Pair(&args.name), Some(&args.pair.arbiter))?;
-        let plugged = (args.publish.plug_in(&args.net, &args.pcap)?, disk);
+        let disk = open_disk(disk_of(&launch), Owner::Pair(&args.name), Some(&args.pair.arbiter))?;
+        let plugged = (open_port(&launch, args.pcap.as_deref())?, disk);
         let ends = (args.channel.as_str(), args.primary.clone());
         let opened = args.pair.open_arbiter(&args.name)?;
         let (mut config, control, mut listing) =

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use lockstep_cluster::operations::orders::Managed;
+use lockstep_cluster::operations::volumes::owners;
 use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::process::runtime;
 
@@ -41,8 +42,7 @@ pub fn run(args: ForgetArgs) -> anyhow::Result<ExitCode> {
         let rest = if runs { "; its processes keep running, without management" } else { "" };
         super::print(&format!("{}: forgotten{rest}\n", args.vm))?;
         if let Some(spec) = spec.map(|spec| spec.is).filter(|_| !runs) {
-            let images = spec.disk.iter().flat_map(|disk| disk.split([',', '=']));
-            for volume in images.filter_map(|image| image.strip_prefix("chain://")) {
+            for volume in owners::volumes(&spec) {
                 note!("its volume stays, until: lockstep volume delete {volume}");
             }
             if spec.log.is_some() {

@@ -5,8 +5,10 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use clap::builder::{ArgPredicate, Resettable};
 use lockstep_arbiter::ensemble::despite_election;
+use lockstep_cluster::launch::{BootedBy, Disk, Launch, MachineLog, Protection};
 use lockstep_cluster::operations::volumes;
-use lockstep_cluster::spec::protection::{self, Quorum};
+use lockstep_cluster::spec::boot::Unkept;
+use lockstep_cluster::spec::protection::Quorum;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::host::exit_report::ExitReport;
@@ -15,11 +17,14 @@ use lockstep_hypervisor::host::pair::Start;
 use lockstep_machine::machine::cpuid;
 use lockstep_replication::{Method, Settings};
 
+use super::args::handed::HandedArgs;
 use super::args::keep::KeepArgs;
-use super::args::launch::{MachineArgs, TimeArgs, open_disk};
+use super::args::launch::{LaunchArgs, TimeArgs};
 use super::args::pair::PairArgs;
 use super::args::protection::{ReleaseArgs, SnapshotArgs, method};
+use super::launch::devices::{disk_of, open_disk, open_port_of};
 use super::launch::replica::{channel_runtime, run_side, with_exit_report};
+use crate::boot::boot;
 
 /// Run a guest as the primary of a pair: waits for a backup, then boots the guest. Later, a new backup can join at any
 /// time.
@@ -31,7 +36,9 @@ use super::launch::replica::{channel_runtime, run_side, with_exit_report};
 #[command(mut_arg("name", |name| name.required(true).default_value(Resettable::Reset)))]
 pub struct PrimaryArgs {
     #[command(flatten)]
-    machine: MachineArgs,
+    machine: LaunchArgs,
+    #[command(flatten)]
+    handed: HandedArgs,
     #[command(flatten)]
     pair: PairArgs,
     #[command(flatten)]
@@ -58,7 +65,7 @@ pub struct PrimaryArgs {
     /// `checkpoint`: it gets what the guest has changed in its memory, by default every 50 ms, and needs little processor
     /// time. The outputs wait for the next checkpoint. With `on-demand`, that is taken as soon as an output waits.
     #[arg(long, value_name = "METHOD", value_parser = method, default_value_t)]
-    #[arg(default_value_if("kernel", ArgPredicate::IsPresent, "checkpoint=on-demand"))]
+    #[arg(default_value_if("kernel", ArgPredicate::IsPresent, &*Protection::STOCK_METHOD.to_string().leak()))]
     protect: Method,
     /// Let storage nodes (`lockstep store`) keep the VM's log, beside a backup or instead of one: W/N, such as 2/3
     ///
@@ -82,42 +89,42 @@ pub fn run(args: PrimaryArgs) -> anyhow::Result<ExitCode> {
     with_exit_report(args.pair.outcome.clone(), primary(args))
 }
 
-fn primary(mut args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
-    if !args.machine.image.networks.networks()?.is_empty() {
-        bail!("--network NAME is for `lockstep protect` and `lockstep run`: only agents know where each VM runs");
+impl PrimaryArgs {
+    /// What the options ask for.
+    pub(super) fn launch(&self) -> anyhow::Result<Launch> {
+        if self.machine.networks.is_member() {
+            bail!("--network NAME is for `lockstep protect` and `lockstep run`: only agents know where each VM runs");
+        }
+        let log = self.log_quorum.map(|quorum| MachineLog { quorum, release_on: self.release.release_on() });
+        let protection = Protection { method: self.protect, log, ..self.times.protection() };
+        Ok(Launch { protection: Some(protection), ..self.machine.launch()? })
     }
-    for (option, is_given) in [
-        ("--protect replay", args.protect == Method::Replay),
-        ("--log-quorum", args.log_quorum.is_some()),
-        ("--log", args.pair.log.is_some()),
-        ("--keep-last", args.keep.is_given()),
-    ] {
-        args.machine.refuse_for_kernel(option, is_given)?;
-    }
-    args.machine.resolve()?;
-    let creates_volumes = args.machine.use_replicated_volumes()?;
-    let keeping = args.pair.begin(args.machine.disk.as_ref(), &args.keep, &args.machine.name)?;
-    if creates_volumes {
-        let named = args.machine.linux.mounts()?.named;
+}
+
+fn primary(args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
+    let (name, mut launch) = (&args.machine.name, args.handed.launch_or(|| args.launch())?);
+    // An agent names the disk too, and so creates no volume.
+    let named = launch.program.mounts()?.named;
+    let new_disk = Disk::replicated(&named).filter(|_| launch.disk.is_none());
+    launch.disk = launch.disk.or(new_disk.clone());
+    launch.check(BootedBy::ThisProcess)?;
+    launch.refuse_for_stock("--log", args.pair.log.is_some())?;
+    launch.refuse_for_stock("--keep-last", args.keep.is_given())?;
+    let keeping = args.pair.begin(disk_of(&launch), &args.keep, name)?;
+    if let Some(disk) = new_disk {
         lockstep_hypervisor::process::runtime()?.block_on(volumes::provide_replicated(&args.pair.arbiter, &named))?;
-        note!("a backup needs --disk {}", volumes::replicated_disk(&named).unwrap_or_default());
+        note!("a backup needs --disk {}", disk.spelling());
     }
-    let mut settings = Settings {
-        start_alone: args.start_alone,
-        method: args.protect,
-        machine_log: args.log_quorum.map(|_| args.release.release_on()),
-        ..args.times.settings()?
-    };
-    let disk = open_disk(&args.machine.disk, Owner::Pair(&args.machine.name), Some(&args.pair.arbiter))?;
-    let boot = args.machine.boot(&disk)?;
-    protection::check(args.protect, settings.machine_log, args.machine.disk.as_ref())?;
+    let protection = launch.protection.unwrap_or_default();
+    let mut settings = Settings { start_alone: args.start_alone, ..args.times.settings_for(protection)? };
+    let disk = open_disk(disk_of(&launch), Owner::Pair(name), Some(&args.pair.arbiter))?;
+    let boot = boot(name, &launch, disk.as_deref(), Unkept::Warn)?;
     if args.pair.rejoin && args.peer.is_empty() {
         bail!("--rejoin needs --peer, the address of the other host's logging channel");
     }
     channel_runtime()?.block_on(async {
         let cpu = cpuid::CpuKind::of(&boot.cpuid);
-        let name = &args.machine.name;
-        let plugged = (args.machine.port()?, disk);
+        let plugged = (open_port_of(name, &launch, args.machine.pcap.as_deref())?, disk);
         let opened = args.pair.open_arbiter(name)?;
         let register =
             despite_election(|| opened.0.read(name)).context("cannot ask the arbiter for the VM's generation")?;
@@ -153,8 +160,8 @@ fn primary(mut args: PrimaryArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
         settings.only_after = (!args.replace).then_some(held);
         // A host that comes back as a backup boots nothing.
         let boots = !(args.pair.rejoin && register.is_some());
-        let new_log = match args.log_quorum.filter(|_| boots) {
-            Some(quorum) => {
+        let new_log = match protection.log.filter(|_| boots) {
+            Some(MachineLog { quorum, .. }) => {
                 // With --only-after, it is certain that the VM is to boot anew.
                 let replace = args.replace || args.only_after.is_some();
                 Some(quorum.new_log(name, &args.pair.arbiter, replace).await?)

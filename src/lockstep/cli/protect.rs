@@ -1,15 +1,16 @@
 //! `lockstep protect`: lets the cluster's agents manage a VM, or changes its specification.
 
-mod change;
-mod network;
+#[cfg(test)]
+mod tests;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::bail;
+use anyhow::{Context, bail, ensure};
 use clap::builder::Resettable;
+use lockstep_cluster::launch::{Amendment, Card, Guest, Network, Root, Unset};
 use lockstep_cluster::operations::orders::{Until, order};
-use lockstep_cluster::operations::protect::{Change, Mode, NamedRoot, Request};
+use lockstep_cluster::operations::protect::{Change, Mode, Request};
 use lockstep_cluster::spec::protection::LogChoice;
 use lockstep_cluster::spec::{RestartPolicy, Spec};
 use lockstep_hypervisor::net::user::publish::Ports;
@@ -19,13 +20,14 @@ use lockstep_image::store::Pulled;
 use lockstep_machine::machine::cpu::Cpu;
 use lockstep_replication::Method;
 
-use self::change::Setting;
 use super::agent::label;
 use super::args::cluster::ClusterArgs;
 use super::args::keep::KeepLimitArgs;
-use super::args::program::LinuxArgs;
+use super::args::networks::NetworkChoiceArgs;
+use super::args::program::ProgramArgs;
 use super::args::protection::{ReleaseArgs, method};
-use super::args::pull::{self, Policy, PullArgs};
+use super::args::pull::{self, ContainerImageArgs, Policy};
+use crate::guest;
 
 /// Let the agents start a VM, protect it, and restore its protection after every loss.
 ///
@@ -64,9 +66,11 @@ pub struct ProtectArgs {
     #[arg(long, value_name = "NAME|FILE")]
     guest: Option<String>,
     #[command(flatten)]
-    linux: LinuxArgs,
+    program: ProgramArgs,
     #[command(flatten)]
-    image: PullArgs,
+    image: ContainerImageArgs,
+    #[command(flatten)]
+    networks: NetworkChoiceArgs,
     /// Memory of the guest, in MiB; by default 64, or 1024 for a Linux program or --kernel
     #[arg(short, long, value_name = "MIB", value_parser = units::within(units::mebibytes, 1.., "MiB"))]
     memory: Option<u64>,
@@ -155,7 +159,7 @@ pub struct ProtectArgs {
     /// `cpus`, `cpu`, `disk`, `net`, `publish`, `client-addresses`, `log-quorum`, `keep-last`, `primary`, `backup`,
     /// `avoid` or `require`.
     #[arg(long, value_name = "SETTING,…", value_delimiter = ',')]
-    unset: Vec<Setting>,
+    unset: Vec<Unset>,
     /// Boot the guest again after it has ended or was lost. You must be sure that none of its hosts still runs it
     #[arg(long)]
     pub(super) boot_anew: bool,
@@ -189,36 +193,97 @@ pub fn run(args: ProtectArgs) -> anyhow::Result<ExitCode> {
         );
     }
     let until = (!args.no_wait).then_some(Until::AsSpecified);
-    let request = args.request(if args.boot_anew { Mode::BootAnew } else { Mode::Change })?;
+    let amending = args.amending()?;
+    let request = amending.request(if args.boot_anew { Mode::BootAnew } else { Mode::Change })?;
     order(&args.cluster.arbiter, &args.vm, until, async |managed| request.write(managed).await)
 }
 
 impl ProtectArgs {
-    /// What these options ask of the cluster.
-    pub(super) fn request(&self, mode: Mode) -> anyhow::Result<Request<'_>> {
-        let mut request = Request::new(&self.vm, mode, self);
-        request.root =
-            self.image.name()?.map(NamedRoot::Container).or(self.linux.root.as_ref().map(|_| NamedRoot::File));
-        let extras = &self.image.extras;
-        if extras.kernel.is_some() || extras.initrd.is_some() {
-            request.root = Some(NamedRoot::Kernel);
+    /// What these options change.
+    pub(super) fn amending(&self) -> anyhow::Result<Amending<'_>> {
+        let program = self.program.program()?;
+        let network = Network {
+            card: self.net.as_deref().map(Card::for_agents).transpose().context("--net")?,
+            choice: self.networks.choice()?,
+            ports: self.publish.clone(),
+            is_for_container: self.image.image.is_some(),
+        };
+        let avoid = self.avoid.iter().filter(|vm| !vm.is_empty()).cloned();
+        let amendment = Amendment {
+            unset: self.unset.clone(),
+            guest: self.guest(program.kernel.is_some())?,
+            program,
+            arguments: self.arguments.clone(),
+            cpu: self.cpu,
+            memory_mib: self.memory,
+            disk: self.disk.as_deref().map(str::parse).transpose().context("--disk")?,
+            network,
+            heartbeat_ms: self.heartbeat,
+            timeout_ms: self.timeout,
+            method: self.protect,
+            log: self.log_quorum,
+            release_on: self.release.given(),
+            keep: self.keep.change(),
+            backups: self.backups,
+            restart: self.restart,
+            allow_other_cpu: self.allow_other_cpu.as_ref().map(|allow| allow == "yes"),
+            primary: self.primary.clone(),
+            backup: self.backup.clone(),
+            avoid: (!self.avoid.is_empty()).then(|| avoid.collect()),
+            require: self.require.iter().cloned().collect(),
+        };
+        Ok(Amending { args: self, amendment: amendment.for_any_host()? })
+    }
+
+    /// The guest that IMAGE, `--root`, `--add`, `--kernel` or `--guest` names.
+    fn guest(&self, is_stock: bool) -> anyhow::Result<Option<Guest>> {
+        let ProgramArgs { root, add, .. } = &self.program;
+        ensure!(root.is_none() || !is_stock, "--root and --kernel exclude each other");
+        ensure!(root.is_none() || self.guest.is_none(), "--root and --guest exclude each other");
+        let root = root.clone().map(Root::File).or(self.image.name()?.map(|name| Root::Container(name.to_string())));
+        if let Some(root) = root.or_else(|| (!add.is_empty()).then(|| Root::ThisHost(add.clone()))) {
+            return Ok(Some(Guest::Linux { root, kernel: None }));
         }
-        request.mounts = self.linux.mounts()?;
-        let implied = extras.kernel.as_ref().map(|_| Method::ON_DEMAND);
-        (request.method, request.disk) = (self.protect.or(implied), self.disk.as_deref());
-        (request.primary, request.backup) = (self.primary.as_deref(), self.backup.as_deref());
-        request.restart_policy = self.restart.and_then(|(_, policy)| policy);
-        Ok(request)
+        let Some(name) = &self.guest else { return Ok(is_stock.then_some(Guest::Stock { root: None })) };
+        guest::check_not_removed(name, &self.arguments)?;
+        if guest::find(name).is_some() {
+            return Ok(Some(Guest::Application(name.clone())));
+        }
+        ensure!(
+            name.contains('/'),
+            "there is no guest application `{name}`: see `lockstep run --guest list`, or give the path of an ELF image"
+        );
+        Ok(Some(Guest::Elf(name.into())))
     }
 }
 
-impl Change for ProtectArgs {
+/// An amendment, with what only this crate has: the built-in guests, and the registries.
+pub(super) struct Amending<'a> {
+    args: &'a ProtectArgs,
+    amendment: Amendment,
+}
+
+impl Amending<'_> {
+    /// What it asks of the cluster.
+    pub fn request(&self, mode: Mode) -> anyhow::Result<Request<'_>> {
+        Request::amending(&self.args.vm, mode, self, &self.amendment)
+    }
+}
+
+impl Change for Amending<'_> {
     fn apply(&self, spec: &mut Spec) -> anyhow::Result<()> {
-        self.change(spec)
+        let launch = self.amendment.apply(&self.args.vm, spec)?;
+        if (self.amendment.guest.is_some() || !self.amendment.arguments.is_empty())
+            && let Guest::Application(name) = &launch.guest
+            && let Some(app) = guest::find(name)
+        {
+            app.check(&launch.arguments)?;
+        }
+        Ok(())
     }
 
     fn pull(&self, name: &Reference) -> anyhow::Result<(Pulled, PathBuf)> {
-        self.image.get()?.map_or_else(|| pull::get(name, Policy::Missing), Ok)
+        self.args.image.get()?.map_or_else(|| pull::get(name, Policy::Missing), Ok)
     }
 }
 

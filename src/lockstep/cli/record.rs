@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use lockstep_hypervisor::disk::open::Owner;
+use lockstep_cluster::spec::kernel::needs_replay;
 use lockstep_hypervisor::execution::file_log::FileLog;
 use lockstep_hypervisor::host::solo::From;
 use lockstep_hypervisor::migration::snapshot;
@@ -14,9 +14,9 @@ use lockstep_hypervisor::units;
 use lockstep_machine::log::file::{LogReader, LogWriter};
 use lockstep_machine::machine::Tracking;
 
-use super::args::launch::{MachineArgs, open_disk};
+use super::args::launch::LaunchArgs;
 use super::args::solo::SoloArgs;
-use super::launch::solo::{Ran, begin, status, with_console};
+use super::launch::solo::{Ran, Vm, begin, status, with_console};
 
 /// Boot a guest and record all its non-deterministic input, for `lockstep replay`.
 #[derive(Clone, Debug, clap::Args)]
@@ -35,17 +35,20 @@ pub struct RecordArgs {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["guest", "memory", "cpu", "previous_machine", "name", "arguments"])]
     from: Option<PathBuf>,
     #[command(flatten)]
-    machine: MachineArgs,
+    machine: LaunchArgs,
     #[command(flatten)]
     solo: SoloArgs,
 }
 
 /// `lockstep record`.
 pub fn record(mut args: RecordArgs) -> anyhow::Result<ExitCode> {
-    args.machine.refuse_for_kernel("record", true)?;
-    args.solo.begin(&mut args.machine)?;
-    let disk = open_disk(&args.machine.disk, Owner::Alone(&args.machine.name), None)?;
-    let (machine, from) = begin(&args.machine, &args.from, &disk, Tracking::On, &args.solo)?;
+    let mut vm = Vm::of(&args.machine, &args.from)?;
+    if vm.launch.program.kernel.is_some() {
+        return Err(needs_replay("record"));
+    }
+    args.solo.begin(&mut vm)?;
+    let disk = vm.open_disk()?;
+    let (machine, from) = begin(&vm, &args.from, &disk, Tracking::On, &args.solo)?;
     let boot = machine.boot().clone();
     let log = |from: &mut From| {
         args.solo.overwrite.check(&args.log)?;
@@ -58,7 +61,7 @@ pub fn record(mut args: RecordArgs) -> anyhow::Result<ExitCode> {
         Ok(log)
     };
     let every = args.digest_interval.saturating_mul(1_000_000);
-    let Ran { end, console } = with_console(machine, &boot.name, from, log, every, disk, &args.machine, &args.solo)?;
+    let Ran { end, console } = with_console(machine, &boot.name, from, log, every, disk, &vm, &args.solo)?;
     // The recording is complete even if the console failed.
     let entries = end.log.close()?;
     note!("recorded {entries} entries, up to execution point {}, in {}", end.at, args.log.display());
@@ -80,6 +83,6 @@ fn go_on_from(from: &Path, log: &Path) -> anyhow::Result<LogWriter<File>> {
 
 #[doc(hidden)]
 pub use super::{
-    launch::solo::run_copy,
+    released::shared::solo::run_copy,
     run::{RunArgs, run},
 };

@@ -6,24 +6,25 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use lockstep_arbiter::catalogue;
 use lockstep_arbiter::ensemble::despite_election;
+use lockstep_cluster::launch::{Card, Disk, Launch};
 use lockstep_cluster::spec::protection;
 use lockstep_hypervisor::disk::open::Owner;
-use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_hypervisor::execution::captures::When;
 use lockstep_hypervisor::host::exit_report::ExitReport;
 use lockstep_hypervisor::host::name_in_use::refuse_if_it_runs;
 use lockstep_hypervisor::host::pair::Start;
-use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_machine::machine::{cpuid, root_image, vcpu};
-use lockstep_replication::{Method, Settings};
+use lockstep_replication::Settings;
 use lockstep_store::catalogue::Known;
 use tempfile::NamedTempFile;
 
+use super::args::handed::HandedArgs;
 use super::args::keep::{KeepArgs, Keeping};
-use super::args::launch::{MachineArgs, TimeArgs, open_disk};
+use super::args::launch::{TimeArgs, of_devices};
 use super::args::pair::{DEFAULT_CONTROL, PairArgs};
 use super::args::protection::{ReleaseArgs, SnapshotArgs};
 use super::args::publish::PublishArgs;
+use super::launch::devices::{disk_of, open_disk, open_port};
 use super::launch::replica::{channel_runtime, run_side, with_exit_report};
 use super::launch::solo;
 use super::replay::moment;
@@ -54,9 +55,11 @@ pub struct RestoreArgs {
     release: ReleaseArgs,
     #[command(flatten)]
     times: TimeArgs,
+    #[command(flatten)]
+    handed: HandedArgs,
     /// The link of the guest's network card: `user`, `tap=NAME` or `socket=PATH`. The addresses are those from before
     #[arg(long, value_name = "SPEC")]
-    net: Option<NetSpec>,
+    net: Option<Card>,
     #[command(flatten)]
     publish: PublishArgs,
     /// Also write the packets that the guest's network card sends and receives to this file, for Wireshark (pcap)
@@ -64,7 +67,7 @@ pub struct RestoreArgs {
     pcap: Option<PathBuf>,
     /// The guest's disk, which all its hosts share
     #[arg(long, value_name = "SPEC")]
-    disk: Option<DiskSpec>,
+    disk: Option<Disk>,
     /// The root image of the Linux program in the guest. Not needed if this host has used the image before
     #[arg(long, value_name = "IMAGE")]
     root: Option<PathBuf>,
@@ -93,22 +96,22 @@ pub struct RestoreArgs {
 
 /// Runs the host of a VM that is restored.
 pub fn run(args: RestoreArgs) -> anyhow::Result<ExitCode> {
-    let keeping = args.pair.begin(args.disk.as_ref(), &args.keep, &args.name)?;
+    let of_options = || of_devices(args.root.clone(), args.disk.clone(), args.net.clone(), &args.publish);
+    let launch = args.handed.launch_or(of_options)?;
+    let keeping = args.pair.begin(disk_of(&launch), &args.keep, &args.name)?;
     if let (Some(at), Some(name)) = (args.at, &args.copy) {
-        return run_copy(&args, at, name);
+        return run_copy(&args, launch, at, name);
     }
-    with_exit_report(args.pair.outcome.clone(), restore(args, keeping))
+    with_exit_report(args.pair.outcome.clone(), restore(args, launch, keeping))
 }
 
 /// Runs a copy of the VM on this host.
-fn run_copy(args: &RestoreArgs, at: When, name: &str) -> anyhow::Result<ExitCode> {
-    args.root.as_deref().map(root_image::open).transpose()?;
+fn run_copy(args: &RestoreArgs, launch: Launch, at: When, name: &str) -> anyhow::Result<ExitCode> {
+    launch.guest.root_image().map(root_image::open).transpose()?;
     let snapshot = NamedTempFile::new()?;
     super::history::make(&CatalogueArgs { arbiter: args.pair.arbiter.clone() }, &args.name, at, snapshot.path())?;
     let control = if args.pair.control == DEFAULT_CONTROL { "127.0.0.1:0" } else { &args.pair.control };
-    let (net, publish) = (args.net.clone(), args.publish.clone());
-    let machine = MachineArgs { name: name.into(), net, publish, ..MachineArgs::default() };
-    solo::run_copy_with(snapshot.path(), &machine, control, args.pair.limits.clone())
+    solo::run_copy(snapshot.path(), &solo::Vm::new(name, launch), control, args.pair.limits.clone())
 }
 
 /// The end of a restore that no agent should try again.
@@ -116,14 +119,17 @@ fn for_good(text: String) -> (ExitReport, ExitCode) {
     (ExitReport { ended: true, text, ..ExitReport::default() }, ExitCode::from(super::FAILED))
 }
 
-fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitReport, ExitCode)> {
-    let root = args.root.as_deref().map(root_image::open).transpose()?;
+fn restore(args: RestoreArgs, launch: Launch, keeping: Option<Keeping>) -> anyhow::Result<(ExitReport, ExitCode)> {
+    let root = launch.guest.root_image().map(root_image::open).transpose()?;
     let cpu = cpuid::CpuKind::of(&cpuid::template(&vcpu::host_cpuid()?));
     let name = &args.name;
-    protection::check(Method::Replay, Some(args.release.release_on()), args.disk.as_ref())?;
-    let disk = open_disk(&args.disk, Owner::Pair(name), Some(&args.pair.arbiter))?;
+    // By hand, the quorum is not named: the storage nodes know it.
+    let pair = launch.protection.unwrap_or(args.times.protection());
+    let machine_log = Some(pair.log.map_or(args.release.release_on(), |log| log.release_on));
+    protection::check(pair.method, machine_log, disk_of(&launch))?;
+    let disk = open_disk(disk_of(&launch), Owner::Pair(name), Some(&args.pair.arbiter))?;
     channel_runtime()?.block_on(async {
-        let plugged = (args.publish.plug_in(&args.net, &args.pcap)?, disk);
+        let plugged = (open_port(&launch, args.pcap.as_deref())?, disk);
         let opened = args.pair.open_arbiter(name)?;
         let register =
             despite_election(|| opened.0.read(name)).context("cannot ask the arbiter for the VM's generation")?;
@@ -168,8 +174,8 @@ fn restore(args: RestoreArgs, keeping: Option<Keeping>) -> anyhow::Result<(ExitR
         }
         let settings = Settings {
             only_after: Some(claim.generation),
-            machine_log: Some(args.release.release_on()),
-            ..args.times.settings()?
+            machine_log,
+            ..args.times.settings_for(pair)?
         };
         let ends = (args.channel.as_str(), args.peer.clone());
         let (config, control, mut listing) = args.pair.host_config(name, opened, &cpu, settings, plugged, ends).await?;

@@ -2,17 +2,14 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
 
-use lockstep_hypervisor::disk::open::Owner;
-use lockstep_hypervisor::disk::port::DiskPort;
 use lockstep_hypervisor::execution::recorder::{Log, NoLog, OnlyDigests};
 use lockstep_hypervisor::host::solo::From;
 use lockstep_machine::machine::Tracking;
 
-use super::args::launch::{MachineArgs, open_disk};
+use super::args::launch::LaunchArgs;
 use super::args::solo::SoloArgs;
-use super::launch::solo::{begin, status, with_console};
+use super::launch::solo::{Vm, begin, status, with_console};
 use crate::guest;
 
 /// Boot a guest on this host, unprotected, with its console on this terminal. Example: `lockstep run redis:7`
@@ -23,7 +20,7 @@ use crate::guest;
 #[derive(Clone, Debug, clap::Args)]
 pub struct RunArgs {
     #[command(flatten)]
-    machine: MachineArgs,
+    machine: LaunchArgs,
     /// Continue from this snapshot (`lockstep snapshot`, `lockstep replay --save`) instead of booting. Name, memory,
     /// network card and disk are those of the snapshot
     #[arg(long, value_name = "FILE", conflicts_with_all = ["guest", "memory", "cpu", "previous_machine", "name", "arguments", "network", "tmpfs", "client_addresses", "kernel"])]
@@ -39,19 +36,20 @@ pub fn run(mut args: RunArgs) -> anyhow::Result<ExitCode> {
         super::print(&guest::APPS.iter().map(line).collect::<String>())?;
         return Ok(ExitCode::SUCCESS);
     }
-    args.solo.begin(&mut args.machine)?;
-    let disk = open_disk(&args.machine.disk, Owner::Alone(&args.machine.name), None)?;
-    if args.solo.keeping.is_some() { run_with(OnlyDigests, &args, disk) } else { run_with(NoLog, &args, disk) }
+    let mut vm = Vm::of(&args.machine, &args.from)?;
+    args.solo.begin(&mut vm)?;
+    if args.solo.keeping.is_some() { run_with(OnlyDigests, &args, &vm) } else { run_with(NoLog, &args, &vm) }
 }
 
-fn run_with<L: Log + Send + 'static>(log: L, args: &RunArgs, disk: Option<Arc<DiskPort>>) -> anyhow::Result<ExitCode> {
+fn run_with<L: Log + Send + 'static>(log: L, args: &RunArgs, vm: &Vm) -> anyhow::Result<ExitCode> {
     /// The time between two digests, by which a replay is checked.
     const DIGEST_EVERY_NS: u64 = 1_000_000_000;
     let tracking = if L::DIGESTS { Tracking::On } else { Tracking::Off };
-    let (machine, from) = begin(&args.machine, &args.from, &disk, tracking, &args.solo)?;
+    let disk = vm.open_disk()?;
+    let (machine, from) = begin(vm, &args.from, &disk, tracking, &args.solo)?;
     let log = |_: &mut From| Ok(log);
     let name = machine.boot().name.clone();
-    let ran = with_console(machine, &name, from, log, DIGEST_EVERY_NS, disk, &args.machine, &args.solo)?;
+    let ran = with_console(machine, &name, from, log, DIGEST_EVERY_NS, disk, vm, &args.solo)?;
     ran.console?;
     Ok(status(&ran.end.reason))
 }

@@ -40,7 +40,8 @@ pub struct UpdateArgs {
 pub fn run(args: UpdateArgs) -> anyhow::Result<ExitCode> {
     let UpdateArgs { change, grace, rollback } = args;
     ensure!(!change.boot_anew, "--boot-anew is an option of `lockstep protect`");
-    let request = change.request(if rollback { Mode::Rollback } else { Mode::Update })?;
+    let amending = change.amending()?;
+    let request = amending.request(if rollback { Mode::Rollback } else { Mode::Update })?;
     runtime()?.block_on(async {
         update(Managed::open(&change.cluster.arbiter).await?, &request, grace, !change.no_wait).await
     })

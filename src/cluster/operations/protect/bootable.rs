@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_hypervisor::output::progress_bar;
 use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
@@ -60,7 +59,6 @@ pub(super) async fn check_guest(view: &View, running: &Spec, next: &Spec) -> any
         ensure!(!path.is_absolute() || may_be_on_a_host(view, path).await, "no host has {}", path.display());
         return Ok(());
     };
-    let disk = next.disk.as_ref().map(|disk| disk.parse::<DiskSpec>()).transpose().context("--disk")?;
     let root = match copy_here(guest, image.id) {
         Some(path) => path,
         // Only the hosts have the file, and they do not send it by its path.
@@ -72,7 +70,7 @@ pub(super) async fn check_guest(view: &View, running: &Spec, next: &Spec) -> any
         return program.kernel_image(&kernel, next.memory_mib).map(drop);
     }
     // The disk's sizes only go into the kernel's command line.
-    let sectors = vec![0; disk.map_or(0, |disk| 1 + disk.also.len())];
+    let sectors = vec![0; next.disk_images()];
     // This is what the host does before the boot. The warnings about its data were given when the image was chosen.
     program.boot(Root::Image(&root), &guest.arguments, &sectors, Unkept::Accept).map(drop)
 }

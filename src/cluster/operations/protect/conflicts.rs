@@ -2,7 +2,6 @@
 
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_replication::Method;
 use lockstep_store::catalogue::Known;
 
@@ -42,8 +41,7 @@ impl Request<'_> {
 /// Refuses what an agent of release 0.3 could not start.
 pub(super) fn check_releases(view: &View, spec: &Spec) -> anyhow::Result<()> {
     let program = spec.guest.as_ref().map(Guest::program).transpose()?.unwrap_or_default();
-    let disk = spec.disk.as_ref().and_then(|disk| disk.parse::<DiskSpec>().ok());
-    let is_new = program.is_new_in_0_4(disk.map_or(0, |disk| 1 + disk.also.len()))?
+    let is_new = program.is_new_in_0_4(spec.disk_images())?
         || spec.net.as_ref().and_then(Card::membership).is_some()
         || spec.method == Method::ON_DEMAND;
     let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());

@@ -1,11 +1,12 @@
 //! The settings with which a new VM begins, before a request changes them.
 
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_replication::{Method, ReleaseOn};
 use lockstep_transport::roster::{self, Kind};
 
 use super::Request;
-use crate::spec::{Log, Spec, protection};
+use crate::launch::{MachineLog, Protection};
+use crate::spec::Spec;
+use crate::spec::protection::Quorum;
 use crate::state::View;
 
 /// The time-out in a cluster with a roster, in ms. It tolerates busy hosts and routed networks. Less would gain little,
@@ -28,9 +29,12 @@ pub(super) fn lacks_hosts_for_a_log(view: &View, arbiter: &ArbiterUri) -> bool {
 impl Request<'_> {
     /// A cluster with a roster has a storage node on each host, so its VMs get a log if it would survive a loss.
     pub(super) fn defaults(&self, view: &View, arbiter: &ArbiterUri) -> Spec {
-        let Some((_, living)) = hosts(view, arbiter) else { return Spec::default() };
-        let quorum = protection::default_quorum(living, self.method.unwrap_or(Method::Replay), self.disk);
-        let log = quorum.map(|quorum| Log { quorum: quorum.into(), release_on: ReleaseOn::Both });
-        Spec { timeout_ms: TIMEOUT_MS, log, ..Spec::default() }
+        let mut spec = Spec::default();
+        if let Some((_, living)) = hosts(view, arbiter) {
+            let disk = self.disk.and_then(|disk| disk.parse().ok());
+            let log = Quorum::default_for(living, self.method.unwrap_or_default(), disk.as_ref()).map(MachineLog::new);
+            Protection { timeout_ms: TIMEOUT_MS, log, ..Protection::default() }.store(&mut spec);
+        }
+        spec
     }
 }

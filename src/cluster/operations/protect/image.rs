@@ -3,8 +3,6 @@
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
-use lockstep_hypervisor::disk::spec::DiskSpec;
 use lockstep_hypervisor::output::progress_bar;
 use lockstep_image::roots::RootId;
 
@@ -25,6 +23,7 @@ pub(super) enum Took {
 impl Request<'_> {
     /// Sets the image of `spec`. It stays that of the `earlier` one, unless the request names an image or files.
     pub(super) async fn choose_image(&self, view: &View, earlier: Spec, spec: &mut Spec) -> anyhow::Result<Took> {
+        let (images, images_before) = (spec.disk_images(), earlier.disk_images());
         let Some(guest @ Guest { root: Some(_), .. }) = &mut spec.guest else { return Ok(Took::NoTime) };
         if let Some(image) = self.sent.get() {
             guest.image = Some(image.clone());
@@ -37,8 +36,6 @@ impl Request<'_> {
             return self.send(view, Image { id: RootId::of(&file)?, origin: None, is_file: false }, &file).await;
         }
         let mounts = program.mounts()?;
-        let disk = spec.disk.as_ref().map(|disk| disk.parse::<DiskSpec>()).transpose().context("--disk")?;
-        let images = disk.map_or(0, |disk| 1 + disk.also.len());
         let covered = program.covered(images)?;
         // A new volume changes where the image must have the files inside it.
         let places = |program: &Program, images: usize| {
@@ -47,9 +44,7 @@ impl Request<'_> {
                 mounts.host.iter().map(|files| (files.clone(), stashed(files, &mounts, &covered))),
             ))
         };
-        let disk_before = earlier.disk.and_then(|disk| disk.parse::<DiskSpec>().ok());
-        let before =
-            places(&earlier.guest.unwrap_or_default().program()?, disk_before.map_or(0, |it| 1 + it.also.len()))?;
+        let before = places(&earlier.guest.unwrap_or_default().program()?, images_before)?;
         let has_new_files = !self.mounts.host.is_empty() || places(&program, images)? != before;
         if self.root.is_none() && !has_new_files {
             return Ok(Took::NoTime);

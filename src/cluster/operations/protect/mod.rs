@@ -5,28 +5,32 @@ mod bootable;
 mod by_hand;
 mod conflicts;
 mod defaults;
+mod found;
 mod image;
+mod modes;
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-use anyhow::{Context, anyhow, bail, ensure};
-use lockstep_hypervisor::status::Role;
+use anyhow::{Context, bail, ensure};
 use lockstep_image::reference::Reference;
 use lockstep_image::store::Pulled;
 use lockstep_replication::Method;
 
-use self::by_hand::StartedByHand;
+use self::found::Found;
+use self::modes::Records;
 use super::networks::Reading;
 use super::orders::Managed;
 use super::volumes;
-use crate::records::placement::Placement;
-use crate::records::{Document, Host, MAX_BYTES};
+use crate::launch::{Amendment, Disk, Guest, Root};
+use crate::records::{Document, MAX_BYTES};
 use crate::spec::mounts::Mounts;
 use crate::spec::root_files::warn_of_data_in_memory_for;
 use crate::spec::{Card, Image, RestartPolicy, Spec};
 use crate::state::writer::Written;
-use crate::state::{View, Vm};
+
+/// The bytes of the record of the networks, and the version that they replace.
+type NetworksRecord = Option<(Vec<u8>, Option<i32>)>;
 
 /// Turns a VM's specification into the one that its owner wants.
 pub trait Change {
@@ -97,6 +101,27 @@ impl<'a> Request<'a> {
         Request { vm, mode, change, root, mounts, method, disk, restart_policy, primary, backup, sent }
     }
 
+    /// The same for a `change` that applies this amendment.
+    #[doc(hidden)]
+    pub fn amending(vm: &'a str, mode: Mode, change: &'a dyn Change, by: &'a Amendment) -> anyhow::Result<Self> {
+        let root = match &by.guest {
+            Some(Guest::Linux { root: Root::Container(name), .. }) => Some(NamedRoot::Container(name.parse()?)),
+            Some(Guest::Linux { .. }) => Some(NamedRoot::File),
+            Some(Guest::Stock { .. }) => Some(NamedRoot::Kernel),
+            Some(Guest::Application(_) | Guest::Elf(_) | Guest::Booted { .. }) | None => None,
+        };
+        Ok(Request {
+            root,
+            mounts: by.program.mounts()?,
+            method: by.implied_method(),
+            disk: by.disk.as_ref().map(Disk::spelling),
+            restart_policy: by.restart.and_then(|(_, policy)| policy),
+            primary: by.primary.as_deref(),
+            backup: by.backup.as_deref(),
+            ..Request::new(vm, mode, change)
+        })
+    }
+
     fn is_update(&self) -> bool {
         matches!(self.mode, Mode::Update | Mode::Rollback)
     }
@@ -116,45 +141,59 @@ impl<'a> Request<'a> {
     /// Writes the changed specification, unless the VM could not run with it.
     pub async fn write(&self, managed: &Managed) -> anyhow::Result<Written> {
         let (view, name) = (managed.view()?, self.vm);
-        let (boots_anew, is_update) = (self.mode == Mode::BootAnew, self.is_update());
-        ensure!(
-            view.hosts.values().any(|host| host.record.is_some()),
-            "no agent runs in this cluster: start one on each host (lockstep agent)"
-        );
-        let nothing = Vm::default();
-        let vm = view.vms.get(name).unwrap_or(&nothing);
-        let held = vm.register.as_ref().map_or(0, |claim| claim.generation);
-        let runs = vm.runner().is_some() || vm.sides.iter().any(|replica| replica.role == Role::Waiting);
-        let before = vm.spec.as_ref();
-        let by_hand = if before.is_none() && runs { Some(StartedByHand::ask(vm).await?) } else { None };
-        let mut running = before.map(|before| before.is.clone()).or(by_hand.as_ref().map(StartedByHand::spec));
-        let mut wanted = running.as_ref().map_or_else(|| self.defaults(&view, &managed.arbiter), Spec::at_next_boot);
-        if running.is_none() {
-            wanted.id = Some(getrandom::u32()?);
+        let found = Found::of(&view, name).await?;
+        let Some((wanted, networks)) = self.prepare(managed, &found).await? else { return Ok(Written::Overtaken) };
+        let Records { spec, placement } = match self.mode {
+            Mode::Change => modes::change(&found, wanted)?,
+            Mode::NextBoot => modes::next_boot(&found, wanted)?,
+            Mode::Create => modes::create(&found, wanted)?,
+            Mode::BootAnew => modes::boot_anew(&found, wanted)?,
+            Mode::Update => modes::update(&found, wanted, [self.primary, self.backup]).await?,
+            Mode::Rollback => modes::rollback(&found, wanted, [self.primary, self.backup]).await?,
+        };
+        ensure!(spec.to_bytes().len() <= MAX_BYTES, "the specification of `{name}` is longer than {MAX_BYTES} bytes");
+        // Only a volume that is named now is created: an empty one must not take the place of one that was deleted.
+        volumes::provide_replicated(&managed.arbiter, &self.mounts.named).await?;
+        let spec = (&spec, found.vm.spec.as_ref().map(|before| before.version));
+        let placement = placement.as_ref().map(|new| (new, found.vm.placement.as_ref().map(|before| before.version)));
+        Ok(managed.writer.specify_with(name, spec, placement, networks).await?)
+    }
+
+    /// The settings to which the change applies.
+    fn earlier(&self, managed: &Managed, found: &Found) -> anyhow::Result<Spec> {
+        let spec = match &found.running {
+            Some(running) => running.at_next_boot(),
+            None => Spec { id: Some(getrandom::u32()?), ..self.defaults(found.view, &managed.arbiter) },
+        };
+        if self.mode != Mode::Rollback {
+            return Ok(spec);
         }
-        if self.mode == Mode::Rollback {
-            wanted =
-                wanted.rolled_back().with_context(|| format!("`{name}` has no previous settings to go back to"))?;
-        }
-        let earlier = wanted.clone();
+        spec.rolled_back().with_context(|| format!("`{}` has no previous settings to go back to", self.vm))
+    }
+
+    /// Applies the change, refuses what other VMs have, and gets the image to the hosts. Returns the wanted
+    /// specification, and the record of the networks if that must be written too. `None`: the state is too old by now.
+    async fn prepare(&self, managed: &Managed, found: &Found<'_>) -> anyhow::Result<Option<(Spec, NetworksRecord)>> {
+        let (view, name, running) = (found.view, self.vm, found.running.as_ref());
+        let earlier = self.earlier(managed, found)?;
+        let mut wanted = earlier.clone();
         self.change.apply(&mut wanted)?;
-        by_hand.iter().try_for_each(|by_hand| by_hand.check(name, &wanted))?;
-        if running.is_none() && wanted.log.is_none() && defaults::lacks_hosts_for_a_log(&view, &managed.arbiter) {
+        found.by_hand.iter().try_for_each(|by_hand| by_hand.check(name, &wanted))?;
+        if running.is_none() && wanted.log.is_none() && defaults::lacks_hosts_for_a_log(view, &managed.arbiter) {
             note!("fewer than three hosts run, so `{name}` gets no log: it ends if both its hosts are lost");
         }
-        conflicts::check_network(&view, name, &wanted)?;
-        conflicts::check_releases(&view, &wanted)?;
+        conflicts::check_network(view, name, &wanted)?;
+        conflicts::check_releases(view, &wanted)?;
         let networks = match wanted.net.as_ref().and_then(Card::membership) {
             Some(_) => Some(Reading::of(managed).await?.admit(name, &mut wanted)?),
             None => None,
         };
-        let changes_at_boot = running.as_ref().is_some_and(|now| now.until_boot_of(&wanted).next_boot.is_some());
-        let has_new_disk = running.as_ref().is_none_or(|running| running.at_next_boot().disk != wanted.disk);
-        if has_new_disk || boots_anew || (is_update && changes_at_boot) {
-            self.check_volumes(&view, &wanted, &managed.arbiter).await?;
+        let boots = self.mode == Mode::BootAnew || (self.is_update() && found.needs_boot_for(&wanted));
+        if boots || running.is_none_or(|running| running.at_next_boot().disk != wanted.disk) {
+            self.check_volumes(view, &wanted, &managed.arbiter).await?;
         }
-        if self.choose_image(&view, earlier, &mut wanted).await? == image::Took::Long {
-            return Ok(Written::Overtaken);
+        if self.choose_image(view, earlier, &mut wanted).await? == image::Took::Long {
+            return Ok(None);
         }
         warn_of_data_in_memory_for(&wanted)?;
         // Agents without a port are of releases that know no such policy, and would ignore it.
@@ -164,86 +203,6 @@ impl<'a> Request<'a> {
         {
             bail!("the agent of {} is too old for --restart {}: upgrade it first", old.name, wanted.restart_name());
         }
-        let placement = vm.placement.as_ref();
-        let is_to_boot = vm.runner().is_none()
-            && placement.map_or(!runs && held == 0, |placement| {
-                placement.is.boot == Some(held) && placement.is.ended.is_none()
-            });
-        let mut booted = None;
-        if boots_anew && !(is_to_boot && (runs || is_starting(&view, name, vm))) {
-            ensure!(!runs, "`{name}` runs: there is nothing to boot (lockstep vms)");
-            ensure!(wanted.guest.is_some(), "`{name}` has no guest: use --root or --guest");
-            let number = placement.map_or(0, |placement| placement.is.number) + 1;
-            (running, booted) = (None, Some(Placement { number, boot: Some(held), ..Placement::default() }));
-        } else if running.is_none() {
-            if let Some(claim) = &vm.register {
-                bail!(
-                    "{} ran `{name}` before (generation {held}), and no host seems to run it now: if this is true, boot \
-                     it with --boot-anew and --root or --guest",
-                    claim.host_name
-                );
-            }
-            ensure!(
-                wanted.guest.is_some(),
-                "there is no VM `{name}` yet: name its image, or use --root, --kernel or --guest"
-            );
-            booted = (self.mode == Mode::Create)
-                .then(|| Placement { ended: Some("created".into()), ..Placement::default() });
-        }
-        if running.is_none() || (is_to_boot && !runs) {
-            bootable::check_hosts(&view, name, &wanted, true)?;
-        } else if is_update {
-            // The program must not be stopped for a boot that cannot be. The hosts that its first boot preferred may be gone.
-            let stops = running.as_ref().filter(|now| runs && now.until_boot_of(&wanted).next_boot.is_some());
-            let anywhere = Spec {
-                primary: self.primary.map(String::from),
-                backup: self.backup.map(String::from),
-                ..wanted.clone()
-            };
-            bootable::check_hosts(&view, name, &anywhere, stops.is_none())?;
-            if let Some(running) = stops {
-                let checked = bootable::check_guest(&view, running, &wanted).await;
-                // As text, so that the exit status is that of a failed update and not `run`'s for a missing program.
-                checked.map_err(|why| {
-                    anyhow!("`{name}` runs on unchanged, because the new version cannot boot: {why:#}")
-                })?;
-            }
-        }
-        if self.mode == Mode::Rollback {
-            bootable::check_unreplaced(&view, &wanted).await?;
-        }
-        let spec = match running {
-            None => before.map_or_else(|| wanted.clone(), |before| before.is.until_boot_of(&wanted).booted()),
-            Some(mut running) => {
-                // Its owner would believe that the VM survives the loss of all its hosts.
-                ensure!(
-                    is_to_boot || is_update || self.mode == Mode::NextBoot || wanted.log == running.at_next_boot().log,
-                    "`{name}` gets or loses a log only when it boots: use --log-quorum together with --boot-anew, when it \
-                     does not run"
-                );
-                if wanted.guest.is_none() {
-                    // It was booted by hand, and these options tell its backups where its devices are.
-                    (running.disk, running.net) = (wanted.disk.clone(), wanted.net.clone());
-                }
-                if runs && wanted.keep != running.keep {
-                    note!("what `{name}` keeps of its run changes only for replicas that start from now on");
-                }
-                running.until_boot_of(&wanted)
-            }
-        };
-        ensure!(spec.to_bytes().len() <= MAX_BYTES, "the specification of `{name}` is longer than {MAX_BYTES} bytes");
-        // Only a volume that is named now is created: an empty one must not take the place of one that was deleted.
-        volumes::provide_replicated(&managed.arbiter, &self.mounts.named).await?;
-        let booted = booted.as_ref().map(|booted| (booted, placement.map(|placement| placement.version)));
-        Ok(managed.writer.specify_with(name, (&spec, before.map(|before| before.version)), booted, networks).await?)
+        Ok(Some((wanted, networks)))
     }
-}
-
-/// Whether an agent may be starting the VM's first primary, which is not listed yet. It would boot the old guest, so
-/// only the agents can put a new specification into effect.
-fn is_starting(view: &View, name: &str, vm: &Vm) -> bool {
-    let Some(placement) = vm.placement.as_ref().map(|placement| &placement.is) else { return false };
-    let agent = placement.primary.as_ref().and_then(|primary| view.hosts.get(primary)?.record.as_ref());
-    let has_failed = |agent: &Host| agent.failed.get(name).is_some_and(|failure| failure.number == placement.number);
-    !placement.asked && agent.is_some_and(|agent| !has_failed(agent))
 }

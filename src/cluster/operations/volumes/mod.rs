@@ -21,6 +21,9 @@ pub(crate) use self::local::data_directory;
 pub use delete::delete;
 pub use local::Local;
 
+#[doc(hidden)]
+pub use crate::released::in_volumes::*;
+
 /// The number of copies, if the user does not name the nodes.
 pub const COPIES: usize = 3;
 /// How long the nodes of a new volume may take to form its chain before this is reported.
@@ -77,12 +80,6 @@ pub async fn wait_for_chain(known: &Known, name: &str) -> anyhow::Result<()> {
         note!("some nodes of `{name}` have not joined its chain yet (see lockstep volume status {name})");
         Ok(())
     })
-}
-
-/// The value of `--disk` for these volumes of storage nodes. `None`: there are none.
-pub fn replicated_disk(volumes: &[NamedVolume]) -> Option<String> {
-    let images: Vec<String> = volumes.iter().map(|volume| format!("chain://{}", volume.name)).collect();
-    (!images.is_empty()).then(|| format!("{},format=volumes", images.join(",also=")))
 }
 
 /// Creates those of the volumes that the storage nodes lack, and enlarges those that are smaller than they ask for.

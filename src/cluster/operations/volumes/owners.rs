@@ -8,20 +8,18 @@ use lockstep_store::catalogue::VolumeRecord;
 use crate::spec::Spec;
 use crate::state::{View, Vm};
 
-fn disk(spec: &Spec) -> Option<DiskSpec> {
-    spec.disk.as_ref()?.parse().ok()
-}
-
 /// The volumes that are a VM's disk.
 pub fn volumes(spec: &Spec) -> BTreeSet<String> {
-    let Some(DiskSpec { remote: Some(Remote::Chain(first)), also, .. }) = disk(spec) else { return BTreeSet::new() };
+    let Some(DiskSpec { remote: Some(Remote::Chain(first)), also, .. }) = spec.disk_spec() else {
+        return BTreeSet::new();
+    };
     let others = also.iter().filter_map(|image| Some(image.to_str()?.strip_prefix("chain://")?.to_owned()));
     others.chain([first]).collect()
 }
 
 /// The volumes without which a VM does not boot if another one has them.
 pub fn exclusive_volumes(spec: &Spec) -> BTreeSet<String> {
-    if disk(spec).is_some_and(|disk| disk.read_only || disk.force) { BTreeSet::new() } else { volumes(spec) }
+    if spec.disk_spec().is_some_and(|disk| disk.read_only || disk.force) { BTreeSet::new() } else { volumes(spec) }
 }
 
 /// The name of the VM that has taken a volume and not given it back. It may have been killed since. The name of a VM
@@ -33,7 +31,7 @@ pub fn holder(volume: &VolumeRecord) -> Option<&str> {
 
 /// A VM other than `but` that writes to this volume, or that the agents are about to boot with it.
 pub fn claimant<'a>(view: &'a View, volume: &str, but: &str) -> Option<&'a str> {
-    let writes = |spec: &Spec| volumes(spec).contains(volume) && disk(spec).is_some_and(|disk| !disk.read_only);
+    let writes = |spec: &Spec| volumes(spec).contains(volume) && spec.disk_spec().is_some_and(|disk| !disk.read_only);
     let claims = |vm: &Vm| {
         let Some(spec) = vm.spec.as_ref().map(|spec| &spec.is) else { return false };
         let is_to_boot = vm.placement.as_ref().map(|placement| &placement.is).map_or(vm.generation() == 0, |it| {

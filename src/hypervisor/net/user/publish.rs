@@ -125,6 +125,12 @@ pub enum Scope {
 }
 
 impl Ports {
+    /// One port of the host that leads to one of the guest. Neither is 0.
+    #[doc(hidden)]
+    pub fn one(ip: Option<IpAddr>, host: u16, guest: u16, protocol: Protocol) -> Self {
+        Ports { ip, host: Some(host..=host), guest: guest..=guest, protocol }
+    }
+
     /// The same, with the guest's numbers if those of the host are not given.
     pub fn or_same_numbers(self) -> Self {
         if self.host.is_some() { self } else { self.with_same_numbers() }

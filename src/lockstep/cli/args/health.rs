@@ -11,7 +11,7 @@ pub struct HealthArgs {
     /// Check the program's health with this command, which the guest's shell runs. `status` and `events` show the result
     #[arg(long, value_name = "COMMAND")]
     pub(in crate::cli) health_cmd: Option<String>,
-    /// Instead of that, one word of a command that needs no shell. This is how agents start a service of Compose.
+    /// Instead of that, one word of a command that needs no shell. Agents of other releases give this for Compose.
     #[arg(long, hide = true, conflicts_with = "health_cmd")]
     pub(in crate::cli) health_word: Vec<String>,
     /// The time between two health checks [default: the image's, or 30s]

@@ -5,7 +5,8 @@ use std::os::unix::fs::{DirBuilderExt, chown};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
+use lockstep_cluster::launch::KeepChange;
 use lockstep_hypervisor::host::control::HostControl;
 use lockstep_hypervisor::keeper::Limits;
 use lockstep_hypervisor::keeper::directory::default_directory;
@@ -32,18 +33,10 @@ pub struct KeepLimitArgs {
 }
 
 impl KeepLimitArgs {
-    /// The limits after these options have changed those that held `before`.
-    pub fn limits(&self, before: Option<Limits>) -> anyhow::Result<Option<Limits>> {
-        let Some(limits) = before.or(self.keep_last.map(|_| Limits::default())) else {
-            ensure!(self.keep_log.is_none(), "--keep-log needs --keep-last");
-            ensure!(self.keep_recordings.is_none(), "--keep-recordings needs --keep-last");
-            return Ok(None);
-        };
-        Ok(Some(Limits {
-            seconds: self.keep_last.unwrap_or(limits.seconds),
-            log_bytes: self.keep_log.map_or(limits.log_bytes, |mib| mib << 20),
-            recordings: self.keep_recordings.unwrap_or(limits.recordings),
-        }))
+    /// What these options change.
+    pub fn change(&self) -> KeepChange {
+        let log_bytes = self.keep_log.map(|mib| mib << 20);
+        KeepChange { seconds: self.keep_last, log_bytes, recordings: self.keep_recordings }
     }
 }
 
@@ -72,7 +65,7 @@ impl KeepArgs {
 
     /// Creates the directory, before the process is limited. `None`: nothing is to be kept.
     pub fn prepare(&self, vm: &str, process: &LimitArgs) -> anyhow::Result<Option<Keeping>> {
-        let Some(limits) = self.limits.limits(None)? else { return Ok(None) };
+        let Some(limits) = self.limits.change().applied_to(None)? else { return Ok(None) };
         let directory = self.recordings.clone().or_else(|| default_directory(vm));
         let directory = directory.context("there is no home directory for the recordings: use --recordings")?;
         if !directory.is_dir() {

@@ -3,7 +3,7 @@
 use clap::builder::FalseyValueParser;
 use lockstep_hypervisor::host::limits::{Limits, Writes};
 
-use super::launch::volume_arbiter;
+use super::own_cluster::volume_arbiter;
 
 /// Options of all commands that run a VM.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -4,9 +4,9 @@
 pub(super) mod backend;
 pub mod cluster;
 pub mod config;
-pub mod container;
 pub mod docker_habits;
-pub mod extras;
+pub mod env_file;
+pub mod handed;
 pub mod health;
 pub mod hosts;
 #[cfg_attr(not(feature = "http"), path = "no_http.rs")]

@@ -1,6 +1,7 @@
 //! Docker's options for the networks of a VM.
 
 use anyhow::{bail, ensure};
+use lockstep_cluster::launch::NetworkChoice;
 use lockstep_hypervisor::net::user::membership::{Networks, check_alias, check_network};
 
 use super::pull::IMAGE;
@@ -58,13 +59,13 @@ impl NetworkChoiceArgs {
         self.network.contains(&Choice::None)
     }
 
-    /// Whether the user wants a card without other VMs.
-    pub fn is_bridge(&self) -> bool {
-        self.network.contains(&Choice::Bridge)
+    /// Whether a network between VMs is named.
+    pub fn is_member(&self) -> bool {
+        self.network.iter().any(|choice| matches!(choice, Choice::Named(..)))
     }
 
-    /// The networks that are named.
-    pub fn networks(&self) -> anyhow::Result<Networks> {
+    /// What they ask for.
+    pub fn choice(&self) -> anyhow::Result<NetworkChoice> {
         let mut networks = Networks::new();
         for choice in &self.network {
             match choice {
@@ -82,6 +83,11 @@ impl NetworkChoiceArgs {
                 }
             }
         }
-        Ok(networks)
+        Ok(match self.network.first() {
+            None => NetworkChoice::Unnamed,
+            Some(Choice::Bridge) => NetworkChoice::Alone,
+            Some(Choice::None) => NetworkChoice::Offline,
+            Some(Choice::Named(..)) => NetworkChoice::Member(networks),
+        })
     }
 }

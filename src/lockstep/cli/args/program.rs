@@ -1,20 +1,21 @@
-//! Options for unmodified Linux programs.
+//! The options of a Linux program or a stock kernel. They fill a [`Program`].
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use anyhow::{anyhow, bail};
-use lockstep_cluster::spec::boot::{LinuxBoot, Root, Unkept};
-use lockstep_cluster::spec::mounts::{Mount, Mounts};
-use lockstep_cluster::spec::program::Program;
-use lockstep_machine::machine::root_image;
+use lockstep_cluster::spec::boot::{check_host_name, signal_number};
+use lockstep_cluster::spec::mounts::{Directory, FileAccess, WrittenMount};
+use lockstep_cluster::spec::program::{Program, Variable};
 use lockstep_machine::machine::system_calls::CallNames;
+use lockstep_machine::stock::MAX_CPUS;
 
-use super::container::ContainerArgs;
-use super::extras::ExtraArgs;
+use super::env_file;
+use super::health::HealthArgs;
+use super::pull::IMAGE;
 
 /// The Linux program in the guest, and its files.
-#[derive(Clone, Debug, Default, clap::Args)]
-pub struct LinuxArgs {
+#[derive(Clone, Debug, clap::Args)]
+pub(in crate::cli) struct ProgramArgs {
     /// Run an unmodified Linux program (after `--`) with the files of this root image; without a program, the image's
     /// entry point
     ///
@@ -30,10 +31,10 @@ pub struct LinuxArgs {
     pub add: Vec<PathBuf>,
     /// Set an environment variable of the program; with NAME alone, use its value from here. May be given several times
     #[arg(short, long, value_name = "NAME[=VALUE]")]
-    pub env: Vec<String>,
+    env: Vec<Variable>,
     /// Start the program in this directory
     #[arg(short, long, value_name = "DIR")]
-    pub workdir: Option<String>,
+    workdir: Option<String>,
     /// NAME:DIR keeps the directory in a volume; /PATH:DIR shows files of this host; DIR is where the file system of
     /// --disk is. May be given several times
     ///
@@ -44,96 +45,115 @@ pub struct LinuxArgs {
     /// `/PATH:DIR:ro` may be inside a volume. At a volume's own DIR, it is what a new volume starts with.
     ///
     /// `DIR`: by default /data. With several images, the second one is at the second DIR (by default /data2), and so on.
-    #[arg(short, long, value_name = "[SOURCE:]DIR", value_parser = checked_mount)]
-    pub volume: Vec<String>,
+    #[arg(short, long, value_name = "[SOURCE:]DIR")]
+    volume: Vec<WrittenMount>,
     /// Run the program as this user of the image: a name or a number, optionally followed by `:GROUP`
     #[arg(short, long, value_name = "USER[:GROUP]", requires = "root_or_image")]
-    pub user: Option<String>,
+    user: Option<String>,
+    /// Read variables from this file, one NAME=VALUE or NAME in each line; may be given several times. --env takes
+    /// precedence
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    /// Run this program in place of the image's entry point and command. With `--entrypoint ""`, the first argument is
+    /// the program
+    #[arg(long, value_name = "PROGRAM")]
+    entrypoint: Option<String>,
+    /// The signal that asks the program to end; by default the image's, or TERM
+    #[arg(long, value_name = "SIGNAL", value_parser = |text: &str| signal_number(text).map(|_| text.to_owned()))]
+    stop_signal: Option<String>,
+    /// The guest's host name; by default the VM's name for an IMAGE, and otherwise that in /etc/hostname
+    #[arg(long, value_name = "NAME", value_parser = |text: &str| check_host_name(text).map(|()| text.to_owned()))]
+    hostname: Option<String>,
     #[command(flatten)]
-    #[allow(missing_docs, reason = "clap would take it for the help of the whole command")]
-    pub start: ContainerArgs,
+    health: HealthArgs,
+    /// Start the program of --root as that of an IMAGE: as the image's user, with the arguments after its entry point
+    #[arg(long, requires = "root")]
+    container: bool,
+    /// --root has the host's files of --volume already. Agents of other releases give this.
+    #[arg(long, hide = true)]
+    host_files_in_root: bool,
     /// Print the program's system calls on standard error; with names (`--strace=openat,read`), only these
     #[arg(long, value_name = "CALLS", num_args = 0..=1, require_equals = true, default_missing_value = "all")]
-    pub strace: Option<CallNames>,
+    strace: Option<CallNames>,
+    /// Give the program an empty directory in memory here, even inside a volume; may be given several times
+    #[arg(long, value_name = "DIR")]
+    tmpfs: Vec<Directory>,
+    /// Show the program the real addresses of the clients of its published TCP ports, not 198.19.x.y
+    ///
+    /// A client on the loopback of the computer that accepts it, as with `lockstep forward`, keeps such an address.
+    #[arg(long)]
+    client_addresses: bool,
+    /// The owner and the mode of a file of --volume. Agents of other releases give this for Compose.
+    #[arg(long, hide = true)]
+    file_access: Vec<FileAccess>,
+    /// The name of that service.
+    #[arg(long, hide = true)]
+    compose_service: Option<String>,
+    /// Boot this stock Linux kernel, a bzImage or an ELF image. The words after `--` are its command line
+    ///
+    /// It needs VT-x or AMD-V. It cannot be replayed, so checkpoints protect it, and `record`, `exec` and `cp` are not
+    /// for it. Its console is ttyS0, its --disk is /dev/vda, and with `--net user` it gets its address by DHCP.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["guest", "add", IMAGE])]
+    kernel: Option<String>,
+    /// The initrd of --kernel
+    #[arg(long, value_name = "FILE")]
+    initrd: Option<String>,
+    /// The number of processors for --kernel; by default 1
+    #[arg(long, value_name = "N", value_parser = cpus)]
+    cpus: Option<u8>,
 }
 
-impl LinuxArgs {
-    /// Opens the root image, if one is given.
-    pub fn open(&self) -> anyhow::Result<()> {
-        self.root.as_deref().map(root_image::open).transpose()?;
-        Ok(())
-    }
+fn cpus(text: &str) -> Result<u8, String> {
+    let cpus = text.parse().ok().filter(|cpus| (1..=MAX_CPUS).contains(cpus));
+    cpus.ok_or_else(|| format!("a stock kernel (--kernel) can have 1 to {MAX_CPUS}; any other guest has one processor"))
+}
 
-    /// The values of `-v`.
-    pub fn mounts(&self) -> anyhow::Result<Mounts> {
-        Mounts::of(&self.volume)
-    }
-
-    /// The settings that these options give.
+impl ProgramArgs {
+    /// The settings that these options give. This reads the files of `--env-file`, which may be pipes, so call it once.
     pub fn program(&self) -> anyhow::Result<Program> {
         // All fields are named, so that no option can be forgotten here.
-        let LinuxArgs { root: _, add: _, env, workdir, volume, user, start, strace } = self.clone();
-        let ContainerArgs {
-            env_file: _,
+        let ProgramArgs {
+            root: _,
+            add: _,
+            env,
+            workdir,
+            volume,
+            user,
+            env_file,
             entrypoint,
             stop_signal,
             hostname,
             health,
             container,
             host_files_in_root,
-            is_disposable: _,
-        } = start;
-        let mount = |text: &String| text.parse().map_err(|error| anyhow!("--volume {text}: {error}"));
+            strace,
+            tmpfs,
+            client_addresses,
+            file_access,
+            compose_service,
+            kernel,
+            initrd,
+            cpus,
+        } = self.clone();
         let mut program = Program::default();
-        program.env = env.iter().map(|variable| variable.as_str().into()).collect();
-        program.volumes = volume.iter().map(mount).collect::<anyhow::Result<_>>()?;
+        program.env = [env_file::read(&env_file)?, env].concat();
         program.workdir = workdir;
+        program.volumes = volume;
         program.user = user;
-        program.is_container = container;
-        program.host_files_in_root = host_files_in_root;
         program.entrypoint = entrypoint;
         program.stop_signal = stop_signal;
         program.hostname = hostname;
         program.health = (&health).into();
+        program.is_container = container;
+        program.host_files_in_root = host_files_in_root;
         program.strace = strace;
+        program.tmpfs = BTreeSet::from_iter(tmpfs).into_iter().collect();
+        program.sees_clients = client_addresses;
+        program.file_access = file_access;
+        program.service = compose_service;
+        program.kernel = kernel;
+        program.initrd = initrd;
+        program.cpus = cpus;
         Ok(program)
     }
-
-    /// Prepares the Linux program that these options and the arguments after `--` name; `None`: the guest is not a
-    /// Linux program. `disk`: the number of sectors of each disk image. If the first argument is a setting (`hz=1000`),
-    /// the arguments are for the built-in guest; any other first argument is a program.
-    pub fn boot(&self, guest: Option<&str>, words: &[String], disk: &[u64]) -> anyhow::Result<Option<LinuxBoot>> {
-        self.boot_with(&ExtraArgs::default(), guest, words, disk)
-    }
-
-    pub(super) fn boot_with(
-        &self,
-        extras: &ExtraArgs,
-        guest: Option<&str>,
-        words: &[String],
-        disk: &[u64],
-    ) -> anyhow::Result<Option<LinuxBoot>> {
-        let program = extras.added_to(self.program()?);
-        let root = match (&self.root, words.first()) {
-            (Some(path), _) => Root::Image(path),
-            (None, Some(name)) if guest.is_none() && !name.contains('=') => Root::ThisHost(&self.add),
-            (None, _) => return self.refuse_for_other_guest(program, !disk.is_empty()).map(|()| None),
-        };
-        let unkept = if self.start.is_disposable { Unkept::Accept } else { Unkept::Warn };
-        program.boot(root, words, disk, unkept).map(Some)
-    }
-
-    /// Refuses the options that a guest without a Linux program would ignore.
-    fn refuse_for_other_guest(&self, mut program: Program, has_disk: bool) -> anyhow::Result<()> {
-        if has_disk {
-            program.volumes.retain(|volume| !matches!(volume.mount(), Mount::Disk(_)));
-        }
-        let given = program.options().into_iter().next().or_else(|| self.add.first().map(|_| "--add".into()));
-        given.map_or(Ok(()), |option| bail!("{option} is for Linux programs: name an image, or a program after `--`"))
-    }
-}
-
-/// Checks a value of `-v` for clap. It stays a text, which agents pass on.
-pub fn checked_mount(text: &str) -> Result<String, String> {
-    text.parse::<Mount>().map(|_| text.into())
 }

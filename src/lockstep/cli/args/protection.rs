@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use lockstep_cluster::launch::MachineLog;
 use lockstep_hypervisor::host::control::HostControl;
 use lockstep_hypervisor::units;
 use lockstep_replication::{Method, ReleaseOn};
@@ -21,7 +22,7 @@ pub struct ReleaseArgs {
 impl ReleaseArgs {
     /// What an output waits for.
     pub fn release_on(&self) -> ReleaseOn {
-        self.release_on.unwrap_or(ReleaseOn::Both)
+        self.release_on.unwrap_or(MachineLog::RELEASE_ON)
     }
 
     /// The same, if the option was given.

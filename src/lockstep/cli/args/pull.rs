@@ -7,9 +7,6 @@ use lockstep_image::host;
 use lockstep_image::reference::Reference;
 use lockstep_image::store::{Pulled, Store};
 
-use super::extras::ExtraArgs;
-use super::networks::NetworkChoiceArgs;
-
 /// The ID of the argument.
 pub const IMAGE: &str = "image_name";
 
@@ -25,8 +22,8 @@ pub enum Policy {
 }
 
 /// A container image by its name.
-#[derive(Clone, Debug, Default, clap::Args)]
-pub struct PullArgs {
+#[derive(Clone, Debug, clap::Args)]
+pub(in crate::cli) struct ContainerImageArgs {
     /// A container image, named as for `docker run`. All words after it are arguments of its entry point
     ///
     /// It is pulled if it is missing (`lockstep image pull`). Its program gets the network without root, unless there is
@@ -38,14 +35,10 @@ pub struct PullArgs {
     pub pull: Option<Policy>,
     /// As in Docker, but there is only one platform
     #[arg(long, value_name = "PLATFORM", value_parser = ["linux/amd64"], requires = IMAGE, conflicts_with = "kernel")]
-    platform: Option<String>,
-    #[command(flatten)]
-    pub(in crate::cli) networks: NetworkChoiceArgs,
-    #[command(flatten)]
-    pub(in crate::cli) extras: ExtraArgs,
+    pub platform: Option<String>,
 }
 
-impl PullArgs {
+impl ContainerImageArgs {
     /// The name of the image, if one is given.
     pub fn name(&self) -> anyhow::Result<Option<Reference>> {
         let Some(text) = &self.image else { return Ok(None) };
@@ -62,11 +55,6 @@ impl PullArgs {
         let (Some(name), Some(text)) = (self.name()?, &self.image) else { return Ok(None) };
         let got = get(&name, self.pull.unwrap_or(Policy::Missing));
         got.map(Some).map_err(|error| anyhow::anyhow!("{error:#}{}", hint(text)))
-    }
-
-    /// Whether the user wants no network card.
-    pub fn is_offline(&self) -> bool {
-        self.networks.is_offline()
     }
 }
 

@@ -6,9 +6,14 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context;
+use lockstep_cluster::launch::{BootedBy, Card, Disk, Launch};
+use lockstep_cluster::operations::networks::local::{self, Joined};
+use lockstep_cluster::operations::volumes;
+use lockstep_cluster::spec::boot::Unkept;
 use lockstep_hypervisor::console::buffer::ConsoleBuffer;
 use lockstep_hypervisor::console::client::Client;
 use lockstep_hypervisor::console::server;
+use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::port::DiskPort;
 use lockstep_hypervisor::execution::recorder::{Log, NoLog};
 use lockstep_hypervisor::host::backends::HostBackends;
@@ -16,42 +21,83 @@ use lockstep_hypervisor::host::control::HostControl;
 use lockstep_hypervisor::host::limits::Writes;
 use lockstep_hypervisor::host::solo::{self, From, SoloEnd};
 use lockstep_hypervisor::migration::snapshot;
-use lockstep_hypervisor::net::spec::NetSpec;
 use lockstep_hypervisor::process::{Signals, power_off_on_signal};
 use lockstep_hypervisor::status::Role;
 use lockstep_machine::any::AnyMachine;
 use lockstep_machine::log::file::LogReader;
-use lockstep_machine::machine::Tracking;
 use lockstep_machine::machine::interface::EndReason;
+use lockstep_machine::machine::{Tracking, root_image};
 use lockstep_machine::os::priority::set_realtime_priority;
 use lockstep_machine::os::task;
 use lockstep_transport::Service;
 
 use super::background;
+use super::devices::{disk_of, open_disk, open_port_of};
+use crate::boot::boot;
 use crate::cli::args::keep::{self, Keeping};
-use crate::cli::args::launch::MachineArgs;
+use crate::cli::args::launch::{DEFAULT_NAME, LaunchArgs};
 use crate::cli::args::limits::LimitArgs;
 use crate::cli::args::listen::listen;
 use crate::cli::args::solo::{DockerArgs, SoloArgs};
 
 const HISTORY_BYTES: usize = 4 << 20;
 
+/// A VM that this process runs alone.
+pub(in crate::cli) struct Vm {
+    pub name: String,
+    pub launch: Launch,
+    /// The file for its card's packets.
+    pub pcap: Option<PathBuf>,
+    /// Whether `--network` names networks. A card of `--net` that claims to be a member joins none.
+    joins_networks: bool,
+}
+
+impl Vm {
+    /// One that is in no network between VMs.
+    pub fn new(name: &str, launch: Launch) -> Self {
+        Vm { name: name.into(), launch, pcap: None, joins_networks: false }
+    }
+
+    /// The VM that these options ask for. `from`: the snapshot from which it goes on.
+    pub fn of(args: &LaunchArgs, from: &Option<PathBuf>) -> anyhow::Result<Self> {
+        let launch = if from.is_some() { args.launch_of_snapshot() } else { args.launch() }?;
+        Ok(Vm { pcap: args.pcap.clone(), joins_networks: args.networks.is_member(), ..Vm::new(&args.name, launch) })
+    }
+
+    pub fn open_disk(&self) -> anyhow::Result<Option<Arc<DiskPort>>> {
+        open_disk(disk_of(&self.launch), Owner::Alone(&self.name), None)
+    }
+
+    /// Joins its networks on this host. Call this in the process that runs the guest.
+    fn join_networks(&mut self) -> anyhow::Result<Option<Joined>> {
+        let membership = self.launch.card.as_ref().and_then(Card::membership);
+        let Some(membership) = membership.filter(|_| self.joins_networks) else { return Ok(None) };
+        // Several VMs may have the default name, but a member needs one of its own.
+        let others = (2..).take_while(|_| self.name == DEFAULT_NAME).map(|number| format!("{DEFAULT_NAME}-{number}"));
+        let names = [self.name.clone()].into_iter().chain(others);
+        let joined = local::Local::open()?.join(names, membership.networks.clone())?;
+        (self.name, self.launch.card) = (joined.vm().into(), Some(Card::member(joined.membership.clone())));
+        Ok(Some(joined))
+    }
+}
+
 impl SoloArgs {
-    /// Pulls the image, goes into the background if that is asked for, and begins to limit the process. Call this
-    /// before it starts a thread.
-    pub(in crate::cli) fn begin(&mut self, machine: &mut MachineArgs) -> anyhow::Result<()> {
-        machine.refuse_for_kernel("--keep-last", self.keep.is_given())?;
-        machine.resolve()?;
-        machine.use_local_volumes()?;
-        machine.linux.start.is_disposable = self.docker.rm;
+    /// Checks the VM, creates its volumes as files of this host, goes into the background if that is asked for, and
+    /// begins to limit the process. Call this before it starts a thread.
+    pub(in crate::cli) fn begin(&mut self, vm: &mut Vm) -> anyhow::Result<()> {
+        vm.launch.refuse_for_stock("--keep-last", self.keep.is_given())?;
+        vm.launch.check(BootedBy::ThisProcess)?;
+        if vm.launch.disk.is_none() {
+            vm.launch.disk = volumes::Local::provide(&vm.launch.program.mounts()?.named)?.map(Disk::of_volumes);
+        }
         if self.docker.detach {
             self.detached = true;
             background::enter()?;
         }
-        self.docker.joined = Arc::new(Mutex::new(machine.join_local_networks()?));
-        self.keeping = self.keep.prepare(&machine.name, &self.limits)?;
+        self.docker.joined = Arc::new(Mutex::new(vm.join_networks()?));
+        self.keeping = self.keep.prepare(&vm.name, &self.limits)?;
         let recordings = self.keeping.as_ref().map(Keeping::directory);
-        self.limits.begin(Writes { disk: machine.disk.as_ref(), recordings, ..Writes::default() })
+        self.limits.begin(Writes { disk: disk_of(&vm.launch), recordings, ..Writes::default() })
     }
 }
 
@@ -61,29 +107,13 @@ pub(in crate::cli) struct Ran<L> {
     pub(in crate::cli) console: anyhow::Result<()>,
 }
 
-/// Runs the machine of a snapshot under another name, without a network if there is no `net`.
-pub fn run_copy(
-    snapshot: &Path,
-    name: &str,
-    control: &str,
-    net: Option<NetSpec>,
-    limits: LimitArgs,
-) -> anyhow::Result<ExitCode> {
-    run_copy_with(snapshot, &MachineArgs { name: name.into(), net, ..MachineArgs::default() }, control, limits)
-}
-
-/// The same with the name and the network of `args`.
-pub(in crate::cli) fn run_copy_with(
-    snapshot: &Path,
-    args: &MachineArgs,
-    control: &str,
-    limits: LimitArgs,
-) -> anyhow::Result<ExitCode> {
+/// Runs the machine of a snapshot with the name and the network of `vm`.
+pub(in crate::cli) fn run_copy(snapshot: &Path, vm: &Vm, control: &str, limits: LimitArgs) -> anyhow::Result<ExitCode> {
     let (docker, overwrite, http, keep, keeping) = Default::default();
     let solo = SoloArgs { control: control.into(), detached: false, docker, overwrite, http, keep, limits, keeping };
     let (machine, state) = snapshot::restore(&mut LogReader::open(snapshot)?, Tracking::Off)?;
     let from = From { state, snapshots: None };
-    let ran = with_console(machine.into(), &args.name, from, |_: &mut From| Ok(NoLog), u64::MAX, None, args, &solo)?;
+    let ran = with_console(machine.into(), &vm.name, from, |_: &mut From| Ok(NoLog), u64::MAX, None, vm, &solo)?;
     ran.console?;
     Ok(status(&ran.end.reason))
 }
@@ -100,21 +130,22 @@ fn terminals(solo: &SoloArgs) -> String {
 
 /// Boots a machine, or restores it from a snapshot.
 pub(in crate::cli) fn begin(
-    args: &MachineArgs,
+    vm: &Vm,
     from: &Option<PathBuf>,
     disk: &Option<Arc<DiskPort>>,
     tracking: Tracking,
     solo: &SoloArgs,
 ) -> anyhow::Result<(AnyMachine, From)> {
     let Some(file) = from else {
-        let mut boot = args.boot(disk)?;
+        let unkept = if solo.docker.rm { Unkept::Accept } else { Unkept::Warn };
+        let mut boot = boot(&vm.name, &vm.launch, disk.as_deref(), unkept)?;
         if boot.root.is_some() && (!solo.detached || solo.docker.tty) {
             boot.command_line.insert_str(0, &terminals(solo));
         }
         return Ok((AnyMachine::create(&boot, tracking)?, From::default()));
     };
     let in_file = || file.display().to_string();
-    args.linux.open()?;
+    vm.launch.guest.root_image().map(root_image::open).transpose()?;
     let mut reader = LogReader::open(file)?;
     anyhow::ensure!(
         reader.from_snapshot(),
@@ -122,7 +153,7 @@ pub(in crate::cli) fn begin(
         file.display()
     );
     let (machine, state) = snapshot::restore(&mut reader, tracking).with_context(in_file)?;
-    match (machine.boot().net.is_some(), args.network().is_some()) {
+    match (machine.boot().net.is_some(), vm.launch.card.is_some()) {
         (true, false) => {
             anyhow::bail!("the guest in {} has a network card: name a network device with --net", in_file())
         }
@@ -152,7 +183,7 @@ pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
     log: impl FnOnce(&mut From) -> anyhow::Result<L>,
     digest_every_ns: u64,
     disk: Option<Arc<DiskPort>>,
-    args: &MachineArgs,
+    vm: &Vm,
     choice: &SoloArgs,
 ) -> anyhow::Result<Ran<L>> {
     set_realtime_priority();
@@ -163,10 +194,10 @@ pub(in crate::cli) fn with_console<L: Log + Send + 'static>(
         let address = listener.local_addr()?.to_string();
         let _announced = lockstep_hypervisor::control::local_vms::announce(name, listener.local_addr()?);
         choice.http.serve_machine(address.clone(), None).await?;
-        if let Some(pcap) = &args.pcap {
+        if let Some(pcap) = &vm.pcap {
             choice.overwrite.check(pcap)?;
         }
-        let network = args.port()?;
+        let network = open_port_of(&vm.name, &vm.launch, vm.pcap.as_deref())?;
         let joined = choice.docker.joined.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let (Some(port), Some(joined)) = (&network, joined) {
             port.set_directory(joined.announce(&address).context("cannot join the network")?);

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use lockstep_cluster::health::{
     Assessment, Finding, MachineState, Observation, Severity, Subject, assess, observe_own_cluster,
 };
-use lockstep_cluster::spec::protection::{self, default_quorum};
+use lockstep_cluster::launch::Protection;
+use lockstep_cluster::spec::protection::Quorum;
 use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::process::runtime;
 use lockstep_transport::roster::{Kind, Roster};
@@ -47,9 +48,8 @@ impl Report {
         let advise = |(name, vm): (&String, &Vm)| {
             let spec = &vm.spec.as_ref().filter(|_| vm.runner().is_some())?.is;
             let next = spec.at_next_boot();
-            let quorum = default_quorum(hosts, next.method, next.disk.as_deref())?;
-            let nodes = |quorum: &str| quorum.parse().ok().map(|quorum: protection::Quorum| quorum.nodes());
-            let has_fewer = spec.log.as_ref().and_then(|log| nodes(&log.quorum)) < nodes(quorum);
+            let quorum = Quorum::default_for(hosts, next.method, next.disk_spec().as_ref())?;
+            let has_fewer = Protection::of(spec).ok()?.log.is_none_or(|log| log.quorum.nodes() < quorum.nodes());
             (has_fewer && next.guest.is_some()).then(|| format!("lockstep update {name} --log-quorum {quorum}"))
         };
         self.seen.view.vms.iter().filter_map(advise).collect()

@@ -1,6 +1,11 @@
-//! Keeps released paths working.
+//! Keeps the released items of the command line working. The commands themselves use none of the adapters here.
+//!
+//! `options` has the structs that programs may construct or parse, and which therefore cannot get another field.
+//! `program` and `machine` have their methods.
 #![allow(missing_docs, reason = "the items are documented where they are defined")]
 
+mod machine;
+mod options;
 mod program;
 
 pub use self::shared::{http, linux_args, machine_args, protection, remote, table};
@@ -36,8 +41,18 @@ pub mod shared {
     pub use lockstep_hypervisor::control::commands as operate;
     pub use lockstep_hypervisor::units;
 
-    pub use crate::cli::args::{health as health_args, launch as machine_args, pair, publish as publish_args, secrets};
-    pub use crate::cli::launch::solo;
+    pub use crate::cli::args::{health as health_args, pair, publish as publish_args, secrets};
+
+    pub mod machine_args {
+        pub use crate::cli::args::launch::TimeArgs;
+        pub use crate::cli::args::own_cluster::volume_arbiter;
+        pub use crate::cli::released::machine::{open_disk, plug_in};
+        pub use crate::cli::released::options::{MachineArgs, NameServers};
+    }
+
+    pub mod solo {
+        pub use crate::cli::released::machine::run_copy;
+    }
 
     pub mod cluster {
         pub use lockstep_cluster::health::json::{host_json, vm_json};
@@ -51,14 +66,14 @@ pub mod shared {
     pub mod container_args {
         pub use lockstep_cluster::spec::root_files::with_host_files;
 
-        pub use crate::cli::args::container::ContainerArgs;
+        pub use crate::cli::released::options::ContainerArgs;
     }
 
     pub mod linux_args {
         pub use lockstep_cluster::spec::boot::{LinuxBoot, check_memory};
         pub use lockstep_cluster::spec::root_files::warn_of_data_in_memory_for;
 
-        pub use crate::cli::args::program::LinuxArgs;
+        pub use crate::cli::released::options::LinuxArgs;
     }
 
     pub mod http {
@@ -79,7 +94,8 @@ pub mod shared {
     pub mod pull {
         pub use lockstep_hypervisor::output::progress_bar as bar;
 
-        pub use crate::cli::args::pull::{IMAGE, Policy, PullArgs, get};
+        pub use crate::cli::args::pull::{IMAGE, Policy, get};
+        pub use crate::cli::released::options::PullArgs;
     }
 
     pub mod remote {
@@ -95,7 +111,9 @@ pub mod shared {
     pub mod volume_args {
         pub use lockstep_cluster::spec::mounts::{HostFiles, Mount, Mounts, NamedVolume, check_name};
 
-        pub use crate::cli::args::program::checked_mount as checked;
+        pub fn checked(text: &str) -> Result<String, String> {
+            text.parse::<Mount>().map(|_| text.into())
+        }
 
         pub fn merge(values: &mut Vec<String>, given: &[String]) {
             lockstep_cluster::spec::mounts::merge(values, given);

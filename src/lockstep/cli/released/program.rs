@@ -1,21 +1,81 @@
-//! The methods that the options of a Linux program had in release 0.3. [`Program`] does their work, and later settings
-//! need no place here.
+//! The released methods of the options of a Linux program. [`Program`] does their work, and later settings need no place
+//! here.
 
+use anyhow::anyhow;
+use lockstep_cluster::launch::{BootedBy, Guest, Launch, Root};
+use lockstep_cluster::spec::boot::{self, LinuxBoot, Unkept};
 use lockstep_cluster::spec::health_check::HealthCheck;
-use lockstep_cluster::spec::mounts::Mounts;
+use lockstep_cluster::spec::mounts::{Mount, Mounts};
 use lockstep_cluster::spec::program::Program;
 use lockstep_cluster::spec::root_files::warn_of_data_in_memory;
 use lockstep_image::container::Config;
 use lockstep_image::tree::Tree;
+use lockstep_machine::machine::root_image;
 
-use crate::cli::args::container::ContainerArgs;
+use super::options::{ContainerArgs, LinuxArgs};
 use crate::cli::args::health::HealthArgs;
-use crate::cli::args::program::LinuxArgs;
+use crate::cli::args::{env_file, launch};
 
 type KernelSettings = anyhow::Result<Vec<(&'static str, String)>>;
 
 #[doc(hidden)]
 impl LinuxArgs {
+    pub fn open(&self) -> anyhow::Result<()> {
+        self.root.as_deref().map(root_image::open).transpose()?;
+        Ok(())
+    }
+
+    pub fn mounts(&self) -> anyhow::Result<Mounts> {
+        Mounts::of(&self.volume)
+    }
+
+    pub fn program(&self) -> anyhow::Result<Program> {
+        self.added_to(Program::default())
+    }
+
+    pub(super) fn added_to(&self, mut program: Program) -> anyhow::Result<Program> {
+        let LinuxArgs { env, workdir, volume, user, start, strace, .. } = self.clone();
+        let mount = |text: &String| text.parse().map_err(|error| anyhow!("--volume {text}: {error}"));
+        program.env = env.iter().map(|variable| variable.as_str().into()).collect();
+        program.volumes = volume.iter().map(mount).collect::<anyhow::Result<_>>()?;
+        (program.workdir, program.user, program.strace) = (workdir, user, strace);
+        (program.is_container, program.host_files_in_root) = (start.container, start.host_files_in_root);
+        (program.entrypoint, program.stop_signal) = (start.entrypoint, start.stop_signal);
+        (program.hostname, program.health) = (start.hostname, (&start.health).into());
+        Ok(program)
+    }
+
+    /// The launch of these options and the settings in `rest`. The caller has opened its disk, if it `has_disk`.
+    pub(super) fn launch(
+        &self,
+        rest: Program,
+        guest: Option<&str>,
+        words: &[String],
+        has_disk: bool,
+    ) -> anyhow::Result<Launch> {
+        let mut program = self.added_to(rest)?;
+        let guest = launch::guest(guest, self.root.clone(), &self.add, &program, words)?;
+        if has_disk && !guest.is_linux() {
+            program.volumes.retain(|volume| !matches!(volume.mount(), Mount::Disk(_)));
+        }
+        Ok(Launch { program, arguments: words.into(), ..Launch::new(guest) })
+    }
+
+    pub(super) fn unkept(&self) -> Unkept {
+        if self.start.is_disposable { Unkept::Accept } else { Unkept::Warn }
+    }
+
+    pub fn boot(&self, guest: Option<&str>, words: &[String], disk: &[u64]) -> anyhow::Result<Option<LinuxBoot>> {
+        let launch = self.launch(Program::default(), guest, words, !disk.is_empty())?;
+        launch.check(BootedBy::ThisProcess)?;
+        let root = match &launch.guest {
+            Guest::Linux { root: Root::File(path), .. } => boot::Root::Image(path),
+            Guest::Linux { .. } => boot::Root::ThisHost(&self.add),
+            _ => return Ok(None),
+        };
+        launch.program.boot(root, words, disk, self.unkept()).map(Some)
+    }
+
     pub fn options(&self) -> Vec<String> {
         // Only a volume can be invalid, and its text is passed on.
         let mut words = LinuxArgs { volume: Vec::new(), ..self.clone() }.program().unwrap_or_default().options();
@@ -38,6 +98,17 @@ impl LinuxArgs {
 
 #[doc(hidden)]
 impl ContainerArgs {
+    pub fn read_env_files(&mut self, env: &mut Vec<String>) -> anyhow::Result<()> {
+        env.splice(..0, env_file::read(&std::mem::take(&mut self.env_file))?.iter().map(ToString::to_string));
+        Ok(())
+    }
+
+    pub fn name_after(&mut self, vm: &str) {
+        let mut launch = Launch { program: self.typed(), ..Launch::new(Guest::Booted { root: None }) };
+        launch.name_after(vm);
+        self.hostname = launch.program.hostname;
+    }
+
     fn typed(&self) -> Program {
         LinuxArgs { start: self.clone(), ..LinuxArgs::default() }.program().unwrap_or_default()
     }

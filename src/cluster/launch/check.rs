@@ -1,0 +1,131 @@
+//! Which settings of a launch go together. These checks read no file, and ask no other host.
+
+use anyhow::{bail, ensure};
+use lockstep_hypervisor::disk::spec::Format;
+use lockstep_replication::Method;
+
+use super::{Disk, Guest, Launch, Link, Processor};
+use crate::spec::boot::check_memory;
+use crate::spec::kernel::needs_replay;
+use crate::spec::mounts::Mount;
+use crate::spec::protection;
+
+/// Who is to boot a launch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BootedBy {
+    /// The process that checks it.
+    ThisProcess,
+    /// The agents of a cluster.
+    Agents,
+}
+
+impl Launch {
+    /// Refuses settings that contradict each other, or would have no effect.
+    pub fn check(&self, by: BootedBy) -> anyhow::Result<()> {
+        self.program.check_kind()?;
+        // A snapshot decides everything but where its devices are.
+        if by == BootedBy::ThisProcess && matches!(self.guest, Guest::Booted { .. }) {
+            return self.check_disk(by);
+        }
+        self.check_guest(by)?;
+        self.check_disk(by)?;
+        self.check_network(by)?;
+        self.check_protection()
+    }
+
+    /// Refuses an option that needs replay, if it `is_given` for a stock kernel.
+    pub fn refuse_for_stock(&self, option: &str, is_given: bool) -> anyhow::Result<()> {
+        if is_given && self.guest.is_stock() { Err(needs_replay(option)) } else { Ok(()) }
+    }
+
+    fn check_guest(&self, by: BootedBy) -> anyhow::Result<()> {
+        match self.guest {
+            Guest::Linux { .. } => return check_memory(self.memory_mib),
+            Guest::Stock { .. } => {
+                ensure!(self.processor != Processor::Previous, "a stock kernel needs hosts of release 0.4 or later");
+                return Ok(());
+            }
+            Guest::Application(_) | Guest::Elf(_) | Guest::Booted { .. } => {}
+        }
+        let mut program = self.program.clone();
+        if by == BootedBy::ThisProcess && self.disk.is_some() {
+            program.volumes.retain(|volume| !matches!(volume.mount(), Mount::Disk(_)));
+        }
+        match (program.first_option(), by) {
+            (Some(option), BootedBy::ThisProcess) => {
+                bail!("--{option} is for Linux programs: name an image, or a program after `--`")
+            }
+            (Some(option), BootedBy::Agents) => {
+                bail!("--{option} is for a Linux program: give its root image as well (--root)")
+            }
+            (None, _) => {}
+        }
+        if let Guest::Booted { .. } = self.guest {
+            ensure!(
+                self.arguments.is_empty(),
+                "a program needs its root image (--root), and arguments need a guest (--guest)"
+            );
+            ensure!(
+                self.processor == Processor::Offered,
+                "--cpu is for a guest that the agents boot (--root, --guest)"
+            );
+        }
+        Ok(())
+    }
+
+    fn check_disk(&self, by: BootedBy) -> anyhow::Result<()> {
+        let mounts = self.program.mounts()?;
+        let Some(disk) = self.disk.as_ref().map(Disk::spec) else {
+            // The boot says the same, and more exactly.
+            ensure!(
+                by == BootedBy::ThisProcess || mounts.disk.is_empty(),
+                "--volume needs a disk: give one with --disk, write NAME:DIR for a replicated volume, or remove the \
+                 volume with --unset volume"
+            );
+            return Ok(());
+        };
+        // The agents do not know the volumes of a guest that was booted by hand.
+        if by == BootedBy::Agents && matches!(self.guest, Guest::Booted { .. }) {
+            return Ok(());
+        }
+        let (named, slots) =
+            (mounts.named.len(), if disk.format == Some(Format::Volumes) { 1 + disk.also.len() } else { 0 });
+        ensure!(slots > 0 || named == 0, "--disk and --volume NAME:DIR exclude each other: the volumes are the disk");
+        ensure!(slots == named, "the disk has {slots} volumes (format=volumes): give --volume NAME:DIR for each");
+        Ok(())
+    }
+
+    fn check_network(&self, by: BootedBy) -> anyhow::Result<()> {
+        for (index, ports) in self.ports.iter().enumerate().filter(|_| by == BootedBy::Agents) {
+            ensure!(
+                ports.is_fixed(),
+                "--publish {ports}: all hosts open the same port, so name it, as in --publish {}",
+                ports.with_same_numbers()
+            );
+            let twice = self.ports[..index].iter().any(|other| other.collides_with(ports));
+            ensure!(!twice, "--publish {ports}: this port is given twice");
+        }
+        let Some(card) = &self.card else {
+            ensure!(self.ports.is_empty(), "published ports need a network card: remove them with --unset publish");
+            return Ok(());
+        };
+        match (&card.link, &self.guest) {
+            // Its network stack knows no router outside of its own network.
+            (Link::Routed(_), Guest::Application(_)) => bail!("a routed address is for a Linux program"),
+            (Link::Member(_), guest) if !guest.is_linux() => {
+                let which = if by == BootedBy::Agents { " that the agents boot" } else { "" };
+                bail!("--network is for a Linux program{which}")
+            }
+            _ if self.ports.is_empty() => Ok(()),
+            _ => card.check_route(),
+        }
+    }
+
+    fn check_protection(&self) -> anyhow::Result<()> {
+        let Some(pair) = &self.protection else { return Ok(()) };
+        pair.check_times()?;
+        self.refuse_for_stock("--protect replay", pair.method == Method::Replay)?;
+        self.refuse_for_stock("a log (--log-quorum)", pair.log.is_some())?;
+        protection::check(pair.method, pair.log.map(|log| log.release_on), self.disk.as_ref().map(Disk::spec))
+    }
+}

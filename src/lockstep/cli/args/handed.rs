@@ -1,0 +1,19 @@
+//! The option by which an agent hands a launch to its replica.
+
+use anyhow::Context;
+use lockstep_cluster::launch::Launch;
+
+/// See the module.
+#[derive(Clone, Debug, clap::Args)]
+pub(in crate::cli) struct HandedArgs {
+    /// Standard input has the guest, its devices and its protection, in place of their options.
+    #[arg(long, hide = true, conflicts_with_all = ["root", "disk", "net", "publish"])]
+    launch_on_stdin: bool,
+}
+
+impl HandedArgs {
+    /// The launch of the agent, or else that of the options.
+    pub fn launch_or(&self, of_options: impl FnOnce() -> anyhow::Result<Launch>) -> anyhow::Result<Launch> {
+        if self.launch_on_stdin { Launch::read(std::io::stdin()).context("--launch-on-stdin") } else { of_options() }
+    }
+}

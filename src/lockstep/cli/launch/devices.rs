@@ -1,0 +1,65 @@
+//! Opens the devices of a launch on this host.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Context;
+use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::launch::{Disk, Launch};
+use lockstep_hypervisor::disk::open::Owner;
+use lockstep_hypervisor::disk::port::DiskPort;
+use lockstep_hypervisor::disk::spec::DiskSpec;
+use lockstep_hypervisor::net::port::Port;
+use lockstep_hypervisor::net::spec::NetSpec;
+use lockstep_hypervisor::net::user::publish::{Ports, Scope};
+use lockstep_hypervisor::process::raise_descriptor_limit;
+
+use crate::cli::args::own_cluster::volume_arbiter;
+
+/// The disk of a launch.
+pub fn disk_of(launch: &Launch) -> Option<&DiskSpec> {
+    launch.disk.as_ref().map(Disk::spec)
+}
+
+/// Opens a disk's image. `arbiter` knows the storage nodes, if it is one of their volumes. `None`: the arbiter in
+/// LOCKSTEP_ARBITER does.
+pub fn open_disk(
+    disk: Option<&DiskSpec>,
+    owner: Owner,
+    arbiter: Option<&ArbiterUri>,
+) -> anyhow::Result<Option<Arc<DiskPort>>> {
+    let Some(mut disk) = disk.cloned() else { return Ok(None) };
+    disk.arbiter = volume_arbiter(&disk, arbiter)?;
+    DiskPort::open_for(&disk, owner).map(Some).context("no disk for the guest (--disk)")
+}
+
+/// Opens the link of a network card, the published ports, and the capture `pcap` if it is requested.
+pub fn open_link(net: &NetSpec, published: &[Ports], pcap: Option<&Path>) -> anyhow::Result<Arc<Port>> {
+    raise_descriptor_limit();
+    let mut listeners = Vec::new();
+    for ports in published {
+        let open = ports.open(Scope::Everywhere)?;
+        open.iter().filter(|_| !ports.is_fixed()).for_each(|listener| note!("{listener}"));
+        listeners.extend(open);
+    }
+    let port = Port::open(&net.backend).context("cannot connect the network card (--net)")?;
+    if let Some(file) = pcap {
+        port.capture(file).context("cannot capture packets (--pcap)")?;
+    }
+    port.publish(listeners);
+    Ok(port)
+}
+
+/// The same for the card of a launch, whose guest has its Ethernet address already.
+pub fn open_port(launch: &Launch, pcap: Option<&Path>) -> anyhow::Result<Option<Arc<Port>>> {
+    launch.net()?.map(|net| open_link(&net, &launch.ports, pcap)).transpose()
+}
+
+/// The same for the VM `vm`, which boots.
+pub fn open_port_of(vm: &str, launch: &Launch, pcap: Option<&Path>) -> anyhow::Result<Option<Arc<Port>>> {
+    let port = open_port(launch, pcap)?;
+    if let (Some(net), Some(port)) = (launch.net()?, &port) {
+        port.set_mac(net.card(vm).mac);
+    }
+    Ok(port)
+}
