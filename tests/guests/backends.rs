@@ -124,6 +124,19 @@ fn a_user_without_kvm_gets_process_and_is_told_once() {
 }
 
 #[test]
+fn it_runs_under_dockers_default_seccomp_profile() {
+    let files = Files::new();
+    let [script, profile] = ["tests/guests/programs/seccomp_profile.py", "target/docker-seccomp.json"]
+        .map(|file| format!("{}/{file}", env!("CARGO_MANIFEST_DIR")));
+    let without_capabilities = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"];
+    let container = [WITHOUT_KVM, &without_capabilities, &["/usr/bin/python3", &script, &profile]].concat();
+    files.fails(&[&container[..], &["unshare", "--user"]].concat(), "--version", "Operation not permitted");
+    files.exchange(&container, &container, "--root shell.img -m 272 -- /bin/sh /work");
+    let demo = files.succeeds(&container, "demo --count 12");
+    assert!(demo.contains("1 to 12: every number once, in order"), "{demo}");
+}
+
+#[test]
 fn what_only_kvm_can_do_is_refused_by_name() {
     let files = Files::new();
     files.fails(PROCESS, "record --log log --previous-machine", "replay only on KVM");
