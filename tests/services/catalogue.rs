@@ -32,6 +32,8 @@ pub enum Registry {
     Conda,
     Pypi,
     Npm,
+    /// Debian's sources, built against musl.
+    Musl,
 }
 
 impl Registry {
@@ -41,6 +43,7 @@ impl Registry {
             Registry::Conda => "conda-forge",
             Registry::Pypi => "PyPI",
             Registry::Npm => "npm",
+            Registry::Musl => "source",
         }
     }
 }
@@ -53,6 +56,7 @@ impl Service {
             Some(("conda", name)) => (Registry::Conda, name),
             Some(("pypi", name)) => (Registry::Pypi, name),
             Some(("npm", name)) => (Registry::Npm, name),
+            Some(("musl", name)) => (Registry::Musl, name),
             Some((registry, _)) => panic!("{}: there is no registry `{registry}`", self.name),
         })
     }

@@ -43,6 +43,7 @@ fn installer(registry: Registry, root: &Path) -> (PathBuf, Command) {
         }
         // Their scripts would run on this host.
         Registry::Npm => ("opt/npm", "npm".into(), "install --ignore-scripts --prefix"),
+        Registry::Musl => ("opt/musl", project("tests/services/build-on-musl"), ""),
     };
     let (place, mut command) = (root.join(place), Command::new(program));
     command.args(options.split_whitespace()).arg(&place);
@@ -57,7 +58,7 @@ impl Files {
         fs::create_dir_all(&cache)?;
         let files = Files { directory: cache.join("root"), image: cache.join("root.img") };
         let services = services();
-        for registry in [Registry::Debian, Registry::Conda, Registry::Pypi, Registry::Npm] {
+        for registry in [Registry::Debian, Registry::Conda, Registry::Pypi, Registry::Npm, Registry::Musl] {
             let all = services.iter().filter(|service| service.group == group).flat_map(Service::packages);
             let all = all.chain(ALWAYS.map(|name| (Registry::Debian, name)));
             let wanted: BTreeSet<&str> = all.filter(|(from, _)| *from == registry).map(|(_, name)| name).collect();
@@ -100,7 +101,7 @@ impl Files {
                 version.rsplit(':').next().map(str::to_owned)
             }
             Registry::Conda => in_file_name(&place.join("conda-meta")),
-            Registry::Pypi => in_file_name(&place),
+            Registry::Pypi | Registry::Musl => in_file_name(&place),
             Registry::Npm => {
                 let manifest = fs::read(place.join("node_modules").join(name).join("package.json"))?;
                 serde_json::from_slice::<serde_json::Value>(&manifest)?["version"].as_str().map(str::to_owned)
