@@ -185,6 +185,10 @@ pub mod cpu {
         /// It runs guests on the efficiency cores of a hybrid processor.
         pub const EFFICIENCY_CORES: u32 = 2;
     }
+
+    /// A hint in `rsi` at a load of CR3: no present entry of that address space has changed since its last load. A host
+    /// may then keep its translations.
+    pub const UNCHANGED_SPACE: u64 = u64::from_le_bytes(*b"SameCR3!");
 }
 
 /// The time record, in guest RAM, from which the guest can read the time without an exit. The machine fills it when the

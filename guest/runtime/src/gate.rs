@@ -116,3 +116,11 @@ pub unsafe fn set_cr4_bits(bits: u64) {
 pub unsafe fn load_page_map(root: u64) {
     call(Function::Cr3, root, 0);
 }
+
+/// The same for an address space in which no present entry has changed since it was last loaded.
+///
+/// # Safety
+/// As for [`load_page_map`].
+pub unsafe fn load_unchanged_page_map(root: u64) {
+    call(Function::Cr3, root, lockstep_abi::cpu::UNCHANGED_SPACE);
+}

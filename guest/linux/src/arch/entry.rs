@@ -220,3 +220,9 @@ pub fn enter_page_map(root: u64) {
     // SAFETY: the kernel has the same addresses in every address space.
     unsafe { gate::load_page_map(root) }
 }
+
+/// The same for one in which no present entry has changed since it was last loaded.
+pub fn enter_unchanged_page_map(root: u64) {
+    // SAFETY: as above.
+    unsafe { gate::load_unchanged_page_map(root) }
+}

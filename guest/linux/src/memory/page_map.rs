@@ -108,10 +108,14 @@ pub struct PageMap {
     resident: Cell<u64>,
     peak: Cell<u64>,
     tables: Cell<u64>,
+    /// [`KERNEL_CHANGES`] at its last load. `None`: one of its own entries was replaced or removed since then.
+    loaded_at: Cell<Option<u64>>,
 }
 
 /// The top table of the current address space.
 static CURRENT: AtomicU64 = AtomicU64::new(0);
+/// How often an entry of the kernel's part was replaced or removed.
+static KERNEL_CHANGES: AtomicU64 = AtomicU64::new(0);
 
 /// The address of entry `index` of a table.
 fn slot(table: u64, index: u64) -> *mut u64 {
@@ -168,7 +172,7 @@ pub(super) fn init() -> u64 {
 
 impl PageMap {
     fn at(root: Frame) -> Self {
-        PageMap { root, resident: Cell::new(0), peak: Cell::new(0), tables: Cell::new(0) }
+        PageMap { root, resident: Cell::new(0), peak: Cell::new(0), tables: Cell::new(0), loaded_at: Cell::new(None) }
     }
 
     /// The address space of the boot. What is mapped within its direct map appears in all address spaces.
@@ -210,13 +214,24 @@ impl PageMap {
     /// Makes it the current address space, and flushes the TLB.
     pub fn enter(&self) {
         CURRENT.store(self.root.0, Relaxed);
-        flush();
+        let now = Some(KERNEL_CHANGES.load(Relaxed));
+        // Without the hint, the back end `process` compares all its tables.
+        if self.loaded_at.replace(now) == now { entry::enter_unchanged_page_map(self.root.0) } else { flush() }
     }
 
     /// Flushes the TLB if this is the current address space. The TLB has nothing of the others.
     pub fn flush(&self) {
         if CURRENT.load(Relaxed) == self.root.0 {
-            flush();
+            self.enter();
+        }
+    }
+
+    /// The entry for `address`, or one above it, is replaced or removed.
+    fn note_change(&self, address: u64) {
+        if is_program(address, 1) {
+            self.loaded_at.set(None);
+        } else {
+            KERNEL_CHANGES.fetch_add(1, Relaxed);
         }
     }
 
@@ -261,6 +276,9 @@ impl PageMap {
         let count = |mapping: Option<Mapping>| u64::from(mapping.is_some_and(Mapping::is_resident));
         self.resident.set((self.resident.get() + count(new)).saturating_sub(count(old)));
         self.peak.set(self.peak.get().max(self.resident.get()));
+        if old.is_some() {
+            self.note_change(address);
+        }
         write(slot, new.map_or(0, Mapping::entry));
         super::shown::touches_page(address);
     }
@@ -313,6 +331,7 @@ impl PageMap {
                 Some(Mapping { frame, .. }) => {
                     changed |= self.walk(frame.0, shift - 9, at..end, frees_tables, with);
                     if frees_tables && end - at == 1 << shift {
+                        self.note_change(at);
                         write(slot, 0);
                         frame.release();
                         self.tables.set(self.tables.get().saturating_sub(1));

@@ -90,10 +90,19 @@ pub struct Registers {
     pub cpuid: Vec<CpuidLeaf>,
     pub description: Description,
     pub address_bits: u32,
-    /// The TLB was flushed since ring 3 has last run natively.
-    pub is_flushed: bool,
+    /// What has flushed the TLB since ring 3 has last run natively.
+    pub flush: Option<Flush>,
     /// The address of a page fault since then. The fault has removed its page from the TLB.
     pub faulted: Option<u64>,
+}
+
+/// Why the TLB is flushed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flush {
+    /// One load of CR3, with or without the hint [`UNCHANGED_SPACE`](lockstep_abi::cpu::UNCHANGED_SPACE).
+    Load { is_unchanged: bool },
+    /// Anything else. The shadows may have missed loads, so later hints say nothing about them.
+    Other,
 }
 
 /// Whether the upper bits of a virtual address are copies of bit 47.
@@ -135,7 +144,7 @@ impl Registers {
             cpuid: cpuid.to_vec(),
             description: Description::of(cpuid),
             address_bits: leaf(0x8000_0008).map_or(36, |width| (width & 0xff).clamp(32, 52)),
-            is_flushed: true,
+            flush: Some(Flush::Other),
             faulted: None,
         };
         registers.general[RDX] = 0x600;
@@ -206,7 +215,7 @@ impl Registers {
             && is_long == (s.efer & EFER_LONG != 0)
             && (!is_long || s.cr4 & CR4_PAE != 0);
         if is_valid {
-            (self.system, self.is_flushed) = (kvm_sregs { interrupt_bitmap: [0; 4], ..*s }, true);
+            (self.system, self.flush) = (kvm_sregs { interrupt_bitmap: [0; 4], ..*s }, Some(Flush::Other));
         }
         is_valid
     }

@@ -220,6 +220,8 @@ pub struct Shadow {
     faulted: u64,
     /// The stub has had as many mappings as the host allows, so none are made ahead.
     pub is_crowded: bool,
+    /// It was flushed at or after the last load of its address space.
+    pub has_seen_last_load: bool,
 }
 
 impl Shadow {
@@ -240,7 +242,7 @@ impl Shadow {
         if !self.space.has_same_format(space) {
             self.clear();
         }
-        self.space = space;
+        (self.space, self.has_seen_last_load) = (space, true);
         let (mut level3, calls) = ((u64::MAX, None), &mut self.calls);
         self.regions.retain(|&start, region| {
             if level3.0 != start >> 30 {

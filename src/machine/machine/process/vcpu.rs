@@ -13,7 +13,7 @@ use super::interpreter::{
 use super::paging::{self, AddressSpace, Intent, Refusal};
 use super::physical::Physical;
 use super::placement::Placement;
-use super::registers::{CR0_PAGING, RSP, Registers, flags, is_canonical};
+use super::registers::{CR0_PAGING, Flush, RSP, Registers, flags, is_canonical};
 use super::shadow::Shadow;
 use super::spaces::{Spaces, State};
 use super::stub::layout::{MAPPABLE, OWN, SLOTS};
@@ -170,13 +170,20 @@ impl ProcessVcpu {
 
     /// The stub in which ring 3 can run now.
     fn prepare(&mut self, state: &mut State) -> Result<usize, KvmError> {
-        let is_flushed = std::mem::take(&mut self.registers.is_flushed) | std::mem::take(&mut state.is_stale);
+        let flush = std::mem::take(&mut state.is_stale).then_some(Flush::Other).or(self.registers.flush.take());
+        if flush == Some(Flush::Other) {
+            state.shadows.iter_mut().for_each(|shadow| shadow.has_seen_last_load = false);
+        }
         let space = AddressSpace::of(&self.registers);
         let stub = match self.recent.last() {
-            Some(&stub) if !is_flushed => stub,
+            Some(&stub) if flush.is_none() => stub,
             _ => {
                 let stub = self.choose_stub(state, space)?;
-                state.shadows[stub].flush(&state.memory, space);
+                let shadow = &mut state.shadows[stub];
+                let is_hinted = flush == Some(Flush::Load { is_unchanged: true });
+                if !(is_hinted && shadow.space == space && shadow.has_seen_last_load) {
+                    shadow.flush(&state.memory, space);
+                }
                 stub
             }
         };

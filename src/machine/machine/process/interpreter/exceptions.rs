@@ -7,7 +7,7 @@ use lockstep_abi::cpu::host;
 
 use super::system::null_segment;
 use super::{Abort, Interpreter, Stop, UNKNOWN};
-use crate::machine::process::registers::{CR0_PROTECTION, LSTAR, R11, RCX, RSP, Registers, SFMASK, STAR, flags};
+use crate::machine::process::registers::{CR0_PROTECTION, Flush, LSTAR, R11, RCX, RSP, Registers, SFMASK, STAR, flags};
 use crate::machine::vcpu_state;
 
 pub const DEBUG: u8 = 1;
@@ -106,7 +106,9 @@ impl Interpreter<'_> {
         loop {
             if let Some(address) = exception.address {
                 // Only the last address is kept, so the one before needs a flush.
-                self.registers.is_flushed |= self.registers.faulted.replace(address).is_some();
+                if self.registers.faulted.replace(address).is_some() {
+                    self.registers.flush = Some(Flush::Other);
+                }
                 self.registers.system.cr2 = address;
             }
             match self.enter_handler(exception) {

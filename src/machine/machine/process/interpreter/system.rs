@@ -2,13 +2,15 @@
 
 use iced_x86::{Code, Instruction, Mnemonic, OpKind, Register};
 use kvm_bindings::{KVM_X86_SHADOW_INT_MOV_SS, KVM_X86_SHADOW_INT_STI, kvm_dtable, kvm_segment, kvm_sregs};
+use lockstep_abi::cpu::UNCHANGED_SPACE;
 
 use super::devices::Target;
 use super::instructions::stack_bytes;
 use super::operands::{size, truncated};
 use super::{Abort, Exception, Interpreter, Stop, UNKNOWN};
 use crate::machine::process::registers::{
-    CR0_PAGING, CR0_PROTECTION, CR4_OSXSAVE, EFER_LONG, EFER_LONG_ENABLED, RAX, RBX, RCX, RDX, flags, is_canonical,
+    CR0_PAGING, CR0_PROTECTION, CR4_OSXSAVE, EFER_LONG, EFER_LONG_ENABLED, Flush, RAX, RBX, RCX, RDX, RSI, flags,
+    is_canonical,
 };
 use crate::machine::vcpu_state;
 
@@ -90,7 +92,7 @@ impl Interpreter<'_> {
                 let general = self.registers.general;
                 require(self.registers.set_msr(general[RCX] as u32, general[RDX] << 32 | truncated(general[RAX], 4)))?;
             }
-            Invlpg => self.registers.is_flushed = true,
+            Invlpg => self.registers.flush = Some(Flush::Other),
             Cpuid => self.cpuid(),
             Jmp if instruction.code() == Code::Jmp_ptr1632 => {
                 let (selector, ring) = (instruction.far_branch_selector(), self.registers.ring());
@@ -167,7 +169,12 @@ impl Interpreter<'_> {
             let efer = system.efer & !EFER_LONG | if is_long { EFER_LONG } else { 0 };
             system = kvm_sregs { cr0: system.cr0 & DEFINED | ALWAYS_SET, efer, ..system };
         }
-        require(self.registers.set_sregs(&system))
+        let is_first = self.registers.flush.is_none();
+        require(self.registers.set_sregs(&system))?;
+        if register == Register::CR3 && is_first {
+            self.registers.flush = Some(Flush::Load { is_unchanged: self.registers.general[RSI] == UNCHANGED_SPACE });
+        }
+        Ok(())
     }
 
     pub(super) fn segment(&self, register: Register) -> Option<&kvm_segment> {
