@@ -112,6 +112,8 @@ fn run_after(setup: &str, script: &str, cargo: &str) -> (String, Option<i32>) {
     std::fs::copy(root().join("scripts/test"), scripts.join("test")).expect("a copy");
     std::fs::create_dir(here.join("tests")).expect("a directory");
     std::fs::write(here.join("tests/tiers.txt"), TIERS).expect("a file");
+    std::fs::create_dir(here.join("target")).expect("a directory");
+    std::fs::write(here.join("target/docker-seccomp.json"), "{}").expect("a file");
     program(&scripts, "test-emulated", cargo);
     program(&scripts, "test-stock", "true");
     let output = Command::new("unshare")
