@@ -11,14 +11,15 @@ use lockstep::testbed::load::sqlite::{self, Session};
 use support::computers::Computers;
 use support::readme::HOSTS;
 use support::{Random, eventually, scratch};
+use tempfile::TempDir;
 
 use super::{are_kept, boot_anew, plan, recover};
 
 const SESSIONS: usize = 4;
 const PORT: u16 = 7000;
 
-/// Makes the cluster, and protects the VM `db` with more `options`.
-fn cluster(options: &str) -> Computers {
+/// Makes the cluster, and protects the VM `db` with more `options`. The hosts boot from the image in the directory.
+fn cluster(options: &str) -> (TempDir, Computers) {
     let files = tempfile::tempdir_in(scratch()).expect("a temporary directory");
     let image = sqlite::build(files.path()).unwrap().1.display().to_string();
     let computers = Computers::cluster(&[&HOSTS[..], &["you"]].concat(), HOSTS.len());
@@ -29,7 +30,7 @@ fn cluster(options: &str) -> Computers {
         &format!("lockstep protect db -m 300 -p {PORT}:{PORT} -v data:/data --root {image} {options} -- {server}"),
     );
     computers.run("you", &format!("setsid --fork lockstep forward db {PORT} </dev/null >/mnt/forward.log 2>&1"));
-    computers
+    (files, computers)
 }
 
 /// Opens all sessions as soon as the server answers. It checks its database for each.
@@ -100,7 +101,7 @@ impl Clients {
 #[test]
 fn with_a_log_the_sessions_go_on() {
     let (rounds, mut random) = plan();
-    let computers = &cluster("");
+    let (_files, computers) = &cluster("");
     let clients = Clients::start(open(computers));
     for round in 1..=rounds {
         clients.cut_power(computers, &mut random);
@@ -116,7 +117,7 @@ fn with_a_log_the_sessions_go_on() {
 #[test]
 fn without_a_log_it_boots_with_every_commit() {
     let (rounds, mut random) = plan();
-    let computers = &cluster("--log-quorum none --restart always");
+    let (_files, computers) = &cluster("--log-quorum none --restart always");
     let mut sessions = open(computers);
     for round in 1..=rounds {
         let clients = Clients::start(sessions);
