@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -23,6 +23,9 @@ use crate::extents;
 use crate::link::{NodeConnection, Outgoing};
 use crate::volume::{Extent, Volume};
 use crate::wire::{Answer, Answered, Caller, MAX_DATA, RawExtension};
+
+/// How long a promise of room holds. All volumes of a node share that room, so idle ones must not keep a claim to it.
+const PROMISE_NS: u64 = 10_000_000_000;
 
 /// The time between two looks at the clock.
 const TICK: Duration = Duration::from_millis(50);
@@ -59,7 +62,8 @@ pub struct ChainVolume {
     asks: mpsc::UnboundedSender<Ask>,
     window: Arc<Semaphore>,
     end: Arc<OnceLock<Refusal>>,
-    promises_room: Arc<AtomicBool>,
+    /// When the last answer's promise of room lapses.
+    promised_until_ns: Arc<AtomicU64>,
 }
 
 enum Wishes {
@@ -153,7 +157,7 @@ impl ChainVolume {
         let waiting = BTreeMap::from([(CLAIM, Waiting::new(answer, None))]);
         let (links, connected, end) = (BTreeMap::new(), Arc::default(), Arc::default());
         let (known, own_end) = (known.clone(), Arc::clone(&end));
-        let promises_room = Arc::default();
+        let promised_until_ns = Arc::default();
         let mut task = Task {
             local,
             known,
@@ -165,12 +169,12 @@ impl ChainVolume {
             received,
             waiting,
             end: own_end,
-            promises_room: Arc::clone(&promises_room),
+            promised_until_ns: Arc::clone(&promised_until_ns),
         };
         task.act(actions);
         tokio::spawn(task.run(inbox, answers));
         let window = Arc::new(Semaphore::new(WINDOW));
-        let volume = ChainVolume { size: volume.size, generation, patience, asks, window, end, promises_room };
+        let volume = ChainVolume { size: volume.size, generation, patience, asks, window, end, promised_until_ns };
         timeout(patience, claimed).await?.map_err(|_| volume.ended())??;
         Ok(volume)
     }
@@ -185,11 +189,11 @@ impl ChainVolume {
         self.end.get().is_some()
     }
 
-    /// Whether the last answer has promised room for a few MiB of [writes in order](Self::write_in_order). Nodes of
+    /// Whether a recent answer has promised room for a few MiB of [writes in order](Self::write_in_order). Nodes of
     /// release 0.4 promise nothing, and neither does a chain that has one of them.
     #[doc(hidden)]
     pub fn promises_room(&self) -> bool {
-        self.promises_room.load(SeqCst)
+        boot_clock_ns() < self.promised_until_ns.load(SeqCst)
     }
 
     /// Makes writes of at most [`MAX_DATA`] bytes stable: offset and data. Whatever fails meanwhile, the volume has a
@@ -333,7 +337,7 @@ struct Task {
     waiting: BTreeMap<u64, Waiting>,
     /// Why the client can go on no more.
     end: Arc<OnceLock<Refusal>>,
-    promises_room: Arc<AtomicBool>,
+    promised_until_ns: Arc<AtomicU64>,
 }
 
 impl Task {
@@ -450,9 +454,10 @@ impl Task {
                 connected.notify_one();
                 Caller::Client { volume }
             };
-            let promises_room = self.promises_room.clone();
+            let promised_until_ns = self.promised_until_ns.clone();
             let received = move |answer, promise: RawExtension| {
-                promises_room.store(promise.decode() == Some(true), SeqCst);
+                let until_ns = if promise.decode() == Some(true) { boot_clock_ns() + PROMISE_NS } else { 0 };
+                promised_until_ns.store(until_ns, SeqCst);
                 drop(received.send((answer, None)));
             };
             NodeConnection::with_overtaking(address, caller, received, |_| false)

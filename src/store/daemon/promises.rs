@@ -1,7 +1,7 @@
 //! Promises room to clients whose guests take their writes for done before the chain has them.
 //!
 //! Each answer says whether all members have plenty of room. The writes that rely on this are few, and may use the
-//! headroom of a store that has become full since. So a promise holds however long its client is idle.
+//! headroom of a store that has become full since.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
