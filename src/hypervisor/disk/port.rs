@@ -352,6 +352,11 @@ impl Disk for DiskPort {
         self.shared.state().queue.has_early_writes()
     }
 
+    fn complete_late(&self) {
+        // The driver allows early writes again.
+        self.allow_early_writes(false);
+    }
+
     fn take_after_end(&self, patience: Duration) -> Option<Completions> {
         let mut state = self.shared.state();
         state.queue.allow_early(false);

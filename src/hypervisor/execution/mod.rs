@@ -111,6 +111,9 @@ pub trait Disk: Send + Sync {
     fn has_early_writes(&self) -> bool {
         false
     }
+    /// The writes that have not completed yet will not complete early.
+    #[doc(hidden)]
+    fn complete_late(&self) {}
     /// [`take`](Self::take) for a guest that has ended. Waits at most this long.
     #[doc(hidden)]
     fn take_after_end(&self, _patience: Duration) -> Option<Completions> {

@@ -95,6 +95,8 @@ pub struct Recorder<L> {
     /// The guest is known to use the console's streams.
     has_streams: bool,
     kernel: KernelState,
+    /// The next entry at the last change of the guest's health, while that change waits for the flushes before it.
+    health_waits_at: Option<u64>,
     /// The room for console input and for messages of `exec` when no input was found last. More may have waited.
     searched_rooms: [usize; 2],
     /// The guest has ended after this many checkpoints, and has demanded one more.
@@ -135,6 +137,7 @@ impl<L: Log> Recorder<L> {
             has_streams: false,
             kernel: KernelState::default(),
             searched_rooms: [usize::MAX; 2],
+            health_waits_at: None,
             ended_after: None,
         }
     }
@@ -276,7 +279,9 @@ impl<L: Log> Recorder<L> {
                 match control {
                     Control::Pause => self.events.set_paused(true),
                     Control::Resume => self.events.set_paused(false),
-                    Control::Reset | Control::Switch | Control::PowerButton => {}
+                    // The device forgets its requests, so it would not keep their data.
+                    Control::Reset => self.backends.disk.complete_late(),
+                    Control::Switch | Control::PowerButton => {}
                 }
                 return Ok(Some(Event::Control(control)));
             }
@@ -389,6 +394,9 @@ impl<L: Log> Inputs for Recorder<L> {
 
     fn observe(&mut self, kernel: KernelState) {
         if std::mem::replace(&mut self.kernel, kernel).health != kernel.health {
+            self.health_waits_at = Some(self.log.position().entries());
+        }
+        if self.health_waits_at.take_if(|entry| *entry <= self.backends.disk.stable_below()).is_some() {
             self.backends.console.health(kernel.health);
         }
     }

@@ -233,7 +233,9 @@ impl<S: Source> Inputs for Replayer<S> {
     }
 
     fn observe(&mut self, kernel: KernelState) {
-        if std::mem::replace(&mut self.health, kernel.health) != kernel.health {
+        // A successor inherits the result, so it waits for the disk like an output.
+        if self.health != kernel.health && self.backends.disk.stable_below() == u64::MAX {
+            self.health = kernel.health;
             self.backends.console.health(kernel.health);
         }
     }

@@ -211,21 +211,26 @@ impl Guest {
         let thread = {
             let shared = shared.clone();
             VcpuThread::spawn(move || {
-                let run =
-                    || {
-                        let mut interface = make_interface(&shared, role_change);
-                        let done = machine.run(&mut Tapped::new(&mut interface, tap));
-                        let mut circumstances = interface.take_circumstances();
-                        circumstances.was_asked_to_end |= machine.was_asked_to_end();
-                        *shared.circumstances.lock().unwrap_or_else(PoisonError::into_inner) = circumstances;
-                        if let (Ok(_), Some(disk)) = (&done, &shared.environment.backends.disk) {
-                            super::backends::finish_disk(disk);
-                        }
-                        // The guest's own status would claim writes that were given up.
-                        done.map(|reason| {
+                let run = || {
+                    let mut interface = make_interface(&shared, role_change);
+                    let done = machine.run(&mut Tapped::new(&mut interface, tap));
+                    let mut circumstances = interface.take_circumstances();
+                    circumstances.was_asked_to_end |= machine.was_asked_to_end();
+                    // Its output has passed no gate, and might claim writes that were given up.
+                    if shared.environment.backends.has_early_writes() {
+                        circumstances.output = b"lockstep: the guest's last writes and outputs were dropped\n".into();
+                    }
+                    *shared.circumstances.lock().unwrap_or_else(PoisonError::into_inner) = circumstances;
+                    if let (Ok(_), Some(disk)) = (&done, &shared.environment.backends.disk) {
+                        super::backends::finish_disk(disk);
+                    }
+                    // The guest's own status would claim writes that were given up.
+                    done.map(
+                        |reason| {
                             if shared.environment.backends.has_early_writes() { EndReason::Stopped } else { reason }
-                        })
-                    };
+                        },
+                    )
+                };
                 // Without a report, the driver would wait for ever, and the other host would never take over.
                 let done = catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| {
                     Err(Halt::Failed { what: "run the guest", source: "the vCPU thread panicked".into() })
