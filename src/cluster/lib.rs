@@ -4,10 +4,10 @@
 //!
 //! | module | what is in it |
 //! | --- | --- |
-//! | [`host`] | the processes and disks of this host |
+//! | [`local_system`] | the processes and disks of this host |
 //! | [`records`] | what the arbiter stores about hosts, replicas and placements, and where |
 //! | [`spec`] | what a VM's owner wants |
-//! | `launch` | how a VM boots: its program, card, disk and protection, typed and checked |
+//! | `launch_settings` | how a VM boots: its program, card, disk and protection, typed and checked |
 //! | [`state`] | all records as one view: reads it, watches it, and changes it |
 //! | [`scheduling`] | decides on which hosts the VMs run |
 //! | [`files`] | the images and recordings that agents keep, and the port that serves them |
@@ -31,9 +31,9 @@ pub mod compose;
 mod damage;
 pub mod files;
 pub mod health;
-pub mod host;
 #[doc(hidden)]
-pub mod launch;
+pub mod launch_settings;
+pub mod local_system;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
 pub mod membership;
 pub mod operations;

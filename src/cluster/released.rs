@@ -4,7 +4,7 @@
 pub use crate::agent::ingress;
 pub use crate::files::{images, recordings, space};
 pub use crate::health::{json, versions};
-pub use crate::host::{background_io as background, process, report as host_report};
+pub use crate::local_system::{background_io as background, process, report as host_report};
 pub use crate::operations::volumes::{self, owners};
 pub use crate::operations::{console_output, lifecycle, logs, networks, orders as managed, protect, stop, update};
 pub use crate::records::{
@@ -25,7 +25,7 @@ pub mod view {
 }
 
 pub(crate) mod in_agent {
-    pub use crate::host::reporter;
+    pub use crate::local_system::reporter;
     pub use crate::scheduling::scheduler::{self, decide};
     pub use crate::scheduling::{advice, filter, times};
 }
@@ -59,7 +59,7 @@ pub(crate) mod in_spec {
 }
 
 pub(crate) mod in_volumes {
-    use crate::launch::Disk;
+    use crate::launch_settings::Disk;
     use crate::spec::mounts::NamedVolume;
 
     pub fn replicated_disk(volumes: &[NamedVolume]) -> Option<String> {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use lockstep_cluster::launch::{Card, Guest, Launch, Processor, Root};
+use lockstep_cluster::launch_settings::{Card, Guest, Launch, Processor, Root};
 use lockstep_cluster::spec::boot::{self as program, LinuxBoot, Unkept};
 use lockstep_cluster::spec::kernel::address_argument;
 use lockstep_hypervisor::disk::port::DiskPort;

@@ -8,7 +8,7 @@ use lockstep_machine::os::task;
 use lockstep_transport::timer::Pulse;
 use tokio::sync::watch;
 
-use crate::host::report::{DiskFault, DiskProbe};
+use crate::local_system::report::{DiskFault, DiskProbe};
 use crate::scheduling::sick_disk::Sickness;
 
 /// Time between two probes.

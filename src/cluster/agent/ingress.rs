@@ -18,7 +18,7 @@ use lockstep_transport::timer::Pulse;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::host::background_io::Background;
+use crate::local_system::background_io::Background;
 use crate::spec::Spec;
 use crate::state::watcher::Following;
 use crate::state::{View, Vm};

@@ -22,11 +22,11 @@ use tokio::sync::mpsc;
 use super::reconciler::{Here, Process as State, Started};
 use super::{input, plug};
 use crate::files::Directory;
-use crate::host::process::Process;
-use crate::host::reporter::NODE;
-use crate::host::supervisor::{Child, Launch, Lifetime, Supervised};
+use crate::local_system::process::Process;
+use crate::local_system::reporter::NODE;
+use crate::local_system::supervisor::{Child, Launch, Lifetime, Supervised};
 
-pub use crate::host::supervisor::{MANAGED_VARIABLE, installed_program};
+pub use crate::local_system::supervisor::{MANAGED_VARIABLE, installed_program};
 
 /// The file with the process of the host's [ingress](crate::agent::ingress). Its output is in the same with `.log`.
 const INGRESS: &str = "ports.ingress";

@@ -21,7 +21,7 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::host::supervisor::{Child, Launch, Lifetime, Supervised};
+use crate::local_system::supervisor::{Child, Launch, Lifetime, Supervised};
 use crate::operations::orders::Managed;
 use crate::operations::volumes;
 use crate::state::watcher::Following;

@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::images::Images;
 use super::{image_volumes, vm_name};
-use crate::launch::{self, BootedBy, Card, Disk, Guest, Launch, MachineLog, Processor, Protection};
+use crate::launch_settings::{self, BootedBy, Card, Disk, Guest, Launch, MachineLog, Processor, Protection};
 use crate::operations::protect::{Change, Mode, NamedRoot, Request};
 use crate::operations::volumes;
 use crate::spec::boot::{DEFAULT_MIB, LEAST_MIB, Root, Unkept, check_host_name, signal_number};
@@ -229,7 +229,7 @@ impl<'a> Settings<'a> {
             processor: cpu.map_or(Processor::Offered, Processor::Given),
             memory_mib: memory_mib(service),
             card: (!networks.is_empty()).then(|| Card::member(Membership::new(&vm, networks))),
-            ..Launch::new(Guest::Linux { root: launch::Root::Container(pulled.name.clone()), kernel: None })
+            ..Launch::new(Guest::Linux { root: launch_settings::Root::Container(pulled.name.clone()), kernel: None })
         };
         let avoid = own.avoid.iter().map(|other| vm_name(project, &project.services[other])).collect();
         Ok(Settings {

@@ -6,7 +6,7 @@ use serde::{Serialize, Serializer};
 
 use super::progress::Stall;
 use super::survival::Harm;
-use crate::host::report::{DiskFault, Service};
+use crate::local_system::report::{DiskFault, Service};
 
 /// How severe a problem is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::finding::{Finding, Problem, Subject};
 use super::observation::{ArbiterMode, Observation};
 use super::survival::{Dependencies, Harm, Quorum};
-use crate::host::report::{Disk, DiskFault, HostReport, Service};
+use crate::local_system::report::{Disk, DiskFault, HostReport, Service};
 
 /// A larger difference between two clocks is reported, in seconds.
 const CLOCK_DIFFERENCE_S: u64 = 10;

@@ -49,7 +49,7 @@ pub use progress::Stall;
 pub use survival::Harm;
 pub use vms::{VmHealth, VmState};
 
-pub use crate::host::report::Daemon;
+pub use crate::local_system::report::Daemon;
 
 use self::machines::Machines;
 use self::survival::Dependencies;

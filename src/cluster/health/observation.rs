@@ -20,7 +20,7 @@ use super::progress::{self, Stall};
 use super::versions::four_letters;
 use super::{log_lag, safe_mode, snapshots};
 use crate::files;
-use crate::host::report::{DISK_PATIENCE, Daemon, HostReport};
+use crate::local_system::report::{DISK_PATIENCE, Daemon, HostReport};
 use crate::state::View;
 use crate::state::log_copies::NewCopies;
 use crate::state::replica_status::{self, Figures};

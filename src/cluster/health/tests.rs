@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::observation::ArbiterMode;
 use super::*;
-use crate::host::report::{Disk, DiskFault, Failure, HostReport, Service};
+use crate::local_system::report::{Disk, DiskFault, Failure, HostReport, Service};
 use crate::records::placement::Placement;
 use crate::records::{Host, Replica};
 use crate::spec::{Log, Spec};

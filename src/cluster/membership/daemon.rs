@@ -28,9 +28,9 @@ use super::record::Arbiters;
 use super::reporter::Reporter;
 use super::{copies, seats};
 use crate::agent::process_table::processes_of;
-use crate::host::background_io::Background;
-use crate::host::report::Service;
-use crate::host::supervisor::{Launch, Lifetime, Supervised, installed_program};
+use crate::local_system::background_io::Background;
+use crate::local_system::report::Service;
+use crate::local_system::supervisor::{Launch, Lifetime, Supervised, installed_program};
 
 /// Time between two looks at the processes, and at a group of arbiters that is changing.
 const PAUSE: Duration = Duration::from_millis(200);

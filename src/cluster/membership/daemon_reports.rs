@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use super::local::{MEMBER_PORT, Membership, now_s};
 use super::port::{self, Answer};
 use super::record::Arbiters;
-use crate::host::report::Daemon;
+use crate::local_system::report::Daemon;
 
 /// Asks all daemons of a roster, as the member with this ID. Returns their answers, and what they say of their machines.
 async fn ask_all(roster: &Roster, id: &str) -> (BTreeMap<String, Answer>, BTreeMap<String, Daemon>) {

@@ -36,7 +36,7 @@ use super::connection::{ANSWER_TIME, closed_ports, connect};
 use super::local::{MEMBER_PORT, now_s};
 use super::record::{Arbiters, Record};
 use super::reporter::Reporter;
-use crate::host::report::{DISK_PATIENCE, HostReport};
+use crate::local_system::report::{DISK_PATIENCE, HostReport};
 
 /// The version of these messages.
 const VERSION: u32 = 2;

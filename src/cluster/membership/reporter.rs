@@ -1,4 +1,4 @@
-//! Makes a daemon's [report on its machine](crate::host::report).
+//! Makes a daemon's [report on its machine](crate::local_system::report).
 
 use std::collections::VecDeque;
 use std::io::{self, PipeWriter, Read, Write};
@@ -11,7 +11,7 @@ use lockstep_transport::roster;
 
 use super::connection::closed_ports;
 use super::local::MEMBER_PORT;
-use crate::host::report::{DiskProbe, Failure, HostReport, Service};
+use crate::local_system::report::{DiskProbe, Failure, HostReport, Service};
 
 /// How much of the end of a process's output is searched for its last error.
 const TAIL_BYTES: usize = 4096;

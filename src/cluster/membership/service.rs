@@ -17,7 +17,7 @@ use super::daemon::{self, End};
 use super::local::{self, DATA, Membership};
 use super::record::Arbiters;
 use super::{copies, join_command, port, seats};
-use crate::host::supervisor::installed_program;
+use crate::local_system::supervisor::installed_program;
 use crate::operations::volumes::state_of;
 use crate::state::reader::look_through;
 

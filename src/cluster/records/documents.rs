@@ -9,7 +9,7 @@ use lockstep_replication::phase::Phase;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::host::process::Process;
+use crate::local_system::process::Process;
 
 /// The version of the records that this program writes, and the newest that it reads.
 pub const VERSION: u32 = 1;

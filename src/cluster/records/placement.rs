@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Document, VERSION};
-use crate::host::process::Process;
+use crate::local_system::process::Process;
 
 /// The hosts of a VM's replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

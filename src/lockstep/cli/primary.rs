@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use clap::builder::{ArgPredicate, Resettable};
 use lockstep_arbiter::ensemble::despite_election;
-use lockstep_cluster::launch::{BootedBy, Disk, Launch, MachineLog, Protection};
+use lockstep_cluster::launch_settings::{BootedBy, Disk, Launch, MachineLog, Protection};
 use lockstep_cluster::operations::volumes;
 use lockstep_cluster::spec::boot::Unkept;
 use lockstep_cluster::spec::protection::Quorum;

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use clap::builder::Resettable;
-use lockstep_cluster::launch::{Amendment, Card, Guest, Network, Root, Unset};
+use lockstep_cluster::launch_settings::{Amendment, Card, Guest, Network, Root, Unset};
 use lockstep_cluster::operations::orders::{Until, order};
 use lockstep_cluster::operations::protect::{Change, Mode, Request};
 use lockstep_cluster::spec::protection::LogChoice;

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use lockstep_arbiter::catalogue;
 use lockstep_arbiter::ensemble::despite_election;
-use lockstep_cluster::launch::{Card, Disk, Launch};
+use lockstep_cluster::launch_settings::{Card, Disk, Launch};
 use lockstep_cluster::spec::protection;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::execution::captures::When;

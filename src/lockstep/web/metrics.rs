@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use lockstep_cluster::health::{Assessment, Harm, MachineState, Problem, Severity, Subject, VmState};
-use lockstep_cluster::host::report::DiskFault;
+use lockstep_cluster::local_system::report::DiskFault;
 use lockstep_cluster::state::Vm;
 use lockstep_hypervisor::status::{Role, Status};
 use prometheus_client::collector::Collector;

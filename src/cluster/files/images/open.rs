@@ -9,7 +9,7 @@ use lockstep_machine::machine::root_image;
 use lockstep_machine::machine::snapshot::RootImageId;
 
 use crate::files::images;
-use crate::host::supervisor::MANAGED_VARIABLE;
+use crate::local_system::supervisor::MANAGED_VARIABLE;
 use crate::state::View;
 use crate::state::reader::look;
 

@@ -11,7 +11,7 @@ use lockstep_transport::{Service, Stream};
 use tokio::time::timeout;
 
 use super::{Answer, Directory, Listed, PATIENCE, Request, image_name, is_name, receive_file, send, send_file};
-use crate::host::report::HostReport;
+use crate::local_system::report::HostReport;
 
 /// How long an agent may take to accept a connection. A host that is down does not refuse it.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(5);

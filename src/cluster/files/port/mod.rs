@@ -87,7 +87,7 @@ enum Request {
     HasFile(PathBuf),
     /// What uses the host's space.
     Usage,
-    /// The agent's [report on its host](crate::host::report).
+    /// The agent's [report on its host](crate::local_system::report).
     Report,
 }
 

@@ -22,7 +22,7 @@ use tempfile::NamedTempFile;
 use tokio::sync::Semaphore;
 
 use super::{Answer, Directory, Listed, Request, UNKNOWN_REQUEST, blocking, is_name, receive_file, send, send_file};
-use crate::host::reporter::Reporter;
+use crate::local_system::reporter::Reporter;
 
 /// The port of an agent, if it is free.
 pub const DEFAULT_PORT: u16 = 7730;

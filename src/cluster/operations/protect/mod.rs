@@ -22,7 +22,7 @@ use self::modes::Records;
 use super::networks::Reading;
 use super::orders::Managed;
 use super::volumes;
-use crate::launch::{Amendment, Disk, Guest, Root};
+use crate::launch_settings::{Amendment, Disk, Guest, Root};
 use crate::records::{Document, MAX_BYTES};
 use crate::spec::mounts::Mounts;
 use crate::spec::root_files::warn_of_data_in_memory_for;

@@ -1,7 +1,7 @@
 //! The option by which an agent hands a launch to its replica.
 
 use anyhow::Context;
-use lockstep_cluster::launch::Launch;
+use lockstep_cluster::launch_settings::Launch;
 
 /// See the module.
 #[derive(Clone, Debug, clap::Args)]

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
-use lockstep_cluster::launch::{Card, Disk, Guest, Launch, Network, Processor, Protection, Root};
+use lockstep_cluster::launch_settings::{Card, Disk, Guest, Launch, Network, Processor, Protection, Root};
 use lockstep_cluster::spec::program::Program;
 use lockstep_hypervisor::units;
 use lockstep_machine::machine::cpu::Cpu;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_cluster::launch::{Disk, Launch};
+use lockstep_cluster::launch_settings::{Disk, Launch};
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::disk::port::DiskPort;
 use lockstep_hypervisor::disk::spec::DiskSpec;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use lockstep_arbiter::Opened;
 use lockstep_cluster::agent::process_table::MANAGED_VARIABLE;
-use lockstep_cluster::host::process::Process;
+use lockstep_cluster::local_system::process::Process;
 use lockstep_cluster::records::Replica;
 use lockstep_cluster::records::replica_entry::{Entry, Listed, reachable};
 use lockstep_hypervisor::console::buffer::ConsoleBuffer;

@@ -2,7 +2,7 @@
 //! here.
 
 use anyhow::anyhow;
-use lockstep_cluster::launch::{BootedBy, Guest, Launch, Root};
+use lockstep_cluster::launch_settings::{BootedBy, Guest, Launch, Root};
 use lockstep_cluster::spec::boot::{self, LinuxBoot, Unkept};
 use lockstep_cluster::spec::health_check::HealthCheck;
 use lockstep_cluster::spec::mounts::{Mount, Mounts};

@@ -1,4 +1,4 @@
-//! Makes the agent's [report on its host](crate::host::report).
+//! Makes the agent's [report on its host](crate::local_system::report).
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
