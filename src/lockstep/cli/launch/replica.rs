@@ -113,7 +113,7 @@ impl PairArgs {
         let others: Vec<String> =
             self.arbiter.servers().into_iter().chain(peers.clone()).chain(self.peer_control.clone()).collect();
         let addresses = [control.local_addr()?, listener.local_addr()?].map(|address| reachable(address, &others));
-        let me = Identity::new(vm, number, &host, &cpu.to_string())?.at(addresses[0].clone());
+        let me = Identity::new(vm, number, &host, &cpu.to_string())?.knowing_early_writes().at(addresses[0].clone());
         let me = me.allowing_other_cpu(self.allow_other_cpu);
         let advice = format!("lockstep backup --name {vm} --arbiter {} --primary {}", self.arbiter, addresses[1]);
         if let (Some(port), Some(sessions)) = (&plugged.0, &sessions) {
@@ -121,7 +121,8 @@ impl PairArgs {
         }
         let entry = sessions.map(|sessions| {
             let [control, channel] = addresses;
-            let process = Process::this(number);
+            // Agents compare it with the number in the register.
+            let process = Process::this(me.host());
             let (vm, cpu) = (vm.into(), cpu.to_string());
             let program = lockstep_transport::program_version().into();
             Entry {
