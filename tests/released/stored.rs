@@ -79,6 +79,7 @@ impl Stored {
         command.args(words.split_whitespace()).current_dir(self.directory.path());
         // Not the keys of the test bed or of the user, nor the images that this host knows.
         command.env_clear().env("HOME", self.directory.path());
+        command.envs(std::env::var_os("LOCKSTEP_BACKEND").map(|name| ("LOCKSTEP_BACKEND", name)));
         Process::start(&format!("lockstep {words}"), command, self.namespace.as_ref()).unwrap()
     }
 
