@@ -255,7 +255,12 @@ impl Cluster {
         }
         let spare = 3 - primary - backup;
         for (host, name) in NAMES.iter().enumerate() {
-            let there = self.site.host(host).processes().len();
+            // The back end `process` has more of them for each replica.
+            let is_for_guest = |pid: &Pid| {
+                let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+                name.starts_with("lockstep-")
+            };
+            let there = self.site.host(host).processes().iter().filter(|pid| !is_for_guest(pid)).count();
             let wanted = 1 + usize::from(host != spare) + usize::from(self.has_storage);
             if there != wanted {
                 return Err(format!("{there} processes on {name}, not {wanted}"));
