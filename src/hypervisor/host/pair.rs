@@ -90,7 +90,6 @@ pub struct PairEnd {
 pub async fn run_host(site: HostConfig, start: Start) -> Result<PairEnd, PairError> {
     let rejoin = site.rejoin;
     let HostConfig { me, settings, log_settings, transfer, backends, control, arbiter, listener, peers, .. } = site;
-    let me = me.knowing_early_writes();
     control.set_network(backends.network.clone());
     let network_task = backends.network.clone().map(|port| task::spawn(port.run()));
     let relief = control.keeper().map(|keeper| task::spawn(relief::follow(keeper.clone(), control.clone())));
