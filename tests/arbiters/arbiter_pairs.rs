@@ -88,6 +88,8 @@ fn fail(arbiter: &mut Arbiter, double: Double, random: &mut Random) -> Duration 
     let mut pair = Pair::start(&arbiter.setup(Job::Typing, random));
     let mut load = Load::begin(Job::Typing, pair.console(), random);
     load.work_for(Duration::from_micros(random.below(200_000)), random);
+    // A claim whose answer came too late has used up a generation.
+    let next = load.console.seen().attached[0].generation + 1;
     let member = match double {
         Double::Nothing => None,
         Double::FollowerKilled | Double::FollowerSilent => Some(arbiter.follower()),
@@ -101,10 +103,10 @@ fn fail(arbiter: &mut Arbiter, double: Double, random: &mut Random) -> Duration 
     }
     let begun = Instant::now();
     pair.kill(0);
-    let first = load.console.sees("the console moves to the backup", |seen| seen.first_output_in(2));
+    let first = load.console.sees("the console moves to the backup", |seen| seen.first_output_in(next));
     load.work_for(Duration::from_millis(random.below(50)), random);
     let all = load.finish(random);
-    assert!(all.attached.iter().all(|attachment| attachment.generation <= 2));
+    assert!(all.attached.iter().all(|attachment| attachment.generation <= next));
     assert_eq!(pair.side_mut(1).ends().unwrap().code(), Some(0));
     if let Some(member) = member {
         match double {

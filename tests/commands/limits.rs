@@ -63,8 +63,13 @@ fn every_thread_of_a_vm_is_limited() {
     let directory = tempfile::tempdir().expect("a directory");
     let disk = image(directory.path());
     let vm = Running::start(lockstep(["run", "--disk", &disk]));
-    let threads = vm.threads();
-    assert!(["vcpu", "timer", "disk0", "lockstep"].iter().all(|name| threads.contains_key(*name)), "{threads:?}");
+    // Each thread names and limits itself, and the guest's first line does not wait for that.
+    let have_started = || {
+        let threads = vm.threads();
+        let are_named = ["vcpu", "timer", "disk0", "lockstep"].iter().all(|name| threads.contains_key(*name));
+        (are_named && capabilities(&threads["timer"], "CapPrm") == 0).then_some(threads)
+    };
+    let threads = eventually("all threads have started, and the timer has no capabilities", have_started).unwrap();
     for (name, fields) in &threads {
         assert_eq!((&*fields["Seccomp"], &*fields["NoNewPrivs"]), ("2", "1"), "{name}");
         let allowed = match name.as_str() {

@@ -104,7 +104,7 @@ fn a_vm_writes_fails_over_and_is_protected_again_while_a_disk_hangs() {
     });
     let (generation, primary, protector) = site.protected(generation);
     assert_eq!((primary, protector), (backup, sick));
-    assert!(site.0.run("you", "lockstep events vm").contains("as asked"));
+    eventually("the switch is an event", || site.0.run("you", "lockstep events vm").contains("as asked").then_some(()));
     site.writes();
     site.0.heal_disk(sick);
     site.0.run("you", "lockstep kill alone && lockstep rm alone");

@@ -7,6 +7,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
+use lockstep::testbed::ensemble::Port;
 use nix::sys::signal::Signal;
 use support::eventually;
 use support::recording::process::{self, lockstep, path, spawn, text};
@@ -281,9 +282,9 @@ fn no_escape_codes_where_they_are_not_wanted() {
 fn nobody_waits_in_silence() {
     let directory = tempfile::tempdir().expect("a directory");
     let inside = |name: &str| path(&directory.path().join(name)).to_owned();
-    // A port on which nothing listens: its listener was closed.
-    let nobody = std::net::TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("its address");
-    let nobody = nobody.to_string();
+    // A port on which nothing listens.
+    let port = Port::reserve().expect("a port");
+    let nobody = port.address();
     let (ensemble, peers) = (format!("zk://{nobody}"), format!("1=127.0.0.1:0,2={nobody}"));
     let (arbiter, data) = (path(directory.path()).to_owned(), inside("data"));
     let pair = ["--name", "vm", "--arbiter", &arbiter, "--control", "127.0.0.1:0"];

@@ -6,10 +6,10 @@ mod view;
 mod watch;
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use lockstep::testbed::ensemble::Port;
 use support::recording::process::{lockstep, path, start, text};
 use tempfile::TempDir;
 
@@ -55,7 +55,8 @@ impl Recorded {
     /// The same with `lockstep replay --gdb`, which then checks that the run was the recorded one up to its end.
     fn replay(&self, session: &str) -> String {
         // gdb tries again until the port is open. Both times are for busy hosts.
-        let port = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port();
+        let reserved = Port::reserve().expect("a port");
+        let port = reserved.number;
         let replay = start(&["replay", path(&self.log), "--gdb", &port.to_string()]);
         let mut gdb = Command::new("gdb");
         gdb.args(["-nx", "-batch", "-ex", "set tcp connect-timeout 300", "-ex", "set remotetimeout 300"]);

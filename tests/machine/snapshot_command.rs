@@ -45,6 +45,11 @@ impl Detached {
         });
     }
 
+    /// Waits until the guest is paused. `pause` answers before that, and so does the status of a snapshot's new host.
+    fn is_paused(&self) {
+        eventually("the pause", || (self.status()["guest"] == "paused").then_some(()));
+    }
+
     fn does(&self, what: &str) {
         let output = lockstep(&[what, &self.address()]);
         assert!(output.status.success(), "{what}: {}", text(&output));
@@ -134,6 +139,7 @@ fn a_guest_that_is_not_recorded_is_snapshot_and_goes_on_too() {
     let guest = Detached::start(&["run", "--detached", "--guest", "mix", "--", "4", "100000", "hz=100"]);
     guest.goes_on(20);
     guest.does("pause");
+    guest.is_paused();
     snapshot(&guest, &shot);
     assert_eq!(guest.status()["guest"], "paused");
     guest.does("resume");
@@ -141,7 +147,7 @@ fn a_guest_that_is_not_recorded_is_snapshot_and_goes_on_too() {
     guest.stop();
     // The snapshot was made while the guest was paused, so the new guest is paused too.
     let guest = Detached::start(&["record", "--detached", "--from", path(&shot), "--log", path(&log)]);
-    assert_eq!(guest.status()["guest"], "paused");
+    guest.is_paused();
     guest.does("resume");
     guest.goes_on(20);
     guest.does("reset");
@@ -170,7 +176,7 @@ fn a_replay_saves_the_state_of_any_moment() {
     guest.goes_on(500);
     // A paused machine stands still between two entries, so the replay finds exactly the same state.
     guest.does("pause");
-    eventually("the pause", || (guest.status()["guest"] == "paused").then_some(()));
+    guest.is_paused();
     snapshot(&guest, &live);
     guest.does("resume");
     guest.goes_on(500);
@@ -185,7 +191,7 @@ fn a_replay_saves_the_state_of_any_moment() {
     assert_eq!((&live.position, &live.console), (&found.position, &found.console));
 
     let guest = Detached::start(&["run", "--detached", "--from", path(&saved)]);
-    assert_eq!(guest.status()["guest"], "paused");
+    guest.is_paused();
     guest.does("resume");
     guest.goes_on(100);
     guest.stop();
@@ -215,7 +221,7 @@ fn a_guest_with_a_disk_goes_on_with_a_copy_of_its_image() {
     );
     guest.goes_on(2000);
     guest.does("pause");
-    eventually("the pause", || (guest.status()["guest"] == "paused").then_some(()));
+    guest.is_paused();
     // Requests that were running have ended, but the guest does not have their completions.
     eventually("the image to come to rest", || {
         let before = std::fs::read(&image).expect("the image");

@@ -43,6 +43,8 @@ fn a_crash_is_told_and_a_stop_is_none() {
     // The page's button and older command lines only press the power button, and tell no agent.
     cluster.does("protect vm -- sh /serve");
     has_metrics([1, 0, 0]);
+    // A kernel that is still booting does not watch the button, which then switches the machine off.
+    cluster.does("exec vm busybox true");
     let console = cluster.sees("its console", |view| Some(view.vms["vm"].runner()?.control.clone()));
     cluster.does(&format!("stop {console} --grace 100"));
     has_metrics([0, 1, 0]);

@@ -85,7 +85,7 @@ fn a_vm_with_a_log_outlives_all_its_hosts() {
     let files = tempfile::tempdir().unwrap();
     let node = |id: usize| Node::start(id, files.path().join(id.to_string()), cluster.agents.arbiter()).unwrap();
     let nodes: Vec<Node> = (1..=3).map(node).collect();
-    nodes.iter().for_each(|node| drop(node.process.address("NBD at").unwrap()));
+    nodes.iter().for_each(|node| support::is_listed(&node.process));
     cluster.does(&PROTECT.replace("--timeout", "--log-quorum 2/3 --timeout"));
     let [runner, protector] = cluster.protected("vm", None);
     let (hosts, followed) = watch::channel(cluster.sees("two sides", consoles));

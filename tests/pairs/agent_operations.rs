@@ -115,7 +115,7 @@ fn a_stop_reaches_a_primary_that_is_still_starting() {
     eventually("the primary is started", || waits.exists().then_some(()));
     std::thread::scope(|scope| {
         scope.spawn(|| cluster.does("stop vm --grace 0"));
-        cluster.sees("the order", |view| view.vms["vm"].placement.as_ref()?.is.ended.clone());
+        cluster.sees("the order", |view| view.vms.get("vm")?.placement.as_ref()?.is.ended.clone());
         std::fs::write(&go, "").unwrap();
     });
     cluster.sees("it has run, and is down", |view| {

@@ -110,8 +110,8 @@ fn a_pair_whose_register_is_gone_says_so_before_anybody_dies_and_goes_on_when_it
     let (ok, text) = lockstep(&["switch", &pair.consoles[0]]);
     assert!(!ok && text.contains("register at the arbiter is lost"), "{text}");
     for side in pair.sides() {
-        let warned = |line: &String| line.contains("no failover is possible: the VM's register is GONE");
-        assert!(side.said().iter().any(warned), "{:?}", side.said());
+        let warned = |line: &str| line.contains("no failover is possible: the VM's register is GONE");
+        side.hears("a warning", |line| warned(line).then_some(())).unwrap();
     }
 
     // A register that is lost forever can be created again if both hosts see the same storage.

@@ -2,12 +2,12 @@
 //! the switch gets an answer even if another one asks for a switch at the same time.
 
 use std::thread;
-use std::time::Duration;
 
 use lockstep::console::control;
 use lockstep::console::status::GuestState;
 use lockstep::console::wire::{Answer, Command};
 use lockstep::os::task::Runtime;
+use support::account::Account;
 use support::pair::{Pair, Setup};
 use support::{PATIENCE, eventually};
 
@@ -22,12 +22,7 @@ fn during_switch(pair: &Pair, meanwhile: impl FnOnce()) {
     pair.relay().rule(|rules| rules.withhold_acks = true);
     thread::scope(|scope| {
         let switch = scope.spawn(|| ask(&pair.consoles[0], Command::Switch));
-        let instant = || pair.status(0).map(|status| (status.instant_exits, status.instant_polls));
-        eventually("the guest stands still", || {
-            let before = instant();
-            thread::sleep(Duration::from_millis(30));
-            (before == instant()).then_some(())
-        });
+        eventually("the guest pauses for the switch", || pair.relay().account(Account::has_switch).then_some(()));
         meanwhile();
         pair.relay().rule(|rules| rules.withhold_acks = false);
         let answer = switch.join().expect("the one who asks does not panic");

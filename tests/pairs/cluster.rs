@@ -179,7 +179,7 @@ fn a_pair_is_listed_through_all_its_changes(kind: Kind) {
     );
     // The survivor also reports it in its output, and the VM's history has the events of all hosts.
     let told = "`vm` took over from first, unprotected. To protect it: lockstep backup --name vm --arbiter zk://";
-    assert!(pair.side(1).said().iter().any(|line| line.contains(told)), "{:?}", pair.side(1).said());
+    pair.side(1).hears("that it has taken over", |line| line.contains(told).then_some(())).unwrap();
     let mut events = Vec::new();
     eventually("the VM's history has it", || {
         let shown = String::from_utf8(ensemble.lockstep(&["events", "vm", "--json"]).stdout).unwrap();

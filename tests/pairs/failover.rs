@@ -37,7 +37,7 @@ struct Pauses {
 
 fn fail(failure: Failure, job: Job, random: &mut Random, pauses: &mut Pauses) {
     let mut pair = Pair::start(&job.setup());
-    let witness = pair.witness(0);
+    let witness = pair.witness(0).attached();
     if failure == Failure::KillSlow {
         pair.relay().rule(|rules| rules.bytes_per_second = 30_000);
     }

@@ -68,12 +68,14 @@ fn a_backup_joins_while_a_snapshot_is_taken() {
         over.store(true, SeqCst);
     });
     pair.waits_for(1, "following");
-    // The earlier client does not know the new backup.
-    let console = pair.console();
-    pair.kill(0);
-    writes(&console, 20);
     let (accepted, last) = snapshot.join().expect("the snapshot's client does not panic");
     assert!(matches!((&accepted, last), (Ok(true), Some(FrameKind::Close))), "{accepted:?} {last:?}");
+    let earlier = results(&console.seen());
+    // The earlier client does not know the new backup.
+    let console = pair.console();
+    console.sees("the earlier results", |seen| (results(seen) >= earlier).then_some(()));
+    pair.kill(0);
+    writes(&console, 20);
     let text = console.seen().text();
     let wrong: Vec<&str> =
         text.lines().filter(|line| line.contains("words wrong") && !line.contains(" 0 words")).collect();

@@ -191,6 +191,7 @@ fn the_output_rule_and_the_lease_hold_for_clients_and_servers() {
 
     // The primary finds the acknowledgements when it wakes up, long after its lease has ended.
     pair.signal(0, Signal::SIGSTOP);
+    support::is_stopped(pair.side(0));
     pair.relay().rule(|rules| rules.withhold_acks = false);
     pair.waits_for(1, "unprotected");
     console.shows("done");

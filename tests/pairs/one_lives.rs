@@ -38,7 +38,7 @@ fn separated_from_each_other_exactly_one_lives() {
     let mut survivors = [0; 2];
     for round in 0..kills(5) {
         let mut pair = Pair::start(&Job::Typing.setup());
-        let witnesses = [pair.witness(0), pair.witness(1)];
+        let witnesses = [pair.witness(0).attached(), pair.witness(1)];
         let mut load = Load::begin(Job::Typing, pair.console(), &mut random);
         load.work_for(std::time::Duration::from_micros(random.below(100_000)), &mut random);
         if round % 2 == 0 {

@@ -36,9 +36,10 @@ fn without_acknowledgements_not_a_byte_leaves() {
         let held = status.outputs_held >= 5 && status.console.produced_bytes > status.console.released_bytes;
         held.then_some(())
     });
-    let written = pair.relay().account(|account| account.output_bytes());
+    // Their entries may still be on their way.
+    let is_written = || pair.relay().account(|account| account.output_bytes()) > covered;
+    eventually("the relay has seen those outputs", || is_written().then_some(()));
     let (status, seen) = (pair.status(0).expect("the primary is there"), console.seen().clone());
-    assert!(written > covered, "the guest has said nothing meanwhile");
     assert_eq!(status.state.as_str(), "protected", "acknowledgements were withheld, heartbeats were not");
     assert!(status.console.released_bytes <= covered, "{status:?}, {covered} covered");
     assert!(seen.output.len() as u64 <= covered, "{} bytes seen, {covered} covered", seen.output.len());
@@ -71,7 +72,7 @@ fn what_has_left_a_killed_primary_is_what_the_backup_goes_on_from() {
     for round in 0..kills(3) {
         let job = LOADS[round as usize % LOADS.len()];
         let mut pair = Pair::start(&job.setup());
-        let witness = pair.witness(0);
+        let witness = pair.witness(0).attached();
         let mut load = Load::begin(job, pair.console(), &mut random);
         let (to, frames) = (*random.pick(&[To::Backup, To::Primary]), 1 + random.below(150));
         println!("seed {seed} round {round}: {job:?}, killed {frames} frames to the {to:?} later");
@@ -88,7 +89,7 @@ fn what_has_left_a_killed_primary_is_what_the_backup_goes_on_from() {
             (!seen.lost.is_empty()).then(|| seen.clone())
         });
         check_covered(&pair, &left);
-        let later = pair.witness(1);
+        let later = pair.witness(1).attached();
         let seen = load.finish(&mut random);
         assert!(seen.output.starts_with(&left.output), "the backup goes on from something else than what had left");
         let all = later.sees("the guest's end", |seen| seen.ended.is_some().then(|| seen.output.clone()));

@@ -26,11 +26,18 @@ struct Top {
     shown: Arc<Mutex<Vec<u8>>>,
 }
 
+/// Whether the terminal has line editing and echo, as a shell expects.
+fn is_cooked(terminal: &File) -> bool {
+    let flags = tcgetattr(terminal.as_fd()).expect("a terminal").local_flags;
+    flags.contains(LocalFlags::ICANON | LocalFlags::ECHO | LocalFlags::ISIG)
+}
+
 impl Top {
     fn start(uri: &str) -> Top {
         let size = Winsize { ws_row: 24, ws_col: 80, ws_xpixel: 0, ws_ypixel: 0 };
         let pty = openpty(Some(&size), None).expect("a terminal");
         let (near, terminal) = (File::from(pty.master), File::from(pty.slave));
+        assert!(is_cooked(&terminal), "a new terminal");
         let end = || terminal.try_clone().expect("a handle");
         // These tests may run under `nohup`, which ignores SIGHUP. The program would inherit that.
         let mut command = Command::new("env");
@@ -73,10 +80,8 @@ impl Top {
         self.keys.write_all(keys).expect("a terminal takes keys");
     }
 
-    /// Whether the terminal has line editing and echo, as a shell expects.
     fn is_as_it_was(&self) -> bool {
-        let flags = tcgetattr(self.terminal.as_fd()).expect("a terminal").local_flags;
-        flags.contains(LocalFlags::ICANON | LocalFlags::ECHO | LocalFlags::ISIG)
+        is_cooked(&self.terminal)
     }
 
     #[track_caller]
@@ -117,7 +122,6 @@ fn follows_and_leaves_the_terminal_as_it_was(kind: Kind) {
     arbiter.compare_and_set("first-vm", None, &claim("alpha")).unwrap();
     for end in ["q", "Ctrl-C", "Esc", "SIGTERM", "SIGINT", "SIGHUP"] {
         let mut top = Top::start(&uri);
-        assert!(top.is_as_it_was(), "{end}: a new terminal");
         top.shows("first-vm");
         top.shows("- (last alph");
         assert!(top.text().starts_with(ENTER) && !top.is_as_it_was(), "{end}: it is not drawn on");

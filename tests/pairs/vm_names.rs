@@ -36,8 +36,8 @@ fn a_name_under_which_a_vm_runs_is_refused_and_whoever_loses_it_says_so() {
     let taken = RegisterStatus::Taken { generation: 2, host: "other".into() };
     for (side, process) in pair.sides().into_iter().enumerate() {
         pair.says(side, "that its name is taken", |status| (status.arbiter.as_ref()?.register == taken).then_some(()));
-        let warned = |line: &String| line.contains("no failover is possible: the VM's name is TAKEN: host other");
-        assert!(process.said().iter().any(warned), "{:?}", process.said());
+        let warned = |line: &str| line.contains("no failover is possible: the VM's name is TAKEN: host other");
+        process.hears("a warning", |line| warned(line).then_some(())).unwrap();
     }
     drop(other);
 }

@@ -40,7 +40,7 @@ impl SmallNode {
         let options = words(&format!("store --id 1 --snapshot-every 0 --keep-free 200M {place}"));
         let node = Process::lockstep("storage node", None, options).unwrap();
         let node = SmallNode { node, disk: logs, files };
-        node.node.address("NBD at").unwrap();
+        support::is_listed(&node.node);
         node
     }
 

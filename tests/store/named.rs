@@ -5,6 +5,7 @@ use std::process::Command;
 
 use lockstep::testbed::process::Process;
 use serde_json::Value;
+use support::console::reports;
 use support::eventually;
 use support::linux::busybox_image;
 
@@ -47,6 +48,8 @@ fn named_volumes_grow_across_a_failover() {
     primary.kill();
     uses(&backup, 0, 100);
     uses(&backup, 1, 100);
+    // The guest's `sync` completes early, and the report of its use does not wait for it.
+    reports(&backup, "an idle disk", |status| (status.disk.as_ref()?.in_flight == 0).then_some(()));
     backup.kill();
     for node in &mut store.nodes {
         node.process.kill();

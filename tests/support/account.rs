@@ -6,6 +6,7 @@ use std::time::Instant;
 use lockstep::log::entry::Body;
 use lockstep::log::frame::{Frame, FrameKind};
 use lockstep::log::stream::EntryStream;
+use lockstep::machine::interface::Control;
 use lockstep::replication::message::ENTRIES_HEAD;
 
 /// The record of one logging channel.
@@ -16,6 +17,7 @@ pub struct Account {
     outputs: Vec<(u64, u64)>,
     /// For each acknowledgement: the time just before it was passed on, and the first entry that it does not cover.
     acknowledged: Vec<(Instant, u64)>,
+    has_switch: bool,
 }
 
 impl Account {
@@ -32,6 +34,7 @@ impl Account {
         loop {
             let number = self.entries.decoder().entries();
             let Some(entry) = self.entries.next(&mut rest).expect("entries can be read") else { return };
+            self.has_switch |= matches!(entry.body, Body::Control(Control::Switch));
             if let Body::Output { length, .. } = entry.body {
                 let end = self.outputs.last().map_or(0, |&(_, end)| end) + u64::from(length);
                 self.outputs.push((number, end));
@@ -49,6 +52,11 @@ impl Account {
     /// The number of entries sent so far.
     pub fn entries(&self) -> u64 {
         self.entries.decoder().entries()
+    }
+
+    /// Whether the entry was sent at which the guest pauses for a switch.
+    pub fn has_switch(&self) -> bool {
+        self.has_switch
     }
 
     /// The number of console bytes whose entries were sent so far.

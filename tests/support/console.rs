@@ -108,6 +108,13 @@ impl Console {
         Console { seen, keys: Some(keys), thread: Some(thread) }
     }
 
+    /// Waits until it has a connection to a live host. A host that ends before that leaves it nothing to see.
+    #[track_caller]
+    pub fn attached(self) -> Console {
+        self.sees("the console is attached", |seen| (!seen.attached.is_empty()).then_some(()));
+        self
+    }
+
     /// Sends input to the guest.
     pub fn type_bytes(&self, bytes: &[u8]) {
         let keys = self.keys.as_ref().expect("taken away only by drop");

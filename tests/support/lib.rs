@@ -41,6 +41,7 @@ use lockstep::os::task::Runtime;
 use lockstep::testbed;
 use lockstep::testbed::site::Namespace;
 pub use lockstep_kernels::random::Random;
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 
 /// The longest time that a test waits for an expected event.
 pub const PATIENCE: Duration = testbed::PATIENCE;
@@ -49,6 +50,22 @@ pub const PATIENCE: Duration = testbed::PATIENCE;
 #[track_caller]
 pub fn eventually<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
     testbed::eventually(what, look).unwrap()
+}
+
+/// Waits until a storage node on loopback is in the catalogue. It prints its addresses before that, and answers after.
+#[track_caller]
+pub fn is_listed(node: &testbed::process::Process) {
+    let address = node.address("NBD at").unwrap().replace(":10809", ":7720");
+    let runtime = lockstep::os::task::Runtime::single_threaded().unwrap();
+    eventually("a storage node answers", || runtime.block_on(lockstep_store::link::state(Some(address.clone()))).ok());
+}
+
+/// Waits until SIGSTOP has stopped a process. Its other threads run on until one of them has taken the signal.
+#[track_caller]
+pub fn is_stopped(process: &testbed::process::Process) {
+    let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+    let has_stopped = || matches!(waitid(Id::Pid(process.pid()), flags), Ok(WaitStatus::Stopped(..)));
+    eventually("the process is stopped", || has_stopped().then_some(()));
 }
 
 /// Runs `what` in a network namespace, if one is given. Sockets and threads that it creates stay there.

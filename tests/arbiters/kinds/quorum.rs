@@ -114,7 +114,12 @@ pub fn without_a_majority_there_is_no_answer_and_nothing_is_won(mut quorum: impl
         let held = generation(arbiter.as_ref());
         let down = [quorum.leader(), quorum.follower()];
         for member in down {
-            if silent { quorum.member(member).signal(Signal::SIGSTOP) } else { quorum.member(member).kill() }
+            if silent {
+                quorum.member(member).signal(Signal::SIGSTOP);
+                support::is_stopped(quorum.member(member));
+            } else {
+                quorum.member(member).kill();
+            }
         }
         // Two hosts claim the same generation, and each repeats its claim until its timeout. Neither gets a verdict.
         for host in [7, 8] {
