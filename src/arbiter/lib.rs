@@ -21,6 +21,7 @@ pub mod ensemble;
 pub mod etcd;
 pub mod names;
 pub mod register;
+mod released;
 mod shared_value;
 pub mod standing;
 pub mod uri;

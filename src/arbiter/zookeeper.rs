@@ -394,4 +394,4 @@ impl Node {
 }
 
 #[doc(hidden)]
-pub use self::ServerSession as Link;
+pub use crate::released::in_zookeeper::*;

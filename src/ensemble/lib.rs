@@ -35,6 +35,7 @@ pub mod peer;
 #[cfg(feature = "server")]
 pub mod raft;
 pub mod redact;
+mod released;
 #[cfg(feature = "server")]
 pub mod replica;
 #[cfg(feature = "server")]

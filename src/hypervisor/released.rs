@@ -2,14 +2,29 @@
 #![allow(missing_docs, reason = "the items are documented where they are defined")]
 
 use std::io;
+use std::sync::Arc;
 
-use lockstep_machine::any::AnyMachine;
-use lockstep_machine::machine::{Machine, MachineError};
+use lockstep_machine::any::{AnyBlank, AnyMachine};
+use lockstep_machine::machine::snapshot::Boot;
+use lockstep_machine::machine::{Machine, MachineError, Tracking};
 use lockstep_machine::stock::StockError;
 
+use crate::disk::port::DiskPort;
 use crate::host::{HostError, PairError};
 use crate::migration::state::GuestState;
 use crate::migration::target::{Checkpoint, RestoreError, Target};
+
+pub(crate) mod in_console {
+    pub use crate::{console_port::wire, control::request as control, status, status::histogram};
+}
+
+pub(crate) mod in_history {
+    pub use crate::console::history::Scrollback as History;
+}
+
+pub(crate) mod in_precopy {
+    pub use lockstep_machine::machine::pages::page_numbers;
+}
 
 pub(crate) mod in_pair {
     use crate::host::HostError;
@@ -45,6 +60,19 @@ fn nearest(error: PairError) -> HostError {
         PairError::StockKernel(why) => {
             HostError::System { what: "run a stock kernel (--kernel)", source: io::Error::other(why) }
         }
+    }
+}
+
+impl Target {
+    /// Prepares a machine with the boot data `boot`. The image of `disk`, if given, is overwritten with the received
+    /// copy.
+    pub fn new(boot: &Boot, tracking: Tracking, disk: Option<Arc<DiskPort>>) -> Result<Self, RestoreError> {
+        Self::of(AnyBlank::new(boot, tracking)?, boot, disk)
+    }
+
+    /// Loads the rest of the state, and returns the machine.
+    pub fn finish(self, state: &GuestState) -> Result<Machine, MachineError> {
+        Ok(self.resume(state)?)
     }
 }
 

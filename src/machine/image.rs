@@ -4,10 +4,10 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::Context;
 #[doc(hidden)]
-pub use lockstep_image::{archive, cache, container, erofs, files, host, program, tree};
-use tree::Tree;
+pub use crate::released::in_image::*;
+use anyhow::Context;
+use lockstep_image::tree::Tree;
 
 use crate::log::frame;
 use crate::machine::root_image;
@@ -20,6 +20,6 @@ pub fn open(path: &Path) -> anyhow::Result<(RootImageId, Tree)> {
     let id = root_image::open(path)?;
     let image = root_image::find(id)?;
     let file = Arc::new(File::open(path).with_context(|| format!("cannot read {}", path.display()))?);
-    let tree = erofs::read(image.contents(), &file).with_context(|| path.display().to_string())?;
+    let tree = lockstep_image::erofs::read(image.contents(), &file).with_context(|| path.display().to_string())?;
     Ok((id, tree))
 }

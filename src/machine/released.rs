@@ -13,6 +13,10 @@ use crate::machine::vcpu::KvmError;
 use crate::machine::{Backend, MachineError, Tracking};
 use crate::stock::StockError;
 
+pub(crate) mod in_image {
+    pub use lockstep_image::{archive, cache, container, erofs, files, host, program, tree};
+}
+
 /// The nearest variant.
 impl From<StockError> for MachineError {
     fn from(error: StockError) -> Self {

@@ -40,6 +40,7 @@ pub mod message;
 pub mod output_gate;
 pub mod phase;
 pub mod primary;
+mod released;
 
 use lockstep_arbiter::{Claim, MAX_NAME, is_name};
 use message::{Goodbye, Refusal};

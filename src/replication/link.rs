@@ -168,4 +168,4 @@ impl ChannelState {
 }
 
 #[doc(hidden)]
-pub use self::ChannelState as Link;
+pub use crate::released::in_link::*;

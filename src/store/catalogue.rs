@@ -35,7 +35,7 @@ const MAY_GROW: &str = "may_grow";
 #[doc(hidden)]
 pub use self::writer::Writer;
 #[doc(hidden)]
-pub use lockstep_arbiter::{SharedValue as Register, SharedValueError as RegisterError};
+pub use crate::released::in_catalogue::*;
 
 /// A storage node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -24,7 +24,7 @@ use crate::link::{NodeConnection, Outgoing};
 use crate::volume::{Extent, Volume};
 use crate::wire::{Answer, Answered, Caller, MAX_DATA, RawExtension};
 
-/// How long a promise of room holds. All volumes of a node share that room, so idle ones must not keep a claim to it.
+/// How long a promise of room holds. The chain may get other members meanwhile.
 const PROMISE_NS: u64 = 10_000_000_000;
 
 /// The time between two looks at the clock.

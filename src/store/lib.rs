@@ -28,6 +28,7 @@ mod extents;
 pub mod link;
 pub mod machine_log;
 pub mod nbd;
+mod released;
 pub mod space;
 pub mod transfer;
 pub mod users;

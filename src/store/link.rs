@@ -220,7 +220,7 @@ async fn talk<T: Serialize, R: DeserializeOwned>(
 }
 
 #[doc(hidden)]
-pub use self::NodeConnection as Link;
+pub use crate::released::in_link::*;
 
 #[cfg(test)]
 mod tests {

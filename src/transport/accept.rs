@@ -122,7 +122,7 @@ pub fn with_write_timeout<W: AsyncWrite>(writer: W) -> TimedWriter<W> {
 }
 
 #[doc(hidden)]
-pub use {TimedWriter as Patient, with_write_timeout as patient};
+pub use crate::released::in_accept::*;
 
 #[cfg(test)]
 mod tests {

@@ -17,9 +17,9 @@ use crate::roster::{KEYS_HEADING, Kind};
 use crate::tls::{self, Identity};
 use crate::{Keys, Role, Service, Stream};
 
-#[doc(hidden)]
-pub use crate::Keys as MemberKeys;
 pub use crate::key_file::ID_LETTERS;
+#[doc(hidden)]
+pub use crate::released::in_enrolment::*;
 
 /// The service of a host's port for newcomers and members.
 const SERVICE: Service = Service::ArbiterClients;

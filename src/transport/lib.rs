@@ -28,6 +28,7 @@ mod key_file;
 mod keys;
 mod local;
 mod program;
+mod released;
 mod socket;
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "there are no encrypted streams then"))]
 mod stream;

@@ -42,7 +42,7 @@ fn config() -> impl bincode::config::Config {
 }
 
 #[doc(hidden)]
-pub use {from_bincode as read_cold, to_bincode as cold};
+pub use crate::released::in_entry::*;
 
 /// Encodes a rare value with bincode.
 pub fn to_bincode(value: &impl Serialize) -> Vec<u8> {

@@ -288,4 +288,4 @@ impl<N> Links<N> {
 }
 
 #[doc(hidden)]
-pub use self::PeerConnection as Link;
+pub use crate::released::in_link::*;

@@ -162,4 +162,4 @@ pub fn would_vote<N>(core: &Core<N>, candidate: Option<MemberId>, pre_vote: PreV
 }
 
 #[doc(hidden)]
-pub use campaign as stand;
+pub use crate::released::in_election::*;

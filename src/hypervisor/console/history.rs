@@ -218,7 +218,7 @@ impl Scrollback {
 }
 
 #[doc(hidden)]
-pub use Scrollback as History;
+pub use crate::released::in_history::*;
 
 #[cfg(test)]
 mod tests {

@@ -30,4 +30,4 @@ pub mod terminal;
 pub mod times;
 
 #[doc(hidden)]
-pub use crate::{console_port::wire, control::request as control, status, status::histogram};
+pub use crate::released::in_console::*;

@@ -13,7 +13,7 @@ use lockstep_machine::machine::{DebuggedState, Machine};
 
 use crate::execution::file_log::{FileSource, SourceBookmark};
 use crate::execution::replayer::{Replayer, Tally};
-use crate::migration::precopy::page_numbers;
+use lockstep_machine::machine::pages::page_numbers;
 
 /// The most snapshots that are kept.
 const MAX_SNAPSHOTS: usize = 64;

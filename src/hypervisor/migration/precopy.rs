@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 
 use lockstep_machine::log::file::LogError;
-use lockstep_machine::machine::pages::{DirtyLog, Pages, RestingLog};
+use lockstep_machine::machine::pages::{self, DirtyLog, Pages, RestingLog};
 use lockstep_machine::machine::vcpu::KvmError;
 use lockstep_machine::os::host_events::Captured;
 
@@ -134,7 +134,7 @@ impl Still<'_> {
 
     /// The same without a disk, and with the least work: appends the pages to `bytes`, and returns their numbers.
     pub(crate) fn take_pages(mut self, bytes: &mut Vec<u8>) -> Result<(Vec<u32>, GuestState), CopyError> {
-        let numbers: Vec<u32> = page_numbers(&self.written()?).collect();
+        let numbers: Vec<u32> = pages::page_numbers(&self.written()?).collect();
         bytes.reserve(numbers.len() * PAGE);
         numbers.iter().for_each(|number| self.vm.pages.append_to(*number, bytes));
         Ok((numbers, self.state()))
@@ -239,7 +239,7 @@ fn bytes_of(written: &[u64]) -> u64 {
 }
 
 #[doc(hidden)]
-pub use lockstep_machine::machine::pages::page_numbers;
+pub use crate::released::in_precopy::*;
 
 /// Encodes pages and pieces of the disk into chunks.
 struct Copier<'a, D> {
@@ -256,7 +256,7 @@ impl<'a, D: Destination> Copier<'a, D> {
     /// receiver's memory is still all zeros.
     fn copy_pages(&mut self, pages: &Pages, written: &[u64], first: bool) -> Result<(), CopyError> {
         let mut page = [0; PAGE];
-        for number in page_numbers(written) {
+        for number in pages::page_numbers(written) {
             pages.read(number, &mut page);
             let zero = page == [0; PAGE];
             if !(zero && first) {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use lockstep_machine::any::{AnyBlank, AnyError, AnyMachine};
 use lockstep_machine::log::file::LogError;
 use lockstep_machine::machine::snapshot::Boot;
-use lockstep_machine::machine::{Machine, MachineError, Tracking};
+use lockstep_machine::machine::{Machine, MachineError};
 use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_machine::stock::StockError;
 
@@ -149,13 +149,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// Prepares a machine with the boot data `boot`. The image of `disk`, if given, is overwritten with the received
+    /// Prepares `blank`, which has the boot data `boot`. The image of `disk`, if given, is overwritten with the received
     /// copy.
-    pub fn new(boot: &Boot, tracking: Tracking, disk: Option<Arc<DiskPort>>) -> Result<Self, RestoreError> {
-        Self::of(AnyBlank::new(boot, tracking)?, boot, disk)
-    }
-
-    /// The same for a machine that exists.
     pub(crate) fn of(blank: AnyBlank, boot: &Boot, disk: Option<Arc<DiskPort>>) -> Result<Self, RestoreError> {
         if let Some(disk) = &disk {
             disk.begin_receiving()?;
@@ -186,11 +181,11 @@ impl Target {
         })
     }
 
-    /// Loads the rest of the state, and returns the machine.
-    pub fn finish(self, state: &GuestState) -> Result<Machine, MachineError> {
+    /// Loads the rest of the state, and returns the machine for a replay.
+    pub(crate) fn resume(self, state: &GuestState) -> Result<Machine, AnyError> {
         self.bar.finish();
         match self.blank {
-            AnyBlank::Deterministic(blank) => blank.finish(&state.machine),
+            AnyBlank::Deterministic(blank) => Ok(blank.finish(&state.machine)?),
             AnyBlank::Stock(_) => Err(StockError::NoReplay.into()),
         }
     }

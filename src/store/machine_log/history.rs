@@ -66,7 +66,7 @@ impl Generations {
 }
 
 #[doc(hidden)]
-pub use Generations as History;
+pub use crate::released::in_history::*;
 
 #[cfg(test)]
 mod tests {

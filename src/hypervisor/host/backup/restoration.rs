@@ -52,7 +52,7 @@ impl Driver<'_> {
         if let Some(copy) = &mut self.host.log_copy {
             copy.put_state(rest, &state.position);
         }
-        let machine = target.finish(&state)?;
+        let machine = target.resume(&state).map_err(PairError::Machine)?;
         self.follow_from(machine, &state, boot_clock_ns())
     }
 
