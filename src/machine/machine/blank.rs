@@ -130,7 +130,7 @@ impl Blank {
         self.safepoints.set_exits(state.exits);
         self.vcpu.set_state(&state.vcpu)?;
         // The digest already includes the pages that were put here.
-        self.pages.take_for_digest()?;
+        self.pages.take_for_digest(false)?;
         let mut machine = self.machine(devices);
         machine.at = ExecutionPoint::new(state.exits, state.polls);
         (machine.halted, machine.waiting, machine.paused) = (state.halted, state.waiting, state.paused);

@@ -24,6 +24,9 @@ use super::vcpu::{KvmError, Vm};
 const READ_FOR_EACH_CHANGE: usize = 4;
 /// The most pages that a digest reads without KVM's log, 256 MiB. The guest stands still meanwhile.
 const MOST_READ: usize = 64 << 10;
+/// With shadow page tables, a write's fault costs about as much as a digest of so many pages. So written pages stay in the log, until
+/// digests have read this many in vain for each one that the guest still changes.
+const READS_FOR_A_FAULT: usize = 32;
 
 /// Handle to a guest's pages. All threads may use it while the guest runs.
 #[derive(Clone)]
@@ -87,6 +90,8 @@ struct Collector {
     used: Option<Bitmap>,
     /// The guest has been preempted in a log, so KVM goes on logging for the next time.
     was_preempted: bool,
+    /// The unchanged pages that digests have read since one has emptied the log. `None`: the next one empties it.
+    read_in_vain: Option<usize>,
     /// Pages written since the last [`DirtyLog::take`], by the number of the log.
     copiers: BTreeMap<u64, Bitmap>,
     /// Those of them that [rest](DirtyLog::rest).
@@ -163,6 +168,7 @@ impl Pages {
             stretch,
             used,
             was_preempted,
+            read_in_vain: None,
             copiers: BTreeMap::new(),
             resting: BTreeSet::new(),
             next_copier: 0,
@@ -279,10 +285,13 @@ impl Pages {
         self.inner.ram.readable(page as usize)
     }
 
-    /// vCPU thread: the pages written since the last digest, and maybe others.
-    pub(super) fn take_for_digest(&self) -> Result<Vec<u64>, KvmError> {
+    /// vCPU thread: the pages written since the last digest, and maybe others. Unless it `may_keep` them
+    /// in the log, their next writes fault again.
+    pub(super) fn take_for_digest(&self, may_keep: bool) -> Result<Vec<u64>, KvmError> {
         let mut collector = self.collector();
-        self.inner.collect(&mut collector)?;
+        // A preemption would log the pages that stay.
+        let empties = !may_keep || collector.read_in_vain.is_none() || collector.was_preempted;
+        self.inner.collect_by(&mut collector, if empties { Vm::take_written_pages } else { Vm::written_pages })?;
         collector.stretch = collector.logging.then(Bitmap::default);
         let Some(mut written) = collector.digest.as_mut().map(std::mem::take) else { return Ok(Vec::new()) };
         if collector.used.is_none() {
@@ -297,7 +306,10 @@ impl Pages {
     /// logs the writes until the next one.
     pub(super) fn choose_logging(&self, read: Vec<u64>, changed: usize) -> Result<(), KvmError> {
         let mut collector = self.collector();
-        let used = collector.used.as_ref().map_or_else(|| Bitmap(read).count(), Bitmap::count);
+        let read = Bitmap(read).count();
+        let in_vain = collector.read_in_vain.unwrap_or(0) + read.saturating_sub(changed);
+        collector.read_in_vain = (in_vain < changed * READS_FOR_A_FAULT).then_some(in_vain);
+        let used = collector.used.as_ref().map_or(read, Bitmap::count);
         // The search for the pages in use costs about as much for 64 pages as a digest of one.
         let cost = used + self.inner.count / 64;
         let margin = if collector.logging { 1 } else { 2 };
@@ -370,7 +382,15 @@ impl Inner {
 
     /// Reads both records of written pages, and adds them to all bitmaps.
     fn collect(&self, collector: &mut Collector) -> Result<(), KvmError> {
-        let mut written = Bitmap(if collector.logging { self.vm.take_written_pages()? } else { Vec::new() });
+        self.collect_by(collector, Vm::take_written_pages)
+    }
+
+    fn collect_by(
+        &self,
+        collector: &mut Collector,
+        read_log: fn(&Vm) -> Result<Vec<u64>, KvmError>,
+    ) -> Result<(), KvmError> {
+        let mut written = Bitmap(if collector.logging { read_log(&self.vm)? } else { Vec::new() });
         written.add(&memory::take_written(self.ram.low()));
         collector.accumulators().for_each(|accumulator| accumulator.add(&written.0));
         Ok(())

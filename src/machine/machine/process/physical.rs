@@ -163,6 +163,10 @@ impl Physical {
         self.written = log.then(|| self.written.take().unwrap_or_default());
     }
 
+    pub fn written_pages(&self) -> Vec<u64> {
+        self.written.clone().unwrap_or_default()
+    }
+
     pub fn take_written_pages(&mut self) -> Vec<u64> {
         self.written.as_mut().map(std::mem::take).unwrap_or_default()
     }

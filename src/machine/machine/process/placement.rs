@@ -1,25 +1,28 @@
 //! Keeps the stubs on the processor of the vCPU's thread.
 //!
 //! The two take turns. Left alone, the scheduler wakes each on an idle processor, which costs more than the rest of an
-//! exit. So both are pinned while they take turns. Now and then the thread is set free, and the stubs follow it.
+//! exit. So both are pinned while they take turns. If others compete for their processor, the thread is set free
+//! now and then, and the stubs follow it. Otherwise they stay, because each move costs them their caches.
 
 use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use nix::time::ClockId;
-use nix::unistd::Pid;
+use nix::unistd::{Pid, gettid};
 
-use super::stub::usage::read_ns;
+use super::stub::usage::{read_ns, used_ns};
 use crate::machine::processors;
 
-/// How long the thread stays pinned at most.
-const PINNED_NS: u64 = 20_000_000;
+/// The time between two looks at what they have got of their processor.
+const LOOK_EVERY_NS: u64 = 20_000_000;
+/// With this share of its time, in per cent, they stay.
+const ENOUGH: u64 = 80;
 
 /// Where a machine's stubs run.
 #[derive(Default)]
 pub struct Placement {
     /// The processors of the stubs, by their numbers.
     stubs: Vec<Option<usize>>,
-    /// When the thread was last free during a turn of a stub.
-    free_at_ns: u64,
+    /// The time of the last look, and the processor time that the thread and its stubs had used by then.
+    looked_ns: (u64, u64),
 }
 
 impl Placement {
@@ -31,12 +34,17 @@ impl Placement {
             let mut only = CpuSet::new();
             let _ = only.set(here).and_then(|()| sched_setaffinity(process, &only));
         }
-        let now_ns = read_ns(ClockId::CLOCK_MONOTONIC).unwrap_or(0);
-        let is_free = now_ns - self.free_at_ns > PINNED_NS;
-        if is_free {
-            self.free_at_ns = now_ns;
+        processors::pin((!self.may_move()).then_some(here));
+    }
+
+    fn may_move(&mut self) -> bool {
+        let (now_ns, (then_ns, used_then_ns)) = (read_ns(ClockId::CLOCK_MONOTONIC).unwrap_or(0), self.looked_ns);
+        if now_ns - then_ns <= LOOK_EVERY_NS {
+            return false;
         }
-        processors::pin((!is_free).then_some(here));
+        let used_ns = read_ns(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap_or(0) + used_ns(Some(gettid()));
+        self.looked_ns = (now_ns, used_ns);
+        used_ns.saturating_sub(used_then_ns) < (now_ns - then_ns) / 100 * ENOUGH
     }
 
     /// The thread may sleep now, and should wake wherever there is room.

@@ -135,6 +135,11 @@ impl Spaces {
         })
     }
 
+    /// The same, but they stay in the log, and the guest keeps its right to write them. The guest must not run.
+    pub fn written_pages(&self) -> Vec<u64> {
+        self.lock().memory.written_pages()
+    }
+
     /// The host has written pages that may be page tables.
     pub fn forget_translations(&self) {
         self.lock().is_stale = true;

@@ -4,6 +4,7 @@ use super::{Access, Machine, failed};
 use crate::machine::digest::Digest;
 use crate::machine::execution_point::ExecutionPoint;
 use crate::machine::interface::{Halt, Outputs};
+use crate::machine::revision::Revision;
 use crate::machine::snapshot::{MachineState, STATE_VERSION, SafepointState};
 use crate::machine::vcpu::KvmError;
 use crate::machine::{boot, processors, root_image};
@@ -83,7 +84,8 @@ impl Machine {
         let (memory, pages) = match &mut self.digest {
             None => (0, Vec::new()),
             Some(digest) => {
-                let dirty = self.pages.take_for_digest()?;
+                // Earlier revisions hash the last event whose delivery has faulted, so replays need the same faults.
+                let dirty = self.pages.take_for_digest(self.revision >= Revision::V5)?;
                 let pages = digest.update(&dirty, |page| {
                     if Some(page) == safepoint_page { None } else { self.pages.ram().page(page) }
                 });

@@ -1,8 +1,9 @@
 //! The back end `kvm`. Only this module uses KVM's exits: it converts them to [`Exit`].
 
 use kvm_bindings::{
-    CpuId, KVM_CAP_X86_MSR_FILTER, KVM_EXIT_FAIL_ENTRY, KVM_EXIT_INTERNAL_ERROR, KVM_EXIT_IO, KVM_EXIT_IO_IN,
-    KVM_EXIT_MEMORY_FAULT, KVM_EXIT_MMIO, KVM_INTERNAL_ERROR_EMULATION, KVM_MAX_CPUID_ENTRIES, Msrs, kvm_debugregs,
+    CpuId, KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2, KVM_CAP_X86_MSR_FILTER, KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE,
+    KVM_EXIT_FAIL_ENTRY, KVM_EXIT_INTERNAL_ERROR, KVM_EXIT_IO, KVM_EXIT_IO_IN, KVM_EXIT_MEMORY_FAULT, KVM_EXIT_MMIO,
+    KVM_INTERNAL_ERROR_EMULATION, KVM_MAX_CPUID_ENTRIES, Msrs, kvm_clear_dirty_log, kvm_debugregs, kvm_enable_cap,
     kvm_interrupt, kvm_msr_entry, kvm_regs, kvm_run, kvm_sregs, kvm_vcpu_events, kvm_xcrs, kvm_xsave,
 };
 use kvm_ioctls::{Cap, Kvm, MsrFilterDefaultAction, MsrFilterRange, MsrFilterRangeFlags, VcpuExit, VcpuFd, VmFd};
@@ -13,12 +14,13 @@ use super::{Exit, KvmError, failed};
 use crate::machine::cpuid;
 use crate::machine::snapshot::CpuidLeaf;
 
-/// The ioctl that `kvm-ioctls` has no wrapper for.
+/// The ioctls that `kvm-ioctls` has no wrapper for.
 mod ioctl {
     #![allow(missing_docs, reason = "the macro leaves no place for them")]
     vmm_sys_util::ioctl_iow_nr!(KVM_INTERRUPT, 0xae, 0x86, kvm_bindings::kvm_interrupt);
+    vmm_sys_util::ioctl_iowr_nr!(KVM_CLEAR_DIRTY_LOG, 0xae, 0xc0, kvm_bindings::kvm_clear_dirty_log);
 }
-use ioctl::KVM_INTERRUPT;
+use ioctl::{KVM_CLEAR_DIRTY_LOG, KVM_INTERRUPT};
 
 const UNEXPECTED_EXIT: &str = "unexpected exit";
 
@@ -63,6 +65,24 @@ pub(super) fn create_vm(has_root_image: bool) -> Result<VmFd, KvmError> {
     let ranges = GUEST_MSRS.map(|(base, msr_count)| MsrFilterRange { flags, base, msr_count, bitmap: &allow_all });
     vm.set_msr_filter(MsrFilterDefaultAction::DENY, &ranges).map_err(failed("KVM_X86_SET_MSR_FILTER"))?;
     Ok(vm)
+}
+
+/// Makes pages stay in the dirty log until [`clear_dirty_log`]. False: this KVM cannot do that.
+pub(super) fn keep_dirty_log(vm: &VmFd) -> bool {
+    let args = [KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE.into(), 0, 0, 0];
+    vm.enable_cap(&kvm_enable_cap { cap: KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2, args, ..Default::default() }).is_ok()
+}
+
+/// Removes the pages in `bitmap` from the dirty log of a slot that has `slot_pages`.
+pub(super) fn clear_dirty_log(vm: &VmFd, slot: u32, bitmap: &[u64], slot_pages: u64) -> Result<(), KvmError> {
+    let num_pages = (64 * bitmap.len() as u64).min(slot_pages) as u32;
+    let mut request = kvm_clear_dirty_log { slot, num_pages, ..Default::default() };
+    request.__bindgen_anon_1.dirty_bitmap = bitmap.as_ptr().cast_mut().cast();
+    // SAFETY: KVM only reads the request, and the bits of `num_pages` pages, which `bitmap` has.
+    match unsafe { ioctl_with_ref(vm, KVM_CLEAR_DIRTY_LOG(), &request) } {
+        0 => Ok(()),
+        _ => Err(KvmError::Call { call: "KVM_CLEAR_DIRTY_LOG", source: kvm_ioctls::Error::last() }),
+    }
 }
 
 /// Whether the guest cannot run because it accesses memory that the host does not let it access.

@@ -9,7 +9,7 @@ use lockstep_abi::{pv, root_image};
 use nix::sys::mman::{ProtFlags, mprotect};
 use vm_memory::MmapRegion;
 
-use super::{KvmError, failed};
+use super::{KvmError, failed, kvm};
 use crate::machine::process::Spaces;
 use crate::machine::ram::Ram;
 use crate::machine::root_image::RootImage;
@@ -21,6 +21,8 @@ const RAM_SLOTS: [u32; 2] = [0, 4];
 /// The part of a virtual machine that all threads may use.
 pub struct Vm {
     host: Host,
+    /// Reading KVM's log of written pages does not empty it.
+    keeps_log: bool,
     /// In [`RAM_SLOTS`]. KVM uses it as long as the virtual machine exists.
     pub(super) ram: Ram,
     /// Slot 1, likewise.
@@ -35,18 +37,18 @@ enum Host {
 impl Vm {
     /// Gives the virtual machine `fd` this RAM, and no root image.
     pub(crate) fn new(fd: VmFd, ram: Ram) -> Result<Self, KvmError> {
-        let vm = Self::in_kvm(fd, ram, None)?;
+        let vm = Vm { host: Host::Kvm(fd), keeps_log: false, ram, root: None };
         vm.log_written_pages(false).map(|()| vm)
     }
 
     /// KVM gets the RAM at the first call of [`log_written_pages`](Self::log_written_pages).
     pub(super) fn in_kvm(fd: VmFd, ram: Ram, root: Option<Arc<RootImage>>) -> Result<Self, KvmError> {
-        let vm = Vm { host: Host::Kvm(fd), ram, root };
+        let vm = Vm { keeps_log: kvm::keep_dirty_log(&fd), host: Host::Kvm(fd), ram, root };
         vm.map_root_image(true).map(|()| vm)
     }
 
     pub(super) fn in_processes(spaces: Arc<Spaces>, ram: Ram, root: Option<Arc<RootImage>>) -> Self {
-        Vm { host: Host::Process(spaces), ram, root }
+        Vm { host: Host::Process(spaces), keeps_log: false, ram, root }
     }
 
     /// # Panics
@@ -120,20 +122,37 @@ impl Vm {
         Ok(())
     }
 
+    /// Like [`take_written_pages`](Self::take_written_pages), but they stay in the log if the host can do that, so that
+    /// the next writes to them cost no fault. The guest must not run.
+    pub(crate) fn written_pages(&self) -> Result<Vec<u64>, KvmError> {
+        match &self.host {
+            Host::Process(spaces) => Ok(spaces.written_pages()),
+            Host::Kvm(_) => self.read_dirty_log(false),
+        }
+    }
+
     /// The pages that the guest has written since the last call, one bit each. May include pages that were not written.
     /// Of the RAM above 3 GiB, it leaves out the words of zeros at the end.
     pub fn take_written_pages(&self) -> Result<Vec<u64>, KvmError> {
-        if let Host::Process(spaces) = &self.host {
-            return Ok(spaces.take_written_pages());
+        match &self.host {
+            Host::Process(spaces) => Ok(spaces.take_written_pages()),
+            Host::Kvm(_) => self.read_dirty_log(true),
         }
+    }
+
+    fn read_dirty_log(&self, empties: bool) -> Result<Vec<u64>, KvmError> {
         let mut written = Vec::new();
         for (slot, bank) in RAM_SLOTS.into_iter().zip(self.ram.of_guest()) {
             let words = self.fd().get_dirty_log(slot, bank.bytes as usize).map_err(failed("KVM_GET_DIRTY_LOG"))?;
+            let used = &words[..words.iter().rposition(|&word| word != 0).map_or(0, |last| last + 1)];
+            if empties && self.keeps_log && !used.is_empty() {
+                kvm::clear_dirty_log(self.fd(), slot, used, bank.bytes / PAGE)?;
+            }
             if written.is_empty() {
                 written = words;
             } else {
                 written.resize(bank.first_page / 64, 0);
-                written.extend(&words[..words.iter().rposition(|&word| word != 0).map_or(0, |last| last + 1)]);
+                written.extend(used);
             }
         }
         Ok(written)
