@@ -323,7 +323,9 @@ fn a_reset_forgets_what_is_in_flight_and_its_numbers_never_come_again() {
         let read = driver.ask(0, VIRTIO_BLK_T_IN, 0, &[], &[(BUFFERS, 512)]);
         driver.ask(1, VIRTIO_BLK_T_FLUSH, 0, &[], &[]);
         assert_eq!(driver.taken().len(), 2);
+        assert!(!driver.device.take_has_forgotten(), "{way}");
         forget(&mut driver);
+        assert_eq!([(); 2].map(|()| driver.device.take_has_forgotten()), [true, false], "{way}: the host is told once");
         assert_eq!(driver.device.in_flight(&driver.memory), [], "{way}");
         let again = driver.ask(2, VIRTIO_BLK_T_FLUSH, 0, &[], &[]);
         assert_eq!(again.head, read.head, "the same chain, another request");

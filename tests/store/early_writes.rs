@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use lockstep::console::status::{Role, Status};
+use lockstep::console::status::{Health, Role, Status};
 use lockstep::replication::phase::Phase;
 use lockstep::testbed::pair::{Host, Vm, words};
 use lockstep::testbed::process::{Process, lockstep, run};
@@ -18,6 +18,7 @@ use crate::nodes;
 const SCRIPT: &str = r#"echo ready
 while read name && [ "$name" != end ]; do
     if echo "$name" | busybox dd of="/data/$name" conv=fsync 2>/dev/null; then echo "stored $name"; else echo "lost $name"; fi
+    : >"/dev/shm/$name"
 done
 exit 7"#;
 
@@ -30,11 +31,13 @@ struct Clerk {
 }
 
 impl Clerk {
+    /// It is healthy when it has dealt with the name `third`.
     fn start(store: &Store, options: &str) -> Self {
         let root = busybox_image(store.files.path(), "root", &[("run", SCRIPT)]);
         let mut setup =
             Setup { memory_mib: 300, arbiter: Some(store.arbiter.clone()), ..Setup::program(root, words("sh /run")) };
-        setup.primary_options = words(&format!("-v v:/data {options}"));
+        setup.primary_options = words(&format!("-v v:/data --health-interval 200ms {options}"));
+        setup.primary_options.extend(["--health-cmd", "test -e /dev/shm/third"].map(Into::into));
         let host = |name| {
             let ip = address();
             Host { control: format!("{ip}:7701"), channel: format!("{ip}:7700"), ..Host::loopback(name) }
@@ -71,7 +74,8 @@ impl Clerk {
 
     /// Waits until the disk has waited for seconds, and checks that the output has too.
     fn withholds(&self, name: &str) {
-        reports(&self.hosts[0], "what its disk waits for", |status| status.disk.as_ref()?.trouble.clone());
+        let health = |status: &Status| status.disk.as_ref()?.trouble.as_ref().map(|_| status.health);
+        assert_ne!(reports(&self.hosts[0], "what its disk waits for", health), Some(Health::Healthy));
         let text = self.console.seen().text();
         assert!(!text.contains(&format!("stored {name}")), "{text}");
     }
@@ -114,10 +118,23 @@ fn outputs_and_the_end_wait_for_a_flush_through_a_switch_and_a_failover() {
 }
 
 #[test]
+fn a_health_check_passes_when_the_flushes_before_it_are_stable() {
+    let (_turn, store) = nodes::start(None, "16M");
+    let clerk = Clerk::start(&store, "");
+    clerk.stores_without(&store, "third");
+    clerk.withholds("third");
+    store.nodes.iter().for_each(|node| node.process.signal(Signal::SIGCONT));
+    for host in &clerk.hosts {
+        reports(host, "its health", |status| (status.health == Some(Health::Healthy)).then_some(()));
+    }
+}
+
+#[test]
 fn a_stop_gives_up_the_outputs_with_the_writes_and_the_log_replays() {
     let (_turn, store) = nodes::start(None, "16M");
     let log = store.files.path().join("run.lslog").display().to_string();
-    let mut clerk = Clerk::start(&store, &format!("--log {log}"));
+    let report = store.files.path().join("report.json");
+    let mut clerk = Clerk::start(&store, &format!("--log {log} --outcome {}", report.display()));
     clerk.stores_without(&store, "third");
     // The guest ends by itself, but its status would claim the file.
     clerk.console.type_bytes(b"end\n");
@@ -127,6 +144,7 @@ fn a_stop_gives_up_the_outputs_with_the_writes_and_the_log_replays() {
         assert_eq!(host.ends().unwrap().code(), Some(0), "{:?}", host.said());
     }
     assert!(!clerk.console.seen().text().contains("stored third"));
+    assert!(!std::fs::read_to_string(report).unwrap().contains("stored third"));
 
     let command = |line: String| Process::start("command", lockstep(words(&line)), None).unwrap().succeeds().unwrap();
     command(format!("replay {log} {}", clerk.vm.follows.join(" ")));

@@ -279,9 +279,7 @@ impl<L: Log> Recorder<L> {
                 match control {
                     Control::Pause => self.events.set_paused(true),
                     Control::Resume => self.events.set_paused(false),
-                    // The device forgets its requests, so it would not keep their data.
-                    Control::Reset => self.backends.disk.complete_late(),
-                    Control::Switch | Control::PowerButton => {}
+                    Control::Reset | Control::Switch | Control::PowerButton => {}
                 }
                 return Ok(Some(Event::Control(control)));
             }
@@ -479,6 +477,10 @@ impl<L: Log> Outputs for Recorder<L> {
             self.backends.console.wait_for_disk(&*self.backends.disk);
         }
         Ok(())
+    }
+
+    fn disk_has_forgotten(&mut self) {
+        self.backends.disk.complete_late();
     }
 
     fn captured(&mut self, _: ExecutionPoint, state: Box<MachineState>) -> Result<(), Halt> {

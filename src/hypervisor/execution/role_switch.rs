@@ -208,6 +208,13 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> Outputs for RoleSwitch<S, L, T> {
         self.output(at, requests, Replayer::disk, Recorder::disk)
     }
 
+    fn disk_has_forgotten(&mut self) {
+        // A host that goes live completes only its own guest's new writes early.
+        if let Mode::Recording(live) = &mut self.mode {
+            live.disk_has_forgotten();
+        }
+    }
+
     fn captured(&mut self, at: ExecutionPoint, state: Box<MachineState>) -> Result<(), Halt> {
         match &mut self.mode {
             Mode::Recording(live) => live.captured(at, state),

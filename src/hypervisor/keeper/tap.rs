@@ -206,6 +206,10 @@ impl<I: Outputs> Outputs for Tapped<'_, I> {
         self.inner.disk(at, requests)
     }
 
+    fn disk_has_forgotten(&mut self) {
+        self.inner.disk_has_forgotten();
+    }
+
     fn captured(&mut self, at: ExecutionPoint, state: Box<MachineState>) -> Result<(), Halt> {
         if let Some(tap) = self.tap.as_mut().filter(|tap| tap.awaits_state) {
             (tap.wants_state, tap.awaits_state) = (false, false);

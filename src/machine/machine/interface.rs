@@ -226,6 +226,9 @@ pub trait Outputs {
     fn network(&mut self, at: ExecutionPoint, packets: &mut Packets) -> Result<(), Halt>;
     /// The guest sent `requests` to its disk at `at`; never none. The implementation may take them out.
     fn disk(&mut self, at: ExecutionPoint, requests: &mut Requests) -> Result<(), Halt>;
+    /// A reset has dropped the disk's requests in flight.
+    #[doc(hidden)]
+    fn disk_has_forgotten(&mut self) {}
     /// The state at `at`, requested by [`Event::Capture`]. Guest memory does not change until this returns, so it
     /// belongs to the same state.
     fn captured(&mut self, at: ExecutionPoint, state: Box<MachineState>) -> Result<(), Halt>;

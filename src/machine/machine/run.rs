@@ -285,6 +285,7 @@ impl Machine {
                 Some(Event::Control(Control::Reset)) => {
                     transmit(&mut self.devices, &self.memory, self.at, interface)?;
                     self.reset()?;
+                    self.tell_of_forgotten(interface);
                 }
                 Some(Event::Control(Control::Pause)) => self.paused = true,
                 Some(Event::Control(Control::Resume)) => self.paused = false,
@@ -478,6 +479,7 @@ impl Machine {
                         if self.devices.write_virtio(offset, data, &self.memory) {
                             self.send_out(interface)?;
                         }
+                        self.tell_of_forgotten(interface);
                     } else if let Some(offset) = offset_in(address, pv::BASE, pv::SIZE) {
                         if let Some(page) = self.devices.pv.new_safepoint_page(offset, data) {
                             self.name_safepoint_page(page);
@@ -520,6 +522,13 @@ impl Machine {
         let clock_ns = self.devices.pv.clock_ns(&self.memory);
         let read = |address, bytes: &mut [u8]| self.vcpu.read_virtual(address, bytes);
         self.tracer.as_mut()?.show(&shown, clock_ns, &read)
+    }
+
+    /// Called after whatever may have reset the disk.
+    fn tell_of_forgotten(&mut self, interface: &mut impl Outputs) {
+        if self.devices.blk.as_mut().is_some_and(|blk| blk.take_has_forgotten()) {
+            interface.disk_has_forgotten();
+        }
     }
 
     /// Hands out what the guest has queued at its network card and its disk.

@@ -60,6 +60,11 @@ impl Journal {
         (self.half_blocks - self.next.block) * BLOCK_BYTES
     }
 
+    /// The blocks that are used in this half.
+    pub fn used(&self) -> u64 {
+        self.next.block
+    }
+
     fn offset(&self) -> u64 {
         (1 + u64::from(self.next.half) * self.half_blocks + self.next.block) * BLOCK_BYTES
     }

@@ -98,12 +98,14 @@ impl Slots {
         is_free
     }
 
-    /// Frees a slot that is in use.
+    /// Frees a slot that is in use. It is taken before those that were never written, whose flush would also change the
+    /// metadata of the file system.
     pub fn release(&mut self, slot: Slot) {
         let word = &mut self.used[(slot / WORD) as usize];
         assert!(*word & (1 << (slot % WORD)) != 0, "slot {slot} is free");
         *word &= !(1 << (slot % WORD));
         self.free += 1;
+        self.next = self.next.min((slot / WORD) as usize);
     }
 
     /// Takes slots for blocks, in as few runs as the search finds. `None`: there are not enough.
@@ -221,6 +223,15 @@ mod tests {
         }
         assert_eq!(slots.take(blocks(0, 3)), Some(vec![Run { first: 7, count: 2 }, Run { first: 70, count: 1 }]));
         assert_eq!((slots.free(), slots.take(blocks(0, 1))), (0, None));
+    }
+
+    #[test]
+    fn a_released_slot_is_taken_before_a_fresh_one() {
+        let mut slots = Slots::default();
+        slots.grow(AREA);
+        (0..200).for_each(|_| drop(slots.take(blocks(0, 1))));
+        slots.release(5);
+        assert_eq!([(); 2].map(|()| slots.take(blocks(0, 1)).unwrap()[0].first), [5, 200]);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Gives new content its place on the disk, and says in time when no more fits.
 
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Weak};
 
 use serde::{Deserialize, Serialize};
@@ -17,7 +18,7 @@ pub type Listener = dyn Fn(Event) + Send + Sync;
 /// For which writes a store has free slots. They are allocated, so no other process can take their space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Room {
-    /// Half of the headroom is used, or that is not known.
+    /// Only the slots for records in flight are left, or that is not known.
     #[default]
     Doubtful,
     /// For those to which room was promised, even if the store is full.
@@ -88,8 +89,23 @@ impl Store {
         attempt()?.ok_or(StoreError::Full)
     }
 
+    /// The free slots of a store that has just become full: for the records in flight, and for the promised writes.
     pub(super) fn headroom(&self) -> u64 {
-        self.options.headroom_bytes / BLOCK_BYTES
+        let half = self.options.headroom_bytes / 2;
+        (half + half.max(self.promised_bytes.load(SeqCst))) / BLOCK_BYTES
+    }
+
+    /// From now on, the headroom has room for so many bytes of promised writes.
+    pub(crate) fn reserve_for_promises(&self, bytes: u64) -> Result<(), StoreError> {
+        if self.promised_bytes.swap(bytes, SeqCst) == bytes {
+            return Ok(());
+        }
+        let mut inner = self.changing()?;
+        self.grow_if_low(&mut inner, 0)?;
+        let news = self.judge_space(&mut inner);
+        drop(inner);
+        self.tell(news);
+        Ok(())
     }
 
     /// Fills the holes of the file of blocks, or makes it longer, if less than twice the headroom would be left after
@@ -122,7 +138,7 @@ impl Store {
 
     /// The bytes by which the file of blocks grows, at least.
     fn step_bytes(&self) -> u64 {
-        self.options.growth_bytes.max(2 * self.options.headroom_bytes)
+        self.options.growth_bytes.max(2 * self.headroom() * BLOCK_BYTES)
     }
 
     /// The file of blocks may grow by so many bytes from now on.
@@ -162,7 +178,7 @@ impl Store {
     pub(crate) fn has_spare_room(&self, free_bytes: u64) -> Result<bool, StoreError> {
         let inner = self.reading()?;
         let room = free_bytes.saturating_add(inner.slots.free() * BLOCK_BYTES);
-        Ok(!inner.is_full && room >= 2 * self.options.headroom_bytes + self.step_bytes())
+        Ok(!inner.is_full && room >= 2 * self.headroom() * BLOCK_BYTES + self.step_bytes())
     }
 
     pub(super) fn tell(&self, news: Option<bool>) {
@@ -201,11 +217,37 @@ impl Store {
         let (free, headroom) = (inner.slots.free(), self.headroom());
         let is_low = free < if inner.is_full { 2 * headroom } else { headroom };
         let is_full = is_low || !inner.has_reserve;
+        let in_flight = self.options.headroom_bytes / 2 / BLOCK_BYTES;
         *lock(&self.room) = match free {
-            _ if !is_full && free >= headroom + headroom / 2 => Room::Plenty,
-            _ if free >= headroom / 2 => Room::ForPromised,
+            _ if !is_full && free >= headroom + in_flight => Room::Plenty,
+            _ if free >= in_flight => Room::ForPromised,
             _ => Room::Doubtful,
         };
         (std::mem::replace(&mut inner.is_full, is_full) != is_full).then_some(is_full)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_store_has_room_for_all_that_it_has_promised() {
+        const PIECE: usize = 64 << 10;
+        let directory = tempfile::tempdir().unwrap();
+        let sizes =
+            Options { max_bytes: 16 << 20, headroom_bytes: 1 << 20, journal_bytes: 1 << 20, ..Options::default() };
+        let store = Store::open(directory.path(), Options { reserve_bytes: 1 << 20, ..sizes }).unwrap();
+        store.reserve_for_promises(3 << 20).unwrap();
+        assert_eq!(store.room(), Room::Plenty);
+        let write = || drop(store.store(1, 0, &[7; PIECE]).unwrap());
+        while !store.is_full().unwrap() {
+            write();
+        }
+        // The last write has taken a part of the headroom.
+        for _ in 1..(3 << 20) / PIECE {
+            assert_eq!(store.room(), Room::ForPromised);
+            write();
+        }
     }
 }

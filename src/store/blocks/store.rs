@@ -1,6 +1,7 @@
 //! The store: makes operations durable, and gives and takes back slots.
 
 use std::ops::Range;
+use std::sync::atomic::AtomicU64;
 use std::sync::mpsc;
 use std::sync::{
     Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak,
@@ -26,6 +27,9 @@ use crate::chain::storage::{BLOCK_BYTES, View};
 const BLOCK: usize = BLOCK_BYTES as usize;
 /// A checkpoint begins when this many rows of the map have changed.
 const MAX_ROWS: usize = 32 << 10;
+/// It also begins after this many blocks of the journal, unless one runs. Then a database's commits soon overwrite the
+/// same blocks and slots, and such a flush takes less than half the time of one to fresh space.
+const EARLY_BLOCKS: u64 = 256;
 
 /// The settings of a store.
 #[derive(Clone, Debug)]
@@ -147,6 +151,8 @@ pub struct Store {
     /// They are told when the store is full, and when it has room again.
     pub(super) listeners: Mutex<Vec<Weak<Listener>>>,
     pub(super) room: Mutex<Room>,
+    /// See [`Store::reserve_for_promises`].
+    pub(super) promised_bytes: AtomicU64,
     /// Where damaged blocks are repaired from.
     pub(super) copies: OnceLock<Box<Copies>>,
     max_batch: usize,
@@ -192,6 +198,7 @@ impl Store {
             flusher: Mutex::new(None),
             listeners: Mutex::new(Vec::new()),
             room: Mutex::default(),
+            promised_bytes: AtomicU64::new(0),
             copies: OnceLock::new(),
             max_batch,
         })
@@ -291,7 +298,8 @@ impl Store {
     fn write_batch(self: &Arc<Self>, writer: &mut Writer, wants_checkpoint: bool) -> Result<(), StoreError> {
         let begins_checkpoint = wants_checkpoint
             || writer.journal.room() < 3 * self.max_batch as u64
-            || self.reading()?.wants_checkpoint(self.headroom());
+            || self.reading()?.wants_checkpoint(self.headroom())
+            || (writer.journal.used() >= EARLY_BLOCKS && self.reading()?.state.map.frozen.is_none());
         if begins_checkpoint {
             self.end_checkpoint(writer)?;
         }

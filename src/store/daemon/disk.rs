@@ -27,11 +27,12 @@ use crate::wire::DiskHealth;
 
 /// The pause between two probes.
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
-/// The time between two probes, and two looks at the free space, while the disk is well and no volume writes. The first
-/// write ends it.
-const IDLE_PAUSE: Duration = Duration::from_secs(2);
+/// The same while the disk is well and no volume writes. The first write ends it.
+const IDLE_PROBE_PAUSE: Duration = Duration::from_secs(4);
 /// The time between two looks at the free space, and at a probe that has not ended.
 const LOOK_PAUSE: Duration = Duration::from_millis(250);
+/// The time between two looks at the free space of an idle disk.
+const IDLE_LOOK_PAUSE: Duration = Duration::from_secs(2);
 /// The disk is hung after so many looks without any progress: 4 s. Counting looks leaves out the time in which this
 /// process was stopped.
 const IDLE_LOOKS: u32 = 16;
@@ -141,7 +142,7 @@ impl Disk {
                 (observed.is_hung, observed.probe_has_failed) = (false, has_failed);
                 observed.probes += u64::from(!has_failed);
             });
-            pause(PROBE_PAUSE, self.works().then_some((&self.used[0], &mut pulse))).await;
+            pause([PROBE_PAUSE, IDLE_PROBE_PAUSE], self.works().then_some((&self.used[0], &mut pulse))).await;
         }
     }
 
@@ -150,7 +151,7 @@ impl Disk {
         let mut pulse = Pulse::default();
         loop {
             let is_well = self.health() == DiskHealth::Ok && self.has_spare_room();
-            pause(LOOK_PAUSE, is_well.then_some((&self.used[1], &mut pulse))).await;
+            pause([LOOK_PAUSE, IDLE_LOOK_PAUSE], is_well.then_some((&self.used[1], &mut pulse))).await;
             let disk = self.clone();
             // The node learns of a failure from those who use the store.
             let Ok(Ok(())) = spawn_blocking(move || disk.look_at_space()).await else { return };
@@ -189,12 +190,12 @@ impl Disk {
     }
 }
 
-/// Waits until `least` has passed. On a disk that may be `idle`, it also waits for a use, or for the next idle tick.
-async fn pause(least: Duration, idle: Option<(&Notify, &mut Pulse)>) {
+/// Waits until `least` has passed. On a disk that may be `idle`, it also waits for a use, or up to `most`.
+async fn pause([least, most]: [Duration; 2], idle: Option<(&Notify, &mut Pulse)>) {
     let Some((used, pulse)) = idle else { return sleep(least).await };
     let end = Instant::now() + least;
     tokio::select! {
-        () = pulse.tick(IDLE_PAUSE) => {}
+        () = pulse.tick(most) => {}
         () = used.notified() => sleep_until(end).await,
     }
 }

@@ -397,7 +397,9 @@ impl Shared {
         }
         self.end_volumes(|number| wanted.contains_key(&number)).await;
         let (store, deleted) = (self.store.clone(), newest.catalogue.deleted.clone());
+        let in_use = wanted.values().filter(|volume| volume.owner.as_ref().is_some_and(|owner| owner.is_live)).count();
         let delete = move || {
+            store.reserve_for_promises(in_use as u64 * promises::BYTES_FOR_A_VOLUME)?;
             let is_deleted = |name: &String| name.parse().is_ok_and(|number: u64| deleted.contains(&number));
             let names = store.volumes()?.into_iter().map(|(name, _)| name);
             names.filter(is_deleted).try_for_each(|name| store.delete_volume(&name))

@@ -1,7 +1,7 @@
 //! Promises room to clients whose guests take their writes for done before the chain has them.
 //!
 //! Each answer says whether all members have plenty of room. The writes that rely on this are few, and may use the
-//! headroom of a store that has become full since.
+//! headroom of a store that has become full since. That headroom grows with the number of volumes in use.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,6 +10,9 @@ use super::Shared;
 use crate::blocks::space::Room;
 use crate::chain::config::{Config, NodeId};
 use crate::chain::message::Request;
+
+/// The most that one client writes on a promise: 4 MiB, and two partial blocks for each of 512 writes.
+pub(super) const BYTES_FOR_A_VOLUME: u64 = 8 << 20;
 
 /// See the module.
 #[derive(Default)]

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 /// Time between two looks at the snapshots, unless nodes are being replaced.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(10);
-/// The same while all nodes are well and the log has grown by few entries. Each look costs the arbiters flushes.
+/// The same while all nodes are well and the log has grown by few entries.
 const QUIET_SNAPSHOT_PAUSE: Duration = Duration::from_secs(60);
 const FEW_ENTRIES: u64 = 1000;
 /// A node is replaced when it has taken no entries for so long. A host may need some minutes to start again, and then
@@ -34,7 +34,7 @@ impl Upkeep {
     /// Works until the log is not written any more. Other nodes are chosen from those in the catalogue.
     pub async fn run(mut self, known: Known) {
         let (mut idle, mut said, mut looked_at) = (IdleNodes::default(), String::new(), Instant::now());
-        let mut end_then = None;
+        let (mut end_then, mut start) = (None, None);
         while self.state.changed().await.is_ok() {
             let state = self.state.borrow_and_update().clone();
             let lost = idle.lost(Instant::now(), &state, &known.newest().catalogue);
@@ -64,7 +64,12 @@ impl Upkeep {
             let pause = if is_quiet { QUIET_SNAPSHOT_PAUSE } else { SNAPSHOT_PAUSE };
             if state.configuration.next.is_some() || looked_at.elapsed() >= pause {
                 (looked_at, end_then) = (Instant::now(), end);
-                self.look_at_snapshots().await;
+                if state.configuration.next.is_some() || !self.still_starts_at(start, &known).await {
+                    start = self.look_at_snapshots().await;
+                } else if let Some(Some(start)) = start {
+                    // The writer ignores an entry that it does not know to be durable yet.
+                    self.tell(Command::Snapshot { start });
+                }
             }
         }
     }
@@ -83,12 +88,18 @@ impl Upkeep {
         tokio::spawn(async move { upkeep.look_at_snapshots().await });
     }
 
-    async fn look_at_snapshots(&self) {
-        // After an error, the next look may succeed.
-        if let Ok(coverage) = self.access.coverage().await {
-            coverage.start.into_iter().for_each(|start| self.tell(Command::Snapshot { start }));
-            coverage.prepared.into_iter().for_each(|epoch| self.tell(Command::Prepared { epoch }));
-        }
+    /// Tells the writer what the snapshots cover. Returns the first entry that they need, or `Some(None)` if there is no
+    /// snapshot. After an error, the next look may succeed.
+    async fn look_at_snapshots(&self) -> Option<Option<u64>> {
+        let coverage = self.access.coverage().await.ok()?;
+        coverage.start.into_iter().for_each(|start| self.tell(Command::Snapshot { start }));
+        coverage.prepared.into_iter().for_each(|epoch| self.tell(Command::Prepared { epoch }));
+        Some(coverage.start)
+    }
+
+    /// Whether a look would find the same as the last one. Unlike a look, this costs the arbiters no flush.
+    async fn still_starts_at(&self, start: Option<Option<u64>>, known: &Known) -> bool {
+        start.is_some() && self.access.as_known(known).coverage().await.ok().map(|coverage| coverage.start) == start
     }
 
     fn tell(&self, command: Command) {

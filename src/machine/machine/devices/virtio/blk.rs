@@ -90,6 +90,8 @@ pub struct Blk {
     /// Which chains are in flight: one bit per head.
     heads: Heads,
     early: EarlyWrites,
+    /// See [`take_has_forgotten`](Self::take_has_forgotten).
+    has_forgotten: bool,
     counters: Counters,
     /// The buffers of the current chain; a field only to reuse the allocation.
     buffers: Vec<Buffer>,
@@ -203,6 +205,7 @@ impl Blk {
             in_flight: BTreeMap::new(),
             heads: Heads::default(),
             early: EarlyWrites::default(),
+            has_forgotten: false,
             counters: Counters::default(),
             buffers: Vec::with_capacity(MAX_SIZE.into()),
         }
@@ -261,7 +264,15 @@ impl Blk {
     /// Resets the disk to its state after power-on, except for the request numbers and the early writes: the host may
     /// still complete earlier requests.
     pub fn power_on_again(&mut self) {
-        *self = Blk { next_id: self.next_id, early: std::mem::take(&mut self.early), ..Blk::new(self.config) };
+        let (early, has_forgotten) = (std::mem::take(&mut self.early), !self.in_flight.is_empty());
+        *self = Blk { next_id: self.next_id, early, has_forgotten, ..Blk::new(self.config) };
+    }
+
+    /// Whether a reset has dropped requests in flight since the last call. The device could not keep their data, so they
+    /// must not complete early.
+    #[doc(hidden)]
+    pub fn take_has_forgotten(&mut self) -> bool {
+        std::mem::take(&mut self.has_forgotten)
     }
 
     /// Moves the guest's requests into `requests`, which must be empty, as far as they fit. Call this again until it
@@ -436,6 +447,7 @@ impl Device for Blk {
         };
         if !self.transport.ring(QUEUE).ready() {
             // The chains and their buffers belong to the driver again.
+            self.has_forgotten |= !self.in_flight.is_empty();
             self.in_flight.clear();
             self.heads = Heads::default();
         }
