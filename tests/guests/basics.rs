@@ -89,6 +89,21 @@ fn only_the_seed_of_random_bytes_is_logged_and_each_copy_gets_its_own() {
 }
 
 #[test]
+fn a_snapshot_warns_of_settings_for_its_program() {
+    let settings =
+        ["--env A=1", "--env-file /dev/null", "--workdir /", "--user 1", "--hostname h", "--strace", "--tmpfs /t"];
+    for (command, setting) in
+        ["run", "record --log log"].into_iter().flat_map(|it| settings.map(|setting| (it, setting)))
+    {
+        let words = format!("{command} --root root.img --from snapshot {setting}");
+        let output = lockstep::testbed::process::lockstep(words.split(' ')).output().unwrap();
+        // There is no such snapshot.
+        crate::containers::failed(output.clone(), setting.split(' ').next().unwrap());
+        crate::containers::failed(output, "--from");
+    }
+}
+
+#[test]
 fn a_trace_decodes_options_requests_and_messages() {
     let Recording { reports, .. } = Recording::of("traced", " --strace");
     for line in [

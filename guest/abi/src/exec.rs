@@ -143,6 +143,89 @@ pub mod field {
     pub const FOLLOW: u8 = b'l';
     /// Instead of a program: the kernel [places](super::tree::place) the tree from standard input at this path.
     pub const WRITE: u8 = b'c';
+    /// In a guest with several containers: the name of the one that is meant, instead of the first.
+    pub const CONTAINER: u8 = b'n';
+    /// No value: the program is the first process of a new container, with the settings and the volumes of that one.
+    pub const NEW_CONTAINER: u8 = b'f';
+    /// Instead of a program: an [order](super::pod) for that container.
+    pub const ORDER: u8 = b'o';
+}
+
+/// The orders for a guest with several containers. Each is answered on standard output, with a line for the
+/// [`Status`](pod::Status) of each container.
+#[doc(hidden)]
+pub mod pod {
+    use core::fmt;
+
+    use crate::streams::Health;
+
+    /// Changes nothing.
+    pub const LIST: &str = "list";
+    /// Starts a container unless it runs, and waits until its program is loaded or has failed.
+    pub const START: &str = "start";
+    /// Sends the stop signal, and waits for the end. The argument has the nanoseconds until the container is killed.
+    pub const STOP: &str = "stop";
+    /// Sends the signal whose number is the argument.
+    pub const SIGNAL: &str = "signal";
+    /// What is between a container's name and each line of its output.
+    pub const SEPARATOR: &str = " | ";
+
+    /// Where a container is in its life.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub enum Phase {
+        /// It has not been started since the boot.
+        #[default]
+        Created,
+        /// It waits for another one, or its program is being loaded.
+        Starting,
+        /// Its program runs.
+        Running,
+        /// It has ended, and its policy starts it again.
+        Restarting,
+        /// It has ended.
+        Exited,
+    }
+
+    /// The state of a container.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Status<Name> {
+        /// Its name, which has no space.
+        pub name: Name,
+        /// See the type.
+        pub phase: Phase,
+        /// The status of its last end, as a shell shows it.
+        pub exit_status: u8,
+        /// How often it has ended since it was ordered to start, or since it has last run for long.
+        pub ends_in_a_row: u32,
+        /// The result of its health check, while it runs.
+        pub health: Option<Health>,
+        /// A port that it could not get, and the container that has it.
+        pub conflict: Option<(u16, Name)>,
+    }
+
+    impl<Name: fmt::Display> fmt::Display for Status<Name> {
+        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            let Status { name, phase, exit_status, ends_in_a_row, health, conflict } = self;
+            write!(f, "{name} {} {exit_status} {ends_in_a_row} {}", *phase as u8, health.map_or(0, |it| it as u8))?;
+            conflict.iter().try_for_each(|(port, other)| write!(f, " {port} {other}"))
+        }
+    }
+
+    impl<'a, Name: From<&'a str>> Status<Name> {
+        /// Reads a line.
+        pub fn parse(line: &'a str) -> Option<Self> {
+            use Phase::*;
+            let mut words = line.split(' ');
+            let name = words.next()?.into();
+            let mut number = || words.next()?.parse::<u32>().ok();
+            let phase = *[Created, Starting, Running, Restarting, Exited].get(number()? as usize)?;
+            let (exit_status, ends_in_a_row, health) = (number()?.try_into().ok()?, number()?, number()?);
+            let health =
+                [Health::Starting, Health::Healthy, Health::Unhealthy].into_iter().find(|&is| is as u32 == health);
+            let conflict = number().and_then(|port| port.try_into().ok()).zip(words.next().map(Name::from));
+            Some(Status { name, phase, exit_status, ends_in_a_row, health, conflict })
+        }
+    }
 }
 
 /// A file or a directory with all that is in it, as a stream of bytes. Each file is a [`Head`](tree::Head), its name,

@@ -14,7 +14,7 @@ use crate::errno::{Answer, EINVAL};
 pub static TOLD_NS: AtomicU64 = AtomicU64::new(0);
 
 /// How far each read advances the clock. No read is faster, so the clock cannot run ahead.
-pub const READ_NS: u64 = 2;
+const READ_NS: u64 = 2;
 
 /// Nanoseconds since boot, less than a millisecond behind the host. Each call returns more than the one before.
 pub fn now_ns() -> u64 {

@@ -36,9 +36,9 @@ static void sleeps(void) {
 // Prints the shortest step of the clock, of those above a microsecond, and then the wall clock.
 static void reads(void) {
     long shortest = 1L << 62, last = now(CLOCK_MONOTONIC);
-    for (int i = 0; i < 20000000; i++) {
+    for (int i = 0; i < 5000000; i++) {
         long next = now(CLOCK_MONOTONIC);
-        if (next <= last) exit(1);
+        if (next - last <= 20) exit(1);  // Erlang takes up to 20 ns off the difference
         if (next - last > 1000 && next - last < shortest) shortest = next - last;
         last = next;
     }

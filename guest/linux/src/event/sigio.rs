@@ -16,6 +16,7 @@ use crate::fs::files::Open;
 use crate::fs::notify::{Event, Listener, RENAMED_WITHIN, Subscription};
 use crate::fs::{TYPE, mode};
 use crate::process::credentials::{self, Credentials};
+use crate::process::namespace::{meant, shown};
 use crate::process::{self, Process};
 use crate::sched::Watcher;
 use crate::signal::{self, Sent};
@@ -40,6 +41,7 @@ impl Owner {
     }
 
     fn set(&self, [kind, id]: [u32; 2]) -> Answer {
+        let id = meant(id);
         let exists = match kind {
             F_OWNER_TID | F_OWNER_PID => process::find(id).is_ok() || process::find_thread(id).is_ok(),
             F_OWNER_PGRP => process::all().iter().any(|process| process.group.get() == id || process.id == id),
@@ -51,6 +53,12 @@ impl Owner {
         self.target.set([kind, id]);
         self.sender.replace(credentials::current());
         Ok(0)
+    }
+
+    /// Its target, as the running program knows it.
+    pub fn shown_target(&self) -> [u32; 2] {
+        let [kind, id] = self.target.get();
+        [kind, shown(id)]
     }
 
     /// Makes the running process the owner, unless there is one.

@@ -58,7 +58,7 @@ pub fn execute(
         if file.node.attributes().mode & TYPE != mode::REGULAR {
             return Err(EACCES);
         }
-        permission::permit(&*file.node, EXECUTE)?;
+        permission::permit(&file, EXECUTE)?;
         let Some(mut words) = script(&file) else { break };
         if depth == 4 || words.is_empty() {
             return Err(if depth == 4 { ELOOP } else { ENOEXEC });
@@ -129,7 +129,7 @@ pub fn execute(
         environment: environment.into(),
         auxiliary,
     });
-    if process.id == crate::process::FIRST {
+    if process.is_first() {
         super::generated::main_program_starts();
     }
     thread::current().show_start_of_program();

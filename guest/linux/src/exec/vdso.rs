@@ -14,10 +14,17 @@ use crate::memory::frames::PAGE;
 use crate::memory::pages::{Pages, Source};
 use crate::memory::{Area, Backing, Code, Memory, Protection};
 
+/// How far each read advances the clock. Programs count on what a read takes on Linux: Erlang slows its own clock down
+/// in steps of 20 ns, and aborts if two reads then give a time that goes back.
+const READ_NS: u64 = 24;
+/// The multiplications of three cycles that take [`READ_NS`] at 6 GHz.
+const MULTIPLICATIONS: u64 = READ_NS * 6 / 3;
+
 core::arch::global_asm!(
     include_str!("vdso.s"),
     told = sym clock::TOLD_NS,
-    step = const clock::READ_NS,
+    step = const READ_NS,
+    delay = const MULTIPLICATIONS,
     page = sym LOCKSTEP_SAFEPOINT,
     limit = const safepoint::LIMIT,
     is_old = const safepoint::TIME_IS_OLD,

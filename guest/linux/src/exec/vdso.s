@@ -66,7 +66,7 @@ name_time:          .asciz "__vdso_time"
 
 .balign 16
 vdso_code:
-// The same as `clock::now_ns`: the time in rax, the time record's address in r9. A thread that is interrupted here
+// Like `clock::now_ns`: the time in rax, the time record's address in r9. A thread that is interrupted here
 // begins again. The page has no fixed address, so it accesses the kernel's words by their absolute addresses.
 .globl vdso_now, vdso_now_end
 vdso_now:
@@ -86,6 +86,9 @@ vdso_now:
     mov r9d, offset {record}
     mov rax, [r8]
     add rax, {step}
+.rept {delay}                           // the next read waits for this one, so the clock cannot run ahead
+    imul rax, rax, 1
+.endr
     mov rdx, [r9]
     cmp rax, rdx
     cmovb rax, rdx

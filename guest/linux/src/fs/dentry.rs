@@ -10,7 +10,7 @@ use lockstep_runtime::single::Single;
 use super::{New, Node, TYPE, mode, notify};
 use crate::errno::{Answer, EEXIST};
 
-/// A file at its place in the tree. While a dentry is in use, there is only one for its path.
+/// A file at its place in the tree. While a dentry is in use, there is only one for its path in its mount.
 pub struct Dentry {
     /// The file.
     pub node: Rc<dyn Node>,
@@ -23,6 +23,18 @@ pub struct Dentry {
     children: RefCell<BTreeMap<Vec<u8>, Weak<Dentry>>>,
     /// The root of the file system that is mounted here.
     mounted: RefCell<Option<Rc<Dentry>>>,
+    mount: Rc<Mount>,
+}
+
+/// What the dentries of one mount have in common.
+#[derive(Default)]
+struct Mount {
+    read_only: Cell<bool>,
+    /// If [`Dentry::bind`] has made it: the directory that it shows, in the original mount.
+    source: Option<Rc<Dentry>>,
+    /// The roots of all such mounts of one original. Each has dentries of its own, so a name that changes in one must
+    /// change in all.
+    bound: Rc<RefCell<Vec<Weak<Dentry>>>>,
 }
 
 /// The roots of the mounted file systems, each with the dentry that it covers. They stay even if nothing uses them.
@@ -31,10 +43,10 @@ static MOUNTS: Single<Vec<(Rc<Dentry>, Rc<Dentry>)>> = Single::new(Vec::new());
 impl Dentry {
     /// The root of a file system.
     pub fn root(node: Rc<dyn Node>) -> Rc<Self> {
-        Self::at(node, None)
+        Self::at(node, None, Rc::default())
     }
 
-    fn at(node: Rc<dyn Node>, place: Option<(Rc<Dentry>, Vec<u8>)>) -> Rc<Self> {
+    fn at(node: Rc<dyn Node>, place: Option<(Rc<Dentry>, Vec<u8>)>, mount: Rc<Mount>) -> Rc<Self> {
         Rc::new(Dentry {
             node,
             linkable: Cell::new(false),
@@ -42,30 +54,93 @@ impl Dentry {
             removed: Cell::new(false),
             children: RefCell::default(),
             mounted: RefCell::new(None),
+            mount,
         })
     }
 
-    /// Mounts a file system here.
-    pub fn mount(self: &Rc<Self>, node: Rc<dyn Node>) {
-        let root = Self::at(node, self.place());
+    /// Mounts a file system here, and returns its root.
+    pub fn mount(self: &Rc<Self>, node: Rc<dyn Node>) -> Rc<Dentry> {
+        self.cover(node, Mount::default())
+    }
+
+    /// Shows here a directory of a mount that [`mount`](Self::mount) has made.
+    pub fn bind(self: &Rc<Self>, source: &Rc<Dentry>) -> Rc<Dentry> {
+        let mount = Mount { source: Some(source.clone()), bound: source.mount.bound.clone(), ..Mount::default() };
+        let (root, mut bound) = (self.cover(source.node.clone(), mount), source.mount.bound.borrow_mut());
+        bound.retain(|other| other.strong_count() > 0);
+        bound.push(Rc::downgrade(&root));
+        root
+    }
+
+    fn cover(self: &Rc<Self>, node: Rc<dyn Node>, mount: Mount) -> Rc<Dentry> {
+        let root = Self::at(node, self.place(), Rc::new(mount));
         self.mounted.replace(Some(root.clone()));
-        MOUNTS.borrow_mut().push((root, self.clone()));
+        MOUNTS.borrow_mut().push((root.clone(), self.clone()));
+        root
+    }
+
+    /// The root of what is mounted here.
+    pub fn covering(&self) -> Option<Rc<Dentry>> {
+        self.mounted.borrow().clone()
+    }
+
+    /// Removes all mounts below it, and returns their roots.
+    pub(super) fn unmount_all(self: &Rc<Self>) -> Vec<Rc<Dentry>> {
+        let removed: Vec<_> = MOUNTS.borrow_mut().extract_if(.., |(root, _)| root.is_within(self)).collect();
+        removed.into_iter().filter_map(|(_, covered)| covered.mounted.take()).collect()
+    }
+
+    /// Makes its mount refuse all changes.
+    pub fn make_read_only(&self) {
+        self.mount.read_only.set(true);
+    }
+
+    /// Whether its mount or its file system refuses all changes.
+    pub fn is_read_only(&self) -> bool {
+        self.mount.read_only.get() || self.node.is_read_only()
+    }
+
+    /// Whether both are in one mount.
+    pub fn shares_mount(&self, other: &Dentry) -> bool {
+        Rc::ptr_eq(&self.mount, &other.mount)
+    }
+
+    /// This directory in each of the other mounts of its file system. `None` for one that does not show it.
+    fn aliases(self: &Rc<Self>) -> Vec<Option<Rc<Dentry>>> {
+        let bound = Vec::from_iter(self.mount.bound.borrow().iter().filter_map(Weak::upgrade));
+        let original = match &self.mount.source {
+            Some(source) => {
+                bound.iter().find(|root| root.shares_mount(self)).and_then(|root| self.mirrored(root, source))
+            }
+            None => Some(self.clone()),
+        };
+        let others = bound.iter().filter(|root| !root.shares_mount(self));
+        let others = others.map(|root| original.as_ref()?.mirrored(root.mount.source.as_ref()?, root));
+        others.chain(self.mount.source.as_ref().map(|_| original.clone())).collect()
+    }
+
+    /// The dentry that has below `to` the path that this one has below `from`.
+    fn mirrored(self: &Rc<Self>, from: &Rc<Dentry>, to: &Rc<Dentry>) -> Option<Rc<Dentry>> {
+        let way = Vec::from_iter(self.ancestors().take_while(|above| !Rc::ptr_eq(above, from)));
+        if !self.is_within(from) || way.iter().any(|step| step.is_removed()) {
+            return None;
+        }
+        way.iter().rev().try_fold(to.clone(), |at, step| Some(at.uncovered(&step.place()?.1, step.node.clone())))
     }
 
     /// The root of the file system with this number: this one, or a mounted one.
     pub fn file_system(self: &Rc<Self>, number: u64) -> Option<Rc<Dentry>> {
-        [self.clone()].into_iter().chain(Self::mounts()).find(|root| root.node.attributes().system == number)
+        [self.clone()].into_iter().chain(self.mounts()).find(|root| root.node.attributes().system == number)
     }
 
-    /// The roots of all that is mounted.
-    pub fn mounts() -> Vec<Rc<Dentry>> {
-        MOUNTS.borrow_mut().iter().map(|(root, _)| root.clone()).collect()
+    /// The roots of all that is mounted below it.
+    pub fn mounts(self: &Rc<Self>) -> Vec<Rc<Dentry>> {
+        MOUNTS.borrow_mut().iter().map(|(root, _)| root.clone()).filter(|root| root.is_within(self)).collect()
     }
 
     fn known_child(&self, name: &[u8]) -> Option<Rc<Dentry>> {
         let child = self.children.borrow().get(name)?.upgrade()?;
-        let mounted = child.mounted.borrow().clone();
-        Some(mounted.unwrap_or(child))
+        Some(child.covering().unwrap_or(child))
     }
 
     /// The file with this name. If a file system is mounted there, its root.
@@ -79,8 +154,14 @@ impl Dentry {
     /// The dentry for a node that this directory has under this name.
     pub fn adopt(self: &Rc<Self>, name: &[u8], node: Rc<dyn Node>) -> Rc<Dentry> {
         // Another thread may have added the dentry while this one waited for a disk.
-        self.known_child(name).unwrap_or_else(|| {
-            let child = Self::at(node, Some((self.clone(), name.to_vec())));
+        self.known_child(name).unwrap_or_else(|| self.uncovered(name, node))
+    }
+
+    /// The same, whatever is mounted there.
+    fn uncovered(self: &Rc<Self>, name: &[u8], node: Rc<dyn Node>) -> Rc<Dentry> {
+        let known = self.children.borrow().get(name).and_then(Weak::upgrade);
+        known.unwrap_or_else(|| {
+            let child = Self::at(node, Some((self.clone(), name.to_vec())), self.mount.clone());
             self.children.borrow_mut().insert(name.to_vec(), Rc::downgrade(&child));
             child
         })
@@ -97,7 +178,7 @@ impl Dentry {
             }
         };
         let label = label.unwrap_or_else(|| alloc::format!("#{}", node.attributes().number).into_bytes());
-        let made = Self::at(node, Some((self.clone(), label)));
+        let made = Self::at(node, Some((self.clone(), label)), self.mount.clone());
         made.removed.set(true);
         Ok(made)
     }
@@ -107,12 +188,19 @@ impl Dentry {
     }
 
     fn put_child(self: &Rc<Self>, name: &[u8], child: &Rc<Dentry>) {
-        child.place.replace(Some((self.clone(), name.to_vec())));
+        // It may be a mount point here, if it was renamed in another mount.
+        for moved in child.covering().iter().chain([child]) {
+            moved.place.replace(Some((self.clone(), name.to_vec())));
+        }
         self.children.borrow_mut().insert(name.to_vec(), Rc::downgrade(child));
     }
 
     /// Removes a child from the cache when its name is removed or reused.
-    pub fn forget(&self, name: &[u8]) {
+    pub fn forget(self: &Rc<Self>, name: &[u8]) {
+        self.aliases().iter().flatten().chain([self]).for_each(|directory| directory.forget_here(name));
+    }
+
+    fn forget_here(&self, name: &[u8]) {
         if let Some(child) = self.take_child(name) {
             child.removed.set(true);
         }
@@ -120,9 +208,21 @@ impl Dentry {
 
     /// Updates the cache after a child was renamed. `exchanged`: the file that had the new name has got the old one.
     pub fn move_child(self: &Rc<Self>, name: &[u8], new_parent: &Rc<Dentry>, new_name: &[u8], exchanged: bool) {
+        for aliases in self.aliases().into_iter().zip(new_parent.aliases()) {
+            match aliases {
+                (Some(parent), Some(new_parent)) => parent.move_here(name, &new_parent, new_name, exchanged),
+                (Some(parent), None) => parent.forget_here(name),
+                (None, Some(new_parent)) => new_parent.forget_here(new_name),
+                (None, None) => {}
+            }
+        }
+        self.move_here(name, new_parent, new_name, exchanged);
+    }
+
+    fn move_here(self: &Rc<Self>, name: &[u8], new_parent: &Rc<Dentry>, new_name: &[u8], exchanged: bool) {
         let moved = self.take_child(name);
         if !exchanged {
-            new_parent.forget(new_name);
+            new_parent.forget_here(new_name);
         } else if let Some(other) = new_parent.take_child(new_name) {
             self.put_child(name, &other);
         }

@@ -11,6 +11,8 @@ use crate::memory::frames::{DIRECT_MAP, Frame, PAGE};
 pub struct Image {
     bytes: &'static [u8],
     start: u64,
+    /// The inode that counts as its root, if that is not the real one.
+    top: Option<u64>,
 }
 
 /// An inode of the image.
@@ -31,7 +33,13 @@ impl Image {
     pub fn new(start: u64, bytes: u64) -> Self {
         // SAFETY: the direct map contains the whole image, and nothing writes it.
         let bytes = unsafe { core::slice::from_raw_parts((DIRECT_MAP + start) as *const u8, bytes as usize) };
-        Image { bytes, start }
+        Image { bytes, start, top: None }
+    }
+
+    /// What it has in this directory of its root.
+    pub fn below(self, name: &[u8]) -> Option<Self> {
+        let (_, top) = self.entries(&self.inode(self.root())).into_iter().find(|(known, _)| *known == name)?;
+        (self.inode(top).mode & TYPE == mode::DIRECTORY).then_some(Image { top: Some(top), ..self })
     }
 
     fn word<const N: usize>(&self, at: u64) -> [u8; N] {
@@ -53,7 +61,7 @@ impl Image {
 
     /// The inode number of the root directory.
     pub fn root(&self) -> u64 {
-        self.u16(1024 + 14).into()
+        self.top.unwrap_or_else(|| self.u16(1024 + 14).into())
     }
 
     fn inode_at(&self, number: u64) -> u64 {

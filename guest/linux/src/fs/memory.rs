@@ -9,14 +9,14 @@ use core::any::Any;
 use core::cell::{Cell, RefCell};
 use core::ops::Range;
 
-use linux_raw_sys::general::{F_SEAL_FUTURE_WRITE, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_WRITE};
+use linux_raw_sys::general::{F_SEAL_FUTURE_WRITE, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_WRITE, TMPFS_MAGIC};
 
 use super::image::Image;
-use super::{Attributes, Change, Condition, Entry, Extended, New, Node, RenameMode, TYPE, mode};
+use super::{Attributes, Change, Condition, Entry, Extended, New, Node, RenameMode, Space, TYPE, mode};
 use crate::clock;
 use crate::errno::{Answer, EBUSY, EEXIST, ENODATA, ENOENT, ENOMEM, ENOSPC, ENOTDIR, ENOTEMPTY, EPERM, EXDEV};
 use crate::memory::frames::{self, PAGE};
-use crate::memory::pages::{Pages, Source};
+use crate::memory::pages::{Pages, Quota, Source};
 
 /// The most bytes of names and values in the extended attributes of one file.
 const MOST_EXTENDED: usize = 256 << 10;
@@ -26,6 +26,7 @@ struct System {
     number: u64,
     next_node: Cell<u64>,
     image: Option<Image>,
+    quota: Option<Rc<Quota>>,
     /// Files of the image that have several names, by inode number in the image. Their changes must last even while
     /// all remaining names are in directories that were not read yet.
     linked: RefCell<BTreeMap<u64, Rc<MemoryNode>>>,
@@ -54,14 +55,32 @@ pub struct MemoryNode {
 
 /// Creates a file system from an image, or an empty one. Returns its root directory.
 pub fn new(number: u64, image: Option<Image>, permissions: u32) -> Rc<dyn Node> {
-    let system = Rc::new(System { number, next_node: Cell::new(1 << 32), image, linked: RefCell::default() });
+    let system = System::new(number, image, None);
     match image {
         Some(image) => system.load(image, image.root()),
-        None => {
-            let new = New { mode: mode::DIRECTORY | permissions, user: 0, group: 0, device: 0, target: Vec::new() };
-            system.make(new)
+        None => system.make_root(permissions),
+    }
+}
+
+/// Creates an empty one whose files may have so many bytes.
+pub fn limited(number: u64, permissions: u32, bytes: u64) -> Rc<dyn Node> {
+    System::new(number, None, Some(Rc::new(Quota::new(bytes.div_ceil(PAGE))))).make_root(permissions)
+}
+
+/// Frees all below a directory. A loop does it, because programs can nest them deeper than a kernel stack allows.
+pub(super) fn empty(node: &Rc<dyn Node>) {
+    let mut ahead = Vec::from_iter(own(node).ok().and_then(|node| node.this.upgrade()));
+    while let Some(node) = ahead.pop() {
+        node.system.linked.take();
+        if let Content::Directory(entries, _) = &node.content {
+            ahead.extend(entries.replace(Some(Entries::new())).into_iter().flat_map(Entries::into_values));
         }
     }
+}
+
+/// Takes [`make_read_only`] back for one file.
+pub fn make_writable(node: &Rc<dyn Node>) -> Answer<()> {
+    own(node).map(|node| node.read_only.set(false))
 }
 
 /// Makes a file, or a directory with all below it, like a read-only mount: it can be neither changed nor removed.
@@ -77,6 +96,14 @@ pub fn make_read_only(node: &Rc<dyn Node>) -> Answer<()> {
 }
 
 impl System {
+    fn new(number: u64, image: Option<Image>, quota: Option<Rc<Quota>>) -> Rc<Self> {
+        Rc::new(System { number, next_node: Cell::new(1 << 32), image, quota, linked: RefCell::default() })
+    }
+
+    fn make_root(self: &Rc<Self>, permissions: u32) -> Rc<MemoryNode> {
+        self.make(New { mode: mode::DIRECTORY | permissions, user: 0, group: 0, device: 0, target: Vec::new() })
+    }
+
     /// The node for this inode number of the image.
     fn load(self: &Rc<Self>, image: Image, number: u64) -> Rc<MemoryNode> {
         if let Some(known) = self.linked.borrow().get(&number) {
@@ -115,7 +142,7 @@ impl System {
         let (size, content) = match new.mode & TYPE {
             mode::DIRECTORY => (0, Content::Directory(RefCell::new(Some(Entries::new())), 0)),
             mode::LINK => (new.target.len(), Content::Link(new.target)),
-            mode::REGULAR => (0, Content::File(Rc::new(Pages::new(Source::Zero)))),
+            mode::REGULAR => (0, Content::File(Rc::new(Pages::within(self.quota.clone())))),
             _ => (0, Content::Special),
         };
         let attributes = Attributes {
@@ -353,6 +380,16 @@ impl Node for MemoryNode {
 
     fn is_read_only(&self) -> bool {
         self.read_only.get()
+    }
+
+    fn space(&self) -> Answer<Option<Space>> {
+        let (free, total) = frames::usage();
+        Ok(self.system.quota.as_ref().map(|quota| Space {
+            magic: TMPFS_MAGIC.into(),
+            block_bytes: PAGE,
+            blocks: [quota.pages, quota.left(), quota.left()],
+            files: [total, free],
+        }))
     }
 
     fn seals(&self) -> Option<&Cell<u32>> {

@@ -51,6 +51,15 @@ pub mod system {
     /// The files of `memfd_create`.
     pub const NAMELESS: u64 = 251;
     pub const CGROUP: u64 = 252;
+    /// From here on, those of [`unique`].
+    pub const FIRST_UNIQUE: u64 = 256;
+
+    /// A number for a file system in memory that no other one has had.
+    pub fn unique() -> u64 {
+        use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
+        static NEXT: AtomicU64 = AtomicU64::new(FIRST_UNIQUE);
+        NEXT.fetch_add(1, Relaxed)
+    }
 
     /// The names of their types.
     pub const KINDS: [&str; 5] = ["sysfs", "tmpfs", "proc", "cgroup2", "ext4"];
@@ -258,6 +267,23 @@ pub struct Context {
     pub directory: RefCell<Rc<Dentry>>,
     /// The permissions that new files do not get.
     pub umask: Cell<u32>,
+}
+
+impl Context {
+    /// One at this root directory.
+    pub fn at(root: &Rc<Dentry>) -> Self {
+        Context { root: RefCell::new(root.clone()), directory: RefCell::new(root.clone()), umask: Cell::new(0o022) }
+    }
+}
+
+/// The root of a container's files. When it is dropped, its mounts go, and its own files in memory are freed.
+pub struct Tree(pub Rc<Dentry>);
+
+impl Drop for Tree {
+    fn drop(&mut self) {
+        let is_own = |root: &&Rc<Dentry>| root.node.attributes().system >= system::FIRST_UNIQUE;
+        self.0.unmount_all().iter().chain([&self.0]).filter(is_own).for_each(|root| memory::empty(&root.node));
+    }
 }
 
 /// Kinds of access, as in the permission bits of a mode.

@@ -10,6 +10,7 @@ use alloc::vec::Vec;
 use core::any::Any;
 use core::cell::{Cell, RefCell};
 use core::ops::Range;
+use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use lockstep_ext4::{Changes, Error, FileSystem, LOST_AND_FOUND, ROOT, RenameMode};
 use lockstep_runtime::report;
@@ -25,6 +26,8 @@ use crate::sched::{self, Lock, Locked, WaitQueue};
 
 /// How long written data stay only in memory, unless a program syncs them.
 const WRITE_BACK_NS: u64 = 5_000_000_000;
+/// The same after the power button: the power is cut when the programs' time to end is over.
+const LAST_WRITE_BACK_NS: u64 = 50_000_000;
 /// Pages per read when a file is read sequentially.
 const READ_AHEAD: u64 = 64;
 /// Maximum number of pages in one read.
@@ -38,8 +41,6 @@ pub(super) type System = FileSystem<Disk>;
 pub struct Volume {
     /// File system number.
     number: u64,
-    /// Where it is mounted.
-    directory: Vec<u8>,
     read_only: bool,
     /// Whether listings leave out an empty `lost+found`.
     hides_lost_and_found: Cell<bool>,
@@ -58,6 +59,8 @@ pub struct Volume {
 
 static VOLUMES: Single<Vec<Rc<Volume>>> = Single::new(Vec::new());
 
+static IS_ENDING: AtomicBool = AtomicBool::new(false);
+
 fn volumes() -> Vec<Rc<Volume>> {
     VOLUMES.borrow_mut().clone()
 }
@@ -67,11 +70,6 @@ pub(super) fn errno(error: Error) -> Errno {
         report!("linux: volume: {error}");
     }
     Errno(error.errno() as u32)
-}
-
-/// All volumes for `/proc`: file system number, directory, and whether it is read-only.
-pub fn mounts() -> Vec<(u64, Vec<u8>, bool)> {
-    volumes().iter().map(|volume| (volume.number, volume.directory.clone(), volume.read_only)).collect()
 }
 
 /// Mounts a file system.
@@ -84,7 +82,6 @@ pub fn mount(disk: Disk, place: &Rc<Dentry>, read_only: bool) -> Answer<Rc<Volum
     let others = volumes();
     let volume = Rc::new(Volume {
         number: super::system::FIRST_VOLUME + others.len() as u64,
-        directory: place.path(),
         read_only,
         hides_lost_and_found: Cell::new(false),
         system: Lock::new(system),
@@ -146,6 +143,12 @@ pub fn unmount() {
     }
 }
 
+/// From now on, changes are written back almost at once.
+pub fn expect_the_end() {
+    IS_ENDING.store(true, Relaxed);
+    volumes().iter().take(1).for_each(|volume| volume.changes.wake());
+}
+
 /// A kernel thread that writes changes back every few seconds.
 pub extern "C" fn write_back_regularly() -> ! {
     let volumes = volumes();
@@ -153,7 +156,11 @@ pub extern "C" fn write_back_regularly() -> ! {
     loop {
         let has_changed = || volumes.iter().any(|volume| volume.changed.get()).then_some(());
         sched::wait_uninterrupted(&volumes[0].changes, has_changed);
-        sched::sleep(&nobody, Some(clock::now_ns() + WRITE_BACK_NS));
+        let due_ns = clock::now_ns() + WRITE_BACK_NS;
+        sched::sleep(&nobody, Some(clock::now_ns() + LAST_WRITE_BACK_NS));
+        while !IS_ENDING.load(Relaxed) && clock::now_ns() < due_ns {
+            sched::sleep(&volumes[0].changes, Some(due_ns));
+        }
         for volume in volumes.iter().filter(|volume| volume.changed.get()) {
             volume.changed.set(volume.write_back());
             let mut system = volume.lock();

@@ -12,7 +12,7 @@ use core::cell::{Cell, RefCell};
 use core::ops::Range;
 use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use crate::errno::{ABSENT, Answer, ENOMEM, ENOSPC};
+use crate::errno::{ABSENT, Answer, ENOMEM, ENOSPC, ENXIO};
 use crate::memory::frames::{self, Frame, PAGE};
 
 /// The contents of pages that were never written.
@@ -104,6 +104,25 @@ pub fn cached() -> (u64, u64) {
 /// Maximum number of pages in one write to the disk.
 const RUN: usize = 64;
 
+/// How many pages the files of a file system in RAM may have.
+pub struct Quota {
+    /// That number.
+    pub pages: u64,
+    used: Cell<u64>,
+}
+
+impl Quota {
+    /// One of which nothing is used.
+    pub fn new(pages: u64) -> Self {
+        Quota { pages, used: Cell::new(0) }
+    }
+
+    /// The pages that are not used.
+    pub fn left(&self) -> u64 {
+        self.pages.saturating_sub(self.used.get())
+    }
+}
+
 /// The pages of one file.
 pub struct Pages {
     source: Source,
@@ -114,6 +133,7 @@ pub struct Pages {
     derived: RefCell<Option<Rc<dyn Any>>>,
     /// How often the contents have changed.
     changes: Cell<u64>,
+    quota: Option<Rc<Quota>>,
 }
 
 impl core::fmt::Debug for Pages {
@@ -142,7 +162,15 @@ impl Pages {
             cached: RefCell::new(BTreeMap::new()),
             derived: RefCell::new(None),
             changes: Cell::new(0),
+            quota: None,
         }
+    }
+
+    /// Those of a new file in RAM.
+    pub fn within(quota: Option<Rc<Quota>>) -> Self {
+        let mut pages = Self::new(Source::Zero);
+        pages.quota = quota;
+        pages
     }
 
     /// The first `size` bytes of the file as one slice, if all of them are still in the root image.
@@ -188,12 +216,14 @@ impl Pages {
 
     fn cache(&self, index: u64, frame: Frame) {
         CACHED[usize::from(!self.is_stored())].fetch_add(1, Relaxed);
+        self.quota.iter().for_each(|quota| quota.used.update(|used| used + 1));
         self.cached.borrow_mut().insert(index, frame);
     }
 
     /// Releases a frame that was removed from the cache.
     fn uncache(&self, frame: Frame) {
         CACHED[usize::from(!self.is_stored())].fetch_sub(1, Relaxed);
+        self.quota.iter().for_each(|quota| quota.used.update(|used| used - 1));
         frame.release();
     }
 
@@ -265,6 +295,10 @@ impl Pages {
     fn own_page(&self, index: u64, whole: bool) -> Answer<Frame> {
         if let Some(frame) = self.cached.borrow().get(&index) {
             return Ok(frame.share());
+        }
+        if self.quota.as_ref().is_some_and(|quota| quota.left() == 0) {
+            // A fault becomes SIGBUS, and a write ENOSPC.
+            return Err(ENXIO);
         }
         let old = if whole { None } else { self.find(index)? };
         let new = match old {
@@ -423,7 +457,7 @@ impl Pages {
     pub fn allocate(&self, mut range: Range<u64>) -> Answer<()> {
         // What cannot succeed must not use up all memory first.
         let missing = range.end.saturating_sub(range.start).saturating_sub(self.cached.borrow().len() as u64);
-        if !frames::has_room(missing * PAGE) {
+        if !frames::has_room(missing * PAGE) || self.quota.as_ref().is_some_and(|quota| missing > quota.left()) {
             return Err(ENOSPC);
         }
         range.try_for_each(|index| {

@@ -4,7 +4,6 @@ use alloc::format;
 use alloc::rc::Rc;
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::cell::{Cell, RefCell};
 use core::net::{IpAddr, Ipv4Addr};
 
 use linux_raw_sys::general::O_RDWR;
@@ -29,7 +28,7 @@ const MEMBERS: Members =
     Members { network: Ipv4Addr::new(198, 18, 128, 0), prefix: 17, router: Ipv4Addr::new(198, 18, 0, 1) };
 
 /// The settings of the kernel's command line.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Settings {
     address: Option<&'static str>,
     gateway: Option<&'static str>,
@@ -70,7 +69,7 @@ pub fn init(args: &Args) {
 
 /// Must be called from the first thread while it is root, because it waits and writes to `/etc`.
 pub fn set_up(root: &Rc<Dentry>) -> Answer<()> {
-    let settings = SETTINGS.borrow_mut().take().unwrap_or_default();
+    let settings = SETTINGS.borrow_mut().clone().unwrap_or_default();
     let named = !settings.name_servers.is_empty();
     match settings.address {
         _ if inspect(|stack| stack.interface().is_none()) => {}
@@ -90,22 +89,31 @@ pub fn set_up(root: &Rc<Dentry>) -> Answer<()> {
                 report!(
                     "linux: no DHCP server has answered in {DHCP_WAIT_S} s; starting without an IPv4 address (see ip=)"
                 );
-                let context = Context {
-                    root: RefCell::new(root.clone()),
-                    directory: RefCell::new(root.clone()),
-                    umask: Cell::new(0o022),
-                };
-                Thread::kernel(context, if named { adopt_later::<true> } else { adopt_later::<false> });
+                Thread::kernel(Context::at(root), if named { adopt_later::<true> } else { adopt_later::<false> });
             }
         }
     }
-    if named {
-        // A neighbour's name comes before the same name in a search domain.
-        let search = format!("{}\noptions ndots:0", settings.domains.join(" "));
-        set_name_servers(&settings.name_servers, Some(search.as_str()).filter(|_| !settings.domains.is_empty()));
-    }
-    warn("/etc/hosts", add_own_name());
     Ok(())
+}
+
+/// Writes the name servers and the own names to the running container's `/etc`. `neighbours`: the names of the other
+/// containers. `hosts`: more names, each as `NAME=ADDRESS`. `domains` replace the machine's search domains. Like
+/// [`set_up`], it must be called as root.
+pub fn write_files(neighbours: &[Vec<u8>], hosts: &[Vec<u8>], domains: &[Vec<u8>]) {
+    let settings = SETTINGS.borrow_mut().clone().unwrap_or_default();
+    if !settings.name_servers.is_empty() {
+        let mut domains = Vec::from_iter(domains.iter().map(|domain| user::text(domain)));
+        if domains.is_empty() {
+            domains.extend(settings.domains.iter().map(|&domain| domain.into()));
+        }
+        domains.retain(|domain| domain != ".");
+        // A neighbour's name comes before the same name in a search domain.
+        let search = format!("{}\noptions ndots:0", domains.join(" "));
+        set_name_servers(&settings.name_servers, Some(search.as_str()).filter(|_| !domains.is_empty()));
+    } else if let Some(lease) = inspect(|stack| stack.lease().cloned()) {
+        use_name_servers_of(&lease);
+    }
+    warn("/etc/hosts", add_own_names(neighbours, hosts));
 }
 
 /// Names the machine, also in `/etc/hostname`. Like [`set_up`], it must be called as root.
@@ -122,7 +130,13 @@ fn wait_for_lease(deadline_ns: Option<u64>) -> Option<Lease> {
 /// `named`: the command line names the name servers.
 fn adopt(lease: &Lease, named: bool) {
     report!("linux: the address is {}/{} (DHCP)", lease.address, lease.prefix);
-    if !named && !lease.name_servers.is_empty() {
+    if !named {
+        use_name_servers_of(lease);
+    }
+}
+
+fn use_name_servers_of(lease: &Lease) {
+    if !lease.name_servers.is_empty() {
         set_name_servers(&lease.name_servers, lease.domain.as_deref());
     }
 }
@@ -149,8 +163,9 @@ fn replace(path: &[u8], text: &str) -> Answer<()> {
     }
 }
 
-/// Adds the host name to `/etc/hosts`, unless it is there, the file is read-only, or the image has no `/etc`.
-fn add_own_name() -> Answer<()> {
+/// Adds the host name and these to `/etc/hosts`, unless they are there, the file is read-only, or the image has no
+/// `/etc`. A question to a name server would leave the machine, and so wait for the backup.
+fn add_own_names(neighbours: &[Vec<u8>], hosts: &[Vec<u8>]) -> Answer<()> {
     let find = |path: &[u8]| paths::find(&paths::here(), path, true);
     if find(b"/etc").is_err() || find(b"/etc/hosts").is_ok_and(|file| file.node.is_read_only()) {
         return Ok(());
@@ -161,15 +176,20 @@ fn add_own_name() -> Answer<()> {
     let length = known.len();
     file.with_disk(Some(0), length, false, || file.read(Some(0), &mut known))?;
     let known = user::text(&known);
+    let entry = |host: &Vec<u8>| user::text(host).split_once('=').map(|(name, address)| format!("{address}\t{name}\n"));
+    let given: String = hosts.iter().filter_map(entry).collect();
     let has = |name: &str| {
-        let mut entries = known.lines().map(|line| line.split('#').next().unwrap_or_default());
+        let mut entries = known.lines().chain(given.lines()).map(|line| line.split('#').next().unwrap_or_default());
         entries.any(|entry| entry.split_ascii_whitespace().skip(1).any(|word| word == name))
     };
     // Servers tell others the address of their name, so it is the card's if possible.
     let card = inspect(|stack| Some(stack.interface()?.v4()?.ip));
-    let own = (card.unwrap_or(IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1))), user::text(&names::HOST.get()));
-    let missing = [(Ipv4Addr::LOCALHOST.into(), "localhost".into()), own].into_iter().filter(|(_, name)| !has(name));
-    let text: String = missing.map(|(ip, name)| format!("{ip}\t{name}\n")).collect();
+    let (address, host) = (card.unwrap_or(IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1))), names::HOST.get());
+    let own = [&host].into_iter().chain(neighbours.iter().filter(|name| **name != host));
+    let own = own.map(|name| (address, user::text(name)));
+    let missing =
+        [(Ipv4Addr::LOCALHOST.into(), "localhost".into())].into_iter().chain(own).filter(|(_, name)| !has(name));
+    let text: String = missing.map(|(ip, name)| format!("{ip}\t{name}\n")).chain([given.clone()]).collect();
     let separator = if known.is_empty() || known.ends_with('\n') { "" } else { "\n" };
     if text.is_empty() { Ok(()) } else { write(&file, size, &format!("{separator}{text}")) }
 }

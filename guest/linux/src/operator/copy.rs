@@ -27,7 +27,7 @@ fn path_in(directory: &Dentry, name: &[u8]) -> Vec<u8> {
     [path.strip_suffix(b"/").unwrap_or(&path), b"/", name].concat()
 }
 
-fn write_all(to: &Open, mut bytes: &[u8]) -> Answer<()> {
+pub(super) fn write_all(to: &Open, mut bytes: &[u8]) -> Answer<()> {
     // Like a system call, this lets other threads run after a tick.
     sched::begin_call();
     while !bytes.is_empty() {

@@ -1,28 +1,43 @@
-//! What the machine's operator runs beside the first program: `lockstep exec`, `lockstep cp` and the health check.
+//! What the machine's operator runs beside the first program: `lockstep exec`, `lockstep cp`, health checks, and other
+//! containers.
 
 mod copy;
 mod health;
 mod launch;
+pub mod pod;
 mod session;
 
-use alloc::vec::Vec;
+use alloc::rc::Rc;
+use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use lockstep_runtime::single::Single;
 
-pub use launch::{Defaults, exit_status, search};
+pub use launch::{exit_status, search};
 pub use session::poll;
 
-/// The words of the health check, and its times.
-static HEALTH: Single<(Vec<Vec<u8>>, Option<&str>)> = Single::new((Vec::new(), None));
+use crate::container::Container;
 
-/// Sets the health check.
-pub fn configure(words: Vec<Vec<u8>>, times: Option<&'static str>) {
-    *HEALTH.borrow_mut() = (words, times);
+/// The container of the machine's first process.
+static MACHINE: Single<Option<Rc<Container>>> = Single::new(None);
+/// Whether processes can be started yet.
+static IS_READY: AtomicBool = AtomicBool::new(false);
+
+/// Called before the first process waits for anything.
+pub fn init(machine: Rc<Container>) {
+    *MACHINE.borrow_mut() = Some(machine);
+}
+
+fn machine() -> Rc<Container> {
+    MACHINE.borrow_mut().clone().expect("nothing is polled before `init`")
 }
 
 /// Begins to serve, when the first program has been loaded.
-pub fn begin(defaults: Defaults) {
-    launch::init(defaults);
-    let (words, times) = core::mem::take(&mut *HEALTH.borrow_mut());
-    health::init(words, times);
+pub fn begin() {
+    IS_READY.store(true, Relaxed);
+    health::init();
+}
+
+/// Asks all programs to end. Called when the power button is pressed.
+pub fn ask_to_end() {
+    if pod::exists() { pod::shut_down() } else { machine().ask_to_end() }
 }

@@ -5,14 +5,16 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::rc::Rc;
 use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
+use core::sync::atomic::Ordering::Relaxed;
 
 use linux_raw_sys::general::{O_RDWR, SIGCONT, SIGHUP};
 use lockstep_abi::exec::{Header, Kind, PAYLOAD_MAX, SESSIONS_MAX, SETUP_MAX, Settings, WINDOW, field};
 use lockstep_runtime::single::Single;
 
-use super::copy;
 use super::launch::{self, Command, Failure};
+use super::{IS_READY, copy, machine, pod};
 use crate::arch::entry::Registers;
+use crate::container::Container;
 use crate::errno::{Answer, E2BIG, EAGAIN, ENOMEM};
 use crate::fs::files::Open;
 use crate::ipc::pipe;
@@ -48,7 +50,7 @@ static SERVER: Single<Server> =
 #[inline]
 pub fn poll() {
     let server = &mut *SERVER.borrow_mut();
-    if (line::has_message() || !server.sessions.is_empty()) && launch::is_ready() {
+    if (line::has_message() || !server.sessions.is_empty()) && IS_READY.load(Relaxed) {
         server.poll();
     }
 }
@@ -95,6 +97,19 @@ impl Server {
     }
 }
 
+/// What a client has asked for: see [`field`].
+struct Fields(Vec<u8>);
+
+impl Fields {
+    fn all(&self, letter: u8) -> impl Iterator<Item = &[u8]> {
+        self.0.split(|&byte| byte == 0).filter_map(move |field| field.strip_prefix(&[letter]))
+    }
+
+    fn first(&self, letter: u8) -> Option<&[u8]> {
+        self.all(letter).next()
+    }
+}
+
 /// What a process gives to its session. Only its own thread can open streams as its user.
 #[derive(Default)]
 struct Ends {
@@ -130,25 +145,48 @@ impl Ends {
         Ok([own.clone(), own.clone(), own])
     }
 
-    /// Does what the [fields](field) ask for, in the new process.
-    fn begin(&self, fields: &[u8]) -> Result<Registers, u8> {
-        let all = |letter: u8| fields.split(|&byte| byte == 0).filter_map(move |field| field.strip_prefix(&[letter]));
-        let first = |letter| all(letter).next().map(<[u8]>::to_vec);
-        let pipes = || self.open(false).map_err(|error| Failure::to_start(error, "cannot open pipes".into()));
-        let copied = match (first(field::READ), first(field::WRITE)) {
-            (Some(path), _) => pipes().and_then(|[_, to, _]| copy::read(&path, first(field::FOLLOW).is_some(), &to)),
-            (_, Some(path)) => pipes().and_then(|[from, ..]| copy::write(&path, &from)),
-            (None, None) => {
-                let [arguments, variables] =
-                    [field::ARGUMENT, field::VARIABLE].map(|letter| all(letter).map(<[u8]>::to_vec).collect());
-                let command =
-                    Command { arguments, variables, user: first(field::USER), directory: first(field::DIRECTORY) };
-                return command
-                    .load(|| self.open(first(field::TERMINAL).is_some()))
-                    .map_err(|failure| self.fail(failure));
-            }
+    /// Starts the process that these fields ask for.
+    fn spawn(self: Rc<Self>, fields: Fields) -> Result<Rc<Process>, Failure> {
+        let failed = |error| Failure::to_start(error, "cannot start a process".into());
+        if fields.0.len() > SETUP_MAX {
+            return Err(failed(E2BIG));
+        }
+        let (name, is_new) = (fields.first(field::CONTAINER), fields.first(field::NEW_CONTAINER).is_some());
+        let container = match fields.first(field::ORDER) {
+            Some(_) => machine(),
+            None if is_new => Container::new(pod::settings(name)?).map_err(failed)?,
+            None => pod::running(name)?,
         };
-        Err(copied.map_or_else(|failure| self.fail(failure), |()| 0))
+        let (own, is_first) = (container.clone(), is_new && fields.first(field::ORDER).is_none());
+        let begin = move |set_up: Result<(), Failure>| match set_up.and_then(|()| self.begin(&own, &fields)) {
+            Ok(registers) => registers.ok_or(0),
+            Err(failure) => Err(self.fail(failure)),
+        };
+        if is_first { launch::spawn_first(&container, begin) } else { launch::spawn(&container, move || begin(Ok(()))) }
+            .map_err(failed)
+    }
+
+    /// Does what the fields ask for, in the new process. `None`: that was no program, and it is done.
+    fn begin(&self, container: &Container, fields: &Fields) -> Result<Option<Registers>, Failure> {
+        let has = |letter| fields.first(letter).is_some();
+        let pipes = || self.open(false).map_err(|error| Failure::to_start(error, "cannot open pipes".into()));
+        if let Some(path) = fields.first(field::READ) {
+            copy::read(path, has(field::FOLLOW), &pipes()?[1])?;
+        } else if let Some(path) = fields.first(field::WRITE) {
+            copy::write(path, &pipes()?[0])?;
+        } else if let Some(order) = fields.first(field::ORDER) {
+            let answer = pod::obey(order, fields.first(field::CONTAINER), fields.first(field::ARGUMENT))?;
+            let written = copy::write_all(&pipes()?[1], answer.as_bytes());
+            written.map_err(|error| Failure::to_start(error, "cannot answer".into()))?;
+        } else {
+            let [arguments, variables] =
+                [field::ARGUMENT, field::VARIABLE].map(|letter| fields.all(letter).map(<[u8]>::to_vec).collect());
+            let [user, directory] =
+                [field::USER, field::DIRECTORY].map(|letter| fields.first(letter).map(<[u8]>::to_vec));
+            let command = Command { arguments, variables, user, directory };
+            return command.load(container, || self.open(has(field::TERMINAL))).map(Some);
+        }
+        Ok(None)
     }
 
     /// Returns the exit status.
@@ -309,12 +347,9 @@ impl Session {
     }
 
     fn start(&mut self) {
-        let (ends, fields) = (self.ends.clone(), core::mem::take(&mut self.setup));
-        match if fields.len() > SETUP_MAX { Err(E2BIG) } else { launch::spawn(move || ends.begin(&fields)) } {
+        match self.ends.clone().spawn(Fields(core::mem::take(&mut self.setup))) {
             Ok(process) => self.process = Some(process),
-            Err(error) => {
-                self.status = Some((self.ends.fail(Failure::to_start(error, "cannot start a process".into())), 0))
-            }
+            Err(failure) => self.status = Some((self.ends.fail(failure), 0)),
         }
     }
 

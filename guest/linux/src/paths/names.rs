@@ -31,7 +31,7 @@ fn permit_addition(parent: &Dentry) -> Answer<()> {
     if parent.node.attributes().links == 0 {
         return Err(ENOENT); // The directory was removed.
     }
-    permit(&*parent.node, WRITE | EXECUTE)
+    permit(parent, WRITE | EXECUTE)
 }
 
 /// Checks that the running process may create this file, and gives it the group of a set-group-ID directory.
@@ -135,7 +135,7 @@ pub fn link(file: &Dentry, from: &Rc<Dentry>, path: &[u8]) -> Answer<()> {
 
 /// Checks that the running process may remove a name from a directory. `directory`: it must be that of a directory.
 fn permit_removal(parent: &Dentry, child: &Dentry, directory: bool) -> Answer<()> {
-    permit(&*parent.node, WRITE | EXECUTE)?;
+    permit(parent, WRITE | EXECUTE)?;
     // In a sticky directory, users may only remove their own files.
     if parent.node.attributes().mode & S_ISVTX != 0 {
         permit_owner(&*child.node).or_else(|_| permit_owner(&*parent.node))?;
@@ -143,7 +143,7 @@ fn permit_removal(parent: &Dentry, child: &Dentry, directory: bool) -> Answer<()
     match (child.is_directory(), directory) {
         (true, false) => Err(EISDIR),
         (false, true) => Err(ENOTDIR),
-        _ if parent.node.attributes().system != child.node.attributes().system => Err(EBUSY), // a mounted file system
+        _ if !parent.shares_mount(child) => Err(EBUSY),
         _ => Ok(()),
     }
 }
@@ -176,7 +176,7 @@ pub fn unlink(from: &Rc<Dentry>, path: &[u8], directory: bool) -> Answer<()> {
 pub fn rename(from: (&Rc<Dentry>, &[u8]), to: (&Rc<Dentry>, &[u8]), how: RenameMode) -> Answer<()> {
     let ((parent, name), (new_parent, new_name)) =
         (Walk::new().parent(from.0, from.1)?, Walk::new().parent(to.0, to.1)?);
-    if parent.node.attributes().system != new_parent.node.attributes().system {
+    if !parent.shares_mount(&new_parent) {
         return Err(EXDEV);
     }
     let (name, new_name) = match (name, new_name) {
@@ -211,7 +211,7 @@ pub fn rename(from: (&Rc<Dentry>, &[u8]), to: (&Rc<Dentry>, &[u8]), how: RenameM
     // The `..` of a directory changes with its parent.
     for moved in [&file, counterpart].into_iter().filter(|file| file.is_directory()) {
         if !Rc::ptr_eq(&parent, &new_parent) {
-            permit(&*moved.node, WRITE)?;
+            permit(moved, WRITE)?;
         }
     }
     parent.node.rename(name, &new_parent.node, new_name, how)?;

@@ -3,19 +3,19 @@
 use linux_raw_sys::general::{CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER, CAP_FSETID};
 
 use crate::errno::{Answer, EACCES, EPERM, EROFS};
-use crate::fs::{Attributes, EXECUTE, Node, READ, TYPE, WRITE, mode};
+use crate::fs::{Attributes, Dentry, EXECUTE, Node, READ, TYPE, WRITE, mode};
 use crate::process::credentials::{self, Credentials};
 
 /// Checks that the running thread may access a file.
-pub fn permit(node: &dyn Node, wanted: u32) -> Answer<()> {
-    permit_for(&credentials::current(), node, wanted)
+pub fn permit(file: &Dentry, wanted: u32) -> Answer<()> {
+    permit_for(&credentials::current(), file, wanted)
 }
 
 /// Checks that a user may access a file.
-pub fn permit_for(who: &Credentials, node: &dyn Node, wanted: u32) -> Answer<()> {
-    let attributes = node.attributes();
+pub fn permit_for(who: &Credentials, file: &Dentry, wanted: u32) -> Answer<()> {
+    let attributes = file.node.attributes();
     let is_stored = matches!(attributes.mode & TYPE, mode::REGULAR | mode::DIRECTORY | mode::LINK);
-    if wanted & WRITE != 0 && is_stored && node.is_read_only() {
+    if wanted & WRITE != 0 && is_stored && file.is_read_only() {
         return Err(EROFS);
     }
     permits(who, &attributes, wanted)

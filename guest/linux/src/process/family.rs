@@ -6,7 +6,7 @@ use linux_raw_sys::general::{
     CLD_CONTINUED, CLD_DUMPED, CLD_EXITED, CLD_KILLED, CLD_STOPPED, SIGCHLD, SIGCONT, SIGHUP,
 };
 
-use crate::process::{FIRST, Process, ids};
+use crate::process::{Process, ids};
 use crate::signal::{self, FROM_USER, Sent};
 
 /// The `wait` status of a process that has continued.
@@ -48,7 +48,7 @@ impl Process {
 
     /// The number of its parent. Orphans see the first process, although the kernel waits for them in its place.
     pub fn parent_id(&self) -> u32 {
-        self.parent().map_or(if self.id == FIRST { 0 } else { FIRST }, |parent| parent.id)
+        self.parent().map_or(if self.is_first() { 0 } else { self.namespace.first.get() }, |parent| parent.id)
     }
 
     /// Makes it a child of `parent`.

@@ -10,6 +10,7 @@ use lockstep_runtime::single::Single;
 
 use crate::errno::{Answer, EAGAIN, EDEADLK, EINVAL, EPERM, ESRCH, ETIMEDOUT};
 use crate::memory::{self, FutexKey, user};
+use crate::process::namespace::{meant, shown};
 use crate::process::thread::{self, Thread};
 use crate::sched::{self, WaitQueue};
 use crate::{process, signal};
@@ -37,7 +38,8 @@ static WAITERS: Single<Waiters> = Single::new(Waiters { all: BTreeMap::new(), ar
 
 impl Waiter {
     fn new(key: FutexKey, bits: u32) -> Rc<Self> {
-        let waiter = Waiter { thread: thread::current().id, bits, place: Cell::new(None), queue: WaitQueue::new() };
+        let waiter =
+            Waiter { thread: shown(thread::current().id), bits, place: Cell::new(None), queue: WaitQueue::new() };
         let waiter = Rc::new(waiter);
         waiter.enter(key);
         waiter
@@ -132,7 +134,7 @@ pub fn requeue(from: u64, value: Option<u32>, to: u64, wakes: usize, moves: usiz
 /// Takes a lock whose word has the number of its owner (`FUTEX_LOCK_PI`). Fails with EAGAIN instead of waiting unless
 /// it `waits`.
 pub fn lock(address: u64, waits: bool, deadline_ns: Option<u64>) -> Answer<()> {
-    let this = thread::current().id;
+    let this = shown(thread::current().id);
     let mut awaited = None;
     loop {
         user::check(address, 4, true)?;
@@ -144,7 +146,7 @@ pub fn lock(address: u64, waits: bool, deadline_ns: Option<u64>) -> Answer<()> {
         let owner = match word & FUTEX_TID_MASK {
             0 => return take(word & FUTEX_OWNER_DIED),
             id if id == this => return Err(EDEADLK),
-            id => match process::find_thread(id) {
+            id => match process::find_thread(meant(id)) {
                 Ok(owner) => owner,
                 Err(_) if awaited == Some(id) => return take(FUTEX_OWNER_DIED),
                 Err(_) => return Err(ESRCH),
@@ -154,7 +156,7 @@ pub fn lock(address: u64, waits: bool, deadline_ns: Option<u64>) -> Answer<()> {
         if !waits {
             return Err(EAGAIN);
         }
-        awaited = Some(owner.id);
+        awaited = Some(shown(owner.id));
         let waiter = Waiter::new(key, ANY);
         let changed = || (waiter.is_woken() || process::find_thread(owner.id).is_err()).then_some(());
         let woken = sched::wait(&[&waiter.queue, &owner.ended], deadline_ns, changed);
@@ -169,7 +171,7 @@ pub fn lock(address: u64, waits: bool, deadline_ns: Option<u64>) -> Answer<()> {
 /// Hands such a lock to its first waiter.
 pub fn unlock(address: u64) -> Answer<()> {
     let (key, word) = look(address)?;
-    if word & FUTEX_TID_MASK != thread::current().id {
+    if word & FUTEX_TID_MASK != shown(thread::current().id) {
         return Err(EPERM);
     }
     let all = waiters(key, ANY, usize::MAX);
@@ -192,7 +194,7 @@ pub fn release_robust(thread: &Thread) {
         let release = |entry: u64| -> Answer<()> {
             let at = (entry & !1).wrapping_add(offset);
             let (_, word) = look(at)?;
-            if word & FUTEX_TID_MASK == thread.id {
+            if word & FUTEX_TID_MASK == shown(thread.id) {
                 user::put(at, word & FUTEX_WAITERS | FUTEX_OWNER_DIED)?;
             } else if entry != pending || word & FUTEX_TID_MASK != 0 {
                 return Ok(());

@@ -80,6 +80,12 @@ impl Limits {
         self.0.get(resource as usize).map(Cell::get).ok_or(EINVAL)
     }
 
+    /// Sets a limit that the machine's operator has given.
+    pub fn impose(&self, resource: u32, Limit { soft, hard }: Limit) {
+        let hard = if resource == RLIMIT_NOFILE { hard.min(MOST_FILES) } else { hard };
+        self.0.get(resource as usize).inspect(|limit| limit.set(Limit { soft: soft.min(hard), hard }));
+    }
+
     /// Changes a limit, if the running thread may.
     pub fn set(&self, resource: u32, new: Limit) -> Answer<()> {
         let old = self.get(resource)?;

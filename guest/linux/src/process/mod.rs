@@ -8,6 +8,7 @@ pub mod futex;
 pub mod ids;
 pub mod incident;
 pub mod limits;
+pub mod namespace;
 pub mod personality;
 pub mod resume;
 pub mod scheduling;
@@ -15,10 +16,11 @@ pub mod thread;
 pub mod usage;
 
 use alloc::rc::{Rc, Weak};
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
 
-use linux_raw_sys::general::{CAP_SYS_PTRACE, SIGCHLD, SIGKILL, SIGTERM};
+use linux_raw_sys::general::{CAP_SYS_PTRACE, SIGCHLD, SIGKILL};
 use lockstep_runtime::single::Single;
 
 pub use self::ids::{FIRST, all, find, find_by_thread, find_thread};
@@ -30,16 +32,19 @@ use crate::memory::{self, Memory};
 use crate::process::credentials::Credentials;
 use crate::process::descriptors::Files;
 use crate::process::limits::Limits;
+use crate::process::namespace::Namespace;
 use crate::process::thread::Thread;
 use crate::process::usage::{Usage, Used};
 use crate::sched::{self, WaitQueue};
 use crate::signal::timer::Timers;
-use crate::signal::{self, Actions, Pending, Sent};
+use crate::signal::{self, Actions, Pending};
 
 /// A process: threads with the same memory and files.
 pub struct Process {
     /// Its number.
     pub id: u32,
+    /// That of its container.
+    pub namespace: Rc<Namespace>,
     /// The process that may wait for it.
     pub parent: RefCell<Weak<Process>>,
     /// The thread that has created it.
@@ -150,28 +155,17 @@ pub fn current() -> Rc<Process> {
     thread::current().process.clone()
 }
 
-/// Asks the first process to end, as `docker stop` does. Called when the power button is pressed.
-pub fn ask_to_end() {
-    if let Ok(first) = find(FIRST) {
-        let signal = *STOP_SIGNAL.borrow_mut();
-        signal::send_to_process(&first, Sent::by_kernel(signal));
-    }
-}
-
-/// The signal by which [`ask_to_end`] asks.
-pub static STOP_SIGNAL: Single<u32> = Single::new(SIGTERM);
-
 impl Process {
     /// The first process.
-    pub fn first(memory: Memory, files: Files, context: Context) -> Rc<Self> {
-        let first = Self::without_parent(FIRST, Some(memory), files, context);
+    pub fn first(namespace: Rc<Namespace>, memory: Memory, context: Context) -> Rc<Self> {
+        let first = Self::without_parent(FIRST, namespace, Some(memory), context);
         first.register();
         first
     }
 
     /// Another process without a parent, which leads a session.
-    pub fn leader(id: u32, memory: Memory, context: Context) -> Rc<Self> {
-        let mut leader = Self::without_parent(id, Some(memory), Files::default(), context);
+    pub fn leader(id: u32, namespace: Rc<Namespace>, memory: Memory, context: Context) -> Rc<Self> {
+        let mut leader = Self::without_parent(id, namespace, Some(memory), context);
         let new = Rc::get_mut(&mut leader).expect("nobody knows it yet");
         (new.group, new.session, new.started_ns) = (Cell::new(id), Cell::new(id), clock::now_ns());
         leader.register();
@@ -180,18 +174,19 @@ impl Process {
 
     /// The process of the kernel's threads. It has no memory, and is not in the list of processes.
     pub fn kernel(context: Context) -> Rc<Self> {
-        Self::without_parent(0, None, Files::default(), context)
+        Self::without_parent(0, Namespace::new(String::new(), None), None, context)
     }
 
-    fn without_parent(id: u32, memory: Option<Memory>, files: Files, context: Context) -> Rc<Self> {
+    fn without_parent(id: u32, namespace: Rc<Namespace>, memory: Option<Memory>, context: Context) -> Rc<Self> {
         let memory = memory.map(|memory| Rc::new(RefCell::new(memory)));
-        let resources = Resources { memory, files: Rc::new(files), context: Rc::new(context), actions: Rc::default() };
-        Rc::new(Self::new(id, resources))
+        let resources = Resources { memory, files: Rc::default(), context: Rc::new(context), actions: Rc::default() };
+        Rc::new(Self::new(id, namespace, resources))
     }
 
-    fn new(id: u32, resources: Resources) -> Self {
+    fn new(id: u32, namespace: Rc<Namespace>, resources: Resources) -> Self {
         Process {
             id,
+            namespace,
             parent: RefCell::default(),
             parent_thread: Cell::new(0),
             subreaper: Cell::new(false),
@@ -244,8 +239,13 @@ impl Process {
             program: RefCell::new(Program { name: creator.name(), ..parent.program.borrow().clone() }),
             limits: parent.limits.clone(),
             started_ns: clock::now_ns(),
-            ..Self::new(id, resources)
+            ..Self::new(id, parent.namespace.clone(), resources)
         })
+    }
+
+    /// Whether it is the first process of its container.
+    pub fn is_first(&self) -> bool {
+        self.id == self.namespace.first.get()
     }
 
     /// Adds it to the list of processes.

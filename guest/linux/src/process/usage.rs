@@ -9,6 +9,7 @@ use linux_raw_sys::general::{
 };
 
 use crate::errno::{Answer, EINVAL};
+use crate::process::namespace::meant;
 use crate::process::thread::{self, Thread};
 use crate::process::{self, Process};
 use crate::sched;
@@ -129,7 +130,7 @@ impl CpuClock {
             _ if (id as i32) < 0 && id & 3 != NO_CLOCK => (!(id as i32 >> 3) as u32, id & 4 != 0, id & 3),
             _ => return Err(EINVAL),
         };
-        let (this, user_only) = (thread::current(), counted == USER_ONLY);
+        let (number, this, user_only) = (meant(number), thread::current(), counted == USER_ONLY);
         let own = CpuClock::of(&this.process, user_only);
         if of_thread {
             let thread = process::find_thread(if number == 0 { this.id } else { number }).ok();

@@ -8,12 +8,16 @@ use super::Content::{Fixed, Text};
 use super::Table;
 use crate::memory::frames::{self, PAGE};
 use crate::memory::pages;
+use crate::process::namespace::shown;
 use crate::process::{self, ids, usage};
 use crate::sched;
 
 pub const FILES: Table = &[
     ("cgroup.controllers", Fixed("cpuset cpu memory pids\n")),
-    ("cgroup.procs", Text(|| process::all().iter().map(|process| format!("{}\n", process.id)).collect())),
+    (
+        "cgroup.procs",
+        Text(|| process::namespace::current().processes().iter().map(|it| format!("{}\n", shown(it.id))).collect()),
+    ),
     ("cgroup.subtree_control", Fixed("")),
     ("cgroup.type", Fixed("domain\n")),
     ("cpu.max", Fixed("max 100000\n")),

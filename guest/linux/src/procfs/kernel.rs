@@ -10,6 +10,7 @@ use super::{Table, mounts};
 use crate::arch::cpu;
 use crate::fs::FileId;
 use crate::fs::locks::{self, Lock, Owner};
+use crate::process::namespace::shown;
 use crate::process::{self, thread, usage};
 use crate::sched::{Task, load};
 use crate::{clock, sched};
@@ -35,9 +36,9 @@ pub const FILES: Table = &[
     ("modules", Fixed("")),
     ("mounts", Link(|| "self/mounts".into())),
     ("partitions", Fixed("major minor  #blocks  name\n\n")),
-    ("self", Link(|| process::current().id.to_string())),
+    ("self", Link(|| shown(process::current().id).to_string())),
     ("stat", Text(stat)),
-    ("thread-self", Link(|| format!("{}/task/{}", process::current().id, thread::current().id))),
+    ("thread-self", Link(|| format!("{}/task/{}", shown(process::current().id), shown(thread::current().id)))),
     ("uptime", Text(uptime)),
     ("version", Text(|| format!("Linux version {RELEASE} (lockstep) (rustc) #1\n"))),
 ];

@@ -1,9 +1,11 @@
 //! The list of file systems.
 
 use alloc::format;
+use alloc::rc::Rc;
 use alloc::string::String;
 
-use crate::fs::{Dentry, system, volume};
+use super::Subject;
+use crate::fs::{Dentry, system};
 use crate::memory::user;
 
 /// `/proc/filesystems`
@@ -11,31 +13,29 @@ pub fn kinds() -> String {
     system::KINDS.iter().map(|&kind| format!("{}\t{kind}\n", if kind == "ext4" { "" } else { "nodev" })).collect()
 }
 
-/// All file systems, one per line, in the format of `/proc/mounts`, or of `/proc/self/mountinfo` if `info`.
-pub fn list(info: bool) -> String {
-    let line = |number: u64, place: &str, kind: &str, read_only: bool| {
-        let access = if read_only { "ro" } else { "rw" };
+/// The file systems of a process's container, one per line, in the format of `/proc/mounts`, or of
+/// `/proc/self/mountinfo` if `info`.
+pub(super) fn list(of: &Subject, info: bool) -> String {
+    let root = of.process.context.borrow().root.borrow().clone();
+    let top = root.ancestors().last().unwrap_or(root);
+    let (mounts, number) = (top.mounts(), |root: &Dentry| root.node.attributes().system);
+    let line = |root: &Rc<Dentry>, kind: &str| {
+        let access = if root.is_read_only() || number(root) == system::CGROUP { "ro" } else { "rw" };
+        // Spaces separate the fields, so they are escaped in paths.
+        let place = user::text(&root.path()).replace(' ', "\\040");
         if info {
-            format!("{number} {} 0:{number} / {place} {access},noatime - {kind} {kind} {access}\n", system::ROOT)
+            format!("{0} {1} 0:{0} / {place} {access},noatime - {kind} {kind} {access}\n", number(root), number(&top))
         } else {
             format!("{kind} {place} {kind} {access},noatime 0 0\n")
         }
     };
-    let fixed = [
-        (system::ROOT, "/", "tmpfs"),
-        (system::DEVICES, "/dev", "tmpfs"),
-        (system::PROC, "/proc", "proc"),
-        (system::SYS, "/sys", "sysfs"),
-        (system::CGROUP, "/sys/fs/cgroup", "cgroup2"),
-    ];
-    let fixed = fixed.map(|(number, place, kind)| line(number, place, kind, number == system::CGROUP));
-    // Spaces separate the fields, so they are escaped in paths.
-    let shown = |place: &[u8]| user::text(place).replace(' ', "\\040");
-    let volumes =
-        volume::mounts().into_iter().map(|(number, place, read_only)| line(number, &shown(&place), "ext4", read_only));
-    let tmpfs = Dentry::mounts().into_iter().filter_map(|root| {
-        let number = root.node.attributes().system;
-        system::TMPFS.contains(&number).then(|| line(number, &shown(&root.path()), "tmpfs", false))
-    });
-    fixed.into_iter().chain(volumes).chain(tmpfs).collect()
+    let kind = |root: &Rc<Dentry>| match number(root) {
+        system::PROC => Some("proc"),
+        system::SYS => Some("sysfs"),
+        system::CGROUP => Some("cgroup2"),
+        number if (system::FIRST_VOLUME..system::TMPFS.start).contains(&number) => Some("ext4"),
+        // The others are copies of the host's files, and `/dev/pts`.
+        own => (own != number(&top) && root.path() != b"/dev/pts").then_some("tmpfs"),
+    };
+    line(&top, "tmpfs") + &mounts.iter().filter_map(|root| Some(line(root, kind(root)?))).collect::<String>()
 }

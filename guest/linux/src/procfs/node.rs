@@ -17,6 +17,7 @@ use crate::errno::{Answer, EACCES, EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH};
 use crate::fs::files::{File, OpenLink};
 use crate::fs::{Attributes, Change, Dentry, Entry, New, Node, Space, TYPE, mode, system};
 use crate::memory::frames::PAGE;
+use crate::process::namespace::{meant, shown};
 use crate::process::{self, Process};
 
 /// A file in `/proc` or `/sys`.
@@ -77,9 +78,14 @@ impl ProcNode {
     /// The names in this directory that are numbers.
     fn numbers(&self) -> Answer<Vec<u64>> {
         Ok(match self.content {
-            None if self.lists_processes() => process::all().iter().map(|process| process.id.into()).collect(),
+            None if self.lists_processes() => {
+                let own = process::namespace::current().processes();
+                own.iter().map(|process| shown(process.id).into()).collect()
+            }
             None | Some(Content::EmptyDirectory) => Vec::new(),
-            Some(Content::Threads) => self.subject()?.process.threads.borrow().iter().map(|t| t.id.into()).collect(),
+            Some(Content::Threads) => {
+                self.subject()?.process.threads.borrow().iter().map(|t| shown(t.id).into()).collect()
+            }
             Some(Content::Descriptors | Content::DescriptorStates) if self.descriptor.is_none() => {
                 self.subject()?.process.files.borrow().all().iter().map(|(descriptor, _)| *descriptor).collect()
             }
@@ -90,16 +96,16 @@ impl ProcNode {
     /// The file whose name is this number.
     fn numbered(&self, number: u32) -> Answer<Rc<dyn Node>> {
         let directory = |process, task| Self::top(self.system, OF_PROCESS, Some(Subject { process, task }));
+        let id = meant(number);
         if self.lists_processes() {
-            // The directories of threads are not listed, but exist.
-            let of_thread =
-                |_| process::find_thread(number).map(|thread| directory(thread.process.clone(), Some(number)));
-            return process::find(number).map(|process| directory(process, None)).or_else(of_thread);
+            // The directories of threads, and of other containers' processes, are not listed, but exist.
+            let of_thread = |_| process::find_thread(id).map(|thread| directory(thread.process.clone(), Some(id)));
+            return process::find(id).map(|process| directory(process, None)).or_else(of_thread);
         }
         let process = &self.subject()?.process;
         match self.content {
-            Some(Content::Threads) if process.threads.borrow().iter().any(|thread| thread.id == number) => {
-                Ok(directory(process.clone(), Some(number)))
+            Some(Content::Threads) if process.threads.borrow().iter().any(|thread| thread.id == id) => {
+                Ok(directory(process.clone(), Some(id)))
             }
             Some(Content::Descriptors) => Ok(Rc::new(OpenLink(process.files.borrow().open(number.into())?))),
             Some(Content::DescriptorStates) => {

@@ -17,6 +17,7 @@ use crate::errno::{Answer, EINVAL};
 use crate::memory::frames::PAGE;
 use crate::memory::user;
 use crate::process::limits::{INFINITE, Limit, charged};
+use crate::process::namespace::shown;
 use crate::process::usage::Used;
 use crate::sched::{self, Task};
 use crate::tty::terminal::{self, Terminal};
@@ -32,8 +33,8 @@ pub const FILES: Table = &[
     ("fd", Descriptors),
     ("fdinfo", DescriptorStates),
     ("limits", TextOf(limits)),
-    ("mountinfo", TextOf(|_| mounts::list(true))),
-    ("mounts", TextOf(|_| mounts::list(false))),
+    ("mountinfo", TextOf(|of| mounts::list(of, true))),
+    ("mounts", TextOf(|of| mounts::list(of, false))),
     ("net", Link(|| "/proc/net".into())),
     ("root", PlaceOf(|of| Some(of.process.context.borrow().root.borrow().clone()))),
     ("personality", TextOf(|of| format!("{:08x}\n", of.process.personality.get()))),
@@ -89,12 +90,12 @@ fn stat(of: &Subject) -> String {
     format!(
         "{} ({}) {} {} {} {} {terminal} {foreground} 0 {} {} 0 0 {} {} {} {} {priority} {} {} 0 {} {} {} {} 0 0 0 0 0 \
          {pending} {blocked} {ignored} {caught} 0 0 0 {} 0 {} {} 0 0 0 0 0 0 0 0 0 0 {}\n",
-        of.id(),
+        shown(of.id()),
         name(of),
         &state(of)[..1],
-        process.parent_id(),
-        process.group.get(),
-        process.session.get(),
+        shown(process.parent_id()),
+        shown(process.group.get()),
+        shown(process.session.get()),
         used.faults,
         children.faults,
         used.user_ns / TICK_NS,
@@ -132,9 +133,9 @@ fn status(of: &Subject) -> String {
         name(of),
         process.context.borrow().umask.get(),
         state(of),
-        process.id,
-        of.id(),
-        process.parent_id(),
+        shown(process.id),
+        shown(of.id()),
+        shown(process.parent_id()),
         ids([who.real_user, who.user, who.saved_user, who.fs_user]),
         ids([who.real_group, who.group, who.saved_group, who.fs_group]),
         process.files.borrow().size(),

@@ -108,7 +108,8 @@ impl Sent {
 
     /// Sent by a process, with `kill` or a similar call.
     pub fn by(process: &Process, signal: u32, code: i32) -> Self {
-        let sender = u64::from(process.id) | u64::from(process.credentials.borrow().real_user) << 32;
+        let sender =
+            u64::from(process.namespace.shown(process.id)) | u64::from(process.credentials.borrow().real_user) << 32;
         Sent::new(signal, code, [sender, 0, 0, 0])
     }
 

@@ -25,7 +25,9 @@ use crate::process::descriptors::Files;
 fn put_stat(at: u64, a: Attributes) -> Answer {
     // SAFETY: integers only.
     let mut s: stat = unsafe { core::mem::zeroed() };
-    (s.st_dev, s.st_ino, s.st_nlink, s.st_mode) = (a.system, a.number, a.links.into(), a.mode);
+    // The number is a minor one.
+    let device = a.system & 0xff | (a.system & !0xff) << 12;
+    (s.st_dev, s.st_ino, s.st_nlink, s.st_mode) = (device, a.number, a.links.into(), a.mode);
     (s.st_uid, s.st_gid, s.st_rdev) = (a.user, a.group, a.device);
     (s.st_size, s.st_blksize, s.st_blocks) = (a.size as i64, 4096, a.blocks as i64);
     let [accessed, modified, changed] = a.times_ns.map(|ns| split(ns).map(|part| part as u64));
@@ -111,7 +113,7 @@ fn access_at(directory: u64, path: u64, wanted: u64, flags: u64) -> Answer {
     let who = credentials::current();
     let who = if flags & AT_EACCESS == 0 { who.as_real().into() } else { who };
     let found = paths::at_by(Walk::new().by(who.clone()), directory, path, flags)?;
-    permission::permit_for(&who, &*found.node, wanted as u32).map(|()| 0)
+    permission::permit_for(&who, &found, wanted as u32).map(|()| 0)
 }
 
 pub fn access(r: &mut Registers) -> Answer {
@@ -137,7 +139,7 @@ fn named(directory: u64, path: u64, flags: u64) -> Answer<Rc<Dentry>> {
 
 /// Changes a file if `permitted` allows it, and reports the event.
 fn change(file: &Dentry, permitted: Answer<()>, change: Change, event: u32) -> Answer {
-    if file.node.is_read_only() {
+    if file.is_read_only() {
         return Err(EROFS);
     }
     permitted?;
@@ -237,7 +239,7 @@ fn change_times(directory: u64, path: u64, times: Option<Times>, flags: u64) -> 
     let new = Change { accessed_ns: accessed?, modified_ns: modified?, ..Change::default() };
     // Whoever may write a file could give it the present time by that.
     let permitted = permission::permit_owner(&*file.node).or_else(|error| match times {
-        [[_, NOW], [_, NOW]] => permission::permit(&*file.node, WRITE),
+        [[_, NOW], [_, NOW]] => permission::permit(&file, WRITE),
         _ => Err(error),
     });
     let event = match times {
@@ -283,7 +285,7 @@ pub fn truncate(r: &mut Registers) -> Answer {
     }
     let file = named(HERE, path, 0)?;
     match file.kind() {
-        mode::REGULAR => permission::permit(&*file.node, WRITE)?,
+        mode::REGULAR => permission::permit(&file, WRITE)?,
         kind => return Err(if kind == mode::DIRECTORY { EISDIR } else { EINVAL }),
     }
     let id = file.node.attributes().id();

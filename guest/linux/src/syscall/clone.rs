@@ -20,7 +20,7 @@ use crate::memory::{frames, user};
 use crate::process::credentials::{self, may};
 use crate::process::descriptors::Files;
 use crate::process::thread::{self, Thread};
-use crate::process::{self, Process, Resources, ids};
+use crate::process::{Process, Resources, ids};
 use crate::signal::stack::SignalStack;
 use crate::{sched, signal};
 
@@ -119,7 +119,7 @@ fn check(this: &Thread, request: &Request) -> Answer<()> {
     let invalid = has(NAMESPACES)
         || has(CLONE_THREAD) && (!has(CLONE_SIGHAND) || has(CLONE_PIDFD))
         || has(CLONE_SIGHAND) && !has(CLONE_VM)
-        || has(CLONE_PARENT) && this.process.id == process::FIRST;
+        || has(CLONE_PARENT) && this.process.is_first();
     if invalid {
         return Err(EINVAL);
     }

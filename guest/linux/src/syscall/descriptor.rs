@@ -96,7 +96,7 @@ pub fn fcntl(r: &mut Registers) -> Answer {
         F_GETLEASE => Ok(lease::get(&open).into()),
         F_SETLEASE => lease::set(&open, descriptor, number),
         F_NOTIFY => sigio::watch_directory(&open, descriptor, number),
-        F_GETOWN => Ok(match Owner::of(&open).target.get() {
+        F_GETOWN => Ok(match Owner::of(&open).shown_target() {
             [F_OWNER_PGRP, id] => u64::from(id).wrapping_neg(),
             [_, id] => id.into(),
         }),
@@ -104,7 +104,7 @@ pub fn fcntl(r: &mut Registers) -> Answer {
             i32::MIN => Err(EINVAL),
             id => sigio::set_owner(&open, [if id < 0 { F_OWNER_PGRP } else { F_OWNER_PID }, id.unsigned_abs()]),
         },
-        F_GETOWN_EX => user::put(argument, Owner::of(&open).target.get()).map(|()| 0),
+        F_GETOWN_EX => user::put(argument, Owner::of(&open).shown_target()).map(|()| 0),
         F_SETOWN_EX => sigio::set_owner(&open, user::get(argument)?),
         F_GETSIG => Ok(Owner::of(&open).signal.get().into()),
         F_SETSIG if number <= 64 => {

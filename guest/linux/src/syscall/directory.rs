@@ -36,7 +36,7 @@ fn searchable(dentry: Rc<Dentry>) -> Answer<Rc<Dentry>> {
     if !dentry.is_directory() {
         return Err(ENOTDIR);
     }
-    permission::permit(&*dentry.node, EXECUTE).map(|()| dentry)
+    permission::permit(&dentry, EXECUTE).map(|()| dentry)
 }
 
 fn enter(dentry: Rc<Dentry>) -> Answer {

@@ -13,6 +13,7 @@ use crate::arch::entry::Registers;
 use crate::errno::{Answer, EFAULT, EINVAL, ENOSYS};
 use crate::memory::user;
 use crate::process::futex::{self, ANY};
+use crate::process::namespace::meant;
 use crate::process::{self, thread};
 use crate::{clock, signal};
 
@@ -123,7 +124,7 @@ pub fn set_robust_list(r: &mut Registers) -> Answer {
 
 pub fn get_robust_list(r: &mut Registers) -> Answer {
     let [id, head, bytes, ..] = r.arguments();
-    let thread = if id as u32 == 0 { thread::current() } else { process::find_thread(id as u32)? };
+    let thread = if id as u32 == 0 { thread::current() } else { process::find_thread(meant(id as u32))? };
     thread.process.permit_inspection()?;
     user::put(bytes, ROBUST_HEAD)?;
     user::put(head, thread.robust_list.get()).map(|()| 0)

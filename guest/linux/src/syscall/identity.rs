@@ -10,36 +10,37 @@ use linux_raw_sys::general::{
 use crate::arch::entry::Registers;
 use crate::errno::{Answer, EACCES, EINVAL, EPERM, ESRCH};
 use crate::memory::user;
+use crate::process::namespace::{meant, shown};
 use crate::process::{self, Process, credentials, ids, thread};
 
 pub fn getpid(_: &mut Registers) -> Answer {
-    Ok(process::current().id.into())
+    Ok(shown(process::current().id).into())
 }
 
 pub fn gettid(_: &mut Registers) -> Answer {
-    Ok(thread::current().id.into())
+    Ok(shown(thread::current().id).into())
 }
 
 pub fn getppid(_: &mut Registers) -> Answer {
-    Ok(process::current().parent_id().into())
+    Ok(shown(process::current().parent_id()).into())
 }
 
 fn process(id: u64) -> Answer<alloc::rc::Rc<Process>> {
-    if id as u32 == 0 { Ok(process::current()) } else { process::find_by_thread(id as u32) }
+    if id as u32 == 0 { Ok(process::current()) } else { process::find_by_thread(meant(id as u32)) }
 }
 
 pub fn getpgid(r: &mut Registers) -> Answer {
-    Ok(process(r.rdi)?.group.get().into())
+    Ok(shown(process(r.rdi)?.group.get()).into())
 }
 
 pub fn getpgrp(_: &mut Registers) -> Answer {
-    Ok(process::current().group.get().into())
+    Ok(shown(process::current().group.get()).into())
 }
 
 pub fn setpgid(r: &mut Registers) -> Answer {
     let this = process::current();
-    let id = if r.rdi as u32 == 0 { this.id } else { r.rdi as u32 };
-    let group = if r.rsi as u32 == 0 { id } else { r.rsi as u32 };
+    let id = if r.rdi as u32 == 0 { this.id } else { meant(r.rdi as u32) };
+    let group = if r.rsi as u32 == 0 { id } else { meant(r.rsi as u32) };
     if (group as i32) < 0 {
         return Err(EINVAL);
     }
@@ -58,18 +59,18 @@ pub fn setpgid(r: &mut Registers) -> Answer {
 }
 
 pub fn getsid(r: &mut Registers) -> Answer {
-    Ok(process(r.rdi)?.session.get().into())
+    Ok(shown(process(r.rdi)?.session.get()).into())
 }
 
 pub fn setsid(_: &mut Registers) -> Answer {
     let process = process::current();
     let leads = !ids::group(process.id).is_empty();
-    if leads && process.id != process::FIRST {
+    if leads && !process.is_first() {
         return Err(EPERM);
     }
     process.group.set(process.id);
     process.session.set(process.id);
-    Ok(process.id.into())
+    Ok(shown(process.id).into())
 }
 
 pub fn getuid(_: &mut Registers) -> Answer {
@@ -244,7 +245,7 @@ pub fn capget(r: &mut Registers) -> Answer {
     let sets = match user::get::<i32>(header + 4)? {
         ..0 => return Err(EINVAL),
         0 => credentials::current().capabilities,
-        id => process::find_thread(id as u32)?.credentials.borrow().capabilities,
+        id => process::find_thread(meant(id as u32))?.credentials.borrow().capabilities,
     };
     for part in 0..parts {
         let words = [sets.effective, sets.permitted, sets.inheritable].map(|set| (set >> (32 * part)) as u32);
@@ -256,7 +257,7 @@ pub fn capget(r: &mut Registers) -> Answer {
 pub fn capset(r: &mut Registers) -> Answer {
     let [header, data, ..] = r.arguments();
     let parts = capability_parts(header)?;
-    if ![0, thread::current().id].contains(&user::get::<u32>(header + 4)?) {
+    if ![0, shown(thread::current().id)].contains(&user::get::<u32>(header + 4)?) {
         return Err(EPERM);
     }
     let low: [u32; 3] = user::get(data)?;

@@ -14,6 +14,7 @@ use crate::fs::files::Open;
 use crate::memory::frames::PAGE;
 use crate::memory::{self, Memory, user};
 use crate::process::descriptors::Files;
+use crate::process::namespace::meant;
 use crate::process::{self, Process};
 
 fn open_file(process: &Process, descriptor: u64) -> Answer<Rc<Open>> {
@@ -35,7 +36,7 @@ pub fn pidfd_getfd(r: &mut Registers) -> Answer {
 
 pub fn kcmp(r: &mut Registers) -> Answer {
     let [first, second, kind, first_file, second_file, _] = r.arguments();
-    let threads = [process::find_thread(first as u32)?, process::find_thread(second as u32)?];
+    let threads = [process::find_thread(meant(first as u32))?, process::find_thread(meant(second as u32))?];
     threads.iter().try_for_each(|thread| thread.process.permit_inspection())?;
     // The kernel's addresses are the same in a replay.
     let address = |index: usize, descriptor: u64| {
@@ -111,7 +112,7 @@ fn sides(r: &Registers) -> Answer<(Party, Party)> {
     }
     let own = Party::new(memory::current(), own, own_count)?;
     let mut other = Party::new(memory::current(), other, other_count)?;
-    let process = process::find_by_thread(id as u32)?;
+    let process = process::find_by_thread(meant(id as u32))?;
     other.memory = process.try_memory().ok_or(ESRCH)?;
     process.permit_inspection().map(|()| (own, other))
 }

@@ -130,7 +130,7 @@ pub fn open_existing(file: Rc<Dentry>, flags: u32) -> Answer {
         kind if kind != mode::DIRECTORY && flags & O_DIRECTORY != 0 => return Err(ENOTDIR),
         _ if flags & O_PATH != 0 => return Files::add(Open::at(Some(file), Rc::new(PathOnly), flags)),
         mode::LINK => return Err(ELOOP),
-        _ => permission::permit(&*file.node, wanted)?,
+        _ => permission::permit(&file, wanted)?,
     }
     if flags & O_NOATIME != 0 {
         permission::permit_owner(&*file.node)?;

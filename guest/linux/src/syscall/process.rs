@@ -15,6 +15,7 @@ use crate::fs::files::Open;
 use crate::fs::{TYPE, mode};
 use crate::memory::user;
 use crate::process::descriptors::Files;
+use crate::process::namespace::{meant, shown};
 use crate::process::thread::{self, Thread};
 use crate::process::{self, Process, family};
 use crate::signal::Sent;
@@ -105,8 +106,8 @@ pub fn pidfd_open(r: &mut Registers) -> Answer {
     if id as i32 <= 0 || flags as u32 & !O_NONBLOCK != 0 {
         return Err(EINVAL);
     }
-    let process = process::find_by_thread(id as u32)?;
-    if process.id != id as u32 {
+    let process = process::find_by_thread(meant(id as u32))?;
+    if process.id != meant(id as u32) {
         return Err(EINVAL); // a thread that is not the first of its process
     }
     Files::add(Open::new(Rc::new(ProcessFile(process)), flags as u32 | O_RDWR | O_CLOEXEC))
@@ -185,7 +186,7 @@ pub fn waitid(r: &mut Registers) -> Answer {
         (P_ALL, _) => (Which::Any, true),
         (P_PID, id @ 1..) => (Which::Process(id as u32), true),
         (P_PGID, 0) => (Which::Group(process::current().group.get()), true),
-        (P_PGID, id @ 1..) => (Which::Group(id as u32), true),
+        (P_PGID, id @ 1..) => (Which::Group(meant(id as u32)), true),
         (P_PIDFD, 0..) => (Which::Process(ProcessFile::get(id)?.id), Files::get(id)?.waits()),
         _ => return Err(EINVAL),
     };
@@ -202,5 +203,5 @@ pub fn waitid(r: &mut Registers) -> Answer {
 pub fn set_tid_address(r: &mut Registers) -> Answer {
     let thread = thread::current();
     thread.clear_at_exit.set(r.rdi);
-    Ok(thread.id.into())
+    Ok(shown(thread.id).into())
 }

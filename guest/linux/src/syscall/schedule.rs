@@ -16,6 +16,7 @@ use crate::errno::{Answer, E2BIG, EACCES, EINVAL, EPERM, ESRCH};
 use crate::memory::frames::PAGE;
 use crate::memory::user;
 use crate::process::credentials::{self, Credentials, may};
+use crate::process::namespace::meant;
 use crate::process::scheduling::Scheduling;
 use crate::process::thread::{self, Thread};
 use crate::process::{self, Process, ids};
@@ -52,8 +53,9 @@ impl Subject {
 
 /// The thread with this number; 0 is the running one.
 fn thread(id: u64) -> Answer<Subject> {
-    let found = if id as u32 == 0 { Ok(thread::current()) } else { process::find_thread(id as u32) };
-    found.map(Subject::Thread).or_else(|_| process::find(id as u32).map(Subject::Zombie))
+    let id = meant(id as u32);
+    let found = if id == 0 { Ok(thread::current()) } else { process::find_thread(id) };
+    found.map(Subject::Thread).or_else(|_| process::find(id).map(Subject::Zombie))
 }
 
 /// The same, but negative numbers give EINVAL.
@@ -234,7 +236,7 @@ fn threads(which: u32, who: u64) -> Answer<Vec<Subject>> {
     let all = || ids::all_threads().into_iter().map(Subject::Thread);
     let found: Vec<Subject> = match which {
         PRIO_PROCESS => alloc::vec![thread(who.into())?],
-        PRIO_PGRP => all().filter(|thread| thread.process().group.get() == own(this.group.get())).collect(),
+        PRIO_PGRP => all().filter(|thread| thread.process().group.get() == meant(own(this.group.get()))).collect(),
         PRIO_USER => {
             let user = own(credentials::current().real_user);
             all().filter(|thread| thread.credentials().real_user == user).collect()

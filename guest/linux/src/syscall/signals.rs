@@ -11,6 +11,7 @@ use crate::event::signalfd::SignalFile;
 use crate::fs::files::Open;
 use crate::memory::user;
 use crate::process::descriptors::Files;
+use crate::process::namespace::meant;
 use crate::process::thread::{self, Thread};
 use crate::process::{self, Process, credentials, ids};
 use crate::signal::{self, FROM_THREAD, FROM_USER, Sent, frame};
@@ -86,9 +87,14 @@ fn send(process: &Rc<Process>, thread: Option<&Rc<Thread>>, sent: Sent) -> Answe
 pub fn kill(r: &mut Registers) -> Answer {
     let (id, this) = (r.rdi as i32, process::current());
     let targets = match id {
-        1.. => alloc::vec![process::find_by_thread(id as u32)?],
+        1.. => alloc::vec![process::find_by_thread(meant(id as u32))?],
         0 => ids::group(this.group.get()),
-        -1 => process::all().into_iter().filter(|process| ![process::FIRST, this.id].contains(&process.id)).collect(),
+        -1 => this
+            .namespace
+            .processes()
+            .into_iter()
+            .filter(|process| !process.is_first() && process.id != this.id)
+            .collect(),
         _ => ids::group(id.unsigned_abs()),
     };
     let sent = Sent::by_process(r.rsi as u32, FROM_USER);
@@ -101,8 +107,8 @@ fn send_to_thread(process: Option<u64>, id: u64, sent: Sent) -> Answer {
     if id as i32 <= 0 || process.is_some_and(|process| process as i32 <= 0) {
         return Err(EINVAL);
     }
-    let (owner, thread) = (process::find_by_thread(id as u32)?, process::find_thread(id as u32).ok());
-    if process.is_some_and(|process| process as u32 != owner.id) {
+    let (owner, thread) = (process::find_by_thread(meant(id as u32))?, process::find_thread(meant(id as u32)).ok());
+    if process.is_some_and(|process| meant(process as u32) != owner.id) {
         return Err(ESRCH);
     }
     // A first thread that has ended keeps its number, and takes no signal.
@@ -125,13 +131,13 @@ fn read_info(at: u64, signal: u64, target: u32) -> Answer<Sent> {
     let sent = Sent { error: (first >> 32) as u32, ..Sent::new(signal as u32, code as i32, words) };
     // A program may pose as the kernel or as `kill` only towards itself.
     let poses = sent.code >= 0 || sent.code == FROM_THREAD;
-    if poses && target != thread::current().id { Err(EPERM) } else { Ok(sent) }
+    if poses && meant(target) != thread::current().id { Err(EPERM) } else { Ok(sent) }
 }
 
 pub fn rt_sigqueueinfo(r: &mut Registers) -> Answer {
     let [id, signal, info, ..] = r.arguments();
     let sent = read_info(info, signal, id as u32)?;
-    send(&process::find_by_thread(id as u32)?, None, sent)
+    send(&process::find_by_thread(meant(id as u32))?, None, sent)
 }
 
 pub fn rt_tgsigqueueinfo(r: &mut Registers) -> Answer {

@@ -4,7 +4,7 @@ use linux_raw_sys::general::{TMPFS_MAGIC, statfs};
 
 use crate::arch::entry::Registers;
 use crate::errno::{Answer, EINVAL};
-use crate::fs::{Node, Space, system};
+use crate::fs::{Dentry, Node, Space, system};
 use crate::memory::frames::{self, PAGE};
 use crate::memory::user;
 use crate::paths::walk::MOST_NAME;
@@ -18,28 +18,28 @@ fn space(node: &dyn Node) -> Answer<Space> {
     Ok(node.space()?.unwrap_or(in_memory))
 }
 
-fn put_statfs(at: u64, node: &dyn Node) -> Answer {
+fn put_statfs(at: u64, file: &Dentry) -> Answer {
     /// `ST_RDONLY`; `ST_VALID` and `ST_NOATIME`.
     const READ_ONLY: i64 = 1;
     const ALWAYS: i64 = 0x20 | 0x400;
-    let space = space(node)?;
+    let space = space(&*file.node)?;
     // SAFETY: integers only.
     let mut s: statfs = unsafe { core::mem::zeroed() };
     (s.f_type, s.f_namelen) = (space.magic, MOST_NAME as _);
     (s.f_bsize, s.f_frsize) = (space.block_bytes as _, space.block_bytes as _);
     [s.f_blocks, s.f_bfree, s.f_bavail] = space.blocks.map(|count| count as _);
     [s.f_files, s.f_ffree] = space.files.map(|count| count as _);
-    s.f_fsid.val[0] = node.attributes().system as _;
-    s.f_flags = ALWAYS | if node.is_read_only() { READ_ONLY } else { 0 };
+    s.f_fsid.val[0] = file.node.attributes().system as _;
+    s.f_flags = ALWAYS | if file.is_read_only() { READ_ONLY } else { 0 };
     user::put(at, s).map(|()| 0)
 }
 
 pub fn statfs(r: &mut Registers) -> Answer {
-    put_statfs(r.rsi, &*paths::at(HERE, r.rdi, 0)?.node)
+    put_statfs(r.rsi, &*paths::at(HERE, r.rdi, 0)?)
 }
 
 pub fn fstatfs(r: &mut Registers) -> Answer {
-    put_statfs(r.rsi, &*Files::get_any(r.rdi)?.place().node)
+    put_statfs(r.rsi, &Files::get_any(r.rdi)?.place())
 }
 
 /// The free blocks and files of the file system with this number.

@@ -11,6 +11,7 @@ use crate::memory::page_map::HIGHEST;
 use crate::memory::user;
 use crate::net::names;
 use crate::process::credentials::{self, may};
+use crate::process::namespace::meant;
 use crate::process::usage::Used;
 use crate::process::{self, personality, thread};
 use crate::{clock, random, sched};
@@ -86,7 +87,7 @@ pub fn setrlimit(r: &mut Registers) -> Answer {
 pub fn prlimit64(r: &mut Registers) -> Answer {
     let [id, resource, new, old, ..] = r.arguments();
     let (new, this) = (user::get_option(new)?, process::current());
-    let process = if id as u32 == 0 { this.clone() } else { process::find_by_thread(id as u32)? };
+    let process = if id as u32 == 0 { this.clone() } else { process::find_by_thread(meant(id as u32))? };
     if process.id != this.id && !credentials::current().is_same_as(&process.credentials.borrow()) {
         credentials::require(CAP_SYS_RESOURCE)?;
     }
@@ -172,7 +173,7 @@ pub fn reboot(r: &mut Registers) -> Answer {
         command if HALT_OR_POWER_OFF.contains(&command) => SIGINT,
         _ => return Err(EINVAL),
     };
-    process::find(process::FIRST)?.end(signal);
+    process::find(meant(process::FIRST))?.end(signal);
     process::current().end(0);
     Ok(0)
 }

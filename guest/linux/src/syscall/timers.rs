@@ -12,6 +12,7 @@ use crate::arch::entry::Registers;
 use crate::clock::timespec;
 use crate::errno::{Answer, EINVAL, EOPNOTSUPP};
 use crate::memory::user;
+use crate::process::namespace::meant;
 use crate::process::usage::CpuClock;
 use crate::process::{self, credentials};
 use crate::signal::timer::{self, Clock, Target, Timer};
@@ -82,7 +83,7 @@ pub fn timer_create(r: &mut Registers) -> Answer {
         _ if !(1..=signal::LAST).contains(&signal) => return Err(EINVAL),
         SIGEV_SIGNAL | SIGEV_THREAD => Target::Process,
         SIGEV_THREAD_ID => {
-            let thread = process::find_thread(thread).ok().filter(|thread| thread.process.id == process.id);
+            let thread = process::find_thread(meant(thread)).ok().filter(|thread| thread.process.id == process.id);
             Target::Thread(Rc::downgrade(&thread.ok_or(EINVAL)?))
         }
         _ => return Err(EINVAL),

@@ -164,7 +164,7 @@ pub fn inotify_add_watch(r: &mut Registers) -> Answer {
         if has(IN_ONLYDIR) && !file.is_directory() {
             return Err(ENOTDIR);
         }
-        permission::permit(&*file.node, READ)?;
+        permission::permit(&file, READ)?;
         inotify.watch(file.node.attributes().id(), mask as u32)
     })
 }

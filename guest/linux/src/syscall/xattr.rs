@@ -8,7 +8,7 @@ use linux_raw_sys::general::{
 };
 
 use crate::arch::entry::Registers;
-use crate::errno::{Answer, E2BIG, EINVAL, ENAMETOOLONG, ENODATA, EOPNOTSUPP, EPERM, ERANGE};
+use crate::errno::{Answer, E2BIG, EINVAL, ENAMETOOLONG, ENODATA, EOPNOTSUPP, EPERM, ERANGE, EROFS};
 use crate::fs::{Condition, Dentry, Extended, READ, WRITE, mode, notify};
 use crate::memory::user;
 use crate::paths::{self, HERE, permission};
@@ -42,7 +42,7 @@ fn name(at: u64, file: &Dentry, wanted: u32) -> Answer<Vec<u8>> {
             if wanted == WRITE && file.is_directory() && file.node.attributes().mode & S_ISVTX != 0 {
                 permission::permit_owner(&*file.node)?;
             }
-            permission::permit(&*file.node, wanted)?;
+            permission::permit(file, wanted)?;
         }
         b"security" if wanted == READ => {}
         b"security" if name == FileCapabilities::NAME => credentials::require(CAP_SETFCAP)?,
@@ -84,6 +84,9 @@ fn set(file: &Dentry, r: &Registers) -> Answer {
 }
 
 fn change(file: &Dentry, name: &[u8], value: Option<&[u8]>, condition: Condition) -> Answer {
+    if file.is_read_only() {
+        return Err(EROFS);
+    }
     file.node.set_extended(name, value, condition)?;
     notify::file(file, IN_ATTRIB);
     Ok(0)

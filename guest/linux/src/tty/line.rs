@@ -142,8 +142,8 @@ pub fn read(mut take: impl FnMut(&[u8]) -> usize) -> bool {
 }
 
 /// Shows the host the result of the health check.
-pub fn show_health(health: Health) {
-    SHARED.health.store(health as u64, Relaxed);
+pub fn show_health(health: Option<Health>) {
+    SHARED.health.store(health.map_or(0, |health| health as u64), Relaxed);
 }
 
 /// Whether a client of `exec` has sent a message.

@@ -16,6 +16,7 @@ use crate::fs::files::File;
 use crate::fs::{Dentry, New, mode};
 use crate::memory::user;
 use crate::process;
+use crate::process::namespace::shown;
 use crate::sched::WaitQueue;
 use crate::signal::{self, Sent};
 use crate::tty::terminal::{Kind, Terminal};
@@ -28,9 +29,13 @@ static ALL: Single<BTreeMap<u64, Weak<Master>>> = Single::new(BTreeMap::new());
 /// `/dev/pts`
 static DIRECTORY: Single<Option<Rc<Dentry>>> = Single::new(None);
 
-/// Sets the directory of the device files.
-pub fn init(directory: Rc<Dentry>) {
-    *DIRECTORY.borrow_mut() = Some(directory);
+/// Shows the device files in this directory. All containers have the same ones.
+pub fn mount(place: &Rc<Dentry>) {
+    let shared = &mut *DIRECTORY.borrow_mut();
+    match shared {
+        Some(first) => drop(place.bind(first)),
+        None => *shared = Some(place.mount(place.node.clone())),
+    }
 }
 
 fn directory() -> Rc<Dentry> {
@@ -143,7 +148,7 @@ impl File for Master {
             TIOCGPTN => user::put(argument, self.number as u32)?,
             TIOCSPTLCK => self.locked.set(user::get::<u32>(argument)? != 0),
             TIOCGPTLCK => user::put(argument, u32::from(self.locked.get()))?,
-            TIOCGPGRP => user::put(argument, self.terminal.foreground.get())?,
+            TIOCGPGRP => user::put(argument, shown(self.terminal.foreground.get()))?,
             FIONREAD => user::put(argument, self.terminal.written.borrow().len() as u32)?,
             _ => return self.terminal.control(request, argument),
         }

@@ -19,6 +19,7 @@ use crate::errno::{Answer, EAGAIN, EINVAL, EIO, ENOTTY, EPERM, RESTART};
 use crate::fs::files::File;
 use crate::fs::{Attributes, mode};
 use crate::memory::user;
+use crate::process::namespace::{meant, shown};
 use crate::process::{self, thread};
 use crate::sched::WaitQueue;
 use crate::signal;
@@ -327,9 +328,9 @@ impl Terminal {
             TIOCSWINSZ => self.resize(user::get(argument)?),
             TIOCSCTTY => self.take_session()?,
             TIOCGPGRP | TIOCSPGRP | TIOCGSID | TIOCNOTTY if !is_own => return Err(ENOTTY),
-            TIOCGPGRP => user::put(argument, self.foreground.get())?,
-            TIOCSPGRP => self.foreground.set(user::get(argument)?),
-            TIOCGSID => user::put(argument, self.session.get())?,
+            TIOCGPGRP => user::put(argument, shown(self.foreground.get()))?,
+            TIOCSPGRP => self.foreground.set(meant(user::get(argument)?)),
+            TIOCGSID => user::put(argument, shown(self.session.get()))?,
             TIOCNOTTY if process.id == self.session.get() => self.leave_session(),
             FIONREAD => user::put(argument, self.ready.borrow().len() as u32)?,
             _ => return Err(ENOTTY),

@@ -1,6 +1,7 @@
 //! IPv4 and IPv6 sockets. They translate between programs and the TCP/IP stack.
 
 pub mod address;
+mod claims;
 mod control;
 mod options;
 
@@ -73,6 +74,7 @@ pub struct Internet {
     id: Id,
     /// A datagram to which the program will add more.
     begun: RefCell<Option<Box<Begun>>>,
+    claim: RefCell<Option<claims::Claim>>,
 }
 
 /// Where a datagram goes, and its bytes so far.
@@ -115,7 +117,7 @@ pub fn all() -> impl Iterator<Item = (Summary, u64)> {
 
 impl Internet {
     fn new(base: Base, id: Id) -> Rc<Self> {
-        let socket = Rc::new(Internet { base, id, begun: RefCell::new(None) });
+        let socket = Rc::new(Internet { base, id, begun: RefCell::new(None), claim: RefCell::default() });
         network::watch(id, Rc::downgrade(&socket));
         socket
     }
@@ -194,7 +196,10 @@ impl Protocol for Internet {
         {
             return Err(EACCES);
         }
-        call(|stack| stack.bind(self.id, at)).map_err(errno)
+        let claim = claims::claim(self.base.is_stream(), at.port)?;
+        call(|stack| stack.bind(self.id, at)).map_err(errno)?;
+        self.claim.replace(claim);
+        Ok(())
     }
 
     fn resolve(&self, bytes: &[u8], connects: bool) -> Answer<Destination> {

@@ -28,6 +28,7 @@ use crate::errno::{
     EOPNOTSUPP, EPERM, EPIPE, EPROTONOSUPPORT, EPROTOTYPE, ESOCKTNOSUPPORT, Errno,
 };
 use crate::memory::frames;
+use crate::process::namespace::{meant, shown};
 use crate::process::{self, credentials};
 
 /// All unix sockets, by inode number.
@@ -47,17 +48,19 @@ impl Identity {
     /// Fails unless the running thread may claim it.
     pub fn check(self) -> Answer<Self> {
         let (Identity([id, user, group]), who) = (self, credentials::current());
+        let id = meant(id);
         if user == u32::MAX || group == u32::MAX {
             return Err(EINVAL);
         }
         let allowed = (id == process::current().id || who.may(CAP_SYS_ADMIN))
             && ([who.real_user, who.user, who.saved_user].contains(&user) || who.may(CAP_SETUID))
             && ([who.real_group, who.group, who.saved_group].contains(&group) || who.may(CAP_SETGID));
-        if allowed { process::find(id).map(|_| self) } else { Err(EPERM) }
+        if allowed { process::find(id).map(|_| Identity([id, user, group])) } else { Err(EPERM) }
     }
 
     fn to_bytes(self) -> Vec<u8> {
-        self.0.map(u32::to_le_bytes).concat()
+        let Identity([id, user, group]) = self;
+        [shown(id), user, group].map(u32::to_le_bytes).concat()
     }
 }
 

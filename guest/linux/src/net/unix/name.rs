@@ -108,7 +108,7 @@ pub fn find(address: &[u8], kind: u32) -> Answer<Rc<Unix>> {
         name @ [0, ..] => Key::Abstract(kind, name.to_vec()),
         path => {
             let file = paths::find(&paths::here(), path, true)?;
-            permission::permit(&*file.node, WRITE)?;
+            permission::permit(&file, WRITE)?;
             if file.node.attributes().mode & TYPE != mode::SOCKET {
                 return Err(ECONNREFUSED);
             }

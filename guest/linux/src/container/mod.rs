@@ -1,0 +1,146 @@
+//! Prepares for a program what a container engine would.
+//!
+//! | setting | meaning |
+//! | --- | --- |
+//! | `name=` | in a machine with several: its name, and that of its directory in the root image |
+//! | `user=`, `env=`, `workdir=` | those of its programs |
+//! | `volume=`, `share=SLOT:ACCESS:PART:DIR` | the machine's volumes; a directory in one of them that one of several containers has |
+//! | `readonly=`, `writable=` | files and directories that came from the host |
+//! | `access=USER:GROUP:MODE:PATH` | other attributes for those. A number may be missing |
+//! | `bind=` | the places at which a volume or a tmpfs shows such a file |
+//! | `tmpfs=`, `shm=BYTES` | directories in memory; the size of `/dev/shm` |
+//! | `mkdir=` | directories to create if they are missing |
+//! | `read_only=1` | its root cannot be changed |
+//! | `hostname=`, `neighbour=` | its name; other names of the machine |
+//! | `host=NAME=ADDRESS`, `domain=` | more entries of its `/etc/hosts`; its search domains, where `.` is none |
+//! | `stdin=null` | its program's standard input is `/dev/null` |
+//! | `ulimit=RESOURCE:SOFT:HARD`, `sysctl=PATH:VALUE` | the limits of its processes; files in `/proc/sys` |
+//! | `stop=` | the number of its stop signal |
+
+pub mod settings;
+mod tree;
+
+use alloc::rc::Rc;
+use alloc::vec::Vec;
+
+use linux_raw_sys::general::{O_WRONLY, SIGTERM};
+use lockstep_runtime::report;
+
+pub use self::settings::Settings;
+use self::settings::{fields, parse};
+use self::tree::Mounts;
+use crate::errno::{self, Answer, EINVAL, ENOENT};
+use crate::fs::image::Image;
+use crate::fs::{Dentry, Tree, mode, system};
+use crate::memory::{frames, user};
+use crate::net::names;
+use crate::process::limits::Limit;
+use crate::process::namespace::Namespace;
+use crate::process::{self, Process};
+use crate::signal::{self, Sent};
+use crate::syscall::open::open_dentry;
+use crate::{accounts, net, paths};
+
+/// The files and the settings of some processes.
+pub struct Container {
+    /// See the module.
+    pub settings: Settings,
+    /// Its root directory.
+    pub root: Rc<Dentry>,
+    /// That of its processes.
+    pub namespace: Rc<Namespace>,
+    /// Whether it is that of the machine's first process.
+    is_machine: bool,
+}
+
+impl Container {
+    /// That of the machine's first process.
+    pub fn of_machine(settings: Settings) -> Answer<Rc<Self>> {
+        Self::with_numbers(settings, [system::ROOT, system::DEVICES])
+    }
+
+    /// Another one, with the files of the image as they were at the boot.
+    pub fn new(settings: Settings) -> Answer<Rc<Self>> {
+        Self::with_numbers(settings, [system::unique(), system::unique()])
+    }
+
+    fn with_numbers(settings: Settings, numbers: [u64; 2]) -> Answer<Rc<Self>> {
+        let (mut image, name) =
+            (frames::root_image().map(|(start, bytes)| Image::new(start, bytes)), settings.first("name"));
+        if let Some(name) = &name {
+            image = Some(image.and_then(|image| image.below(name)).ok_or(ENOENT)?);
+        }
+        let root = tree::new(image, numbers, settings.number("shm"))?;
+        let namespace = Namespace::new(user::text(&name.unwrap_or_default()), Some(Tree(root.clone())));
+        Ok(Rc::new(Container { settings, root, namespace, is_machine: numbers[0] == system::ROOT }))
+    }
+
+    /// Must be called from its first process while that is root. It waits for the disk and the network.
+    pub fn set_up(&self) -> Answer<()> {
+        let (settings, root, mut numbers) = (self.settings, &self.root, system::TMPFS);
+        let numbers = core::iter::from_fn(|| if self.is_machine { numbers.next() } else { Some(system::unique()) });
+        let mut mounts = Mounts::new(root, settings, numbers)?;
+        match self.is_machine {
+            true => mounts.mount_disk(&Vec::from_iter(settings.all("volume")))?,
+            false => mounts.share_volumes(settings)?,
+        }
+        mounts.mount_before(None)?;
+        // It gets the host name of the distribution, because `/etc/hosts` has it.
+        if let Some([name, ..]) = accounts::table(root, b"/etc/hostname")?.first().map(Vec::as_slice) {
+            names::HOST.set(name.trim_ascii());
+        }
+        if let Some(name) = settings.first("hostname") {
+            net::set_host_name(&name);
+        }
+        for path in settings.all("mkdir") {
+            if let Err(error) = tree::make(root, &path, mode::DIRECTORY) {
+                report!("linux: cannot create {}: {}", user::text(&path), errno::name(error));
+            }
+        }
+        if self.is_machine {
+            net::set_up(root)?;
+        }
+        let [neighbours, hosts, domains] =
+            ["neighbour", "host", "domain"].map(|name| Vec::from_iter(settings.all(name)));
+        net::write_files(&neighbours, &hosts, &domains);
+        for setting in settings.all("sysctl") {
+            self.write_sysctl(fields(&setting))
+                .inspect_err(|_| report!("linux: cannot set {}", user::text(&setting)))?;
+        }
+        mounts.seal();
+        Ok(())
+    }
+
+    fn write_sysctl(&self, [path, value]: [&[u8]; 2]) -> Answer<()> {
+        let file = paths::find(&self.root, &[b"/proc/sys/", path].concat(), true)?;
+        open_dentry(file, O_WRONLY)?.file.write(0, value).map(drop)
+    }
+
+    /// Gives a process its limits.
+    pub fn limit(&self, process: &Process) -> Answer<()> {
+        self.settings.all("ulimit").try_for_each(|setting| {
+            let [Some(resource), Some(soft), Some(hard)] = fields(&setting).map(parse) else { return Err(EINVAL) };
+            process.limits.impose(resource as u32, Limit { soft, hard });
+            Ok(())
+        })
+    }
+
+    /// The directory in which its programs start.
+    pub fn directory(&self) -> Vec<u8> {
+        self.settings.first("workdir").unwrap_or_else(|| b"/".to_vec())
+    }
+
+    /// Sends a signal to its first process.
+    pub fn signal(&self, signal: u32) {
+        if let Ok(first) = process::find(self.namespace.first.get()) {
+            signal::send_to_process(&first, Sent::by_kernel(signal));
+        }
+    }
+
+    /// Asks its first process to end, as `docker stop` does.
+    pub fn ask_to_end(&self) {
+        self.signal(
+            self.settings.number("stop").filter(|signal| (1..=signal::LAST).contains(signal)).unwrap_or(SIGTERM),
+        );
+    }
+}

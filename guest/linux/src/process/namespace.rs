@@ -1,0 +1,59 @@
+//! What the processes of one container have in common. Their numbers are unique in the machine, but they know their
+//! first process as number 1: inits insist on that, and scripts write to `/proc/1/fd/1`.
+
+use alloc::rc::Rc;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::cell::{Cell, RefCell};
+
+use super::{FIRST, Process};
+use crate::fs::Tree;
+
+/// See the module.
+pub struct Namespace {
+    /// The container's name, if the machine has several.
+    pub name: String,
+    /// The real number of its first process.
+    pub first: Cell<u32>,
+    /// Its host name. Empty: the default.
+    pub host_name: RefCell<Vec<u8>>,
+    /// The same for its domain name.
+    pub domain_name: RefCell<Vec<u8>>,
+    /// The last port that it could not get because of another container, and the name of that one.
+    pub conflict: RefCell<Option<(u16, String)>>,
+    /// Its files last as long as its processes.
+    _files: Option<Tree>,
+}
+
+impl Namespace {
+    /// One whose first process is that of the machine.
+    pub fn new(name: String, files: Option<Tree>) -> Rc<Self> {
+        let (host_name, domain_name, conflict) = Default::default();
+        Rc::new(Namespace { name, first: Cell::new(FIRST), host_name, domain_name, conflict, _files: files })
+    }
+
+    /// The number by which its processes know a process, thread, group or session.
+    pub fn shown(&self, id: u32) -> u32 {
+        if id == self.first.get() { FIRST } else { id }
+    }
+
+    /// Its processes.
+    pub fn processes(self: &Rc<Self>) -> Vec<Rc<Process>> {
+        super::all().into_iter().filter(|process| Rc::ptr_eq(&process.namespace, self)).collect()
+    }
+}
+
+/// That of the running thread.
+pub fn current() -> Rc<Namespace> {
+    super::current().namespace.clone()
+}
+
+/// The number by which the running program knows a process, thread, group or session.
+pub fn shown(id: u32) -> u32 {
+    current().shown(id)
+}
+
+/// The reverse of [`shown`].
+pub fn meant(id: u32) -> u32 {
+    if id == FIRST { current().first.get() } else { id }
+}
