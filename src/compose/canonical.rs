@@ -10,7 +10,8 @@ use crate::model::Declared;
 use crate::relations::CONDITIONS;
 use crate::units::format_duration;
 use crate::{
-    FileMount, FileSource, Healthcheck, Port, Project, Protection, PullPolicy, Restart, Service, Test, service,
+    FileMount, FileSource, Healthcheck, Port, Project, Protection, PullPolicy, Restart, Service, Test, VolumesFrom,
+    service,
 };
 
 impl Project {
@@ -70,9 +71,10 @@ fn document(project: &Project) -> Document<'_> {
         }
     }
     for (key, network) in &project.networks {
-        document.networks.insert(key, compact(json!({ "name": network.name, "external": network.is_external })));
+        let value = json!({ "name": network.name, "external": network.is_external, "internal": network.is_internal });
+        document.networks.insert(key, compact(value));
     }
-    for (key, volume) in project.volumes.iter().filter(|(_, volume)| !volume.is_anonymous) {
+    for (key, volume) in project.volumes.iter().filter(|(_, it)| !it.is_anonymous && it.host_directory.is_none()) {
         let size = volume.size_bytes.map(|bytes| bytes.to_string());
         let settings = compact(json!({ "size": size, "from": volume.initial_contents.as_deref().map(path) }));
         let value = json!({ "name": volume.name, "external": volume.is_external, "x-lockstep": settings });
@@ -100,30 +102,37 @@ fn service_value(project: &Project, service: &Service) -> Value {
     });
     let networks = service.networks.iter();
     let networks = networks.map(|(key, aliases)| (key, (!aliases.is_empty()).then(|| json!({ "aliases": aliases }))));
+    let network_mode = service.network_of.as_ref().map_or("none".into(), |other| format!("service:{other}"));
     let mut value = compact(json!({
         "build": build,
         "configs": grants(service, "configs"),
         "container_name": service.container_name,
         "depends_on": BTreeMap::from_iter(depends_on),
+        "dns": service.dns,
+        "dns_search": service.dns_search,
         "environment": service.environment,
         "expose": service.expose,
+        "extra_hosts": Vec::from_iter(service.extra_hosts.iter().map(|(name, address)| format!("{name}={address}"))),
         "hostname": service.hostname,
         "image": (!has_default_image).then_some(&service.image),
         "mem_limit": service.memory_bytes.map(|bytes| bytes.to_string()),
-        "network_mode": service.networks.is_empty().then_some("none"),
+        "network_mode": service.networks.is_empty().then_some(network_mode),
         "networks": BTreeMap::from_iter(networks),
         "ports": Vec::from_iter(service.ports.iter().map(port)),
         "pull_policy": pull_policy(service.pull_policy),
         "restart": restart(service.restart),
         "secrets": grants(service, "secrets"),
+        "stdin_open": service.keeps_input,
         "stop_grace_period": service.stop_grace_period.map(format_duration),
         "stop_signal": service.stop_signal,
         "tmpfs": Vec::from_iter(service.tmpfs.iter().filter(|target| !target.contains(':'))),
         "user": service.user,
         "volumes": volumes(project, service),
+        "volumes_from": Vec::from_iter(service.volumes_from.iter().map(volumes_from)),
         "working_dir": service.working_dir,
         "x-lockstep": protection(&service.protection),
     }));
+    value.as_object_mut().expect("it is one").extend(kernel_keys(service));
     // These are kept even if they are empty.
     let check = service.healthcheck.as_ref().map(healthcheck);
     let kept =
@@ -132,6 +141,24 @@ fn service_value(project: &Project, service: &Service) -> Value {
         value[key] = field;
     }
     value
+}
+
+fn kernel_keys(service: &Service) -> serde_json::Map<String, Value> {
+    let ulimits = service.ulimits.iter().map(|limit| match limit.numbers().map(|number| number as i64) {
+        [_, soft, hard] if soft == hard => (limit.name(), json!(soft)),
+        [_, soft, hard] => (limit.name(), json!({ "soft": soft, "hard": hard })),
+    });
+    let keys = compact(json!({
+        "read_only": service.read_only,
+        "shm_size": service.shm_bytes.map(|bytes| bytes.to_string()),
+        "sysctls": BTreeMap::from_iter(service.sysctls.iter().map(|sysctl| (sysctl.name(), sysctl.value()))),
+        "ulimits": BTreeMap::from_iter(ulimits),
+    }));
+    keys.as_object().cloned().unwrap_or_default()
+}
+
+fn volumes_from(from: &VolumesFrom) -> String {
+    format!("{}{}", from.service, if from.read_only { ":ro" } else { "" })
 }
 
 fn pull_policy(policy: PullPolicy) -> Option<&'static str> {
@@ -165,14 +192,20 @@ fn port(port: &Port) -> Value {
 
 fn volumes(project: &Project, service: &Service) -> Vec<Value> {
     let volumes = service.volumes.iter().map(|mount| {
-        let is_anonymous = project.volumes.get(&mount.volume).is_some_and(|volume| volume.is_anonymous);
+        let volume = project.volumes.get(&mount.volume);
+        if let Some(mut source) = volume.and_then(|volume| volume.host_directory.clone()) {
+            source.extend(&mount.subpath);
+            return json!({ "type": "bind", "source": path(&source), "target": mount.target, "read_only": mount.read_only });
+        }
+        let is_anonymous = volume.is_some_and(|volume| volume.is_anonymous);
         let source = (!is_anonymous).then_some(&mount.volume);
-        json!({ "type": "volume", "source": source, "target": mount.target, "read_only": mount.read_only })
+        let volume = compact(json!({ "subpath": mount.subpath }));
+        json!({ "type": "volume", "source": source, "target": mount.target, "read_only": mount.read_only, "volume": volume })
     });
     let binds = service.files.iter().filter_map(|file| match (&file.declared, &file.source) {
-        (Declared::Bind, FileSource::Path(source)) => {
-            Some(json!({ "type": "bind", "source": path(source), "target": file.target, "read_only": true }))
-        }
+        (Declared::Bind, FileSource::Path(source)) => Some(
+            json!({ "type": "bind", "source": path(source), "target": file.target, "read_only": !file.is_writable }),
+        ),
         _ => None,
     });
     // In `tmpfs`, a colon would start the options.
@@ -218,6 +251,7 @@ fn protection(protection: &Protection) -> Value {
         "cpu": protection.cpu,
         "avoid": protection.avoid,
         "require": protection.require,
+        "vm": protection.vm,
     }))
 }
 

@@ -95,7 +95,7 @@ pub(crate) fn add_variables(
 ) -> Result<(), Problem> {
     let mut added = Variables::new();
     for file in files {
-        let text = paths::read(file, report).map_err(|message| Problem::new(None, message))?;
+        let text = paths::read_variables(file, report).map_err(|message| Problem::new(None, message))?;
         let name = paths::short_name(file, working_directory);
         dotenv::parse(&name, &text, Format::Compose, &[variables], &mut added, report)?;
     }

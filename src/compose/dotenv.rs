@@ -2,6 +2,7 @@
 
 use crate::error::{Problem, Report};
 use crate::interpolate::{Interpolator, Variables, look_up};
+use crate::paths::NOT_UTF_8;
 
 /// What an entry of a map takes, apart from its texts.
 const ENTRY_BYTES: usize = 64;
@@ -32,6 +33,9 @@ pub(crate) fn parse(
         if let Some((name, value)) = assignment {
             let scopes = [outer, &[variables]].concat();
             let value = match value {
+                Assigned::Literal(value) | Assigned::Template(value) if value.contains(NOT_UTF_8) => {
+                    return Err(problem(&format!("the value of {name} is not UTF-8 text")));
+                }
                 Assigned::Inherited => look_up(outer, name).map(str::to_owned),
                 Assigned::Literal(value) => Some(value),
                 Assigned::Template(value) => Some(Interpolator { scopes: &scopes, file, line, report }.text(&value)?),

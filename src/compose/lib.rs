@@ -5,15 +5,19 @@
 
 mod assemble;
 mod canonical;
+mod directories;
 mod discover;
 mod dotenv;
 mod error;
 mod field;
+mod groups;
 mod interpolate;
 mod keys;
+mod limits;
 mod merge;
 mod model;
 mod mounts;
+mod names;
 mod node;
 mod order;
 mod paths;
@@ -34,6 +38,7 @@ mod yaml;
 pub use discover::has_files;
 pub use error::Error;
 use error::Report;
+pub use limits::{Sysctl, Ulimit};
 pub use model::*;
 pub use source::Source;
 

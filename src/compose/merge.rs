@@ -12,9 +12,13 @@ pub(crate) fn unify(root: &mut Node) {
     for service in root.get_mut("services").map(Node::children_mut).unwrap_or_default() {
         with(service, "environment", pairs_to_map);
         with(service, "labels", pairs_to_map);
+        with(service, "sysctls", pairs_to_map);
         with(service, "x-lockstep", |settings| with(settings, "require", pairs_to_map));
         with(service, "env_file", text_to_list);
         with(service, "tmpfs", text_to_list);
+        with(service, "dns", text_to_list);
+        with(service, "dns_search", text_to_list);
+        with(service, "extra_hosts", hosts_to_list);
         with(service, "networks", |node| list_to_map(node, |name| (name, None)));
         with(service, "depends_on", dependencies_to_map);
         with(service, "build", |build| {
@@ -33,6 +37,21 @@ fn with(node: &mut Node, key: &str, change: impl FnOnce(&mut Node)) {
 fn text_to_list(node: &mut Node) {
     if node.text().is_some() {
         node.value = Value::List(vec![node.with(node.value.clone())]);
+    }
+}
+
+/// A name may have a list of addresses. A mapping with anything but strings stays, and is refused by its reader.
+fn hosts_to_list(node: &mut Node) {
+    let Value::Map(map) = &node.value else { return };
+    let entry = |(name, value): (&String, &Node)| {
+        let addresses = match &value.value {
+            Value::List(items) => items.iter().map(Node::text).collect::<Option<Vec<_>>>()?.join(","),
+            _ => value.text()?.to_owned(),
+        };
+        Some(value.with(Value::Text(format!("{name}={addresses}"))))
+    };
+    if let Some(items) = map.iter().filter(|(_, value)| value.tag != Tag::Reset).map(entry).collect() {
+        node.value = Value::List(items);
     }
 }
 
@@ -70,7 +89,7 @@ pub(crate) fn merge(base: &mut Node, later: Node, path: &[&str]) {
         path,
         ["services", _, "command" | "entrypoint"]
             | ["services", _, "healthcheck", "test"]
-            | ["services", _, "environment" | "labels", _]
+            | ["services", _, "environment" | "labels" | "ulimits", _]
             | ["services", _, "build", "args", _]
     );
     if is_replaced || later.tag != Tag::Merge || base.tag == Tag::Reset {

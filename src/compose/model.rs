@@ -5,6 +5,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::limits::{Sysctl, Ulimit};
+
 /// An application: services, with the networks and volumes that they use.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
@@ -21,11 +23,23 @@ pub struct Project {
     pub networks: BTreeMap<String, Network>,
     /// The volumes that enabled services use, by their keys in the file.
     pub volumes: BTreeMap<String, Volume>,
+    /// The services that share VMs.
+    pub groups: Vec<Group>,
     /// What was accepted, but is not carried out as written. Each is one line.
     pub warnings: Vec<String>,
 }
 
-/// A service, which is one VM.
+/// Two or more services that share a VM.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Group {
+    /// The one after which the VM is named, and then the others in the order of their starts.
+    pub services: Vec<String>,
+    /// What they share, for people.
+    pub reasons: Vec<String>,
+}
+
+/// A service. It has a VM of its own, unless it is in a [`Group`].
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Service {
@@ -55,9 +69,11 @@ pub struct Service {
     pub ports: Vec<Port>,
     /// Its `expose`, as written. It only documents: the services of a network reach all ports of each other.
     pub expose: BTreeSet<String>,
-    /// Its named and anonymous volumes.
+    /// Its volumes: named and anonymous ones, and those for directories of the host.
     pub volumes: Vec<VolumeMount>,
-    /// Its bind mounts, secrets and configs, which are all read-only.
+    /// The services whose mounts it has too.
+    pub volumes_from: Vec<VolumesFrom>,
+    /// Its bind mounts, secrets and configs.
     pub files: Vec<FileMount>,
     /// Directories that start empty, in memory.
     pub tmpfs: Vec<String>,
@@ -67,14 +83,33 @@ pub struct Service {
     pub depends_on: BTreeMap<String, Dependency>,
     /// Its restart policy.
     pub restart: Restart,
+    /// Whether its standard input stays open, as with `stdin_open` or `tty`. Otherwise it is `/dev/null`.
+    pub keeps_input: bool,
     /// The signal that stops it, as written.
     pub stop_signal: Option<String>,
     /// How long it may take to stop.
     pub stop_grace_period: Option<Duration>,
     /// `mem_limit`, or `deploy.resources.limits.memory`.
     pub memory_bytes: Option<u64>,
-    /// Its aliases in each of its networks, by keys of [`Project::networks`]. Empty with `network_mode: none`.
+    /// The size of its `/dev/shm`.
+    pub shm_bytes: Option<u64>,
+    /// Whether its root file system is read-only.
+    pub read_only: bool,
+    /// The limits of its processes.
+    pub ulimits: Vec<Ulimit>,
+    /// The settings of its kernel.
+    pub sysctls: Vec<Sysctl>,
+    /// The service of its `network_mode: service:NAME`.
+    pub network_of: Option<String>,
+    /// Its aliases in each of its networks, by keys of [`Project::networks`]. Empty with `network_mode: none`, and with
+    /// [`network_of`](Self::network_of).
     pub networks: BTreeMap<String, Vec<String>>,
+    /// Its name servers. Empty: those of its host.
+    pub dns: Vec<IpAddr>,
+    /// Its search domains, where `.` stands for none. Empty: those of its host.
+    pub dns_search: Vec<String>,
+    /// More entries for its `/etc/hosts`.
+    pub extra_hosts: BTreeSet<(String, IpAddr)>,
     /// Its `x-lockstep`, with the defaults of the project's.
     pub protection: Protection,
 }
@@ -131,6 +166,18 @@ pub struct VolumeMount {
     pub target: String,
     /// Whether the service may only read it.
     pub read_only: bool,
+    /// The directory in the volume that is mounted, as a relative path. `None`: the whole volume.
+    pub subpath: Option<String>,
+}
+
+/// An entry of `volumes_from`.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct VolumesFrom {
+    /// The other service.
+    pub service: String,
+    /// Whether all its mounts are read-only here.
+    pub read_only: bool,
 }
 
 /// A file or directory that is copied into a service's image.
@@ -147,6 +194,8 @@ pub struct FileMount {
     pub gid: Option<u32>,
     /// Its permissions.
     pub mode: Option<u32>,
+    /// Whether the service may change its copy.
+    pub is_writable: bool,
     pub(crate) declared: Declared,
 }
 
@@ -253,6 +302,8 @@ pub struct Protection {
     pub avoid: Vec<String>,
     /// Labels that its hosts must have.
     pub require: BTreeMap<String, String>,
+    /// The name of its VM, without the project's. All services with this name share that VM.
+    pub vm: Option<String>,
 }
 
 /// A network between services.
@@ -263,6 +314,8 @@ pub struct Network {
     pub name: String,
     /// Whether it must exist already, and outlives the project.
     pub is_external: bool,
+    /// Whether it leads only to its members. A service needs another network to reach the outside.
+    pub is_internal: bool,
 }
 
 /// A named volume.
@@ -279,4 +332,16 @@ pub struct Volume {
     pub size_bytes: Option<u64>,
     /// The absolute path of a directory of this host, with whose contents a new volume starts.
     pub initial_contents: Option<PathBuf>,
+    /// The absolute path of the writable directory of this host that it stands for, which need not exist. The volume
+    /// starts as a copy of it, and outlives the project.
+    pub host_directory: Option<PathBuf>,
+}
+
+impl Project {
+    /// Whether a service has networks, and all of them are internal.
+    #[doc(hidden)]
+    pub fn is_internal(&self, service: &Service) -> bool {
+        let is_internal = |key| self.networks.get(key).is_some_and(|network| network.is_internal);
+        !service.networks.is_empty() && service.networks.keys().all(is_internal)
+    }
 }

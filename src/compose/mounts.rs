@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use crate::field::Field;
 use crate::model::Declared;
-use crate::resources::Resources;
+use crate::resources::{Bind, Found, Resources};
 use crate::{FileMount, FileSource, Service, VolumeMount};
 
 /// An entry of `volumes`.
@@ -41,12 +41,17 @@ pub(crate) fn read<'a>(field: &Field<'a>, service: &mut Service, resources: &mut
         match (entry.kind, entry.source) {
             (Kind::Volume, source) => {
                 let volume = match source {
-                    Some(key) => resources.volume(key, &service.name, &item),
+                    Some(key) => resources.volume(key, &item),
                     None => resources.anonymous_volume(&target, &service.name, &item),
                 };
-                service.volumes.extend(volume.map(|volume| VolumeMount { volume, target, read_only }));
+                let subpath = item.section("volume").and_then(|volume| subpath(&volume.get("subpath")?));
+                service.volumes.extend(volume.map(|volume| VolumeMount { volume, target, read_only, subpath }));
             }
-            (Kind::Bind, Some(source)) => service.files.extend(bind(&item, source, target, read_only)),
+            (Kind::Bind, Some(source)) => {
+                let Some(bind) = bind(item, &service.name, source, target, read_only) else { continue };
+                service.files.extend(copy(&bind));
+                resources.binds.push(bind);
+            }
             (Kind::Bind, None) => item.refuse("`source` is missing"),
             (Kind::Tmpfs, None) if !read_only => service.tmpfs.push(target),
             (Kind::Tmpfs, _) => item.refuse("a tmpfs has no `source`, and cannot be read-only"),
@@ -63,7 +68,15 @@ pub(crate) fn read<'a>(field: &Field<'a>, service: &mut Service, resources: &mut
             let Some((source, declared)) = resources.contents(section, key, &item) else { continue };
             let id = |key| item.get(key).and_then(|id| id.number());
             let mode = item.get("mode").and_then(|mode| mode.mode());
-            service.files.push(FileMount { source, target, uid: id("uid"), gid: id("gid"), mode, declared });
+            service.files.push(FileMount {
+                source,
+                target,
+                uid: id("uid"),
+                gid: id("gid"),
+                mode,
+                is_writable: false,
+                declared,
+            });
         }
     }
 }
@@ -111,6 +124,15 @@ fn long<'a>(field: &Field<'a>) -> Option<Entry<'a>> {
     })
 }
 
+fn subpath(field: &Field<'_>) -> Option<String> {
+    let text = field.text()?;
+    let names = Vec::from_iter(text.split('/').filter(|name| !matches!(*name, "" | ".")));
+    if text.starts_with('/') || text.contains(':') || names.contains(&"..") {
+        return field.invalid("expected a relative path without `..` and `:`");
+    }
+    (!names.is_empty()).then(|| names.join("/"))
+}
+
 fn tmpfs(field: &Field<'_>) -> Option<String> {
     let text = field.text()?;
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
@@ -128,35 +150,38 @@ fn grant<'a>(field: &Field<'a>, directory: &str) -> Option<(String, &'a str)> {
     Some((field.guest_path(&target)?, key))
 }
 
-fn bind(field: &Field<'_>, written: &str, target: String, read_only: bool) -> Option<FileMount> {
+fn bind<'a>(field: Field<'a>, service: &str, written: &str, target: String, read_only: bool) -> Option<Bind<'a>> {
     let path = field.resolve(written)?;
-    let writable = format!("`{written}` is a writable directory of the host, which cannot survive that host");
-    match (inspect(field, &path)?, read_only) {
-        (Found::File | Found::Directory, true) => {}
-        (Found::File, false) => field.warn(format!(
-            "`{written}` is copied into the image, read-only, so writes do not reach the host; mark it `:ro`"
-        )),
-        (Found::Directory, false) => {
-            return field.invalid(format!(
-                "{writable}; write `{written}:{target}:ro` to copy it into the image, or mount a named volume that \
-                 starts with its contents: `x-lockstep: {{from: {written}}}`"
-            ));
-        }
-        // Docker would create a directory.
-        (Found::Nothing, false) => {
-            return field.invalid(format!(
-                "{writable}, and it does not exist; mount a named volume, or create it and mark it `:ro` or name it \
-                 in a volume's `x-lockstep: {{from: {written}}}`"
-            ));
-        }
-        (Found::Nothing, true) => return field.invalid(format!("{} does not exist", path.display())),
+    if path == Path::new("/dev/shm") && target == "/dev/shm" {
+        field.warn("ignored: a VM has its own /dev/shm");
+        return None;
     }
-    Some(FileMount {
-        source: FileSource::Path(path),
-        target,
+    let found = inspect(&field, &path)?;
+    let creates = field.get("bind").and_then(|bind| bind.get("create_host_path")?.boolean());
+    match (found, read_only) {
+        (Found::Nothing, _) if creates == Some(false) => {
+            return field.invalid(format!("{} does not exist", path.display()));
+        }
+        (Found::Directory, false) if ["/run", "/var/run"].iter().any(|run| path == Path::new(run)) => {
+            return field.invalid(format!("{written} has the host's sockets, which a VM cannot reach; connect by TCP"));
+        }
+        (Found::File, false) => field.warn(format!(
+            "`{written}` is copied into the image, so what the service writes there is lost when it ends; mark it `:ro`"
+        )),
+        (Found::File | Found::Directory | Found::Nothing, _) => {}
+    }
+    Some(Bind { service: service.to_owned(), field, path, found, target, read_only })
+}
+
+/// The copy in the image, unless it is a writable directory. As in Docker, a path that does not exist is a directory.
+fn copy(Bind { path, found, target, read_only, .. }: &Bind<'_>) -> Option<FileMount> {
+    (*found == Found::File || *read_only).then(|| FileMount {
+        source: FileSource::Path(path.clone()),
+        target: target.clone(),
         uid: None,
         gid: None,
         mode: None,
+        is_writable: !read_only,
         declared: Declared::Bind,
     })
 }
@@ -168,12 +193,6 @@ pub(crate) fn existing(field: &Field<'_>) -> Option<PathBuf> {
         Found::File | Found::Directory => Some(path),
         Found::Nothing => field.invalid(format!("{} does not exist", path.display())),
     }
-}
-
-enum Found {
-    File,
-    Directory,
-    Nothing,
 }
 
 /// Refuses what has a meaning only on this host.

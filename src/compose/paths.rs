@@ -7,6 +7,8 @@ use std::path::{Component, Path, PathBuf};
 use crate::error::Report;
 
 const MAX_FILE_BYTES: u64 = 4 << 20;
+/// No file that is read has this character itself.
+pub(crate) const NOT_UTF_8: char = '\0';
 
 /// `path` from `base`, without `.` and `..`. As in Docker Compose, symbolic links are not resolved.
 pub(crate) fn absolute(base: &Path, path: impl AsRef<Path>) -> PathBuf {
@@ -32,6 +34,21 @@ pub(crate) fn short_name(file: &Path, directory: &Path) -> String {
 
 /// The text of a file, without a byte order mark.
 pub(crate) fn read(path: &Path, report: &Report) -> Result<String, String> {
+    read_as(path, report, |bytes| String::from_utf8(bytes).ok())
+}
+
+/// The same for a file of variables, whose comments may have any encoding. What is not UTF-8 becomes [`NOT_UTF_8`].
+pub(crate) fn read_variables(path: &Path, report: &Report) -> Result<String, String> {
+    read_as(path, report, |bytes| {
+        let mut text = String::new();
+        for chunk in bytes.utf8_chunks() {
+            text.extend(chunk.valid().chars().chain(chunk.invalid().iter().map(|_| NOT_UTF_8)));
+        }
+        Some(text)
+    })
+}
+
+fn read_as(path: &Path, report: &Report, decode: fn(Vec<u8>) -> Option<String>) -> Result<String, String> {
     let read = || -> Result<String, Box<dyn std::error::Error>> {
         // Opening a pipe could wait for ever. `--env-file /dev/null` is the usual way to skip `.env`.
         let metadata = fs::metadata(path)?;
@@ -44,7 +61,7 @@ pub(crate) fn read(path: &Path, report: &Report) -> Result<String, String> {
         report.spend(metadata.len() as usize + 4096)?;
         let mut bytes = Vec::new();
         File::open(path)?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
-        let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0')).ok_or("it is not UTF-8 text")?;
+        let text = Some(bytes).filter(|bytes| !bytes.contains(&0)).and_then(decode).ok_or("it is not UTF-8 text")?;
         Ok(text.strip_prefix('\u{feff}').unwrap_or(&text).to_owned())
     };
     read().map_err(|error| format!("cannot read {}: {error}", path.display()))

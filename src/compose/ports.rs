@@ -10,6 +10,10 @@ use crate::field::Field;
 /// Each published port is a socket of the host.
 const MAX_PORTS: usize = 1024;
 
+const SHORT_SYNTAX: &str = "`[[ADDRESS:]HOST_PORT:]PORT[/tcp|/udp]`, with ports from 1 to 65535";
+const UNEQUAL_RANGES: &str =
+    "the host's ports and the service's must be equally many; leave out the host's for any free one";
+
 /// An entry of `ports`.
 struct Mapping {
     host_ip: Option<IpAddr>,
@@ -24,9 +28,7 @@ pub(crate) fn published(service: &Field<'_>) -> Vec<Port> {
         let mapping = if field.is_map() { long(&field) } else { short(&field) };
         let Some(Mapping { host_ip, mut published, targets, is_udp }) = mapping else { continue };
         if published.as_ref().is_some_and(|published| published.len() != targets.len()) {
-            field.refuse(
-                "the host's ports and the service's must be equally many; leave out the host's for any free one",
-            );
+            field.refuse(UNEQUAL_RANGES);
             continue;
         }
         if field.spend(targets.len() * size_of::<Port>()).is_none() {
@@ -57,13 +59,35 @@ pub(crate) fn exposed(service: &Field<'_>) -> BTreeSet<String> {
 }
 
 fn short(field: &Field<'_>) -> Option<Mapping> {
-    field.parse("`[[ADDRESS:]HOST_PORT:]PORT[/tcp|/udp]`, with ports from 1 to 65535", |text| {
-        let (text, is_udp) = split_protocol(text)?;
-        let mut parts = text.rsplitn(3, ':');
-        let targets = range(parts.next()?)?;
-        let published = host_range(parts.next().unwrap_or(""))?;
-        Some(Mapping { host_ip: address(parts.next().unwrap_or(""))?, published, targets, is_udp })
-    })
+    field.parse(SHORT_SYNTAX, parse_short)
+}
+
+fn parse_short(text: &str) -> Option<Mapping> {
+    let (text, is_udp) = split_protocol(text)?;
+    let mut parts = text.rsplitn(3, ':');
+    let targets = range(parts.next()?)?;
+    let published = host_range(parts.next().unwrap_or(""))?;
+    Some(Mapping { host_ip: address(parts.next().unwrap_or(""))?, published, targets, is_udp })
+}
+
+impl Port {
+    /// The ports of one entry in the short syntax, as an option has it.
+    ///
+    /// # Errors
+    /// With the reason, if a file could not have that entry.
+    #[doc(hidden)]
+    pub fn parse_all(text: &str) -> Result<Vec<Port>, String> {
+        let Some(Mapping { host_ip, mut published, targets, is_udp }) = parse_short(text) else {
+            return Err(format!("expected {SHORT_SYNTAX}"));
+        };
+        if published.as_ref().is_some_and(|published| published.len() != targets.len()) {
+            return Err(UNEQUAL_RANGES.into());
+        } else if targets.len() > MAX_PORTS {
+            return Err(format!("a service publishes at most {MAX_PORTS} ports"));
+        }
+        let port = |target| Port { host_ip, published: published.as_mut().and_then(Iterator::next), target, is_udp };
+        Ok(targets.map(port).collect())
+    }
 }
 
 fn long(field: &Field<'_>) -> Option<Mapping> {

@@ -10,7 +10,7 @@ use crate::field::Field;
 use crate::keys::{self, Use};
 use crate::relations::{self, Names};
 use crate::resources::{self, Resources};
-use crate::{Project, Protection, Service, Source, order, protection, service};
+use crate::{Project, Protection, Service, Source, directories, groups, order, protection, service};
 
 const MAX_SERVICES: usize = 1000;
 
@@ -35,7 +35,7 @@ pub(crate) fn read(source: &Source, report: &Report) -> Result<Project, Problem>
         let profiles = profiles(field);
         profiles.is_empty() || active.contains("*") || !profiles.is_disjoint(&active)
     });
-    let disabled = disabled.into_keys().map(str::to_owned).collect();
+    let (disabled_fields, disabled) = (&disabled, disabled.keys().map(|name| (*name).to_owned()).collect());
     let names = Names { enabled: &enabled, disabled: &disabled };
 
     let defaults = protection::read(&root, Protection::default(), &names);
@@ -50,10 +50,13 @@ pub(crate) fn read(source: &Source, report: &Report) -> Result<Project, Problem>
         service.protection.avoid.retain(|other| other != key);
         services.insert(service.name.clone(), service);
     }
+    directories::read(&mut services, disabled_fields, &mut resources, &directory);
     relations::read(&mut services, &names);
     check_together(&services, &enabled);
     let Resources { networks, volumes, .. } = resources;
-    Ok(Project { name, directory, services, disabled, networks, volumes, warnings: Vec::new() })
+    let mut project = Project { name, directory, services, disabled, networks, volumes, ..Project::default() };
+    groups::read(&mut project, &enabled);
+    Ok(project)
 }
 
 fn profiles<'a>(service: &Field<'a>) -> BTreeSet<&'a str> {

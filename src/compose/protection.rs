@@ -13,6 +13,7 @@ pub(crate) fn read(owner: &Field<'_>, mut protection: Protection, names: &Names<
     protection.log_quorum = log_quorum.or(protection.log_quorum);
     protection.timeout = field.get("timeout").and_then(|field| field.duration()).or(protection.timeout);
     protection.cpu = field.string("cpu").or(protection.cpu);
+    protection.vm = field.get("vm").and_then(|field| field.name()).or(protection.vm);
     for item in field.list("avoid") {
         let name = item.text().filter(|name| names.is_enabled(name, &item) == Some(true));
         protection.avoid.extend(name.map(str::to_owned));

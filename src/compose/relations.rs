@@ -1,9 +1,9 @@
-//! What services say about each other: `depends_on` and `links`.
+//! What services say about each other: `depends_on`, `links`, `network_mode` and `volumes_from`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::field::{Field, is_key};
-use crate::{Condition, Dependency, Service};
+use crate::{Condition, Dependency, Service, VolumesFrom};
 
 /// The services in the files.
 pub(crate) struct Names<'a> {
@@ -49,14 +49,30 @@ pub(crate) fn read(services: &mut BTreeMap<String, Service>, names: &Names<'_>) 
                 dependencies.entry(other.to_owned()).or_insert(dependency);
             }
         }
-        if let Some(service) = services.get_mut(*name) {
-            service.depends_on = dependencies;
+        let Some(service) = services.get_mut(*name) else { continue };
+        let mode = field.get("network_mode");
+        service.network_of.take_if(|other| !mode.is_some_and(|mode| names.keeps(other, true, &mode)));
+        service.volumes_from = field.list("volumes_from").filter_map(|item| volumes_from(&item, names)).collect();
+        let lenders = service.volumes_from.iter().map(|from| (&from.service, false));
+        for (other, restarts) in service.network_of.iter().map(|other| (other, true)).chain(lenders) {
+            let dependency = Dependency { condition: Condition::Started, is_required: true, restarts };
+            dependencies.entry(other.clone()).or_insert(dependency);
         }
+        service.depends_on = dependencies;
     }
     for aliases in services.values_mut().flat_map(|service| service.networks.values_mut()) {
         aliases.sort();
         aliases.dedup();
     }
+}
+
+fn volumes_from(item: &Field<'_>, names: &Names<'_>) -> Option<VolumesFrom> {
+    let (service, read_only) = item.parse("`SERVICE[:ro]`", |text| match text.split_once(':') {
+        None => Some((text, false)),
+        Some((service, access @ ("ro" | "rw"))) => Some((service, access == "ro")),
+        Some(_) => None,
+    })?;
+    names.keeps(service, true, item).then(|| VolumesFrom { service: service.to_owned(), read_only })
 }
 
 fn depends_on(

@@ -1,6 +1,7 @@
 //! The top-level `volumes`, `networks`, `secrets` and `configs`. Each is read when an enabled service uses it.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use crate::field::{Field, is_key};
 use crate::keys::{self, Use};
@@ -10,13 +11,30 @@ use crate::{FileSource, Network, Project, Volume, mounts};
 /// What a secret or config holds, and the variable that it comes from.
 type Contents = (FileSource, Option<String>);
 
+/// What a path of the host leads to.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Found {
+    File,
+    Directory,
+    Nothing,
+}
+
+/// A mount of a path of the host. What becomes of it depends on those of all services.
+pub(crate) struct Bind<'a> {
+    pub service: String,
+    pub field: Field<'a>,
+    pub path: PathBuf,
+    pub found: Found,
+    pub target: String,
+    pub read_only: bool,
+}
+
 pub(crate) struct Resources<'a> {
     project: &'a str,
     /// By section and key.
     declared: BTreeMap<&'static str, BTreeMap<&'a str, Field<'a>>>,
-    /// The service of each volume, by its real name: two keys can name one volume.
-    owners: BTreeMap<String, String>,
     contents: BTreeMap<(&'static str, String), Option<Contents>>,
+    pub binds: Vec<Bind<'a>>,
     pub volumes: BTreeMap<String, Volume>,
     pub networks: BTreeMap<String, Network>,
 }
@@ -27,8 +45,8 @@ impl<'a> Resources<'a> {
         Resources {
             project,
             declared: sections.map(|section| (section, declarations(root, section))).into(),
-            owners: BTreeMap::new(),
             contents: BTreeMap::new(),
+            binds: Vec::new(),
             volumes: BTreeMap::new(),
             networks: BTreeMap::new(),
         }
@@ -57,46 +75,45 @@ impl<'a> Resources<'a> {
         if self.networks.contains_key(key) {
             return;
         }
-        let (name, is_external) = if key == "default" && !self.declared["networks"].contains_key(key) {
-            (format!("{}_default", self.project), false)
-        } else {
-            let Some(field) = self.declaration("networks", key, user) else { return };
-            self.identity(key, &field)
-        };
-        self.networks.insert(key.to_owned(), Network { name, is_external });
+        if key == "default" && !self.declared["networks"].contains_key(key) {
+            return self.implicit_network(key, user);
+        }
+        let Some(field) = self.declaration("networks", key, user) else { return };
+        let ((name, is_external), is_internal) = (self.identity(key, &field), field.flag("internal"));
+        self.networks.insert(key.to_owned(), Network { name, is_external, is_internal });
     }
 
-    /// Gives a volume to a service, and returns its key.
-    pub fn volume(&mut self, key: &str, service: &str, user: &Field<'_>) -> Option<String> {
+    /// A network that need not be declared.
+    pub fn implicit_network(&mut self, key: &str, user: &Field<'_>) {
+        if self.declared["networks"].contains_key(key) {
+            return self.network(key, user);
+        }
+        self.networks.insert(key.to_owned(), Network { name: format!("{}_{key}", self.project), ..Network::default() });
+    }
+
+    /// Reads a volume that a service mounts, and returns its key.
+    pub fn volume(&mut self, key: &str, user: &Field<'_>) -> Option<String> {
         if key.contains('/') {
             return user.invalid(format!("`{key}` is no volume's name; write `./{key}` for a path of the host"));
         } else if self.volumes.get(key).is_none_or(|volume| volume.is_anonymous) {
             let volume = self.read_volume(key, &self.declaration("volumes", key, user)?);
             self.volumes.insert(key.to_owned(), volume);
         }
-        self.claim(key, service, user)
+        Some(key.to_owned())
     }
 
     pub fn anonymous_volume(&mut self, target: &str, service: &str, user: &Field<'_>) -> Option<String> {
-        let key = anonymous_key(service, target);
+        let volume = Volume { is_anonymous: true, ..Volume::default() };
+        self.add_unnamed(anonymous_key(service, target), volume, user)
+    }
+
+    /// Adds a volume that the file does not declare, and returns its key.
+    pub fn add_unnamed(&mut self, key: String, volume: Volume, user: &Field<'_>) -> Option<String> {
         if self.volumes.contains_key(&key) || self.declared["volumes"].contains_key(key.as_str()) {
             return user.invalid(format!("its name would be `{key}`, which another volume has; give it a name"));
         }
-        let volume = Volume { name: format!("{}_{key}", self.project), is_anonymous: true, ..Volume::default() };
-        self.volumes.insert(key.clone(), volume);
-        self.claim(&key, service, user)
-    }
-
-    fn claim(&mut self, key: &str, service: &str, user: &Field<'_>) -> Option<String> {
-        let owner = self.owners.entry(self.volumes[key].name.clone()).or_insert_with(|| service.to_owned());
-        if owner != service {
-            return user.invalid(format!(
-                "the volume `{key}` is also mounted by `{owner}`. Services cannot share a volume: each VM has its own \
-                 disk and kernel, so one file system would be mounted twice; give each its own, or share over \
-                 the network"
-            ));
-        }
-        Some(key.to_owned())
+        self.volumes.insert(key.clone(), Volume { name: format!("{}_{key}", self.project), ..volume });
+        Some(key)
     }
 
     fn read_volume(&self, key: &str, field: &Field<'_>) -> Volume {

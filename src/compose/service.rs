@@ -6,7 +6,7 @@ use crate::dotenv::{self, Format};
 use crate::field::Field;
 use crate::interpolate::Variables;
 use crate::resources::Resources;
-use crate::{Build, Healthcheck, PullPolicy, Restart, Service, Test, mounts, paths, ports, words};
+use crate::{Build, Healthcheck, PullPolicy, Restart, Service, Test, limits, mounts, names, paths, ports, words};
 
 /// All of a service but what refers to other services.
 pub(crate) fn read<'a>(project: &str, name: &str, field: &Field<'a>, resources: &mut Resources<'a>) -> Service {
@@ -31,14 +31,34 @@ pub(crate) fn read<'a>(project: &str, name: &str, field: &Field<'a>, resources: 
         ports: ports::published(field),
         expose: ports::exposed(field),
         healthcheck: field.section("healthcheck").map(|field| healthcheck(&field)),
-        restart: setting(field, "restart").and_then(|field| restart(&field)).unwrap_or_default(),
+        restart: restart_policy(field)
+            .or(setting(field, "restart").and_then(|field| restart(&field)))
+            .unwrap_or_default(),
+        keeps_input: ["stdin_open", "tty"]
+            .into_iter()
+            .any(|key| setting(field, key).and_then(|it| it.boolean()) == Some(true)),
         stop_signal: field.string("stop_signal"),
         stop_grace_period: field.get("stop_grace_period").and_then(|field| field.duration()),
         memory_bytes: memory(field),
+        shm_bytes: setting(field, "shm_size").and_then(|size| size.size()).filter(|bytes| *bytes != 0),
+        read_only: setting(field, "read_only").and_then(|flag| flag.boolean()).unwrap_or(false),
+        ulimits: limits::ulimits(field),
+        sysctls: limits::sysctls(field),
+        network_of: field.get("network_mode").and_then(|mode| Some(mode.node.text()?.strip_prefix("service:")?.into())),
         networks: networks(field, resources),
+        dns: names::servers(field),
+        dns_search: names::search_domains(field),
+        extra_hosts: names::hosts(field),
         ..Service::default()
     };
     mounts::read(field, &mut service, resources);
+    let is_internal = |key| resources.networks.get(key).is_some_and(|network| network.is_internal);
+    if let Some(ports) = field.get("ports").filter(|_| !service.ports.is_empty() && !service.networks.is_empty())
+        && service.networks.keys().all(is_internal)
+    {
+        ports.warn("ignored, as in Docker: all networks of the service are `internal`");
+        service.ports.clear();
+    }
     service
 }
 
@@ -121,7 +141,7 @@ fn env_file(entry: &Field<'_>, own: &Variables, variables: &mut Variables) -> Op
     if entry.get("required").and_then(|required| required.boolean()) == Some(false) && !path.exists() {
         return None;
     }
-    let text = paths::read(&path, entry.report).map_err(|message| entry.refuse(message)).ok()?;
+    let text = paths::read_variables(&path, entry.report).map_err(|message| entry.refuse(message)).ok()?;
     let origin = &entry.node.origin;
     let name = paths::short_name(&path, &origin.directory);
     dotenv::parse(&name, &text, format.unwrap_or(Format::Compose), &[&origin.variables, own], variables, entry.report)
@@ -177,6 +197,35 @@ fn restart(field: &Field<'_>) -> Option<Restart> {
     })
 }
 
+/// As in Docker Compose, it overrides `restart`.
+fn restart_policy(service: &Field<'_>) -> Option<Restart> {
+    let policy = service.section("deploy")?.section("restart_policy")?;
+    // An empty one leaves `restart` as it is.
+    policy.entries().next()?;
+    let most = policy.get("max_attempts").and_then(|most| most.number()).filter(|most| *most != 0);
+    let conditions = [
+        ("none", Restart::No),
+        ("no", Restart::No),
+        ("on-failure", Restart::OnFailure(most)),
+        ("any", Restart::Always),
+        ("always", Restart::Always),
+        ("unless-stopped", Restart::UnlessStopped),
+    ];
+    policy.get("condition").map_or(Some(Restart::Always), |condition| condition.choice(&conditions))
+}
+
+/// What a service that asks for the host's network should write instead.
+fn refuse_host_network(service: &Field<'_>, mode: &Field<'_>) {
+    let both = |port: String| format!("\"{}:{port}\"", port.split('/').next().unwrap_or_default());
+    let exposed = Vec::from_iter(ports::exposed(service).into_iter().map(both)).join(", ");
+    let advice = match exposed.as_str() {
+        _ if service.list("ports").next().is_some() => "its `ports` are then published".to_owned(),
+        "" => "write `ports: [\"PORT:PORT\"]` with each port that the program listens on".to_owned(),
+        exposed => format!("write `ports: [{exposed}]`"),
+    };
+    mode.refuse(format!("`host` is not supported, as a VM has its own network stack; remove it, and {advice}"));
+}
+
 fn memory(service: &Field<'_>) -> Option<u64> {
     let bytes = |field: Option<Field<'_>>| field?.size().filter(|bytes| *bytes != 0);
     let limits = service.section("deploy").and_then(|deploy| deploy.section("resources")?.section("limits"));
@@ -196,12 +245,16 @@ fn networks(service: &Field<'_>, resources: &mut Resources<'_>) -> BTreeMap<Stri
         networks.insert(key.to_owned(), aliases.filter_map(|alias| alias.name()).collect());
     }
     match setting(service, "network_mode") {
-        Some(mode) if mode.text() != Some("none") => mode.refuse(
-            "only `none` is supported, as a VM has its own network stack; remove it, publish `ports`, and reach other \
-             services by their names",
+        Some(mode) if mode.node.text() == Some("host") => refuse_host_network(service, &mode),
+        Some(mode) if matches!(mode.node.text(), Some("bridge" | "default")) && networks.is_empty() => {
+            resources.implicit_network("bridge", &mode);
+            networks.insert("bridge".to_owned(), Vec::new());
+        }
+        Some(mode) if !networks.is_empty() => mode.refuse("it contradicts `networks`"),
+        Some(mode) if !mode.text().is_some_and(|text| text == "none" || text.starts_with("service:")) => mode.refuse(
+            "only `none`, `bridge` and `service:NAME` are supported; remove it, and reach other services by their names",
         ),
-        Some(mode) if !networks.is_empty() => mode.refuse("`none` contradicts `networks`"),
-        Some(mode) if service.list("ports").next().is_some() => mode.refuse("`none` contradicts `ports`"),
+        Some(mode) if service.list("ports").next().is_some() => mode.refuse("it contradicts `ports`"),
         None if networks.is_empty() => {
             resources.network("default", service);
             networks.insert("default".to_owned(), Vec::new());

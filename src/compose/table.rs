@@ -40,9 +40,10 @@ const fn refused(keys: &'static str, text: &'static str) -> Row {
     Row { keys, verdict: Verdict::Refused, text }
 }
 
-const ONE_VCPU: &str = "a VM has one vCPU, whose time is not limited or reserved";
-const NO_DEVICES: &str = "a VM has none of the host's devices; remove it";
-const NO_ADDRESSES: &str = "addresses are assigned automatically; remove it, and reach services by their names";
+const ONE_VCPU: &str = "a VM has one unlimited vCPU";
+const NO_DEVICES: &str = "a VM has no host devices";
+const NO_ADDRESSES: &str = "addresses are automatic; use names";
+const NOT_SHARED: &str = "nothing is shared with the host";
 const NO_MODELS: &str = "write a service with an `image`";
 
 /// The rows of each place. A place is the keys that lead to a mapping, or to a list of them; `*` is any name.
@@ -50,7 +51,7 @@ const NO_MODELS: &str = "write a service with an `image`";
 pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
     (&[""], &[
         supported("name", "the project's name"),
-        supported("services", "each is one VM"),
+        supported("services", "each has a VM, or shares one"),
         supported("networks volumes secrets configs", "those that enabled services use"),
         supported("include", "adds other projects; the including file is merged over them"),
         supported("x-lockstep", "defaults for all services"),
@@ -64,70 +65,68 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         supported("image", "`PROJECT-SERVICE` if there is only `build`"),
         supported("build", "a context, or a mapping"),
         supported("pull_policy", "`missing`, `if_not_present`, `always`, `never` or `build`"),
-        supported("command entrypoint", "a list, or a string that is split into words without a shell"),
+        supported("command entrypoint", "a list, or a string that no shell reads"),
         supported("environment env_file", "`environment` overrides the files"),
-        supported("user working_dir hostname stop_signal stop_grace_period", "as in Docker"),
+        supported("user working_dir hostname stdin_open stop_signal stop_grace_period read_only shm_size ulimits volumes_from", "as in Docker"),
         supported("container_name", "the VM's name; by default `PROJECT-SERVICE`"),
         supported("ports", "TCP and UDP, also ranges of equal length"),
-        supported("expose", "only documents: the services of a network reach all ports of each other"),
-        supported("volumes", "named and anonymous volumes, and copies of the host's files"),
+        supported("expose", "only documents: a network's services reach all ports"),
+        supported("volumes", "see [mounts](#mounts)"),
         supported("tmpfs", "an empty directory in memory; its options give a warning"),
         supported("secrets configs", "read-only files in the image"),
         supported("healthcheck", "overrides the image's"),
         supported("depends_on", "the order of starting"),
-        supported("links", "a dependency, and an alias in the networks that both services share"),
+        supported("links", "a dependency, and an alias in the shared networks"),
         supported("restart", "`no`, `always`, `unless-stopped` or `on-failure[:COUNT]`"),
         supported("mem_limit", "the VM's memory"),
         supported("networks", "`default` if there is none"),
-        supported("network_mode", "only `none`"),
+        supported("network_mode", "`none`, `service:NAME`, or `bridge`, which is the network `PROJECT_bridge`"),
+        supported("dns dns_search extra_hosts", "as in Docker, without loopback servers and `host-gateway`"),
+        supported("sysctls", "those that the guest has; a refusal lists them"),
         supported("scale", "only 1"),
-        supported("profiles", "the service is enabled if one of them is active"),
+        supported("profiles", "one must be active"),
         supported("extends", "starts from another service"),
         supported("deploy x-lockstep", "see their keys"),
         warning("init", "the guest's kernel reaps orphans itself"),
-        warning("cap_add privileged", "root has all privileges in the VM's own kernel, and none on the host"),
-        warning("cap_drop security_opt", "nothing is restricted inside the VM; the VM isolates the service"),
-        warning("read_only", "the root file system stays writable, in the VM's memory"),
-        warning("stdin_open tty", "a service runs detached"),
+        warning("cap_add privileged", "root has all privileges in the VM, none on the host"),
+        warning("cap_drop security_opt", "the VM isolates the service"),
+        warning("tty", "it only keeps the input open"),
         warning("logging attach", "lockstep keeps each VM's output itself"),
-        warning("ulimits", "the guest's defaults apply, such as 1,024 open files, and a program can raise them"),
-        warning("shm_size pids_limit", "only the VM's memory sets this limit"),
+        warning("pids_limit", "only the VM's memory sets this limit"),
         warning(
             "cpus cpu_count cpu_percent cpu_shares cpu_period cpu_quota cpu_rt_period cpu_rt_runtime cpuset",
             ONE_VCPU,
         ),
-        warning("mem_reservation mem_swappiness memswap_limit", "a VM has a fixed amount of memory, and no swap"),
-        warning("oom_kill_disable oom_score_adj", "when memory is used up, the guest kills its largest process"),
+        warning("mem_reservation mem_swappiness memswap_limit", "a VM has fixed memory, and no swap"),
+        warning("oom_kill_disable oom_score_adj", "the guest kills its largest process"),
         warning("blkio_config cgroup cgroup_parent isolation storage_opt userns_mode", "a VM is not a container"),
         warning("annotations labels label_file", "no container runtime reads them"),
         warning("develop", "files are not watched"),
-        only("platform", &["linux/amd64", "linux/x86_64"], "a VM runs x86-64 Linux programs; use such an image"),
+        only("platform", &["linux/amd64", "linux/x86_64"], "use an image for x86-64 Linux"),
         only("runtime", &["runc"], "every service runs in a VM; remove it"),
         only("ipc", &["private", "shareable"], "each VM has its own kernel; communicate over the network"),
         refused("pid uts", "each VM has its own kernel; remove it, or run both programs in one service"),
         refused("devices device_cgroup_rules gpus", NO_DEVICES),
-        refused("sysctls", "remove it, or let the entry point write to `/proc/sys`, which has some of the settings"),
         refused("group_add", "write `user: USER:GROUP`, or add the user to the group in the image"),
-        refused("dns dns_opt dns_search", "names go to the host's name servers; remove it, and write names in full"),
-        refused("extra_hosts external_links", "write the address or DNS name, or give a service `aliases`"),
+        refused("dns_opt", "remove it, or set `RES_OPTIONS` in `environment`"),
+        refused("external_links", "write the address or DNS name, or give a service `aliases`"),
         refused("domainname", "write the whole name in `hostname`"),
         refused("mac_address", NO_ADDRESSES),
-        refused("volumes_from", "VMs cannot share a file system; give each service its own `volumes`"),
         refused("pre_start post_start pre_stop", "run it in the `entrypoint`, or as a service in `depends_on`"),
-        refused("use_api_socket credential_spec", "a VM has no Docker engine, and none of its credentials; remove it"),
+        refused("use_api_socket credential_spec", "a VM has no Docker engine"),
         refused("models provider", NO_MODELS),
     ]),
     (&["services.*.build"], &[
-        supported("context dockerfile target args", "the context is a directory of this host"),
+        supported("context dockerfile target args", "a local context; `config` warns if it is missing"),
         warning("cache_from cache_to", "the builder uses its own cache"),
         refused("dockerfile_inline", "write it to a file, and name that in `dockerfile`"),
         refused(
             "additional_contexts entitlements extra_hosts isolation labels network no_cache no_cache_filter platforms \
              privileged provenance pull sbom secrets shm_size ssh tags ulimits",
-            "remove it, or build the image yourself and name it in `image`",
+            "build the image yourself",
         ),
     ]),
-    (&["services.*.extends"], &[supported("service file", "the service, and its file if that is another")]),
+    (&["services.*.extends"], &[supported("service file", "the service, and its file")]),
     (&["services.*.env_file"], &[supported("path required format", "the only `format` is `raw`")]),
     (&["services.*.ports"], &[
         supported("target published host_ip protocol", "without `published`, any free port"),
@@ -137,14 +136,18 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
     (&["services.*.volumes"], &[
         supported("type", "`volume`, `bind` or `tmpfs`"),
         supported("source target read_only", "as in the short syntax"),
-        supported("volume", "see its keys"),
-        warning("bind consistency", "the host's files are copied, so nothing is shared with the host"),
-        warning("tmpfs", "a tmpfs has no options, and only the VM's memory limits its size"),
+        supported("volume bind", "see their keys"),
+        warning("consistency", NOT_SHARED),
+        warning("tmpfs", "only the VM's memory limits it"),
         refused("image", "copy the files into the service's image"),
     ]),
+    (&["services.*.volumes.bind"], &[
+        supported("create_host_path", "`false` refuses a missing path"),
+        warning("propagation recursive selinux", NOT_SHARED),
+    ]),
     (&["services.*.volumes.volume"], &[
-        only("nocopy", &["false"], "remove it, or mount the volume where the image has no files"),
-        refused("subpath", "use a volume of its own for that directory"),
+        supported("subpath", "a directory in the volume"),
+        only("nocopy", &["false"], "mount the volume where the image has no files"),
         warning("labels", "they are not kept"),
     ]),
     (&["services.*.secrets", "services.*.configs"], &[
@@ -164,11 +167,14 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
     ]),
     (&["services.*.deploy"], &[
         supported("replicas", "only 1"),
-        supported("resources", "see its keys"),
+        supported("resources restart_policy", "see their keys"),
         only("mode", &["replicated"], "a service is one VM; remove it"),
         warning("endpoint_mode labels rollback_config update_config", "it is for Docker Swarm"),
         refused("placement", "write `require` or `avoid` in `x-lockstep`"),
-        refused("restart_policy", "write `restart`"),
+    ]),
+    (&["services.*.deploy.restart_policy"], &[
+        supported("condition max_attempts", "they override `restart`"),
+        warning("delay window", "it is for Docker Swarm"),
     ]),
     (&["services.*.deploy.resources"], &[supported("limits reservations", "see their keys")]),
     (&["services.*.deploy.resources.limits"], &[
@@ -177,16 +183,17 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         warning("pids", "only the VM's memory sets this limit"),
     ]),
     (&["services.*.deploy.resources.reservations"], &[
-        warning("memory", "a VM has a fixed amount of memory, which `mem_limit` sets"),
+        warning("memory", "`mem_limit` fixes a VM's memory"),
         warning("cpus", ONE_VCPU),
         refused("devices generic_resources", NO_DEVICES),
     ]),
     (&["x-lockstep", "services.*.x-lockstep"], &[
         supported("backups", "the number of backups: 0 or 1"),
         supported("log_quorum", "`W/N`, such as `2/3`: storage nodes keep the VM's log"),
-        supported("timeout", "the silence after which a host is suspected to have failed, such as `500ms`"),
+        supported("timeout", "the silence that makes a host suspect, such as `500ms`"),
         supported("cpu", "the guest's instruction sets, such as `x86-64-v2`"),
-        supported("avoid", "a list of services that must not share a host with this one"),
+        supported("avoid", "services whose hosts it must not share"),
+        supported("vm", "a name: services with the same one share a VM"),
         supported("require", "labels that its hosts must have: a mapping, or a list of `KEY=VALUE`"),
     ]),
     (&["networks.*", "volumes.*"], &[
@@ -196,8 +203,8 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
     ]),
     (&["networks.*.external", "volumes.*.external"], &[supported("name", "the old place of `name`")]),
     (&["networks.*"], &[
-        only("driver", &["bridge", "overlay"], "a network connects VMs, not the host's interfaces; remove it"),
-        only("internal", &["false"], "outgoing connections are not blocked; remove it, or write `network_mode: none`"),
+        only("driver", &["bridge", "overlay"], "a network connects only VMs"),
+        supported("internal", "without another network, a service has no way out and no `ports`"),
         only("enable_ipv4", &["true"], NO_ADDRESSES),
         only("enable_ipv6", &["false"], NO_ADDRESSES),
         warning("attachable", "it is for Docker Swarm"),
@@ -206,16 +213,16 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
     (&["volumes.*"], &[
         supported("x-lockstep", "see its keys"),
         only("driver", &["local"], "lockstep keeps volumes itself; remove it"),
-        refused("driver_opts", "remove it; to start with a directory's contents, write `x-lockstep: {from: DIR}`"),
+        refused("driver_opts", "mount the directory itself"),
     ]),
     (&["volumes.*.x-lockstep"], &[
         supported("size", "the volume's least size, such as `10G`"),
-        supported("from", "a directory of this host, with whose contents a new volume starts"),
+        supported("from", "a directory that fills a new volume"),
     ]),
     (&["secrets.*", "configs.*"], &[
-        supported("file environment", "the contents come from a file, or from a variable"),
+        supported("file environment", "where the contents come from"),
         warning("name labels", "it is only a file in the image"),
-        only("external", &["false"], "no store keeps secrets or configs; write `file` or `environment`"),
+        only("external", &["false"], "write `file` or `environment`"),
         refused("driver driver_opts template_driver", "write `file` or `environment`"),
     ]),
     (&["configs.*"], &[supported("content", "the contents themselves")]),

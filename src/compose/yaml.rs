@@ -1,10 +1,11 @@
 //! Builds trees from the YAML parser's events: aliases, merge keys, tags, and the types of plain scalars.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::rc::Rc;
 
-use granit_parser::{Event, Parser, ScalarStyle, StrInput};
+use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, StrInput};
 
 use crate::error::{Problem, Report};
 use crate::node::{Node, Origin, Tag, Value};
@@ -12,12 +13,29 @@ use crate::node::{Node, Origin, Tag, Value};
 /// All later passes recurse, so this bounds their stacks too.
 const MAX_DEPTH: usize = 64;
 
+fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
+    // Docker Compose accepts a closing bracket in any column, and people rely on it.
+    Parser::new_from_str_with_options(text, granit_parser::options! { strict_indentation: false })
+}
+
+/// Docker Compose also accepts a comment right after a quote or bracket. Only the parser knows which `#` is one.
+fn with_spaces_before_comments<'a>(text: &'a str, report: &Report) -> Cow<'a, str> {
+    let mut text = Cow::from(text);
+    while ["\"#", "'#", "]#", "}#", "[#", "{#", ",#"].iter().any(|pair| text.contains(pair)) {
+        let error =
+            parser(&text).find_map(Result::err).filter(|it| matches!(it.kind(), ErrorKind::CommentNotSeparated));
+        match error.and_then(|error| text.char_indices().nth(error.marker().index())) {
+            Some((at, '#')) if report.spend(text.len()).is_ok() => text.to_mut().insert(at, ' '),
+            _ => break,
+        }
+    }
+    text
+}
+
 /// The documents of a file that are not empty.
 pub(crate) fn parse(text: &str, origin: &Rc<Origin>, report: &Report) -> Result<Vec<Node>, Problem> {
-    // Docker Compose accepts a closing bracket in any column, and people rely on it.
-    let options = granit_parser::options! { strict_indentation: false };
-    let parser = Parser::new_from_str_with_options(text, options);
-    let mut builder = Builder { parser, origin, report, anchors: BTreeMap::new(), line: 1 };
+    let text = with_spaces_before_comments(text, report);
+    let mut builder = Builder { parser: parser(&text), origin, report, anchors: BTreeMap::new(), line: 1 };
     let mut documents = Vec::new();
     loop {
         match builder.next()? {

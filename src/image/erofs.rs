@@ -95,9 +95,17 @@ pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
     }
     let mut next = INODES_AT + inode_blocks;
     let mut places = Vec::with_capacity(sizes.len());
-    for size in &sizes {
-        places.push(next);
-        next += size.div_ceil(BLOCK);
+    // Copies of one part of a file share their blocks, as those of two services with one image.
+    let mut parts = BTreeMap::new();
+    for (&id, &size) in layout.order.iter().zip(&sizes) {
+        let place = match &tree.node(id).kind {
+            Kind::File(Data::Part { file, offset, length: 1.. }) => {
+                *parts.entry((Arc::as_ptr(file), *offset, size)).or_insert(next)
+            }
+            _ => next,
+        };
+        places.push(place);
+        next = next.max(place + size.div_ceil(BLOCK));
     }
     let blocks = u32::try_from(next).map_err(|_| io::Error::other("the files are too large for an image (16 TiB)"))?;
 
@@ -148,7 +156,12 @@ pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
     }
     pad(&mut out, layout.inode_bytes)?;
 
-    for (&id, &size) in layout.order.iter().zip(&sizes) {
+    let mut next = INODES_AT + inode_blocks;
+    for ((&id, &size), &place) in layout.order.iter().zip(&sizes).zip(&places) {
+        if place < next {
+            continue;
+        }
+        next += size.div_ceil(BLOCK);
         match &tree.node(id).kind {
             Kind::Directory(_) => out.write_all(&layout.directory(tree, id))?,
             Kind::Link(target) => out.write_all(target)?,

@@ -323,6 +323,32 @@ impl Tree {
         }
     }
 
+    /// Copies a directory of another tree to `path`, with all that is in it.
+    #[doc(hidden)]
+    pub fn graft(&mut self, path: &Path, other: &Tree, directory: NodeId) {
+        let bare = |id: NodeId| match &other.nodes[id] {
+            Node { kind: Kind::Directory(_), permissions, user, group, modified } => {
+                Node { permissions: *permissions, user: *user, group: *group, modified: *modified, ..Node::directory() }
+            }
+            node => node.clone(),
+        };
+        let mut copies = BTreeMap::from([(directory, self.insert(path, bare(directory)))]);
+        let mut ahead = vec![directory];
+        while let Some(id) = ahead.pop() {
+            let copy = copies[&id];
+            self.set_extended(copy, other.extended(id).cloned().unwrap_or_default());
+            let Kind::Directory(entries) = &other.nodes[id].kind else { continue };
+            for (name, &entry) in entries {
+                let entry = *copies.entry(entry).or_insert_with(|| {
+                    ahead.push(entry);
+                    self.nodes.push(bare(entry));
+                    self.nodes.len() - 1
+                });
+                self.entries(copy).insert(name.clone(), entry);
+            }
+        }
+    }
+
     /// Copies everything below `from` in this host's file system to `path`.
     pub fn insert_host(&mut self, path: &Path, from: &Path) -> io::Result<()> {
         self.insert_host_node(path, from, &mut BTreeMap::new())

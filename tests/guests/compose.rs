@@ -37,7 +37,7 @@ secrets:
 "#;
 
 /// A user with a project, whose VMs and daemon end when this is dropped.
-struct Project(User);
+pub struct Project(pub User);
 
 impl Drop for Project {
     fn drop(&mut self) {
@@ -51,11 +51,11 @@ impl Drop for Project {
     }
 }
 
-fn services(user: &User) -> Vec<Value> {
+pub fn services(user: &User) -> Vec<Value> {
     user.gets("compose ps --all --format json").0.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-fn states(user: &User) -> Vec<String> {
+pub fn states(user: &User) -> Vec<String> {
     services(user).iter().map(|service| service["State"].as_str().unwrap().to_owned()).collect()
 }
 

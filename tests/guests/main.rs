@@ -4,6 +4,8 @@
 mod backends;
 mod basics;
 mod compose;
+mod compose_directories;
+mod compose_habits;
 mod containers;
 mod doctor;
 mod fuzzer;
@@ -20,6 +22,7 @@ mod linux_network;
 mod linux_volume;
 mod named_volumes;
 mod networks;
+mod pods;
 mod processor;
 mod programs;
 mod pull;

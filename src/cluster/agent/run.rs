@@ -39,6 +39,7 @@ use crate::records::{Host, Replica, history};
 use crate::scheduling::scheduler::{Act, Place, decide};
 use crate::scheduling::sick_disk::{self, Sickness};
 use crate::scheduling::times::Times;
+use crate::spec::GATEWAY_LABEL;
 use crate::state::watcher::{Following, Seen, ViewResult};
 use crate::state::writer::{Placing, Writer, Written};
 use crate::state::{ClusterError, View};
@@ -153,6 +154,7 @@ pub async fn run_with_space(
     stop: impl Future<Output = ()>,
 ) -> Result<Vec<String>, AgentError> {
     settings.host.routes = Some(route_command.is_some());
+    settings.host.labels.insert(GATEWAY_LABEL.0.into(), GATEWAY_LABEL.1.into());
     let (ended_here, ended) = mpsc::unbounded_channel();
     let processes = ProcessTable::open(&settings.data, ended_here)?;
     let _reclaimer = Reclaimer::start(settings.data.clone(), space.clone())

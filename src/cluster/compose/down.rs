@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use lockstep_hypervisor::output::print;
+use lockstep_hypervisor::process::GRACE;
 use lockstep_store::catalogue::Known;
 
-use super::{Stack, image_volumes, lone, settings, together};
+use super::{Stack, image_volumes, lone, pod, settings, together};
 use crate::operations::update::stop_quietly;
 use crate::operations::{lifecycle, networks, volumes};
 
@@ -18,7 +19,7 @@ use crate::operations::{lifecycle, networks, volumes};
 pub struct Down {
     /// The services. Empty: all.
     pub services: Vec<String>,
-    /// Whether their volumes are deleted, except for external ones.
+    /// Whether their volumes are deleted, except for external ones and those for directories of the host.
     pub deletes_volumes: bool,
     /// Whether the VMs of services that the files no longer have are removed.
     pub removes_orphans: bool,
@@ -54,11 +55,56 @@ impl Stack<'_> {
         Ok(print(&format!("{vm}: removed\n"))?)
     }
 
+    /// Whether these rounds have all services of a pod.
+    fn has_all_of(&self, rounds: &[Vec<(String, String)>], vm: &str) -> anyhow::Result<bool> {
+        let has = |name: &String| rounds.iter().flatten().any(|(_, service)| service == name);
+        Ok(pod::containers(&self.state_of(vm)?).iter().all(|container| has(&container.name)))
+    }
+
+    /// Stops services, and removes their VMs. Returns the pods that stay for other services.
+    pub(super) async fn remove_all(
+        &self,
+        rounds: &[Vec<(String, String)>],
+        grace: Option<Duration>,
+    ) -> anyhow::Result<Vec<String>> {
+        let (all, mut kept) = (self.vms(&[])?, Vec::new());
+        let is_shared = |vm: &String| all.iter().filter(|(other, _)| other == vm).count() > 1;
+        for round in rounds.iter().rev() {
+            together(round.iter().map(async |(vm, service)| match is_shared(vm) {
+                true if !self.is_pod(vm)? => self.stop_vm(vm, self.grace(service, grace)).await,
+                true => self.stop_in_pod(vm, service, self.grace(service, grace), self.has_all_of(rounds, vm)?).await,
+                false => self.remove(vm, self.grace(service, grace)).await,
+            }))
+            .await?;
+        }
+        for vm in BTreeSet::from_iter(rounds.iter().flatten().map(|(vm, _)| vm).filter(|vm| is_shared(vm))) {
+            let is_down = self.state_of(vm)?.stays_down();
+            let is_needed = |it: &&(String, String)| {
+                it.0 == *vm && !rounds.iter().flatten().any(|gone| gone == *it) && !(is_down && self.is_left_out(&it.1))
+            };
+            match all.iter().find(is_needed) {
+                Some((_, other)) => {
+                    note!("the VM `{vm}` stays with its volumes, because `{other}` is in it");
+                    kept.push(vm.clone());
+                }
+                None => self.remove(vm, Duration::ZERO).await?,
+            }
+        }
+        Ok(kept)
+    }
+
     /// Stops the `named` services, or all.
     pub async fn stop(&self, named: &[String], grace: Option<Duration>) -> anyhow::Result<()> {
-        for round in self.vms_in_rounds(named)?.iter().rev() {
-            let round = round.iter().filter(|(_, service)| !named.is_empty() || !self.is_left_out(service));
-            together(round.map(async |(vm, service)| {
+        let mut rounds = self.vms_in_rounds(named)?;
+        rounds
+            .iter_mut()
+            .for_each(|round| round.retain(|(_, service)| !named.is_empty() || !self.is_left_out(service)));
+        for round in rounds.iter().rev() {
+            together(round.iter().map(async |(vm, service)| {
+                if self.is_pod(vm)? {
+                    self.stop_in_pod(vm, service, self.grace(service, grace), self.has_all_of(&rounds, vm)?).await?;
+                    return Ok(print(&format!("{vm}: `{service}` is stopped\n"))?);
+                }
                 if !self.state_of(vm)?.stays_down() {
                     self.stop_vm(vm, self.grace(service, grace)).await?;
                 }
@@ -85,6 +131,9 @@ impl Stack<'_> {
                 false => is_wanted(service),
             });
         }
+        for vm in self.one_offs(named)? {
+            self.remove(&vm, options.grace.unwrap_or(GRACE)).await?;
+        }
         let is_removed = |vm: &String| rounds.iter().flatten().any(|(removed, _)| removed == vm);
         // Earlier versions of the files may have had other networks.
         let is_own = |network: &networks::Network| match project.networks.values().find(|it| it.name == network.name) {
@@ -95,11 +144,13 @@ impl Stack<'_> {
             }
         };
         let own: Vec<_> = networks::list(&self.managed).await?.into_iter().filter(is_own).collect();
-        let mut volumes = BTreeSet::new();
+        let (mut volumes, mut directories) = (BTreeSet::new(), BTreeSet::new());
         if options.deletes_volumes {
             for service in project.services.values().filter(|it| is_wanted(&it.name)) {
                 let used = service.volumes.iter().map(|used| &project.volumes[&used.volume]);
-                volumes.extend(used.filter(|volume| !volume.is_external).map(|volume| volume.name.clone()));
+                let (kept, used): (Vec<_>, Vec<_>) = used.partition(|volume| volume.host_directory.is_some());
+                directories.extend(kept.into_iter().map(|volume| &volume.name));
+                volumes.extend(used.iter().filter(|volume| !volume.is_external).map(|volume| volume.name.clone()));
                 volumes.extend(image_volumes::of_image(project, service)?);
             }
             for (vm, service) in rounds.iter().flatten() {
@@ -108,12 +159,15 @@ impl Stack<'_> {
             }
             // The files may have given an anonymous volume's name to an external one.
             volumes.retain(|name| !project.volumes.values().any(|it| it.is_external && it.name == *name));
+            volumes.retain(|name| !directories.contains(name));
         }
-        for round in rounds.iter().rev() {
-            together(round.iter().map(|(vm, service)| self.remove(vm, self.grace(service, options.grace)))).await?;
+        let kept = self.remove_all(&rounds, options.grace).await?;
+        for vm in &kept {
+            let shares = pod::containers(&self.state_of(vm)?).into_iter().flat_map(|container| container.shares);
+            shares.for_each(|share| _ = volumes.remove(&share.volume));
         }
         for network in own {
-            match network.members.iter().find(|member| !is_removed(&member.vm)) {
+            match network.members.iter().find(|member| !is_removed(&member.vm) || kept.contains(&member.vm)) {
                 Some(member) => note!("the network {} stays, because `{}` is in it", network.name, member.vm),
                 None if networks::remove(&self.managed, &network.name).await? => {
                     print(&format!("network {}: removed\n", network.name))?;
@@ -123,7 +177,11 @@ impl Stack<'_> {
         }
         if options.deletes_volumes {
             self.delete_volumes(&volumes).await?;
-            if self.lone.is_some() && named.is_empty() {
+            for name in &directories {
+                let command = self.command("volume delete", name);
+                note!("the volume `{name}` stays, as a directory of the host would. To delete it: {command}");
+            }
+            if self.lone.is_some() && named.is_empty() && directories.is_empty() {
                 lone::forget(&project.name)?;
             }
         }
@@ -136,7 +194,7 @@ impl Stack<'_> {
         Ok(())
     }
 
-    async fn delete_volumes(&self, names: &BTreeSet<String>) -> anyhow::Result<()> {
+    pub(super) async fn delete_volumes(&self, names: &BTreeSet<String>) -> anyhow::Result<()> {
         for name in names {
             let known = Known::read(lockstep_arbiter::catalogue::open(self.arbiter())?).await?;
             if known.newest().catalogue.volumes.contains_key(name) {

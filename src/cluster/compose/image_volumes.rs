@@ -67,8 +67,13 @@ fn uncovered(service: &Service, image: &Tree, declared: Vec<String>) -> Vec<Resu
 /// The names of the anonymous volumes that a service's VM has, has had in its previous boot, or is to get.
 pub(super) fn of_vm(project: &Project, service: &str, spec: &Spec) -> Vec<String> {
     let specs = [Some(spec.clone()), Some(spec.at_next_boot()), spec.rolled_back()].into_iter().flatten();
-    let volumes = specs.filter_map(|spec| spec.guest?.program().ok()?.mounts().ok()).flat_map(|mounts| mounts.named);
-    volumes.filter(|it| it.name == project.anonymous_volume(service, &it.directory)).map(|it| it.name).collect()
+    let mut mounted = Vec::new();
+    for program in specs.filter_map(|spec| spec.guest?.program().ok()) {
+        mounted.extend(program.mounts().into_iter().flat_map(|mounts| mounts.named).map(|it| (it.name, it.directory)));
+        mounted.extend(program.containers.into_iter().flat_map(|it| it.shares).map(|it| (it.volume, it.directory)));
+    }
+    mounted.retain(|(name, directory)| *name == project.anonymous_volume(service, directory));
+    mounted.into_iter().map(|(name, _)| name).collect()
 }
 
 /// The names of the volumes that a service's image asks for, if this computer has the image.

@@ -64,6 +64,7 @@ impl Images {
     }
 
     fn build(&self, name: &Reference, build: &Build) -> anyhow::Result<Pulled> {
+        ensure!(build.context.is_dir(), "its context {} is no directory", build.context.display());
         let options = build_options(build);
         let Some(engine) = ENGINES.into_iter().find(|engine| works(engine)) else {
             bail!(

@@ -1,40 +1,57 @@
-//! Runs a Compose project. Each service is a VM of the agents, and its specification names the service.
+//! Runs a Compose project. Each service is a VM of the agents, or a container in a pod. The VM's specification names
+//! its services.
 //!
 //! | module | what is in it |
 //! | --- | --- |
 //! | [`images`] | pulls and builds the services' images |
 //! | `image_volumes` | the volumes that an image asks for |
+//! | `file_system`, `directories` | copy writable directories of the host into volumes |
 //! | `settings` | turns a service into a VM's specification |
 //! | [`up`] | creates, changes and starts the services |
+//! | `pod` | gives orders to the kernel of a VM with several services |
+//! | `pod_update` | gives such a VM its settings |
+//! | `host_files` | renews the copies of the host's files |
+//! | `ports` | makes sure that published ports lead to the services |
 //! | `start` | starts and restarts the VMs that they have |
 //! | `conditions` | waits for what `depends_on` asks for |
-//! | `down` | stops and removes them |
+//! | `down`, `removal` | stop and remove them |
 //! | [`listing`] | their states and their output |
 //! | [`lone`] | the agent of a machine that is in no cluster |
 
 mod conditions;
+mod directories;
 mod down;
+mod file_system;
+mod host_files;
 mod image_volumes;
 pub mod images;
 pub mod listing;
 pub mod lone;
+mod pod;
+mod pod_update;
+mod ports;
+mod removal;
 mod settings;
 mod start;
 pub mod up;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
+use std::iter::repeat;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_compose::{Project, Service};
+use lockstep_compose::{Group, Project, Service};
 use lockstep_hypervisor::process::GRACE;
+use tokio::sync::watch;
 
 use crate::operations::orders::Managed;
 use crate::state::Vm;
 
 pub use down::Down;
+#[doc(hidden)]
+pub use settings::check::{check, warnings};
 
 /// A project, and the cluster in which it runs.
 pub struct Stack<'a> {
@@ -44,17 +61,46 @@ pub struct Stack<'a> {
     lone: Option<lone::InUse>,
     /// The waits that the user was told of. Several services may wait for the same.
     announced: Mutex<BTreeSet<String>>,
+    /// For each pod, what its services hold while they boot or stop it.
+    turns: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// How long a service waits for a dependency.
+    patience: Option<Duration>,
+}
+
+/// The name of the VM that a service has, or would have alone.
+fn own_name(project: &Project, service: &Service) -> String {
+    service.container_name.clone().unwrap_or_else(|| format!("{}-{}", project.name, service.name))
+}
+
+/// The services that share a VM with this one.
+fn group_of<'a>(project: &'a Project, service: &str) -> Option<&'a Group> {
+    project.groups.iter().find(|group| group.services.iter().any(|member| member == service))
 }
 
 /// The name of a service's VM.
 fn vm_name(project: &Project, service: &Service) -> String {
-    service.container_name.clone().unwrap_or_else(|| format!("{}-{}", project.name, service.name))
+    let first = group_of(project, &service.name).map_or(service, |group| &project.services[&group.services[0]]);
+    service.protection.vm.as_ref().map_or_else(|| own_name(project, first), |vm| format!("{}-{vm}", project.name))
 }
 
-/// The service of this project that a VM is.
-fn service_of(project: &Project, vm: &Vm) -> Option<String> {
-    let service = vm.spec.as_ref()?.is.at_next_boot().guest?.program().ok()?.service?;
-    Some(service.strip_prefix(&project.name)?.strip_prefix('/')?.into())
+/// The services of this project that a VM has from its next boot on.
+fn services_of(project: &Project, vm: &Vm) -> Vec<String> {
+    let program = vm.spec.as_ref().and_then(|spec| spec.is.at_next_boot().guest?.program().ok()).unwrap_or_default();
+    match program.service.as_ref().and_then(|service| service.strip_prefix(&project.name)?.strip_prefix('/')) {
+        Some(service) if program.containers.is_empty() => vec![service.into()],
+        Some(_) => program.containers.into_iter().map(|container| container.name).collect(),
+        None => Vec::new(),
+    }
+}
+
+/// A VM's `PROJECT/SERVICE`, or its [`one_off_label`].
+fn label_of(vm: &Vm) -> Option<String> {
+    vm.spec.as_ref()?.is.at_next_boot().guest?.program().ok()?.service
+}
+
+/// What marks a VM of `run` or `cp`. No release takes it for that of the service.
+fn one_off_label(project: &Project, service: &str) -> String {
+    format!("{}:{service}", project.name)
 }
 
 /// Groups services so that each comes after its dependencies. They must be in such an order already.
@@ -77,6 +123,28 @@ async fn together(work: impl IntoIterator<Item = impl Future<Output = anyhow::Re
     first.map_or(Ok(()), Err)
 }
 
+/// Does the `work` for each of these services, by its index, as soon as that of its dependencies among them is done. One
+/// whose required dependency has failed is left out.
+async fn after_dependencies(
+    project: &Project,
+    services: &[&String],
+    work: impl AsyncFn(usize) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let has_succeeded = Vec::from_iter(services.iter().map(|_| watch::Sender::new(None)));
+    together((0..services.len()).map(async |index| {
+        let mut may_start = true;
+        for (name, dependency) in project.services.get(services[index]).iter().flat_map(|it| &it.depends_on) {
+            let Some(other) = services.iter().position(|other| *other == name) else { continue };
+            let result = *has_succeeded[other].subscribe().wait_for(Option::is_some).await?;
+            may_start &= result == Some(true) || !dependency.is_required;
+        }
+        let result = if may_start { work(index).await } else { Ok(()) };
+        has_succeeded[index].send_replace(Some(may_start && result.is_ok()));
+        result
+    }))
+    .await
+}
+
 impl<'a> Stack<'a> {
     /// Connects to the cluster. Without one, that is an agent on this machine, which is started if need be.
     pub async fn open(project: &'a Project, arbiter: Option<&ArbiterUri>) -> anyhow::Result<Self> {
@@ -84,7 +152,7 @@ impl<'a> Stack<'a> {
             Some(arbiter) => (Managed::open(arbiter).await?, None),
             None => lone::open().await.map(|(managed, lone)| (managed, Some(lone)))?,
         };
-        Ok(Stack { project, managed, lone, announced: Mutex::default() })
+        Ok(Stack { project, managed, lone, announced: Mutex::default(), turns: Mutex::default(), patience: None })
     }
 
     /// The cluster's arbiter.
@@ -97,21 +165,42 @@ impl<'a> Stack<'a> {
         Managed::open(self.arbiter()).await
     }
 
-    /// The project's VMs, each with its service: those of the `named` services, or all.
-    fn vms(&self, named: &[String]) -> anyhow::Result<BTreeMap<String, String>> {
+    /// Each of the `named` services that has a VM, or each of all, after the name of that VM.
+    fn vms(&self, named: &[String]) -> anyhow::Result<BTreeSet<(String, String)>> {
         let view = self.managed.view()?;
-        let all = view.vms.iter().filter_map(|(name, vm)| Some((name.clone(), service_of(self.project, vm)?)));
-        let vms: BTreeMap<_, _> = all.filter(|(_, service)| named.is_empty() || named.contains(service)).collect();
+        let all = view.vms.iter().flat_map(|(name, vm)| repeat(name.clone()).zip(services_of(self.project, vm)));
+        let vms: BTreeSet<_> = all.filter(|(_, service)| named.is_empty() || named.contains(service)).collect();
         for name in named {
-            let exists = self.project.services.contains_key(name) || vms.values().any(|service| service == name);
+            let exists = self.project.services.contains_key(name) || vms.iter().any(|(_, service)| service == name);
             ensure!(exists, "the project `{}` has no service {name:?}", self.project.name);
         }
         Ok(vms)
     }
 
+    /// The projects that have VMs.
+    #[doc(hidden)]
+    pub fn projects(&self) -> anyhow::Result<BTreeSet<String>> {
+        Ok(self.managed.view()?.vms.values().filter_map(|vm| Some(label_of(vm)?.split_once('/')?.0.into())).collect())
+    }
+
+    /// Those of which a VM runs.
+    fn running_projects(&self) -> anyhow::Result<BTreeSet<String>> {
+        let view = self.managed.view()?;
+        let running = view.vms.values().filter(|vm| vm.runner().is_some());
+        Ok(running.filter_map(|vm| Some(label_of(vm)?.split_once('/')?.0.into())).collect())
+    }
+
+    /// The VMs that `run` and `cp` have now for the `named` services, or for any. A command that was killed leaves one.
+    fn one_offs(&self, named: &[String]) -> anyhow::Result<Vec<String>> {
+        let (view, prefix) = (self.managed.view()?, one_off_label(self.project, ""));
+        let is_meant = |service: &str| named.is_empty() || named.iter().any(|name| name == service);
+        let is_one = |vm: &Vm| label_of(vm).is_some_and(|label| label.strip_prefix(&prefix).is_some_and(is_meant));
+        Ok(view.vms.iter().filter(|(_, vm)| is_one(vm)).map(|(name, _)| name.clone()).collect())
+    }
+
     /// The name of the VM that a service has now.
     pub fn vm_of(&self, service: &str) -> anyhow::Result<String> {
-        let vm = self.vms(&[service.into()])?.into_keys().next();
+        let vm = self.vms(&[service.into()])?.pop_first().map(|(vm, _)| vm);
         vm.with_context(|| format!("`{service}` has no VM yet: lockstep compose up -d {service}"))
     }
 
@@ -129,9 +218,17 @@ impl<'a> Stack<'a> {
     fn vms_in_rounds(&self, named: &[String]) -> anyhow::Result<Vec<Vec<(String, String)>>> {
         let (mut vms, mut rounds) = (self.vms(named)?, Vec::new());
         for round in in_rounds(self.project.start_order(&[], true)?) {
-            rounds.push(vms.extract_if(.., |_, name| round.iter().any(|service| service.name == *name)).collect());
+            rounds.push(vms.extract_if(.., |(_, name)| round.iter().any(|service| service.name == *name)).collect());
         }
         rounds.push(vms.into_iter().collect());
         Ok(rounds)
     }
+}
+
+/// The project `shop`, with this file.
+#[cfg(test)]
+fn test_project(file: &str) -> Project {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("compose.yaml"), format!("name: shop\n{file}")).unwrap();
+    lockstep_compose::load(&lockstep_compose::Source::new(directory.path(), BTreeMap::new())).unwrap()
 }

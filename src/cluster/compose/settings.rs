@@ -1,5 +1,9 @@
 //! Turns a service into the launch and the specification of its VM.
 
+pub(super) mod check;
+mod pod;
+mod release_0_4;
+
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io::Write;
@@ -10,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
-use lockstep_compose::{FileMount, FileSource, Healthcheck, Port, Project, Restart, Service, Test};
+use lockstep_compose::{FileMount, FileSource, Healthcheck, Port, Project, Restart, Service, Test, VolumeMount};
 use lockstep_hypervisor::files;
 use lockstep_hypervisor::net::user::membership::{Membership, Networks, check_alias, check_network};
 use lockstep_hypervisor::net::user::publish::{Ports, Protocol};
@@ -21,13 +25,13 @@ use lockstep_machine::machine::cpu::Cpu;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::images::Images;
-use super::{image_volumes, vm_name};
+use super::{group_of, image_volumes, vm_name};
 use crate::launch_settings::{self, BootedBy, Card, Disk, Guest, Launch, MachineLog, Processor, Protection};
 use crate::operations::protect::{Change, Mode, NamedRoot, Request};
 use crate::operations::volumes;
-use crate::spec::boot::{DEFAULT_MIB, LEAST_MIB, Root, Unkept, check_host_name, signal_number};
+use crate::spec::boot::{DEFAULT_MIB, LEAST_MIB, Root, Unkept};
 use crate::spec::health_check::{HealthCheck, Nanoseconds};
-use crate::spec::mounts::{FileAccess, NamedVolume, WrittenMount};
+use crate::spec::mounts::{Directory, FileAccess, NamedVolume, Share, WrittenMount};
 use crate::spec::program::{Program, Variable};
 use crate::spec::protection::LogChoice;
 use crate::spec::{RestartPolicy, Spec};
@@ -41,6 +45,7 @@ pub(super) struct Settings<'a> {
     pub service: &'a Service,
     pub vm: String,
     image: (Pulled, PathBuf),
+    config: Config,
     /// Without its disk, which follows from its volumes, and its protection, which depends on the VM's record.
     launch: Launch,
     /// The first volumes of the program: those that only its image asks for.
@@ -51,6 +56,13 @@ pub(super) struct Settings<'a> {
     pub has_health_check: bool,
     /// Whether there is only one host.
     is_alone: bool,
+    /// The volumes of a container in a pod, which its program then lacks. `None`: it is a whole VM.
+    shares: Option<Vec<Share>>,
+    /// The root image, if these are the settings of a pod.
+    assembled: Option<PathBuf>,
+    restart: Restart,
+    /// The id of a VM for one command. Such a VM never replaces another one of its name.
+    one_off_id: Option<u32>,
 }
 
 /// The directory for the contents of a project's secrets and configs that are no files yet.
@@ -80,7 +92,19 @@ fn host_files(source: &Path, target: &str) -> anyhow::Result<WrittenMount> {
     WrittenMount::host(source, target).map_err(anyhow::Error::msg)
 }
 
-fn add_mounts(project: &Project, service: &Service, program: &mut Program) -> anyhow::Result<()> {
+/// Whether a service is a container in a pod. Only there can a volume be mounted twice, or in part.
+fn is_in_pod(project: &Project, service: &Service) -> bool {
+    let mut names = BTreeSet::new();
+    let is_plain =
+        |used: &VolumeMount| used.subpath.is_none() && names.insert(project.volumes[&used.volume].name.clone());
+    group_of(project, &service.name).is_some() || !service.volumes.iter().all(is_plain)
+}
+
+fn add_volumes(project: &Project, service: &Service, own: &[NamedVolume], program: &mut Program) -> anyhow::Result<()> {
+    // The image's are mounted first, because the service's may be inside them.
+    for NamedVolume { name, directory, .. } in own {
+        program.volumes.push(WrittenMount::named(name, directory, false, None).map_err(anyhow::Error::msg)?);
+    }
     for used in &service.volumes {
         let volume = &project.volumes[&used.volume];
         let named = WrittenMount::named(&volume.name, &used.target, used.read_only, volume.size_bytes);
@@ -89,17 +113,41 @@ fn add_mounts(project: &Project, service: &Service, program: &mut Program) -> an
             .volumes
             .extend(volume.initial_contents.iter().map(|it| host_files(it, &used.target)).next().transpose()?);
     }
+    Ok(())
+}
+
+fn add_mounts(project: &Project, service: &Service, program: &mut Program) -> anyhow::Result<()> {
     for file in &service.files {
         program.volumes.push(host_files(&source_of(project, service, file)?, &file.target)?);
+        program.writable_files.extend(file.is_writable.then(|| file.target.clone()));
         let root = matches!(file.source, FileSource::Text(_)).then_some(0);
         let numbers = [file.uid.or(root), file.gid.or(root), file.mode];
         if numbers != [None; 3] {
             program.file_access.push(FileAccess { numbers, target: file.target.clone() });
         }
     }
-    let tmpfs = service.tmpfs.iter().map(|directory| directory.parse().map_err(anyhow::Error::msg));
-    program.tmpfs = tmpfs.collect::<anyhow::Result<BTreeSet<_>>>()?.into_iter().collect();
+    program.tmpfs = tmpfs(service)?;
     Ok(())
+}
+
+fn tmpfs(service: &Service) -> anyhow::Result<Vec<Directory>> {
+    let tmpfs = service.tmpfs.iter().map(|directory| directory.parse().map_err(anyhow::Error::msg));
+    Ok(tmpfs.collect::<anyhow::Result<BTreeSet<_>>>()?.into_iter().collect())
+}
+
+fn cpu(service: &Service) -> anyhow::Result<Option<Cpu>> {
+    service.protection.cpu.as_ref().map(|cpu| cpu.parse()).transpose().map_err(|why| anyhow!("cpu: {why}"))
+}
+
+fn log(service: &Service) -> anyhow::Result<Option<LogChoice>> {
+    let log = service.protection.log_quorum.as_ref().map(|log| log.parse()).transpose();
+    log.map_err(|why| anyhow!("the log's quorum: {why}"))
+}
+
+/// The name that Docker Compose gives the service's container, unless the file names that. Proxies are told this name.
+fn numbered_name(project: &Project, service: &Service) -> Option<String> {
+    let name = format!("{}-{}-1", project.name, service.name);
+    (service.container_name.is_none() && check_alias(&name).is_ok()).then_some(name)
 }
 
 fn health_check(given: &Healthcheck) -> HealthCheck {
@@ -133,9 +181,43 @@ fn command(service: &Service, config: &Config) -> (Option<String>, Vec<String>) 
     (Some(String::new()), words)
 }
 
+/// A service's program, without its entry point and its mounts.
+fn program_of(project: &Project, service: &Service) -> Program {
+    let variable = |(name, value): (&String, &String)| Variable { name: name.clone(), value: Some(value.clone()) };
+    Program {
+        env: service.environment.iter().map(variable).collect(),
+        workdir: service.working_dir.clone(),
+        user: service.user.clone(),
+        is_container: true,
+        sees_clients: true,
+        stop_signal: service.stop_signal.clone(),
+        hostname: service.hostname.clone(),
+        health: service.healthcheck.as_ref().map(health_check).unwrap_or_default(),
+        service: Some(format!("{}/{}", project.name, service.name)),
+        ulimits: service.ulimits.clone(),
+        sysctls: service.sysctls.clone(),
+        shm_bytes: service.shm_bytes,
+        is_read_only: service.read_only,
+        has_no_input: !service.keeps_input,
+        extra_hosts: service.extra_hosts.iter().map(|(name, address)| format!("{name}={address}")).collect(),
+        search_domains: service.dns_search.clone(),
+        name_servers: service.dns.clone(),
+        is_internal: project.is_internal(service),
+        ..Program::default()
+    }
+}
+
+/// The memory of a service without a limit. `shm_size` is only an upper bound, so it may exceed the largest VM.
+fn default_mib(service: &Service) -> u64 {
+    (DEFAULT_MIB + service.shm_bytes.unwrap_or(0).div_ceil(2 << 20) * 2)
+        .min(lockstep_machine::machine::memory::MAX >> 20)
+}
+
 fn memory_mib(service: &Service) -> u64 {
     // As in Docker, 0 is no limit.
-    let Some(bytes @ 1..) = service.memory_bytes else { return DEFAULT_MIB };
+    let Some(bytes @ 1..) = service.memory_bytes else {
+        return default_mib(service);
+    };
     let asked = bytes.div_ceil(2 << 20) * 2;
     if asked < LEAST_MIB {
         note!("warning: `{}` gets {LEAST_MIB} MiB of memory, not {asked}: no guest can have less", service.name);
@@ -151,7 +233,7 @@ fn networks(project: &Project, service: &Service) -> anyhow::Result<Networks> {
         check_network(name)
             .and(aliases.clone().try_for_each(|alias| check_alias(alias)))
             .map_err(anyhow::Error::msg)?;
-        networks.entry(name.clone()).or_default().extend(aliases.cloned());
+        networks.entry(name.clone()).or_default().extend(aliases.cloned().chain(numbered_name(project, service)));
     }
     Ok(networks)
 }
@@ -176,20 +258,10 @@ fn published(port: &Port, number: u16) -> Ports {
 }
 
 impl<'a> Settings<'a> {
-    /// Gets the service's image, and checks that its program can start.
+    /// Gets the service's image, and checks that its program can start. The service must have been [checked](check).
     pub fn of(project: &Project, service: &'a Service, images: &mut Images, is_alone: bool) -> anyhow::Result<Self> {
         let (vm, own) = (vm_name(project, service), &service.protection);
-        ensure!(lockstep_arbiter::is_name(&vm), "a VM's name has at most {} bytes", lockstep_arbiter::MAX_NAME);
-        service
-            .stop_signal
-            .iter()
-            .try_for_each(|signal| signal_number(signal).map(drop))
-            .map_err(anyhow::Error::msg)?;
-        service.hostname.iter().try_for_each(|name| check_host_name(name)).map_err(|why| anyhow!("hostname: {why}"))?;
-        let cpu = own.cpu.as_ref().map(|cpu| cpu.parse::<Cpu>()).transpose().map_err(|why| anyhow!("cpu: {why}"))?;
-        let log = own.log_quorum.as_ref().map(|log| log.parse()).transpose();
-        let log = log.map_err(|why| anyhow!("the log's quorum: {why}"))?;
-        let networks = networks(project, service)?;
+        let (cpu, log, networks) = (cpu(service)?, log(service)?, networks(project, service)?);
         if is_alone {
             warn_of_missing_cluster(service);
         }
@@ -199,28 +271,18 @@ impl<'a> Settings<'a> {
         let (_, files) = lockstep_machine::image::open(&root)?;
         let (config, image_volumes) = (Config::of(&files)?, image_volumes::needed(project, service, &files)?);
         let (entrypoint, arguments) = command(service, &config);
-        let variable = |(name, value): (&String, &String)| Variable { name: name.clone(), value: Some(value.clone()) };
-        let mut program = Program {
-            env: service.environment.iter().map(variable).collect(),
-            workdir: service.working_dir.clone(),
-            user: service.user.clone(),
-            is_container: true,
-            sees_clients: true,
-            entrypoint,
-            stop_signal: service.stop_signal.clone(),
-            hostname: service.hostname.clone(),
-            health: service.healthcheck.as_ref().map(health_check).unwrap_or_default(),
-            service: Some(format!("{}/{}", project.name, service.name)),
-            ..Program::default()
-        };
-        // They are mounted first, because the service's own volumes may be inside them.
-        for NamedVolume { name, directory, .. } in &image_volumes {
-            program.volumes.push(WrittenMount::named(name, directory, false, None).map_err(anyhow::Error::msg)?);
+        let mut program = Program { entrypoint, ..program_of(project, service) };
+        let shares = is_in_pod(project, service).then(|| pod::shares(project, service, &image_volumes)).transpose()?;
+        if shares.is_none() {
+            add_volumes(project, service, &image_volumes, &mut program)?;
         }
         add_mounts(project, service, &mut program)?;
-        // The disk's sizes only go into the kernel's command line.
-        let disk = vec![0; image_volumes.len() + service.volumes.len()];
-        program.boot(Root::Image(&root), &arguments, &disk, Unkept::Accept)?;
+        // A container is checked with its pod, because it may get mounts of the others.
+        if shares.is_none() {
+            // The disk's sizes only go into the kernel's command line.
+            let disk = vec![0; image_volumes.len() + service.volumes.len()];
+            program.boot(Root::Image(&root), &arguments, &disk, Unkept::Accept)?;
+        }
         program.host_files_in_root = !program.mounts()?.host.is_empty();
         let has_health_check = !program.health.kernel_settings(&config, true)?.is_empty();
         let launch = Launch {
@@ -236,13 +298,29 @@ impl<'a> Settings<'a> {
             service,
             vm,
             image: (pulled, root),
+            config,
             launch,
             image_volumes,
             log,
             avoid,
             has_health_check,
             is_alone,
+            shares,
+            assembled: None,
+            one_off_id: None,
+            restart: service.restart,
         })
+    }
+
+    /// The program and the arguments of a service with the same image.
+    pub fn words_of(&self, service: &Service) -> Vec<String> {
+        let (entrypoint, arguments) = command(service, &self.config);
+        Program { entrypoint, is_container: true, ..Program::default() }.command(&self.config, &arguments)
+    }
+
+    /// Makes it the VM of one command: `label` replaces the `PROJECT/SERVICE` in its record, which gets this `id`.
+    pub fn make_one_off(&mut self, label: String, id: u32) {
+        (self.launch.program.service, self.one_off_id) = (Some(label), Some(id));
     }
 
     /// The names of its networks.
@@ -253,7 +331,10 @@ impl<'a> Settings<'a> {
     /// The same, with the image's `VOLUME`s in the guest's memory.
     pub fn without_image_volumes(&self) -> Self {
         let mut settings = Settings { image_volumes: Vec::new(), ..self.clone() };
-        settings.launch.program.volumes.drain(..self.image_volumes.len());
+        match &mut settings.shares {
+            Some(shares) => drop(shares.drain(..self.image_volumes.len())),
+            None => drop(settings.launch.program.volumes.drain(..self.image_volumes.len())),
+        }
         settings
     }
 
@@ -285,7 +366,8 @@ impl<'a> Settings<'a> {
     /// The order that gives the VM these settings.
     pub fn request(&self, mode: Mode) -> anyhow::Result<Request<'_>> {
         let mut request = Request::new(&self.vm, mode, self);
-        request.root = Some(NamedRoot::Container(self.service.image.parse()?));
+        let image = NamedRoot::Container(self.service.image.parse()?);
+        request.root = Some(self.assembled.clone().map_or(image, NamedRoot::Assembled));
         request.mounts = self.launch.program.mounts()?;
         Ok(request)
     }
@@ -309,17 +391,24 @@ impl<'a> Settings<'a> {
 
 impl Change for Settings<'_> {
     fn apply(&self, spec: &mut Spec) -> anyhow::Result<()> {
+        if let Some(id) = self.one_off_id {
+            ensure!(spec.guest.is_none() || spec.id == Some(id), "there is a VM `{}` already", self.vm);
+            spec.id = Some(id);
+        }
         let own = &self.service.protection;
-        let launch = Launch {
+        let mut launch = Launch {
             disk: Disk::replicated(&self.launch.program.mounts()?.named),
             protection: Some(self.protection(Protection::of(spec)?)?),
             ..self.launch.clone()
         };
+        if self.assembled.is_some() {
+            launch.program.started = spec.guest.clone().unwrap_or_default().program()?.started;
+        }
         launch.check(BootedBy::Agents)?;
         // The service replaces both whole.
         (spec.guest, spec.publish) = Default::default();
         launch.store(spec)?;
-        (spec.restart, spec.restart_policy) = match self.service.restart {
+        (spec.restart, spec.restart_policy) = match self.restart {
             Restart::No => (false, None),
             Restart::Always | Restart::UnlessStopped => (true, Some(RestartPolicy::Always)),
             Restart::OnFailure(most) => (true, most.filter(|most| *most > 0).map(RestartPolicy::AtMost)),
@@ -342,6 +431,13 @@ impl Change for Settings<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_huge_shm_size_gives_the_largest_vm() {
+        let project = super::super::test_project("services: {a: {image: x, shm_size: 1000g}}");
+        check::check(&project, project.services.values()).unwrap();
+        assert_eq!(memory_mib(&project.services["a"]), lockstep_machine::machine::memory::MAX >> 20);
+    }
 
     #[test]
     fn command_and_entrypoint_replace_what_they_do_in_docker() {

@@ -1,5 +1,6 @@
 //! Starts and restarts the VMs that services have, and judges their boots.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use anyhow::ensure;
 use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::process::GRACE;
 
-use super::{Stack, together};
+use super::{Stack, after_dependencies, together};
 use crate::operations::lifecycle;
 use crate::operations::orders::Until;
 use crate::state::Vm;
@@ -72,6 +73,49 @@ impl Stack<'_> {
         self.start_vm(vm).await
     }
 
+    async fn start_service(&self, vm: &str, service: &str) -> anyhow::Result<()> {
+        let turn = self.turn(vm).await;
+        self.settle_loss(vm).await?;
+        self.check_ports_are_free(service, self.managed.specified(vm)?.0.is.ports().collect()).await?;
+        if self.is_pod(vm)? {
+            self.boot_pod(vm).await?;
+            drop(turn);
+            self.start_container(vm, service).await?;
+        } else {
+            self.start_vm(vm).await?;
+        }
+        self.check_ports_are_open(vm).await
+    }
+
+    /// Gives these services the host's files as they are now. `restarts`: also those that run, which have so much time
+    /// to end.
+    async fn renew_all_files(&self, names: &[String], restarts: Option<Option<Duration>>) -> anyhow::Result<()> {
+        let mut listed = self.vms(names)?;
+        if restarts.is_none() {
+            let stopped = self.stopped(names).await?;
+            listed.retain(|(_, service)| stopped.contains(service));
+        }
+        together(BTreeSet::from_iter(listed.iter().map(|(vm, _)| vm)).into_iter().map(async |vm| {
+            let services = Vec::from_iter(listed.iter().filter(|it| it.0 == *vm).map(|it| it.1.clone()));
+            // A container gets new files only with a boot of its pod.
+            if self.renew_files(vm, &services).await? && self.is_pod(vm)? && !self.state_of(vm)?.stays_down() {
+                let grace = services.iter().map(|service| self.grace(service, restarts.flatten())).max();
+                self.stop_vm(vm, grace.unwrap_or_default()).await?;
+            }
+            Ok(())
+        }))
+        .await
+    }
+
+    async fn restart_service(&self, vm: &str, service: &str, grace: Duration) -> anyhow::Result<()> {
+        if !self.is_pod(vm)? {
+            self.stop_vm(vm, grace).await?;
+        } else if self.state_of(vm)?.runner().is_some() {
+            self.stop_container(vm, service, grace).await?;
+        }
+        self.start_service(vm, service).await
+    }
+
     /// Starts the VMs that the `named` services and their dependencies have, or those of all services.
     pub async fn start(&self, named: &[String]) -> anyhow::Result<()> {
         let order = self.project.start_order(named, true)?;
@@ -79,18 +123,21 @@ impl Stack<'_> {
         let vms = if self.project.services.is_empty() { self.vms(named)? } else { self.vms(&names)? };
         named.iter().try_for_each(|service| self.vm_of(service).map(drop))?;
         ensure!(!vms.is_empty(), "the project `{}` has no VMs yet: lockstep compose up -d", self.project.name);
-        let names: Vec<String> = vms.into_values().collect();
-        for round in self.vms_in_rounds(&names)? {
-            together(round.iter().map(async |(vm, service)| {
-                if let Some(service) = self.project.services.get(service) {
-                    self.await_dependencies(service, &names).await?;
-                }
-                self.settle_loss(vm).await?;
-                self.start_vm(vm).await
-            }))
-            .await?;
-        }
-        Ok(())
+        let names = Vec::from_iter(vms.into_iter().map(|(_, service)| service));
+        self.renew_all_files(&names, None).await?;
+        self.start_exactly(&names).await
+    }
+
+    /// Starts these services, and no others.
+    pub(super) async fn start_exactly(&self, names: &[String]) -> anyhow::Result<()> {
+        let (vms, services): (Vec<_>, Vec<_>) = self.vms(names)?.into_iter().unzip();
+        after_dependencies(self.project, &Vec::from_iter(&services), async |index| {
+            if let Some(service) = self.project.services.get(&services[index]) {
+                self.await_dependencies(service, names).await?;
+            }
+            self.start_service(&vms[index], &services[index]).await
+        })
+        .await
     }
 
     /// Restarts the VMs of the `named` services, or of all. If `with_dependents`, so do the services that ask for it.
@@ -101,16 +148,25 @@ impl Stack<'_> {
         grace: Option<Duration>,
     ) -> anyhow::Result<()> {
         named.iter().try_for_each(|service| self.vm_of(service).map(drop))?;
-        let mut names: Vec<String> = self.vms(named)?.into_values().filter(|name| !self.is_left_out(name)).collect();
+        let mut names: Vec<String> =
+            self.vms(named)?.into_iter().map(|(_, name)| name).filter(|name| !self.is_left_out(name)).collect();
         ensure!(!names.is_empty(), "the project `{}` has no VMs yet: lockstep compose up -d", self.project.name);
         for service in self.project.start_order(&[], true)?.into_iter().filter(|_| with_dependents) {
             if service.depends_on.iter().any(|(other, dependency)| dependency.restarts && names.contains(other)) {
                 names.push(service.name.clone());
             }
         }
-        for round in self.vms_in_rounds(&names)? {
-            together(round.iter().map(|(vm, service)| self.restart_vm(vm, self.grace(service, grace)))).await?;
-        }
-        Ok(())
+        self.renew_all_files(&names, Some(grace)).await?;
+        let (vms, services): (Vec<_>, Vec<_>) = self.vms(&names)?.into_iter().unzip();
+        after_dependencies(self.project, &Vec::from_iter(&services), async |index| {
+            let name = &services[index];
+            // As in Docker, only a dependency that restarts the service is awaited.
+            if let Some(service) = self.project.services.get(name) {
+                let leads = |other: &&String| service.depends_on.get(*other).is_some_and(|it| it.restarts);
+                self.await_dependencies(service, &Vec::from_iter(services.iter().filter(leads).cloned())).await?;
+            }
+            self.restart_service(&vms[index], name, self.grace(name, grace)).await
+        })
+        .await
     }
 }

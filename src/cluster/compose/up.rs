@@ -1,21 +1,27 @@
 //! Creates, changes and starts services. Each step begins with the cluster's state, so a command that was interrupted
 //! can be repeated.
 
+#[doc(hidden)]
+pub mod one_off;
+
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_compose::{Condition, Project};
+use lockstep_compose::{Condition, Project, Service};
 use lockstep_hypervisor::net::user::publish::Ports;
 use lockstep_hypervisor::output::print;
+use lockstep_hypervisor::process::GRACE;
 use lockstep_store::catalogue::Known;
 
 use super::images::Images;
+use super::listing::{Listed, State};
+use super::pod_update::{self, Pod};
 use super::settings::Settings;
 use super::start::awaited;
-use super::{Stack, in_rounds, lone, service_of, together};
+use super::{Stack, after_dependencies, check, group_of, lone, services_of, together};
 use crate::operations::networks;
 use crate::operations::orders::Managed;
 use crate::operations::protect::Mode;
@@ -40,6 +46,10 @@ pub struct Up {
     pub removes_orphans: bool,
     /// How long a program may take to end, in place of `stop_grace_period`.
     pub grace: Option<Duration>,
+    /// Whether the anonymous volumes of the named services are deleted, so that they start from their images again.
+    pub renews_anonymous_volumes: bool,
+    /// How long a service waits for each of its dependencies.
+    pub patience: Option<Duration>,
 }
 
 /// An `up` whose images are on this computer.
@@ -47,8 +57,12 @@ pub struct Plan<'a> {
     project: &'a Project,
     arbiter: Option<&'a ArbiterUri>,
     options: &'a Up,
-    /// In the order of their starts.
+    /// In the order of their starts. All services of their VMs are among them.
     services: Vec<Settings<'a>>,
+    /// The names of those that it starts.
+    wanted: Vec<String>,
+    /// The settings of the VMs whose services are containers.
+    pods: Vec<Settings<'a>>,
 }
 
 /// The services that have booted in the course of a command.
@@ -56,6 +70,25 @@ type Booted = RefCell<BTreeSet<String>>;
 
 fn boot_of(vm: &Vm) -> Option<(bool, Option<u64>)> {
     vm.placement.as_ref().map(|placement| (placement.is.ended.is_some(), placement.is.boot))
+}
+
+/// The `wanted` services and those that share their VMs, in the order of their starts.
+fn with_companions<'a>(project: &'a Project, wanted: &[String]) -> anyhow::Result<Vec<&'a Service>> {
+    let companions = wanted.iter().filter_map(|name| group_of(project, name)).flat_map(|group| &group.services);
+    let planned = BTreeSet::from_iter(wanted.iter().chain(companions));
+    // A pod's record has its containers in this order, which must not depend on the services that are named.
+    let mut order = project.start_order(&[], true)?;
+    order.retain(|service| planned.contains(&service.name));
+    Ok(order)
+}
+
+/// The names of a service's anonymous volumes, with those for its image.
+fn anonymous_volumes(project: &Project, service: &Service, of_image: &[NamedVolume]) -> Vec<String> {
+    let used = service.volumes.iter().map(|used| &project.volumes[&used.volume]);
+    let written = used.filter(|volume| volume.is_anonymous).map(|volume| &volume.name);
+    // The files may have given an anonymous volume's name to another.
+    let is_own = |name: &&String| !project.volumes.values().any(|it| !it.is_anonymous && it.name == **name);
+    written.chain(of_image.iter().map(|volume| &volume.name)).filter(is_own).cloned().collect()
 }
 
 /// Gives a running service its settings without a boot, if only the volumes for its image would need one. Release 0.4
@@ -91,6 +124,9 @@ impl<'a> Plan<'a> {
     ) -> anyhow::Result<Self> {
         let order = project.start_order(&options.services, !options.skips_dependencies)?;
         ensure!(!order.is_empty(), "the project `{}` has no service that is enabled (--profile)", project.name);
+        let wanted = Vec::from_iter(order.iter().map(|service| service.name.clone()));
+        let order = with_companions(project, &wanted)?;
+        check(project, order.iter().copied())?;
         // One service may use the image that another builds.
         for service in order.iter().filter(|service| service.build.is_some()) {
             images.get(service).with_context(|| format!("service `{}`", service.name))?;
@@ -100,7 +136,6 @@ impl<'a> Plan<'a> {
                 .with_context(|| format!("service `{}`", service.name))
         });
         let services: Vec<Settings> = services.collect::<anyhow::Result<_>>()?;
-        let mut ports: Vec<(Ports, &str)> = Vec::new();
         for settings in &services {
             let name = &settings.service.name;
             let is_awaited = |other: &&Settings| {
@@ -109,24 +144,30 @@ impl<'a> Plan<'a> {
             if let Some(other) = services.iter().find(is_awaited).filter(|_| !settings.has_health_check) {
                 bail!("`{}` waits until `{name}` is healthy, but that has no healthcheck", other.service.name);
             }
-            for one in settings.fixed_ports() {
-                if let Some((_, other)) = ports.iter().find(|(known, _)| known.collides_with(&one)) {
-                    bail!("`{name}` publishes {one}, and so does `{other}`");
-                }
-                ports.push((one, name));
-            }
         }
-        Ok(Plan { project, arbiter, options, services })
+        Ok(Plan { project, arbiter, options, services, wanted, pods: Vec::new() })
     }
 
     /// The names of the services that it starts.
     pub fn services(&self) -> Vec<String> {
-        self.services.iter().map(|settings| settings.service.name.clone()).collect()
+        self.wanted.clone()
+    }
+
+    /// The settings of its VMs.
+    fn vms(&self) -> impl Iterator<Item = &Settings<'a>> {
+        self.services.iter().filter(|settings| !settings.is_container()).chain(&self.pods)
+    }
+
+    /// Whether the command asks for a new start of this service, although nothing may have changed.
+    fn is_recreated(&self, service: &String) -> bool {
+        let is_named = self.options.services.is_empty() || self.options.services.contains(service);
+        is_named && self.options.recreates == Some(true)
     }
 
     /// Carries it out.
     pub async fn run(&mut self) -> anyhow::Result<Stack<'a>> {
-        let stack = Stack::open(self.project, self.arbiter).await?;
+        let mut stack = Stack::open(self.project, self.arbiter).await?;
+        stack.patience = self.options.patience.filter(|patience| !patience.is_zero());
         if stack.lone.is_some() {
             note!("this machine is in no cluster, so the services are unprotected (lockstep cluster init)");
             lone::remember(&self.project.name)?;
@@ -139,8 +180,16 @@ impl<'a> Plan<'a> {
         }
         self.check(&stack).await?;
         self.check_storage(&stack).await?;
+        if !self.options.skips_start {
+            self.check_ports(&stack).await?;
+        }
+        self.complete_settings(&stack).await?;
+        stack.provide_directories(self.services.iter().map(|settings| settings.service)).await?;
         self.remove_old_vms(&stack).await?;
         self.choose_ports(&stack)?;
+        if self.options.renews_anonymous_volumes {
+            self.delete_anonymous_volumes(&stack).await?;
+        }
         if self.options.recreates != Some(false) {
             self.release_ports(&stack).await?;
         }
@@ -148,24 +197,65 @@ impl<'a> Plan<'a> {
         if self.options.skips_start {
             return Ok(stack);
         }
-        let (booted, names) = (Booted::default(), self.services());
-        for round in in_rounds(self.services.iter().map(|settings| settings.service)) {
-            let round = self.services.iter().filter(|it| round.iter().any(|service| service.name == it.service.name));
-            together(round.map(async |settings| {
-                stack.await_dependencies(settings.service, &names).await?;
-                self.start(&stack, settings, created.contains(&settings.vm), &booted).await
-            }))
-            .await?;
+        let pods = Vec::from_iter(self.pods.iter().map(Pod::new));
+        let started = self.start_all(&stack, &pods, &created).await;
+        for pod in pods.iter().filter(|_| started.is_err()) {
+            pod.recover(&stack, self.options.grace).await.unwrap_or_else(|error| note!("{error:#}"));
         }
+        started?;
+        together(self.vms().map(|settings| stack.check_ports_are_open(&settings.vm))).await?;
         Ok(stack)
+    }
+
+    async fn start_all(&self, stack: &Stack<'_>, pods: &[Pod<'_>], created: &BTreeSet<String>) -> anyhow::Result<()> {
+        let (booted, names) = (Booted::default(), Vec::from_iter(self.services.iter().map(|it| &it.service.name)));
+        after_dependencies(self.project, &names, async |index| {
+            let (settings, is_new) = (&self.services[index], created.contains(&self.services[index].vm));
+            if let Some(pod) = pods.iter().find(|pod| pod.settings.vm == settings.vm) {
+                return self.start_in_pod(stack, pod, settings.service, is_new, &booted).await;
+            }
+            stack.await_dependencies(settings.service, &self.wanted).await?;
+            self.start(stack, settings, is_new, &booted).await
+        })
+        .await
+    }
+
+    /// A service that is not wanted starts only if it ran until a change booted its pod.
+    async fn start_in_pod(
+        &self,
+        stack: &Stack<'_>,
+        pod: &Pod<'_>,
+        service: &Service,
+        is_new: bool,
+        booted: &Booted,
+    ) -> anyhow::Result<()> {
+        let (name, is_wanted) = (&service.name, self.wanted.contains(&service.name));
+        let started = Vec::from_iter(self.wanted.iter().chain(&*booted.borrow()).cloned());
+        if is_wanted {
+            stack.await_dependencies(service, &started).await?;
+        }
+        pod.prepare(stack, !is_new && self.options.recreates != Some(false), self.options.grace).await?;
+        if !is_wanted {
+            if !pod.has_interrupted(name) {
+                return Ok(());
+            }
+            stack.await_dependencies(service, &started).await?;
+        }
+        let follows = service.depends_on.iter().any(|(other, it)| it.restarts && booted.borrow().contains(other));
+        let restarts = self.is_recreated(name) || (follows && self.options.recreates != Some(false));
+        if pod.start(stack, name, restarts.then(|| stack.grace(name, self.options.grace))).await? {
+            booted.borrow_mut().insert(name.clone());
+        }
+        Ok(())
     }
 
     /// After that, waits until the services run, and are healthy if they have a health check. Others may have done their
     /// jobs.
     pub async fn await_ready(&self, stack: &Stack<'_>, patience: Option<Duration>) -> anyhow::Result<()> {
-        let all = together(self.services.iter().map(|settings| {
+        let all = together(self.services.iter().filter(|it| self.wanted.contains(&it.service.name)).map(|settings| {
             stack.await_condition(
                 &settings.vm,
+                &settings.service.name,
                 if settings.has_health_check { Condition::Healthy } else { Condition::Started },
             )
         }));
@@ -179,7 +269,7 @@ impl<'a> Plan<'a> {
     async fn check(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
         let (view, known) = (stack.managed.view()?, networks::list(&stack.managed).await?);
         for Settings { service, vm, .. } in &self.services {
-            let is_foreign = |other: &Vm| service_of(self.project, other).is_none();
+            let is_foreign = |other: &Vm| services_of(self.project, other).is_empty();
             ensure!(
                 !view.vms.get(vm).is_some_and(is_foreign),
                 "there is a VM `{vm}` already, which is not of this project: remove it (lockstep rm), or give `{}` \
@@ -201,6 +291,37 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
+    async fn check_ports(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
+        let ports = self.services.iter().map(|it| (&it.service.name, it.fixed_ports().collect()));
+        together(ports.map(|(service, ports)| stack.check_ports_are_free(service, ports))).await
+    }
+
+    /// Deletes those of the named services, after their VMs.
+    async fn delete_anonymous_volumes(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
+        let (mut vms, mut volumes) = (BTreeSet::new(), BTreeSet::new());
+        let is_named = |name| self.options.services.is_empty() || self.options.services.contains(name);
+        for Settings { service, vm, image_volumes, .. } in self.services.iter().filter(|it| is_named(&it.service.name))
+        {
+            for name in anonymous_volumes(self.project, service, image_volumes) {
+                vms.insert(vm);
+                volumes.insert(name);
+            }
+        }
+        let listed = stack.list(&[]).await?;
+        let members = |vm: &String| Vec::from_iter(listed.iter().filter(|member| member.name == *vm));
+        for Listed { name, service, state, .. } in vms.iter().flat_map(|vm| members(vm)) {
+            let comes_back = self.wanted.contains(service) || matches!(state, State::Created | State::Exited);
+            ensure!(comes_back, "new volumes need a boot of `{name}`, so `up` must name `{service}` too");
+        }
+        for vm in vms {
+            if let Some(grace) = members(vm).iter().map(|it| stack.grace(&it.service, self.options.grace)).max() {
+                stack.remove(vm, grace).await?;
+            }
+        }
+        stack.delete_volumes(&volumes).await?;
+        stack.managed.renewed().await
+    }
+
     /// Leaves out the volumes that only images ask for, if the cluster cannot have any.
     async fn check_storage(&mut self, stack: &Stack<'_>) -> anyhow::Result<()> {
         if self.services.iter().all(|settings| settings.image_volumes.is_empty()) {
@@ -220,14 +341,53 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Removes the VMs of services that have another VM's name now, and orphans if that is wanted.
-    async fn remove_old_vms(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
-        for (vm, service) in stack.vms(&[])? {
-            let is_renamed = self.services.iter().any(|it| it.service.name == service && it.vm != vm);
-            let is_taken_over = self.services.iter().any(|it| it.vm == vm);
-            if is_renamed || (!is_taken_over && stack.is_removed_orphan(&vm, &service, self.options.removes_orphans)) {
-                stack.remove(&vm, stack.grace(&service, self.options.grace)).await?;
+    /// Joins the services that share VMs, and leaves out what release 0.4 has ignored for the others.
+    async fn complete_settings(&mut self, stack: &Stack<'_>) -> anyhow::Result<()> {
+        for index in 0..self.services.len() {
+            let (is_recreated, settings) =
+                (self.is_recreated(&self.services[index].service.name), &mut self.services[index]);
+            if !settings.is_container() {
+                settings.keep_behaviour_of_0_4(stack, is_recreated).await?;
             }
+        }
+        self.pods.clear();
+        for vm in BTreeSet::from_iter(self.services.iter().filter(|it| it.is_container()).map(|it| &it.vm)) {
+            let members = Vec::from_iter(self.services.iter().filter(|member| member.vm == *vm));
+            let settings = Settings::of_pod(self.project, &members)?;
+            settings.request(Mode::Create)?.check_releases(&stack.managed)?;
+            pod_update::announce(self.project, &settings);
+            self.pods.push(settings);
+        }
+        Ok(())
+    }
+
+    /// Removes the VMs that a service leaves, and those of orphans if that is wanted.
+    async fn remove_old_vms(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
+        let (mut old, mut gone) = (BTreeMap::<String, Vec<String>>::new(), Vec::new());
+        stack.vms(&[])?.into_iter().for_each(|(vm, service)| old.entry(vm).or_default().push(service));
+        let next_vm = |service: &String| self.services.iter().find(|it| it.service.name == *service).map(|it| &it.vm);
+        for (vm, services) in &old {
+            let leaving = services.iter().find(|service| next_vm(service).is_some_and(|next| next != vm));
+            let is_taken_over = self.services.iter().any(|it| it.vm == *vm);
+            let is_orphan = |service: &String| stack.is_removed_orphan(vm, service, self.options.removes_orphans);
+            // It would be left without a VM.
+            let forgotten = services.iter().find(|service| next_vm(service).is_none() && !stack.is_left_out(service));
+            match forgotten {
+                Some(other) if services.len() > 1 && (leaving.is_some() || is_taken_over) => {
+                    bail!("`{other}` no longer shares the VM `{vm}` with the same services, so `up` must name it too")
+                }
+                _ if leaving.is_some() || (!is_taken_over && services.iter().all(is_orphan)) => {
+                    gone.push((vm, services))
+                }
+                _ => {}
+            }
+        }
+        for vm in stack.one_offs(&[])?.iter().filter(|_| self.options.removes_orphans) {
+            stack.remove(vm, self.options.grace.unwrap_or(GRACE)).await?;
+        }
+        for (vm, services) in gone {
+            let grace = services.iter().map(|service| stack.grace(service, self.options.grace)).max();
+            stack.remove(vm, grace.unwrap_or_default()).await?;
         }
         stack.managed.renewed().await
     }
@@ -240,6 +400,7 @@ impl<'a> Plan<'a> {
         for settings in &mut self.services {
             settings.choose_ports(&view.vms.get(&settings.vm).map(ports_of).unwrap_or_default(), &mut taken)?;
         }
+        self.pods.iter_mut().for_each(|pod| pod.take_ports(&self.services));
         Ok(())
     }
 
@@ -270,7 +431,7 @@ impl<'a> Plan<'a> {
             }
         }
         let mut created = BTreeSet::new();
-        for settings in &self.services {
+        for settings in self.vms() {
             let is_new = !stack.managed.view()?.vms.contains_key(&settings.vm);
             if is_new || (self.options.skips_start && self.options.recreates != Some(false)) {
                 let request = settings.request(if is_new { Mode::Create } else { Mode::NextBoot })?;
@@ -317,8 +478,7 @@ impl<'a> Plan<'a> {
             stack.managed.renewed().await?;
             let now = stack.state_of(vm)?;
             let follows = service.depends_on.iter().any(|(other, it)| it.restarts && booted.borrow().contains(other));
-            let is_named = self.options.services.is_empty() || self.options.services.contains(&service.name);
-            if boot_of(&now) == boot_of(&before) && (follows || (is_named && self.options.recreates == Some(true))) {
+            if boot_of(&now) == boot_of(&before) && (follows || self.is_recreated(&service.name)) {
                 stack.restart_vm(vm, grace).await?;
             } else if now.runner().is_none() {
                 stack.await_boot(vm, &now).await?;
@@ -328,5 +488,47 @@ impl<'a> Plan<'a> {
             booted.borrow_mut().insert(service.name.clone());
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::test_project;
+    use super::*;
+
+    #[test]
+    fn a_pod_has_one_order_whichever_services_are_named() {
+        // `a` puts `z` before `m`, without being in their VM.
+        let project = test_project(
+            "services:
+  a: {image: x, depends_on: [z]}
+  m: {image: x, x-lockstep: {vm: both}}
+  z: {image: x, x-lockstep: {vm: both}}",
+        );
+        for (wanted, expected) in [("amz", "zam"), ("m", "zm"), ("z", "zm")] {
+            let order = with_companions(&project, &Vec::from_iter(wanted.chars().map(String::from))).unwrap();
+            assert_eq!(String::from_iter(order.iter().map(|service| service.name.as_str())), expected, "{wanted}");
+        }
+    }
+
+    #[test]
+    fn a_declared_volume_with_the_name_of_an_anonymous_one_is_not_renewed() {
+        let alone = test_project("services: {a: {image: x}}");
+        let [written, declared, of_image, own] = ["/w", "/d", "/i", "/o"].map(|path| alone.anonymous_volume("a", path));
+        let project = test_project(&format!(
+            "services:
+  a: {{image: x, volumes: [/w, /o]}}
+  b: {{image: x, volumes: ['one:/1', 'two:/2']}}
+volumes:
+  one: {{name: {written}}}
+  two: {{name: {declared}, external: true}}"
+        ));
+        let image_volumes = [(&declared, "/d"), (&of_image, "/i")].map(|(name, directory)| NamedVolume {
+            name: name.clone(),
+            directory: directory.into(),
+            read_only: false,
+            size: None,
+        });
+        assert_eq!(anonymous_volumes(&project, &project.services["a"], &image_volumes), [own, of_image]);
     }
 }

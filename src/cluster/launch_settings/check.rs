@@ -23,6 +23,9 @@ impl Launch {
     /// Refuses settings that contradict each other, or would have no effect.
     pub fn check(&self, by: BootedBy) -> anyhow::Result<()> {
         self.program.check_kind()?;
+        if by == BootedBy::Agents {
+            self.program.check_pod()?;
+        }
         // A snapshot decides everything but where its devices are.
         if by == BootedBy::ThisProcess && matches!(self.guest, Guest::Booted { .. }) {
             return self.check_disk(by);

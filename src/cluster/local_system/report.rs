@@ -116,7 +116,7 @@ impl Failure {
 }
 
 /// A light probe creates a new file after this time, which shows a lack of inodes or an exceeded quota.
-const NEW_FILE_AFTER: Duration = Duration::from_secs(30);
+const NEW_FILE_AFTER: Duration = Duration::from_secs(120);
 
 /// Tests a disk with a small durable write whenever it is asked. The writes have a thread of their own, so a hung disk
 /// blocks nothing else.

@@ -28,7 +28,7 @@ const SURE_AFTER: Duration = Duration::from_millis(500);
 
 /// How long a guest that has just booted must run before the command succeeds. Most programs that cannot start have
 /// ended by then.
-const STARTED_AFTER: Duration = Duration::from_secs(1);
+pub(crate) const STARTED_AFTER: Duration = Duration::from_secs(1);
 
 /// A cluster whose VMs are managed by agents.
 pub struct Managed {

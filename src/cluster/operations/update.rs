@@ -78,7 +78,12 @@ pub(crate) async fn stop_quietly(managed: &mut Managed, name: &str, grace: Durat
 }
 
 /// Ends the attempts to boot `failed`, and boots `old` without the changes that waited in it.
-async fn go_back(managed: &mut Managed, name: &str, [failed, old]: [&Spec; 2], grace: Duration) -> anyhow::Result<()> {
+pub(crate) async fn go_back(
+    managed: &mut Managed,
+    name: &str,
+    [failed, old]: [&Spec; 2],
+    grace: Duration,
+) -> anyhow::Result<()> {
     let old = Spec { next_boot: None, ..old.clone() };
     let unchanged = |managed: &Managed| {
         let (spec, placement) = managed.specified(name)?;

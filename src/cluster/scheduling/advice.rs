@@ -18,9 +18,10 @@ fn list<'a>(hosts: impl IntoIterator<Item = &'a String>) -> String {
 
 /// The command that boots a VM which has ended.
 pub(crate) fn boot_command(name: &str, spec: &Spec) -> String {
-    let service = spec.at_next_boot().guest.and_then(|guest| guest.program().ok()?.service);
-    match service.as_deref().and_then(|service| service.split_once('/')) {
-        Some((project, service)) => format!("lockstep compose -p {project} start {service}"),
+    let program = spec.at_next_boot().guest.and_then(|guest| guest.program().ok()).unwrap_or_default();
+    let others: String = program.containers.iter().skip(1).map(|other| format!(" {}", other.name)).collect();
+    match program.service.as_deref().and_then(|service| service.split_once('/')) {
+        Some((project, service)) => format!("lockstep compose -p {project} start {service}{others}"),
         None => format!("lockstep protect {name} --boot-anew"),
     }
 }
@@ -73,7 +74,7 @@ pub fn advice(view: &View, name: &str) -> Option<String> {
 }
 
 /// Why clients do not reach a VM through some hosts.
-fn unreachable(view: &View, name: &str) -> Option<String> {
+pub(crate) fn unreachable(view: &View, name: &str) -> Option<String> {
     let agents = view.hosts.values().filter_map(|host| host.record.as_ref());
     let reasons = agents.filter_map(|agent| Some(format!("on {}: {}", agent.name, agent.unreachable.get(name)?)));
     reasons.reduce(|all, reason| format!("{all}; {reason}"))

@@ -13,7 +13,7 @@ use super::sick_disk;
 use super::times::Times;
 use crate::records::Host;
 use crate::records::placement::Why;
-use crate::spec::{Card, Guest, LinkKind, Spec};
+use crate::spec::{Card, GATEWAY_LABEL, Guest, LinkKind, Spec};
 use crate::state::{View, Vm};
 
 /// Why a host cannot run a replica of a VM.
@@ -247,6 +247,10 @@ impl<'a> Fitting<'a> {
         if let Some((key, value)) =
             wanted.spec.require.iter().find(|(key, value)| agent.labels.get(*key) != Some(value))
         {
+            if key == GATEWAY_LABEL.0 {
+                let why = "its agent is of a release that would ignore `internal` and `dns`".into();
+                return Err(PlacementError::Out { why });
+            }
             return Err(PlacementError::Label { key: key.clone(), value: value.clone() });
         }
         let link = wanted.spec.net.as_ref().map(Card::link);

@@ -88,27 +88,17 @@ impl Program {
     /// Prepares its boot. `words`: the program and its arguments, or those of the image's entry point. `disk`: the
     /// number of sectors of each disk image.
     pub fn boot(&self, root: Root, words: &[String], disk: &[u64], unkept: Unkept) -> anyhow::Result<LinuxBoot> {
+        if !self.containers.is_empty() {
+            return self.boot_pod(root, disk);
+        }
         let is_image = matches!(root, Root::Image(_));
         let (mut root, mut files, mut start) = match root {
             Root::Image(path) => self.start_in_image(path, words)?,
             Root::ThisHost(more) => self.start_here(words, more)?,
         };
-        for Variable { name, value } in &self.env {
-            match value.clone().or_else(|| std::env::var(name).ok()) {
-                Some(value) => set(&mut start.environment, format!("{name}={value}")),
-                None if self.is_container => remove(&mut start.environment, name),
-                None => {}
-            }
-        }
-        let name = start.program.first().context("the root image has no entry point: name a program after `--`")?;
-        let path = start.environment.iter().find_map(|variable| variable.strip_prefix("PATH="));
-        // The disk's contents are unknown here, so paths on it are not checked.
+        self.set_variables(&mut start);
         let mounts = self.mounts()?;
         let (volumes, covered) = (mounts.mount_points(disk.len()), self.covered(disk.len())?);
-        let is_on_disk = |path: &Path| {
-            let is_given = |files: &HostFiles| path.starts_with(&files.target) && files.is_below(&covered);
-            volumes.iter().any(|volume| path.starts_with(volume)) || mounts.host.iter().any(is_given)
-        };
         ensure!(mounts.named.len() <= disk.len(), "the guest's disk lacks its volumes (--volume)");
         ensure!(
             mounts.disk.len() <= disk.len(),
@@ -124,15 +114,7 @@ impl Program {
         if !mounts.host.is_empty() && !self.host_files_in_root {
             (root, files) = lockstep_machine::image::open(&with_host_files(files, &mounts, &covered)?)?;
         }
-        let directory = Path::new(&start.directory);
-        if !is_on_disk(&directory.join(name)) {
-            check(&files, name, path.unwrap_or(USUAL_PATH), &start.directory)?;
-        }
-        ensure!(
-            self.is_container || is_on_disk(directory) || files.resolve(directory).is_some(),
-            "there is no directory {} in the root image (--workdir)",
-            start.directory
-        );
+        self.check_start(&start, &files, &volumes, &covered)?;
         match (self.is_container, unkept) {
             (true, Unkept::Warn) => warn_of_data_in_memory(&files, &mounts, &covered)?,
             (false, _) if is_image => warn_of_data_off_the_disk(&files, &volumes)?,
@@ -143,10 +125,63 @@ impl Program {
         Ok(LinuxBoot { root, command_line: settings + &self.command_line(&start, &mounts, disk) })
     }
 
+    /// The kernel's settings for one of several containers. Its `files` have the host's already. `volumes`: the
+    /// directories of its volumes.
+    pub(super) fn container_settings(
+        &self,
+        files: &Tree,
+        words: &[String],
+        volumes: &[String],
+    ) -> anyhow::Result<Vec<(&'static str, String)>> {
+        let (mut start, covered) = (self.start_in(files, words)?, [volumes, &self.covered(0)?].concat());
+        self.set_variables(&mut start);
+        self.check_start(&start, files, volumes, &covered)?;
+        let mut settings = self.settings_below(files, &self.mounts()?, &start.directory, &covered)?;
+        settings.extend(start.user.map(|user| ("user", user)).into_iter().chain([("workdir", start.directory)]));
+        settings.extend(start.environment.into_iter().map(|variable| ("env", variable)));
+        settings.extend(start.program.into_iter().map(|word| ("arg", word)));
+        Ok(settings)
+    }
+
+    fn set_variables(&self, start: &mut Start) {
+        for Variable { name, value } in &self.env {
+            match value.clone().or_else(|| std::env::var(name).ok()) {
+                Some(value) => set(&mut start.environment, format!("{name}={value}")),
+                None if self.is_container => remove(&mut start.environment, name),
+                None => {}
+            }
+        }
+    }
+
+    /// Checks that the program and its directory exist.
+    fn check_start(&self, start: &Start, files: &Tree, volumes: &[String], covered: &[String]) -> anyhow::Result<()> {
+        let name = start.program.first().context("the root image has no entry point: name a program after `--`")?;
+        let path = start.environment.iter().find_map(|variable| variable.strip_prefix("PATH="));
+        // The disk's contents are unknown here, so paths on it are not checked.
+        let (mounts, directory) = (self.mounts()?, Path::new(&start.directory));
+        let is_on_disk = |path: &Path| {
+            let is_given = |files: &HostFiles| path.starts_with(&files.target) && files.is_below(covered);
+            volumes.iter().any(|volume| path.starts_with(volume)) || mounts.host.iter().any(is_given)
+        };
+        if !is_on_disk(&directory.join(name)) {
+            check(files, name, path.unwrap_or(USUAL_PATH), &start.directory)?;
+        }
+        ensure!(
+            self.is_container || is_on_disk(directory) || files.resolve(directory).is_some(),
+            "there is no directory {} in the root image (--workdir)",
+            start.directory
+        );
+        Ok(())
+    }
+
     /// Prepares a program from a root image.
     fn start_in_image(&self, path: &Path, words: &[String]) -> anyhow::Result<(RootImageId, Tree, Start)> {
         let (root, files) = lockstep_machine::image::open(path)?;
-        let config = Config::of(&files)?;
+        self.start_in(&files, words).map(|start| (root, files, start))
+    }
+
+    fn start_in(&self, files: &Tree, words: &[String]) -> anyhow::Result<Start> {
+        let config = Config::of(files)?;
         let user = self.user_in(&config);
         let mut environment = vec![format!("PATH={USUAL_PATH}")];
         // The kernel finds the home of a user.
@@ -162,7 +197,7 @@ impl Program {
         let program = self.command(&config, words);
         let own = config.working_dir.filter(|directory| !directory.is_empty());
         let directory = self.workdir.clone().or(own).unwrap_or_else(|| "/".into());
-        Ok((root, files, Start { program, environment, directory, user }))
+        Ok(Start { program, environment, directory, user })
     }
 
     /// Prepares a program of this host, with an image of its files and of those in `more`.
@@ -192,16 +227,25 @@ impl Program {
         Ok((root, files, Start { program: words.to_vec(), environment, directory, user: None }))
     }
 
-    /// The command line of the kernel that runs the program.
-    fn command_line(&self, start: &Start, mounts: &Mounts, disk: &[u64]) -> String {
+    /// The part of the kernel's command line that is about the whole machine.
+    pub(super) fn machine_line(&self, mounts: &Mounts, disk: &[u64]) -> String {
         let mut line = format!("tty={} {}", u8::from(std::io::stdin().is_terminal()), root_image::REMAP_AT_RESET);
         if let Some(calls) = &self.strace {
             line += &format!(" strace={calls}");
         }
+        // The gateway reads these two.
+        line.extend(self.is_internal.then_some(" internal=1"));
+        line.extend(self.name_servers.iter().map(|server| format!(" forward_dns={server}")));
         for (index, directory) in mounts.mount_points(disk.len()).iter().enumerate() {
             let access = mounts.named.get(index).map(|volume| if volume.read_only { "ro" } else { "rw" });
             line += &format!(" volume={}:{}", access.map_or(disk[index].to_string(), String::from), encode(directory));
         }
+        line
+    }
+
+    /// The command line of the kernel that runs the program.
+    fn command_line(&self, start: &Start, mounts: &Mounts, disk: &[u64]) -> String {
+        let mut line = self.machine_line(mounts, disk);
         if let Some(user) = &start.user {
             line += &format!(" user={}", encode(user));
         }
@@ -259,10 +303,25 @@ impl Program {
             // An image of release 0.3 has no stash.
             let stashed = stashed(files, mounts, covered).filter(|place| image.resolve(Path::new(place)).is_some());
             settings.extend(stashed.iter().map(|_| ("bind", files.target.clone())));
-            let place = stashed.unwrap_or_else(|| files.target.clone());
+            let (is_stashed, place) = (stashed.is_some(), stashed.unwrap_or_else(|| files.target.clone()));
             let access = self.file_access.iter().filter(|access| access.target == files.target);
             settings.extend(access.map(|it| ("access", FileAccess { target: place.clone(), ..*it }.to_string())));
-            settings.push(("readonly", place));
+            match self.writable_files.contains(&files.target) {
+                true => settings.extend((!is_stashed).then_some(("writable", place))),
+                false => settings.push(("readonly", place)),
+            }
+        }
+        settings.extend(self.has_no_input.then(|| ("stdin", "null".into())));
+        settings.extend(self.extra_hosts.iter().map(|host| ("host", host.clone())));
+        settings.extend(self.search_domains.iter().map(|domain| ("domain", domain.clone())));
+        settings.extend(self.is_read_only.then(|| ("read_only", "1".into())));
+        let is_replaced = covered.iter().any(|directory| directory == "/dev/shm");
+        settings
+            .extend(self.shm_bytes.filter(|bytes| *bytes > 0 && !is_replaced).map(|bytes| ("shm", bytes.to_string())));
+        settings
+            .extend(self.ulimits.iter().map(|limit| ("ulimit", limit.numbers().map(|it| it.to_string()).join(":"))));
+        for sysctl in self.sysctls.iter().filter(|sysctl| !sysctl.is_constant()) {
+            settings.push(("sysctl", format!("{}:{}", sysctl.name().replace('.', "/"), sysctl.value())));
         }
         settings.extend(self.sees_clients.then(|| ("clients", "1".into())));
         settings.extend(self.tmpfs.iter().map(|directory| ("tmpfs", directory.to_string())));
@@ -302,7 +361,7 @@ fn remove(environment: &mut Vec<String>, variable: &str) {
 
 /// Encodes one word of a kernel command line. Characters that would end the word, or make it look like a setting,
 /// become `%` and two hexadecimal digits.
-fn encode(text: &str) -> String {
+pub(super) fn encode(text: &str) -> String {
     let mut word = String::new();
     for byte in text.bytes() {
         match byte {

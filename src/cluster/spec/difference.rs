@@ -51,9 +51,18 @@ fn add_program(mut program: Program, settings: &mut Settings) {
     for Variable { name, value } in std::mem::take(&mut program.env) {
         settings.insert(format!("variable {name}"), (format!("{value:?}"), false));
     }
-    for Setting { name, field, is_shown, .. } in program.settings() {
+    for mut container in std::mem::take(&mut program.containers) {
+        add_fields(&format!("{}: ", container.name), container.settings(), settings);
+    }
+    // Those are started and stopped while the guest runs.
+    program.started.clear();
+    add_fields("", program.settings(), settings);
+}
+
+fn add_fields(prefix: &str, fields: Vec<Setting>, settings: &mut Settings) {
+    for Setting { name, field, is_shown, .. } in fields {
         let values: Vec<String> = field.values().into_iter().map(Option::unwrap_or_default).collect();
-        settings.extend((!values.is_empty()).then(|| (name.into(), (values.join(" "), is_shown))));
+        settings.extend((!values.is_empty()).then(|| (format!("{prefix}{name}"), (values.join(" "), is_shown))));
     }
 }
 

@@ -7,6 +7,7 @@
 //! | [`program`] | the settings of a Linux program, with [`mounts`] and [`health_check`] |
 //! | `options` | converts them to the words that records store, and back |
 //! | [`boot`], [`root_files`] | turn them into a root image and the kernel's command line |
+//! | `pod` | the same for a guest with several containers |
 //! | [`kernel`] | the same for a guest with a stock kernel |
 //! | [`protection`] | the quorum of a log, and which methods, logs and disks go together |
 //! | `difference` | says how two specifications differ |
@@ -17,6 +18,7 @@ pub mod health_check;
 pub mod kernel;
 pub mod mounts;
 pub(crate) mod options;
+pub(crate) mod pod;
 pub mod program;
 pub mod protection;
 pub mod root_files;
@@ -270,6 +272,9 @@ impl Default for Spec {
     }
 }
 
+/// The label of agents whose gateway carries out `internal` and `dns`, with its value.
+pub(crate) const GATEWAY_LABEL: (&str, &str) = ("lockstep-gateway", "0.5");
+
 impl Spec {
     fn boot_settings(&self) -> BootSettings {
         let Spec { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log, .. } = self.clone();
@@ -290,7 +295,20 @@ impl Spec {
     pub fn booted(&self) -> Spec {
         let replaced = self.next_boot.is_some().then(|| Box::new(self.boot_settings()));
         let previous = replaced.filter(|replaced| replaced.guest.is_some()).or_else(|| self.previous.clone());
-        Spec { previous, ..self.at_next_boot() }.fitted()
+        Spec { previous, ..self.at_next_boot() }.with_gateway_label().fitted()
+    }
+
+    /// Keeps a VM with `internal` or `dns` from an agent of release 0.4 that comes back later. Its replicas would take
+    /// the guest over, and ignore both. That agent may choose the hosts itself, and only a required label binds it.
+    pub(crate) fn with_gateway_label(mut self) -> Spec {
+        let needs_it = |guest: &Guest| guest.program().is_ok_and(|it| it.is_internal || !it.name_servers.is_empty());
+        let (key, value) = GATEWAY_LABEL;
+        if self.guest.iter().chain(&self.at_next_boot().guest).any(needs_it) {
+            self.require.insert(key.into(), value.into());
+        } else {
+            self.require.remove(key);
+        }
+        self
     }
 
     /// The specification with the [previous](Self::previous) settings, if it has any.
@@ -308,6 +326,13 @@ impl Spec {
         let (now, next) = (self.boot_settings(), wanted.boot_settings());
         let next_boot = (next != now).then(|| Box::new(next));
         wanted.with(now, next_boot).fitted()
+    }
+
+    /// The guests that it has, is to have, and has had.
+    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    pub(crate) fn guests_mut(&mut self) -> impl Iterator<Item = &mut Guest> {
+        let others = self.next_boot.iter_mut().chain(&mut self.previous).flat_map(|settings| &mut settings.guest);
+        self.guest.iter_mut().chain(others)
     }
 
     /// The specification as it is shown: the values of the program's environment may be secrets.

@@ -106,6 +106,44 @@ impl std::fmt::Display for FileAccess {
     }
 }
 
+/// A volume in one of several containers: `NAME[/PART]:DIR:ro`, or the same with `rw`.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Share {
+    pub(crate) volume: String,
+    /// The directory in the volume. Empty: all of it.
+    pub(crate) part: String,
+    /// In the form of [`NamedVolume::directory`].
+    pub(crate) directory: String,
+    pub(crate) read_only: bool,
+}
+
+impl FromStr for Share {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let [source, directory, access @ ("ro" | "rw")] = text.split(':').collect::<Vec<_>>()[..] else {
+            return Err(format!("{text}: a mount's paths cannot have a `:`"));
+        };
+        let (volume, part) = source.split_once('/').unwrap_or((source, ""));
+        check_name(volume)?;
+        Ok(Share {
+            volume: volume.into(),
+            part: part.into(),
+            directory: absolute(directory)?,
+            read_only: access == "ro",
+        })
+    }
+}
+
+impl std::fmt::Display for Share {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Share { volume, part, directory, read_only } = self;
+        let slash = if part.is_empty() { "" } else { "/" };
+        write!(f, "{volume}{slash}{part}:{directory}:{}", if *read_only { "ro" } else { "rw" })
+    }
+}
+
 impl Mount {
     /// Where the program finds it.
     pub fn place(&self) -> &str {

@@ -6,13 +6,15 @@
 
 use std::convert::Infallible;
 use std::fmt;
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use anyhow::Context;
+pub use lockstep_compose::{Sysctl, Ulimit};
 use lockstep_machine::machine::system_calls::CallNames;
 
 use super::health_check::HealthCheck;
-use super::mounts::{self, Directory, FileAccess, Mounts, WrittenMount};
+use super::mounts::{self, Directory, FileAccess, Mounts, Share, WrittenMount};
 use super::setting::Setting;
 
 /// How a Linux program is started. What is not set comes from its image.
@@ -49,6 +51,38 @@ pub struct Program {
     pub strace: Option<CallNames>,
     /// The Compose service that it is: `PROJECT/SERVICE`.
     pub service: Option<String>,
+    /// The limits of its processes.
+    pub ulimits: Vec<Ulimit>,
+    /// Settings of its kernel.
+    pub sysctls: Vec<Sysctl>,
+    /// The size of its `/dev/shm`, in bytes.
+    pub shm_bytes: Option<u64>,
+    /// Whether its root file system is read-only.
+    pub is_read_only: bool,
+    /// The places of those files of the host whose copies it may change.
+    #[doc(hidden)]
+    pub writable_files: Vec<String>,
+    /// Whether its standard input is `/dev/null`.
+    #[doc(hidden)]
+    pub has_no_input: bool,
+    /// More entries for its `/etc/hosts`, each as `NAME=ADDRESS`.
+    #[doc(hidden)]
+    pub extra_hosts: Vec<String>,
+    /// Its search domains, where `.` is none. Empty: those of the host.
+    #[doc(hidden)]
+    pub search_domains: Vec<String>,
+    /// The name servers that the gateway asks for it. Empty: those of the host.
+    #[doc(hidden)]
+    pub name_servers: Vec<IpAddr>,
+    /// Whether the gateway lets none of its packets out.
+    #[doc(hidden)]
+    pub is_internal: bool,
+    /// If there are any, it is a pod, and they run in its place.
+    #[doc(hidden)]
+    pub containers: Vec<Container>,
+    /// The names of those that start when it boots.
+    #[doc(hidden)]
+    pub started: Vec<String>,
     /// The path of a [stock kernel](super::kernel). The program is then a whole system, which has none of the settings
     /// above, and its arguments are the kernel's command line.
     pub kernel: Option<String>,
@@ -56,6 +90,25 @@ pub struct Program {
     pub initrd: Option<String>,
     /// The number of its processors.
     pub cpus: Option<u8>,
+}
+
+/// One of the programs of a pod.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Container {
+    /// The name of its service, and of its directory in the root image.
+    pub(crate) name: String,
+    /// The name of its image, for people.
+    pub(crate) image: Option<String>,
+    pub(crate) arguments: Vec<String>,
+    /// `always`, or how often it starts again after a failure.
+    pub(crate) restart: Option<String>,
+    /// The containers that it waits for at a boot, each as `CONDITION:NAME`.
+    pub(crate) after: Vec<String>,
+    /// The volumes of the pod that it has.
+    pub(crate) shares: Vec<Share>,
+    /// Without volumes that have a name, and without variables: the pod has those.
+    pub(crate) program: Program,
 }
 
 impl Program {
@@ -81,6 +134,18 @@ impl Program {
             kernel,
             initrd,
             cpus,
+            ulimits,
+            sysctls,
+            shm_bytes,
+            is_read_only,
+            writable_files,
+            has_no_input,
+            extra_hosts,
+            search_domains,
+            name_servers,
+            is_internal,
+            containers,
+            started,
         } = self;
         vec![
             Setting::hidden("env", env),
@@ -108,6 +173,18 @@ impl Program {
             Setting { is_dependent: true, ..Setting::shown("kernel", kernel) },
             Setting::shown("initrd", initrd),
             Setting::shown("cpus", cpus),
+            Setting::shown("ulimit", ulimits),
+            Setting::shown("sysctl", sysctls),
+            Setting::shown("shm-size", shm_bytes),
+            Setting::hidden("read-only", is_read_only),
+            Setting { is_dependent: true, ..Setting::shown("writable-file", writable_files) },
+            Setting::dependent("no-stdin", has_no_input),
+            Setting { is_dependent: true, ..Setting::shown("extra-host", extra_hosts) },
+            Setting { is_dependent: true, ..Setting::shown("search-domain", search_domains) },
+            Setting { is_dependent: true, ..Setting::shown("forward-dns", name_servers) },
+            Setting::dependent("internal", is_internal),
+            Setting::dependent("pod", containers),
+            Setting::dependent("pod-started", started),
         ]
     }
 
@@ -119,7 +196,8 @@ impl Program {
     }
 
     /// The name of the first option that it has.
-    pub(crate) fn first_option(&self) -> Option<&'static str> {
+    #[doc(hidden)]
+    pub fn first_option(&self) -> Option<&'static str> {
         self.clone().settings().iter().find(|setting| !setting.field.values().is_empty()).map(|setting| setting.name)
     }
 
@@ -143,6 +221,13 @@ impl Program {
         Ok(has_files_in_volumes || !self.tmpfs.is_empty() || has_new_setting)
     }
 
+    /// The name of its first option that an agent of release 0.4 does not know.
+    pub(crate) fn first_new_in_0_5(&self) -> Option<&'static str> {
+        let mut program = self.clone();
+        let mut new = program.settings().into_iter().skip_while(|setting| setting.name != "ulimit");
+        new.find(|setting| !setting.field.values().is_empty()).map(|setting| setting.name)
+    }
+
     /// The value that it gives a variable.
     pub(crate) fn variable(&self, name: &str) -> Option<&str> {
         self.env.iter().rfind(|variable| variable.name == name)?.value.as_deref()
@@ -158,6 +243,8 @@ impl Program {
         }
         mounts::merge(&mut self.volumes, &std::mem::take(&mut given.volumes));
         self.tmpfs.retain(|directory| !given.tmpfs.contains(directory));
+        self.ulimits.retain(|own| given.ulimits.iter().all(|new| new.name() != own.name()));
+        self.sysctls.retain(|own| given.sysctls.iter().all(|new| new.name() != own.name()));
         self.health.make_way_for(&given.health);
         for (own, given) in self.settings().into_iter().zip(given.settings()) {
             own.field.take_from(given.field);

@@ -22,6 +22,12 @@ pub(crate) fn stashed(files: &HostFiles, mounts: &Mounts, covered: &[String]) ->
 
 /// Makes a root image of `image` and the host's files of `-v`. `disks`: the mount points of `--disk` and `--tmpfs`.
 pub fn with_host_files(mut image: Tree, mounts: &Mounts, disks: &[String]) -> anyhow::Result<PathBuf> {
+    add_host_files(&mut image, mounts, disks)?;
+    private_image(&image)
+}
+
+/// The first half of that.
+pub(crate) fn add_host_files(image: &mut Tree, mounts: &Mounts, disks: &[String]) -> anyhow::Result<()> {
     let mut all: Vec<&HostFiles> = mounts.host.iter().collect();
     // A directory comes before what is put into it.
     all.sort_by_key(|files| &files.target);
@@ -39,13 +45,18 @@ pub fn with_host_files(mut image: Tree, mounts: &Mounts, disks: &[String]) -> an
             ensure!(!covered.contains(target), "{option}: the disk at {target} would hide it");
         }
         let place = stashed(files, mounts, &covered).unwrap_or_else(|| target.clone());
-        bind::add(&mut image, source, Path::new(&place)).context(option)?;
+        bind::add(image, source, Path::new(&place)).context(option)?;
     }
+    Ok(())
+}
+
+/// The second half.
+pub(crate) fn private_image(image: &Tree) -> anyhow::Result<PathBuf> {
     // The files may be secrets, and the index of used images creates the cache with the usual permissions.
     if let Some(cache) = cache::directory().filter(|cache| cache.exists()) {
         fs::set_permissions(&cache, fs::Permissions::from_mode(0o700)).with_context(|| cache.display().to_string())?;
     }
-    Ok(cache::image(&image)?.0)
+    Ok(cache::image(image)?.0)
 }
 
 /// Warns of each `VOLUME` of an image that is in the guest's memory. Docker would keep its data on the disk.

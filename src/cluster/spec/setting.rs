@@ -44,7 +44,7 @@ pub(crate) trait Field: Any {
     fn clear(&mut self);
 }
 
-fn taken<T: Any + Default>(field: &mut dyn Any) -> T {
+pub(super) fn taken<T: Any + Default>(field: &mut dyn Any) -> T {
     std::mem::take(field.downcast_mut().expect("it is the same field"))
 }
 

@@ -10,7 +10,7 @@ fn assert_reads_back(source: &Source) {
         std::fs::write(&file, &text).unwrap();
         let again = load(&Source { files: vec![file], profiles: Vec::new(), ..source.clone() });
         let mut again = again.unwrap_or_else(|error| panic!("{error}\n{text}"));
-        again.warnings.retain(|warning| !warning.contains(".env:"));
+        again.warnings.retain(|warning| !warning.contains(".env:") && !warning.contains("mark it `:ro`"));
         assert_eq!(again, project, "{text}");
     }
 }

@@ -51,7 +51,8 @@ fn an_override_file_is_read_only_beside_a_file_that_was_searched_for() {
 
 #[test]
 fn an_override_file_can_remove_what_is_refused() {
-    let base = "-- compose.yaml\nservices: {a: {image: x, pid: host, volumes: ['.:/app'], environment: [A=1, B=2]}}";
+    let base =
+        "-- compose.yaml\nservices: {a: {image: x, pid: host, volumes: ['/proc:/app'], environment: [A=1, B=2]}}";
     let more = "services: {a: {pid: !reset null, volumes: ['.:/app:ro'], environment: {A: !reset null}}}";
     assert_eq!(read(base).unwrap_err().lines().count(), 2);
     let project = read(&format!("{base}\n-- compose.override.yaml\n{more}")).unwrap();
@@ -103,4 +104,15 @@ fn profiles_enable_services() {
     assert_eq!(disabled("COMPOSE_PROFILES=debug"), ["migrate"]);
     let unknown = load(&fixture.source("migrat")).unwrap_err();
     assert_eq!(unknown.to_string(), "there is no service `migrat`; did you mean `migrate`?");
+}
+
+#[test]
+fn only_the_values_in_a_file_of_variables_must_be_utf_8() {
+    let fixture = Fixture::new("-- compose.yaml\nservices: {a: {image: x, env_file: .env}}");
+    let with = |bytes: &[u8]| {
+        std::fs::write(fixture.directory.join(".env"), bytes).unwrap();
+        load(&fixture.source("")).map_err(|error| error.to_string())
+    };
+    assert_eq!(with(b"# caf\xe9\nA=1 # th\xe9\n").unwrap().services["a"].environment["A"], "1");
+    assert_refused(with(b"\nA=caf\xe9\n"), ".env:2: the value of A is not UTF-8");
 }

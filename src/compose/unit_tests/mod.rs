@@ -1,6 +1,7 @@
 //! Unit tests. `compose_oracle` compares its projects with Docker Compose; here they are only read back.
 
 mod canonical;
+mod directories;
 mod files;
 #[path = "../tests/compose_oracle/fixture.rs"]
 mod fixture;

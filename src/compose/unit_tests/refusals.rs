@@ -17,7 +17,7 @@ services:
       - http
   b:
     deploy:
-      restart_policy: {condition: any}",
+      placement: {constraints: [a]}",
     );
     let expected = [
         "compose.yaml:2: services.a.pid: not supported: each VM has its own kernel; remove it, or run both programs in \
@@ -26,7 +26,7 @@ services:
         "compose.yaml:10: services.a.ports: expected `[[ADDRESS:]HOST_PORT:]PORT[/tcp|/udp]`, with ports from 1 to \
          65535, not `http`",
         "compose.yaml:11: services.b: a service needs `image` or `build`",
-        "compose.yaml:13: services.b.deploy.restart_policy: not supported: write `restart`",
+        "compose.yaml:13: services.b.deploy.placement: not supported: write `require` or `avoid` in `x-lockstep`",
     ];
     assert_eq!(error.unwrap_err(), expected.join("\n"));
 }
@@ -34,9 +34,8 @@ services:
 #[test]
 fn invalid_keys_of_a_service_are_refused() {
     for (keys, reason) in [
-        ("volumes: ['.:/app']", "cannot survive that host; write `.:/app:ro`"),
-        ("volumes: ['.:/app']", "`x-lockstep: {from: .}`"),
-        ("volumes: ['./new:/app']", "cannot survive that host, and it does not exist"),
+        ("volumes: [{type: bind, source: new, target: /a, bind: {create_host_path: false}}]", "new does not exist"),
+        ("volumes: ['/run:/run']", "has the host's sockets"),
         ("volumes: ['./new:/app:ro']", "new does not exist"),
         ("volumes: ['./docker.sock:/s:ro']", "is a socket of the host"),
         ("volumes: ['/dev/null:/n:ro']", "shows the host's kernel and devices"),
@@ -45,14 +44,25 @@ fn invalid_keys_of_a_service_are_refused() {
         ("volumes: ['/a/..']", "nothing can be mounted at `/`"),
         ("volumes: ['.:/a:ro,nocopy']", "the option `nocopy`"),
         ("volumes: [/a], tmpfs: /a/", "`/a` is also a target in `volumes`"),
-        ("volumes: [{type: volume, target: /a, volume: {subpath: b}}]", "volume.subpath: not supported"),
         ("ports: ['8000-8010:80']", "equally many"),
         ("ports: ['80:80', '80:81']", "already leads to port 80"),
         ("ports: ['80/sctp']", "not `80/sctp`"),
         ("scale: 2", "a service is one VM"),
         ("deploy: {replicas: 3}", "a service is one VM"),
         ("deploy: 3", "expected a mapping"),
-        ("network_mode: host", "only `none` is supported"),
+        ("network_mode: host", "write `ports: [\"PORT:PORT\"]`"),
+        ("network_mode: host, expose: [80, 53/udp]", "write `ports: [\"53:53/udp\", \"80:80\"]`"),
+        ("network_mode: 'service:b'", "there is no service `b`"),
+        ("volumes_from: ['container:b']", "expected `SERVICE[:ro]`"),
+        ("ulimits: {files: 1}", "`files` is none of `cpu`"),
+        ("ulimits: {nofile: {soft: -1, hard: 9}}", "the soft limit is above the hard one"),
+        ("sysctls: [net.ipv4.ip_forward=1]", "a guest always has `net.ipv4.ip_forward=0`"),
+        ("sysctls: {vm.swappiness: 1}", "a guest cannot set `vm.swappiness`, only `fs."),
+        ("sysctls: {net.core.somaxconn: 65536}", "takes 0 to 65535"),
+        ("volumes: [{type: volume, target: /a, volume: {subpath: ../b}}]", "without `..`"),
+        ("dns: resolver", "expected an IP address"),
+        ("extra_hosts: ['a:host-gateway']", "`host-gateway` is not supported"),
+        ("extra_hosts: ['a b=10.0.0.1']", "expected `NAME=ADDRESS`"),
         ("network_mode: none, ports: [80]", "contradicts `ports`"),
         ("networks: {default: {ipv4_address: 10.0.0.2}}", "ipv4_address: not supported"),
         ("platform: linux/arm64", "only `linux/amd64`"),
@@ -84,14 +94,21 @@ fn a_socket_is_refused_whatever_its_name() {
 #[test]
 fn services_that_do_not_fit_together_are_refused() {
     let two = |a, b, rest| compose(&format!("services: {{a: {{image: x, {a}}}, b: {{image: x, {b}}}}}\n{rest}"));
-    let twice = "one file system would be mounted twice";
-    assert_refused(two("volumes: ['v:/v']", "volumes: ['v:/w:ro']", "volumes: {v: }"), twice);
-    assert_refused(two("volumes: ['v:/v']", "volumes: ['w:/w']", "volumes: {v: , w: {name: app_v}}"), twice);
+    let grouped =
+        |a, b| compose(&format!("x-lockstep: {{vm: v}}\nservices: {{a: {{image: x, {a}}}, b: {{image: x, {b}}}}}"));
+    assert_refused(
+        grouped("ports: ['1:80']", "ports: ['2:80']"),
+        "`b` and `a` share a VM, so only one can listen on port 80",
+    );
+    assert_refused(grouped("x-lockstep: {avoid: [b]}", ""), "it cannot avoid `b`");
+    assert_refused(grouped("x-lockstep: {backups: 0}", "x-lockstep: {backups: 1}"), "`backups` differs in `a`");
+    assert_refused(grouped("sysctls: [kernel.shmmni=1]", "sysctls: [kernel.shmmni=2]"), "has another `kernel.shmmni`");
+    assert_refused(two("x-lockstep: {vm: b}", "", ""), "the service `b` has the VM of that name");
+    assert_refused(two("network_mode: 'service:b'", "volumes_from: [a]", ""), "cycle: a -> b -> a");
     assert_refused(two("container_name: c", "container_name: c", ""), "`a` has the name `c` too");
     assert_refused(two("depends_on: [b]", "links: [a]", ""), "cycle: a -> b -> a");
     let healthy = "depends_on: {b: {condition: service_healthy}}";
     assert_refused(two(healthy, "healthcheck: {disable: true}", ""), "cannot become healthy");
-    assert_refused(two("networks: [n]", "", "networks: {n: {internal: true}}"), "networks.n.internal: only `false`");
     assert_refused(two("secrets: [s]", "", "secrets: {s: {external: true}}"), "secrets.s.external: only `false`");
 }
 
@@ -111,6 +128,8 @@ fn what_is_not_carried_out_gives_one_warning() {
         ("platform: linux/amd64", "ignored: this value changes nothing"),
         ("volumes: ['./compose.yaml:/c']", "mark it `:ro`"),
         ("tmpfs: '/t:size=1m'", "`size=1m` is ignored"),
+        ("dns: [127.0.0.1, 10.0.0.1]", "127.0.0.1 is ignored"),
+        ("volumes: ['/dev/shm:/dev/shm']", "a VM has its own /dev/shm"),
         ("command: a && b", "ends before `&`"),
         ("environment: {VERSION: 1.10}", "quote it to keep it"),
         ("x-lockstp: {backups: 0}", "did you mean `x-lockstep`?"),

@@ -44,6 +44,24 @@ fn a_link_is_a_dependency_and_an_alias() {
     assert_eq!(project.services["c"].networks["default"], ["cache"]);
 }
 
+#[test]
+fn an_empty_tty_or_restart_policy_asks_for_nothing() {
+    let keeps_input = ["tty: ''", "stdin_open: ''", "tty: true"].map(|keys| service(keys).keeps_input);
+    assert_eq!(keeps_input, [false, false, true]);
+    assert_eq!(service("deploy: {restart_policy: {}}").restart, Restart::No);
+    assert_eq!(service("restart: on-failure, deploy: {restart_policy: {}}").restart, Restart::OnFailure(None));
+}
+
+#[test]
+fn an_option_has_the_ports_of_an_entry() {
+    for text in ["80", "8000-8001:80-81", "127.0.0.1::53/udp"] {
+        assert_eq!(Port::parse_all(text).unwrap(), service(&format!("ports: ['{text}']")).ports);
+    }
+    for (text, why) in [("80:0", "expected"), ("80-81:80", "equally many"), ("1-2000", "at most")] {
+        assert!(Port::parse_all(text).unwrap_err().contains(why), "{text}");
+    }
+}
+
 /// A change of this key would part existing services from their data.
 #[test]
 fn an_anonymous_volume_keeps_its_key() {
@@ -78,6 +96,7 @@ services:
         cpu: Some("x86-64-v2".to_owned()),
         avoid: vec!["a".to_owned()],
         require: [("disk", "ssd"), ("site", "y")].map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+        vm: None,
     };
     assert_eq!(project.services["b"].protection, expected);
     let a = &project.services["a"].protection;
@@ -116,4 +135,31 @@ fn services_start_after_their_dependencies() {
     );
     assert_eq!(order("z", true), "there is no service `z`");
     assert!(order("e", true).starts_with("no profile of the service `e` is active"));
+}
+
+#[test]
+fn services_share_a_vm_with_all_that_they_are_tied_to() {
+    let project = compose(
+        "services:
+  app: {image: x, volumes: ['v:/v'], x-lockstep: {backups: 0}}
+  web: {image: x, volumes: ['same:/w:ro', './data:/d'], ports: [80]}
+  cron: {image: x, volumes: ['./data/logs:/l:ro']}
+  db: {image: x, volumes: ['own:/a', 'own:/b']}
+  proxy: {image: x, network_mode: 'service:vpn'}
+  vpn: {image: x}
+  dump: {image: x, volumes_from: ['vpn:ro']}
+  x: {image: x, x-lockstep: {vm: both}}
+  y: {image: x, x-lockstep: {vm: both}}
+volumes: {v: , own: , same: {name: app_v}}",
+    )
+    .unwrap();
+    let groups =
+        project.groups.iter().map(|group| format!("{}: {}", group.services.join(" "), group.reasons.join(", ")));
+    let expected = [
+        "web app cron: ./data, the volume `app_v`",
+        "vpn dump proxy: the network of `vpn`, the volumes of `vpn`",
+        "x y: `vm: both`",
+    ];
+    assert_eq!(Vec::from_iter(groups), expected);
+    assert_eq!(project.services["cron"].protection.backups, Some(0));
 }

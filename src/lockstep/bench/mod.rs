@@ -99,6 +99,13 @@ pub const MEASUREMENTS: &[Measurement] = &[
         run: cluster::network::run,
     },
     Measurement {
+        name: cluster::page::NAME,
+        about: "a page with 50 queries in one of its VMs, in two, and natively (only if named; needs root, postgresql \
+                and python3)",
+        by_name_only: true,
+        run: cluster::page::run,
+    },
+    Measurement {
         name: compute::NAME,
         about: "compute in an unprotected guest and natively",
         by_name_only: false,

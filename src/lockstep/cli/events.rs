@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context, ensure};
 use lockstep_arbiter::SharedValue;
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::health::json;
 use lockstep_cluster::records::history::{self, KEPT, RecentEvents};
 use lockstep_hypervisor::host::events::{Event, What};
 use tokio::sync::{broadcast, oneshot};
@@ -40,7 +41,7 @@ pub fn run(args: EventsArgs) -> anyhow::Result<ExitCode> {
     let (_, history) = RecentEvents::read(&*arbiter.events(&args.vm)?).with_context(|| args.arbiter.to_string())?;
     ensure!(!history.events.is_empty(), "there are no events of a VM `{}` in {}", args.vm, args.arbiter);
     if args.json {
-        super::print(&history.events.iter().map(|event| format!("{}\n", event_json(event))).collect::<String>())?;
+        super::print(&history.events.iter().map(|event| format!("{}\n", json::event_json(event))).collect::<String>())?;
         return Ok(ExitCode::SUCCESS);
     }
     let mut table = Table::new(["TIME", "HOST", "GENERATION", "EVENT"]);
@@ -106,4 +107,4 @@ pub async fn print_events(
 }
 
 #[doc(hidden)]
-pub use lockstep_cluster::health::json::event_json;
+pub use super::released::lost::in_events::*;

@@ -13,7 +13,7 @@ use lockstep_hypervisor::output;
 use lockstep_machine::machine::interface::Stream;
 use tokio::sync::mpsc;
 
-use self::in_guest::{PatienceArgs, Request};
+use self::in_guest::{Container, PatienceArgs, Request};
 use super::args::hosts::{Hosts, LookupArgs};
 
 /// Run a command in a VM that runs a Linux program. Example: `lockstep exec -it db sh`.
@@ -52,6 +52,9 @@ pub(super) struct CommandArgs {
     workdir: Option<OsString>,
     #[command(flatten)]
     patience: PatienceArgs,
+    /// The one that is meant, in a VM with several.
+    #[arg(skip)]
+    pub container: Container,
 }
 
 /// Runs `lockstep exec`.
@@ -84,7 +87,7 @@ impl CommandArgs {
             .chain(self.user.map(|user| (field::USER, user)))
             .chain(self.workdir.map(|directory| (field::DIRECTORY, directory)))
             .chain(self.tty.then(|| (field::TERMINAL, OsString::new())));
-        let fields = fields.map(|(letter, value)| (letter, value.into_vec())).collect();
+        let fields = fields.map(|(letter, value)| (letter, value.into_vec())).chain(self.container.fields()).collect();
         let request = Request { fields, is_raw: self.tty && self.interactive };
         in_guest::run(hosts, &self.patience, request, move |input, output| {
             if self.interactive {

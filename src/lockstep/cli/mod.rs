@@ -42,7 +42,7 @@ pub mod primary;
 pub mod protect;
 pub mod record;
 pub mod register;
-mod released;
+pub(crate) mod released;
 pub mod replay;
 pub mod reset;
 pub mod restore;

@@ -86,4 +86,4 @@ fn check(args: &PlaceArgs, view: &View, vm: &Vm) -> anyhow::Result<Wish> {
 }
 
 #[doc(hidden)]
-pub use run as place;
+pub use super::released::lost::in_place::*;

@@ -157,7 +157,7 @@ pub struct ProtectArgs {
     /// `program` (then the image's entry point runs), `entrypoint`, `env=NAME`, `env` (all variables), `workdir`,
     /// `user`, `hostname`, `stop-signal`, `health`, `volume=DIR`, `volume` (all), `tmpfs`, `strace`, `initrd`,
     /// `cpus`, `cpu`, `disk`, `net`, `publish`, `client-addresses`, `log-quorum`, `keep-last`, `primary`, `backup`,
-    /// `avoid` or `require`.
+    /// `ulimit`, `sysctl`, `shm-size`, `read-only`, `avoid` or `require`.
     #[arg(long, value_name = "SETTING,…", value_delimiter = ',')]
     unset: Vec<Unset>,
     /// Boot the guest again after it has ended or was lost. You must be sure that none of its hosts still runs it
@@ -288,8 +288,4 @@ impl Change for Amending<'_> {
 }
 
 #[doc(hidden)]
-pub use {
-    super::forget::{ForgetArgs, run as forget},
-    super::unprotect::{UnprotectArgs, run as unprotect},
-    run as protect,
-};
+pub use super::released::lost::in_protect::*;

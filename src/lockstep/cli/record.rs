@@ -82,7 +82,4 @@ fn go_on_from(from: &Path, log: &Path) -> anyhow::Result<LogWriter<File>> {
 }
 
 #[doc(hidden)]
-pub use super::{
-    released::shared::solo::run_copy,
-    run::{RunArgs, run},
-};
+pub use super::released::lost::in_record::*;

@@ -180,4 +180,4 @@ impl<L: Carrier> Drop for Proxy<L> {
 }
 
 #[doc(hidden)]
-pub use self::Carrier as Link;
+pub use crate::cli::released::lost::in_proxy::*;

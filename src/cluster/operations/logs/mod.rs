@@ -1,6 +1,7 @@
 //! Reads a VM's output from all agents, and merges it: each host has [stored](lockstep_hypervisor::console::stored) what
 //! it knew while it ran the guest.
 
+mod container;
 pub mod show;
 mod unstored;
 
@@ -46,6 +47,11 @@ pub struct Listing {
 impl Listing {
     /// Asks all agents for their segments of a VM.
     pub async fn of(view: &View, vm: &str) -> Self {
+        Self::with(view, vm, false).await
+    }
+
+    /// The same. If it `needs_newest`, the console gives what is not stored yet.
+    async fn with(view: &View, vm: &str, needs_newest: bool) -> Self {
         let mut asked = JoinSet::new();
         for (host, record) in view.hosts.iter().filter_map(|(name, host)| Some((name.clone(), host.record.as_ref()?))) {
             let (address, directory) = (record.control.clone(), Directory::Logs(vm.into()));
@@ -74,7 +80,9 @@ impl Listing {
         }
         listing.groups.values_mut().for_each(|copies| copies.sort_by_key(|copy| (copy.segment, copy.address.clone())));
         match console {
-            Some((_, Ok(console))) => listing.unstored = console.filter(|it| it.is_stuck || !has_runners_files),
+            Some((_, Ok(console))) => {
+                listing.unstored = console.filter(|it| needs_newest || it.is_stuck || !has_runners_files)
+            }
             Some((host, Err(why))) if has_runners_files || listing.failures.iter().all(|(other, _)| *other != host) => {
                 listing.failures.push((host, why));
             }

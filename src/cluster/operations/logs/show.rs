@@ -10,6 +10,7 @@ use lockstep_hypervisor::output;
 use lockstep_machine::machine::interface::Stream;
 use lockstep_machine::os::clock::wall_clock_ns;
 
+use super::container::Filter;
 use super::{Listing, Reader};
 use crate::operations::orders::Managed;
 use crate::state::{View, Vm};
@@ -35,6 +36,8 @@ pub struct Showing {
     pub has_times: bool,
     /// What comes before that. With it, only whole lines are printed, so that several VMs can share a terminal.
     pub prefix: String,
+    /// Only the lines of this container of a pod.
+    pub(crate) container: Option<String>,
 }
 
 impl Showing {
@@ -119,12 +122,14 @@ pub struct Printer<'a> {
     end: Option<(u64, u64)>,
     /// Standard output and standard error.
     streams: [Lines; 2],
+    filter: Option<Filter>,
 }
 
 impl<'a> Printer<'a> {
     /// One that has printed nothing yet.
     pub fn new(showing: &'a Showing) -> Self {
-        Printer { showing, end: None, streams: Default::default() }
+        let filter = showing.container.as_ref().map(|container| Filter::new(container, showing.tail));
+        Printer { showing, end: None, streams: Default::default(), filter }
     }
 
     /// Prints pieces. `reader` is the one that has just read them.
@@ -138,9 +143,13 @@ impl<'a> Printer<'a> {
                 note!("{}{} bytes of output are missing here", self.showing.prefix, piece.position - expected);
             }
             self.end = Some((piece.boot, piece.end()));
-            let (lines, mut position) = (&mut self.streams[usize::from(piece.stream == Stream::Error)], piece.position);
+            let (stream, mut position) = (usize::from(piece.stream == Stream::Error), piece.position);
             for line in piece.bytes.split_inclusive(|byte| *byte == b'\n') {
-                lines.add(self.showing, line, || reader?.time_at(piece.boot, position));
+                let wall_ns = || reader?.time_at(piece.boot, position);
+                match &mut self.filter {
+                    Some(filter) => filter.add(stream, line, wall_ns),
+                    None => self.streams[stream].add(self.showing, line, wall_ns),
+                }
                 position += line.len() as u64;
             }
             self.flush()?;
@@ -148,12 +157,22 @@ impl<'a> Printer<'a> {
         Ok(())
     }
 
+    /// Prints the last lines of a container, when all its output so far has been read.
+    fn end_tail(&mut self) -> anyhow::Result<()> {
+        self.filter.iter_mut().for_each(|filter| filter.tail = None);
+        self.flush()
+    }
+
     fn end_lines(&mut self) -> anyhow::Result<()> {
+        self.filter.iter_mut().for_each(Filter::interrupt);
         self.streams.iter_mut().for_each(|lines| lines.end(self.showing));
         self.flush()
     }
 
     fn flush(&mut self) -> anyhow::Result<()> {
+        while let Some(line) = self.filter.as_mut().and_then(Filter::pop) {
+            self.streams[line.stream].add(self.showing, &line.bytes, || line.wall_ns);
+        }
         let [out, error] = self.streams.each_mut().map(|lines| lines.take_ready(self.showing));
         let mut stdout = std::io::stdout();
         stdout.write_all(&out).and_then(|()| stdout.flush()).map_err(output::failed)?;
@@ -165,16 +184,27 @@ impl<'a> Printer<'a> {
 
 /// Prints what the agents have stored of a VM's output.
 pub async fn show(managed: &Managed, name: &str, showing: &Showing) -> anyhow::Result<()> {
+    show_until(managed, name, showing, async || false).await
+}
+
+/// The same. It follows the output only until the program in question `has_ended`, although the guest goes on.
+pub(crate) async fn show_until(
+    managed: &Managed,
+    name: &str,
+    showing: &Showing,
+    mut has_ended: impl AsyncFnMut() -> bool,
+) -> anyhow::Result<()> {
     let (mut reader, mut printer) = (Reader::new(name), Printer::new(showing));
     reader.times = showing.needs_times().then(Vec::new);
     let mut view = managed.view()?;
-    let mut listing = Listing::of(&view, name).await;
+    let mut is_done = has_ended().await;
+    let mut listing = Listing::with(&view, name, is_done).await;
     let failures: Vec<String> = listing.failures.iter().map(|(host, why)| format!("{host}: {why}")).collect();
     ensure!(listing.answers > 0, "no agent gives the output of `{name}`. {}", failures.join("; "));
     for failure in failures {
         note!("some output may be missing: {failure}");
     }
-    if let Some(lines) = showing.tail {
+    if let Some(lines) = showing.tail.filter(|_| showing.container.is_none()) {
         printer.print(reader.tail(&listing, lines, usize::MAX).await?, Some(&reader))?;
         // What the guest has written meanwhile would be more lines than were asked for.
         if !showing.follows {
@@ -184,7 +214,8 @@ pub async fn show(managed: &Managed, name: &str, showing: &Showing) -> anyhow::R
     let mut has_run = None;
     loop {
         // Its hosts have stored all its output by then.
-        let is_over = view.vms.get(name).is_none_or(|vm| vm.spec.is_none() || (vm.sides.is_empty() && vm.stays_down()));
+        let is_over = is_done
+            || view.vms.get(name).is_none_or(|vm| vm.spec.is_none() || (vm.sides.is_empty() && vm.stays_down()));
         if !is_over {
             has_run = Some(Instant::now());
         }
@@ -195,15 +226,17 @@ pub async fn show(managed: &Managed, name: &str, showing: &Showing) -> anyhow::R
                 printer.print(pieces, Some(&reader))?;
                 continue;
             }
-            Ok(None) if !follows => return printer.end_lines(),
+            Ok(None) if !follows => return printer.end_tail().and_then(|()| printer.end_lines()),
+            Ok(None) => printer.end_tail()?,
             Err(error) if !follows => return Err(error.into()),
             // A host may just have died.
-            Ok(None) | Err(_) => {}
+            Err(_) => {}
         }
         tokio::time::sleep(PAUSE).await;
         // The agents answer without the arbiters too.
         view = managed.view().unwrap_or(view);
-        listing = Listing::of(&view, name).await;
+        is_done = has_ended().await;
+        listing = Listing::with(&view, name, is_done).await;
     }
 }
 

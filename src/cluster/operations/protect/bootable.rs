@@ -95,8 +95,8 @@ pub(super) async fn check_unreplaced(view: &View, spec: &Spec) -> anyhow::Result
 
 /// Whether the settings that decide which file is the program are the same.
 fn finds_program_alike(old: &Program, new: &Program) -> bool {
-    (old.variable("PATH"), &old.workdir, &old.entrypoint, &old.volumes, &old.tmpfs)
-        == (new.variable("PATH"), &new.workdir, &new.entrypoint, &new.volumes, &new.tmpfs)
+    (old.variable("PATH"), &old.workdir, &old.entrypoint, &old.volumes, &old.tmpfs, &old.containers)
+        == (new.variable("PATH"), &new.workdir, &new.entrypoint, &new.volumes, &new.tmpfs, &new.containers)
 }
 
 /// Whether a host has this file, or one of them does not say.
@@ -108,6 +108,14 @@ async fn may_be_on_a_host(view: &View, path: &Path) -> bool {
         }
     }
     false
+}
+
+/// The guest's image as a file of this computer, which gets it from the hosts if need be.
+pub(crate) async fn root_here(view: &View, guest: &Guest, id: RootId) -> anyhow::Result<PathBuf> {
+    match copy_here(guest, id) {
+        Some(path) => Ok(path),
+        None => fetch(view, id).await,
+    }
 }
 
 /// A file of this computer with the guest's image.

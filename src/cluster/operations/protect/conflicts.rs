@@ -38,13 +38,18 @@ impl Request<'_> {
     }
 }
 
-/// Refuses what an agent of release 0.3 could not start.
+/// Refuses what an agent of an earlier release could not start.
 pub(super) fn check_releases(view: &View, spec: &Spec) -> anyhow::Result<()> {
     let program = spec.guest.as_ref().map(Guest::program).transpose()?.unwrap_or_default();
     let is_new = program.is_new_in_0_4(spec.disk_images())?
         || spec.net.as_ref().and_then(Card::membership).is_some()
         || spec.method == Method::ON_DEMAND;
     let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());
+    if let Some((option, old)) = program.first_new_in_0_5().zip(agents.clone().find(|agent| !agent.has_release(0, 5))) {
+        let what =
+            if program.containers.is_empty() { format!("--{option}") } else { "services that share a VM".into() };
+        bail!("the agent of {} is too old for {what}: upgrade it first", old.name);
+    }
     match agents.find(|agent| is_new && !agent.has_release(0, 4)) {
         Some(old) => bail!(
             "the agent of {} is too old for networks, Compose, --kernel, --tmpfs, --client-addresses, \
@@ -67,4 +72,61 @@ pub(super) fn check_network(view: &View, name: &str, spec: &Spec) -> anyhow::Res
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::records::Host;
+    use crate::scheduling::filter::{Fitting, Wanted};
+    use crate::scheduling::times::Times;
+    use crate::spec::GATEWAY_LABEL;
+
+    #[test]
+    fn no_agent_of_release_0_4_gets_a_guest_whose_gateway_it_lacks() {
+        let mut view = View::default();
+        for (name, label) in [("old", None), ("new", Some(GATEWAY_LABEL))] {
+            let labels = label.map(|(key, value)| (key.into(), value.into())).into_iter().collect();
+            view.hosts.entry(name.into()).or_default().record =
+                Some(Host { capacity_mib: 1 << 20, labels, ..Host::default() });
+        }
+        let with = |option: &str| Spec {
+            guest: Some(Guest { options: vec![option.into()], ..Guest::default() }),
+            ..Spec::default()
+        };
+        for (now, next, is_kept_away) in [
+            ("--internal", "--internal", true),
+            ("--forward-dns=192.0.2.1", "--forward-dns=192.0.2.1", true),
+            ("--internal", "--read-only", true),
+            ("--read-only", "--internal", true),
+            ("--read-only", "--read-only", false),
+        ] {
+            let spec = with(now).until_boot_of(&with(next)).with_gateway_label();
+            assert_eq!(spec.booted().require.is_empty(), next == "--read-only");
+            // Release 0.4 looks only at this.
+            assert_eq!(!spec.require.is_empty(), is_kept_away, "{now}, then {next}");
+            let (times, wanted) = (Times::default(), Wanted { vm: "vm", spec: &spec, other: None });
+            let fitting = Fitting { view: &view, times: &times };
+            fitting.fits(&wanted, "new").unwrap();
+            assert_eq!(
+                fitting.fits(&wanted, "old").is_err_and(|why| why.to_string().contains("`internal`")),
+                is_kept_away
+            );
+        }
+    }
+
+    #[test]
+    fn what_an_agent_of_release_0_4_could_not_boot_is_refused_by_name() {
+        for (option, named) in [("--pod=a:image=x", "services that share a VM"), ("--read-only", "--read-only")] {
+            let guest = Some(Guest { options: vec![option.into()], ..Guest::default() });
+            let check = |program: &str| {
+                let mut view = View::default();
+                view.hosts.entry("a".into()).or_default().record =
+                    Some(Host { name: "a".into(), program: program.into(), ..Host::default() });
+                check_releases(&view, &Spec { guest: guest.clone(), ..Spec::default() })
+            };
+            check("0.5.0").unwrap();
+            assert!(check("0.4.0").unwrap_err().to_string().contains(&format!("of a is too old for {named}")));
+        }
+    }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use lockstep_hypervisor::output::progress_bar;
 use lockstep_image::roots::RootId;
 
-use super::{NamedRoot, Request};
+use super::{NamedRoot, Request, unchanged};
 use crate::files::images;
 use crate::spec::program::Program;
 use crate::spec::root_files::{stashed, warn_of_data_in_memory, with_host_files};
@@ -29,6 +29,10 @@ impl Request<'_> {
             guest.image = Some(image.clone());
             return Ok(Took::NoTime);
         }
+        if let Some(NamedRoot::Assembled(file)) = &self.root {
+            let image = Image { id: RootId::of(file)?, origin: None, is_file: false };
+            return self.send_if_changed(view, [&earlier, spec], image, file).await;
+        }
         let program = guest.program()?;
         if program.kernel.is_some() {
             let Some(NamedRoot::Kernel) = self.root else { return Ok(Took::NoTime) };
@@ -44,7 +48,7 @@ impl Request<'_> {
                 mounts.host.iter().map(|files| (files.clone(), stashed(files, &mounts, &covered))),
             ))
         };
-        let before = places(&earlier.guest.unwrap_or_default().program()?, images_before)?;
+        let before = places(&earlier.guest.clone().unwrap_or_default().program()?, images_before)?;
         let has_new_files = !self.mounts.host.is_empty() || places(&program, images)? != before;
         if self.root.is_none() && !has_new_files {
             return Ok(Took::NoTime);
@@ -66,7 +70,13 @@ impl Request<'_> {
                 file = with_host_files(files, &mounts, &covered)?;
             }
         }
-        self.send(view, Image { id: RootId::of(&file)?, origin, is_file }, &file).await
+        self.send_if_changed(view, [&earlier, spec], Image { id: RootId::of(&file)?, origin, is_file }, &file).await
+    }
+
+    /// The same as [`send`](Self::send), but the first specification's image may do for the second.
+    async fn send_if_changed(&self, view: &View, specs: [&Spec; 2], image: Image, file: &Path) -> anyhow::Result<Took> {
+        let (image, file) = unchanged::earlier_image(view, specs, &image, file).await.unwrap_or((image, file.into()));
+        self.send(view, image, &file).await
     }
 
     /// Sends the image that the next attempt uses.
@@ -81,7 +91,7 @@ impl Request<'_> {
         let name = match (&self.root, guest.image.as_ref().and_then(|image| image.origin.as_ref())) {
             (Some(NamedRoot::Container(name)), _) => name.clone(),
             (None, Some(origin)) => origin.parse()?,
-            (Some(NamedRoot::File | NamedRoot::Kernel), _) | (None, None) => {
+            (Some(NamedRoot::File | NamedRoot::Kernel | NamedRoot::Assembled(_)), _) | (None, None) => {
                 return Ok((guest.root.clone().unwrap_or_default().into(), None));
             }
         };
@@ -91,7 +101,7 @@ impl Request<'_> {
 }
 
 /// Sends an image to the hosts, and shows the progress.
-async fn send(view: &View, image: &Image, file: &Path) -> anyhow::Result<()> {
+pub(crate) async fn send(view: &View, image: &Image, file: &Path) -> anyhow::Result<()> {
     let (bar, receiver) = (progress_bar(image.id.bytes), RefCell::new(String::new()));
     let progress = |host: &str, at| {
         if receiver.replace(host.into()) != host {

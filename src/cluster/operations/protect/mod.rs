@@ -8,6 +8,7 @@ mod defaults;
 mod found;
 mod image;
 mod modes;
+mod unchanged;
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -19,6 +20,8 @@ use lockstep_replication::Method;
 
 use self::found::Found;
 use self::modes::Records;
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+pub(crate) use self::{bootable::root_here, image::send, unchanged::first_difference};
 use super::networks::Reading;
 use super::orders::Managed;
 use super::volumes;
@@ -69,6 +72,9 @@ pub enum NamedRoot {
     File,
     /// An image of this computer's stock kernel and initrd.
     Kernel,
+    /// This file of this computer, which has all that the guest needs.
+    #[doc(hidden)]
+    Assembled(PathBuf),
 }
 
 /// A change of a VM. The public fields repeat what the change names, where that matters even if it stays the same.
@@ -138,6 +144,14 @@ impl<'a> Request<'a> {
         Ok(running.until_boot_of(&wanted).next_boot.is_some())
     }
 
+    /// Fails if an agent is too old for a new VM with this change.
+    #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+    pub(crate) fn check_releases(&self, managed: &Managed) -> anyhow::Result<()> {
+        let mut wanted = Spec::default();
+        self.change.apply(&mut wanted)?;
+        conflicts::check_releases(&*managed.view()?, &wanted)
+    }
+
     /// Writes the changed specification, unless the VM could not run with it.
     pub async fn write(&self, managed: &Managed) -> anyhow::Result<Written> {
         let (view, name) = (managed.view()?, self.vm);
@@ -151,6 +165,7 @@ impl<'a> Request<'a> {
             Mode::Update => modes::update(&found, wanted, [self.primary, self.backup]).await?,
             Mode::Rollback => modes::rollback(&found, wanted, [self.primary, self.backup]).await?,
         };
+        let spec = spec.with_gateway_label();
         ensure!(spec.to_bytes().len() <= MAX_BYTES, "the specification of `{name}` is longer than {MAX_BYTES} bytes");
         // Only a volume that is named now is created: an empty one must not take the place of one that was deleted.
         volumes::provide_replicated(&managed.arbiter, &self.mounts.named).await?;

@@ -33,7 +33,7 @@ pub const POLL_PAUSE: Duration = Duration::from_millis(100);
 /// How long a node may take to tell its state.
 pub const NODE_PATIENCE: Duration = Duration::from_secs(1);
 /// The size of a new volume of `-v`. It takes space only for what is written.
-const DEFAULT_BYTES: u64 = 10 << 30;
+pub(crate) const DEFAULT_BYTES: u64 = 10 << 30;
 
 /// The state of a node. `None`: it does not answer.
 pub async fn state_of(node: &NodeRecord) -> Option<NodeState> {

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::membership::{Neighbours, is_member};
+use super::outside::Outside;
 use super::packet::{self, Flow, ICMP, Ip, TCP, UDP};
 use super::peer::{Peer, Socket};
 use super::relay::{DESCRIPTORS, FLUSH_TIME, relay};
@@ -39,10 +40,11 @@ fn name_servers(text: &str) -> Vec<IpAddr> {
 
 /// Where a connection to `remote` goes; `None`: it is refused. The host's loopback has its control ports, and
 /// link-local addresses give out a cloud machine's credentials.
-fn destination(remote: SocketAddrV4, resolv_conf: impl FnOnce() -> String) -> Option<SocketAddr> {
-    let ip = *remote.ip();
+fn destination(remote: SocketAddrV4, outside: &Outside, resolv_conf: impl FnOnce() -> String) -> Option<SocketAddr> {
+    let ip = Some(*remote.ip()).filter(|_| !outside.is_closed)?;
     if let Some(index) = NAME_SERVERS.iter().position(|server| *server == ip) {
-        let servers = name_servers(&resolv_conf());
+        let given = Some(outside.name_servers.clone()).filter(|given| !given.is_empty());
+        let servers = given.unwrap_or_else(|| name_servers(&resolv_conf()));
         // The host's own programs ask its loopback, too, if the file names no server.
         let server = servers.get(index % servers.len().max(1)).copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
         return (remote.port() == DNS_PORT).then_some(SocketAddr::new(server, DNS_PORT));
@@ -51,10 +53,10 @@ fn destination(remote: SocketAddrV4, resolv_conf: impl FnOnce() -> String) -> Op
     (!is_special).then_some(remote.into())
 }
 
-/// The answer to a packet that asks a name server about a neighbour.
-fn own_answer(ip: &Ip, neighbours: &Neighbours) -> Option<(Flow, Vec<u8>)> {
+/// The answer to a packet that asks a name server about a neighbour, or about anything if the outside is closed.
+fn own_answer(ip: &Ip, neighbours: &Neighbours, outside: &Outside) -> Option<(Flow, Vec<u8>)> {
     let flow = ip.flow().filter(|flow| flow.remote.port() == DNS_PORT && NAME_SERVERS.contains(&ip.to))?;
-    Some((flow, names::answer(ip.datagram()?, neighbours)?))
+    Some((flow, names::answer(ip.datagram()?, neighbours, outside.is_closed)?))
 }
 
 /// The connections of one time in which the guest runs here.
@@ -73,7 +75,7 @@ impl Session {
     }
 
     /// Takes packets of the guest. Returns the answers to its questions about its neighbours and its own address.
-    fn receive(&mut self, packets: &Packets, neighbours: Option<&Neighbours>) -> Packets {
+    fn receive(&mut self, packets: &Packets, neighbours: Option<&Neighbours>, outside: &Outside) -> Packets {
         while let Some(Ok(ended)) = self.tasks.try_join_next() {
             self.open.remove(&ended);
         }
@@ -83,9 +85,11 @@ impl Session {
             if ip.as_ref().is_some_and(|ip| dhcp::serve(ip, self.peer.guest, &mut answers)) {
                 continue;
             }
-            if let Some((flow, answer)) = ip.as_ref().zip(neighbours).and_then(|(ip, known)| own_answer(ip, known)) {
+            if let Some((flow, answer)) =
+                ip.as_ref().zip(neighbours).and_then(|(ip, known)| own_answer(ip, known, outside))
+            {
                 packet::push_datagram(&mut answers, self.peer.guest, flow, &answer);
-            } else if ip.is_none_or(|ip| self.admit(&ip, packet)) {
+            } else if ip.is_none_or(|ip| self.admit(&ip, packet, outside)) {
                 self.peer.with(|inner| inner.receive(packet));
             }
         }
@@ -94,7 +98,7 @@ impl Session {
 
     /// Opens the connection that a packet begins. Returns whether the stack gets the packet now. It refuses what
     /// belongs to no connection.
-    fn admit(&mut self, ip: &Ip, packet: &[u8]) -> bool {
+    fn admit(&mut self, ip: &Ip, packet: &[u8], outside: &Outside) -> bool {
         let Some(flow) = ip.flow().filter(|_| ip.from == self.peer.guest && (ip.protocol == UDP || ip.is_syn())) else {
             // The stack would answer an echo request in the name of any address.
             return ip.protocol != ICMP || ip.to == GATEWAY;
@@ -103,7 +107,7 @@ impl Session {
         if self.open.contains(&key) {
             return ip.protocol == UDP;
         }
-        let to = destination(flow.remote, || std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
+        let to = destination(flow.remote, outside, || std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
         let permit = DESCRIPTORS.clone().try_acquire_owned().ok().filter(|_| self.open.len() < self.most);
         let (Some(to), Some(permit)) = (to, permit) else { return true };
         let (peer, packet) = (self.peer.clone(), packet.to_vec());
@@ -193,7 +197,7 @@ pub async fn run(plug: Plug, mut stop: watch::Receiver<()>) -> std::io::Result<(
                     News::State(new) => state = new,
                     News::Packets(packets) if current.is_some() => {
                         let known = neighbours.borrow().clone();
-                        let answers = session.receive(&packets, known.as_deref());
+                        let answers = session.receive(&packets, known.as_deref(), &plug.outside());
                         if !answers.is_empty() {
                             plug.send(&answers).await;
                         }
@@ -216,7 +220,7 @@ mod tests {
     use super::*;
 
     fn to(remote: &str, resolv_conf: &str) -> Option<String> {
-        destination(remote.parse().unwrap(), || resolv_conf.into()).map(|to| to.to_string())
+        destination(remote.parse().unwrap(), &Outside::default(), || resolv_conf.into()).map(|to| to.to_string())
     }
 
     #[test]

@@ -18,7 +18,7 @@
 //! | [`tunnel`] | the messages between an entry and a host, and the host's end |
 //! | `switch` | takes the guest's packets to entries and the gateway, and theirs to the guest |
 //! | `flows` | the guest's connections, to reset those whose other end is gone |
-//! | `gateway`, `dhcp` | outgoing connections and DNS; the guest's address |
+//! | `gateway`, `outside`, `dhcp` | outgoing connections and DNS; which are allowed; the guest's address |
 //! | [`membership`] | networks between VMs: their members, and whom each may reach |
 //! | [`router`], `names` | takes a member's packets to its neighbours; answers for their names |
 //! | `advisor` | tells a member which neighbours are unreachable, or have ended |
@@ -34,6 +34,7 @@ mod flows;
 mod gateway;
 pub mod membership;
 mod names;
+mod outside;
 mod packet;
 mod peer;
 pub mod publish;

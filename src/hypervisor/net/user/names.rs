@@ -18,8 +18,8 @@ fn reversed(name: &str) -> Option<Ipv4Addr> {
     Some(address.to_bits().swap_bytes().into())
 }
 
-/// The answer to a DNS message. `None`: it is not about the VMs' networks.
-pub fn answer(message: &[u8], neighbours: &Neighbours) -> Option<Vec<u8>> {
+/// The answer to a DNS message. `None`: it is not about the VMs' networks, and they are not `all_there_is`.
+pub fn answer(message: &[u8], neighbours: &Neighbours, all_there_is: bool) -> Option<Vec<u8>> {
     let query = Packet::parse(message).ok()?;
     let [question] = &query.questions[..] else { return None };
     if query.opcode() != OPCODE::StandardQuery || query.has_flags(PacketFlag::RESPONSE) {
@@ -32,7 +32,7 @@ pub fn answer(message: &[u8], neighbours: &Neighbours) -> Option<Vec<u8>> {
             name.map(|name| RData::PTR(PTR(name))).into_iter().collect()
         }
         None => {
-            let addresses = Some(neighbours.addresses_of(&name)).filter(|addresses| !addresses.is_empty())?;
+            let addresses = Some(neighbours.addresses_of(&name)).filter(|found| all_there_is || !found.is_empty())?;
             addresses.into_iter().take(MOST_ADDRESSES).map(|address| RData::A(address.into())).collect()
         }
     };
@@ -71,8 +71,8 @@ mod tests {
         let mut query = Packet::new_query(7);
         query.questions.push(Question::new(Name::new_unchecked(name), kind.into(), CLASS::IN.into(), false));
         let query = query.build_bytes_vec().unwrap();
-        assert!((0..query.len()).all(|length| answer(&query[..length], &neighbours).is_none()));
-        let reply = answer(&query, &neighbours)?;
+        assert!((0..query.len()).all(|length| answer(&query[..length], &neighbours, false).is_none()));
+        let reply = answer(&query, &neighbours, false)?;
         let reply = Packet::parse(&reply).unwrap();
         assert_eq!((reply.id(), reply.questions[0].qname.to_string()), (7, name.to_owned()));
         Some((reply.rcode(), reply.answers.into_iter().map(|record| record.rdata.into_owned()).collect()))

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::flows::Flows;
 use super::membership::{self, MEMBERS, Neighbours, is_member};
+use super::outside::Outside;
 use super::packet::{self, Flow, Ip, SWITCH_MAC};
 use super::peer::KEEP_IDLE_S;
 use super::{GATEWAY, GUEST, is_entry};
@@ -90,6 +91,7 @@ struct Inner {
     abandoned: BTreeMap<Flow, u32>,
     /// The guest is a member of a network.
     is_member: bool,
+    outside: Arc<Outside>,
     /// The members' addresses to which it has sent something, live or in a replay.
     partners: BTreeSet<Ipv4Addr>,
     /// The tunnels of other VMs' routers, with their addresses.
@@ -139,6 +141,7 @@ impl Switch {
         }
         let mut inner = lock(&self.inner);
         (inner.mac, inner.has_fixed_address, inner.is_member) = (card.mac, fixed.is_some(), is_member);
+        inner.outside = Arc::new(Outside::of(command_line));
         let lacks_route = fixed.is_some() && setting("gw=").is_none();
         self.change(|state| {
             (state.address, state.mtu, state.lacks_route) = (fixed.or(state.address), card.mtu, lacks_route)
@@ -397,6 +400,11 @@ impl Plug {
     /// The VMs that the guest may reach, once they are known.
     pub(super) fn neighbours(&self) -> watch::Receiver<Option<Arc<Neighbours>>> {
         self.port.switch.neighbours.subscribe()
+    }
+
+    /// What else it may reach.
+    pub(super) fn outside(&self) -> Arc<Outside> {
+        lock(&self.port.switch.inner).outside.clone()
     }
 
     /// The states for [`next`](Self::next).

@@ -3,6 +3,7 @@
 
 pub mod idle;
 pub mod network;
+pub mod page;
 pub mod restore;
 mod servers;
 pub mod speed;

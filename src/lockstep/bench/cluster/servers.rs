@@ -33,7 +33,7 @@ pub enum Service {
 
 impl Service {
     /// The script that serves at `port`, with its data in `directory`.
-    fn script(self, directory: &str, port: u16) -> anyhow::Result<String> {
+    pub fn script(self, directory: &str, port: u16) -> anyhow::Result<String> {
         Ok(match self {
             Service::Postgres => {
                 let programs = programs()?.display().to_string();

@@ -70,6 +70,25 @@ impl Candidates {
     }
 }
 
+/// The speed of two unprotected guests that are under load together, relative to one. A backup repeats its primary's
+/// work on the same cores, so this shows how much of a cluster's cost is the machine's.
+fn side_by_side(bench: &Bench, cluster: &Cluster, [one, other]: [&Server; 2], load: Load) -> anyhow::Result<f64> {
+    let seconds = bench.size(3, 5);
+    let rate = |server: &Server, seconds| server.serve(cluster, load, seconds).map(|(_, rate)| rate);
+    rate(other, 1)?;
+    let mut ratios = Vec::new();
+    for _ in 0..bench.size(1, 3) {
+        // A signal ends the measurement here.
+        bench.block_on(std::future::ready(()));
+        let both = std::thread::scope(|scope| {
+            let second = scope.spawn(|| rate(other, seconds));
+            anyhow::Ok(rate(one, seconds)? + second.join().expect("a client's thread does not panic")?)
+        })?;
+        ratios.push(both / 2.0 / rate(one, seconds)?);
+    }
+    Ok(median(&ratios))
+}
+
 /// The rates of all candidates, for a note.
 fn rates(all: &[Samples; 4]) -> String {
     let [native, alone, logged, unlogged] = all.each_ref().map(Samples::rate);
@@ -79,6 +98,7 @@ fn rates(all: &[Samples; 4]) -> String {
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let cluster = &Cluster::start()?;
     let postgres = Candidates::start(bench, cluster, Service::Postgres, 5432)?;
+    let twin = Server::alone(cluster, Service::Postgres, &Service::Postgres.image(cluster)?, 5436)?.fill(cluster)?;
     let mut rows = bench.rows();
     for load in [Load::WRITES, Load::READS] {
         let all = postgres.measure(bench, cluster, load)?;
@@ -89,6 +109,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
                 .target(Target::AtLeast(0.4))
                 .note(rates(&all)),
             row("the same without a log", unlogged.rate() / alone.rate()).target(Target::AtLeast(0.55)),
+            row("each of two guests alone, side by side", side_by_side(bench, cluster, [&postgres.0[1], &twin], load)?),
             row("cluster / native with a synchronous standby", logged.rate() / native.rate()),
             Row::new(NAME, "  processor time of all hosts for each", logged.median(Usage::hosts_ms), "ms")
                 .note(logged.cpu()),
@@ -113,6 +134,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
             ]);
         }
     }
+    drop(twin);
     for load in [Load::WRITES, Load::READS].map(|load| Load { clients: 1, ..load }) {
         rows.push(comparison(NAME, &format!("pgbench, {load}"), &postgres.measure(bench, cluster, load)?));
     }

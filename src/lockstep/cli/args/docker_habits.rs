@@ -8,7 +8,7 @@ use clap::{Arg, Command};
 use super::pull::IMAGE;
 
 /// Options of `docker run` that lockstep lacks, or has only in other commands, and what to do instead.
-const LACKING: [(&str, &str); 17] = [
+const LACKING: [(&str, &str); 16] = [
     (
         "--privileged --cap-add --cap-drop --security-opt --userns --group-add",
         "the program has a machine of its own, in which root may do everything (see --user)",
@@ -18,14 +18,10 @@ const LACKING: [(&str, &str); 17] = [
         "a guest shares neither devices nor namespaces with its host",
     ),
     ("--cpu-shares -c --cpuset-cpus --cpu-quota --cpu-period", "a container has one processor"),
-    (
-        "--shm-size --memory-swap --memory-reservation",
-        "all files outside of volumes are in the guest's memory (--memory)",
-    ),
+    ("--memory-swap --memory-reservation", "all files outside of volumes are in the guest's memory (--memory)"),
     ("--mount --volumes-from --volume-driver", "use -v NAME:DIR, or -v /PATH:DIR:ro"),
-    ("--read-only", "the image never changes, and what the program writes outside of volumes ends with the guest"),
     ("--init", "the program is the guest's first process: name an init of the image with --entrypoint"),
-    ("--ulimit --sysctl --pids-limit --oom-kill-disable", "set limits in the entry script"),
+    ("--pids-limit --oom-kill-disable", "set limits in the entry script"),
     ("--dns --ip --mac-address", "these are settings of --net"),
     ("--add-host --link", "put both VMs into a network (--network), or give the guest -v /PATH:/etc/hosts:ro"),
     ("-P --publish-all --expose", "name each port with -p"),

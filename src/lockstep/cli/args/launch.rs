@@ -151,6 +151,13 @@ impl LaunchArgs {
     /// The same for a guest that goes on from a snapshot.
     pub fn launch_of_snapshot(&self) -> anyhow::Result<Launch> {
         let (program, root) = self.program_and_root()?;
+        // Its volumes and its root image must be named again, as they were at its boot.
+        let mut fixed = program.clone();
+        (fixed.volumes, fixed.is_container, fixed.host_files_in_root) = Default::default();
+        let option = self.program.other_option().or(self.networks.is_member().then_some("network"));
+        if let Some(option) = option.or(fixed.first_option()) {
+            note!("warning: --{option} has no effect with --from: the snapshot has the program as it runs");
+        }
         self.launch_of(Guest::Booted { root }, program)
     }
 

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use lockstep_cluster::spec::boot::{check_host_name, signal_number};
 use lockstep_cluster::spec::mounts::{Directory, FileAccess, WrittenMount};
-use lockstep_cluster::spec::program::{Program, Variable};
+use lockstep_cluster::spec::program::{Program, Sysctl, Ulimit, Variable};
+use lockstep_hypervisor::units;
 use lockstep_machine::machine::system_calls::CallNames;
 use lockstep_machine::stock::MAX_CPUS;
 
@@ -78,6 +79,18 @@ pub(in crate::cli) struct ProgramArgs {
     /// Give the program an empty directory in memory here, even inside a volume; may be given several times
     #[arg(long, value_name = "DIR")]
     tmpfs: Vec<Directory>,
+    /// Make the program's root file system read-only. Volumes, --tmpfs and /dev stay writable
+    #[arg(long)]
+    read_only: bool,
+    /// The size of /dev/shm; by default only the memory limits it
+    #[arg(long, value_name = "SIZE", value_parser = units::bytes)]
+    shm_size: Option<u64>,
+    /// Set a resource limit, such as nofile=4096:8192, where -1 is none; may be given several times
+    #[arg(long, value_name = "NAME=SOFT[:HARD]")]
+    ulimit: Vec<Ulimit>,
+    /// Change a setting of the guest's kernel, such as net.core.somaxconn=1024; may be given several times
+    #[arg(long, value_name = "NAME=VALUE")]
+    sysctl: Vec<Sysctl>,
     /// Show the program the real addresses of the clients of its published TCP ports, not 198.19.x.y
     ///
     /// A client on the loopback of the computer that accepts it, as with `lockstep forward`, keeps such an address.
@@ -89,6 +102,30 @@ pub(in crate::cli) struct ProgramArgs {
     /// The name of that service.
     #[arg(long, hide = true)]
     compose_service: Option<String>,
+    /// A file of --volume whose copy that service may change.
+    #[arg(long, hide = true)]
+    writable_file: Vec<String>,
+    /// Its standard input is /dev/null.
+    #[arg(long, hide = true)]
+    no_stdin: bool,
+    /// One of its `extra_hosts`.
+    #[arg(long, hide = true)]
+    extra_host: Vec<String>,
+    /// One of its `dns_search`.
+    #[arg(long, hide = true)]
+    search_domain: Vec<String>,
+    /// One of its `dns`.
+    #[arg(long, hide = true)]
+    forward_dns: Vec<std::net::IpAddr>,
+    /// All its networks are `internal`.
+    #[arg(long, hide = true)]
+    internal: bool,
+    /// A setting of one of several services.
+    #[arg(long, hide = true)]
+    pod: Vec<String>,
+    /// One of them that starts at the boot.
+    #[arg(long, hide = true)]
+    pod_started: Vec<String>,
     /// Boot this stock Linux kernel, a bzImage or an ELF image. The words after `--` are its command line
     ///
     /// It needs VT-x or AMD-V. It cannot be replayed, so checkpoints protect it, and `record`, `exec` and `cp` are not
@@ -109,6 +146,11 @@ fn cpus(text: &str) -> Result<u8, String> {
 }
 
 impl ProgramArgs {
+    /// The name of a given option that is no setting of a [`Program`] by that name.
+    pub fn other_option(&self) -> Option<&'static str> {
+        (!self.env_file.is_empty()).then_some("env-file").or((!self.add.is_empty()).then_some("add"))
+    }
+
     /// The settings that these options give. This reads the files of `--env-file`, which may be pipes, so call it once.
     pub fn program(&self) -> anyhow::Result<Program> {
         // All fields are named, so that no option can be forgotten here.
@@ -134,8 +176,20 @@ impl ProgramArgs {
             kernel,
             initrd,
             cpus,
+            read_only,
+            shm_size,
+            ulimit,
+            sysctl,
+            writable_file,
+            no_stdin,
+            extra_host,
+            search_domain,
+            forward_dns,
+            internal,
+            pod,
+            pod_started,
         } = self.clone();
-        let mut program = Program::default();
+        let mut program = Program::from_options(&Vec::from_iter(pod.iter().map(|setting| format!("--pod={setting}"))))?;
         program.env = [env_file::read(&env_file)?, env].concat();
         program.workdir = workdir;
         program.volumes = volume;
@@ -154,6 +208,17 @@ impl ProgramArgs {
         program.kernel = kernel;
         program.initrd = initrd;
         program.cpus = cpus;
+        program.is_read_only = read_only;
+        program.shm_bytes = shm_size;
+        program.ulimits = ulimit;
+        program.sysctls = sysctl;
+        program.writable_files = writable_file;
+        program.has_no_input = no_stdin;
+        program.extra_hosts = extra_host;
+        program.search_domains = search_domain;
+        program.name_servers = forward_dns;
+        program.is_internal = internal;
+        program.started = pod_started;
         Ok(program)
     }
 }

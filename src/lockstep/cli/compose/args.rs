@@ -4,9 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::spec::boot::signal_number;
 use lockstep_hypervisor::units;
 
 use crate::cli::args::pull::Policy;
+use crate::cli::cp::CopyArgs;
 use crate::cli::exec::CommandArgs;
 use crate::cli::logs::ShowArgs;
 
@@ -52,7 +54,7 @@ pub(super) enum Command {
     Up(UpArgs),
     /// Stop and remove the services and their networks. Volumes stay
     Down {
-        /// Also delete the services' volumes, except for external ones
+        /// Also delete the services' volumes, except for external ones and those for directories of the host
         #[arg(long, short)]
         volumes: bool,
         /// Also remove the VMs of services that the files no longer have
@@ -102,7 +104,60 @@ pub(super) enum Command {
         #[arg(value_names = ["SERVICE", "COMMAND"], required = true, num_args = 2.., trailing_var_arg = true)]
         words: Vec<std::ffi::OsString>,
     },
-    /// Stop services, and boot them again with the settings that they have
+    /// Run one command in a new container of a service, after its dependencies have started
+    ///
+    /// It gets standard input, and a terminal if this command has one. The exit status is the command's. If a VM that
+    /// runs has the service's volumes, the container is in that VM.
+    Run(RunArgs),
+    /// Copy files between this host and a service, as `lockstep cp` does, with SERVICE:PATH
+    ///
+    /// A service that is stopped has the files of its volumes and of its image.
+    Cp(CopyArgs),
+    /// Kill the services' programs, or send them another signal
+    Kill {
+        /// The signal, by name or number
+        #[arg(long, short, value_name = "SIGNAL", default_value = "KILL", value_parser = signal_number)]
+        signal: i32,
+        #[command(flatten)]
+        named: Named,
+    },
+    /// Remove the VMs of services that do not run
+    Rm {
+        /// Do not ask for a confirmation
+        #[arg(long, short)]
+        force: bool,
+        /// Stop the services first
+        #[arg(long, short)]
+        stop: bool,
+        /// Also delete their anonymous volumes
+        #[arg(long, short)]
+        volumes: bool,
+        #[command(flatten)]
+        named: Named,
+    },
+    /// Print the address at which a port of a service is published
+    Port {
+        /// The port's protocol
+        #[arg(long, value_name = "PROTOCOL", default_value = "tcp", value_parser = ["tcp", "udp"])]
+        protocol: String,
+        /// The service
+        service: String,
+        /// The port in the service
+        port: u16,
+    },
+    /// List the projects that have services which run
+    Ls {
+        /// Also list those whose services have ended or never run
+        #[arg(long, short)]
+        all: bool,
+        /// Print only their names
+        #[arg(long, short, conflicts_with = "format")]
+        quiet: bool,
+        /// `json` prints one array
+        #[arg(long, value_name = "FORMAT", value_parser = ["table", "json"])]
+        format: Option<String>,
+    },
+    /// Stop services, and boot them again with the settings that they have, and new copies of the host's files
     Restart {
         /// Do not restart the services that ask for it in `depends_on`
         #[arg(long)]
@@ -166,6 +221,51 @@ pub(super) struct Stopped {
 }
 
 #[derive(Clone, Debug, clap::Args)]
+pub(super) struct RunArgs {
+    /// As in Docker; the container is always removed
+    #[arg(long)]
+    pub rm: bool,
+    /// Leave the service's dependencies alone
+    #[arg(long)]
+    pub no_deps: bool,
+    /// Do not give the command a terminal
+    #[arg(long, short = 'T', alias = "no-TTY", conflicts_with = "tty")]
+    pub no_tty: bool,
+    /// Run these words in place of the service's entry point and command
+    #[arg(long, value_name = "WORDS")]
+    pub entrypoint: Option<String>,
+    /// Publish the service's ports
+    #[arg(long, short = 'P')]
+    pub service_ports: bool,
+    /// Publish a port, written as in `ports`; may be given several times
+    #[arg(long, short, value_name = "PORTS", conflicts_with = "service_ports")]
+    pub publish: Vec<String>,
+    /// Name of the container's VM
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
+    /// Refused, with what to type instead
+    #[arg(long, short, hide = true)]
+    pub detach: bool,
+    /// Refused, with what to type instead
+    #[arg(long, short, value_name = "MOUNT", hide = true)]
+    pub volume: Vec<String>,
+    /// Give the container the service's names in its networks
+    #[arg(long)]
+    pub use_aliases: bool,
+    /// Build images, even those that exist
+    #[arg(long)]
+    pub build: bool,
+    /// When to pull images; by default as each service's `pull_policy` says
+    #[arg(long, value_name = "WHEN")]
+    pub pull: Option<Policy>,
+    #[command(flatten)]
+    pub options: CommandArgs,
+    /// The service. Then a command and its arguments, in place of the service's own
+    #[arg(value_names = ["SERVICE", "COMMAND"], required = true, num_args = 1.., trailing_var_arg = true)]
+    pub words: Vec<String>,
+}
+
+#[derive(Clone, Debug, clap::Args)]
 pub(super) struct UpArgs {
     /// Return when the services run
     #[arg(long, short)]
@@ -173,7 +273,7 @@ pub(super) struct UpArgs {
     /// The same, and wait until those with a health check are healthy
     #[arg(long)]
     pub wait: bool,
-    /// Fail if they are not healthy this long after they have started
+    /// Fail if they are not healthy this long after they have started, or wait this long for a dependency
     #[arg(long, value_name = "SECONDS", value_parser = units::duration, requires = "wait")]
     pub wait_timeout: Option<Duration>,
     /// Build images, even those that exist
@@ -188,6 +288,9 @@ pub(super) struct UpArgs {
     /// Boot the named services, or all, again although nothing has changed
     #[arg(long)]
     pub force_recreate: bool,
+    /// The same, and delete their anonymous volumes, with those for their images' VOLUMEs
+    #[arg(long, short = 'V', conflicts_with_all = ["no_recreate", "no_start"])]
+    pub renew_anon_volumes: bool,
     /// Do not change services that exist
     #[arg(long, conflicts_with = "force_recreate")]
     pub no_recreate: bool,
@@ -215,10 +318,15 @@ impl Command {
             Command::Ps { named, .. }
             | Command::Logs { named, .. }
             | Command::Pull { named, .. }
+            | Command::Kill { named, .. }
+            | Command::Rm { named, .. }
             | Command::Start(named)
             | Command::Build(named) => named.services.clone(),
             Command::Exec { words, .. } => vec![words[0].to_string_lossy().into_owned()],
-            Command::Config { .. } | Command::Agent | Command::Serve => Vec::new(),
+            Command::Run(RunArgs { words, .. }) => vec![words[0].clone()],
+            Command::Cp(copy) => copy.in_guest().into_iter().map(|(service, _)| service).collect(),
+            Command::Port { service, .. } => vec![service.clone()],
+            Command::Config { .. } | Command::Ls { .. } | Command::Agent | Command::Serve => Vec::new(),
         }
     }
 }

@@ -1,7 +1,9 @@
 //! `lockstep compose`: runs the services of a Compose file.
 
 mod args;
+mod one_off;
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::pin::pin;
 use std::process::ExitCode;
@@ -11,7 +13,7 @@ use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_cluster::compose::images::Images;
 use lockstep_cluster::compose::listing::{Listed, State};
 use lockstep_cluster::compose::up::{Plan, Up};
-use lockstep_cluster::compose::{Down, Stack, lone};
+use lockstep_cluster::compose::{Down, Stack, check, lone, warnings};
 use lockstep_cluster::operations::logs::show::Showing;
 use lockstep_compose::{Project, PullPolicy, Service, Source};
 use lockstep_hypervisor::process::{runtime, signalled};
@@ -33,8 +35,10 @@ fn project(args: &ComposeArgs) -> anyhow::Result<Project> {
     (source.files, source.env_files) = (args.file.clone(), args.env_file.clone());
     (source.project_name, source.project_directory) = (args.project_name.clone(), args.project_directory.clone());
     (source.profiles, source.services) = (args.profile.clone(), args.command.services());
-    let needs_files =
-        matches!(args.command, Command::Up(_) | Command::Pull { .. } | Command::Build(_) | Command::Config { .. });
+    let needs_files = matches!(
+        args.command,
+        Command::Up(_) | Command::Run(_) | Command::Pull { .. } | Command::Build(_) | Command::Config { .. }
+    );
     match lockstep_compose::load(&source) {
         Ok(project) => {
             project.warnings.iter().filter(|_| needs_files).for_each(|warning| note!("warning: {warning}"));
@@ -58,18 +62,24 @@ async fn interruptible<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyh
     }
 }
 
+fn pull_policy(policy: Policy) -> PullPolicy {
+    match policy {
+        Policy::Missing => PullPolicy::Missing,
+        Policy::Always => PullPolicy::Always,
+        Policy::Never => PullPolicy::Never,
+    }
+}
+
 fn up(project: &Project, arbiter: Option<&ArbiterUri>, args: UpArgs) -> anyhow::Result<()> {
     let choice = |yes: bool, no: bool| (yes || no).then_some(yes);
     let (mut options, mut images) = (Up::default(), Images::open(pull::pull)?);
     (options.services, options.grace) = (args.stopped.named.services, args.stopped.timeout);
     (options.skips_dependencies, options.skips_start) = (args.no_deps, args.no_start);
-    (options.recreates, options.removes_orphans) = (choice(args.force_recreate, args.no_recreate), args.remove_orphans);
+    options.recreates = choice(args.force_recreate || args.renew_anon_volumes, args.no_recreate);
+    (options.removes_orphans, options.renews_anonymous_volumes) = (args.remove_orphans, args.renew_anon_volumes);
+    options.patience = args.wait_timeout;
     images.builds = choice(args.build, args.no_build);
-    images.policy = args.pull.map(|policy| match policy {
-        Policy::Missing => PullPolicy::Missing,
-        Policy::Always => PullPolicy::Always,
-        Policy::Never => PullPolicy::Never,
-    });
+    images.policy = args.pull.map(pull_policy);
     let mut plan = Plan::new(project, arbiter, &options, &mut images)?;
     runtime()?.block_on(async {
         let mut showing = Showing::default();
@@ -125,8 +135,8 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
                 Some("json") => objects.collect::<Result<_, _>>()?,
                 _ => table(&listed).to_string(),
             })?;
-            for Listed { name, safe_mode, .. } in listed.iter().filter(|_| !quiet && !only_services) {
-                safe_mode.iter().for_each(|text| note!("{name}: {text}"));
+            for Listed { name, safe_mode, unreachable, .. } in listed.iter().filter(|_| !quiet && !only_services) {
+                safe_mode.iter().chain(unreachable).for_each(|text| note!("{name}: {text}"));
             }
             Ok(())
         }
@@ -136,7 +146,30 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
         }
         Command::Stop(stopped) => interruptible(stack.stop(&services, stopped.timeout)).await,
         Command::Start(_) => interruptible(stack.start(&services)).await,
+        Command::Kill { signal, .. } => interruptible(stack.kill(&services, signal)).await,
+        Command::Rm { force, stop, volumes, .. } => {
+            if stop {
+                interruptible(stack.stop(&services, None)).await?;
+            }
+            let stopped = stack.stopped(&services).await?;
+            if stopped.is_empty() {
+                note!("no service is stopped");
+            } else if !force {
+                confirm(&format!(
+                    "remove `{}`{}?",
+                    stopped.join("`, `"),
+                    if volumes { ", with anonymous volumes" } else { "" }
+                ))?;
+            }
+            interruptible(stack.remove_services(&stopped, volumes)).await
+        }
+        Command::Port { protocol, service, port } => {
+            Ok(print(&(stack.published_at(&service, port, &protocol)? + "\n"))?)
+        }
         Command::Up(_)
+        | Command::Run(_)
+        | Command::Cp(_)
+        | Command::Ls { .. }
         | Command::Exec { .. }
         | Command::Pull { .. }
         | Command::Build(_)
@@ -146,6 +179,39 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
             unreachable!("`run` carries these out")
         }
     }
+}
+
+fn confirm(question: &str) -> anyhow::Result<()> {
+    note!("{question} [y/N]");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    ensure!(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()), "nothing was removed (--force)");
+    Ok(())
+}
+
+/// Lists the projects, each with the number of its services in each state.
+async fn list_projects(arbiter: Option<&ArbiterUri>, all: bool, quiet: bool, is_json: bool) -> anyhow::Result<()> {
+    let (none, mut rows) = (Project::default(), Vec::new());
+    let cluster = Stack::open(&none, arbiter).await?;
+    for name in cluster.projects()? {
+        let (mut project, mut counts) = (Project::default(), BTreeMap::<_, usize>::new());
+        project.name = name;
+        for Listed { state, .. } in Stack::open(&project, Some(cluster.arbiter())).await?.list(&[]).await? {
+            if all || !matches!(state, State::Created | State::Exited) {
+                *counts.entry(format!("{state:?}").to_lowercase()).or_default() += 1;
+            }
+        }
+        let status = Vec::from_iter(counts.iter().map(|(state, count)| format!("{state}({count})"))).join(", ");
+        rows.extend((!status.is_empty()).then_some([project.name, status]));
+    }
+    let mut table = Table::new(["NAME", "STATUS"]);
+    rows.iter().for_each(|row| table.row(row.clone()));
+    let objects = rows.iter().map(|[name, status]| serde_json::json!({ "Name": name, "Status": status }));
+    Ok(print(&match is_json {
+        _ if quiet => lines(rows.iter().map(|[name, _]| name)),
+        true => format!("{}\n", serde_json::Value::from_iter(objects)),
+        false => table.to_string(),
+    })?)
 }
 
 /// Pulls the images that are not built, or builds the others.
@@ -168,28 +234,39 @@ fn get_images(project: &Project, named: &[String], builds: bool, ignores_failure
 
 /// Runs `lockstep compose`.
 pub fn run(args: ComposeArgs) -> anyhow::Result<ExitCode> {
+    let arbiter = args.arbiter.as_ref().filter(|_| !args.local);
     match args.command {
+        Command::Ls { all, quiet, ref format } => {
+            let listed = list_projects(arbiter, all, quiet, format.as_deref() == Some("json"));
+            return runtime()?.block_on(listed).map(|()| ExitCode::SUCCESS);
+        }
         Command::Serve => return runtime()?.block_on(lone::serve()).map(|()| ExitCode::SUCCESS),
         Command::Agent => return runtime()?.block_on(lone::hold()).map(|()| ExitCode::SUCCESS),
         _ => {}
     }
-    let (project, services, arbiter) =
-        (project(&args)?, args.command.services(), args.arbiter.as_ref().filter(|_| !args.local));
+    let (project, services) = (project(&args)?, args.command.services());
+    if let Command::Config { .. } = args.command {
+        check(&project, project.services.values())?;
+        warnings(&project)?.iter().for_each(|warning| note!("warning: {warning}"));
+    }
     match args.command {
+        Command::Run(options) => return one_off::run(&project, arbiter, options),
+        Command::Cp(options) => return one_off::copy(&project, arbiter, &options),
         Command::Up(options) => up(&project, arbiter, options)?,
         Command::Pull { ignore_pull_failures, .. } => get_images(&project, &services, false, ignore_pull_failures)?,
         Command::Build(_) => get_images(&project, &services, true, false)?,
         Command::Config { format, quiet, services, volumes, images } => print(&match format.as_deref() {
             _ if quiet => String::new(),
             _ if services => lines(project.start_order(&[], true)?.into_iter().map(|service| &service.name)),
-            _ if volumes => lines(project.volumes.keys()),
+            _ if volumes => lines(project.volumes.iter().filter(|(_, it)| it.host_directory.is_none()).map(|it| it.0)),
             _ if images => lines(project.services.values().map(|service| &service.image)),
             Some("json") => project.to_json(),
             _ => project.to_yaml(),
         })?,
-        Command::Exec { no_tty, options, words } => {
+        Command::Exec { no_tty, mut options, words } => {
             let find = async {
                 let stack = Stack::open(&project, arbiter).await?;
+                options.container.name = stack.container_of(&services[0])?;
                 anyhow::Ok(Hosts::of(&stack.vm_of(&services[0])?, stack.arbiter()))
             };
             let hosts = runtime()?.block_on(find)?;

@@ -9,7 +9,7 @@ mod stream;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::bail;
@@ -18,8 +18,8 @@ use lockstep_hypervisor::console::exec::client::Output;
 use lockstep_hypervisor::output;
 use tokio::sync::mpsc;
 
-use super::args::hosts::LookupArgs;
-use super::exec::in_guest::{self, PatienceArgs, Request};
+use super::args::hosts::{Hosts, LookupArgs};
+use super::exec::in_guest::{self, Container, PatienceArgs, Request};
 
 /// Copy files and directories between this host and a VM. Example: `lockstep cp db:/etc/hosts .`
 ///
@@ -28,6 +28,15 @@ use super::exec::in_guest::{self, PatienceArgs, Request};
 /// permissions and times, and belong to root in the VM and to you here. `-` is a tar archive on standard input or output.
 #[derive(Clone, Debug, clap::Args)]
 pub struct CpArgs {
+    #[command(flatten)]
+    copy: CopyArgs,
+    #[command(flatten)]
+    arbiter: LookupArgs,
+}
+
+/// What is copied, and how.
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct CopyArgs {
     /// Keep the files' owners
     #[arg(short, long)]
     archive: bool,
@@ -36,8 +45,6 @@ pub struct CpArgs {
     follow_link: bool,
     #[command(flatten)]
     patience: PatienceArgs,
-    #[command(flatten)]
-    arbiter: LookupArgs,
     /// PATH, `-`, VM:PATH, or HOST:PORT:PATH with a console port. Begin a path of this host that has a colon with `./`
     source: OsString,
     /// The same. One of the two is in a VM
@@ -68,48 +75,66 @@ fn name_of(path: &[u8]) -> Vec<u8> {
 
 /// Runs `lockstep cp`.
 pub fn run(args: CpArgs) -> anyhow::Result<ExitCode> {
-    let ((from, source), (to, destination)) = (split(&args.source), split(&args.destination));
-    anyhow::ensure!(!source.is_empty() && !destination.is_empty(), "a path is empty");
-    let (name, keeps_owners, follows) = (name_of(source), args.archive, args.follow_link);
-    let here = |path: &[u8]| (path != b"-").then(|| PathBuf::from(OsStr::from_bytes(path)));
-    match (from, to) {
-        (Some(vm), None) => {
-            let fields =
-                [(field::READ, source.to_vec())].into_iter().chain(follows.then(|| (field::FOLLOW, Vec::new())));
-            let (request, destination) = (Request { fields: fields.collect(), is_raw: false }, here(destination));
-            in_guest::run(&args.arbiter.hosts(&vm)?, &args.patience, request, move |_, output| {
-                let mut tree = FromGuest::new(output);
-                let copied = match destination {
-                    Some(path) => extract::tree(&mut tree, name, &path, keeps_owners),
-                    None => archive::from_tree(&mut tree, name, BufWriter::new(output::stdout())),
-                };
-                tree.finish(copied)
-            })
+    args.copy.copy(&args.arbiter.hosts(&args.copy.in_guest()?.0)?, &Container::default())
+}
+
+impl CopyArgs {
+    /// The name before the path in the guest, and that path if the copy goes there.
+    pub fn in_guest(&self) -> anyhow::Result<(String, Option<&Path>)> {
+        let ((from, source), (to, destination)) = (split(&self.source), split(&self.destination));
+        anyhow::ensure!(!source.is_empty() && !destination.is_empty(), "a path is empty");
+        match (from, to) {
+            (Some(vm), None) => Ok((vm, None)),
+            (None, Some(vm)) => Ok((vm, Some(Path::new(OsStr::from_bytes(destination))))),
+            (Some(_), Some(_)) => bail!("cp does not copy from one VM to another: copy to this host first"),
+            (None, None) => bail!("one of the two paths must be in a VM: VM:PATH"),
         }
-        (None, Some(vm)) => {
-            let request = Request { fields: vec![(field::WRITE, destination.to_vec())], is_raw: false };
-            let source = here(source);
-            in_guest::run(&args.arbiter.hosts(&vm)?, &args.patience, request, move |input, output| {
-                let mut tree = BufWriter::with_capacity(PAYLOAD_MAX, input);
-                let copied = match source {
-                    Some(path) => pack::tree(&path, name, follows, keeps_owners, &mut tree),
-                    None => archive::to_tree(io::stdin().lock(), keeps_owners, &mut tree),
-                };
-                let copied = copied.and_then(|()| Ok(tree.flush()?));
-                // The guest says why it has taken no more. After an error here, it removes the file that it was writing.
-                let is_own = |error: &anyhow::Error| {
-                    error.downcast_ref::<io::Error>().is_none_or(|error| error.kind() != io::ErrorKind::BrokenPipe)
-                };
-                drop(tree);
-                let of_guest = FromGuest::new(output).finish(Ok(()));
-                match copied {
-                    Err(error) if is_own(&error) => Err(error),
-                    _ => of_guest,
-                }
-            })
+    }
+
+    /// Copies from or to the guest that [`in_guest`](Self::in_guest) has named.
+    pub fn copy(&self, hosts: &Hosts, container: &Container) -> anyhow::Result<ExitCode> {
+        let ((from, source), (_, destination)) = (split(&self.source), split(&self.destination));
+        let (name, keeps_owners, follows) = (name_of(source), self.archive, self.follow_link);
+        let here = |path: &[u8]| (path != b"-").then(|| PathBuf::from(OsStr::from_bytes(path)));
+        match from {
+            Some(_) => {
+                let fields =
+                    [(field::READ, source.to_vec())].into_iter().chain(follows.then(|| (field::FOLLOW, Vec::new())));
+                let (request, destination) =
+                    (Request { fields: fields.chain(container.fields()).collect(), is_raw: false }, here(destination));
+                in_guest::run(hosts, &self.patience, request, move |_, output| {
+                    let mut tree = FromGuest::new(output);
+                    let copied = match destination {
+                        Some(path) => extract::tree(&mut tree, name, &path, keeps_owners),
+                        None => archive::from_tree(&mut tree, name, BufWriter::new(output::stdout())),
+                    };
+                    tree.finish(copied)
+                })
+            }
+            None => {
+                let fields = [(field::WRITE, destination.to_vec())].into_iter().chain(container.fields());
+                let request = Request { fields: fields.collect(), is_raw: false };
+                let source = here(source);
+                in_guest::run(hosts, &self.patience, request, move |input, output| {
+                    let mut tree = BufWriter::with_capacity(PAYLOAD_MAX, input);
+                    let copied = match source {
+                        Some(path) => pack::tree(&path, name, follows, keeps_owners, &mut tree),
+                        None => archive::to_tree(io::stdin().lock(), keeps_owners, &mut tree),
+                    };
+                    let copied = copied.and_then(|()| Ok(tree.flush()?));
+                    // The guest says why it has taken no more. After an error here, it removes the file that it was writing.
+                    let is_own = |error: &anyhow::Error| {
+                        error.downcast_ref::<io::Error>().is_none_or(|error| error.kind() != io::ErrorKind::BrokenPipe)
+                    };
+                    drop(tree);
+                    let of_guest = FromGuest::new(output).finish(Ok(()));
+                    match copied {
+                        Err(error) if is_own(&error) => Err(error),
+                        _ => of_guest,
+                    }
+                })
+            }
         }
-        (Some(_), Some(_)) => bail!("cp does not copy from one VM to another: copy to this host first"),
-        (None, None) => bail!("one of the two paths must be in a VM: VM:PATH"),
     }
 }
 

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use lockstep_abi::exec::field;
 use lockstep_hypervisor::console::exec::client::{ExecError, Input, Output, Process, Wishes};
 use lockstep_hypervisor::console::terminal::{self, RawMode};
 use lockstep_hypervisor::output::wait::Wait;
@@ -27,6 +28,23 @@ pub struct PatienceArgs {
     /// Give up after this time without a host that runs the VM. The guest waits as long for a client that has vanished
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = units::within(units::seconds, 2..=86_400, "s"))]
     give_up: u64,
+}
+
+/// Where a process runs, in a guest with several containers.
+#[derive(Clone, Debug, Default)]
+pub struct Container {
+    /// `None`: the first.
+    pub name: Option<String>,
+    /// Whether it is the first process of a new container with the settings of that one.
+    pub is_new: bool,
+}
+
+impl Container {
+    /// The [fields](field) that say so.
+    pub fn fields(&self) -> impl Iterator<Item = (u8, Vec<u8>)> {
+        let name = self.name.iter().map(|name| (field::CONTAINER, name.clone().into_bytes()));
+        name.chain(self.is_new.then(|| (field::NEW_CONTAINER, Vec::new())))
+    }
 }
 
 /// What to run in a guest.

@@ -4,6 +4,7 @@
 //! `program` and `machine` have their methods.
 #![allow(missing_docs, reason = "the items are documented where they are defined")]
 
+pub(crate) mod lost;
 mod machine;
 mod options;
 mod program;

@@ -1,0 +1,234 @@
+//! Starts, stops and asks for the containers of a pod. Its kernel carries the orders out, and its record only has which
+//! containers start if it boots again.
+
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use lockstep_abi::exec::field;
+use lockstep_abi::exec::pod::{self, Phase};
+use lockstep_hypervisor::console::exec::client::{Output, Process, Wishes};
+use lockstep_hypervisor::output::print;
+use tokio::sync::{OwnedMutexGuard, watch};
+use tokio::time::{Instant, timeout};
+
+use super::Stack;
+use crate::operations::orders::{Managed, STARTED_AFTER};
+use crate::spec::Spec;
+use crate::spec::program::Container;
+use crate::state::writer::Written;
+use crate::state::{Vm, consoles};
+
+/// How long a guest may take to answer. It may be paused.
+const ANSWER_PATIENCE: Duration = Duration::from_secs(15);
+/// How long an order waits for a host after it has lost one.
+const HOST_PATIENCE: Duration = Duration::from_secs(60);
+/// The time between two looks at a container.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// The exit status for a program that is not found. No order ends with it.
+const NO_SUCH_PROGRAM: u8 = 127;
+
+pub(super) type Status = pod::Status<String>;
+
+/// The containers of the guest that runs, or else of the next one. A VM of one service has none.
+pub(super) fn containers(vm: &Vm) -> Vec<Container> {
+    let spec = vm.spec.as_ref().map(|spec| if vm.stays_down() { spec.is.at_next_boot() } else { spec.is.clone() });
+    spec.and_then(|spec| spec.guest?.program().ok()).unwrap_or_default().containers
+}
+
+pub(super) fn is_at_rest(status: &Status) -> bool {
+    matches!(status.phase, Phase::Created | Phase::Exited)
+}
+
+/// What is wrong if a container could not get a port.
+pub(super) fn conflict(status: &Status) -> Option<String> {
+    let (port, other) = status.conflict.as_ref()?;
+    Some(format!("`{}` and `{other}` share a VM, and both want port {port}", status.name))
+}
+
+/// How a container has ended.
+pub(super) fn end(status: &Status) -> String {
+    let why = conflict(status).map(|conflict| format!(": {conflict}")).unwrap_or_default();
+    format!("exited with status {}{why}", status.exit_status)
+}
+
+pub(super) fn find(mut all: Vec<Status>, vm: &str, service: &str) -> anyhow::Result<Status> {
+    let found = all.extract_if(.., |status| status.name == service).next();
+    found.with_context(|| format!("`{vm}` gets `{service}` at its next boot: lockstep compose up -d"))
+}
+
+/// Why a guest has not carried an order out, given its `text` and the exit `status`.
+fn refusal(vm: &str, order: &str, text: &str, status: Option<u8>) -> anyhow::Error {
+    // The kernel of release 0.4 knows no orders, and looks for a program that is named like the argument.
+    if order == pod::SIGNAL && status == Some(NO_SUCH_PROGRAM) {
+        return anyhow::anyhow!(
+            "`{vm}` was booted by release 0.4, whose kernel cannot send this signal. It can after its next boot \
+             (lockstep compose restart). Until then, run `kill` in the service (lockstep compose exec)"
+        );
+    }
+    anyhow::anyhow!("`{vm}`: {text}")
+}
+
+/// Changes which containers start at a boot, for all guests of the record alike.
+pub(super) fn marked(mut spec: Spec, change: impl Fn(&mut Vec<String>)) -> Spec {
+    let mut changed = None;
+    for guest in spec.guests_mut() {
+        let Some(mut program) = guest.program().ok().filter(|it| !it.containers.is_empty()) else { continue };
+        change(&mut program.started);
+        program.started.sort();
+        program.started.dedup();
+        program.started.clone_from(changed.get_or_insert_with(|| program.started.clone()));
+        guest.set_program(&program);
+    }
+    spec
+}
+
+impl Stack<'_> {
+    pub(super) fn is_pod(&self, vm: &str) -> anyhow::Result<bool> {
+        Ok(!containers(&self.state_of(vm)?).is_empty())
+    }
+
+    /// The name of a service's container, if its VM has several.
+    #[doc(hidden)]
+    pub fn container_of(&self, service: &str) -> anyhow::Result<Option<String>> {
+        Ok(self.is_pod(&self.vm_of(service)?)?.then(|| service.into()))
+    }
+
+    /// Waits until no other service of this command boots or stops the pod.
+    pub(super) async fn turn(&self, vm: &str) -> OwnedMutexGuard<()> {
+        let turn = self.turns.lock().unwrap_or_else(PoisonError::into_inner).entry(vm.into()).or_default().clone();
+        turn.lock_owned().await
+    }
+
+    /// Gives an order, and returns the states of all containers after it.
+    pub(super) async fn order(
+        &self,
+        vm: &str,
+        order: &str,
+        service: &str,
+        argument: u64,
+    ) -> anyhow::Result<Vec<Status>> {
+        let (argument, (_wish, wishes)) = (argument.to_string(), watch::channel(Wishes::default()));
+        let fields = [(field::ORDER, order), (field::CONTAINER, service), (field::ARGUMENT, &argument)];
+        let fields = fields.into_iter().filter(|it| !it.1.is_empty()).map(|(letter, value)| (letter, value.as_bytes()));
+        let hosts = consoles::follow(vm, self.arbiter()).await?;
+        let Process { mut output, mut is_open, task, .. } = Process::start(hosts, fields, wishes, HOST_PATIENCE)?;
+        if timeout(ANSWER_PATIENCE, is_open.changed()).await.is_err() {
+            task.abort();
+            bail!("`{vm}` does not answer: it may be paused");
+        }
+        let (mut answer, mut failure, mut status) = (Vec::new(), None, None);
+        while let Some(next) = output.recv().await {
+            match next {
+                Output::Bytes(_, bytes) if answer.len() < 1 << 20 => answer.extend(bytes),
+                Output::Failed(text) => failure = Some(text),
+                Output::Exit(code) => status = Some(code),
+                Output::Bytes(..) => {}
+            }
+        }
+        task.await?.with_context(|| format!("`{vm}` does not answer"))?;
+        failure.map_or(Ok(()), |text| Err(refusal(vm, order, &text, status)))?;
+        let answer = String::from_utf8_lossy(&answer);
+        answer
+            .lines()
+            .map(Status::parse)
+            .collect::<Option<_>>()
+            .with_context(|| format!("the answer of `{vm}` is not valid"))
+    }
+
+    pub(super) async fn statuses(&self, vm: &str) -> anyhow::Result<Vec<Status>> {
+        self.order(vm, pod::LIST, "", 0).await
+    }
+
+    pub(super) async fn status(&self, vm: &str, service: &str) -> anyhow::Result<Status> {
+        find(self.statuses(vm).await?, vm, service)
+    }
+
+    /// Changes which containers start at a boot. That means nothing to a guest that runs, so it waits for no boot.
+    pub(super) async fn mark(&self, vm: &str, change: impl Fn(&mut Vec<String>)) -> anyhow::Result<()> {
+        let write = async |managed: &Managed| {
+            let old = managed.specified(vm)?.0;
+            let spec = marked(old.is.clone(), &change);
+            if spec == old.is {
+                return Ok(Written::Done);
+            }
+            Ok(managed.writer.specify(vm, (&spec, Some(old.version)), None).await?)
+        };
+        self.managed.renewed().await?;
+        self.managed.write(write).await?;
+        self.managed.renewed().await
+    }
+
+    /// Lets a pod run. If it has to boot, no container starts by itself. The caller must have its [turn](Self::turn).
+    pub(super) async fn boot_pod(&self, vm: &str) -> anyhow::Result<()> {
+        self.settle_loss(vm).await?;
+        let state = self.state_of(vm)?;
+        if state.has_ended() {
+            self.mark(vm, Vec::clear).await?;
+        }
+        if state.runner().is_none() { self.start_vm(vm).await } else { Ok(()) }
+    }
+
+    /// Starts a container unless it runs, and returns whether it did. It may do its job at once, or crash until another
+    /// service is ready.
+    pub(super) async fn start_container(&self, vm: &str, service: &str) -> anyhow::Result<bool> {
+        self.mark(vm, |started| started.push(service.into())).await?;
+        if self.status(vm, service).await?.phase == Phase::Running {
+            return Ok(false);
+        }
+        let (mut status, since) = (find(self.order(vm, pod::START, service, 0).await?, vm, service)?, Instant::now());
+        while status.phase == Phase::Running && status.ends_in_a_row == 0 && since.elapsed() < STARTED_AFTER {
+            tokio::time::sleep(LOOK_EVERY).await;
+            status = self.status(vm, service).await?;
+        }
+        let has_failed = status.ends_in_a_row > 0 && status.exit_status != 0;
+        let is_final = status.phase == Phase::Exited || status.conflict.is_some();
+        ensure!(!(has_failed && is_final), "`{service}` has {} (lockstep compose logs {service})", end(&status));
+        match status.phase {
+            Phase::Exited => print(&format!("{vm}: `{service}` has ended with status 0\n"))?,
+            _ if has_failed => note!("warning: `{service}` has {}, and starts again", end(&status)),
+            _ => print(&format!("{vm}: `{service}` runs\n"))?,
+        }
+        conflict(&status).iter().for_each(|conflict| note!("warning: {conflict}"));
+        Ok(true)
+    }
+
+    /// Stops a container, and returns the states of all.
+    pub(super) async fn stop_container(&self, vm: &str, service: &str, grace: Duration) -> anyhow::Result<Vec<Status>> {
+        self.order(vm, pod::STOP, service, grace.as_nanos().try_into().unwrap_or(u64::MAX)).await
+    }
+
+    /// Stops a service for good, and its pod if no other one runs there. `is_whole`: the command stops all of them.
+    pub(super) async fn stop_in_pod(
+        &self,
+        vm: &str,
+        service: &str,
+        grace: Duration,
+        is_whole: bool,
+    ) -> anyhow::Result<()> {
+        // After a stop of all, `lockstep start` brings them back.
+        if !is_whole {
+            self.mark(vm, |started| started.retain(|other| other != service)).await?;
+        }
+        let stopped = match self.state_of(vm)?.runner() {
+            Some(_) => self.stop_container(vm, service, grace).await.map(|all| all.iter().all(is_at_rest)),
+            None => Ok(is_whole),
+        };
+        // The whole VM can be stopped although it does not answer.
+        let is_idle = if is_whole { stopped.unwrap_or(true) } else { stopped? };
+        let _turn = self.turn(vm).await;
+        if is_idle && !self.state_of(vm)?.stays_down() { self.stop_vm(vm, grace).await } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guest_that_takes_a_signal_for_a_program_is_of_release_0_4() {
+        let said = |text, status| refusal("vm", pod::SIGNAL, text, Some(status)).to_string();
+        assert!(said("cannot run 1: No such file or directory", 127).starts_with("`vm` was booted by release 0.4"));
+        assert_eq!(said("`web` does not run", 1), "`vm`: `web` does not run");
+    }
+}

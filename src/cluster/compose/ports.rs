@@ -1,0 +1,60 @@
+//! Makes sure that clients of a published port reach the service, and not another program.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use lockstep_hypervisor::net::user::publish::{Ports, Scope};
+use tokio::time::{Instant, sleep};
+
+use super::Stack;
+
+/// How long a port may stay with a VM that has just ended, and until an agent has tried it again and reported that.
+const PATIENCE: Duration = Duration::from_secs(3);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+async fn within_patience(check: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let since = Instant::now();
+    while check().is_err() && since.elapsed() < PATIENCE {
+        sleep(LOOK_EVERY).await;
+    }
+    check()
+}
+
+impl Stack<'_> {
+    /// Before a start: fails if this is the only host, and it cannot open these ports.
+    pub(super) async fn check_ports_are_free(&self, service: &str, ports: Vec<Ports>) -> anyhow::Result<()> {
+        let check = || {
+            let view = self.managed.view()?;
+            let running = view.vms.values().filter(|vm| !vm.has_ended()).filter_map(|vm| vm.spec.as_ref());
+            let ours = Vec::from_iter(running.flat_map(|spec| spec.is.ports()));
+            for port in ports.iter().filter(|port| !ours.iter().any(|other| other.collides_with(port))) {
+                port.open(Scope::Everywhere).with_context(|| format!("`{service}` cannot publish {port}"))?;
+            }
+            Ok(())
+        };
+        if self.lone.is_some() { within_patience(check).await } else { Ok(()) }
+    }
+
+    /// After a start: fails if every host reports that it cannot open a port of the VM.
+    pub(super) async fn check_ports_are_open(&self, vm: &str) -> anyhow::Result<()> {
+        let check = || {
+            let Ok(view) = self.managed.view() else { return Ok(()) };
+            let agents = view.hosts.values().filter_map(|host| host.record.as_ref());
+            let reasons: Option<Vec<_>> = agents.map(|agent| agent.unreachable.get(vm)).collect();
+            match reasons.as_deref() {
+                Some([reason, ..]) => anyhow::bail!("`{vm}` runs, but no host has all its ports open: {reason}"),
+                Some([]) | None => Ok(()),
+            }
+        };
+        within_patience(check).await
+    }
+
+    /// The address at which a service's port is published. `protocol`: `tcp` or `udp`.
+    #[doc(hidden)]
+    pub fn published_at(&self, service: &str, port: u16, protocol: &str) -> anyhow::Result<String> {
+        let publish = self.managed.specified(&self.vm_of(service)?)?.0.is.publish;
+        let address = publish.iter().find_map(|text| text.strip_suffix(&format!(":{port}/{protocol}")));
+        let address = address.with_context(|| format!("`{service}` does not publish {port}/{protocol}"))?;
+        Ok(if address.contains(':') { address.into() } else { format!("0.0.0.0:{address}") })
+    }
+}

@@ -1,0 +1,235 @@
+//! Joins the settings of several services into those of their pod, and makes its root image.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use lockstep_compose::{Condition, Project, Restart, Service};
+use lockstep_hypervisor::net::user::membership::{Membership, Networks};
+use lockstep_image::bind;
+use lockstep_image::container::Config;
+use lockstep_image::tree::{Kind, Node, ROOT, Tree};
+
+use super::super::{group_of, own_name};
+use super::Settings;
+use crate::launch_settings::{Card, Launch};
+use crate::spec::mounts::{NamedVolume, Share, WrittenMount};
+use crate::spec::program::{Container, Program, Variable};
+use crate::spec::root_files::{add_host_files, private_image};
+
+/// Where the pod's root image has what each volume starts with, and so where its kernel mounts it.
+const VOLUMES: &str = "/.lockstep/volumes";
+
+/// The volumes of a service in a pod: those for its image, and then its own.
+pub(super) fn shares(project: &Project, service: &Service, of_image: &[NamedVolume]) -> anyhow::Result<Vec<Share>> {
+    let of_image = of_image.iter().map(|volume| format!("{}:{}:rw", volume.name, volume.directory));
+    let own = service.volumes.iter().map(|used| {
+        let (name, part) = (&project.volumes[&used.volume].name, used.subpath.as_deref().unwrap_or_default());
+        format!("{name}/{part}:{}:{}", used.target, if used.read_only { "ro" } else { "rw" })
+    });
+    of_image.chain(own).map(|text| text.parse().map_err(anyhow::Error::msg)).collect()
+}
+
+/// The service as a container, without what it gets from others.
+fn container(project: &Project, member: &Settings, members: &[&Settings]) -> anyhow::Result<Container> {
+    let (service, mut launch) = (member.service, member.launch.clone());
+    // Some servers keep their data under the host name, so it is the same as in a VM of their own.
+    launch.name_after(&own_name(project, service));
+    let awaited = service.depends_on.iter().filter(|(other, _)| members.iter().any(|it| it.service.name == **other));
+    let after = awaited.map(|(other, dependency)| match dependency.condition {
+        Condition::Started => format!("started:{other}"),
+        Condition::Healthy => format!("healthy:{other}"),
+        Condition::CompletedSuccessfully => format!("completed:{other}"),
+    });
+    Ok(Container {
+        name: service.name.clone(),
+        image: Some(member.image.0.name.clone()),
+        arguments: launch.arguments,
+        restart: match service.restart {
+            Restart::No => None,
+            Restart::Always | Restart::UnlessStopped => Some("always".into()),
+            Restart::OnFailure(most) => Some(most.unwrap_or(u32::MAX).to_string()),
+        },
+        after: after.collect(),
+        shares: member.shares.clone().unwrap_or_default(),
+        program: contained(launch.program),
+    })
+}
+
+/// A program without the settings that only a whole pod has.
+pub(super) fn contained(program: Program) -> Program {
+    Program { service: None, sees_clients: false, name_servers: Vec::new(), is_internal: false, ..program }
+}
+
+/// Adds a container to a pod, which takes its variables.
+pub(super) fn add_container(pod: &mut Program, container: &mut Container) {
+    let own = |variable: Variable| Variable { name: format!("{}/{}", container.name, variable.name), ..variable };
+    pod.env.extend(std::mem::take(&mut container.program.env).into_iter().map(own));
+    pod.containers.push(container.clone());
+}
+
+/// Gives a container the mounts of another, where its own service has none. They replace those for its image.
+fn inherit(container: &mut Container, member: &Settings, other: &Container, read_only: bool) {
+    let is_for_image = |share: &Share| member.image_volumes.iter().any(|volume| volume.name == share.volume);
+    let is_covered =
+        |share: &Share| other.shares.iter().any(|theirs| Path::new(&share.directory).starts_with(&theirs.directory));
+    container.shares.retain(|share| !(is_for_image(share) && is_covered(share)));
+    let Container { shares, program, .. } = container;
+    let places =
+        shares.iter().map(|share| share.directory.clone()).chain(program.tmpfs.iter().map(ToString::to_string));
+    let taken = BTreeSet::from_iter(places.chain(program.volumes.iter().map(|files| files.mount().place().into())));
+    for share in other.shares.iter().filter(|share| !taken.contains(&share.directory)) {
+        shares.push(Share { read_only: read_only || share.read_only, ..share.clone() });
+    }
+    for files in other.program.volumes.iter().filter(|files| !taken.contains(files.mount().place())) {
+        let place = files.mount().place();
+        program.volumes.push(files.clone());
+        program.host_files_in_root = true;
+        program.file_access.extend(other.program.file_access.iter().filter(|it| it.target == place).cloned());
+        program
+            .writable_files
+            .extend(other.program.writable_files.iter().filter(|it| !read_only && *it == place).cloned());
+    }
+}
+
+/// The networks of all members, with all their names.
+fn networks(project: &Project, members: &[&Settings]) -> Networks {
+    let mut all = Networks::new();
+    for member in members {
+        for (network, aliases) in member.launch.card.iter().filter_map(Card::membership).flat_map(|it| &it.networks) {
+            let aliases = aliases.iter().cloned().chain([own_name(project, member.service)]);
+            all.entry(network.clone()).or_default().extend(aliases);
+        }
+    }
+    for Settings { service, .. } in members.iter().filter(|member| member.service.network_of.is_some()) {
+        all.values_mut().for_each(|aliases| aliases.extend([service.name.clone(), own_name(project, service)]));
+    }
+    all
+}
+
+/// A VM has one way out, and one list of name servers.
+fn share_gateway(pod: &mut Program, members: &[&Settings]) {
+    let connected = || members.iter().filter(|member| member.launch.card.is_some());
+    let open = connected().find(|member| !member.launch.program.is_internal);
+    let resolver = members.iter().find(|member| !member.service.dns.is_empty());
+    pod.is_internal = open.is_none() && connected().next().is_some();
+    pod.name_servers = resolver.map(|member| member.service.dns.clone()).unwrap_or_default();
+    for Settings { service: Service { name, dns, .. }, launch, .. } in connected() {
+        if let Some(other) = open.filter(|_| launch.program.is_internal) {
+            note!("warning: `{name}` has a way out despite `internal`: that of `{}`, in its VM", other.service.name);
+        }
+        if let Some(other) = resolver.filter(|other| other.service.dns != *dns) {
+            note!("warning: `{name}` gets the `dns` of `{}`, whose VM it shares", other.service.name);
+        }
+    }
+}
+
+/// Warns of two images that listen on one port. Services that replace the command may run anything.
+fn warn_of_ports(members: &[&Settings], images: &BTreeMap<&PathBuf, Tree>) -> anyhow::Result<()> {
+    let mut listeners = BTreeMap::new();
+    for Settings { service, image, .. } in
+        members.iter().filter(|it| it.service.command.is_none() && it.service.entrypoint.is_none())
+    {
+        for port in Config::of(&images[&image.1])?.exposed_ports.unwrap_or_default().into_keys() {
+            if let Some(other) = listeners.insert(port.clone(), &service.name) {
+                note!(
+                    "warning: the images of `{other}` and `{}` both expose port {port}, and only one can have it",
+                    service.name
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+/// As in Docker, a new volume starts with the first directory that it covers and that is not empty.
+fn add_seed(image: &mut Tree, place: &Path, volume: &str, containers: &[(Container, Tree)]) {
+    let mut covered = Vec::new();
+    for (container, files) in containers {
+        let shares = container.shares.iter().filter(|share| share.volume == volume && share.part.is_empty());
+        for id in shares.filter_map(|share| files.resolve(Path::new(&share.directory))) {
+            if let Kind::Directory(entries) = &files.node(id).kind {
+                // An empty one still gives its owner.
+                covered.push(((entries.is_empty(), files.node(id).user == 0), files, id));
+            }
+        }
+    }
+    match covered.into_iter().min_by_key(|(rank, ..)| *rank) {
+        Some((_, files, id)) => image.graft(place, files, id),
+        None => drop(image.insert(place, Node::directory())),
+    }
+}
+
+impl<'a> Settings<'a> {
+    /// Whether it is a container, and so only a part of its VM's settings.
+    pub fn is_container(&self) -> bool {
+        self.shares.is_some()
+    }
+
+    /// Those of the pod of these containers, which are in the order of their starts. Its ports are not chosen yet.
+    pub fn of_pod(project: &Project, members: &[&Settings<'a>]) -> anyhow::Result<Self> {
+        let (mut images, mut containers) = (BTreeMap::new(), Vec::<(Container, Tree)>::new());
+        for member @ Settings { service, image: (_, path), .. } in members {
+            // Files of one opened image are stored once.
+            if !images.contains_key(path) {
+                images.insert(path, lockstep_machine::image::open(path)?.1);
+            }
+            let with_files = || {
+                let (mut own, mut files) = (container(project, member, members)?, images[path].clone());
+                for from in &service.volumes_from {
+                    let other = containers.iter().find(|(other, _)| other.name == from.service);
+                    inherit(&mut own, member, &other.context("`volumes_from` is not in its VM")?.0, from.read_only);
+                }
+                let covered = [own.volume_directories(), own.program.covered(0)?].concat();
+                add_host_files(&mut files, &own.program.mounts()?, &covered).map(|()| (own, files))
+            };
+            containers.push(with_files().with_context(|| format!("service `{}`", service.name))?);
+        }
+        warn_of_ports(members, &images)?;
+
+        let first = group_of(project, &members[0].service.name).map(|group| &group.services[0]);
+        let first = members.iter().position(|member| Some(&member.service.name) == first).unwrap_or(0);
+        let (mut pod, mut image) = (members[first].clone(), Tree::default());
+        let service = pod.launch.program.service.take();
+        let mut program = Program { is_container: true, sees_clients: true, service, ..Program::default() };
+        share_gateway(&mut program, members);
+        for name in BTreeSet::from_iter(containers.iter().flat_map(|(it, _)| &it.shares).map(|share| &share.volume)) {
+            let declared = || project.volumes.values().filter(|volume| volume.name == *name);
+            let (place, size) = (format!("{VOLUMES}/{name}"), declared().filter_map(|volume| volume.size_bytes).max());
+            match declared().find_map(|volume| volume.initial_contents.as_ref()) {
+                Some(directory) => bind::add(&mut image, directory, Path::new(&place))?,
+                None => add_seed(&mut image, Path::new(&place), name, &containers),
+            }
+            program.volumes.push(WrittenMount::named(name, &place, false, size).map_err(anyhow::Error::msg)?);
+        }
+        // Commands that name only the VM mean the first.
+        containers[..=first].rotate_right(1);
+        for (container, _) in &mut containers {
+            add_container(&mut program, container);
+        }
+        for (container, files) in &containers {
+            program.settings_of(container, files).with_context(|| format!("service `{}`", container.name))?;
+            image.graft(&Path::new("/").join(&container.name), files, ROOT);
+        }
+
+        let networks = networks(project, members);
+        pod.launch = Launch {
+            program,
+            arguments: Vec::new(),
+            memory_mib: members.iter().map(|member| member.launch.memory_mib).sum(),
+            card: (!networks.is_empty()).then(|| Card::member(Membership::new(&pod.vm, networks))),
+            ..pod.launch
+        };
+        // The kernel restarts the containers. The agents boot the VM again if it has crashed or was lost.
+        let restarts = members.iter().any(|member| member.restart != Restart::No);
+        pod.restart = if restarts { Restart::OnFailure(None) } else { Restart::No };
+        (pod.shares, pod.assembled) = (None, Some(private_image(&image)?));
+        Ok(pod)
+    }
+
+    /// Gives a pod the ports that its containers have chosen.
+    pub fn take_ports(&mut self, all: &[Settings]) {
+        let members = all.iter().filter(|member| member.vm == self.vm);
+        self.launch.ports = members.flat_map(|member| member.launch.ports.clone()).collect();
+    }
+}

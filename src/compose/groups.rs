@@ -1,0 +1,141 @@
+//! Which services share a VM, and whether their settings go together.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::field::Field;
+use crate::{Group, Project, Protection, Service};
+
+/// Finds the groups, and gives their members the same protection.
+pub(crate) fn read(project: &mut Project, fields: &BTreeMap<&str, Field<'_>>) {
+    // A cycle has been refused.
+    let Ok(order) = project.start_order(&[], true) else { return };
+    let groups = find(project, &order);
+    let refuse = |service: &str, key: &str, message: String| {
+        fields[service].get(key).as_ref().unwrap_or(&fields[service]).refuse(message);
+    };
+    for group in &groups {
+        let members = Vec::from_iter(group.services.iter().map(|name| &project.services[name]));
+        check(&members, &refuse);
+        let has_network = members.iter().any(|member| !member.networks.is_empty());
+        for member in members.iter().filter(|it| has_network && it.networks.is_empty() && it.network_of.is_none()) {
+            fields[&*member.name]
+                .get("network_mode")
+                .inspect(|mode| mode.warn("ignored: its VM has other services' networks"));
+        }
+        let protection = merged(&members, &refuse);
+        for name in &group.services {
+            project.services.entry(name.clone()).and_modify(|member| member.protection = protection.clone());
+        }
+    }
+    let is_named_after = |service: &Service| {
+        let is_follower = groups.iter().any(|group| group.services[1..].contains(&service.name));
+        service.protection.vm.is_none() && service.container_name.is_none() && !is_follower
+    };
+    for (name, service) in &project.services {
+        let other = service.protection.vm.as_ref().and_then(|vm| project.services.get(vm));
+        if let Some(other) = other.filter(|other| is_named_after(other)) {
+            refuse(name, "x-lockstep", format!("the service `{}` has the VM of that name", other.name));
+        }
+    }
+    project.groups = groups;
+}
+
+/// What ties a service to others, in words that are the same for all of them.
+fn ties(project: &Project, service: &Service) -> Vec<String> {
+    let volumes = service.volumes.iter().filter_map(|mount| project.volumes.get(&mount.volume));
+    let volumes = volumes.map(|volume| match &volume.host_directory {
+        Some(path) => match path.strip_prefix(&project.directory) {
+            Ok(inside) => format!("./{}", inside.display()),
+            Err(_) => path.display().to_string(),
+        },
+        None => format!("the volume `{}`", volume.name),
+    });
+    // It has its own network and its own volumes too.
+    let networks =
+        [&service.name].into_iter().chain(&service.network_of).map(|name| format!("the network of `{name}`"));
+    let mounts = [&service.name].into_iter().chain(service.volumes_from.iter().map(|from| &from.service));
+    let vm = service.protection.vm.iter().map(|name| format!("`vm: {name}`"));
+    volumes.chain(networks).chain(mounts.map(|name| format!("the volumes of `{name}`"))).chain(vm).collect()
+}
+
+/// `order`: all services, in the order of their starts.
+fn find(project: &Project, order: &[&Service]) -> Vec<Group> {
+    let mut tied = BTreeMap::<String, BTreeSet<usize>>::new();
+    for (index, service) in order.iter().enumerate() {
+        ties(project, service).into_iter().for_each(|tie| _ = tied.entry(tie).or_default().insert(index));
+    }
+    tied.retain(|_, services| services.len() > 1);
+    // For each service, one of its group.
+    let mut heads = Vec::from_iter(0..order.len());
+    for services in tied.values() {
+        let joined = BTreeSet::from_iter(services.iter().map(|&index| heads[index]));
+        let first = joined.first().copied().unwrap_or_default();
+        heads.iter_mut().filter(|head| joined.contains(*head)).for_each(|head| *head = first);
+    }
+    let mut groups = BTreeMap::<usize, Group>::new();
+    for (reason, services) in tied {
+        groups.entry(heads[services.first().copied().unwrap_or_default()]).or_default().reasons.push(reason);
+    }
+    for (head, group) in &mut groups {
+        let mut members = Vec::from_iter(order.iter().zip(&heads).filter(|(_, own)| *own == head).map(|(it, _)| *it));
+        // The VM is named after the first, and `lockstep forward` takes that name.
+        let front = members.iter().position(|member| !member.ports.is_empty()).unwrap_or(0);
+        members[..=front].rotate_right(1);
+        group.services = members.into_iter().map(|member| member.name.clone()).collect();
+    }
+    groups.into_values().collect()
+}
+
+/// Refuses what only VMs of their own could give the members.
+fn check(members: &[&Service], refuse: &impl Fn(&str, &str, String)) {
+    let (mut ports, mut sysctls) = (BTreeMap::new(), BTreeMap::new());
+    for Service { name, ports: own_ports, sysctls: own_sysctls, protection, .. } in members {
+        for port in own_ports {
+            if let Some(other) = ports.insert((port.target, port.is_udp), name).filter(|other| *other != name) {
+                let message =
+                    format!("`{name}` and `{other}` share a VM, so only one can listen on port {}", port.target);
+                refuse(name, "ports", message + "; let the other use another");
+            }
+        }
+        for sysctl in own_sysctls {
+            if let Some((other, _)) =
+                sysctls.insert(sysctl.name(), (name, sysctl)).filter(|(_, theirs)| *theirs != sysctl)
+            {
+                refuse(name, "sysctls", format!("`{other}` shares its kernel, and has another `{}`", sysctl.name()));
+            }
+        }
+        if let Some(other) = members.iter().find(|other| protection.avoid.contains(&other.name)) {
+            refuse(name, "x-lockstep", format!("it cannot avoid `{}`, whose VM it shares", other.name));
+        }
+    }
+}
+
+fn merged(members: &[&Service], refuse: &impl Fn(&str, &str, String)) -> Protection {
+    /// Returns whether both have a value, and those differ.
+    fn merge<T: Clone + PartialEq>(all: &mut Option<T>, own: &Option<T>) -> bool {
+        own.as_ref().is_some_and(|own| all.get_or_insert_with(|| own.clone()) != own)
+    }
+    let mut all = Protection::default();
+    for Service { name, protection, .. } in members {
+        let Protection { backups, log_quorum, timeout, cpu, avoid, require, vm } = protection;
+        let labels =
+            require.iter().any(|(label, value)| all.require.entry(label.clone()).or_insert(value.clone()) != value);
+        for (key, differs) in [
+            ("backups", merge(&mut all.backups, backups)),
+            ("log_quorum", merge(&mut all.log_quorum, log_quorum)),
+            ("timeout", merge(&mut all.timeout, timeout)),
+            ("cpu", merge(&mut all.cpu, cpu)),
+            ("vm", merge(&mut all.vm, vm)),
+            ("require", labels),
+        ] {
+            if differs {
+                let others = Vec::from_iter(members.iter().map(|it| it.name.as_str()).filter(|other| other != name));
+                refuse(name, "x-lockstep", format!("`{key}` differs in `{}`, whose VM it shares", others.join("`, `")));
+            }
+        }
+        all.avoid.extend(avoid.iter().cloned());
+    }
+    all.avoid.sort();
+    all.avoid.dedup();
+    all
+}

@@ -1,0 +1,114 @@
+//! Tests the host's directories and files in Compose's services.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{MetadataExt, chown};
+use std::process::Command;
+use std::time::SystemTime;
+
+use crate::pods::{project, says};
+
+#[test]
+fn a_writable_directory_is_copied_once_and_outlives_the_project() {
+    let project = project(
+        "services:\n  db: {<<: *small, user: app, command: sleep 999, volumes: ['./data:/data', './new:/etc/new']}",
+    );
+    let (user, home) = (&project.0, project.0.home.path());
+    user.write("data/table", "seed\n");
+    chown(home.join("data/table"), Some(1000), Some(7)).unwrap();
+    let said = user.gets("compose up -d").1;
+    assert!(said.contains("as a copy of ./data") && said.contains("./data itself is no longer written"), "{said}");
+    assert!(said.contains("empty, because ./new does not exist") && !said.contains("warning"), "{said}");
+    assert_eq!(says(user, "db", "echo one >>/data/table; stat -c %u:%g /data/table; ls /etc/new; sync"), "1000:7");
+    assert!(!user.gets("compose up -d").1.contains("warning"));
+
+    user.write("data/other", "late");
+    let (printed, said) = user.gets("compose up -d");
+    assert_eq!(printed, "shop-db: nothing changes\n");
+    assert!(said.contains("./data has changed since it was copied"), "{said}");
+    assert!(user.gets("compose down --volumes").1.contains("lockstep volume delete shop_dir-data-"));
+    user.gets("compose up -d");
+    assert_eq!(says(user, "db", "cat /data/*; echo two >>/data/table"), "seed one");
+    assert_eq!(fs::read_to_string(home.join("data/table")).unwrap(), "seed\n");
+
+    // The guide's way back to Docker. What the program has written survives its death, synced or not.
+    user.gets("compose kill");
+    user.is_refused("compose cp data/other db:/etc", "only its `volumes` can take files");
+    user.gets("compose cp data/other db:/data");
+    let archive = user.run("compose cp db:/data/. -", &[]);
+    assert!(archive.status.success(), "{archive:?}");
+    user.write("back.tar", archive.stdout);
+    let unpack = Command::new("sh").args(["-c", "mkdir back; tar -xpC back <back.tar"]).current_dir(home).status();
+    assert!(unpack.unwrap().success());
+    assert_eq!(fs::read_to_string(home.join("back/table")).unwrap(), "seed\none\ntwo\n");
+    assert_eq!(fs::read_to_string(home.join("back/other")).unwrap(), "late");
+    assert_eq!(fs::metadata(home.join("back/table")).unwrap().uid(), 1000);
+
+    // A project that is only stopped may be this one under its former name.
+    let said = user.gets("compose -p renamed up --no-start").1;
+    assert!(said.contains("keeps that path for the project `shop`"), "{said}");
+    user.gets("compose -p renamed down");
+
+    // Docker would find the data under their new name.
+    fs::rename(home.join("data"), home.join("moved")).unwrap();
+    user.write("compose.yaml", fs::read_to_string(home.join("compose.yaml")).unwrap().replace("./data", "./moved"));
+    let said = user.gets("compose up --no-start").1;
+    assert!(said.contains("may have newer data than ./moved: `shop_dir-data-"), "{said}");
+}
+
+#[test]
+fn directories_inside_each_other_are_shared_and_a_pod_tells_of_an_old_copy() {
+    let project = project(
+        "services:
+  app: {<<: *small, command: sleep 999, volumes: ['./site:/site']}
+  logger: {<<: *small, command: sleep 999, volumes: ['./site/logs:/logs']}
+  web: {<<: *small, command: sleep 999, volumes: ['./site:/all:ro', './site/public:/www:ro', './conf:/conf:ro']}",
+    );
+    let user = &project.0;
+    user.write("site/public/page", "old");
+    user.write("conf", "one");
+    user.gets("compose up -d");
+    says(user, "logger", "echo line >/logs/log");
+    assert_eq!(says(user, "app", "echo new >/site/public/page; cat /site/logs/log"), "line");
+    assert_eq!(says(user, "web", "cat /www/page /all/logs/log"), "new line");
+    assert_eq!(user.gets("compose run web cat /www/page").0, "new\n");
+
+    user.write("conf", "two");
+    assert!(user.gets("compose restart web").1.contains("keeps its old copy while"));
+    user.gets("compose restart");
+    assert_eq!(says(user, "web", "cat /www/page /conf"), "new two");
+    assert!(user.gets("compose up -d").0.contains("nothing changes"));
+    user.gets("compose kill logger");
+    user.gets("compose cp logger:/logs/log log");
+    assert_eq!(fs::read_to_string(user.home.path().join("log")).unwrap(), "line\n");
+}
+
+#[test]
+fn only_new_contents_of_a_file_count_and_a_restart_gets_them() {
+    let project = project("services:\n  web: {<<: *small, command: sleep 999, volumes: ['./conf:/etc/conf:ro']}");
+    let user = &project.0;
+    user.write("conf", "one");
+    File::open(user.home.path().join("conf")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    user.gets("compose up -d");
+    user.write("conf", "one");
+    // Another computer has to get the old image from the hosts.
+    fs::remove_dir_all(user.home.path().join(".cache/lockstep/images/by-digest")).unwrap();
+    assert_eq!(user.gets("compose up -d").0, "shop-web: nothing changes\n");
+
+    user.write("conf", "two");
+    user.gets("compose restart");
+    assert_eq!(says(user, "web", "cat /etc/conf"), "two");
+    assert_eq!(user.gets("compose up -d").0, "shop-web: nothing changes\n");
+}
+
+#[test]
+fn a_service_that_does_not_end_in_time_keeps_what_it_has_written() {
+    let script = r#"[sh, -c, 'trap "echo last >/data/last" TERM; : >/dev/shm/ready; while :; do sleep 0.1; done']"#;
+    let project = project(&format!("services:\n  db: {{<<: *small, command: {script}, volumes: ['./data:/data']}}"));
+    let user = &project.0;
+    user.gets("compose up -d");
+    says(user, "db", "until [ -e /dev/shm/ready ]; do sleep 0.1; done; sync");
+    // Less than the time for which writes usually stay in memory.
+    user.gets("compose stop -t 4");
+    user.gets("compose up -d");
+    assert_eq!(says(user, "db", "cat /data/last"), "last");
+}

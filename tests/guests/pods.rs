@@ -1,0 +1,237 @@
+//! Tests Compose's services that share a VM, and the keys that the guest's kernel carries out.
+
+use serde_json::json;
+use support::eventually;
+use support::registry::{Image, Layer};
+
+use crate::compose::{Project, services, states};
+use crate::containers::{User, failed};
+
+const SMALL: &str = "name: shop\nx-small: &small {image: 'busybox:1', mem_limit: 272m, stop_grace_period: 0s}\n";
+
+const SHOP: &str = r#"
+services:
+  migrate:
+    <<: *small
+    command: sh -c 'echo migrated >>/v/runs; printf done'
+    volumes: ["site:/v"]
+  php:
+    <<: *small
+    image: php:8
+    command: sh -c 'trap "echo bye; exit" USR1; test $$WORD != bad || exit 3; echo php $$$$ >&2; httpd -p 9000 -h /www; sleep 999 & wait'
+    environment: {WORD: "${WORD:-one}"}
+    user: app
+    restart: on-failure
+    stop_signal: USR1
+    stop_grace_period: 1m
+    volumes: ["site:/www"]
+    healthcheck: {test: "wget -qO- localhost:9000/runs", interval: 200ms, retries: 999}
+    depends_on: {migrate: {condition: service_completed_successfully}}
+  web:
+    <<: *small
+    command: sh -c 'seq 3; wget -qO- php:9000/; exec sleep 999'
+    ports: ["127.0.0.1::80"]
+    volumes: ["site:/srv:ro"]
+    depends_on: {php: {condition: service_healthy}}
+volumes:
+  site: {x-lockstep: {size: 16M}}
+"#;
+
+pub fn project(file: &str) -> Project {
+    let project = Project(User::with("busybox:1", &Image::busybox(json!({ "Env": ["PATH=/bin"] }))));
+    project.0.write("compose.yaml", [SMALL, file].concat());
+    project
+}
+
+/// The output of a script in a service, on one line.
+pub fn says(user: &User, service: &str, script: &str) -> String {
+    let printed = user.gets(&format!("compose exec {service} sh -c | exec 2>&1; {script}; true")).0;
+    Vec::from_iter(printed.split_whitespace()).join(" ")
+}
+
+#[test]
+fn services_that_share_a_volume_keep_their_own_lives() {
+    let project = project(SHOP);
+    let user = &project.0;
+    let site = Layer::default().directory("www", 0o755, 1000).file("www/index.html", "page\n");
+    user.registry.push("php:8", &Image::busybox(json!({ "Env": ["PATH=/bin"] })).with(site.gzip()));
+    let said = user.gets("compose up --wait").1;
+    assert!(
+        said.contains("`web`, `migrate` and `php` share the VM `shop-web`, because of the volume `shop_site`"),
+        "{said}"
+    );
+    assert_eq!(states(user), ["exited", "running", "running"]);
+    let listed = services(user);
+    assert_eq!([&listed[1]["Health"], &listed[2]["Health"]], [&json!("healthy"), &json!(null)]);
+    assert_eq!(Vec::from_iter(listed.iter().map(|it| it["Ports"].as_array().unwrap().len())), [0, 0, 1]);
+
+    let who = "echo $(id -un) $(hostname) $WORD; head -c 2 /proc/1/cmdline; echo; pidof httpd >/dev/null && echo httpd; ls -d /www";
+    assert_eq!(says(user, "php", who), "app shop-php one sh httpd /www");
+    assert_eq!(says(user, "web", who), "root shop-web sl ls: /www: No such file or directory");
+    assert_eq!(says(user, "web", "touch /srv/new"), "touch: /srv/new: Read-only file system");
+    // A file and a directory that `web` has open get other names in `php`.
+    says(user, "php", "cd /www; mkdir old; echo 1 >old/file");
+    says(user, "web", "cd /srv/old; sleep 999 <file >/dev/null 2>&1 & echo $! >/tmp/holder");
+    says(user, "php", "cd /www; echo 2 >next; mv next old/file; mv old new");
+    let seen = says(user, "web", "readlink /proc/$(cat /tmp/holder)/cwd; cat /srv/*/file; ls /srv");
+    assert_eq!(seen, "/srv/new 2 index.html new runs");
+
+    assert_eq!(user.gets("compose logs --follow migrate").0, "migrate | done\n");
+    eventually("the page", || (user.gets("compose logs --no-log-prefix --tail 2 web").0 == "3\npage\n").then_some(()));
+    assert_eq!(user.gets("compose logs php"), (String::new(), "php | php 1\n".into()));
+    user.is_refused("compose exec migrate true", "`migrate` does not run");
+
+    // Its policy starts it again, and its port is free by then.
+    user.run("compose exec php sh -c | kill -9 1", &[]);
+    let has_started = |times| (user.gets("compose logs php").1.lines().count() == times).then_some(());
+    eventually("the restart", || has_started(2));
+    user.gets("compose restart php");
+    eventually("its trap is set", || has_started(3));
+    user.gets("compose stop php");
+    assert_eq!(states(user), ["exited", "exited", "running"]);
+    assert_eq!(user.gets("compose logs --follow php").0, "php | bye\nphp | bye\n");
+    assert!(user.gets("compose up --wait --no-deps php web").0.starts_with("shop-web: nothing changes\n"));
+    assert_eq!(says(user, "web", "wget -qO- shop-php:9000/runs; ls /tmp"), "migrated holder");
+
+    let (printed, said) = crate::containers::succeeded(user.run("compose up -d --no-deps php", &[("WORD", "two")]));
+    assert!(said.contains("the change boots `shop-web`, and so all of `web` and `php`"), "{said}");
+    assert!(printed.contains("variable php/WORD: changed"), "{printed}");
+    assert_eq!(says(user, "web", "cat /srv/runs; ls /tmp"), "migrated");
+    user.write("compose.override.yaml", "services: {php: {restart: 'no'}}");
+    failed(user.run("compose up -d --no-deps php", &[("WORD", "bad")]), "going back to the old version");
+    assert_eq!([says(user, "php", "echo $WORD"), says(user, "web", "cat /srv/runs")], ["two", "migrated"]);
+
+    assert!(user.gets("compose down --volumes web").1.contains("stays with its volumes"));
+    user.gets("compose stop");
+    user.gets("compose start migrate");
+    eventually("the job's end", || (states(user)[0] == "exited").then_some(()));
+    assert_eq!(states(user), ["exited", "created", "created"]);
+    assert!(user.gets("compose down --volumes").0.ends_with("volume shop_site: deleted\n"));
+}
+
+#[test]
+fn a_vm_that_boots_without_compose_starts_what_was_started_in_order() {
+    let service = |name: &str, script: &str, more: &str| {
+        format!("  {name}: {{<<: *small, command: sh -c '{script}', volumes: ['log:/v'], {more}}}\n")
+    };
+    let after = |other: &str, condition: &str| format!("depends_on: {{{other}: {{condition: service_{condition}}}}}");
+    let check = "healthcheck: {test: test -e /ready, interval: 200ms, retries: 999}, ";
+    let all = [
+        service("job", "sleep 0.5; echo job >>/v/log", ""),
+        service(
+            "db",
+            "echo db >>/v/log; sleep 0.5; echo ready | tee /ready >>/v/log; sleep 999",
+            &(check.to_owned() + &after("job", "completed_successfully")),
+        ),
+        service("app", "echo app >>/v/log; sync; sleep 999", &after("db", "healthy")),
+        service("extra", "sleep 999", ""),
+    ];
+    let project = project(&format!("x-lockstep: {{vm: all}}\nvolumes: {{log: }}\nservices:\n{}", all.concat()));
+    let user = &project.0;
+    user.gets("compose up -d");
+    user.gets("compose stop extra");
+    let ip = std::fs::read_to_string(user.home.path().join(".local/share/lockstep/compose/host/address")).unwrap();
+    let arbiter = format!("--arbiter zk://{ip}:27710");
+    user.is_refused(&format!("update shop-all {arbiter} --user app"), "the VM has several services");
+    user.gets(&format!("restart shop-all {arbiter}"));
+    eventually("the start", || (states(user) == ["running", "running", "created", "exited"]).then_some(()));
+    let log = says(user, "app", "until test $(wc -l </v/log) = 8; do :; done; cat /v/log");
+    assert_eq!(log, "job db ready app job db ready app");
+}
+
+#[test]
+fn services_join_and_leave_a_vm_with_their_data() {
+    let store = "  store: {<<: *small, command: httpd -f -h /data, volumes: ['./data:/data', './note:/note:ro']}\n";
+    let project = project(&format!("services:\n{store}"));
+    let user = &project.0;
+    user.write("data/public/index.html", "page\n");
+    user.write("note", "note\n");
+    user.gets("compose up -d");
+    says(user, "store", "echo kept >/data/public/new; sync");
+
+    let others = "  dump: {<<: *small, command: sleep 999, volumes_from: ['store:ro'], network_mode: 'service:store'}
+  rival: {<<: *small, command: httpd -f, volumes: ['./data/public:/srv:ro'], depends_on: [dump]}";
+    user.write("compose.yaml", format!("{SMALL}services:\n{store}{others}"));
+    user.gets("compose up -d dump");
+    eventually("`store` listens", || says(user, "dump", "cat /proc/net/tcp*").contains(":0050 ").then_some(()));
+    assert_eq!(
+        says(user, "dump", "cat /note; wget -qO- dump/public/new; touch /data/x"),
+        "note kept touch: /data/x: Read-only file system"
+    );
+    user.is_refused("compose up -d", "`rival` and `store` share a VM, and both want port 80");
+    user.gets("compose stop store");
+    user.gets("compose up -d --no-deps rival");
+    assert_eq!(says(user, "rival", "cat /srv/*"), "page kept");
+
+    user.write("compose.yaml", format!("{SMALL}services:\n{store}"));
+    user.gets("compose up -d");
+    assert_eq!((states(user), says(user, "store", "cat /data/public/new")), (vec!["running".into()], "kept".into()));
+}
+
+#[test]
+fn the_kernel_carries_keys_out_unless_release_0_4_has_created_the_service() {
+    let file = |files: u32| {
+        format!(
+            "services:
+  app:
+    <<: *small
+    command: sh -c 'ulimit -n >/dev/shm/limit; exec sleep 999'
+    # With these, its record has nothing else that release 0.4 lacks.
+    container_name: shop-app
+    stdin_open: true
+    read_only: true
+    shm_size: 1m
+    ulimits: {{nofile: {{soft: {files}, hard: -1}}}}
+    volumes: ['./setting:/etc/setting']"
+        )
+    };
+    let project = project(&file(5000));
+    let user = &project.0;
+    user.write("setting", "old\n");
+    let probe = || {
+        let script = "ulimit -n; cat /dev/shm/limit; touch /new || echo ro; chown 7 /etc/setting && echo new >>/etc/setting; \
+                      cat /etc/setting; head -c 2000000 /dev/zero >/dev/shm/big; wc -c </dev/shm/big";
+        says(user, "app", &format!("until test -s /dev/shm/limit; do :; done; ({script}) 2>/dev/null"))
+    };
+    user.gets("compose up -d");
+    assert_eq!(probe(), "5000 5000 ro old new 1044480");
+
+    // As release 0.4 has created it.
+    user.write(
+        "compose.yaml",
+        [SMALL, file(5000).split("    read_only").next().unwrap(), "    volumes: ['./setting:/etc/setting:ro']"]
+            .concat(),
+    );
+    user.gets("compose up -d");
+    std::fs::remove_file(user.home.path().join(".local/share/lockstep/compose/files/shop/app.keys")).unwrap();
+    user.write("compose.yaml", [SMALL, &file(5000)].concat());
+    for _ in 0..2 {
+        let (printed, said) = user.gets("compose up -d");
+        assert_eq!(printed, "shop-app: nothing changes\n");
+        assert!(said.contains("`app` still runs without `ulimits`, `shm_size`, `read_only`, writable files"), "{said}");
+    }
+    assert_eq!(probe(), "1024 1024 old 2000000");
+    user.write("compose.yaml", [SMALL, &file(6000)].concat());
+    user.gets("compose up -d");
+    assert_eq!(probe(), "6000 6000 ro old new 1044480");
+}
+
+#[test]
+fn the_guest_has_every_sysctl_that_is_accepted() {
+    let user = User::with("busybox:1", &Image::busybox(json!({ "Env": ["PATH=/bin"] })));
+    let refusal = |text: &str| text.parse::<lockstep_cluster::spec::program::Sysctl>().unwrap_err();
+    let names = refusal("a=1");
+    for end in [0, 2] {
+        let (mut options, mut files, mut expected) = (String::new(), String::new(), Vec::new());
+        for name in names.split('`').skip(3).step_by(2) {
+            let ranges = refusal(&format!("{name}="));
+            let ranges = ranges.split_once(" takes ").unwrap().1.split(", then ");
+            let numbers = Vec::from_iter(ranges.map(|range| range.split([' ', ',']).nth(end).unwrap().to_owned()));
+            options += &format!(" --sysctl {name}={}", numbers.join("\t"));
+            files += &format!(" /proc/sys/{}", name.replace('.', "/"));
+            expected.extend(numbers);
+        }
+        let printed = user.gets(&format!("run --memory 272{options} busybox:1 cat{files}")).0;
+        assert_eq!(Vec::from_iter(printed.split_whitespace()), expected);
+    }
+}
