@@ -145,6 +145,7 @@ fn a_connection_between_services_survives_the_loss_of_each_host() {
     let logs = computers.run("you", "lockstep logs -t --since 1d counter-cache");
     println!("{logs}");
     assert!(logs.contains("Ready to accept connections"));
+    assert_eq!(computers.run("you", "lockstep compose run --no-deps front echo once 2>/dev/null"), "once\n");
     computers.refuses("you", "lockstep rm counter-cache", "stop it first, or add --force");
     computers.run("you", "lockstep kill counter-cache");
     client.sees_the_end();

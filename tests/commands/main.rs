@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
 mod bench;
+mod celery;
 mod cluster;
 mod command_line;
 mod compose;
@@ -14,6 +15,7 @@ mod console_input;
 mod console_wire;
 mod divergence;
 mod documentation;
+mod dokuwiki;
 mod guides;
 mod health;
 mod kernel_layers;
@@ -30,6 +32,7 @@ mod sick_hosts;
 mod space;
 mod terminal;
 mod versions;
+mod visitors;
 mod wordpress;
 
 /// The program under test.

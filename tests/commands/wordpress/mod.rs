@@ -2,19 +2,15 @@
 //! Its images are made of Debian's packages and the files beside this one.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
 use std::process::Command;
-use std::sync::Mutex;
-use std::sync::mpsc::{self, TryRecvError};
 
 use serde_json::json;
 use support::computers::Computers;
 use support::readme::HOSTS;
 use support::registry::{Image, Layer, Registry, digest};
-use support::{PATIENCE, eventually, scratch};
+use support::{eventually, scratch};
 
-use crate::compose::has_healed;
+use crate::visitors::{Visitor, listens, while_host_is_lost};
 
 const GUIDE: &str = include_str!("../../../docs/guide/compose.md");
 
@@ -41,76 +37,13 @@ fn push_images(registry: &Registry) {
     registry.push("redis:7", &image("cache", &["redis-server", "--dir", "/data", "--protected-mode", "no"], cache));
 }
 
-/// A visitor of the blog, on one connection. No request is repeated.
-struct Visitor {
-    connection: BufReader<TcpStream>,
-    /// See `plugin.php`.
-    connections: Option<String>,
-    requests: u64,
-}
-
-impl Visitor {
-    fn new(computers: &Computers) -> Option<Self> {
-        let connection = computers.within("you", || TcpStream::connect("127.0.0.1:8080")).ok()?;
-        connection.set_read_timeout(Some(PATIENCE)).unwrap();
-        Some(Visitor { connection: BufReader::new(connection), connections: None, requests: 0 })
-    }
-
-    fn line(&mut self) -> String {
-        let mut line = String::new();
-        assert_ne!(self.connection.read_line(&mut line).unwrap(), 0, "the connection has ended");
-        line.trim_end().to_owned()
-    }
-
-    fn read(&mut self, bytes: u64, body: &mut Vec<u8>) {
-        assert_eq!(self.connection.by_ref().take(bytes).read_to_end(body).unwrap() as u64, bytes);
-    }
-
-    /// Posts a form, or gets the page if that is empty. Returns the body of an answer with this status.
-    fn asks(&mut self, path: &str, form: &str, status: u16) -> String {
-        let (method, length) = (if form.is_empty() { "GET" } else { "POST" }, form.len());
-        let request = format!(
-            "{method} {path} HTTP/1.1\r\nHost: localhost:8080\r\nContent-Type: application/x-www-form-urlencoded\r\n\
-             Content-Length: {length}\r\n\r\n{form}"
-        );
-        self.connection.get_mut().write_all(request.as_bytes()).unwrap();
-        let head: Vec<String> = std::iter::repeat_with(|| self.line()).take_while(|line| !line.is_empty()).collect();
-        let header = |name: &str| head.iter().find_map(|line| line.strip_prefix(name));
-        let mut body = Vec::new();
-        match header("Content-Length: ") {
-            Some(length) => self.read(length.parse().unwrap(), &mut body),
-            None => loop {
-                let chunk = u64::from_str_radix(&self.line(), 16).unwrap();
-                self.read(chunk, &mut body);
-                self.line();
-                if chunk == 0 {
-                    break;
-                }
-            },
-        }
-        let body = String::from_utf8(body).unwrap();
-        assert!(head[0].starts_with(&format!("HTTP/1.1 {status} ")), "{path}: {head:#?}\n{body}");
-        let connections = header("X-Connections: ").expect("the plugin has run");
-        assert_eq!(self.connections.get_or_insert_with(|| connections.into()), connections, "a connection is new");
-        self.requests += 1;
-        body
-    }
-
-    /// Leaves a comment, and finds it in the feed.
-    fn comments(&mut self, name: &str) -> String {
-        let text = format!("{name}-{}", self.requests);
-        let form = format!("comment_post_ID=1&author={name}&email={name}%40example.org&comment={text}");
-        self.asks("/wp-comments-post.php", &form, 302);
-        assert!(self.asks("/?feed=comments-rss2", "", 200).contains(&format!("[{text}]")), "{text} is missing");
-        text
-    }
-}
-
-/// `up` does not wait until a service without a health check listens.
-fn listens(computers: &Computers) -> Option<()> {
-    let mut connection = Visitor::new(computers)?.connection;
-    connection.get_mut().write_all(b"OPTIONS * HTTP/1.0\r\n\r\n").ok()?;
-    connection.fill_buf().is_ok_and(|answer| answer.starts_with(b"HTTP/")).then_some(())
+/// Leaves a comment, and finds it in the feed.
+fn comment(visitor: &mut Visitor, name: &str) -> String {
+    let text = format!("{name}-{}", visitor.requests);
+    let form = format!("comment_post_ID=1&author={name}&email={name}%40example.org&comment={text}");
+    visitor.asks("/wp-comments-post.php", &form, 302);
+    assert!(visitor.asks("/?feed=comments-rss2", "", 200).contains(&format!("[{text}]")), "{text} is missing");
+    text
 }
 
 #[test]
@@ -130,39 +63,12 @@ fn no_request_fails_while_each_host_is_lost_in_turn() {
     assert!(visitors[0].1.asks("/wp-admin/install.php?step=2", form, 200).contains("Success!"));
     println!("WordPress is installed");
 
-    let comments = Mutex::new(Vec::new());
+    let mut comments = Vec::new();
     for host in HOSTS {
-        eventually("all is protected", || has_healed(&computers).then_some(()));
-        println!("{}", computers.run("you", "lockstep vms"));
-        std::thread::scope(|scope| {
-            let (has_begun, begun) = mpsc::channel();
-            let _until_crashed = visitors.each_mut().map(|(name, visitor)| {
-                let ((until_crashed, crashed), has_begun, comments) =
-                    (mpsc::channel::<()>(), has_begun.clone(), &comments);
-                scope.spawn(move || {
-                    let mut comment = || {
-                        let text = visitor.comments(name);
-                        comments.lock().unwrap().push(text);
-                    };
-                    comment();
-                    has_begun.send(()).unwrap();
-                    drop(has_begun);
-                    while crashed.try_recv() == Err(TryRecvError::Empty) {
-                        comment();
-                    }
-                    comment();
-                });
-                until_crashed
-            });
-            drop(has_begun);
-            assert_eq!(begun.iter().count(), 2);
-            computers.crash(host);
-        });
-        println!("{host} was lost; {} comments so far", comments.lock().unwrap().len());
+        comments.extend(while_host_is_lost(&computers, host, &mut visitors, comment));
         computers.run(host, "true");
     }
 
-    let mut comments = comments.into_inner().unwrap();
     assert!(visitors[1].1.asks("/?p=1", "", 200).contains(comments.last().unwrap()));
     let query = |sql: &str| computers.run("you", &format!("lockstep compose exec -T db mariadb -N blog -e \"{sql}\""));
     let stored = query("SELECT comment_content FROM wp_comments WHERE comment_ID > 1");
