@@ -61,11 +61,13 @@ impl Stack<'_> {
         Ok(pod::containers(&self.state_of(vm)?).iter().all(|container| has(&container.name)))
     }
 
-    /// Stops services, and removes their VMs. Returns the pods that stay for other services.
+    /// Stops services, and removes their VMs. Returns the pods that stay for other services. If the command
+    /// `is_for_all`, a stopped pod does not stay for those that the files leave out.
     pub(super) async fn remove_all(
         &self,
         rounds: &[Vec<(String, String)>],
         grace: Option<Duration>,
+        is_for_all: bool,
     ) -> anyhow::Result<Vec<String>> {
         let (all, mut kept) = (self.vms(&[])?, Vec::new());
         let is_shared = |vm: &String| all.iter().filter(|(other, _)| other == vm).count() > 1;
@@ -78,9 +80,9 @@ impl Stack<'_> {
             .await?;
         }
         for vm in BTreeSet::from_iter(rounds.iter().flatten().map(|(vm, _)| vm).filter(|vm| is_shared(vm))) {
-            let is_down = self.state_of(vm)?.stays_down();
+            let may_go = is_for_all && self.state_of(vm)?.stays_down();
             let is_needed = |it: &&(String, String)| {
-                it.0 == *vm && !rounds.iter().flatten().any(|gone| gone == *it) && !(is_down && self.is_left_out(&it.1))
+                it.0 == *vm && !rounds.iter().flatten().any(|gone| gone == *it) && !(may_go && self.is_left_out(&it.1))
             };
             match all.iter().find(is_needed) {
                 Some((_, other)) => {
@@ -161,11 +163,7 @@ impl Stack<'_> {
             volumes.retain(|name| !project.volumes.values().any(|it| it.is_external && it.name == *name));
             volumes.retain(|name| !directories.contains(name));
         }
-        let kept = self.remove_all(&rounds, options.grace).await?;
-        for vm in &kept {
-            let shares = pod::containers(&self.state_of(vm)?).into_iter().flat_map(|container| container.shares);
-            shares.for_each(|share| _ = volumes.remove(&share.volume));
-        }
+        let kept = self.remove_all(&rounds, options.grace, named.is_empty()).await?;
         for network in own {
             match network.members.iter().find(|member| !is_removed(&member.vm) || kept.contains(&member.vm)) {
                 Some(member) => note!("the network {} stays, because `{}` is in it", network.name, member.vm),
@@ -176,7 +174,7 @@ impl Stack<'_> {
             }
         }
         if options.deletes_volumes {
-            self.delete_volumes(&volumes).await?;
+            self.delete_unused_volumes(volumes).await?;
             for name in &directories {
                 let command = self.command("volume delete", name);
                 note!("the volume `{name}` stays, as a directory of the host would. To delete it: {command}");
@@ -192,6 +190,20 @@ impl Stack<'_> {
             std::fs::remove_dir_all(files)?;
         }
         Ok(())
+    }
+
+    /// Deletes those that no VM names. A stopped VM has given its volumes back, but still needs their data.
+    pub(super) async fn delete_unused_volumes(&self, mut names: BTreeSet<String>) -> anyhow::Result<()> {
+        self.managed.renewed().await?;
+        for (vm, state) in &self.managed.view()?.vms {
+            let specs = state.spec.iter().flat_map(|spec| [spec.is.clone(), spec.is.at_next_boot()]);
+            for name in specs.flat_map(|spec| volumes::owners::volumes(&spec)) {
+                if names.remove(&name) {
+                    note!("the volume `{name}` stays, because `{vm}` has it");
+                }
+            }
+        }
+        self.delete_volumes(&names).await
     }
 
     pub(super) async fn delete_volumes(&self, names: &BTreeSet<String>) -> anyhow::Result<()> {

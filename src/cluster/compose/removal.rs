@@ -9,7 +9,7 @@ use lockstep_hypervisor::process::GRACE;
 use nix::libc::SIGKILL;
 
 use super::listing::{Listed, State};
-use super::{Stack, image_volumes, pod, together};
+use super::{Stack, image_volumes, together};
 
 /// How long a guest may take to kill its program, before the whole VM is stopped.
 const KILL_PATIENCE: Duration = Duration::from_secs(2);
@@ -58,12 +58,9 @@ impl Stack<'_> {
         for (vm, service) in rounds.iter().flatten().filter(|_| deletes_volumes) {
             volumes.extend(image_volumes::of_vm(self.project, service, &self.managed.specified(vm)?.0.is));
         }
-        for vm in self.remove_all(&rounds, None).await? {
-            let shares = pod::containers(&self.state_of(&vm)?).into_iter().flat_map(|container| container.shares);
-            shares.for_each(|share| _ = volumes.remove(&share.volume));
-        }
+        self.remove_all(&rounds, None, false).await?;
         // The files may have given an anonymous volume's name to another.
         volumes.retain(|name| !self.project.volumes.values().any(|it| !it.is_anonymous && it.name == *name));
-        self.delete_volumes(&volumes).await
+        self.delete_unused_volumes(volumes).await
     }
 }
