@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use indicatif::HumanBytes;
@@ -11,17 +11,12 @@ use lockstep_compose::{Project, Service};
 use lockstep_hypervisor::files::create_private_directory;
 use lockstep_hypervisor::output::progress_bar;
 use lockstep_store::catalogue::{Catalogue, Known};
-use lockstep_store::chain::storage::BLOCK_BYTES;
-use lockstep_store::client::ChainVolume;
 use lockstep_store::transfer::{Check, Image, Transfer};
-use lockstep_store::volume::Volume as _;
 
 use super::Stack;
 use super::file_system::{Contents, FINGERPRINT_AT};
+use super::origin::{self, Origin, copied_directories, first_block};
 use crate::operations::volumes::{self, DEFAULT_BYTES, least_used, unreachable, wait_for_chain};
-
-/// How long a volume may take to tell what it was copied from.
-const READ_PATIENCE: Duration = Duration::from_secs(5);
 
 /// A writable directory, and its volume.
 struct Directory<'a> {
@@ -39,8 +34,7 @@ impl<'a> Directory<'a> {
         let path = volume.host_directory.as_deref()?;
         let all = project.volumes.values().filter_map(|other| other.host_directory.as_deref());
         let inner = all.filter(|other| *other != path).filter_map(|other| Some(other.strip_prefix(path).ok()?.into()));
-        let shown = path.strip_prefix(&project.directory).map_or_else(|_| path.into(), |it| Path::new(".").join(it));
-        Some(Directory { path, volume: &volume.name, shown: shown.display().to_string(), inner: inner.collect() })
+        Some(Directory { path, volume: &volume.name, shown: origin::shown(project, path), inner: inner.collect() })
     }
 
     async fn contents(&self) -> anyhow::Result<Contents> {
@@ -49,7 +43,7 @@ impl<'a> Directory<'a> {
     }
 
     /// Creates the volume.
-    async fn copy(&self, known: &Known) -> anyhow::Result<()> {
+    async fn copy(&self, project: &Project, known: &Known) -> anyhow::Result<()> {
         let catalogue = known.newest().catalogue.clone();
         ensure!(!catalogue.nodes.is_empty(), "there are no storage nodes: start the agents with --store DIR");
         let (contents, scratch) = (self.contents().await?, volumes::data_directory("compose")?);
@@ -63,6 +57,7 @@ impl<'a> Directory<'a> {
             written.map(|()| file)
         });
         let file = file.await?;
+        file.write_all_at(&Origin { path: self.path.into(), inner: self.inner.clone() }.to_bytes(project), 0)?;
         ensure!(self.contents().await?.fingerprint == fingerprint, "it has changed meanwhile: stop what writes to it");
 
         let image = Image::open(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd()))).await?;
@@ -81,14 +76,9 @@ impl<'a> Directory<'a> {
         wait_for_chain(known, self.volume).await
     }
 
-    /// Whether it differs from what the volume has started with. One that was removed does not.
+    /// Whether it differs from what the volume has started with.
     async fn has_changed(&self, known: &Known) -> anyhow::Result<bool> {
-        if !self.path.exists() {
-            return Ok(false);
-        }
-        let number = known.newest().catalogue.volume(self.volume)?.number;
-        let read = async { ChainVolume::open(known.clone(), number, None).await?.read(0, BLOCK_BYTES as u32).await };
-        let head = tokio::time::timeout(READ_PATIENCE, read).await.context("the volume does not answer")??;
+        let head = first_block(known, self.volume).await?;
         Ok(!head[FINGERPRINT_AT..].starts_with(&self.contents().await?.fingerprint))
     }
 }
@@ -106,9 +96,7 @@ async fn on_a_thread<T: Send + 'static>(
 /// projects of which a VM runs.
 fn rivals(project: &Project, directory: &Directory, catalogue: &Catalogue, running: &BTreeSet<String>) -> Vec<String> {
     let own_key = Project::split_directory_volume(directory.volume).map(|(_, key)| key);
-    let outer: Vec<String> = directory.path.ancestors().skip(1).map(|above| project.directory_volume(above)).collect();
     let reason = |name: &String| match Project::split_directory_volume(name)? {
-        _ if outer.contains(name) => Some(format!("`{name}` keeps a directory above it")),
         (owner, _) if owner == project.name => {
             let is_mounted = project.volumes.values().any(|volume| volume.name == *name);
             (!is_mounted).then(|| format!("`{name}` keeps a directory that no service mounts now"))
@@ -125,22 +113,36 @@ fn rivals(project: &Project, directory: &Directory, catalogue: &Catalogue, runni
 impl Stack<'_> {
     /// Creates the missing volumes for the directories of these services, and tells the user where their data are.
     pub(super) async fn provide_directories(&self, services: impl Iterator<Item = &Service>) -> anyhow::Result<()> {
-        let keys = BTreeSet::from_iter(services.flat_map(|service| &service.volumes).map(|mount| &mount.volume));
+        let services = Vec::from_iter(services);
+        let keys = BTreeSet::from_iter(services.iter().flat_map(|service| &service.volumes).map(|mount| &mount.volume));
         let directories = Vec::from_iter(keys.into_iter().filter_map(|key| Directory::of(self.project, key)));
-        if directories.is_empty() {
+        if directories.is_empty() && services.iter().all(|service| copied_directories(service).next().is_none()) {
             return Ok(());
         }
         let known = Known::read(lockstep_arbiter::catalogue::open(self.arbiter())?).await?;
         let (before, running) = (known.newest().catalogue.clone(), self.running_projects()?);
+        self.check_unmounted_directories(&known, &services).await?;
+        for directory in directories.iter().filter(|directory| !before.volumes.contains_key(directory.volume)) {
+            self.check_new_directory(&known, directory.path).await?;
+        }
         for directory @ Directory { shown, volume, .. } in &directories {
             if before.volumes.contains_key(*volume) {
                 match directory.has_changed(&known).await {
                     Ok(false) => {}
+                    Ok(true) if !directory.path.exists() => {
+                        let command = self.command("volume delete", volume);
+                        note!(
+                            "warning: {shown} is gone, but the services still have its data. To delete them: {command}"
+                        );
+                    }
                     Ok(true) => note!("warning: {shown} has changed since it was copied. The services do not see that"),
                     Err(error) => note!("cannot tell whether {shown} has changed since it was copied: {error:#}"),
                 }
             } else {
-                directory.copy(&known).await.with_context(|| format!("cannot copy {shown} into a volume"))?;
+                directory
+                    .copy(self.project, &known)
+                    .await
+                    .with_context(|| format!("cannot copy {shown} into a volume"))?;
                 for reason in rivals(self.project, directory, &before, &running) {
                     note!("warning: a volume may have newer data than {shown}: {reason}");
                 }

@@ -6,6 +6,7 @@
 //! | [`images`] | pulls and builds the services' images |
 //! | `image_volumes` | the volumes that an image asks for |
 //! | `file_system`, `directories` | copy writable directories of the host into volumes |
+//! | `origin` | which directory such a volume keeps, and the mounts that would hide its data |
 //! | `settings` | turns a service into a VM's specification |
 //! | [`up`] | creates, changes and starts the services |
 //! | `pod` | gives orders to the kernel of a VM with several services |
@@ -27,6 +28,7 @@ mod image_volumes;
 pub mod images;
 pub mod listing;
 pub mod lone;
+mod origin;
 mod pod;
 mod pod_update;
 mod ports;
