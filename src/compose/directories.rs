@@ -86,6 +86,7 @@ pub(crate) fn read(
             written.extend(resources.add_unnamed(key(project, path), volume, field).map(|key| (path.clone(), key)));
         }
     }
+    refuse_aliases(&binds, &written);
     let mut targets = BTreeMap::new();
     for bind in &binds {
         let Some(service) = services.get_mut(&bind.service) else { continue };
@@ -129,6 +130,26 @@ pub(crate) fn read(
         }
     }
     services.values_mut().for_each(|service| service.volumes.sort_by(|one, other| one.target.cmp(&other.target)));
+}
+
+/// A path without symbolic links. Its end need not exist.
+fn real(path: &Path) -> PathBuf {
+    let resolved = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
+    path.ancestors().find_map(resolved).unwrap_or_else(|| path.into())
+}
+
+/// Refuses a second path into a `written` directory. Following links instead would rename a volume when one changes.
+fn refuse_aliases(binds: &[Bind<'_>], written: &BTreeMap<PathBuf, String>) {
+    let by_real = BTreeMap::from_iter(written.keys().rev().map(|path| (real(path), path)));
+    for Bind { field, path, .. } in binds.iter().filter(|bind| bind.found != Found::File) {
+        let own = real(path);
+        let through =
+            |above: &Path| Some(PathBuf::from_iter(by_real.get(above)?.iter().chain(own.strip_prefix(above).ok()?)));
+        if let Some(other) = own.ancestors().filter_map(through).find(|other| other != path) {
+            let (path, other) = (path.display(), other.display());
+            field.refuse(format!("{path} and {other} are one directory, but would not share a volume; use one path"));
+        }
+    }
 }
 
 /// Where the file itself mounts something in a service.

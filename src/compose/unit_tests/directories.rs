@@ -48,3 +48,18 @@ fn a_volume_keeps_its_name_wherever_the_project_is() {
     assert_eq!([name(), name()], ["app_dir-mydata-e6fdbf9d"; 2]);
     assert_eq!(Project::split_directory_volume(&name()).unwrap().0, "app");
 }
+
+#[test]
+fn a_second_path_to_a_written_directory_is_refused() {
+    let with = |mounts: &str| {
+        let fixture =
+            Fixture::new(&format!("-- compose.yaml\nservices: {{a: {{image: x, volumes: [{mounts}]}}}}\n-- data/f"));
+        std::os::unix::fs::symlink("data", fixture.directory.join("link")).unwrap();
+        load(&fixture.sources()[0]).map_err(|error| error.to_string())
+    };
+    for second in ["./link:/l", "./link:/l:ro", "./link/new:/l"] {
+        assert_refused(with(&format!("./data:/d, {second}")), "are one directory");
+    }
+    with("./link:/l, ./link/new:/n").unwrap();
+    with("./link:/l:ro, ./data:/d:ro").unwrap();
+}
