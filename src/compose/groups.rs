@@ -3,13 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::field::Field;
-use crate::{Group, Project, Protection, Service};
+use crate::{Condition, Group, Project, Protection, Service};
 
 /// Finds the groups, and gives their members the same protection.
 pub(crate) fn read(project: &mut Project, fields: &BTreeMap<&str, Field<'_>>) {
     // A cycle has been refused.
     let Ok(order) = project.start_order(&[], true) else { return };
-    let groups = find(project, &order);
+    let has_no_profile = |name: &&String| fields[name.as_str()].list("profiles").next().is_none();
+    let permanent = crate::order::sort(&project.services, project.services.keys().filter(has_no_profile));
+    let mut permanent = permanent.unwrap_or_default();
+    permanent.retain(|service| has_no_profile(&&service.name));
+    let groups = find(project, &order, &permanent);
     let refuse = |service: &str, key: &str, message: String| {
         fields[service].get(key).as_ref().unwrap_or(&fields[service]).refuse(message);
     };
@@ -58,8 +62,8 @@ fn ties(project: &Project, service: &Service) -> Vec<String> {
     volumes.chain(networks).chain(mounts.map(|name| format!("the volumes of `{name}`"))).chain(vm).collect()
 }
 
-/// `order`: all services, in the order of their starts.
-fn find(project: &Project, order: &[&Service]) -> Vec<Group> {
+/// `order`: all services, in the order of their starts. `permanent`: the same if no profile is active.
+fn find(project: &Project, order: &[&Service], permanent: &[&Service]) -> Vec<Group> {
     let mut tied = BTreeMap::<String, BTreeSet<usize>>::new();
     for (index, service) in order.iter().enumerate() {
         ties(project, service).into_iter().for_each(|tie| _ = tied.entry(tie).or_default().insert(index));
@@ -76,10 +80,18 @@ fn find(project: &Project, order: &[&Service]) -> Vec<Group> {
     for (reason, services) in tied {
         groups.entry(heads[services.first().copied().unwrap_or_default()]).or_default().reasons.push(reason);
     }
+    let awaited = permanent.iter().flat_map(|service| &service.depends_on);
+    let jobs =
+        BTreeSet::from_iter(awaited.filter(|(_, it)| it.condition == Condition::CompletedSuccessfully).map(|it| it.0));
+    // Adding a job or a profile's service must not rename the VM.
+    let rank = |member: &Service| {
+        let place = permanent.iter().position(|other| other.name == member.name);
+        (place.is_none(), member.ports.is_empty(), jobs.contains(&member.name), place)
+    };
     for (head, group) in &mut groups {
         let mut members = Vec::from_iter(order.iter().zip(&heads).filter(|(_, own)| *own == head).map(|(it, _)| *it));
         // The VM is named after the first, and `lockstep forward` takes that name.
-        let front = members.iter().position(|member| !member.ports.is_empty()).unwrap_or(0);
+        let front = (0..members.len()).min_by_key(|&index| rank(members[index])).unwrap_or(0);
         members[..=front].rotate_right(1);
         group.services = members.into_iter().map(|member| member.name.clone()).collect();
     }

@@ -163,3 +163,16 @@ volumes: {v: , own: , same: {name: app_v}}",
     assert_eq!(Vec::from_iter(groups), expected);
     assert_eq!(project.services["cron"].protection.backups, Some(0));
 }
+
+#[test]
+fn a_vm_is_not_named_after_a_job_or_a_service_with_a_profile() {
+    let file = "x-lockstep: {vm: all}
+services:
+  admin: {image: x, profiles: [tools], ports: [80], depends_on: [worker]}
+  init: {image: x}
+  web: {image: x, depends_on: {init: {condition: service_completed_successfully}}}
+  worker: {image: x}";
+    for options in ["", "--profile tools"] {
+        assert_eq!(read(&format!("{options}\n-- compose.yaml\n{file}")).unwrap().groups[0].services[0], "web");
+    }
+}
