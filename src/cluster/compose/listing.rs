@@ -9,7 +9,7 @@ use lockstep_hypervisor::status::{GuestState, Health};
 use serde::Serialize;
 
 use super::{Stack, pod};
-use crate::health::{Problem, Subject, look_and_assess};
+use crate::health::{Problem, Subject, VmState, look_and_assess};
 use crate::operations::logs::show::{Showing, show_until};
 use crate::scheduling::advice::unreachable;
 use crate::spec::Spec;
@@ -86,7 +86,7 @@ impl Listed {
 
 impl Stack<'_> {
     /// Those ports of a pod that are not another service's. No two of them publish the same port of the guest.
-    fn ports_in_pod(&self, spec: &Spec, service: &str) -> Vec<String> {
+    pub(super) fn ports_in_pod(&self, spec: &Spec, service: &str) -> Vec<String> {
         let Some(service) = self.project.services.get(service) else { return spec.publish.clone() };
         let is_own = |text: &&String| {
             service
@@ -137,13 +137,21 @@ impl Stack<'_> {
                 None if vm.is_lost_for_good() => State::Dead,
                 None => State::Restarting,
             };
+            // A pod's exit code and health are not those of each service.
+            let (whole, is_pod) = (&assessment.vms[&name], !pod::containers(vm).is_empty());
+            let described = match ended {
+                Some(_) if is_pod && state == State::Exited && whole.is_stopped => "its VM is stopped".into(),
+                Some(ended) => ended,
+                None if is_pod && whole.state == VmState::Unhealthy => "running".into(),
+                None => whole.state.to_string(),
+            };
             let mut problems = assessment.about(Subject::Vm(name.clone())).map(|finding| &finding.problem);
             Some(Listed {
                 project: self.project.name.clone(),
                 service,
                 image: spec.guest.as_ref()?.root.clone()?,
                 state,
-                status: ended.unwrap_or_else(|| assessment.vms[&name].state.to_string()),
+                status: described,
                 health: status.and_then(|status| status.health),
                 safe_mode: problems.find(|it| matches!(it, Problem::SafeMode { .. })).map(Problem::to_string),
                 unreachable: unreachable(&seen.view, &name),

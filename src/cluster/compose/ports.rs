@@ -52,7 +52,9 @@ impl Stack<'_> {
     /// The address at which a service's port is published. `protocol`: `tcp` or `udp`.
     #[doc(hidden)]
     pub fn published_at(&self, service: &str, port: u16, protocol: &str) -> anyhow::Result<String> {
-        let publish = self.managed.specified(&self.vm_of(service)?)?.0.is.publish;
+        let vm = self.vm_of(service)?;
+        let spec = self.managed.specified(&vm)?.0.is;
+        let publish = if self.is_pod(&vm)? { self.ports_in_pod(&spec, service) } else { spec.publish };
         let address = publish.iter().find_map(|text| text.strip_suffix(&format!(":{port}/{protocol}")));
         let address = address.with_context(|| format!("`{service}` does not publish {port}/{protocol}"))?;
         Ok(if address.contains(':') { address.into() } else { format!("0.0.0.0:{address}") })
