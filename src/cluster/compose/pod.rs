@@ -1,18 +1,21 @@
 //! Starts, stops and asks for the containers of a pod. Its kernel carries the orders out, and its record only has which
 //! containers start if it boots again.
 
+use std::fs::{File, TryLockError};
 use std::sync::PoisonError;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use lockstep_abi::exec::field;
 use lockstep_abi::exec::pod::{self, Phase};
+use lockstep_compose::Project;
 use lockstep_hypervisor::console::exec::client::{Output, Process, Wishes};
+use lockstep_hypervisor::files::create_private_directory;
 use lockstep_hypervisor::output::print;
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, timeout};
 
-use super::Stack;
+use super::{Stack, settings};
 use crate::operations::orders::{Managed, STARTED_AFTER};
 use crate::spec::Spec;
 use crate::spec::program::Container;
@@ -38,6 +41,13 @@ pub(super) fn containers(vm: &Vm) -> Vec<Container> {
 
 pub(super) fn is_at_rest(status: &Status) -> bool {
     matches!(status.phase, Phase::Created | Phase::Exited)
+}
+
+/// The file on which each `run` of this user in a VM holds a shared lock. The kernel does not list their containers.
+pub(super) fn run_lock(project: &Project, vm: &str) -> anyhow::Result<File> {
+    let directory = settings::files_of(project)?;
+    create_private_directory(&directory)?;
+    Ok(File::create(directory.join(format!("{vm}.run")))?)
 }
 
 /// What is wrong if a container could not get a port.
@@ -217,6 +227,11 @@ impl Stack<'_> {
         // The whole VM can be stopped although it does not answer.
         let is_idle = if is_whole { stopped.unwrap_or(true) } else { stopped? };
         let _turn = self.turn(vm).await;
+        let is_held = |lock: File| matches!(lock.try_lock(), Err(TryLockError::WouldBlock));
+        if is_idle && !is_whole && run_lock(self.project, vm).is_ok_and(is_held) {
+            note!("the VM `{vm}` stays up for a `run` in progress: `lockstep compose stop` ends both");
+            return Ok(());
+        }
         if is_idle && !self.state_of(vm)?.stays_down() { self.stop_vm(vm, grace).await } else { Ok(()) }
     }
 }

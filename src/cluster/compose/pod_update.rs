@@ -23,6 +23,8 @@ pub(super) struct Pod<'a> {
     old: RefCell<Option<Spec>>,
     /// The services that the boot has stopped.
     interrupted: RefCell<Vec<String>>,
+    /// The services that this command has started.
+    started: RefCell<Vec<String>>,
     /// Whether one of its services did not start.
     has_failed: Cell<bool>,
 }
@@ -44,9 +46,10 @@ pub(super) fn announce(project: &Project, pod: &Settings) {
 }
 
 impl<'a> Pod<'a> {
-    pub fn new(settings: &'a Settings<'a>) -> Self {
-        let (is_ready, old, interrupted, has_failed) = Default::default();
-        Pod { settings, is_ready, old, interrupted, has_failed }
+    /// `displaced`: those of its services that ran in VMs which the command has removed.
+    pub fn new(settings: &'a Settings<'a>, displaced: Vec<String>) -> Self {
+        let (is_ready, old, started, has_failed) = Default::default();
+        Pod { settings, is_ready, old, interrupted: displaced.into(), started, has_failed }
     }
 
     /// Whether this service has run until a change booted the VM.
@@ -85,18 +88,22 @@ impl<'a> Pod<'a> {
             // This refuses what cannot boot, before anything is stopped.
             stack.managed.write(async |managed| request.write(managed).await).await?;
             stack.managed.renewed().await?;
-            let running = match stack.is_pod(vm)? {
+            let is_pod = stack.is_pod(vm)?;
+            let running = match is_pod {
                 true => stack.statuses(vm).await?.into_iter().filter(|it| !is_at_rest(it)).map(|it| it.name).collect(),
-                false => Vec::new(),
+                false => {
+                    let label = old.guest.clone().unwrap_or_default().program()?.service;
+                    Vec::from_iter(label.and_then(|label| Some(label.split_once('/')?.1.to_owned())))
+                }
             };
             if running.len() > 1 {
                 note!("the change boots `{vm}`, and so all of {}", listed(&running));
             }
-            self.interrupted.replace(running.clone());
+            self.interrupted.borrow_mut().extend(running.clone());
             // The new guest starts none of them before its dependencies in other VMs.
             stack.mark(vm, Vec::clear).await?;
             let order = stack.project.start_order(&[], true)?;
-            for service in order.iter().rev().filter(|service| running.contains(&service.name)) {
+            for service in order.iter().rev().filter(|service| is_pod && running.contains(&service.name)) {
                 stack.stop_container(vm, &service.name, stack.grace(&service.name, grace)).await?;
             }
         }
@@ -114,18 +121,41 @@ impl<'a> Pod<'a> {
         if let Some(grace) = restart {
             stack.stop_container(&self.settings.vm, service, grace).await?;
         }
-        stack.start_container(&self.settings.vm, service).await.inspect_err(|_| self.has_failed.set(true))
+        let result = stack.start_container(&self.settings.vm, service).await;
+        match result {
+            Ok(_) => self.started.borrow_mut().push(service.into()),
+            Err(_) => self.has_failed.set(true),
+        }
+        result
     }
 
-    /// After an `up` that has failed: if that was this VM's fault, its services run as they did before.
-    pub async fn recover(&self, stack: &Stack<'_>, grace: Option<Duration>) -> anyhow::Result<()> {
+    /// After an `up` that has failed: if that was this VM's fault, its services run as they did before. But a new
+    /// image that has started may have converted its data, so only the user goes back from that.
+    pub async fn recover(
+        &self,
+        stack: &Stack<'_>,
+        all: &[Settings<'_>],
+        grace: Option<Duration>,
+    ) -> anyhow::Result<()> {
         let vm = &self.settings.vm;
         if !self.has_failed.get() {
             return Ok(());
         }
         if let Some(old) = self.old.take() {
-            note!("going back to the old version of `{vm}`");
             let (failed, grace) = (stack.managed.specified(vm)?.0.is, stack.grace(&self.settings.service.name, grace));
+            let started = self.started.take();
+            for member in all.iter().filter(|member| started.contains(&member.service.name)) {
+                if !self.settings.keeps_image(stack, member, &old).await.unwrap_or(false) {
+                    let service = &member.service.name;
+                    note!(
+                        "`{vm}` keeps its new version, because `{service}` has started with a new image or new files, \
+                         and may have converted its data. To go back anyway: {}",
+                        stack.command("update --rollback", vm)
+                    );
+                    return Ok(());
+                }
+            }
+            note!("going back to the old version of `{vm}`");
             go_back(&mut stack.connect().await?, vm, [&failed, &old], grace).await.context("going back has failed")?;
             stack.managed.renewed().await?;
         }

@@ -338,6 +338,14 @@ impl<'a> Settings<'a> {
         settings
     }
 
+    /// Gives a container the volumes that another service has for the same image.
+    pub fn take_image_volumes_of(&mut self, project: &Project, service: &str) {
+        for (volume, share) in self.image_volumes.iter_mut().zip(self.shares.iter_mut().flatten()) {
+            volume.name = project.anonymous_volume(service, &volume.directory);
+            share.volume.clone_from(&volume.name);
+        }
+    }
+
     /// The ports that the service names a number for.
     pub fn fixed_ports(&self) -> impl Iterator<Item = Ports> {
         self.service.ports.iter().filter_map(|port| Some(published(port, port.published?)))

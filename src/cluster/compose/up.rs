@@ -63,6 +63,8 @@ pub struct Plan<'a> {
     wanted: Vec<String>,
     /// The settings of the VMs whose services are containers.
     pods: Vec<Settings<'a>>,
+    /// The pods that keep their present settings.
+    spared: BTreeSet<String>,
 }
 
 /// The services that have booted in the course of a command.
@@ -145,7 +147,7 @@ impl<'a> Plan<'a> {
                 bail!("`{}` waits until `{name}` is healthy, but that has no healthcheck", other.service.name);
             }
         }
-        Ok(Plan { project, arbiter, options, services, wanted, pods: Vec::new() })
+        Ok(Plan { project, arbiter, options, services, wanted, pods: Vec::new(), spared: BTreeSet::new() })
     }
 
     /// The names of the services that it starts.
@@ -156,6 +158,11 @@ impl<'a> Plan<'a> {
     /// The settings of its VMs.
     fn vms(&self) -> impl Iterator<Item = &Settings<'a>> {
         self.services.iter().filter(|settings| !settings.is_container()).chain(&self.pods)
+    }
+
+    /// The services that a VM is to have.
+    fn members(&self, vm: &str) -> impl Iterator<Item = &String> {
+        self.services.iter().filter(move |settings| settings.vm == vm).map(|settings| &settings.service.name)
     }
 
     /// Whether the command asks for a new start of this service, although nothing may have changed.
@@ -184,8 +191,9 @@ impl<'a> Plan<'a> {
             self.check_ports(&stack).await?;
         }
         self.complete_settings(&stack).await?;
+        let old_vms = self.old_vms(&stack)?;
         stack.provide_directories(self.services.iter().map(|settings| settings.service)).await?;
-        self.remove_old_vms(&stack).await?;
+        let displaced = self.remove_old_vms(&stack, &old_vms).await?;
         self.choose_ports(&stack)?;
         if self.options.renews_anonymous_volumes {
             self.delete_anonymous_volumes(&stack).await?;
@@ -197,10 +205,11 @@ impl<'a> Plan<'a> {
         if self.options.skips_start {
             return Ok(stack);
         }
-        let pods = Vec::from_iter(self.pods.iter().map(Pod::new));
+        let displaced_to = |vm: &String| Vec::from_iter(self.members(vm).filter(|it| displaced.contains(it)).cloned());
+        let pods = Vec::from_iter(self.pods.iter().map(|pod| Pod::new(pod, displaced_to(&pod.vm))));
         let started = self.start_all(&stack, &pods, &created).await;
         for pod in pods.iter().filter(|_| started.is_err()) {
-            pod.recover(&stack, self.options.grace).await.unwrap_or_else(|error| note!("{error:#}"));
+            pod.recover(&stack, &self.services, self.options.grace).await.unwrap_or_else(|error| note!("{error:#}"));
         }
         started?;
         together(self.vms().map(|settings| stack.check_ports_are_open(&settings.vm))).await?;
@@ -234,7 +243,8 @@ impl<'a> Plan<'a> {
         if is_wanted {
             stack.await_dependencies(service, &started).await?;
         }
-        pod.prepare(stack, !is_new && self.options.recreates != Some(false), self.options.grace).await?;
+        let changes = !is_new && self.options.recreates != Some(false) && !self.spared.contains(&pod.settings.vm);
+        pod.prepare(stack, changes, self.options.grace).await?;
         if !is_wanted {
             if !pod.has_interrupted(name) {
                 return Ok(());
@@ -361,15 +371,30 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Removes the VMs that a service leaves, and those of orphans if that is wanted.
-    async fn remove_old_vms(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
-        let (mut old, mut gone) = (BTreeMap::<String, Vec<String>>::new(), Vec::new());
+    /// Refuses the options with which a VM cannot get other services, or give its own to another.
+    fn check_regrouping(&self, stack: &Stack<'_>, vm: &str) -> anyhow::Result<()> {
+        let why = format!("services join or leave the VM `{vm}`");
+        ensure!(self.options.recreates != Some(false), "--no-recreate: {why}. Leave the option out");
+        ensure!(
+            !self.options.skips_start || stack.state_of(vm)?.stays_down(),
+            "--no-start: {why}, which runs. Leave the option out, or stop its services"
+        );
+        Ok(())
+    }
+
+    /// The VMs that a service leaves, and those of orphans if they are to go, each with its services.
+    fn old_vms(&self, stack: &Stack<'_>) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
+        let (mut old, mut gone) = (BTreeMap::<String, Vec<String>>::new(), BTreeMap::new());
         stack.vms(&[])?.into_iter().for_each(|(vm, service)| old.entry(vm).or_default().push(service));
         let next_vm = |service: &String| self.services.iter().find(|it| it.service.name == *service).map(|it| &it.vm);
         for (vm, services) in &old {
             let leaving = services.iter().find(|service| next_vm(service).is_some_and(|next| next != vm));
             let is_taken_over = self.services.iter().any(|it| it.vm == *vm);
             let is_orphan = |service: &String| stack.is_removed_orphan(vm, service, self.options.removes_orphans);
+            let is_grouped = |service: &String| services.len() > 1 || group_of(self.project, service).is_some();
+            if leaving.into_iter().chain(self.members(vm).filter(|it| !services.contains(it))).any(is_grouped) {
+                self.check_regrouping(stack, vm)?;
+            }
             // It would be left without a VM.
             let forgotten = services.iter().find(|service| next_vm(service).is_none() && !stack.is_left_out(service));
             match forgotten {
@@ -377,10 +402,29 @@ impl<'a> Plan<'a> {
                     bail!("`{other}` no longer shares the VM `{vm}` with the same services, so `up` must name it too")
                 }
                 _ if leaving.is_some() || (!is_taken_over && services.iter().all(is_orphan)) => {
-                    gone.push((vm, services))
+                    gone.insert(vm.clone(), services.clone());
                 }
                 _ => {}
             }
+            if services.len() > 1 && (leaving.is_some() || is_taken_over) && self.options.recreates != Some(false) {
+                for service in services.iter().filter(|service| stack.is_left_out(service)) {
+                    note!("warning: `{service}` is removed from `{vm}`, because the files and profiles leave it out");
+                }
+            }
+        }
+        Ok(gone)
+    }
+
+    /// Removes those. Returns the services that ran there, and that the command would not start by itself.
+    async fn remove_old_vms(
+        &self,
+        stack: &Stack<'_>,
+        gone: &BTreeMap<String, Vec<String>>,
+    ) -> anyhow::Result<Vec<String>> {
+        let mut displaced = Vec::from_iter(gone.values().flatten().filter(|it| !self.wanted.contains(it)).cloned());
+        if !displaced.is_empty() {
+            let stopped = stack.stopped(&displaced).await?;
+            displaced.retain(|service| !stopped.contains(service));
         }
         for vm in stack.one_offs(&[])?.iter().filter(|_| self.options.removes_orphans) {
             stack.remove(vm, self.options.grace.unwrap_or(GRACE)).await?;
@@ -389,7 +433,7 @@ impl<'a> Plan<'a> {
             let grace = services.iter().map(|service| stack.grace(service, self.options.grace)).max();
             stack.remove(vm, grace.unwrap_or_default()).await?;
         }
-        stack.managed.renewed().await
+        stack.managed.renewed().await.map(|()| displaced)
     }
 
     fn choose_ports(&mut self, stack: &Stack) -> anyhow::Result<()> {

@@ -10,9 +10,11 @@ use lockstep_image::bind;
 use lockstep_image::container::Config;
 use lockstep_image::tree::{Kind, Node, ROOT, Tree};
 
-use super::super::{group_of, own_name};
+use super::super::{Stack, group_of, own_name};
 use super::Settings;
 use crate::launch_settings::{Card, Launch};
+use crate::operations::protect::{first_difference, root_here};
+use crate::spec::Spec;
 use crate::spec::mounts::{NamedVolume, Share, WrittenMount};
 use crate::spec::program::{Container, Program, Variable};
 use crate::spec::root_files::{add_host_files, private_image};
@@ -225,6 +227,25 @@ impl<'a> Settings<'a> {
         pod.restart = if restarts { Restart::OnFailure(None) } else { Restart::No };
         (pod.shares, pod.assembled) = (None, Some(private_image(&image)?));
         Ok(pod)
+    }
+
+    /// Whether this pod gives a member the image that it has in the VM `old`. Names do not tell, because tags move.
+    pub async fn keeps_image(&self, stack: &Stack<'_>, member: &Settings<'_>, old: &Spec) -> anyhow::Result<bool> {
+        let guest = old.guest.as_ref().context("it has no guest")?;
+        let image = guest.image.as_ref().context("it has no image")?;
+        if guest.program()?.containers.is_empty() {
+            return Ok(image.origin == member.image.0.pinned().map(|name| name.to_string()));
+        }
+        // A pod's record has no digests of its containers' images.
+        let files_in = |file: &Path| {
+            let (whole, mut own) = (lockstep_machine::image::open(file)?.1, Tree::default());
+            if let Some(root) = whole.find(&Path::new("/").join(&member.service.name)) {
+                own.graft(Path::new("/"), &whole, root);
+            }
+            anyhow::Ok(own)
+        };
+        let old = files_in(&root_here(&*stack.managed.view()?, guest, image.id).await?)?;
+        Ok(first_difference(&old, &files_in(self.assembled.as_ref().context("it is no pod")?)?)?.is_none())
     }
 
     /// Gives a pod the ports that its containers have chosen.

@@ -4,20 +4,24 @@
 //! pod of its own, which starts no program and is removed afterwards.
 
 use std::cell::Cell;
-use std::path::{Component, Path};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
 use lockstep_compose::{Condition, Group, Port, Project, PullPolicy, Restart, Service};
 use lockstep_hypervisor::net::user::membership::check_alias;
 use lockstep_hypervisor::process::{GRACE, runtime, signalled};
+use lockstep_store::catalogue::Known;
 
 use super::super::images::Images;
 use super::super::listing::State;
 use super::super::settings::Settings;
-use super::super::{Stack, group_of, one_off_label};
+use super::super::{Stack, group_of, image_volumes, one_off_label, pod};
 use super::{Plan, Up};
 use crate::operations::protect::Mode;
+use crate::operations::volumes::owners;
 use crate::spec::boot::LEAST_MIB;
 
 /// The options of `run`.
@@ -61,6 +65,8 @@ pub struct OneOff<'a> {
     /// Tells its VM from one that another command has made under the same name.
     id: u32,
     may_have_vm: Cell<bool>,
+    /// Held while its command is in the service's VM.
+    lock: Cell<Option<File>>,
 }
 
 /// Images are pulled between such steps, because that blocks.
@@ -84,7 +90,16 @@ impl<'a> OneOff<'a> {
     pub fn new(project: &'a Project, arbiter: Option<&'a ArbiterUri>, service: &'a str) -> anyhow::Result<Self> {
         let id = getrandom::u32()?;
         let vm = format!("{}-{service}-run-{id:08x}", project.name);
-        Ok(OneOff { project, arbiter, service, vm, is_named: false, id, may_have_vm: Cell::new(false) })
+        Ok(OneOff {
+            project,
+            arbiter,
+            service,
+            vm,
+            is_named: false,
+            id,
+            may_have_vm: Cell::new(false),
+            lock: Cell::default(),
+        })
     }
 
     /// Chooses the name of its own VM.
@@ -157,6 +172,9 @@ impl<'a> OneOff<'a> {
                 self.service,
                 place.vm
             );
+            let lock = pod::run_lock(self.project, vm)?;
+            lock.lock_shared()?;
+            self.lock.set(Some(lock));
             let settings = plan.services.iter().find(|settings| settings.service.name == self.service);
             return Ok((place, settings.context("the plan lacks its service")?.words_of(&own)));
         }
@@ -166,7 +184,8 @@ impl<'a> OneOff<'a> {
             aliases.push(self.service.into());
             aliases.retain(|_| run.uses_aliases);
         }
-        self.boot(own, false, images)
+        // It sees the same data whether or not the service's VM runs.
+        self.boot(own, needs_its_vm(service), images)
     }
 
     /// Starts the dependencies, and gives a VM that has the service's volumes a container for it.
@@ -185,14 +204,17 @@ impl<'a> OneOff<'a> {
             return Ok(());
         }
         let mut plan = Plan::new(self.project, self.arbiter, &options, images)?;
-        step(async { plan.run().await?.await_dependencies(service, &dependencies).await })
+        step(async {
+            let stack = self.stack().await?;
+            plan.spare_bystanders(&stack, &dependencies).await?;
+            plan.run().await?.await_dependencies(service, &dependencies).await
+        })
     }
 
     /// The place of the service's files. `written`: the path that the copy changes there.
     pub fn copy(&self, written: Option<&Path>, images: &mut Images) -> anyhow::Result<Place> {
         let (place, runs) = step(async {
             let stack = self.stack().await?;
-            stack.vm_of(self.service)?;
             let listed = stack.list(&[self.service.into()]).await?;
             Ok((self.in_its_vm(&stack)?, listed.iter().any(|it| matches!(it.state, State::Running | State::Paused))))
         })?;
@@ -201,8 +223,22 @@ impl<'a> OneOff<'a> {
             place => place,
         };
         let mut own = self.definition().context("a service that is stopped is found by the project's files")?.clone();
-        if let Some(path) = written.map(|path| Path::new("/").join(path)) {
-            let is_kept = own.volumes.iter().any(|volume| path.starts_with(&volume.target))
+        let existing = step(async {
+            let stack = self.stack().await?;
+            let known = Known::read(lockstep_arbiter::catalogue::open(stack.arbiter())?).await?;
+            let existing = BTreeSet::from_iter(known.newest().catalogue.volumes.keys().cloned());
+            if let Err(error) = stack.vm_of(self.service) {
+                let named = own.volumes.iter().map(|mount| self.project.volumes[&mount.volume].name.clone());
+                ensure!(
+                    named.chain(image_volumes::of_image(self.project, &own)?).any(|it| existing.contains(&it)),
+                    error
+                );
+                self.leave_out_taken_volumes(&stack, &mut own)?;
+            }
+            Ok(existing)
+        })?;
+        if let Some(path) = written.map(|path| PathBuf::from_iter(Path::new("/").join(path).components())) {
+            let is_kept = self.is_in_volume(&own, &path, &existing)?
                 && !path.components().any(|part| part == Component::ParentDir);
             ensure!(is_kept, "`{}` does not run, so only its `volumes` can take files", self.service);
         } else {
@@ -214,6 +250,35 @@ impl<'a> OneOff<'a> {
         (own.networks, own.ports) = Default::default();
         images.policy = Some(PullPolicy::Missing);
         Ok(self.boot(own, true, images)?.0)
+    }
+
+    /// Takes the mounts from `own` whose volumes a running VM has, so that the others can be reached.
+    fn leave_out_taken_volumes(&self, stack: &Stack<'_>, own: &mut Service) -> anyhow::Result<()> {
+        for (vm, state) in stack.managed.view()?.vms.iter().filter(|(_, state)| !state.stays_down()) {
+            let taken = BTreeSet::from_iter(state.spec.iter().flat_map(|spec| owners::volumes(&spec.is)));
+            for mount in own.volumes.extract_if(.., |mount| taken.contains(&self.project.volumes[&mount.volume].name)) {
+                note!("warning: {} is left out, because `{vm}` has its volume: name a service there", mount.target);
+            }
+            for from in own.volumes_from.extract_if(.., |from| stack.vm_of(&from.service).is_ok_and(|its| its == *vm)) {
+                note!("warning: the volumes of `{}` are left out, because `{vm}` has them", from.service);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a volume keeps this path of a service. One for an image counts only if it is among the `existing`.
+    fn is_in_volume(&self, own: &Service, path: &Path, existing: &BTreeSet<String>) -> anyhow::Result<bool> {
+        for service in self.project_of(own.clone()).services.values() {
+            let of_image = image_volumes::of_image(self.project, service)?;
+            let mut names =
+                path.ancestors().map(|above| self.project.anonymous_volume(&service.name, &above.to_string_lossy()));
+            if service.volumes.iter().any(|mount| path.starts_with(&mount.target))
+                || names.any(|name| of_image.contains(&name) && existing.contains(&name))
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// A project whose only VM is a pod for `own`, and for the services from which that has volumes.
@@ -242,13 +307,15 @@ impl<'a> OneOff<'a> {
         project
     }
 
-    /// Boots that pod. As in Docker, `run` does not get the data in the `VOLUME`s of the service's image.
+    /// Boots that pod. If it `has_image_volumes`, it gets the data in the `VOLUME`s of the service's image.
     fn boot(&self, own: Service, has_image_volumes: bool, images: &mut Images) -> anyhow::Result<(Place, Vec<String>)> {
         let (project, options) = (self.project_of(own.clone()), Up::default());
         let mut plan = Plan::new(&project, self.arbiter, &options, images)?;
         let settings = plan.services.iter_mut().find(|settings| settings.service.name == own.name);
         let settings = settings.context("the plan lacks its service")?;
-        if !has_image_volumes {
+        if has_image_volumes {
+            settings.take_image_volumes_of(self.project, self.service);
+        } else {
             *settings = settings.without_image_volumes();
         }
         let words = settings.words_of(&own);
@@ -290,6 +357,30 @@ impl<'a> OneOff<'a> {
 }
 
 impl Plan<'_> {
+    /// Running services other than the `dependencies` must not get new images before a migration. So their pods stay
+    /// unchanged, unless they lack a service.
+    async fn spare_bystanders(&mut self, stack: &Stack<'_>, dependencies: &[String]) -> anyhow::Result<()> {
+        let listed = stack.list(&[]).await?;
+        let needed = if dependencies.is_empty() { Vec::new() } else { self.project.start_order(dependencies, true)? };
+        for member @ Settings { vm, service: Service { name, .. }, .. } in &self.services {
+            let running =
+                listed.iter().find(|it| it.service == *name && !matches!(it.state, State::Created | State::Exited));
+            let Some(running) = running.filter(|_| needed.iter().all(|other| other.name != *name)) else { continue };
+            if self.members(vm).all(|other| listed.iter().any(|it| it.name == *vm && it.service == *other)) {
+                self.spared.insert(vm.clone());
+            } else if member.is_container() {
+                let pod =
+                    Settings::of_pod(self.project, &Vec::from_iter(self.services.iter().filter(|it| it.vm == *vm)))?;
+                ensure!(
+                    pod.keeps_image(stack, member, &stack.managed.specified(&running.name)?.0.is).await?,
+                    "the command must boot `{vm}`, which would start `{name}` with a new image or new files: first run \
+                     `lockstep compose stop {name}`, or `lockstep compose up -d {name}`"
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// Whether its only VM runs with the settings that it would get.
     async fn is_current(&mut self, stack: &Stack<'_>, vm: &str) -> anyhow::Result<bool> {
         self.check_storage(stack).await?;
