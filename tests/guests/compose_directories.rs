@@ -5,7 +5,10 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::process::Command;
 use std::time::SystemTime;
 
-use crate::pods::{project, says};
+use serde_json::json;
+use support::registry::Image;
+
+use crate::pods::{define, project, says};
 
 #[test]
 fn a_writable_directory_is_copied_once_and_outlives_the_project() {
@@ -111,4 +114,43 @@ fn a_service_that_does_not_end_in_time_keeps_what_it_has_written() {
     user.gets("compose stop -t 4");
     user.gets("compose up -d");
     assert_eq!(says(user, "db", "cat /data/last"), "last");
+}
+
+#[test]
+fn mounts_that_would_hide_the_data_of_a_directory_are_refused() {
+    let project = project("");
+    let (user, first) = (&project.0, "a: volumes: [./data:/d, ./data/deep/up:/u]");
+    user.write("data/file", "old");
+    define(user, &[first]);
+    // No VM remains to tell of the mounts, and the host lacks the inner directory.
+    user.gets("compose run a touch /d/new /u/new");
+    for (mounts, why) in [
+        ("./data:/d", "./data/deep/up are in the volume `shop_dir-up-"),
+        ("./data:/d, ./data/deep/up:/u:ro", "./data/deep/up are in the volume `shop_dir-up-"),
+        ("./data:/d, ./data/deep/up:/u, ./data/more:/m", "./data/more are in the volume `shop_dir-data-"),
+        ("./data:/d:ro", "./data are in the volume `shop_dir-data-"),
+    ] {
+        define(user, &[&format!("a: volumes: [{mounts}]")]);
+        user.is_refused("compose up -d", why);
+    }
+    define(user, &[first]);
+    fs::remove_dir_all(user.home.path().join("data")).unwrap();
+    let said = user.gets("compose up --no-start").1;
+    assert!(said.contains("./data is gone") && !said.contains("up is gone"), "{said}");
+}
+
+#[test]
+fn cp_and_run_reach_the_volumes_of_a_service_without_a_vm() {
+    let project = project("");
+    let user = &project.0;
+    user.registry.push("tool:1", &Image::busybox(json!({ "Env": ["PATH=/bin"], "Volumes": { "/own": {} } })));
+    define(user, &["db: volumes: [v:/v]", "tool: image: 'tool:1', profiles: [tools], volumes: [v:/v, ./out:/out]"]);
+    user.is_refused("compose cp tool:/out got", "has no VM yet");
+    user.gets("compose run tool true");
+    user.write("given", "text");
+    user.gets("compose cp given tool:/own/");
+    user.gets("compose run tool cp /own/given /out");
+    user.gets("compose up -d");
+    assert!(user.gets("compose cp tool:/out/given got").1.contains("/v is left out"));
+    assert_eq!(fs::read_to_string(user.home.path().join("got")).unwrap(), "text");
 }

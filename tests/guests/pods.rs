@@ -43,6 +43,13 @@ pub fn project(file: &str) -> Project {
     project
 }
 
+/// Replaces the project's file. Each service is `NAME: KEYS`, and idles unless it has a command.
+pub fn define(user: &User, services: &[&str]) {
+    let head = "x-idle: &idle {<<: *small, command: sleep 999}\nvolumes: {v: {x-lockstep: {size: 16M}}}\nservices:\n";
+    let services = services.iter().map(|service| format!("  {}}}\n", service.replacen(':', ": {<<: *idle,", 1)));
+    user.write("compose.yaml", [SMALL, head, &String::from_iter(services)].concat());
+}
+
 /// The output of a script in a service, on one line.
 pub fn says(user: &User, service: &str, script: &str) -> String {
     let printed = user.gets(&format!("compose exec {service} sh -c | exec 2>&1; {script}; true")).0;
@@ -166,6 +173,84 @@ fn services_join_and_leave_a_vm_with_their_data() {
     user.write("compose.yaml", format!("{SMALL}services:\n{store}"));
     user.gets("compose up -d");
     assert_eq!((states(user), says(user, "store", "cat /data/public/new")), (vec!["running".into()], "kept".into()));
+}
+
+#[test]
+fn down_leaves_a_stopped_service_its_vm_and_its_volume() {
+    let project = project("");
+    let user = &project.0;
+    define(user, &["a: volumes: [v:/v]", "b: volumes: [v:/v], profiles: [tools]"]);
+    user.gets("compose up --no-start");
+    assert!(user.gets("compose down -v b").1.contains("`shop_v` stays, because `shop-a` has it"));
+    user.gets("compose up --no-start b");
+    assert_eq!(user.gets("compose down -v a").0, "");
+    assert_eq!(states(user).len(), 2);
+}
+
+#[test]
+fn a_service_that_ran_still_runs_after_its_group_has_changed() {
+    let project = project("");
+    let (user, a) = (&project.0, "a: volumes: [v:/v]");
+    define(user, &[a]);
+    user.gets("compose up -d");
+    // The port renames the VM.
+    for b in ["b: volumes: [v:/v]", "b: volumes: [v:/v], ports: ['127.0.0.1::80']"] {
+        define(user, &[a, b]);
+        user.is_refused("compose up -d --no-recreate", "join or leave the VM `shop-a`");
+        user.is_refused("compose up --no-start", "join or leave the VM `shop-a`");
+        user.gets("compose up -d b");
+        assert_eq!(states(user), ["running", "running"]);
+    }
+    user.is_refused("compose port a 80", "does not publish");
+    define(user, &[a]);
+    assert!(user.gets("compose up -d").1.contains("`b` is removed from `shop-b`"));
+}
+
+#[test]
+fn a_neighbour_neither_deploys_a_new_image_nor_takes_it_back() {
+    let project = project("");
+    let (user, db) = (&project.0, "db: x-lockstep: {vm: all}");
+    let web = "web: image: 'web:1', x-lockstep: {vm: all}, depends_on: [db]";
+    let release = |version: &str| {
+        let layer = Layer::default().file("version", version).gzip();
+        user.registry.push("web:1", &Image::busybox(json!({ "Env": ["PATH=/bin"] })).with(layer));
+        user.gets("compose pull web");
+    };
+    define(user, &[db, web]);
+    release("1");
+    user.gets("compose up -d");
+    release("2");
+    assert_eq!(user.gets("compose run web cat /version").0, "2");
+    define(user, &[db, web, "tool: x-lockstep: {vm: all}, depends_on: [db]"]);
+    user.is_refused("compose run tool true", "would start `web` with a new image");
+    assert_eq!(says(user, "web", "cat /version"), "1");
+
+    // Without its user, it fails before the order to start is answered.
+    define(user, &[db, web, "job: user: missing, x-lockstep: {vm: all}, depends_on: [web]"]);
+    user.is_refused("compose up -d", "because `web` has started with a new image");
+    assert_eq!(says(user, "web", "cat /version"), "2");
+}
+
+#[test]
+fn a_run_outlives_the_services_of_its_pod_and_each_has_its_own_status() {
+    let project = project("");
+    let user = &project.0;
+    define(
+        user,
+        &["a: volumes: [v:/v]", "b: volumes: [v:/v], healthcheck: {test: 'false', interval: 200ms, retries: 1}"],
+    );
+    user.is_refused("compose up --wait", "`b` is unhealthy");
+    eventually("the host knows", || (services(user)[0]["Status"] == "running").then_some(()));
+    std::thread::scope(|scope| {
+        let run = scope.spawn(|| user.gets("compose run a sh -c | mkfifo /v/pipe; cat /v/pipe").0);
+        eventually("the command runs", || says(user, "a", "ls /v").contains("pipe").then_some(()));
+        user.gets("compose stop a");
+        assert!(user.gets("compose stop b").1.contains("stays up for a `run`"));
+        user.gets("compose run a sh -c | echo done >/v/pipe");
+        assert_eq!(run.join().unwrap(), "done\n");
+    });
+    user.gets("compose stop --timeout 60");
+    assert_eq!(services(user)[0]["Status"], "its VM is stopped");
 }
 
 #[test]
