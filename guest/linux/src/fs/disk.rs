@@ -153,17 +153,28 @@ impl Disk {
         self.requests.disk.borrow_mut().submit(operation).map_err(|(error, _)| fail(error))
     }
 
+    /// Waits until `outcome` has a value. If the disk answers at once, as for early writes, the thread keeps its turn:
+    /// others would only run into the locks that it holds.
+    fn wait<T>(&self, outcome: impl Fn() -> Option<T>) -> T {
+        outcome().unwrap_or_else(|| {
+            if sched::would_lose_turn() {
+                before_run();
+                poll();
+            }
+            sched::wait_uninterrupted(&self.requests.completed, outcome)
+        })
+    }
+
     /// Waits until `is_enough` holds of the writes behind.
     fn wait_for_writes(&self, is_enough: impl Fn(&BTreeMap<u64, Behind>) -> bool) {
-        sched::wait_uninterrupted(&self.requests.completed, || is_enough(&self.requests.behind.borrow()).then_some(()));
+        self.wait(|| is_enough(&self.requests.behind.borrow()).then_some(()));
     }
 
     /// Executes one request. Other threads run meanwhile.
     fn carry_out(&self, operation: Operation) -> Result<Operation, DeviceError> {
         self.lacked_space.set(false);
         let number = self.submit(operation)?;
-        let take = || self.requests.done.borrow_mut().remove(&number);
-        sched::wait_uninterrupted(&self.requests.completed, take).map_err(fail)
+        self.wait(|| self.requests.done.borrow_mut().remove(&number)).map_err(fail)
     }
 }
 

@@ -7,6 +7,7 @@
 use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
 
+use lockstep_abi::time::RECENT_NS;
 use lockstep_inet::{Address, Card, Id, Link, Offload, Stack};
 use lockstep_net::frames::Frames;
 use lockstep_runtime::single::Single;
@@ -26,8 +27,8 @@ const RETURNED: usize = 32;
 /// Sent frames wait for at most this many short turns of other threads, which may add theirs. Each notification of the
 /// card costs an exit, and a protected guest also a round trip of its host's threads.
 const HELD_TURNS: usize = 3;
-/// They wait at most this long, if a turn is not short after all.
-const HELD_NS: u64 = 1_000_000;
+/// They wait at most this long for a turn that is not short after all. The alarm costs several exits, and ends the turn.
+const HELD_NS: u64 = 1_000_000 + RECENT_NS;
 /// The stack's timers run at every poll. The processor wakes for them at most this often.
 const GRAIN_NS: u64 = 10_000_000;
 
@@ -44,7 +45,14 @@ impl Nic {
     /// Notes that the card is about to be notified.
     fn release(&mut self) {
         (self.sent, self.received) = (0, 0);
-        self.held.take().into_iter().for_each(|(_, timer)| sched::cancel(timer));
+        self.end_hold();
+    }
+
+    /// Cancels the timer of the sent frames. Returns the turns for which they have waited.
+    fn end_hold(&mut self) -> usize {
+        let Some((turns, timer)) = self.held.take() else { return 0 };
+        sched::cancel(timer);
+        turns
     }
 }
 
@@ -229,17 +237,13 @@ pub fn poll() {
 pub fn before_run(is_brief: bool) {
     with(|network| {
         let Some(nic) = network.nic.as_mut().filter(|nic| nic.sent > 0 || nic.received >= RETURNED) else { return };
-        let may_wait = is_brief && nic.sent.max(nic.received) < RETURNED;
-        match &mut nic.held {
-            Some((turns, _)) if may_wait && *turns < HELD_TURNS => *turns += 1,
-            None if may_wait => {
-                let expired = Timer::Call(Rc::new(|| before_run(false)));
-                nic.held = Some((1, sched::at(time::recent_clock_ns() + HELD_NS, expired)));
-            }
-            _ => {
-                nic.release();
-                nic.frames.sync();
-            }
+        let turns = nic.end_hold();
+        if is_brief && turns < HELD_TURNS && nic.sent.max(nic.received) < RETURNED {
+            let expired = Timer::Call(Rc::new(|| before_run(false)));
+            nic.held = Some((turns + 1, sched::at(time::recent_clock_ns() + HELD_NS, expired)));
+        } else {
+            nic.release();
+            nic.frames.sync();
         }
     });
 }

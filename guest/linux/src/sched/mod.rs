@@ -116,6 +116,11 @@ pub fn is_slice_over() -> bool {
     SEEN_TICKS.load(Relaxed) != time::ticks()
 }
 
+/// Whether a wait would cost the running thread the rest of its time slice.
+pub fn would_lose_turn() -> bool {
+    !is_slice_over() && !SCHEDULER.borrow_mut().is_empty()
+}
+
 /// Address of the number of ticks that the scheduler has handled.
 pub fn seen_ticks_address() -> u64 {
     SEEN_TICKS.as_ptr() as u64
