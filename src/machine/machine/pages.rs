@@ -24,8 +24,8 @@ use super::vcpu::{KvmError, Vm};
 const READ_FOR_EACH_CHANGE: usize = 4;
 /// The most pages that a digest reads without KVM's log, 256 MiB. The guest stands still meanwhile.
 const MOST_READ: usize = 64 << 10;
-/// With shadow page tables, a write's fault costs about as much as a digest of so many pages. So written pages stay in the log, until
-/// digests have read this many in vain for each one that the guest still changes.
+/// With shadow page tables, a write's fault costs about as much as a digest of so many pages. So written pages stay in
+/// the log, until digests have read this many in vain for each one that the guest still changes.
 const READS_FOR_A_FAULT: usize = 32;
 
 /// Handle to a guest's pages. All threads may use it while the guest runs.

@@ -11,8 +11,9 @@
 //!  record ──► free slots ──► map in memory ──► journal and slots stable ──► map in index.redb, old slots are free
 //! ```
 //!
-//! A checkpoint begins at the latest when half the journal is full. It runs beside the writes, which use the other half. A slot gets
-//! new content only after a checkpoint in which nobody uses it, so the journal never names a slot with other content.
+//! A checkpoint begins at the latest when half the journal is full. It runs beside the writes, which use the other
+//! half. A slot gets new content only after a checkpoint in which nobody uses it, so the journal never names a slot with
+//! other content.
 //!
 //! # Why a journal of our own
 //!

@@ -17,6 +17,9 @@ use crate::wire::Caller;
 
 /// The pause after each step. So this reads at most 4 MiB/s.
 const PAUSE: Duration = Duration::from_secs(1);
+/// It is prolonged by this, if the store has flushed [`BUSY_FLUSHES`] times in it. Outputs wait for those flushes.
+const BUSY_PAUSE: Duration = Duration::from_secs(4);
+const BUSY_FLUSHES: u64 = 20;
 /// A pass is followed by a rest of a quarter of the node's age, up to this. Otherwise small volumes would be read many
 /// times a minute.
 const LONGEST_REST: Duration = Duration::from_secs(3600);
@@ -42,7 +45,11 @@ pub async fn repair(shared: Arc<Shared>) {
             }
             Err(error) => return drop(shared.failures.send(error.into())),
         }
+        let flushes = shared.store.flushes();
         sleep(PAUSE).await;
+        if shared.store.flushes() >= flushes + BUSY_FLUSHES {
+            sleep(BUSY_PAUSE).await;
+        }
     }
 }
 
