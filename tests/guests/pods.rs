@@ -180,7 +180,9 @@ fn down_leaves_a_stopped_service_its_vm_and_its_volume() {
     let project = project("");
     let user = &project.0;
     define(user, &["a: volumes: [v:/v]", "b: volumes: [v:/v], profiles: [tools]"]);
-    user.gets("compose up --no-start");
+    user.gets("compose up -d");
+    user.is_refused("compose down -v b", "`shop-a` has the volume `shop_v`");
+    user.gets("compose stop");
     assert!(user.gets("compose down -v b").1.contains("`shop_v` stays, because `shop-a` has it"));
     user.gets("compose up --no-start b");
     assert_eq!(user.gets("compose down -v a").0, "");

@@ -196,6 +196,10 @@ impl Stack<'_> {
     pub(super) async fn delete_unused_volumes(&self, mut names: BTreeSet<String>) -> anyhow::Result<()> {
         self.managed.renewed().await?;
         for (vm, state) in &self.managed.view()?.vms {
+            // A volume that is in use elsewhere fails the command.
+            if !state.stays_down() && pod::containers(state).is_empty() {
+                continue;
+            }
             let specs = state.spec.iter().flat_map(|spec| [spec.is.clone(), spec.is.at_next_boot()]);
             for name in specs.flat_map(|spec| volumes::owners::volumes(&spec)) {
                 if names.remove(&name) {
