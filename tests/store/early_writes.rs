@@ -1,18 +1,17 @@
 //! Tests that a guest does not wait for its volume, and that its outputs and its end do, on whichever host.
 
-use std::path::Path;
-
 use lockstep::console::status::{Health, Role, Status};
 use lockstep::replication::phase::Phase;
 use lockstep::testbed::pair::{Host, Vm, words};
 use lockstep::testbed::process::{Process, lockstep, run};
-use lockstep::testbed::store::{Node, Store, address};
+use lockstep::testbed::store::{Store, address};
 use nix::sys::signal::Signal;
 use support::console::{Console, reports};
 use support::linux::busybox_image;
 use support::pair::Setup;
 
 use crate::nodes;
+use crate::small_disk::SmallDisk;
 
 /// Flushes a file for each line of the input, and says whether it could.
 const SCRIPT: &str = r#"echo ready
@@ -151,30 +150,13 @@ fn a_stop_gives_up_the_outputs_with_the_writes_and_the_log_replays() {
     assert!(command(format!("log {log}")).contains("done early"));
 }
 
-/// A file system in memory, until this is dropped.
-struct SmallDisk(String);
-
-impl SmallDisk {
-    fn at(directory: &Path) -> Self {
-        std::fs::create_dir(directory).unwrap();
-        run(&format!("mount -t tmpfs -o size=900m lockstep-test {}", directory.display())).unwrap();
-        SmallDisk(directory.display().to_string())
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        let _ = run(&format!("umount --lazy {}", self.0));
-    }
-}
-
 #[test]
 fn promised_room_is_there_after_another_volume_has_filled_the_node_and_then_the_guest_is_told() {
     let _turn = nodes::turn();
     let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let disk = SmallDisk::at(&files.path().join("disk"));
     let arbiter = files.path().display().to_string();
-    let node = Node::start(1, Path::new(&disk.0).join("node"), &arbiter).unwrap();
+    let node = disk.node(1, &arbiter);
     node.process.address("NBD at").unwrap();
     let store = Store { nodes: vec![node], arbiter, files };
     support::eventually("the volume is created", || store.volume("create v --size 16M --chain 1").ok());
@@ -182,13 +164,12 @@ fn promised_room_is_there_after_another_volume_has_filled_the_node_and_then_the_
     let clerk = Clerk::start(&store, "");
     // Nothing tells the paused guest's host that the room is gone.
     clerk.operates("pause");
-    // The node cannot grow any more, and its slots fill.
-    let space = nix::sys::statvfs::statvfs(Path::new(&disk.0)).unwrap();
-    run(&format!("fallocate -l {} {}/filler", space.blocks_available() * space.fragment_size() - (32 << 20), disk.0))
-        .unwrap();
+    disk.fill();
     let other = format!("nbd://{}/other", store.nodes[0].address);
     let fill = format!("qemu-img bench -w -f raw --pattern 7 -s 1M -d 1 -c 1000 {other}");
     support::eventually("the node is full", || run(&fill).err().filter(|error| error.to_string().contains("No space")));
+    // A read waits until the node has written all that it has accepted.
+    run(&format!("qemu-img bench -f raw -c 1 {other}")).unwrap();
     clerk.operates("resume");
     // The first batch is promised room, and its answer ends the promise.
     clerk.console.type_bytes(b"third\n");

@@ -16,6 +16,7 @@ mod postgres;
 mod restored_postgres;
 mod s3;
 mod sick_disks;
+mod small_disk;
 mod stale_log;
 mod transfer;
 mod usage;

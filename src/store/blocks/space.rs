@@ -18,7 +18,7 @@ pub type Listener = dyn Fn(Event) + Send + Sync;
 /// For which writes a store has free slots. They are allocated, so no other process can take their space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Room {
-    /// Only the slots for records in flight are left, or that is not known.
+    /// Only a few slots for records in flight are left, or that is not known.
     #[default]
     Doubtful,
     /// For those to which room was promised, even if the store is full.
@@ -212,15 +212,22 @@ impl Store {
         *lock(&self.room)
     }
 
+    /// The free bytes above the headroom after the last write. This never waits for the disk.
+    pub(crate) fn spare_bytes(&self) -> u64 {
+        self.spare_bytes.load(SeqCst)
+    }
+
     /// Decides whether the store is full. `Some`: that has changed.
     pub(super) fn judge_space(&self, inner: &mut Inner) -> Option<bool> {
         let (free, headroom) = (inner.slots.free(), self.headroom());
         let is_low = free < if inner.is_full { 2 * headroom } else { headroom };
         let is_full = is_low || !inner.has_reserve;
         let in_flight = self.options.headroom_bytes / 2 / BLOCK_BYTES;
+        self.spare_bytes.store(free.saturating_sub(headroom) * BLOCK_BYTES, SeqCst);
         *lock(&self.room) = match free {
             _ if !is_full && free >= headroom + in_flight => Room::Plenty,
-            _ if free >= in_flight => Room::ForPromised,
+            // The records that were in flight may have taken most of their part.
+            _ if free >= in_flight / 4 => Room::ForPromised,
             _ => Room::Doubtful,
         };
         (std::mem::replace(&mut inner.is_full, is_full) != is_full).then_some(is_full)
@@ -244,8 +251,11 @@ mod tests {
         while !store.is_full().unwrap() {
             write();
         }
-        // The last write has taken a part of the headroom.
-        for _ in 1..(3 << 20) / PIECE {
+        // Half of the records that may be in flight.
+        for _ in 0..(256 << 10) / PIECE {
+            write();
+        }
+        for _ in 0..(3 << 20) / PIECE {
             assert_eq!(store.room(), Room::ForPromised);
             write();
         }

@@ -151,6 +151,8 @@ pub struct Store {
     /// They are told when the store is full, and when it has room again.
     pub(super) listeners: Mutex<Vec<Weak<Listener>>>,
     pub(super) room: Mutex<Room>,
+    /// See [`Store::spare_bytes`].
+    pub(super) spare_bytes: AtomicU64,
     /// See [`Store::reserve_for_promises`].
     pub(super) promised_bytes: AtomicU64,
     /// Where damaged blocks are repaired from.
@@ -198,6 +200,7 @@ impl Store {
             flusher: Mutex::new(None),
             listeners: Mutex::new(Vec::new()),
             room: Mutex::default(),
+            spare_bytes: AtomicU64::new(0),
             promised_bytes: AtomicU64::new(0),
             copies: OnceLock::new(),
             max_batch,

@@ -281,6 +281,14 @@ impl Node {
         self.serving.spare_room.clone_from(nodes);
     }
 
+    /// Another node has reported that it is full. Its next pong would say so too, but may come after more records than
+    /// its headroom holds.
+    pub(crate) fn on_full(&mut self, node: NodeId) {
+        if self.config.member(node).is_some() {
+            self.serving.on_full(node, true);
+        }
+    }
+
     /// Says whether the next requests may use the headroom of full disks, because their client was promised room.
     #[doc(hidden)]
     pub fn set_promised(&mut self, is_promised: bool) {

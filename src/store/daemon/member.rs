@@ -155,7 +155,7 @@ impl Member {
             match event {
                 Some(Event::Message(envelope, memory)) => self.on(Input::Message(envelope), memory),
                 Some(Event::Request(asked)) => self.on_request(asked),
-                Some(Event::Storage(event)) => self.on(Input::Storage(event), None),
+                Some(Event::Storage(event)) => self.on_storage(event),
                 Some(Event::Chain(chain)) => self.on(Input::Config(chain), None),
                 Some(Event::Nodes(nodes)) => {
                     self.manager.set_nodes(&nodes);
@@ -218,7 +218,20 @@ impl Member {
         }
     }
 
+    fn on_storage(&mut self, event: storage::Event) {
+        let has_become_full = event == storage::Event::Full(true);
+        self.on(Input::Storage(event), None);
+        if has_become_full {
+            // The head accepts writes until it has the report.
+            self.reported = None;
+            self.on_tick();
+        }
+    }
+
     fn on_status(&mut self, node: NodeId, status: Status) {
+        if status.is_full {
+            self.node.on_full(node);
+        }
         self.manager.on_status(boot_clock_ns(), node, status.clone());
         for other in self.manager.relays(self.node.config(), node) {
             self.send(other, Outgoing::Now(self.frame(Content::Status(node, status.clone()))));

@@ -9,6 +9,7 @@
 //! | [`commands`] | carries out the commands to a volume's storage |
 //! | `damage` | puts damaged files aside, so that the node gets new copies |
 //! | `history` | logs the changes of a volume's chain |
+//! | `intake` | limits the data that waits for the disk |
 //! | `logs` | has machine logs repaired that nobody writes, and removes their old copies |
 //! | [`number`] | finds the number of a node that is started without one |
 //! | `promises` | promises room to clients whose writes complete early |
@@ -28,6 +29,7 @@ mod damage;
 mod disk;
 pub mod export;
 mod history;
+mod intake;
 mod logs;
 pub mod member;
 pub mod number;
@@ -70,8 +72,8 @@ const CATALOGUE_PAUSE: Duration = Duration::from_millis(500);
 const CATALOGUE_PATIENCE: Duration = Duration::from_secs(1);
 /// The pause after a log could not be deleted.
 const DELETION_PAUSE: Duration = Duration::from_secs(10);
-/// The most bytes of messages from other nodes, and of requests and answers of clients, that wait for the disk or for
-/// their receiver.
+/// The most bytes that wait for the disk or for their receiver: of data to be written, of other messages from nodes,
+/// and of other requests and answers of clients.
 const MEMORY: usize = 64 << 20;
 
 /// A storage node.
@@ -138,6 +140,7 @@ pub struct Shared {
     /// Counts the connections to other nodes.
     connections: Arc<AtomicU64>,
     volumes: RwLock<BTreeMap<u64, Running>>,
+    intake: intake::Intake,
     memory_for_nodes: Arc<Semaphore>,
     memory_for_clients: Arc<Semaphore>,
     /// Whoever has this reads the catalogue for a client. So clients cause one read at a time.
@@ -264,6 +267,7 @@ pub async fn run<F: Future<Output = ()> + Send + 'static>(
     let (failures, mut failed) = mpsc::unbounded_channel();
     let shared = Arc::new(Shared {
         me,
+        intake: intake::Intake::new(store.clone()),
         store,
         disk,
         logs,

@@ -13,7 +13,7 @@ use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use super::commands::Memory;
 use super::export::{self, Export};
 use super::member::{Asked, Event};
-use super::{Shared, overtake, promises};
+use super::{Shared, intake, overtake, promises};
 use crate::blocks::error::StoreError;
 use crate::blocks::repair::DamagedBlock;
 use crate::blocks::space::Room;
@@ -190,8 +190,12 @@ async fn hear_node(mut stream: Connection, sender: NodeId, shared: &Shared) -> R
                     Some(false) | None => nodes.remove(&sender),
                 });
             }
+            let try_take = || match intake::bytes_of_frame(&frame.content, length) {
+                Some(bytes) => shared.intake.try_admit(bytes),
+                None => shared.memory_for_nodes.clone().try_acquire_many_owned(length).ok(),
+            };
             if backlog.available_permits() == BACKLOG
-                && let Ok(memory) = shared.memory_for_nodes.clone().try_acquire_many_owned(length)
+                && let Some(memory) = try_take()
             {
                 hand_on(frame, Some(memory));
             } else if overtake(&mut frame) {
@@ -205,7 +209,11 @@ async fn hear_node(mut stream: Connection, sender: NodeId, shared: &Shared) -> R
     };
     let handing_on = async {
         while let Some((frame, length, _place)) = waiting.recv().await {
-            hand_on(frame, take(&shared.memory_for_nodes, length).await);
+            let memory = match intake::bytes_of_frame(&frame.content, length) {
+                Some(bytes) => Some(shared.intake.admit(bytes).await),
+                None => take(&shared.memory_for_nodes, length).await,
+            };
+            hand_on(frame, memory);
         }
         Ok(())
     };
@@ -244,7 +252,13 @@ async fn serve_client(stream: Connection, volume: u64, shared: &Shared) -> Resul
                 refuse(Refusal::TooLong);
                 continue;
             }
-            let memory = take(&shared.memory_for_clients, bytes).await;
+            let memory = if let Wish::Change { change, .. } = &request.wish
+                && let Some(bytes) = intake::bytes_of_write(change)
+            {
+                Some(shared.intake.admit(bytes).await)
+            } else {
+                take(&shared.memory_for_clients, bytes).await
+            };
             if !shared.tell(volume, Event::Request(Asked { request, memory, answers: answers.clone() })) {
                 refuse(Refusal::NotNow);
             }

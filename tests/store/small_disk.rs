@@ -1,0 +1,66 @@
+//! A storage node whose disk is small and slow, and a test that the records which wait for it still fit.
+
+use std::path::Path;
+
+use lockstep::testbed::pair::words;
+use lockstep::testbed::process::{Process, lockstep, run};
+use lockstep::testbed::store::{Node, Store, address};
+use support::eventually;
+
+use crate::nodes;
+
+/// A file system in memory, until this is dropped.
+pub struct SmallDisk(String);
+
+impl SmallDisk {
+    pub fn at(directory: &Path) -> Self {
+        std::fs::create_dir(directory).unwrap();
+        run(&format!("mount -t tmpfs -o size=900m lockstep-test {}", directory.display())).unwrap();
+        SmallDisk(directory.display().to_string())
+    }
+
+    /// Starts a node on it, which writes more slowly than a client sends.
+    pub fn node(&self, id: usize, arbiter: &str) -> Node {
+        let (library, data, address) = (format!("{}/slow_write.so", self.0), format!("{}/node", self.0), address());
+        run(&format!("gcc -shared -fPIC -o {library} {}/tests/store/slow_write.c", env!("CARGO_MANIFEST_DIR")))
+            .unwrap();
+        let mut command =
+            lockstep(words(&format!("store --id {id} --listen {address}:7720 --arbiter {arbiter} --data {data}")));
+        command.env("LD_PRELOAD", library).env("LOCKSTEP_LOG", "lockstep=info");
+        let process = Process::start("storage node", command, None).unwrap();
+        Node { process, data: data.into(), address }
+    }
+
+    /// Leaves the node only the slots that it has.
+    pub fn fill(&self) {
+        let space = nix::sys::statvfs::statvfs(Path::new(&self.0)).unwrap();
+        let bytes = space.blocks_available() * space.fragment_size() - (32 << 20);
+        run(&format!("fallocate -l {bytes} {}/filler", self.0)).unwrap();
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = run(&format!("umount --lazy {}", self.0));
+    }
+}
+
+#[test]
+fn a_slow_tail_that_fills_up_leaves_its_chain_and_returns() {
+    let _turn = nodes::turn();
+    let files = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let disk = SmallDisk::at(&files.path().join("disk"));
+    let arbiter = files.path().display().to_string();
+    let nodes = vec![Node::start(1, files.path().join("head"), &arbiter).unwrap(), disk.node(2, &arbiter)];
+    let mut store = Store { nodes, arbiter, files };
+    eventually("the volume is created", || store.volume("create v --size 1G --chain 1,2").ok());
+    store.has_copies(2).unwrap();
+    disk.fill();
+    run(&format!("qemu-img bench -w -f raw --pattern 7 -s 1M -d 16 -c 300 {}", store.nbd(0))).unwrap();
+    store.has_copies(1).unwrap();
+    std::fs::remove_file(format!("{}/filler", disk.0)).unwrap();
+    store.has_copies(2).unwrap();
+    assert_eq!(store.nodes[1].process.ended(), None);
+    drop(store.nodes);
+    drop(disk);
+}
