@@ -4,9 +4,10 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::sync::Mutex;
 use std::sync::mpsc::{self, TryRecvError};
+use std::time::Duration;
 
 use support::computers::Computers;
-use support::{PATIENCE, eventually};
+use support::{PATIENCE, count_from, eventually};
 
 use crate::compose::has_healed;
 
@@ -105,6 +106,8 @@ pub fn while_host_is_lost(
         drop(has_begun);
         assert_eq!(begun.iter().count(), 2);
         computers.crash(host);
+        // Campaigns keep up the load while the VMs get new backups.
+        std::thread::sleep(Duration::from_secs(count_from("LOCKSTEP_SECONDS", 0)));
     });
     let results = results.into_inner().unwrap();
     println!("{host} was lost during {} visits", results.len());
