@@ -20,7 +20,7 @@ const LONE_BATCHES: u8 = 4;
 pub(super) enum Gathering {
     #[default]
     Never,
-    /// While the guest runs, if recent batches had several of them.
+    /// While the guest runs, if they have recently come in quick succession.
     IfFrequent,
     Always,
 }
@@ -34,6 +34,8 @@ pub(super) struct Gathered {
     count: u32,
     /// When the first and the last one were logged.
     times: Option<(Instant, Instant)>,
+    /// When the newest awaited entry was logged, also one that has left, unless the guest has waited since.
+    newest: Option<Instant>,
     /// For how many more batches outputs count as frequent.
     frequent_for: u8,
 }
@@ -41,8 +43,14 @@ pub(super) struct Gathered {
 impl Gathered {
     /// The guest has logged an entry. `awaited_at` is the time of one that is awaited.
     pub fn add(&mut self, awaited_at: Option<Instant>) {
-        self.is_idle = false;
+        if std::mem::take(&mut self.is_idle) {
+            self.newest = None;
+        }
         if let Some(now) = awaited_at {
+            // The sizes of batches do not show this if the backup answers before the next output.
+            if self.newest.replace(now).is_some_and(|newest| now < newest + SILENCE) {
+                self.frequent_for = LONE_BATCHES;
+            }
             self.count += 1;
             self.times.get_or_insert((now, now)).1 = now;
         }
@@ -95,11 +103,12 @@ mod tests {
 
     #[test]
     fn outputs_leave_at_once_again_when_they_have_become_rare() {
-        let now = Instant::now();
+        let mut now = Instant::now();
         let mut gathered = frequent(now);
         for _ in 0..LONE_BATCHES {
             assert!(!gathered.is_urgent());
             gathered.leave();
+            now += SILENCE;
             gathered.add(Some(now));
         }
         assert!(gathered.is_urgent() && !gathered.goes_on(now));
@@ -119,6 +128,19 @@ mod tests {
         let began = Instant::now();
         let gathered = Gathered { gathering: Gathering::Always, ..frequent(began) };
         assert!(gathered.goes_on(began + LONGEST / 2) && !gathered.goes_on(began + LONGEST));
+    }
+
+    #[test]
+    fn outputs_in_quick_succession_gather_unless_the_guest_has_waited_between_them() {
+        for has_waited in [false, true] {
+            let now = Instant::now();
+            let mut gathered = Gathered { gathering: Gathering::IfFrequent, ..Gathered::default() };
+            gathered.add(Some(now));
+            gathered.leave();
+            gathered.is_idle = has_waited;
+            gathered.add(Some(now + SILENCE / 2));
+            assert_eq!(gathered.is_urgent(), has_waited);
+        }
     }
 
     #[test]
