@@ -16,6 +16,7 @@
 //! | `socket`, `ports`, `options` | the table of sockets; which socket has which address |
 //! | `tcp` | connections and listeners |
 //! | `datagram` | UDP, echo and raw sockets |
+//! | `dialogues` | which clients are about to send their next request |
 //! | `icmp` | echo, and errors about packets |
 //! | `ip` | addresses, routes, neighbours, fragments, multicast, DHCP |
 //! | `buffer`, `secret`, `link`, `error` | queues of bytes; unpredictable numbers; the card; why calls fail |
@@ -26,6 +27,8 @@ extern crate alloc;
 
 mod buffer;
 mod datagram;
+#[doc(hidden)]
+pub mod dialogues;
 mod error;
 mod icmp;
 mod input;

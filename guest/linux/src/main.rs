@@ -116,7 +116,7 @@ const DEVICES: sched::Devices = sched::Devices {
     },
     sleep: |seen| {
         // If a disk request has completed meanwhile, no interrupt will report it: check again instead of sleeping.
-        if !disk::before_sleep() {
+        if !fs::group_commit::before_sleep() && !disk::before_sleep() {
             net::sleep(seen);
         }
     },

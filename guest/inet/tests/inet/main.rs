@@ -1,6 +1,7 @@
 //! Tests the stack on a simulated network, in simulated time. `LOCKSTEP_SEEDS=N` runs more seeds.
 
 mod datagrams;
+mod dialogues;
 mod fuzz;
 mod limits;
 mod members;

@@ -15,10 +15,14 @@ use lockstep_ext4::{Device, DeviceError};
 use lockstep_runtime::single::Single;
 use lockstep_runtime::{gate, pv, report};
 
+use super::group_commit;
 use crate::sched::{self, WaitQueue};
 
 /// The most writes that are in flight behind their threads, and their bytes.
 const MOST_BEHIND: (usize, usize) = (32, 2 << 20);
+
+/// After so many changes in a row that were complete at once, the disk is taken to write early.
+const EARLY_STREAK: u8 = 8;
 
 /// The inodes of a file system with data that could not be written.
 pub type FailedInodes = Rc<RefCell<BTreeSet<u32>>>;
@@ -39,6 +43,8 @@ struct Requests {
     /// Whether there are new requests that the disk was not notified of. It checks for them by itself when the
     /// processor sleeps.
     unseen: Cell<bool>,
+    /// See [`EARLY_STREAK`]. It counts only while other threads are ready.
+    streak: Cell<u8>,
 }
 
 static REQUESTS: Single<Option<Rc<Requests>>> = Single::new(None);
@@ -58,11 +64,16 @@ pub struct Disk {
 /// Finds the machine's disk, if it has one. Called once.
 pub fn find() -> Option<Disk> {
     let disk = RefCell::new(lockstep_disk::Disk::find()?);
-    let (done, behind) = Default::default();
-    let requests = Rc::new(Requests { disk, done, behind, completed: WaitQueue::new(), unseen: Cell::new(false) });
+    let (done, behind, unseen, streak) = Default::default();
+    let requests = Rc::new(Requests { disk, done, behind, completed: WaitQueue::new(), unseen, streak });
     *REQUESTS.borrow_mut() = Some(requests.clone());
     let sectors = requests.disk.borrow().shape().sectors;
     Some(Disk { requests, first: 0, sectors, failed: Rc::default(), status: None, lacked_space: Cell::new(false) })
+}
+
+/// Whether writes complete before they are stable, so that outputs wait for a flush instead of its thread.
+pub fn writes_early() -> bool {
+    REQUESTS.borrow_mut().as_ref().is_some_and(|requests| requests.streak.get() >= EARLY_STREAK)
 }
 
 /// Wakes the threads whose requests are complete.
@@ -155,26 +166,30 @@ impl Disk {
 
     /// Waits until `outcome` has a value. If the disk answers at once, as for early writes, the thread keeps its turn:
     /// others would only run into the locks that it holds.
-    fn wait<T>(&self, outcome: impl Fn() -> Option<T>) -> T {
-        outcome().unwrap_or_else(|| {
-            if sched::would_lose_turn() {
-                before_run();
-                poll();
+    fn wait<T>(&self, is_change: bool, outcome: impl Fn() -> Option<T>) -> T {
+        let mut at_once = outcome();
+        if at_once.is_none() && sched::would_lose_turn() {
+            before_run();
+            poll();
+            at_once = outcome();
+            if is_change {
+                self.requests.streak.update(|streak| if at_once.is_some() { streak.saturating_add(1) } else { 0 });
             }
-            sched::wait_uninterrupted(&self.requests.completed, outcome)
-        })
+        }
+        at_once.unwrap_or_else(|| sched::wait_uninterrupted(&self.requests.completed, outcome))
     }
 
     /// Waits until `is_enough` holds of the writes behind.
     fn wait_for_writes(&self, is_enough: impl Fn(&BTreeMap<u64, Behind>) -> bool) {
-        self.wait(|| is_enough(&self.requests.behind.borrow()).then_some(()));
+        self.wait(true, || is_enough(&self.requests.behind.borrow()).then_some(()));
     }
 
     /// Executes one request. Other threads run meanwhile.
     fn carry_out(&self, operation: Operation) -> Result<Operation, DeviceError> {
         self.lacked_space.set(false);
+        let is_change = !matches!(operation, Operation::Read { .. });
         let number = self.submit(operation)?;
-        self.wait(|| self.requests.done.borrow_mut().remove(&number)).map_err(fail)
+        self.wait(is_change, || self.requests.done.borrow_mut().remove(&number)).map_err(fail)
     }
 }
 
@@ -223,6 +238,7 @@ impl Device for Disk {
     }
 
     fn flush(&mut self) -> Result<(), DeviceError> {
+        group_commit::on_flush();
         // The disk's flush covers only writes that are complete.
         self.wait_for_writes(|behind| behind.values().all(|write| !Rc::ptr_eq(&write.failed, &self.failed)));
         // A disk without a cache completes a write only when it is on stable storage.

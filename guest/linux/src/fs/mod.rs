@@ -3,6 +3,7 @@
 mod dentry;
 pub mod disk;
 pub mod files;
+pub mod group_commit;
 pub mod image;
 pub mod locks;
 pub mod memory;

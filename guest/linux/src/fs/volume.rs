@@ -16,7 +16,7 @@ use lockstep_ext4::{Changes, Error, FileSystem, LOST_AND_FOUND, ROOT, RenameMode
 use lockstep_runtime::report;
 use lockstep_runtime::single::Single;
 
-use super::{Attributes, Change, Condition, Dentry, Entry, Extended, New, Node, Space, TYPE, mode};
+use super::{Attributes, Change, Condition, Dentry, Entry, Extended, New, Node, Space, TYPE, group_commit, mode};
 use crate::clock;
 use crate::errno::{Answer, EINVAL, EIO, ENOSPC, ENOTDIR, EXDEV, Errno};
 use crate::fs::disk::{self, Disk, FailedInodes};
@@ -647,6 +647,9 @@ impl Node for VolumeNode {
     }
 
     fn sync(&self, data: bool) -> Answer<()> {
+        if disk::writes_early() {
+            group_commit::join();
+        }
         self.make_durable(data)
     }
 

@@ -131,6 +131,11 @@ fn current() -> Rc<dyn Task> {
     SCHEDULER.borrow_mut().current.clone().expect("a thread runs")
 }
 
+/// Tells the running thread from all others that live.
+pub fn current_address() -> usize {
+    Rc::as_ptr(&current()).addr()
+}
+
 /// Sets the devices. Must be called before a thread runs.
 pub fn init(devices: Devices) {
     SCHEDULER.borrow_mut().devices = Some(devices);

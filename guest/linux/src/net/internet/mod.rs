@@ -8,7 +8,7 @@ mod options;
 use alloc::boxed::Box;
 use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
-use core::cell::RefCell;
+use core::cell::{OnceCell, RefCell};
 use core::net::IpAddr;
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -17,6 +17,7 @@ use linux_raw_sys::net::{
     AF_INET, AF_INET6, AF_UNSPEC, MSG_DONTROUTE, MSG_DONTWAIT, MSG_ERRQUEUE, MSG_MORE, MSG_OOB, MSG_PEEK, SO_DONTROUTE,
     SO_LINGER, SOCK_DGRAM, SOCK_RAW, SOCK_STREAM, SOL_ICMPV6, SOL_IP, SOL_IPV6, SOL_RAW, SOL_SOCKET, SOL_TCP, SOL_UDP,
 };
+use lockstep_inet::dialogues::{Dialogue, Dialogues};
 use lockstep_inet::{self as inet, Envelope, Error, Hop, Id, Options, Readiness, State, Summary};
 
 pub use self::options::tcp_info;
@@ -28,6 +29,7 @@ use crate::errno::{
     EDESTADDRREQ, EHOSTUNREACH, EINPROGRESS, EINVAL, EISCONN, EMSGSIZE, ENETUNREACH, ENOBUFS, ENODEV, ENOTCONN,
     EOPNOTSUPP, EPIPE, EPROTO, EPROTONOSUPPORT, ESOCKTNOSUPPORT, ETIMEDOUT, Errno,
 };
+use crate::fs::group_commit;
 use crate::process::credentials;
 use crate::{clock, sched};
 
@@ -75,6 +77,8 @@ pub struct Internet {
     /// A datagram to which the program will add more.
     begun: RefCell<Option<Box<Begun>>>,
     claim: RefCell<Option<claims::Claim>>,
+    /// `None`: the peer is on this machine, so no answer to it waits for the disk.
+    dialogue: OnceCell<Option<Box<RefCell<Dialogue>>>>,
 }
 
 /// Where a datagram goes, and its bytes so far.
@@ -117,13 +121,27 @@ pub fn all() -> impl Iterator<Item = (Summary, u64)> {
 
 impl Internet {
     fn new(base: Base, id: Id) -> Rc<Self> {
-        let socket = Rc::new(Internet { base, id, begun: RefCell::new(None), claim: RefCell::default() });
+        let (begun, claim, dialogue) = Default::default();
+        let socket = Rc::new(Internet { base, id, begun, claim, dialogue });
         network::watch(id, Rc::downgrade(&socket));
         socket
     }
 
     fn summary(&self) -> Summary {
         inspect(|stack| stack.summary(self.id)).expect("the socket is open")
+    }
+
+    /// Reports a request or an answer of this connection.
+    fn note(&self, step: fn(&mut Dialogues, &mut Dialogue)) {
+        let begin = || {
+            let Summary { local, remote, .. } = self.summary();
+            remote.filter(|peer| peer.ip != local.ip && !peer.ip.is_loopback()).map(|_| Box::default())
+        };
+        group_commit::follow(|dialogues| {
+            if let Some(dialogue) = self.dialogue.get_or_init(begin) {
+                step(dialogues, &mut dialogue.borrow_mut());
+            }
+        });
     }
 
     fn family(&self) -> u32 {
@@ -257,7 +275,7 @@ impl Protocol for Internet {
                 }
                 Ok(count)
             };
-            return call(send).map_err(errno);
+            return call(send).map_err(errno).inspect(|_| self.note(Dialogues::on_answer));
         }
         let to = if let Some(Destination::Internet(to)) = message.to { Some(to) } else { None };
         let peer = || self.summary().remote.filter(|_| message.flags & MSG_DONTROUTE != 0);
@@ -283,6 +301,7 @@ impl Protocol for Internet {
             }
             let length = call(|stack| if peek { stack.peek(self.id, seen, to) } else { stack.read(self.id, to) })
                 .map_err(errno)?;
+            self.note(Dialogues::on_request);
             return Ok(Received { length, whole: length, stops: !peek && self.is_at_mark(), ..Received::default() });
         }
         let Some(datagram) = call(|stack| stack.receive_datagram(self.id, peek)).map_err(errno)? else {
@@ -367,6 +386,9 @@ impl Protocol for Internet {
 
 impl Drop for Internet {
     fn drop(&mut self) {
+        if let Some(Some(dialogue)) = self.dialogue.get_mut() {
+            group_commit::follow(|dialogues| dialogues.on_end(dialogue.get_mut()));
+        }
         network::watch(self.id, Weak::new());
         call(|stack| stack.close(self.id));
     }
