@@ -1,11 +1,12 @@
 """Three loads that Python is often measured with: floating-point numbers, short lists, and text to objects and back.
 
-Prints the seconds that each took. With an argument: the first one, for ever.
+Prints the seconds of each one's fastest round. With an argument: the first one, for ever.
 """
 
 import json
 import sys
-import time
+import timeit
+from functools import partial
 
 
 def bodies(steps):
@@ -58,7 +59,5 @@ def texts(times):
 if len(sys.argv) > 1:
     while True:
         bodies(1000)
-for load, size in ((bodies, 100000), (flips, 9), (texts, 4000)):
-    began = time.perf_counter()
-    load(size)
-    print(time.perf_counter() - began)
+for load, size in ((bodies, 5000), (flips, 8), (texts, 200)):
+    print(min(timeit.repeat(partial(load, size), "gc.enable()", repeat=20, number=1)))

@@ -41,12 +41,13 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     }
     let mut rows = bench.rows();
     for (index, name) in NAMES.into_iter().enumerate() {
-        let of = |all: &[[f64; 3]]| median(&all.iter().map(|sample| sample[index]).collect::<Vec<_>>());
+        // A shared core has half its speed for seconds at a time, so a median would be of either speed by chance.
+        let of = |all: &[[f64; 3]]| 1e3 * all.iter().map(|sample| sample[index]).fold(f64::INFINITY, f64::min);
         let (native, guest) = (of(&native), of(&guest));
         rows.push(
             Row::new(NAME, format!("{name}: guest / native"), native / guest, "")
                 .target(Target::AtLeast(0.9))
-                .note(format!("{guest:.3} s and {native:.3} s; {samples} samples")),
+                .note(format!("{guest:.1} ms and {native:.1} ms; the fastest round of {samples} runs")),
         );
     }
     bench.say(format!("{NAME}: lag"));
