@@ -9,7 +9,7 @@ use lockstep_runtime::time;
 use crate::clock;
 use crate::sched::{self, Timer, WaitQueue};
 
-/// The longest wait of a commit.
+/// The longest wait of a commit. One that lasts so long was in vain: clients that only read never come to rest.
 const LONGEST_NS: u64 = 30_000_000;
 /// The longest time that the processor sleeps meanwhile. A round of answers that takes longer costs about as much as one
 /// behind a flush, as with a machine log on slow disks.
@@ -51,7 +51,7 @@ pub fn join() {
         if let Some(group) = &mut state.group {
             group.has_several = true;
         } else if state.dialogues.on_commit(sched::current_address()) {
-            let deadline = sched::at(now + LONGEST_NS, Timer::Call(Rc::new(end)));
+            let deadline = sched::at(now + LONGEST_NS, Timer::Call(Rc::new(give_up)));
             state.group = Some(Group { ended: Rc::default(), has_several: false, deadline, silence: None });
         }
         let Some(group) = &state.group else { return };
