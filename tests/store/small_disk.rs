@@ -15,7 +15,7 @@ pub struct SmallDisk(String);
 impl SmallDisk {
     pub fn at(directory: &Path) -> Self {
         std::fs::create_dir(directory).unwrap();
-        run(&format!("mount -t tmpfs -o size=900m lockstep-test {}", directory.display())).unwrap();
+        run(&format!("mount -t tmpfs -o size=1200m lockstep-test {}", directory.display())).unwrap();
         SmallDisk(directory.display().to_string())
     }
 
@@ -53,10 +53,21 @@ fn a_slow_tail_that_fills_up_leaves_its_chain_and_returns() {
     let arbiter = files.path().display().to_string();
     let nodes = vec![Node::start(1, files.path().join("head"), &arbiter).unwrap(), disk.node(2, &arbiter)];
     let mut store = Store { nodes, arbiter, files };
-    eventually("the volume is created", || store.volume("create v --size 1G --chain 1,2").ok());
-    store.has_copies(2).unwrap();
+    // Their clients together have more under way than the headroom holds.
+    let volumes = ["a", "b", "c", "d", "e", "v"];
+    for name in volumes {
+        eventually("the volume is created", || store.volume(&format!("create {name} --size 64M --chain 1,2")).ok());
+        eventually("two copies", || store.volume(&format!("status {name}")).ok()?.find("2 of 2 copies"));
+    }
     disk.fill();
-    run(&format!("qemu-img bench -w -f raw --pattern 7 -s 1M -d 16 -c 300 {}", store.nbd(0))).unwrap();
+    std::thread::scope(|scope| {
+        for name in volumes {
+            let image = format!("nbd://{}/{name}", store.nodes[0].address);
+            scope.spawn(move || {
+                run(&format!("qemu-img bench -w -f raw --pattern 7 -s 1M -d 16 -c 64 {image}")).unwrap()
+            });
+        }
+    });
     store.has_copies(1).unwrap();
     std::fs::remove_file(format!("{}/filler", disk.0)).unwrap();
     store.has_copies(2).unwrap();

@@ -27,6 +27,15 @@ pub enum Room {
     Plenty,
 }
 
+/// Bytes that count as written until this is dropped.
+pub(crate) struct Expected<'a>(&'a Store, u64);
+
+impl Drop for Expected<'_> {
+    fn drop(&mut self) {
+        self.0.expected_bytes.fetch_sub(self.1, SeqCst);
+    }
+}
+
 /// Allocates space for a database that has grown to `times` its present size, and for its next changes. `false`: the
 /// disk does not have it.
 pub fn reserve(index_file: &dyn Medium, times: u64, options: &Options) -> Result<bool, StoreError> {
@@ -108,10 +117,20 @@ impl Store {
         Ok(())
     }
 
+    /// Announces writes that the head of a chain has accepted, so that they can no longer be refused.
+    pub(crate) fn expect(&self, bytes: u64) -> Expected<'_> {
+        self.expected_bytes.fetch_add(bytes, SeqCst);
+        Expected(self, bytes)
+    }
+
+    fn expected_slots(&self) -> u64 {
+        self.expected_bytes.load(SeqCst) / BLOCK_BYTES
+    }
+
     /// Fills the holes of the file of blocks, or makes it longer, if less than twice the headroom would be left after
     /// taking `count` slots, and if the disk has the space and keeps its reserve.
     pub(super) fn grow_if_low(&self, inner: &mut Inner, count: u64) -> Result<(), StoreError> {
-        let wanted = count + 2 * self.headroom();
+        let wanted = count + self.expected_slots() + 2 * self.headroom();
         inner.can_grow = inner.can_grow && self.refill(inner, wanted)?;
         if !inner.can_grow || inner.slots.free() >= wanted {
             return Ok(());
@@ -184,8 +203,10 @@ impl Store {
     pub(super) fn tell(&self, news: Option<bool>) {
         if let Some(is_full) = news {
             tracing::warn!(is_full, "the space of the store");
-            let listeners: Vec<Arc<Listener>> = lock(&self.listeners).iter().filter_map(Weak::upgrade).collect();
-            listeners.iter().for_each(|listener| listener(Event::Full(is_full)));
+            let listeners = lock(&self.listeners);
+            // Another thread may have told later news already.
+            let is_full = self.is_full().unwrap_or(is_full);
+            listeners.iter().filter_map(Weak::upgrade).for_each(|listener| listener(Event::Full(is_full)));
         }
     }
 
@@ -194,7 +215,6 @@ impl Store {
         let mut listeners = lock(&self.listeners);
         listeners.retain(|listener| listener.strong_count() > 0);
         listeners.push(Arc::downgrade(listener));
-        drop(listeners);
         if self.reading()?.is_full {
             listener(Event::Full(true));
         }
@@ -217,17 +237,24 @@ impl Store {
         self.spare_bytes.load(SeqCst)
     }
 
+    /// Whether the headroom is used up, too. A write without a slot would end the node.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.is_exhausted.load(SeqCst)
+    }
+
     /// Decides whether the store is full. `Some`: that has changed.
     pub(super) fn judge_space(&self, inner: &mut Inner) -> Option<bool> {
-        let (free, headroom) = (inner.slots.free(), self.headroom());
+        let (free, headroom) = (inner.slots.free().saturating_sub(self.expected_slots()), self.headroom());
         let is_low = free < if inner.is_full { 2 * headroom } else { headroom };
         let is_full = is_low || !inner.has_reserve;
         let in_flight = self.options.headroom_bytes / 2 / BLOCK_BYTES;
         self.spare_bytes.store(free.saturating_sub(headroom) * BLOCK_BYTES, SeqCst);
+        // The records that were in flight may take most of their part.
+        let last_slots = in_flight / 4;
+        self.is_exhausted.store(inner.slots.free() < last_slots, SeqCst);
         *lock(&self.room) = match free {
             _ if !is_full && free >= headroom + in_flight => Room::Plenty,
-            // The records that were in flight may have taken most of their part.
-            _ if free >= in_flight / 4 => Room::ForPromised,
+            _ if free >= last_slots => Room::ForPromised,
             _ => Room::Doubtful,
         };
         (std::mem::replace(&mut inner.is_full, is_full) != is_full).then_some(is_full)
@@ -238,13 +265,46 @@ impl Store {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_full_store_has_room_for_all_that_it_has_promised() {
-        const PIECE: usize = 64 << 10;
+    const PIECE: usize = 64 << 10;
+
+    fn small_store() -> (tempfile::TempDir, Arc<Store>) {
         let directory = tempfile::tempdir().unwrap();
         let sizes =
             Options { max_bytes: 16 << 20, headroom_bytes: 1 << 20, journal_bytes: 1 << 20, ..Options::default() };
         let store = Store::open(directory.path(), Options { reserve_bytes: 1 << 20, ..sizes }).unwrap();
+        (directory, store)
+    }
+
+    #[test]
+    fn expected_writes_leave_the_headroom_free() {
+        let (_directory, store) = small_store();
+        let write = || drop(store.store(1, 0, &[7; PIECE]).unwrap());
+        let expected = store.expect(40 * PIECE as u64);
+        while !store.is_full().unwrap() {
+            write();
+        }
+        drop(expected);
+        (0..40).for_each(|_| write());
+        assert_eq!(store.room(), Room::ForPromised);
+        // No write fails before that is announced.
+        while !store.is_exhausted() {
+            write();
+        }
+    }
+
+    #[test]
+    fn late_news_do_not_make_a_store_seem_full() {
+        let (_directory, store) = small_store();
+        let (events, told) = std::sync::mpsc::channel();
+        let listener: Arc<Listener> = Arc::new(move |event| events.send(event).unwrap());
+        store.listen(&listener).unwrap();
+        store.tell(Some(true));
+        assert_eq!(told.try_iter().last(), Some(Event::Full(false)));
+    }
+
+    #[test]
+    fn a_full_store_has_room_for_all_that_it_has_promised() {
+        let (_directory, store) = small_store();
         store.reserve_for_promises(3 << 20).unwrap();
         assert_eq!(store.room(), Room::Plenty);
         let write = || drop(store.store(1, 0, &[7; PIECE]).unwrap());

@@ -1,7 +1,7 @@
 //! The store: makes operations durable, and gives and takes back slots.
 
 use std::ops::Range;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc;
 use std::sync::{
     Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak,
@@ -153,6 +153,10 @@ pub struct Store {
     pub(super) room: Mutex<Room>,
     /// See [`Store::spare_bytes`].
     pub(super) spare_bytes: AtomicU64,
+    /// See [`Store::is_exhausted`].
+    pub(super) is_exhausted: AtomicBool,
+    /// See [`Store::expect`].
+    pub(super) expected_bytes: AtomicU64,
     /// See [`Store::reserve_for_promises`].
     pub(super) promised_bytes: AtomicU64,
     /// Where damaged blocks are repaired from.
@@ -201,6 +205,8 @@ impl Store {
             listeners: Mutex::new(Vec::new()),
             room: Mutex::default(),
             spare_bytes: AtomicU64::new(0),
+            is_exhausted: AtomicBool::new(false),
+            expected_bytes: AtomicU64::new(0),
             promised_bytes: AtomicU64::new(0),
             copies: OnceLock::new(),
             max_batch,

@@ -3,6 +3,7 @@
 //! A node acknowledges a record before it is written, and only the write can find the store full. So a long queue would
 //! use up the headroom before any client is refused.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -55,17 +56,23 @@ impl Intake {
     }
 }
 
-/// The bytes of the slots that a write takes. `None`: it is another change.
-pub(super) fn bytes_of_write(change: &Change) -> Option<u32> {
-    let Change::Write { at, data } = change else { return None };
-    Some((at % BLOCK_BYTES + data.len() as u64).max(1).next_multiple_of(BLOCK_BYTES) as u32)
+/// The bytes of the slots that a change may take, if any.
+pub(super) fn bytes_of_change(change: &Change) -> Option<u32> {
+    let Range { start, end } = change.range();
+    let blocks = if matches!(change, Change::Write { .. }) {
+        end.div_ceil(BLOCK_BYTES) - start / BLOCK_BYTES
+    } else {
+        // A block that is cleared in part is written anew.
+        [start, end].into_iter().filter(|at| at % BLOCK_BYTES != 0).count() as u64
+    };
+    (blocks > 0).then_some((blocks * BLOCK_BYTES) as u32)
 }
 
 /// The same for a frame of another node, which has `length` bytes.
 pub(super) fn bytes_of_frame(content: &Content, length: u32) -> Option<u32> {
     let Content::Chain(envelope) = content else { return None };
     if let Message::Append(record) = &envelope.message {
-        return bytes_of_write(&record.change);
+        return bytes_of_change(&record.change);
     }
     matches!(envelope.message, Message::Piece { .. }).then_some(length)
 }

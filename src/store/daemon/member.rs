@@ -303,7 +303,7 @@ impl Member {
         look: impl FnOnce(&StoredVolume) -> Result<Message, StoreError> + Send + 'static,
     ) {
         let (done, storage, from, volume) = (self.commands.done(), self.storage.clone(), self.shared.me, self.number);
-        let (has_spare_room, room) = (self.shared.disk.has_spare_room(), self.shared.store.room());
+        let (has_spare_room, store) = (self.shared.disk.has_spare_room(), self.shared.store.clone());
         let frame = async move {
             if !done.await {
                 return None;
@@ -312,7 +312,7 @@ impl Member {
                 Ok(message) => Some((
                     NodeFrame { volume, content: Content::Chain(Envelope { from, epoch, message }) },
                     has_spare_room,
-                    room,
+                    store.room(),
                 )),
                 Err(error) => {
                     tracing::error!(error = &error as &dyn std::error::Error, "blocks cannot be copied");

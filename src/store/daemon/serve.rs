@@ -170,6 +170,10 @@ async fn take(memory: &Arc<Semaphore>, bytes: u32) -> Memory {
 /// slows the writers down. The connection is still read, so that pings and reports pass them.
 async fn hear_node(mut stream: Connection, sender: NodeId, shared: &Shared) -> Result<(), FrameError> {
     let hand_on = |NodeFrame { volume, content }, memory| {
+        // As if it were lost: it is repeated until there is room, or until this node has left the chain.
+        if shared.store.is_exhausted() && intake::bytes_of_frame(&content, 0).is_some() {
+            return;
+        }
         let event = match content {
             Content::Chain(envelope) => Event::Message(envelope, memory),
             Content::Status(node, status) if node == sender => Event::Status(node, status),
@@ -202,13 +206,14 @@ async fn hear_node(mut stream: Connection, sender: NodeId, shared: &Shared) -> R
                 hand_on(frame, None);
             } else {
                 let place = take(&backlog, length + size_of::<NodeFrame>() as u32).await;
+                let expected = intake::bytes_of_frame(&frame.content, length).map(|it| shared.store.expect(it.into()));
                 // The receiver lives as long as this loop.
-                let _ = queue.send((frame, length, place));
+                let _ = queue.send((frame, length, place, expected));
             }
         }
     };
     let handing_on = async {
-        while let Some((frame, length, _place)) = waiting.recv().await {
+        while let Some((frame, length, _place, _expected)) = waiting.recv().await {
             let memory = match intake::bytes_of_frame(&frame.content, length) {
                 Some(bytes) => Some(shared.intake.admit(bytes).await),
                 None => take(&shared.memory_for_nodes, length).await,
@@ -253,9 +258,15 @@ async fn serve_client(stream: Connection, volume: u64, shared: &Shared) -> Resul
                 continue;
             }
             let memory = if let Wish::Change { change, .. } = &request.wish
-                && let Some(bytes) = intake::bytes_of_write(change)
+                && let Some(bytes) = intake::bytes_of_change(change)
             {
-                Some(shared.intake.admit(bytes).await)
+                let permit = shared.intake.admit(bytes).await;
+                // The chain refuses the others.
+                if !change.needs_space() && shared.store.is_exhausted() {
+                    refuse(Refusal::NotNow);
+                    continue;
+                }
+                Some(permit)
             } else {
                 take(&shared.memory_for_clients, bytes).await
             };
