@@ -148,7 +148,8 @@ fn a_vm_that_boots_without_compose_starts_what_was_started_in_order() {
 
 #[test]
 fn services_join_and_leave_a_vm_with_their_data() {
-    let store = "  store: {<<: *small, command: httpd -f -h /data, volumes: ['./data:/data', './note:/note:ro']}\n";
+    let store = "  store: {<<: *small, command: httpd -f -h /data, volumes: ['./data:/data', './note:/note:ro'],
+    extra_hosts: ['given:192.0.2.1'], dns_search: corp.test}\n";
     let project = project(&format!("services:\n{store}"));
     let user = &project.0;
     user.write("data/public/index.html", "page\n");
@@ -165,6 +166,8 @@ fn services_join_and_leave_a_vm_with_their_data() {
         says(user, "dump", "cat /note; wget -qO- dump/public/new; touch /data/x"),
         "note kept touch: /data/x: Read-only file system"
     );
+    let names = "hostname; grep given /etc/hosts; grep search /etc/resolv.conf";
+    assert_eq!(says(user, "dump", names), "shop-store 192.0.2.1 given search corp.test");
     user.is_refused("compose up -d", "`rival` and `store` share a VM, and both want port 80");
     user.gets("compose stop store");
     user.gets("compose up -d --no-deps rival");

@@ -181,9 +181,17 @@ fn command(service: &Service, config: &Config) -> (Option<String>, Vec<String>) 
     (Some(String::new()), words)
 }
 
+/// The service whose network stack this one has, and so its host name, `/etc/hosts` and `/etc/resolv.conf`.
+fn network_owner<'a>(project: &'a Project, service: &'a Service) -> &'a Service {
+    let other = service.network_of.as_ref().and_then(|name| project.services.get(name));
+    other.map_or(service, |other| network_owner(project, other))
+}
+
 /// A service's program, without its entry point and its mounts.
 fn program_of(project: &Project, service: &Service) -> Program {
     let variable = |(name, value): (&String, &String)| Variable { name: name.clone(), value: Some(value.clone()) };
+    let owner = network_owner(project, service);
+    let extra_hosts = service.extra_hosts.union(&owner.extra_hosts);
     Program {
         env: service.environment.iter().map(variable).collect(),
         workdir: service.working_dir.clone(),
@@ -191,7 +199,7 @@ fn program_of(project: &Project, service: &Service) -> Program {
         is_container: true,
         sees_clients: true,
         stop_signal: service.stop_signal.clone(),
-        hostname: service.hostname.clone(),
+        hostname: service.hostname.clone().or_else(|| owner.hostname.clone()),
         health: service.healthcheck.as_ref().map(health_check).unwrap_or_default(),
         service: Some(format!("{}/{}", project.name, service.name)),
         ulimits: service.ulimits.clone(),
@@ -199,8 +207,8 @@ fn program_of(project: &Project, service: &Service) -> Program {
         shm_bytes: service.shm_bytes,
         is_read_only: service.read_only,
         has_no_input: !service.keeps_input,
-        extra_hosts: service.extra_hosts.iter().map(|(name, address)| format!("{name}={address}")).collect(),
-        search_domains: service.dns_search.clone(),
+        extra_hosts: extra_hosts.map(|(name, address)| format!("{name}={address}")).collect(),
+        search_domains: if service.dns_search.is_empty() { owner } else { service }.dns_search.clone(),
         name_servers: service.dns.clone(),
         is_internal: project.is_internal(service),
         ..Program::default()

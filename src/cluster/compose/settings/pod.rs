@@ -11,7 +11,7 @@ use lockstep_image::container::Config;
 use lockstep_image::tree::{Kind, Node, ROOT, Tree};
 
 use super::super::{Stack, group_of, own_name};
-use super::Settings;
+use super::{Settings, network_owner};
 use crate::launch_settings::{Card, Launch};
 use crate::operations::protect::{first_difference, root_here};
 use crate::spec::Spec;
@@ -36,7 +36,7 @@ pub(super) fn shares(project: &Project, service: &Service, of_image: &[NamedVolu
 fn container(project: &Project, member: &Settings, members: &[&Settings]) -> anyhow::Result<Container> {
     let (service, mut launch) = (member.service, member.launch.clone());
     // Some servers keep their data under the host name, so it is the same as in a VM of their own.
-    launch.name_after(&own_name(project, service));
+    launch.name_after(&own_name(project, network_owner(project, service)));
     let awaited = service.depends_on.iter().filter(|(other, _)| members.iter().any(|it| it.service.name == **other));
     let after = awaited.map(|(other, dependency)| match dependency.condition {
         Condition::Started => format!("started:{other}"),
