@@ -372,7 +372,11 @@ mod tests {
         let outgoing = Outgoing::new(Encoder::new(), 0);
         let output = Entry { at: ExecutionPoint::BOOT, body: Body::Output { length: 1, check: 0 } };
         outgoing.set_gathering(Gathering::Always);
-        (0..2).for_each(|_| drop(OutgoingLog(outgoing.clone()).append(&output)));
+        let mut log = OutgoingLog(outgoing.clone());
+        for _ in 0..2 {
+            log.idle();
+            log.append(&output).unwrap();
+        }
         assert!(!is_ready(&outgoing));
         outgoing.set_gathering(Gathering::IfFrequent);
         assert!(is_ready(&outgoing));
@@ -385,11 +389,17 @@ mod tests {
         let mut log = OutgoingLog(outgoing.clone());
         let output = Entry { at: ExecutionPoint::BOOT, body: Body::Output { length: 1, check: 0 } };
         outgoing.set_gathering(Gathering::IfFrequent);
-        for (outputs, is_at_once) in [(1, true), (2, true), (3, false), (1, false)] {
-            (0..outputs).for_each(|_| drop(log.append(&output)));
-            assert_eq!(is_ready(&outgoing), is_at_once);
+        for _ in 0..2 {
             log.idle();
-            assert_eq!(is_ready(&outgoing), !is_at_once);
+            log.append(&output).unwrap();
+            assert!(is_ready(&outgoing));
+        }
+        outgoing.take(Vec::new()).unwrap();
+        for outputs in [3, 1] {
+            (0..outputs).for_each(|_| drop(log.append(&output)));
+            assert!(!is_ready(&outgoing));
+            log.idle();
+            assert!(is_ready(&outgoing));
             outgoing.take(Vec::new()).unwrap();
         }
     }
