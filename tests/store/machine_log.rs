@@ -152,8 +152,8 @@ fn a_restored_vm_finds_its_disk_as_it_left_it() {
 #[test]
 fn a_vm_is_restored_from_the_increments_that_its_hosts_have_made() {
     let (_turn, store) = nodes::start_with(None, "16M", "--snapshot-every 0");
-    // In a second, this guest changes so much that a digest would turn the dirty log off, which ends a series.
-    let mut vm = Logged::start(&store, disk_stress("--snapshot-after 20ms --digest-interval 20"), "");
+    // With little memory, a digest would turn the dirty log off, which ends a series.
+    let mut vm = Logged::start(&store, Setup { memory_mib: 3072, ..disk_stress("--snapshot-after 20ms") }, "");
     let (console, mut goal) = (vm.console(), 400);
     let increments = || {
         let logs = store.nodes[0].data.join("logs").read_dir().into_iter().flatten().flatten();
