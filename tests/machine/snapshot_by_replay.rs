@@ -144,7 +144,7 @@ fn a_log_that_does_not_follow_its_snapshot_is_refused_by_name() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("guest.log");
     let how = Recording { digest_every: Duration::from_millis(3), ..Recording::default() };
-    record(&boot("mix 7 1 hz=1000"), &file, how);
+    record(&boot("mix 7 6 hz=1000"), &file, how);
     let (_, taken) = snapshots(open(&file, None).expect("a log"), 31, directory.path());
     let from = taken.iter().find(|taken| taken.moment.skip_bytes > 0).expect("a snapshot inside a frame");
     let Moment { entry, skip_bytes, .. } = from.moment;
@@ -176,8 +176,10 @@ fn there_is_no_snapshot_after_a_divergence() {
     let wrong = middle + entries[middle..].iter().position(|entry| matches!(entry.body, Body::Output { .. })).unwrap();
     entries[wrong].tamper();
     write_log(&file, &boot, &entries);
-    let (replayed, taken) = snapshots(open(&file, None).expect("a log"), 31, directory.path());
+    // A faster processor logs fewer ticks.
+    let (replayed, taken) = snapshots(open(&file, None).expect("a log"), wrong as u64 / 8, directory.path());
     let error = replayed.expect_err("an output that the log does not have");
     assert!(format!("{error:#}").contains(&wrong.to_string()), "{error:#}");
-    assert!(taken.len() > 3 && taken.iter().all(|taken| taken.moment.entry <= wrong as u64));
+    let places = Vec::from_iter(taken.iter().map(|taken| taken.moment.entry));
+    assert!(places.len() > 3 && places.iter().all(|entry| *entry <= wrong as u64), "{places:?} before {wrong}");
 }
