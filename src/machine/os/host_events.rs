@@ -22,7 +22,10 @@ use crate::machine::interface::{Control, Halt, Question};
 use crate::machine::safepoint::Safepoints;
 use crate::machine::snapshot::MachineState;
 
+mod pace;
 mod timer;
+
+use pace::Pace;
 
 /// Bytes of the host's name that a guest can read, padded with zeros.
 const HOST_NAME_BYTES: usize = 8 * HOST_NAME_WORDS as usize;
@@ -131,20 +134,6 @@ pub struct HostEvents {
     idle_ns: AtomicU64,
     idle_since_ns: AtomicU64,
 }
-
-/// What the execution-lag control needs to slow the guest down.
-#[derive(Default)]
-struct Pace {
-    /// Host time of the last call, ns.
-    last_ns: u64,
-    /// Pauses that are still to be made, ns.
-    owed_ns: u64,
-}
-
-/// A shorter pause is added to a later one.
-const SHORTEST_PAUSE_NS: u64 = 1_000_000;
-/// The longest time between two ticks that counts, ns: an idle guest need not pause for the time it waited.
-const LONGEST_SLICE_NS: u64 = 100_000_000;
 
 impl HostEvents {
     /// Creates the events of the machine with these safepoints, and starts its timer thread. The guest's clock shows
@@ -492,15 +481,10 @@ impl HostEvents {
     pub fn slow_down(&self) {
         let share = self.slow_down_per_mille.load(SeqCst);
         let mut pace = self.pace.lock().expect("no thread panics while it holds this lock");
-        let now = self.now_ns();
-        let ran = now.saturating_sub(pace.last_ns).min(LONGEST_SLICE_NS);
-        pace.owed_ns = if share > 0 { pace.owed_ns + ran * share / (1000 - share) } else { 0 };
-        if pace.owed_ns >= SHORTEST_PAUSE_NS {
-            thread::sleep(Duration::from_nanos(pace.owed_ns));
-            // If the sleep took longer than requested, all of it counts.
-            pace.owed_ns = pace.owed_ns.saturating_sub(self.now_ns() - now);
+        if let Some(pause_ns) = pace.on_tick(self.now_ns(), self.idle_ns(), share) {
+            thread::sleep(Duration::from_nanos(pause_ns));
+            pace.on_resume(self.now_ns());
         }
-        pace.last_ns = self.now_ns();
     }
 
     /// Whether the machine has ended.
