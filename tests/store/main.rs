@@ -13,6 +13,7 @@ mod nodes;
 mod outage;
 mod owners;
 mod postgres;
+mod priority;
 mod restored_postgres;
 mod s3;
 mod sick_disks;

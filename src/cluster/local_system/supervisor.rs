@@ -112,8 +112,11 @@ impl Launch<'_> {
         let Launch { lifetime, is_realtime, .. } = *self;
         let in_child = move || {
             if is_realtime {
-                // SAFETY: the parameter exists during the call. Without the permission, replicas have no priority either.
-                unsafe { libc::sched_setscheduler(0, libc::SCHED_RR, &libc::sched_param { sched_priority: 1 }) };
+                // Above the storage nodes, if that is allowed. Without any permission, replicas have no priority either.
+                for sched_priority in [1, 2] {
+                    // SAFETY: the parameter exists during the call.
+                    unsafe { libc::sched_setscheduler(0, libc::SCHED_RR, &libc::sched_param { sched_priority }) };
+                }
             }
             match lifetime {
                 Lifetime::OutlivesParent => _ = nix::unistd::setsid()?,

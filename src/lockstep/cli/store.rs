@@ -12,6 +12,7 @@ use lockstep_hypervisor::process::{raise_descriptor_limit, runtime};
 use lockstep_hypervisor::units;
 use lockstep_image::roots::Roots;
 use lockstep_machine::log::file::LogReader;
+use lockstep_machine::os::priority::set_lowest_realtime_priority;
 use lockstep_machine::os::task::AnyFuture;
 use lockstep_store::blocks::store::Store;
 use lockstep_store::catalogue::{CatalogueError, Known};
@@ -139,8 +140,7 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
     space::configure(limits);
     // Each log of a machine takes five, and more for its connections.
     raise_descriptor_limit();
-    let runtime = tokio::runtime::Builder::new_multi_thread().thread_name("store").enable_all().build();
-    runtime.context("cannot start the I/O runtime")?.block_on(async {
+    node_runtime().context("cannot start the I/O runtime")?.block_on(async {
         let mut stopped = std::pin::pin!(lockstep_hypervisor::process::signalled());
         let servers = args.catalogue.arbiter.servers();
         let listener = listen(&listen_at, "--listen", Service::Storage).await?;
@@ -193,6 +193,19 @@ impl Holder for OwnImages {
         let Ok(snapshots) = newest_snapshots(&self.data) else { return Vec::new() };
         unneeded_images(&Roots::at(own_images(&self.data)), &self.of_snapshots.of(snapshots))
     }
+}
+
+/// A write passes the workers of each node twice, and must not wait for a busy guest there. So they get a real-time
+/// priority, and at most half of the processors.
+fn node_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    thread_local!(static IS_REALTIME: bool = set_lowest_realtime_priority());
+    let half = std::thread::available_parallelism().map_or(0, |processors| processors.get() / 2);
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    if half > 0 {
+        // The hook for a thread's start would also reach those for blocking work.
+        builder.worker_threads(half).on_thread_park(|| IS_REALTIME.with(|_| ()));
+    }
+    builder.thread_name("store").enable_all().build()
 }
 
 /// Has the allocator keep the memory of large buffers. By default it returns most of them to the kernel after each read
