@@ -215,6 +215,11 @@ impl DiskPort {
     /// Sets the function to call when requests have ended.
     pub fn set_waker(&self, waker: Waker) {
         self.shared.set_waker(waker);
+        self.remind();
+    }
+
+    /// Wakes the vCPU thread if there are completions. Those of early writes wait for this or for the next request.
+    pub(crate) fn remind(&self) {
         if self.shared.state().queue.has_done() {
             self.shared.wake();
         }

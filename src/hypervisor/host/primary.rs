@@ -501,6 +501,7 @@ impl RoleDriver for Driver<'_> {
     fn refresh(&mut self) -> Result<(), PairError> {
         // Without a backup, nothing else takes entries that nobody awaits. The machine log needs them, too.
         self.on_logged()?;
+        self.host.backends.disk.iter().for_each(|disk| disk.remind());
         self.tend_machine_log();
         self.begin_transfer();
         // If another host has taken over the image, this host has lost, whatever the protocol knows.

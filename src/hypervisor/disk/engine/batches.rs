@@ -59,12 +59,12 @@ impl Shared {
         if state.waiters > 0 {
             self.progress.notify_all();
         }
-        let (is_more_stable, has_done) = (state.queue.stable_below() != held_from, state.queue.has_done());
+        let (is_more_stable, wakes) = (state.queue.stable_below() != held_from, state.queue.has_awaited_completions());
         drop(state);
         if is_more_stable {
             self.more_is_stable.notify_one();
         }
-        if has_done {
+        if wakes {
             self.wake();
         }
         self.state()

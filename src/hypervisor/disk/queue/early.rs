@@ -296,6 +296,13 @@ impl Queue {
         !self.early.writes.is_empty()
     }
 
+    /// Whether the guest may be waiting for a completion that it could get now. That of an early write means nothing to
+    /// it, unless another change waits behind that one.
+    pub(in crate::disk) fn has_awaited_completions(&self) -> bool {
+        let is_early = |number| self.items.get(number).is_some_and(|item: &Item| item.timing == Timing::Early);
+        self.has_done() && !(self.early.others.is_empty() && self.done.iter().all(is_early))
+    }
+
     /// The writes of the batch that may begin at `now_ns`.
     pub(super) fn next_batch(&self, now_ns: u64) -> impl Iterator<Item = u64> {
         let may = self.live && self.owns_image && self.orphans == 0 && !self.frozen && !self.early.is_halted;

@@ -553,6 +553,10 @@ fn beyond_the_limits_the_guest_waits() {
         assert_eq!(take_all(queue), most);
         let batch = queue.begin_batch(0).unwrap();
         queue.finish_batch(&batch, Some(most));
+        assert!(queue.has_awaited_completions());
         assert_eq!(take_all(queue), 1);
+        let batch = queue.begin_batch(0).unwrap();
+        queue.finish_batch(&batch, Some(1));
+        assert!(queue.has_done() && !queue.has_awaited_completions(), "nothing waits behind the last write");
     }
 }
