@@ -34,6 +34,9 @@ pub trait Log {
     fn append_deferred(&mut self, entry: &Entry) -> Result<u64, Halt> {
         self.append(entry)
     }
+    /// The last entry has a flush of early writes, for which later outputs wait.
+    #[doc(hidden)]
+    fn flushed(&mut self) {}
     /// The guest waits, so no entry follows soon.
     fn idle(&mut self) {}
     /// The end of the log: an encoder that would write the next entry.
@@ -475,6 +478,9 @@ impl<L: Log> Outputs for Recorder<L> {
         if flushes {
             self.backends.network.wait_for_disk(&*self.backends.disk);
             self.backends.console.wait_for_disk(&*self.backends.disk);
+            if self.backends.disk.stable_below() <= number {
+                self.log.flushed();
+            }
         }
         Ok(())
     }

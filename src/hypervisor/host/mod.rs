@@ -14,6 +14,7 @@ pub mod control;
 mod driver;
 pub mod events;
 pub mod exit_report;
+mod flushes;
 mod gathering;
 pub mod guest;
 pub mod incoming;

@@ -156,8 +156,8 @@ impl Outgoing {
     }
 
     /// Channel thread: sets when awaited entries gather. It must look for entries regularly meanwhile.
-    pub(super) fn set_gathering(&self, gathering: Gathering) {
-        self.change_gathered(|gathered| gathered.gathering = gathering);
+    pub(super) fn set_gathering(&self, gathering: Gathering, has_machine_log: bool) {
+        self.change_gathered(|gathered| (gathered.gathering, gathered.has_machine_log) = (gathering, has_machine_log));
     }
 
     /// Makes a change, and wakes the channel thread if the batch has become urgent by it.
@@ -166,6 +166,7 @@ impl Outgoing {
         let was_urgent = state.gathered.is_urgent();
         change(&mut state.gathered);
         let wakes = !was_urgent && state.gathered.is_urgent();
+        state.batch.is_awaited |= wakes;
         drop(state);
         if wakes {
             self.ready.notify_one();
@@ -305,8 +306,12 @@ impl Log for OutgoingLog {
         self.0.append(entry, false)
     }
 
+    fn flushed(&mut self) {
+        self.0.change_gathered(|gathered| gathered.on_flush(Instant::now()));
+    }
+
     fn idle(&mut self) {
-        self.0.change_gathered(|gathered| gathered.is_idle = true);
+        self.0.change_gathered(|gathered| gathered.on_idle(Instant::now()));
     }
 
     fn position(&self) -> Encoder {
@@ -371,14 +376,14 @@ mod tests {
     fn awaited_entries_that_have_gathered_are_reported_together() {
         let outgoing = Outgoing::new(Encoder::new(), 0);
         let output = Entry { at: ExecutionPoint::BOOT, body: Body::Output { length: 1, check: 0 } };
-        outgoing.set_gathering(Gathering::Always);
+        outgoing.set_gathering(Gathering::Always, false);
         let mut log = OutgoingLog(outgoing.clone());
         for _ in 0..2 {
             log.idle();
             log.append(&output).unwrap();
         }
         assert!(!is_ready(&outgoing));
-        outgoing.set_gathering(Gathering::IfFrequent);
+        outgoing.set_gathering(Gathering::IfFrequent, false);
         assert!(is_ready(&outgoing));
         assert_eq!(outgoing.take(Vec::new()).map(|batch| (batch.count, batch.is_awaited)), Some((2, true)));
     }
@@ -388,7 +393,7 @@ mod tests {
         let outgoing = Outgoing::new(Encoder::new(), 0);
         let mut log = OutgoingLog(outgoing.clone());
         let output = Entry { at: ExecutionPoint::BOOT, body: Body::Output { length: 1, check: 0 } };
-        outgoing.set_gathering(Gathering::IfFrequent);
+        outgoing.set_gathering(Gathering::IfFrequent, false);
         for _ in 0..2 {
             log.idle();
             log.append(&output).unwrap();

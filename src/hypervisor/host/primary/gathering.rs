@@ -12,11 +12,12 @@ impl Driver<'_> {
     /// Sets when awaited entries gather.
     pub(super) fn gather(&self) {
         let has_horizons = self.protocol.phase() == Phase::Protected && !self.host.takes_checkpoints();
-        self.role.recording.outgoing.set_gathering(match has_horizons {
+        let gathering = match has_horizons {
             false => Gathering::Never,
             true if self.released() < self.role.awaited_end => Gathering::Always,
             true => Gathering::IfFrequent,
-        });
+        };
+        self.role.recording.outgoing.set_gathering(gathering, self.host.machine_log.is_some());
     }
 
     /// Outputs of entries below this number wait neither for the backup nor for the nodes.

@@ -16,6 +16,9 @@ use crate::net::user::packet::Ip;
 
 /// How long after an answer its client's next request is waited for, ns.
 const PATIENCE_NS: u64 = 400_000;
+/// Many clients take longer, because one after the other gets its answer: so long for each, up to a limit.
+const EACH_NS: u64 = 125_000;
+const LONGEST_NS: u64 = 1_000_000;
 /// So many bytes are worth a message.
 const ENOUGH_BYTES: usize = 16 << 10;
 
@@ -36,7 +39,8 @@ impl Gathering {
         let flows = packets.iter().filter_map(Ip::of).filter(Ip::has_tcp_data).filter_map(|ip| ip.flow());
         let count = flows.collect::<BTreeSet<_>>().len();
         if count > 0 {
-            *lock(&self.0) = Awaited { count, until_ns: now_ns + PATIENCE_NS };
+            let patience_ns = (count as u64 * EACH_NS).clamp(PATIENCE_NS, LONGEST_NS);
+            *lock(&self.0) = Awaited { count, until_ns: now_ns + patience_ns };
         }
     }
 
@@ -106,6 +110,16 @@ mod tests {
         gathering.answered(&segments(&[1, 1, 1], 9), 0);
         gathering.answered(&segments(&[2, 3], 0), 0);
         assert_eq!(gathering.waits_until(&request, 1), None, "one client has got data");
+    }
+
+    #[test]
+    fn many_clients_are_waited_for_longer() {
+        let waits = [6, 20].map(|count| {
+            let gathering = Gathering::default();
+            gathering.answered(&segments(&Vec::from_iter(1..=count), 9), 0);
+            gathering.waits_until(&segments(&[1], 9), 1)
+        });
+        assert_eq!(waits, [Some(6 * EACH_NS), Some(LONGEST_NS)]);
     }
 
     #[tokio::test]
