@@ -2,7 +2,8 @@
 //!
 //! With early writes, a flush costs its thread nothing, but every later answer waits for the disk. If clients need
 //! several requests for a transaction, nearly each round of answers is behind somebody's commit. It is faster to let
-//! them all reach their commits first.
+//! them all reach their commits first. Where that takes too long, the requests that have arrived are still answered
+//! before the flush, so that their clients' next round overlaps with it.
 
 use core::mem::{replace, take};
 
@@ -16,6 +17,15 @@ pub struct Dialogue {
     asked_after: u64,
     /// The same for its last answer, unless a request has followed.
     answered_after: Option<u64>,
+}
+
+/// What a commit waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wait {
+    /// The threads that can run.
+    Threads,
+    /// Also the next requests of their clients.
+    Clients,
 }
 
 /// What has happened since the last flush.
@@ -36,6 +46,8 @@ pub struct Dialogues {
     progress: Progress,
     /// The connections with an answer since the last flush, and no request after it.
     expected: usize,
+    /// The processor has slept since the last flush. Otherwise the next answers wait for that one anyway.
+    has_slept: bool,
     /// The thread of the last commit.
     committer: usize,
     /// That commit has waited, and it is not known yet whether this has paid.
@@ -51,6 +63,7 @@ impl Dialogues {
         flushes: 0,
         progress: Progress::Held,
         expected: 0,
+        has_slept: false,
         committer: 0,
         is_on_trial: false,
         skips: 0,
@@ -91,13 +104,18 @@ impl Dialogues {
     /// The disk is flushed.
     pub fn on_flush(&mut self) {
         self.flushes += 1;
-        (self.progress, self.expected) = (Progress::Held, 0);
+        (self.progress, self.expected, self.has_slept) = (Progress::Held, 0, false);
     }
 
-    /// A thread is about to commit, and none waits. Returns whether it should.
-    pub fn on_commit(&mut self, thread: usize) -> bool {
+    /// No thread can run.
+    pub fn on_sleep(&mut self) {
+        self.has_slept = true;
+    }
+
+    /// A thread is about to commit, and none waits.
+    pub fn on_commit(&mut self, thread: usize) -> Option<Wait> {
         if replace(&mut self.committer, thread) == thread {
-            return false;
+            return None;
         }
         let is_flowing = self.progress == Progress::Flowing;
         self.judge_wait(!is_flowing);
@@ -105,7 +123,7 @@ impl Dialogues {
             self.is_on_trial = self.skips == 0;
             self.skips = self.skips.saturating_sub(1);
         }
-        self.is_on_trial
+        if self.is_on_trial { Some(Wait::Clients) } else { self.has_slept.then_some(Wait::Threads) }
     }
 
     /// Says whether the last wait has paid. The first verdict counts.

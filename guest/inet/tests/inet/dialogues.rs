@@ -1,6 +1,6 @@
 //! Tests when a commit waits for other clients.
 
-use lockstep_inet::dialogues::{Dialogue, Dialogues};
+use lockstep_inet::dialogues::{Dialogue, Dialogues, Wait};
 
 /// A server with two clients.
 struct Server {
@@ -31,7 +31,7 @@ impl Server {
 
     /// Returns whether the thread has waited.
     fn commits(&mut self, thread: usize) -> bool {
-        let waits = self.all.on_commit(thread);
+        let waits = self.all.on_commit(thread).is_some();
         self.all.on_flush();
         waits
     }
@@ -43,7 +43,7 @@ fn a_commit_waits_until_the_clients_are_back_or_gone() {
     (0..2).for_each(|client| server.converses(client));
     // An answer in two parts.
     server.answers(0);
-    assert!(server.all.on_commit(1));
+    assert_eq!(server.all.on_commit(1), Some(Wait::Clients));
     server.reads(0);
     assert!(server.all.expects_request());
     server.all.on_end(&mut server.clients[1]);
@@ -97,4 +97,15 @@ fn waits_become_rare_unless_other_commits_join_them() {
     };
     assert_eq!(waits(true), 1000);
     assert!((5..30).contains(&waits(false)));
+}
+
+#[test]
+fn only_the_first_commit_after_a_sleep_lets_other_threads_answer() {
+    let mut server = Server::new();
+    server.all.on_sleep();
+    assert_eq!(server.all.on_commit(1), Some(Wait::Threads));
+    server.all.on_flush();
+    assert!(!server.commits(2));
+    server.all.on_sleep();
+    assert!(!server.commits(2), "a lone writer keeps its turn");
 }

@@ -2,7 +2,7 @@
 
 use alloc::rc::Rc;
 
-use lockstep_inet::dialogues::Dialogues;
+use lockstep_inet::dialogues::{Dialogues, Wait};
 use lockstep_runtime::single::Single;
 use lockstep_runtime::time;
 
@@ -10,7 +10,9 @@ use crate::clock;
 use crate::sched::{self, Timer, WaitQueue};
 
 /// The longest wait of a commit. One that lasts so long was in vain: clients that only read never come to rest.
-const LONGEST_NS: u64 = 30_000_000;
+const LONGEST_NS: u64 = 60_000_000;
+/// The longest wait for [threads](Wait::Threads) alone. One of them may compute.
+const THREADS_NS: u64 = 5_000_000;
 /// The longest time that the processor sleeps meanwhile. A round of answers that takes longer costs about as much as one
 /// behind a flush, as with a machine log on slow disks.
 const ROUND_NS: u64 = 3_000_000;
@@ -19,6 +21,7 @@ const FOLLOWED_NS: u64 = 1_000_000_000;
 
 /// Commits that wait.
 struct Group {
+    wait: Wait,
     ended: Rc<WaitQueue>,
     has_several: bool,
     deadline: (u64, u64),
@@ -50,9 +53,12 @@ pub fn join() {
         state.followed_until_ns = now + FOLLOWED_NS;
         if let Some(group) = &mut state.group {
             group.has_several = true;
-        } else if state.dialogues.on_commit(sched::current_address()) {
-            let deadline = sched::at(now + LONGEST_NS, Timer::Call(Rc::new(give_up)));
-            state.group = Some(Group { ended: Rc::default(), has_several: false, deadline, silence: None });
+        } else if let Some(wait) = state.dialogues.on_commit(sched::current_address())
+            && (wait == Wait::Clients || sched::would_lose_turn())
+        {
+            let longest_ns = if wait == Wait::Clients { LONGEST_NS } else { THREADS_NS };
+            let deadline = sched::at(now + longest_ns, Timer::Call(Rc::new(give_up)));
+            state.group = Some(Group { wait, ended: Rc::default(), has_several: false, deadline, silence: None });
         }
         let Some(group) = &state.group else { return };
         group.ended.clone()
@@ -70,8 +76,11 @@ pub fn on_flush() {
 /// Called when no thread can run. Returns true if the scheduler must look at its threads and timers again.
 pub fn before_sleep() -> bool {
     let mut state = STATE.borrow_mut();
-    let State { dialogues, group: Some(Group { silence: silence @ None, .. }), .. } = &mut *state else { return false };
-    if dialogues.expects_request() {
+    state.dialogues.on_sleep();
+    let State { dialogues, group: Some(Group { wait, silence: silence @ None, .. }), .. } = &mut *state else {
+        return false;
+    };
+    if *wait == Wait::Clients && dialogues.expects_request() {
         *silence = Some(sched::at(time::recent_clock_ns() + ROUND_NS, Timer::Call(Rc::new(give_up))));
     } else {
         drop(state);

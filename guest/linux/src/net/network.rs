@@ -16,6 +16,7 @@ use lockstep_runtime::{gate, pv, safepoint, time};
 use super::internet::Internet;
 use super::netlink;
 use super::socket::Protocol;
+use crate::fs::disk;
 use crate::memory::frames::{self, PAGE};
 use crate::random;
 use crate::sched::{self, Timer, WaitQueue};
@@ -27,6 +28,8 @@ const RETURNED: usize = 32;
 /// Sent frames wait for at most this many short turns of other threads, which may add theirs. Each notification of the
 /// card costs an exit, and a protected guest also a round trip of its host's threads.
 const HELD_TURNS: usize = 3;
+/// The same with early writes. They show that the guest is protected, so its host gathers the frames anyway.
+const HELD_TURNS_IN_PAIR: usize = 7;
 /// They wait at most this long for a turn that is not short after all. The alarm costs several exits, and ends the turn.
 const HELD_NS: u64 = 1_000_000 + RECENT_NS;
 /// The stack's timers run at every poll. The processor wakes for them at most this often.
@@ -238,7 +241,8 @@ pub fn before_run(is_brief: bool) {
     with(|network| {
         let Some(nic) = network.nic.as_mut().filter(|nic| nic.sent > 0 || nic.received >= RETURNED) else { return };
         let turns = nic.end_hold();
-        if is_brief && turns < HELD_TURNS && nic.sent.max(nic.received) < RETURNED {
+        let most = if disk::writes_early() { HELD_TURNS_IN_PAIR } else { HELD_TURNS };
+        if is_brief && turns < most && nic.sent.max(nic.received) < RETURNED {
             let expired = Timer::Call(Rc::new(|| before_run(false)));
             nic.held = Some((turns + 1, sched::at(time::recent_clock_ns() + HELD_NS, expired)));
         } else {
