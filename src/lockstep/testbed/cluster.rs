@@ -8,6 +8,7 @@ use std::process::Command;
 
 use anyhow::Context;
 use lockstep_image::reference::{MIRROR_VARIABLE, NO_MIRROR};
+use lockstep_machine::machine::backend::{self, Backend};
 use nix::sys::signal::{Signal, kill};
 use tempfile::TempDir;
 
@@ -114,6 +115,8 @@ impl Cluster {
         command.args(["nsenter", "--mount", "--uts", "--target", &self.computers[computer].pid().to_string()]);
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default()).env(MIRROR_VARIABLE, NO_MIRROR);
         command.env("HOME", self.directory().join(computer.to_string()).join("home"));
+        // Otherwise each host would choose by itself, and a report could name another back end than it has measured.
+        command.env(backend::VARIABLE, Backend::current().name());
         let words: Vec<&str> = words.into_iter().collect();
         command.args(&words);
         Process::start(&words[..words.len().min(3)].join(" "), command, Some(&self.network(computer)))
@@ -157,6 +160,20 @@ impl Drop for Cluster {
                 network.signal(Signal::SIGKILL);
                 network.processes().is_empty().then_some(())
             });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hosts_get_the_back_end_of_this_process() {
+        let cluster = Cluster::boot().unwrap();
+        for host in HOSTS {
+            let printed = cluster.start_on(host, ["printenv", backend::VARIABLE]).unwrap().succeeds().unwrap();
+            assert_eq!(printed.trim(), Backend::current().name());
         }
     }
 }
