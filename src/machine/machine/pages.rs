@@ -8,9 +8,12 @@
 //! KVM's log costs a fault for each page that is written, in each process that maps it. So it is turned off while only
 //! digests need it, and the guest changes much of its memory anyway. A digest then reads all pages in use.
 
+#![allow(clippy::disallowed_methods, reason = "the time only decides how long pages stay in the log")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use vm_memory::{Bytes, VolatileSlice};
 
@@ -19,14 +22,15 @@ use super::ram::Ram;
 use super::safepoint::{PAGE, Safepoints};
 use super::vcpu::{KvmError, Vm};
 
+mod retention;
+
+use retention::Retention;
+
 /// KVM's log is turned off if a digest would read at most this many pages for each one that has changed. It is turned
 /// on again at twice as many.
 const READ_FOR_EACH_CHANGE: usize = 4;
 /// The most pages that a digest reads without KVM's log, 256 MiB. The guest stands still meanwhile.
 const MOST_READ: usize = 64 << 10;
-/// With shadow page tables, a write's fault costs about as much as a digest of so many pages. So written pages stay in
-/// the log, until digests have read this many in vain for each one that the guest still changes.
-const READS_FOR_A_FAULT: usize = 32;
 
 /// Handle to a guest's pages. All threads may use it while the guest runs.
 #[derive(Clone)]
@@ -88,10 +92,7 @@ struct Collector {
     /// Pages that may not be zero, for a machine that takes digests. `None`: KVM has not logged all writes since the
     /// last digest.
     used: Option<Bitmap>,
-    /// The guest has been preempted in a log, so KVM goes on logging for the next time.
-    was_preempted: bool,
-    /// The unchanged pages that digests have read since one has emptied the log. `None`: the next one empties it.
-    read_in_vain: Option<usize>,
+    retention: Retention,
     /// Pages written since the last [`DirtyLog::take`], by the number of the log.
     copiers: BTreeMap<u64, Bitmap>,
     /// Those of them that [rest](DirtyLog::rest).
@@ -148,7 +149,11 @@ impl Drop for DirtyLog {
         let mut collector = self.pages.collector();
         collector.resting.remove(&self.number);
         collector.copiers.remove(&self.number);
-        if collector.logging && collector.digest.is_none() && collector.copiers.is_empty() && !collector.was_preempted {
+        if collector.logging
+            && collector.digest.is_none()
+            && collector.copiers.is_empty()
+            && !collector.retention.was_preempted()
+        {
             // No copier or digest needs the log any more. If KVM refuses to stop it, the guest is only slower.
             collector.logging = self.pages.inner.vm.log_written_pages(false).is_err();
             collector.stretch = None;
@@ -161,14 +166,13 @@ impl Pages {
     /// recorded for digests.
     pub(crate) fn new(ram: Ram, vm: Arc<Vm>, safepoints: Safepoints, digests: bool) -> Self {
         let (count, digest) = (ram.count(), digests.then(Bitmap::default));
-        let (stretch, used, was_preempted) = (digest.clone(), digest.clone(), false);
+        let (stretch, used) = (digest.clone(), digest.clone());
         let collector = Mutex::new(Collector {
             logging: digests,
             digest,
             stretch,
             used,
-            was_preempted,
-            read_in_vain: None,
+            retention: Retention::default(),
             copiers: BTreeMap::new(),
             resting: BTreeSet::new(),
             next_copier: 0,
@@ -289,8 +293,7 @@ impl Pages {
     /// in the log, their next writes fault again.
     pub(super) fn take_for_digest(&self, may_keep: bool) -> Result<Vec<u64>, KvmError> {
         let mut collector = self.collector();
-        // A preemption would log the pages that stay.
-        let empties = !may_keep || collector.read_in_vain.is_none() || collector.was_preempted;
+        let empties = !may_keep || collector.retention.before_digest(Instant::now());
         self.inner.collect_by(&mut collector, if empties { Vm::take_written_pages } else { Vm::written_pages })?;
         collector.stretch = collector.logging.then(Bitmap::default);
         let Some(mut written) = collector.digest.as_mut().map(std::mem::take) else { return Ok(Vec::new()) };
@@ -307,14 +310,15 @@ impl Pages {
     pub(super) fn choose_logging(&self, read: Vec<u64>, changed: usize) -> Result<(), KvmError> {
         let mut collector = self.collector();
         let read = Bitmap(read).count();
-        let in_vain = collector.read_in_vain.unwrap_or(0) + read.saturating_sub(changed);
-        collector.read_in_vain = (in_vain < changed * READS_FOR_A_FAULT).then_some(in_vain);
+        collector.retention.after_digest(read, changed);
         let used = collector.used.as_ref().map_or(read, Bitmap::count);
         // The search for the pages in use costs about as much for 64 pages as a digest of one.
         let cost = used + self.inner.count / 64;
         let margin = if collector.logging { 1 } else { 2 };
         let is_cheaper = cost <= (changed * READ_FOR_EACH_CHANGE * margin).min(MOST_READ);
-        let is_needed = collector.was_preempted || collector.copiers.keys().any(|log| !collector.resting.contains(log));
+        // A guest that was preempted may be again, which logs all pages in use if KVM has not logged the written ones.
+        let is_needed =
+            collector.retention.was_preempted() || collector.copiers.keys().any(|log| !collector.resting.contains(log));
         let logs = is_needed || !is_cheaper || (collector.logging && self.inner.ram.allocated().is_err());
         if logs != collector.logging {
             self.inner.vm.log_written_pages(logs)?;
@@ -329,7 +333,7 @@ impl Pages {
 
     /// vCPU thread: the replayed guest was preempted. It will be again when this host takes over.
     pub(super) fn expect_preemptions(&self) {
-        self.collector().was_preempted = true;
+        self.collector().retention.on_preemption(Instant::now());
     }
 
     /// vCPU thread, at an execution point: the next preemption needs no page that was collected so far.
@@ -344,7 +348,8 @@ impl Pages {
         if !collector.logging {
             self.inner.vm.log_written_pages(true)?;
         }
-        (collector.logging, collector.was_preempted) = (true, true);
+        collector.logging = true;
+        collector.retention.on_preemption(Instant::now());
         self.inner.collect(&mut collector)?;
         let written = collector.stretch.replace(Bitmap::default());
         drop(collector);

@@ -1,0 +1,91 @@
+//! Decides when a digest empties the dirty log.
+//!
+//! A page that stays in the log is read by every digest. One that leaves it costs a fault at its next write, in each
+//! process that maps it.
+
+use std::time::{Duration, Instant};
+
+/// With shadow page tables, a write's fault costs about as much as a digest of so many pages. So written pages stay in
+/// the log, until digests have read this many in vain for each one that the guest still changes.
+const READS_FOR_A_FAULT: usize = 32;
+/// The least time between two digests that empty the log. If they came faster than the faults of the pages that a guest
+/// keeps writing, it would do little else.
+const EMPTY_EVERY: Duration = Duration::from_millis(500);
+/// A preemption logs the pages that have stayed, so none stay for this long after one. Not for ever: any guest may be
+/// preempted once, when its host is slow.
+const PREEMPTIONS_EXPECTED: Duration = Duration::from_secs(5);
+
+/// What the digests and preemptions of one machine have shown.
+#[derive(Default)]
+pub(super) struct Retention {
+    /// The unchanged pages that digests have read since one has emptied the log. `None`: too many.
+    read_in_vain: Option<usize>,
+    emptied: Option<Instant>,
+    preempted: Option<Instant>,
+}
+
+impl Retention {
+    /// A digest begins. Returns whether it empties the log.
+    pub fn before_digest(&mut self, now: Instant) -> bool {
+        let is_within = |then: Option<Instant>, time| then.is_some_and(|then| now < then + time);
+        let has_too_many = self.read_in_vain.is_none() || is_within(self.preempted, PREEMPTIONS_EXPECTED);
+        let empties = has_too_many && !is_within(self.emptied, EMPTY_EVERY);
+        if empties {
+            (self.read_in_vain, self.emptied) = (Some(0), Some(now));
+        }
+        empties
+    }
+
+    /// It has `read` so many pages, and found so many `changed`.
+    pub fn after_digest(&mut self, read: usize, changed: usize) {
+        let in_vain = self.read_in_vain.map(|before| before + read.saturating_sub(changed));
+        self.read_in_vain = in_vain.filter(|&in_vain| in_vain < changed * READS_FOR_A_FAULT);
+    }
+
+    /// The guest is preempted, live or in a replay.
+    pub fn on_preemption(&mut self, now: Instant) {
+        self.preempted = Some(now);
+    }
+
+    /// Whether that has ever happened.
+    pub fn was_preempted(&self) -> bool {
+        self.preempted.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The times of the digests that empty the log, in ms, if each reads 100 pages.
+    fn emptied(every_ms: usize, end_ms: u64, changed: usize, preemptions_ms: &[u64]) -> Vec<u64> {
+        let (begun, mut retention) = (Instant::now(), Retention::default());
+        let empties = |&ms: &u64| {
+            let now = begun + Duration::from_millis(ms);
+            if preemptions_ms.contains(&ms) {
+                retention.on_preemption(now);
+            }
+            let empties = retention.before_digest(now);
+            retention.after_digest(100, changed);
+            empties
+        };
+        (0..end_ms).step_by(every_ms).filter(empties).collect()
+    }
+
+    #[test]
+    fn pages_stay_while_that_costs_less_than_their_faults() {
+        assert_eq!(emptied(1000, 60_000, 100, &[]), [0]);
+        assert_eq!(emptied(1000, 20_000, 20, &[]), [0, 8000, 16_000]);
+    }
+
+    #[test]
+    fn pages_stay_again_when_the_preemptions_have_ended() {
+        assert_eq!(emptied(1000, 60_000, 100, &[2000, 4000]), [0, 2000, 3000, 4000, 5000, 6000, 7000, 8000]);
+    }
+
+    #[test]
+    fn frequent_digests_leave_time_for_the_faults() {
+        assert_eq!(emptied(5, 2000, 100, &[0]), [0, 500, 1000, 1500]);
+        assert_eq!(emptied(5, 2000, 1, &[]), [0, 500, 1000, 1500]);
+    }
+}
