@@ -289,7 +289,7 @@ impl Stubs {
 
     /// Has a stub make these calls, and then run ring 3 until it traps.
     pub fn run(&mut self, stub: usize, calls: &[Call], registers: &mut Registers) -> Result<Outcome, KvmError> {
-        self.account.is_run_here();
+        self.account.begin_turn(stub);
         self.put_registers(stub, registers)?;
         let batches = calls.len().div_ceil(MOST_CALLS).max(1);
         for batch in 0..batches {

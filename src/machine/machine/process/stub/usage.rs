@@ -2,12 +2,14 @@
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
-use std::sync::atomic::{AtomicI32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicI32, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use nix::time::ClockId;
 use nix::unistd::Pid;
+
+use super::layout::SLOTS;
 
 /// The stubs of one machine.
 struct Machine {
@@ -16,7 +18,13 @@ struct Machine {
     thread: AtomicI32,
     /// The stubs, and the processor time that each had used at the last look.
     stubs: Mutex<Vec<(ClockId, u64)>>,
+    /// The stub with the newest turn, and those whose turn has ended since the last look, one bit each. Only their
+    /// clocks are read: each costs a system call, and the timer thread looks at every tick.
+    running: AtomicU64,
+    have_run: AtomicU64,
 }
+
+const _: () = assert!(SLOTS <= u64::BITS as usize);
 
 struct All {
     machines: Vec<Arc<Machine>>,
@@ -42,18 +50,19 @@ pub fn read_ns(clock: ClockId) -> Option<u64> {
 
 impl Machine {
     fn used_ns(&self) -> u64 {
-        let read = |(clock, known): &mut (ClockId, u64)| {
+        let mut stubs = lock(&self.stubs);
+        let changed = self.running.load(SeqCst) | self.have_run.swap(0, SeqCst);
+        for (_, (clock, known)) in stubs.iter_mut().enumerate().filter(|(stub, _)| changed >> stub & 1 == 1) {
             *known = read_ns(*clock).unwrap_or(*known);
-            *known
-        };
-        lock(&self.stubs).iter_mut().map(read).sum()
+        }
+        stubs.iter().map(|(_, known)| known).sum()
     }
 }
 
 /// The processor time of the stubs whose guests this thread runs, in nanoseconds. `None`: of all that there were.
 pub fn used_ns(thread: Option<Pid>) -> u64 {
     let all = lock(&ALL);
-    let counts = |machine: &&Arc<Machine>| thread.is_none_or(|thread| machine.thread.load(Relaxed) == thread.as_raw());
+    let counts = |machine: &&Arc<Machine>| thread.is_none_or(|thread| machine.thread.load(SeqCst) == thread.as_raw());
     all.machines.iter().filter(counts).map(|machine| machine.used_ns()).sum::<u64>() + thread.map_or(all.past_ns, |_| 0)
 }
 
@@ -68,7 +77,8 @@ pub struct Account(Arc<Machine>);
 
 impl Account {
     pub fn new(ram: File) -> Self {
-        let machine = Arc::new(Machine { ram, thread: AtomicI32::new(0), stubs: Mutex::default() });
+        let (thread, stubs, running, have_run) = Default::default();
+        let machine = Arc::new(Machine { ram, thread, stubs, running, have_run });
         lock(&ALL).machines.push(machine.clone());
         Account(machine)
     }
@@ -77,10 +87,11 @@ impl Account {
         lock(&self.0.stubs).push((clock(stub), 0));
     }
 
-    /// The calling thread runs the machine.
-    pub fn is_run_here(&self) {
+    /// The calling thread gives this stub a turn, which ends the one before.
+    pub fn begin_turn(&self, stub: usize) {
         thread_local!(static THREAD: Pid = nix::unistd::gettid());
-        self.0.thread.store(THREAD.with(|thread| thread.as_raw()), Relaxed);
+        self.0.thread.store(THREAD.with(|thread| thread.as_raw()), SeqCst);
+        self.0.have_run.fetch_or(self.0.running.swap(1 << stub, SeqCst), SeqCst);
     }
 }
 
@@ -89,5 +100,48 @@ impl Drop for Account {
         let mut all = lock(&ALL);
         all.machines.retain(|machine| !Arc::ptr_eq(machine, &self.0));
         all.past_ns += self.0.used_ns();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::process::{Child, Command, Stdio};
+
+    use super::*;
+
+    /// Has a shell work until its clock has advanced, and returns that clock.
+    fn work(shell: &mut Child) -> u64 {
+        let clock = clock(Pid::from_raw(shell.id() as i32));
+        let before_ns = read_ns(clock).unwrap();
+        loop {
+            writeln!(shell.stdin.as_mut().unwrap(), "echo").unwrap();
+            shell.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+            if let Some(now_ns) = read_ns(clock).filter(|&now_ns| now_ns > before_ns) {
+                return now_ns;
+            }
+        }
+    }
+
+    #[test]
+    fn the_time_of_every_turn_is_counted_and_no_other_clock_is_read() {
+        let account = Account::new(File::open("/dev/null").unwrap());
+        let mut shells =
+            [(); 3].map(|()| Command::new("sh").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+        shells.iter().for_each(|shell| account.add(Pid::from_raw(shell.id() as i32)));
+        let known = |stub: usize| lock(&account.0.stubs)[stub].1;
+        work(&mut shells[2]);
+        for (stub, next) in [(0, 0), (0, 1), (1, 0)] {
+            account.begin_turn(stub);
+            // A look in the middle of a turn must not hide its rest.
+            account.0.used_ns();
+            let used_ns = work(&mut shells[stub]);
+            account.begin_turn(next);
+            assert!(account.0.used_ns() >= used_ns && known(stub) >= used_ns, "{stub}, then {next}");
+        }
+        assert_eq!(known(2), 0);
+        for mut shell in shells {
+            assert!(shell.wait().unwrap().success());
+        }
     }
 }
