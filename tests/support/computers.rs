@@ -143,6 +143,7 @@ impl Computers {
         for (name, _) in std::env::vars().filter(|(name, _)| is_of_this_machine(name)) {
             command.env_remove(name);
         }
+        command.envs(std::env::vars().filter(|(name, _)| name == "LOCKSTEP_BACKEND"));
         command.envs(self.variables.iter().cloned()).args(["timeout", "900"]);
         command
     }
