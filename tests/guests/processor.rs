@@ -50,18 +50,18 @@ fn registers_survive_preemptions_and_signals_at_every_level() {
     }
 }
 
-/// Spins in generated code, then writes 2,048 pages at random. A digest's interval is too short for a fault in each.
+/// Spins in generated code, then writes 512 pages at random. The time between two ticks is too short for their faults.
 const SCATTERING: &str = r#"
 #include <stdio.h>
 #include <string.h>
 #include <sys/mman.h>
-volatile char pages[4096][4096];
+volatile char pages[1024][4096];
 int main(void) {
     /* dec rdi; jnz back; ret */
     void (*spin)(long) = memcpy(mmap(0, 4096, 7, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0), "\x48\xff\xcf\x75\xfb\xc3", 6);
     spin(1000000000);
     for (unsigned writes = 0, random = 1; writes < 100000000; writes++)
-        pages[(random = random * 1664525 + 1013904223) >> 21 << 1][0]++;
+        pages[(random = random * 1664525 + 1013904223) >> 23 << 1][0]++;
     puts("done");
 }"#;
 
@@ -69,7 +69,10 @@ int main(void) {
 fn frequent_digests_leave_a_guest_time_to_run_after_a_preemption() {
     let directory = tempfile::tempdir().unwrap();
     let (program, log) = (compiled(directory.path(), SCATTERING), directory.path().join("log"));
-    assert_eq!(recorded_and_replayed(&log, &program.each_ref().map(String::as_str)), "done\n");
+    let record = ["record", "--memory", "272", "--digest-interval", "1", "--log", path(&log)];
+    let recorded = lockstep(&[&record[..], &program.each_ref().map(String::as_str)].concat());
+    assert_eq!(recorded.stdout, b"done\n", "{}", text(&recorded));
+    assert!(text(&lockstep(&["replay", path(&log)])).contains("stdout: equivalent"));
     assert!(text(&lockstep(&["log", "--summary", path(&log)])).contains("\npreempt "));
 }
 
