@@ -65,12 +65,12 @@ pub fn arbiter_address(arbiter: usize) -> String {
 }
 
 /// Waits until standard input is closed. Then ends all processes in the namespaces, which would keep them, and removes
-/// the namespaces.
-const REMOVE: &str = r#"cat >/dev/null
+/// the namespaces. A subshell does it, because an interruption kills all children of this process.
+const REMOVE: &str = r#"(cat >/dev/null
 for name; do
     while left=$(ip netns pids "$name" | grep -vx "$PPID"); do kill -KILL $left; done
     ip netns delete "$name"
-done"#;
+done); :"#;
 
 /// A network namespace.
 #[derive(Clone, Debug)]
@@ -358,5 +358,23 @@ fn port(cable: Cable) -> String {
         Cable::Between(..) | Cable::BetweenArbiters(..) | Cable::HostToArbiter(..) => {
             unreachable!("two machines share no cable of their own")
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testbed::eventually;
+
+    #[test]
+    fn namespaces_are_removed_after_their_remover_was_killed() {
+        let mut site = Site::new(1, 0).unwrap();
+        let file = std::path::PathBuf::from(format!("/run/netns/{}", site.switch()));
+        let children = format!("/proc/{0}/task/{0}/children", site._remover.process.id());
+        eventually("the remover waits", || std::fs::read(&children).ok().filter(|pids| !pids.is_empty())).unwrap();
+        site._remover.process.kill().unwrap();
+        assert!(file.exists());
+        drop(site);
+        eventually("the last namespace is gone", || (!file.exists()).then_some(())).unwrap();
     }
 }
