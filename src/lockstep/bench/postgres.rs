@@ -69,9 +69,7 @@ pub fn figures(said: &str) -> anyhow::Result<(f64, f64)> {
         rest.split([' ', '/']).next()?.parse::<f64>().ok()
     };
     let count = figure("number of transactions actually processed: ");
-    // It reports no rate if its clients have used up their time to connect, as they can in a short warm-up.
-    let rate = figure("tps = ").or(count.filter(|&count| count == 0.0));
-    count.zip(rate).with_context(|| format!("pgbench said no figures: {said}"))
+    count.zip(figure("tps = ")).with_context(|| format!("pgbench said no figures: {said}"))
 }
 
 /// The server as processes of host A, on one core.
@@ -153,17 +151,4 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         Row::new(NAME, "  the same by wall clock", compared.by_wall_clock(), "")
             .note(format!("{protected_rate:.0} transactions/s protected")),
     ])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::figures;
-
-    #[test]
-    fn only_a_run_without_transactions_may_lack_a_rate() {
-        let said = |count: u32, rest: &str| format!("number of transactions actually processed: {count}\n{rest}\n");
-        assert_eq!(figures(&said(7, "tps = 3.5 (without initial connection time)")).unwrap(), (7.0, 3.5));
-        assert_eq!(figures(&said(0, "number of failed transactions: 0 (NaN%)")).unwrap(), (0.0, 0.0));
-        assert!(figures(&said(7, "")).is_err());
-    }
 }

@@ -178,14 +178,24 @@ impl Server {
         Ok(self)
     }
 
+    fn pgbench(&self, cluster: &Cluster, load: Load, seconds: u64) -> anyhow::Result<String> {
+        let kind = if load.writes { "--builtin=tpcb-like" } else { "--select-only" };
+        let (clients, seconds) = (load.clients.to_string(), seconds.to_string());
+        self.client(cluster, "pgbench", &["-n", kind, "-c", &clients, "-T", &seconds])
+    }
+
+    /// Runs a load for a second. pgbench's clients may need all of it to connect, and then it reports no rate.
+    pub fn warm_up(&self, cluster: &Cluster, load: Load) -> anyhow::Result<()> {
+        match self.service {
+            Service::Postgres => self.pgbench(cluster, load, 1).map(drop),
+            Service::Redis | Service::Sqlite => self.serve(cluster, load, 1).map(drop),
+        }
+    }
+
     /// Runs a load for about so many seconds. Returns the number of its transactions, and their rate per second.
     pub fn serve(&self, cluster: &Cluster, load: Load, seconds: u64) -> anyhow::Result<(f64, f64)> {
         match self.service {
-            Service::Postgres => {
-                let kind = if load.writes { "--builtin=tpcb-like" } else { "--select-only" };
-                let (clients, seconds) = (load.clients.to_string(), seconds.to_string());
-                figures(&self.client(cluster, "pgbench", &["-n", kind, "-c", &clients, "-T", &seconds])?)
-            }
+            Service::Postgres => figures(&self.pgbench(cluster, load, seconds)?),
             Service::Redis => {
                 let _visit = Visit::to(&cluster.network(OPERATOR))?;
                 let (test, requests) = (if load.writes { "set" } else { "get" }, 2000 * seconds as usize);

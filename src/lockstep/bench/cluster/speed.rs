@@ -61,9 +61,12 @@ impl Candidates {
             for (server, samples) in self.0.iter().zip(&mut all) {
                 // A signal ends the measurement here.
                 bench.block_on(std::future::ready(()));
-                let seconds = if time == 0 { 1 } else { seconds };
+                if time == 0 {
+                    server.warm_up(cluster, load)?;
+                    continue;
+                }
                 let (usage, (count, rate)) = Usage::of(cluster, || server.serve(cluster, load, seconds))?;
-                samples.0.extend((time > 0).then(|| (rate, usage.per(count))));
+                samples.0.push((rate, usage.per(count)));
             }
         }
         Ok(all)
@@ -75,7 +78,7 @@ impl Candidates {
 fn side_by_side(bench: &Bench, cluster: &Cluster, [one, other]: [&Server; 2], load: Load) -> anyhow::Result<f64> {
     let seconds = bench.size(3, 5);
     let rate = |server: &Server, seconds| server.serve(cluster, load, seconds).map(|(_, rate)| rate);
-    rate(other, 1)?;
+    other.warm_up(cluster, load)?;
     let mut ratios = Vec::new();
     for _ in 0..bench.size(1, 3) {
         // A signal ends the measurement here.
