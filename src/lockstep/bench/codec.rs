@@ -10,7 +10,6 @@ use super::report::{Row, Target};
 pub const NAME: &str = "codec";
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
-    bench.say(NAME);
     let began = Instant::now();
     let now_ns = || began.elapsed().as_nanos() as u64;
     let mut rows = Vec::new();
@@ -19,6 +18,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         (Mix::Interactive, "interactive guest"),
         (Mix::Network, "networking guest"),
     ] {
+        bench.say(format!("{NAME}: {name}"));
         let rates = measure_codec(mix, bench.size(2_000_000, 20_000_000), now_ns)?;
         for (way, ns) in [("encoding", rates.encode_ns), ("decoding", rates.decode_ns)] {
             let seconds = ns.max(1) as f64 / 1e9;

@@ -351,7 +351,7 @@ impl Bench {
         let (stop, stopped) = watch::channel(false);
         process::on_signal(move || {
             stop.send_replace(true);
-            crate::testbed::interrupt();
+            crate::testbed::interruption::interrupt();
         })?;
         Ok(Bench { quick, kills, bar, runtime, stopped, show: Box::new(|_| ()), shown: AtomicUsize::new(0) })
     }
@@ -368,9 +368,7 @@ impl Bench {
 
     /// Runs a measurement.
     pub fn measure(&self, measurement: &Measurement) -> anyhow::Result<Vec<Row>> {
-        self.bar.set_message(measurement.name);
-        // Reacts to a signal that came during a measurement that never waits.
-        self.block_on(std::future::ready(()));
+        self.say(measurement.name);
         self.shown.store(0, SeqCst);
         (measurement.run)(self).inspect(|rows| self.show_new(rows))
     }
@@ -391,8 +389,17 @@ impl Bench {
         if self.quick { quick } else { full }
     }
 
+    /// Shows the step that begins now, unless a signal has come.
     fn say(&self, what: impl Into<String>) {
+        self.unwind_if_stopped();
         self.bar.set_message(what.into());
+    }
+
+    /// Reacts to a signal as [`block_on`](Self::block_on) does, in a measurement that does not wait there.
+    fn unwind_if_stopped(&self) {
+        if self.is_stopped() {
+            std::panic::resume_unwind(Box::new(Stopped));
+        }
     }
 
     /// Waits for `future`. A signal unwinds the measurement with [`Stopped`], so that its processes, directories and

@@ -248,7 +248,7 @@ pub fn nbd(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         for sample in 0..=samples {
             bench.say(format!("{NBD}: {what}, {sample} of {samples}"));
             for (arguments, rates) in arguments.iter().zip(&mut rates) {
-                bench.block_on(std::future::ready(()));
+                bench.unwind_if_stopped();
                 cold.iter().try_for_each(|path| forget(path))?;
                 let begun = Instant::now();
                 run(&format!("nbdcopy {arguments}"))?;

@@ -14,11 +14,13 @@
 //! | [`store`] | storage nodes |
 //! | [`keys`] | the keys of its hosts |
 //! | [`load`] | clients that put services under load and check the answers |
+//! | `interruption` | ends its processes and waits after a signal |
 #![allow(clippy::disallowed_methods, reason = "this is the outside world, and measures time")]
 
 pub mod agents;
 pub(crate) mod cluster;
 pub mod ensemble;
+pub(crate) mod interruption;
 pub mod keys;
 pub mod load;
 pub mod pair;
@@ -27,11 +29,7 @@ pub mod proxy;
 pub mod site;
 pub mod store;
 
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
-
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 
 /// The longest time to wait for an expected event. It is far longer than any event takes, because it only ends what
 /// would otherwise hang.
@@ -39,21 +37,6 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Time between two queries of a host's state.
 pub const LOOK_EVERY: Duration = Duration::from_millis(20);
-
-/// How long waits take at most after an [`interrupt`]. That is enough for those that clean up.
-const LAST_PATIENCE: Duration = Duration::from_millis(300);
-
-static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
-
-/// Makes whatever uses the test bed fail soon: kills the children of this process, and ends all waits.
-pub(crate) fn interrupt() {
-    IS_INTERRUPTED.store(true, SeqCst);
-    for thread in std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
-        let children = std::fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-        // One may have ended meanwhile.
-        children.split_whitespace().flat_map(str::parse).for_each(|pid| _ = kill(Pid::from_raw(pid), Signal::SIGKILL));
-    }
-}
 
 /// Waits until `look` returns a value. Fails after [`PATIENCE`].
 pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
@@ -64,7 +47,7 @@ pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> anyhow:
             return Ok(seen);
         }
         anyhow::ensure!(begun.elapsed() < PATIENCE, "waited {} s in vain: {what}", PATIENCE.as_secs());
-        anyhow::ensure!(!IS_INTERRUPTED.load(SeqCst) || begun.elapsed() < LAST_PATIENCE, "interrupted: {what}");
+        anyhow::ensure!(!interruption::ends_wait(begun), "interrupted: {what}");
         // A look that starts a program would otherwise take a whole processor from what it waits for.
         std::thread::sleep((3 * looked.elapsed()).clamp(Duration::from_millis(2), Duration::from_millis(200)));
     }

@@ -91,8 +91,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         for time in 1..=times {
             bench.say(format!("{NAME}: {what}, {time} of {times}"));
             for (place, samples) in [Place::Neighbour, Place::Outside].into_iter().zip(&mut samples) {
-                // A signal ends the measurement here.
-                bench.block_on(std::future::ready(()));
+                bench.unwind_if_stopped();
                 samples.push(measure(place)?);
             }
         }

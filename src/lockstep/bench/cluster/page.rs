@@ -112,8 +112,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         for time in 1..=times {
             bench.say(format!("{NAME}: {load}, {time} of {times}"));
             for (site, samples) in sites.iter().zip(&mut samples) {
-                // A signal ends the measurement here.
-                bench.block_on(std::future::ready(()));
+                bench.unwind_if_stopped();
                 samples.push(site.rate(cluster, clients, seconds)?);
             }
         }

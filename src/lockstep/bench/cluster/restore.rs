@@ -22,7 +22,6 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let (usage, count) = Usage::of(&cluster, || {
         let part = |done| {
             bench.say(format!("{NAME}: under load, {done} of {seconds} s"));
-            bench.block_on(std::future::ready(()));
             Ok(server.serve(&cluster, Load::WRITES, PART_SECONDS)?.0)
         };
         (0..seconds).step_by(PART_SECONDS as usize).map(part).sum::<anyhow::Result<f64>>()

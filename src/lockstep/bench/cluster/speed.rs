@@ -59,8 +59,7 @@ impl Candidates {
         for time in 0..=times {
             bench.say(format!("{NAME}: {load}, {time} of {times}"));
             for (server, samples) in self.0.iter().zip(&mut all) {
-                // A signal ends the measurement here.
-                bench.block_on(std::future::ready(()));
+                bench.unwind_if_stopped();
                 if time == 0 {
                     server.warm_up(cluster, load)?;
                     continue;
@@ -81,8 +80,7 @@ fn side_by_side(bench: &Bench, cluster: &Cluster, [one, other]: [&Server; 2], lo
     other.warm_up(cluster, load)?;
     let mut ratios = Vec::new();
     for _ in 0..bench.size(1, 3) {
-        // A signal ends the measurement here.
-        bench.block_on(std::future::ready(()));
+        bench.unwind_if_stopped();
         let both = std::thread::scope(|scope| {
             let second = scope.spawn(|| rate(other, seconds));
             anyhow::Ok(rate(one, seconds)? + second.join().expect("a client's thread does not panic")?)
