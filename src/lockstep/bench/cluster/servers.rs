@@ -166,7 +166,8 @@ impl Server {
         Process::start(program, command, Some(&cluster.network(OPERATOR)))?.succeeds()
     }
 
-    fn ask(&self, cluster: &Cluster, statement: &str) -> anyhow::Result<String> {
+    /// Has PostgreSQL execute a statement, and returns the result.
+    pub fn ask(&self, cluster: &Cluster, statement: &str) -> anyhow::Result<String> {
         self.client(cluster, "psql", &["--no-psqlrc", "--tuples-only", "--command", statement])
     }
 
