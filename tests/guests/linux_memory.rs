@@ -60,6 +60,14 @@ fn a_program_on_a_volume_maps_a_file_that_is_larger_than_memory() {
 }
 
 #[test]
+fn a_fault_maps_a_page_table_of_shared_memory_but_fills_few_pages() {
+    let [said, _] = record(&files(), "-- /memory shared");
+    let counts: Vec<u32> = said.split_whitespace().map(|count| count.parse().unwrap()).collect();
+    // It reads 16 page tables. Its own code and stack may fault too.
+    assert!(matches!(counts[..], [16..24, 64]), "{said}");
+}
+
+#[test]
 fn addresses_are_random_unless_a_program_asks_for_fixed_ones() {
     let directory = files();
     let [first, second] = [0, 1].map(|_| words(&record(&directory, "-- /memory addresses")[0]));

@@ -8,6 +8,7 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/personality.h>
+#include <sys/resource.h>
 #include <sys/sysinfo.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -114,6 +115,30 @@ static void churn(void) {
     printf("%d %ld\n", at[40 * MIB - PAGE + 32], ((long *)at)[2] >> 28);
 }
 
+static long faults(void) {
+    struct rusage usage;
+    getrusage(RUSAGE_SELF, &usage);
+    return usage.ru_minflt;
+}
+
+// Prints the faults of reading 32 MiB that another process has written, and the pages that one read of a hole fills.
+static void shared(void) {
+    char *at = mmap(0, 64 * MIB, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    at += -(long)at & (2 * MIB - 1);
+    if (!fork()) {
+        for (char *page = at; page < at + 32 * MIB; page += PAGE) *(char **)page = page;
+        _exit(0);
+    }
+    wait(0);
+    long before = faults();
+    for (char *page = at; page < at + 32 * MIB; page += PAGE) assert(*(char **)page == page);
+    long count = faults() - before, filled = 0;
+    unsigned char in_core[512];
+    assert(!at[32 * MIB] && !mincore(at + 32 * MIB, 2 * MIB, in_core));
+    for (int page = 0; page < 512; page++) filled += in_core[page] & 1;
+    printf("%ld %ld\n", count, filled);
+}
+
 // Prints the word that `volume` has changed.
 static void word(void) {
     char text[3] = {0};
@@ -127,6 +152,7 @@ int main(int count, char **words) {
     if (!strcmp(words[1], "shortage")) shortage();
     if (!strcmp(words[1], "volume")) volume();
     if (!strcmp(words[1], "churn")) churn();
+    if (!strcmp(words[1], "shared")) shared();
     if (!strcmp(words[1], "word")) word();
     if (!strcmp(words[1], "addresses")) addresses(words);
     if (!strcmp(words[1], "large")) large();

@@ -15,6 +15,8 @@ use crate::memory::pages::{Pages, Waiting};
 
 /// Pages of a file that are mapped together, if they are in memory.
 const AROUND: u64 = 64;
+/// The same for anonymous shared memory: one page table. Each new process of a database reads its buffers at random.
+const SHARED_AROUND: u64 = 512;
 /// The most pages of a private, writable part of a file that are copied together: a program's or a library's data.
 pub(super) const SMALL_DATA: u64 = 16;
 /// Pages of a file that are read from the disk together.
@@ -257,13 +259,22 @@ impl Memory {
     /// Maps the neighbours that need no disk access: a program needs them soon.
     fn map_neighbours(&self, start: u64, area: &Area, page: u64, (pages, first): (&Pages, u64)) {
         let (index, end) = (|at: u64| first + (at - start) / PAGE, area.file_pages());
-        let fills = area.shared && area.file.is_none() && area.end - start >= AROUND * PAGE && !frames::is_short();
-        for at in around(page, if area.shared { AROUND } else { 4 * AROUND }, &(start..area.end)).step_by(PAGE as usize)
-        {
+        let near = |count| around(page, count, &(start..area.end));
+        let fills = area.file.is_none() && area.end - start >= AROUND * PAGE && !frames::is_short();
+        // Those that are `filled` get a frame if they have none.
+        let (mapped, filled) = match (area.shared, fills) {
+            (true, true) => (near(SHARED_AROUND), near(AROUND)),
+            (true, false) => (near(AROUND), 0..0),
+            (false, _) => (near(4 * AROUND), 0..0),
+        };
+        let frame_at = |at| match filled.contains(&at) {
+            true => pages.own(index(at)).ok(),
+            false => pages.find_in_memory(index(at), area.shared),
+        };
+        for at in mapped.step_by(PAGE as usize) {
             if index(at) < end
                 && self.map.get(at).is_none()
-                && let Some(frame) =
-                    if fills { pages.own(index(at)).ok() } else { pages.find_in_memory(index(at), area.shared) }
+                && let Some(frame) = frame_at(at)
                 && self.map.set(at, area.mapping(at - start, frame)).is_err()
             {
                 break;
