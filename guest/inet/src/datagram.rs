@@ -205,6 +205,7 @@ impl Stack {
             Protocol::Raw(number) => header.protocol = number,
             Protocol::Udp | Protocol::Tcp => {
                 header.protocol = protocol::UDP;
+                self.ip.statistics.of(to.ip).udp.out_datagrams += 1;
                 if route.hop != Hop::Loopback {
                     header.fill_checksum(&mut payload, 6);
                 }
@@ -231,6 +232,8 @@ impl Stack {
         };
         if !peek {
             datagrams.memory -= datagram.bytes.len() + OVERHEAD;
+            // Linux counts a datagram when it is read.
+            self.ip.statistics.of(datagram.to.ip).udp.in_datagrams += u64::from(socket.protocol == Protocol::Udp);
             self.charge(id);
         }
         Ok(Some(datagram))
@@ -309,12 +312,17 @@ impl Stack {
             datagrams.queue.push_back(Datagram { bytes, from, to, device, hop_limit, class, time_ns });
             self.charge(id);
             self.report(id);
+        } else if self.sockets[id].protocol == Protocol::Udp {
+            self.ip.statistics.of(header.to).udp.receive_buffer_errors += 1;
         }
     }
 
     pub(crate) fn receive_udp(&mut self, packet: &Packet, arrival: Arrival) {
         let (header, Arrival { device, .. }) = (&packet.header, arrival);
-        let Some(udp) = parse_udp(packet, arrival.checked) else { return };
+        let Some(udp) = parse_udp(packet, arrival.checked) else {
+            self.ip.statistics.of(header.to).udp.in_malformed += 1;
+            return;
+        };
         let ports = [udp.src_port(), udp.dst_port()];
         let (from, to) = (Endpoint { ip: header.from, port: ports[0] }, Endpoint { ip: header.to, port: ports[1] });
         if arrival.to_many {
@@ -330,6 +338,7 @@ impl Stack {
         } else if let Some(id) = self.receiver(Protocol::Udp, to, from, device) {
             self.enqueue(id, header, ports, &[udp.payload()], device);
         } else {
+            self.ip.statistics.of(header.to).udp.no_ports += 1;
             self.ip.reject(packet, Reason::Port);
         }
     }

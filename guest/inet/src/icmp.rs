@@ -90,10 +90,16 @@ impl Ip {
 impl Stack {
     pub(crate) fn receive_icmp(&mut self, packet: &Packet, arrival: Arrival) {
         let (header, message) = (packet.header, packet.payload);
-        let Some((&[kind, code, _, _, ref word @ ..], rest)) = message.split_first_chunk::<8>() else { return };
+        let counters = &mut self.ip.statistics.of(header.to).icmp;
+        let Some((&[kind, code, _, _, ref word @ ..], rest)) = message.split_first_chunk::<8>() else {
+            counters.in_truncated += 1;
+            return;
+        };
         if !header.is_checksum_right(message) {
+            counters.in_checksum_errors += 1;
             return;
         }
+        *counters.received.entry(kind).or_default() += 1;
         let v4 = header.to.is_ipv4();
         let (request, reply) = echo_types(v4);
         if kind == request {

@@ -25,12 +25,14 @@ impl Stack {
             return;
         }
         self.ip.counters[Device::Card as usize].count_received(frame.len());
-        let packet = match ethernet.ethertype() {
+        let (packet, counters) = match ethernet.ethertype() {
             EthernetProtocol::Arp => return self.ip.receive_arp(ethernet.payload()),
-            EthernetProtocol::Ipv4 => packet::parse_v4(ethernet.payload()),
-            EthernetProtocol::Ipv6 => packet::parse_v6(ethernet.payload()),
-            EthernetProtocol::Unknown(_) => None,
+            EthernetProtocol::Ipv4 => (packet::parse_v4(ethernet.payload()), &mut self.ip.statistics.v4.ip),
+            EthernetProtocol::Ipv6 => (packet::parse_v6(ethernet.payload()), &mut self.ip.statistics.v6.ip),
+            EthernetProtocol::Unknown(_) => return,
         };
+        counters.count_received(ethernet.payload().len());
+        counters.in_header_errors += u64::from(packet.is_none());
         let Some(packet) = packet else { return };
         let (from, to) = (packet.header.from, packet.header.to);
         // Programs trust peers with this machine's addresses, so no stranger may use one.
@@ -42,6 +44,7 @@ impl Stack {
         }
         let to_many = self.ip.is_broadcast(to) || self.ip.is_member(to);
         if !to_many && (!self.ip.is_own(to) || from.is_unspecified()) {
+            self.ip.statistics.of(to).ip.in_address_errors += 1;
             return;
         }
         let arrival = Arrival { device: Device::Card, checked, to_many };
@@ -55,6 +58,7 @@ impl Stack {
 
     pub(crate) fn receive_looped(&mut self, bytes: &[u8], device: Device) {
         let Some(packet) = packet::parse_v4(bytes).or_else(|| packet::parse_v6(bytes)) else { return };
+        self.ip.statistics.of(packet.header.to).ip.count_received(bytes.len());
         let to_many = packet.header.to.is_multicast() || self.ip.is_broadcast(packet.header.to);
         self.deliver(&packet, Arrival { device, checked: true, to_many });
     }
@@ -66,8 +70,15 @@ impl Stack {
             (protocol::UDP, _) => self.receive_udp(packet, arrival),
             (protocol::ICMP, true) | (protocol::ICMPV6, false) => self.receive_icmp(packet, arrival),
             (protocol::IGMP, true) => self.ip.receive_igmp(packet.payload),
-            (_, true) if !taken && !arrival.to_many => self.ip.reject(packet, crate::icmp::Reason::Protocol),
-            _ => {}
+            _ if taken => {}
+            (_, v4) => {
+                self.ip.statistics.of(packet.header.to).ip.in_unknown_protocols += 1;
+                if v4 && !arrival.to_many {
+                    self.ip.reject(packet, crate::icmp::Reason::Protocol);
+                }
+                return;
+            }
         }
+        self.ip.statistics.of(packet.header.to).ip.in_delivers += 1;
     }
 }

@@ -19,6 +19,7 @@
 //! | `dialogues` | which clients are about to send their next request |
 //! | `icmp` | echo, and errors about packets |
 //! | `ip` | addresses, routes, neighbours, fragments, multicast, DHCP |
+//! | `statistics` | the counters of the protocols |
 //! | `buffer`, `secret`, `link`, `error` | queues of bytes; unpredictable numbers; the card; why calls fail |
 #![no_std]
 #![forbid(unsafe_code)]
@@ -39,6 +40,8 @@ mod ports;
 mod secret;
 mod socket;
 mod stack;
+#[doc(hidden)]
+pub mod statistics;
 mod tcp;
 
 pub use datagram::{Datagram, Envelope, Rejection};

@@ -7,6 +7,7 @@ use core::net::{IpAddr, Ipv4Addr};
 use crate::ip::Ip;
 use crate::ports::Ports;
 use crate::socket::{Owner, Role, Sockets};
+use crate::statistics::Statistics;
 use crate::tcp::Tuple;
 use crate::{Card, Counters, Device, Id, Interface, Lease, Link, Members, NEVER, Result, Route};
 
@@ -90,6 +91,12 @@ impl Stack {
     /// What a device has received and sent.
     pub fn counters(&self, device: Device) -> Counters {
         self.ip.counters[device as usize]
+    }
+
+    /// What the protocols have counted.
+    #[doc(hidden)]
+    pub fn statistics(&self) -> &Statistics {
+        &self.ip.statistics
     }
 
     /// How a packet gets to `to`.

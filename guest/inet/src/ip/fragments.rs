@@ -36,6 +36,8 @@ impl Ip {
         let key = (header.from, header.to, header.protocol, fragment.identifier);
         let expires = self.now + WAIT_NS;
         self.wake_at(expires);
+        let counters = &mut self.statistics.of(header.to).ip;
+        counters.reassembly_required += 1;
         let all = &mut self.fragments.0;
         let mut partial =
             all.remove(&key).unwrap_or(Partial { pieces: BTreeMap::new(), received: 0, length: None, expires });
@@ -48,6 +50,7 @@ impl Ip {
             };
             let longest = if header.to.is_ipv4() { 65515 } else { 65535 };
             if start == end || end > longest || !fits || end_before(end) > start || partial.pieces.len() == MAX_PIECES {
+                counters.reassembly_fails += 1;
                 return None;
             }
             partial.pieces.insert(start, packet.payload.to_vec());
@@ -58,18 +61,24 @@ impl Ip {
             let mut whole = Vec::new();
             whole.try_reserve_exact(partial.received).ok()?;
             partial.pieces.values().for_each(|piece| whole.extend_from_slice(piece));
+            counters.reassembly_oks += 1;
             return Some(whole);
         }
         if all.len() == MAX_PACKETS {
             let oldest = *all.iter().min_by_key(|(_, partial)| partial.expires)?.0;
             all.remove(&oldest);
+            self.statistics.of(oldest.0).ip.reassembly_fails += 1;
         }
         all.insert(key, partial);
         None
     }
 
     pub(super) fn expire_fragments(&mut self) {
-        self.fragments.0.retain(|_, partial| partial.expires > self.now);
+        self.fragments.0.retain(|(from, ..), partial| {
+            let has_expired = partial.expires <= self.now;
+            self.statistics.of(*from).ip.reassembly_timeouts += u64::from(has_expired);
+            !has_expired
+        });
         if let Some(next) = self.fragments.0.values().map(|partial| partial.expires).min() {
             self.wake_at(next);
         }

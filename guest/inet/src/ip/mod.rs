@@ -25,6 +25,7 @@ use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr};
 
 use crate::secret::Secret;
+use crate::statistics::Statistics;
 use crate::{Card, Counters, Device, Interface, NEVER};
 
 pub(crate) struct Ip {
@@ -37,6 +38,7 @@ pub(crate) struct Ip {
     pub only_neighbour: Option<Ipv4Addr>,
     /// By [`Device`].
     pub counters: [Counters; 2],
+    pub statistics: Statistics,
     pub neighbours: neighbours::Neighbours,
     pub groups: multicast::Groups,
     pub dhcp: Option<dhcp::Client>,
@@ -60,6 +62,7 @@ impl Ip {
             interface: card.map(Interface::new),
             only_neighbour: None,
             counters: Default::default(),
+            statistics: Statistics::default(),
             neighbours: Default::default(),
             groups: Default::default(),
             dhcp: None,

@@ -118,6 +118,11 @@ impl Ip {
 
     /// The same on a known route.
     pub(crate) fn send_by(&mut self, route: Route, header: Header, payload: &[u8]) {
+        let counters = self.statistics.of(header.to);
+        counters.ip.count_sent(header.length() + payload.len());
+        if let (protocol::ICMP | protocol::ICMPV6, Some(&kind)) = (header.protocol, payload.first()) {
+            *counters.icmp.sent.entry(kind).or_default() += 1;
+        }
         if route.hop == Hop::Loopback {
             self.count_looped(header.length() + payload.len());
             let device = if header.to.is_multicast() { Device::Loopback } else { Device::of(header.to) };
@@ -130,6 +135,8 @@ impl Ip {
         }
         let v4 = header.to.is_ipv4();
         let most = (route.mtu - if v4 { 20 } else { 48 }) & !7;
+        counters.ip.fragment_oks += 1;
+        counters.ip.fragment_creates += payload.len().div_ceil(most) as u64;
         for (index, part) in payload.chunks(most).enumerate() {
             let fragment = Fragment { identifier, offset: index * most, more: (index + 1) * most < payload.len() };
             if v4 {
@@ -190,6 +197,7 @@ impl Ip {
         (length, offload): (usize, Offload),
         write: impl FnOnce(&mut [u8]),
     ) {
+        self.statistics.of(header.to).ip.count_sent(header.length() + length);
         let total = ETHERNET + header.length() + length;
         let write_packet = |frame: &mut [u8]| {
             let (head, payload) = frame[ETHERNET..].split_at_mut(header.length());

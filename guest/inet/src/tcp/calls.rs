@@ -52,6 +52,7 @@ impl Stack {
         let socket = &mut self.sockets[id];
         (socket.local, socket.error) = (local, None);
         self.begin_connection(id, remote, &route, None);
+        self.ip.statistics.tcp.active_opens += 1;
         self.parts(id).0.connecting = true;
         self.settle(id);
         Err(Error::InProgress)

@@ -92,6 +92,9 @@ impl Stack {
             Verdict::Abort => Error::Reset,
             Verdict::Failed(error) => error,
         };
+        let (state, counters) = (self.parts(id).0.state, &mut self.ip.statistics.tcp);
+        counters.attempt_fails += u64::from(state.is_opening());
+        counters.established_resets += u64::from(matches!(state, State::Established | State::CloseWait));
         // A peer that we give up may still be there, and must not wait for ever.
         let (connection, _) = self.parts(id);
         let tells = verdict == Verdict::Abort || error == Error::TimedOut && !connection.state.is_opening();
@@ -162,10 +165,19 @@ impl Stack {
     }
 
     pub(crate) fn receive_tcp(&mut self, packet: &Packet, arrival: Arrival) {
-        if arrival.to_many || !arrival.checked && !packet.header.is_checksum_right(packet.payload) {
+        if arrival.to_many {
             return;
         }
-        let Some(([from, to], segment, data)) = Segment::parse(packet) else { return };
+        let counters = &mut self.ip.statistics.tcp;
+        counters.in_segments += 1;
+        if !arrival.checked && !packet.header.is_checksum_right(packet.payload) {
+            counters.in_checksum_errors += 1;
+            return;
+        }
+        let Some(([from, to], segment, data)) = Segment::parse(packet) else {
+            counters.in_malformed += 1;
+            return;
+        };
         let (local, remote) =
             (Endpoint { ip: packet.header.to, port: to }, Endpoint { ip: packet.header.from, port: from });
         self.receive_segment(&Incoming { local, remote, device: arrival.device, segment, data });
@@ -207,6 +219,8 @@ impl Stack {
         let header = Header::new(local.ip, remote.ip, protocol::TCP);
         let mut bytes = segment.to_bytes([local.port, remote.port]);
         header.fill_checksum(&mut bytes, CHECKSUM);
+        self.ip.statistics.tcp.out_segments += 1;
+        self.ip.statistics.tcp.out_resets += u64::from(segment.reset);
         // Without a route, the peer cannot be told.
         let _ = self.ip.send(header, &bytes);
     }
@@ -228,13 +242,17 @@ impl Stack {
         }
         let (remote, local) = self.sockets[id].ends();
         let (connection, context) = self.sockets[id].parts(self.ip.now, self.memory.is_short());
-        let Some((segment, range)) = connection.next_output(0, context) else { return self.update_tables(id) };
+        let Some((segment, range)) = connection.next_output(0, context, &mut self.ip.statistics.tcp) else {
+            return self.update_tables(id);
+        };
         let mut scratch = core::mem::take(&mut self.scratch);
         scratch.resize(scratch.len().max(range.len()), 0);
         let data = &mut scratch[..range.len()];
         connection.queue.copy(range.start, data);
         self.settle(id);
-        self.ip.count_looped(range.len() + 52);
+        let bytes = range.len() + 52;
+        self.ip.count_looped(bytes);
+        self.ip.statistics.count_looped_segment(local.ip, bytes);
         self.receive_segment(&Incoming { local, remote, device: Device::of(local.ip), segment, data });
         self.scratch = scratch;
     }
@@ -258,7 +276,9 @@ impl Stack {
         route.iter().for_each(|route| connection.fit_segments(max_segment(route)));
         let burst = if card.segments && local.ip.is_ipv4() { BURST } else { 0 };
         for _ in 0..TURN {
-            let Some((segment, range)) = connection.next_output(burst, context) else { return self.update_tables(id) };
+            let Some((segment, range)) = connection.next_output(burst, context, &mut self.ip.statistics.tcp) else {
+                return self.update_tables(id);
+            };
             let Some(Route { hop: Hop::Neighbour(neighbour), .. }) = route else { continue };
             let mut head = [0; 60];
             let head_length = segment.write([local.port, remote.port], &mut head);

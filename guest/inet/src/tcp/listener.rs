@@ -81,6 +81,7 @@ impl Stack {
                     let (connection, context) = self.parts(child);
                     let answer = connection.syn(context);
                     self.send_bare(local, remote, answer);
+                    self.ip.statistics.tcp.syn_cookies_sent += 1;
                     self.end_connection(child);
                 }
                 self.settle(child);
@@ -103,7 +104,11 @@ impl Stack {
                 true
             }
             (_, Some(_)) => false,
-            (_, None) => true,
+            (Some(_), None) => {
+                self.ip.statistics.tcp.listen_overflows += 1;
+                true
+            }
+            (None, None) => true,
         }
     }
 
@@ -147,6 +152,7 @@ impl Stack {
             self.sockets[child].owner = Owner::Nobody;
         } else {
             listener.ready.push_back(child);
+            self.ip.statistics.tcp.passive_opens += 1;
             self.report(id);
         }
     }

@@ -10,14 +10,28 @@ use super::connection::{Connection, Context, State};
 use super::receiver::SCALE;
 use super::segment::{Offer, Segment, Stamps, sequence};
 use super::timers::{CORK_NS, Timer};
-use crate::NEVER;
+use crate::{NEVER, statistics};
 
 /// A segment to send, and its data as offsets in the connection's queue.
 pub(super) type Output = (Segment, Range<usize>);
 
 impl Connection {
     /// The next segment, which counts as sent. It has at most `burst` data bytes, or one segment's if that is more.
-    pub(super) fn next_output(&mut self, burst: u64, context: Context) -> Option<Output> {
+    pub(super) fn next_output(
+        &mut self,
+        burst: u64,
+        context: Context,
+        counters: &mut statistics::Tcp,
+    ) -> Option<Output> {
+        let before = self.repeated;
+        let (segment, range) = self.choose_output(burst, context)?;
+        let is_repeated = self.repeated != before || segment.syn.is_some() && self.backoff > 0;
+        let counter = if is_repeated { &mut counters.retransmitted_segments } else { &mut counters.out_segments };
+        *counter += (range.len() as u64).div_ceil(self.segment).max(1);
+        Some((segment, range))
+    }
+
+    fn choose_output(&mut self, burst: u64, context: Context) -> Option<Output> {
         if self.state == State::Closed {
             return None;
         }

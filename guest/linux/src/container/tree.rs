@@ -52,11 +52,31 @@ pub(super) fn new(image: Option<Image>, numbers: [u64; 2], shm_bytes: Option<u64
         (b"stdout", b"/proc/self/fd/1"),
         (b"stderr", b"/proc/self/fd/2"),
     ] {
-        devices
-            .node
-            .create(name, New { mode: mode::LINK | 0o777, user: 0, group: 0, device: 0, target: target.to_vec() })?;
+        provide_link(&devices, name, target)?;
     }
+    add_engine_files(&root)?;
     Ok(root)
+}
+
+/// Adds the files that Docker adds to every image, unless the image has them. `net` fills those about names later.
+fn add_engine_files(root: &Rc<Dentry>) -> Answer<()> {
+    // Some programs store their data in the image's volume only if they find it.
+    provide(root, b".dockerenv", mode::REGULAR | 0o755, 0)?;
+    let etc = provide(root, b"etc", mode::DIRECTORY | 0o755, 0)?;
+    if etc.is_directory() {
+        provide(&etc, b"resolv.conf", mode::REGULAR | 0o644, 0)?;
+        provide_link(&etc, b"mtab", b"/proc/mounts")?;
+    }
+    Ok(())
+}
+
+/// Creates a symbolic link, unless a file has this name.
+fn provide_link(parent: &Rc<Dentry>, name: &[u8], target: &[u8]) -> Answer<()> {
+    if parent.child(name).is_err() {
+        let new = New { mode: mode::LINK | 0o777, user: 0, group: 0, device: 0, target: target.to_vec() };
+        parent.node.create(name, new)?;
+    }
+    Ok(())
 }
 
 /// Returns the file of this name. Creates it if it does not exist.

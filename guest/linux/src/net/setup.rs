@@ -163,8 +163,8 @@ fn replace(path: &[u8], text: &str) -> Answer<()> {
     }
 }
 
-/// Adds the host name and these to `/etc/hosts`, unless they are there, the file is read-only, or the image has no
-/// `/etc`. A question to a name server would leave the machine, and so wait for the backup.
+/// Adds the host name and these to `/etc/hosts`, unless they are there, the file is read-only, or `/etc` is a
+/// broken link. A question to a name server would leave the machine, and so wait for the backup.
 fn add_own_names(neighbours: &[Vec<u8>], hosts: &[Vec<u8>]) -> Answer<()> {
     let find = |path: &[u8]| paths::find(&paths::here(), path, true);
     if find(b"/etc").is_err() || find(b"/etc/hosts").is_ok_and(|file| file.node.is_read_only()) {

@@ -10,6 +10,7 @@ mod network;
 mod node;
 mod process;
 mod settings;
+mod snmp;
 mod sysfs;
 
 use alloc::rc::Rc;
@@ -21,14 +22,16 @@ pub use self::kernel::RELEASE;
 pub use self::node::ProcNode;
 use crate::errno::Answer;
 use crate::fs::{Dentry, Node, system};
+use crate::net::interfaces::Interface;
 use crate::process::Process;
 use crate::process::thread::Thread;
 
-/// Files by their paths. The directories in the paths exist without an entry.
+/// Files by their paths. The directories in the paths exist without an entry. `*` stands for the name of each network
+/// interface.
 type Table = &'static [(&'static str, Content)];
 
 /// The files in `/proc`.
-const PROC: &[Table] = &[ipc::FILES, kernel::FILES, memory::FILES, network::FILES, settings::FILES];
+const PROC: &[Table] = &[ipc::FILES, kernel::FILES, memory::FILES, network::FILES, settings::FILES, snmp::FILES];
 /// The files in the directory of each process and thread.
 const OF_PROCESS: &[Table] = &[process::FILES, memory::OF_PROCESS];
 
@@ -44,6 +47,11 @@ enum Content {
     Number(&'static AtomicU64, u64, u64),
     Link(fn() -> String),
     EmptyDirectory,
+    /// About the interface that `*` stands for.
+    OfInterface(fn(&Interface) -> String),
+    LinkOfInterface(fn(&Interface) -> String),
+    /// A text that cannot be read for the loopback interface.
+    OfCard(&'static str),
     TextOf(fn(&Subject) -> String),
     BytesOf(fn(&Subject) -> Vec<u8>),
     /// Only the owner of the process may read it.

@@ -25,8 +25,8 @@ pub const FILES: Table = &[
     ("net/raw", Text(|| sockets(AF_INET, |protocol| matches!(protocol, Protocol::Raw(_))))),
     ("net/raw6", Text(|| sockets(AF_INET6, |protocol| matches!(protocol, Protocol::Raw(_))))),
     ("net/route", Text(routes)),
-    ("net/snmp", Text(established)),
     ("net/sockstat", Text(counts)),
+    ("net/sockstat6", Text(v6_counts)),
     ("net/tcp", Text(|| sockets(AF_INET, |protocol| protocol == Protocol::Tcp))),
     ("net/tcp6", Text(|| sockets(AF_INET6, |protocol| protocol == Protocol::Tcp))),
     ("net/udp", Text(|| sockets(AF_INET, |protocol| protocol == Protocol::Udp))),
@@ -37,6 +37,9 @@ pub const FILES: Table = &[
     ("sys/net/core/somaxconn", Number(&socket::MOST_WAITING, 0, MAX_BACKLOG as u64)),
     ("sys/net/core/wmem_default", Text(|| format!("{}\n", options::USUAL_BUFFER))),
     ("sys/net/core/wmem_max", Number(&options::MOST_BUFFER[1], 4608, i32::MAX as u64)),
+    ("sys/net/ipv4/conf/*/forwarding", Fixed("0\n")),
+    ("sys/net/ipv4/conf/all/forwarding", Fixed("0\n")),
+    ("sys/net/ipv4/conf/default/forwarding", Fixed("0\n")),
     ("sys/net/ipv4/ip_default_ttl", Fixed("64\n")),
     ("sys/net/ipv4/ip_forward", Fixed("0\n")),
     ("sys/net/ipv4/ip_local_port_range", Text(|| format!("{}\t{}\n", EPHEMERAL_PORTS.start(), EPHEMERAL_PORTS.end()))),
@@ -54,9 +57,12 @@ pub const FILES: Table = &[
     ("sys/net/ipv4/tcp_syncookies", Fixed("1\n")),
     ("sys/net/ipv4/tcp_wmem", Text(|| format!("4096\t262144\t{MAX_BUFFER}\n"))),
     ("sys/net/ipv6/bindv6only", Fixed("0\n")),
+    ("sys/net/ipv6/conf/*/disable_ipv6", Fixed("0\n")),
+    ("sys/net/ipv6/conf/*/forwarding", Fixed("0\n")),
     ("sys/net/ipv6/conf/all/disable_ipv6", Fixed("0\n")),
+    ("sys/net/ipv6/conf/all/forwarding", Fixed("0\n")),
     ("sys/net/ipv6/conf/default/disable_ipv6", Fixed("0\n")),
-    ("sys/net/ipv6/conf/lo/disable_ipv6", Fixed("0\n")),
+    ("sys/net/ipv6/conf/default/forwarding", Fixed("0\n")),
 ];
 
 /// An address as words of 32 bits in the processor's order.
@@ -94,28 +100,40 @@ fn unix_sockets() -> String {
     ["Num       RefCount Protocol Flags    Type St Inode Path\n".into()].into_iter().chain(lines).collect()
 }
 
-fn counts() -> String {
-    let [mut tcp, mut orphans, mut waiting, mut udp, mut raw] = [0; 5];
-    for (one, inode) in internet::all() {
+/// The TCP, UDP and raw sockets of one version of IP.
+fn in_use(v6: bool) -> [usize; 3] {
+    let [mut tcp, mut udp, mut raw] = [0; 3];
+    for (one, _) in internet::all().filter(|(one, _)| one.v6 == v6) {
         match one.protocol {
-            Protocol::Tcp if one.state == State::TimeWait => waiting += 1,
-            Protocol::Tcp => (tcp, orphans) = (tcp + 1, orphans + usize::from(inode == 0)),
+            Protocol::Tcp => tcp += usize::from(one.state != State::TimeWait),
             Protocol::Udp => udp += 1,
             Protocol::Echo | Protocol::Raw(_) => raw += 1,
         }
     }
-    let (used, pages) = (tcp + udp + raw + unix::all().count(), net::inspect(|stack| stack.memory().0) as u64 / PAGE);
+    [tcp, udp, raw]
+}
+
+fn counts() -> String {
+    let [mut allocated, mut orphans, mut waiting, mut others] = [0; 4];
+    for (one, inode) in internet::all() {
+        match one.protocol {
+            Protocol::Tcp if one.state == State::TimeWait => waiting += 1,
+            Protocol::Tcp => (allocated, orphans) = (allocated + 1, orphans + usize::from(inode == 0)),
+            Protocol::Udp | Protocol::Echo | Protocol::Raw(_) => others += 1,
+        }
+    }
+    let (used, pages) =
+        (allocated + others + unix::all().count(), net::inspect(|stack| stack.memory().0) as u64 / PAGE);
+    let [tcp, udp, raw] = in_use(false);
     format!(
-        "sockets: used {used}\nTCP: inuse {tcp} orphan {orphans} tw {waiting} alloc {tcp} mem {pages}\n\
+        "sockets: used {used}\nTCP: inuse {tcp} orphan {orphans} tw {waiting} alloc {allocated} mem {pages}\n\
          UDP: inuse {udp} mem 0\nRAW: inuse {raw}\n"
     )
 }
 
-/// The only figure of its file that the stack has.
-fn established() -> String {
-    let tcp = internet::all().filter(|(one, _)| one.protocol == Protocol::Tcp);
-    let count = tcp.filter(|(one, _)| matches!(one.state, State::Established | State::CloseWait)).count();
-    format!("Tcp: CurrEstab\nTcp: {count}\n")
+fn v6_counts() -> String {
+    let [tcp, udp, raw] = in_use(true);
+    format!("TCP6: inuse {tcp}\nUDP6: inuse {udp}\nRAW6: inuse {raw}\n")
 }
 
 fn devices() -> String {

@@ -10,6 +10,7 @@ use core::cell::RefCell;
 use core::sync::atomic::Ordering::Relaxed;
 
 use linux_raw_sys::general::{CGROUP2_SUPER_MAGIC, O_ACCMODE, O_CLOEXEC, O_RDONLY, PROC_SUPER_MAGIC, SYSFS_MAGIC};
+use lockstep_inet::Device;
 
 use super::{Content, OF_PROCESS, Subject, Table};
 use crate::clock;
@@ -17,6 +18,7 @@ use crate::errno::{Answer, EACCES, EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH};
 use crate::fs::files::{File, OpenLink};
 use crate::fs::{Attributes, Change, Dentry, Entry, New, Node, Space, TYPE, mode, system};
 use crate::memory::frames::PAGE;
+use crate::net::interfaces::{self, Interface};
 use crate::process::namespace::{meant, shown};
 use crate::process::{self, Process};
 
@@ -34,12 +36,14 @@ pub struct ProcNode {
     subject: Option<Subject>,
     /// The descriptor that a file in `fdinfo` describes.
     descriptor: Option<u64>,
+    /// The interface that `*` in its path stands for.
+    device: Option<Device>,
 }
 
 impl ProcNode {
     /// The directory with the files of these tables.
     pub(super) fn top(system: u64, tables: &'static [Table], subject: Option<Subject>) -> Rc<dyn Node> {
-        Rc::new(ProcNode { system, tables, path: "", index: 1, content: None, subject, descriptor: None })
+        Rc::new(ProcNode { system, tables, path: "", index: 1, content: None, subject, descriptor: None, device: None })
     }
 
     /// The process, if this is a process's directory.
@@ -57,13 +61,17 @@ impl ProcNode {
         self.subject.as_ref().filter(exists).ok_or(ESRCH)
     }
 
+    fn interface(&self) -> Answer<Interface> {
+        interfaces::all().into_iter().find(|one| Some(one.device) == self.device).ok_or(ENOENT)
+    }
+
     fn lists_processes(&self) -> bool {
         self.system == system::PROC && self.subject.is_none() && self.path.is_empty()
     }
 
     /// The files of the tables in this directory. A directory comes once for each file below it.
     fn children(&self) -> impl Iterator<Item = (&'static str, ProcNode)> {
-        self.tables.iter().copied().flatten().zip(1..).filter_map(|((path, content), line)| {
+        let listed = self.tables.iter().copied().flatten().zip(1..).filter_map(|((path, content), line)| {
             let rest = if self.path.is_empty() { path } else { path.strip_prefix(self.path)?.strip_prefix('/')? };
             let (name, content) = rest.split_once('/').map_or((rest, Some(content)), |(name, _)| (name, None));
             let path = &path[..path.len() - rest.len() + name.len()];
@@ -72,6 +80,13 @@ impl ProcNode {
             let hidden = is_thread && matches!(content, Some(Content::Threads));
             let index = line << 4 | path.matches('/').count() as u64;
             (!hidden).then(|| (name, ProcNode { path, index, content, ..self.clone() }))
+        });
+        listed.flat_map(|(name, child)| {
+            let of = |one: &Interface| {
+                (interfaces::name(one.device), ProcNode { device: Some(one.device), ..child.clone() })
+            };
+            let expanded = if name == "*" { interfaces::all().iter().map(of).collect() } else { Vec::new() };
+            expanded.into_iter().chain((name != "*").then_some((name, child)))
         })
     }
 
@@ -122,10 +137,12 @@ impl ProcNode {
             Some(DescriptorStates) if self.descriptor.is_some() => mode::REGULAR | 0o444,
             None | Some(EmptyDirectory | Threads) => mode::DIRECTORY | 0o555,
             Some(Descriptors | DescriptorStates) => mode::DIRECTORY | 0o500,
-            Some(Fixed(_) | Text(_) | Content::LongText(_) | TextOf(_) | BytesOf(_)) => mode::REGULAR | 0o444,
+            Some(Fixed(_) | Text(_) | Content::LongText(_) | TextOf(_) | BytesOf(_) | OfInterface(_) | OfCard(_)) => {
+                mode::REGULAR | 0o444
+            }
             Some(SecretOf(_)) => mode::REGULAR | 0o400,
             Some(Setting(..) | Number(..) | SettingOf(..)) => mode::REGULAR | 0o644,
-            Some(Link(_) | PlaceOf(_)) => mode::LINK | 0o777,
+            Some(Link(_) | LinkOfInterface(_) | PlaceOf(_)) => mode::LINK | 0o777,
         }
     }
 
@@ -133,6 +150,8 @@ impl ProcNode {
         Ok(match (self.content.ok_or(EINVAL)?, self.descriptor) {
             (Content::Fixed(text), _) => text.as_bytes().to_vec(),
             (Content::Text(text) | Content::Setting(text, _), _) => text().into_bytes(),
+            (Content::OfInterface(text), _) => text(&self.interface()?).into_bytes(),
+            (Content::OfCard(text), _) if self.device == Some(Device::Card) => text.as_bytes().to_vec(),
             (Content::LongText(text), _) => text()?.into_bytes(),
             (Content::Number(number, ..), _) => format!("{}\n", number.load(Relaxed)).into_bytes(),
             (Content::TextOf(text) | Content::SettingOf(text, _), _) => text(self.subject()?).into_bytes(),
@@ -184,9 +203,10 @@ impl Node for ProcNode {
             (Some(Content::Threads), Some(subject)) => subject.process.threads.borrow().len() as u32,
             _ => 0,
         };
+        let instance = self.descriptor.or(self.device.map(|device| device as u64));
         Attributes {
             system: self.system,
-            number: self.descriptor.map_or(0, |descriptor| (descriptor + 1) << 40) | id << 16 | self.index,
+            number: instance.map_or(0, |instance| (instance + 1) << 40) | id << 16 | self.index,
             mode: self.mode(),
             // Programs count their threads by the links of `task`.
             links: if self.mode() & TYPE == mode::DIRECTORY { 2 + threads } else { 1 },
@@ -234,6 +254,7 @@ impl Node for ProcNode {
     fn target(&self) -> Answer<Vec<u8>> {
         match self.content {
             Some(Content::Link(target)) => Ok(target().into_bytes()),
+            Some(Content::LinkOfInterface(target)) => Ok(target(&self.interface()?).into_bytes()),
             Some(Content::PlaceOf(_)) => Ok(self.leads_to().ok_or(ENOENT)?.shown_path()),
             _ => Err(EINVAL),
         }
