@@ -24,7 +24,7 @@ SECTIONS {
     . += 0x40000;
     stack_top = .;
 
-    .note.pvh : AT(ADDR(.note.pvh) - image_offset) { KEEP(*(.note.pvh)) } :note :rodata
+    .note.pvh : AT(ADDR(.note.pvh) - image_offset) { KEEP(*(.note.pvh)) KEEP(*(.note.lockstep)) } :note :rodata
     .rodata   : AT(ADDR(.rodata) - image_offset) { *(.rodata .rodata.*) } :rodata
     . = ALIGN(4096);
     .text     : AT(ADDR(.text) - image_offset) { *(.text.ring0) *(.text .text.*) } :text

@@ -8,6 +8,7 @@
 //!
 //! | subsystem | job |
 //! | --- | --- |
+//! | `version` | names the release in the image |
 //! | `errno` | error numbers |
 //! | `arch` | the processor: entries into the kernel, registers, kernel stacks |
 //! | `clock` | the time that programs see |
@@ -66,6 +67,7 @@ mod signal;
 mod syscall;
 mod trap;
 mod tty;
+mod version;
 
 use alloc::rc::Rc;
 use alloc::vec::Vec;

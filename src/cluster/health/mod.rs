@@ -9,6 +9,7 @@
 //! | module | what is in it |
 //! | --- | --- |
 //! | [`versions`] | which version each process runs |
+//! | `kernels` | which release has booted each guest |
 //! | `observation` | asks every process, with time limits |
 //! | `progress` | finds replicas whose outputs or disk requests do not complete |
 //! | `log_lag` | finds storage nodes that are still catching up with a machine log |
@@ -24,6 +25,8 @@
 mod check;
 mod finding;
 pub mod json;
+#[doc(hidden)]
+pub mod kernels;
 mod log_lag;
 mod machines;
 mod observation;

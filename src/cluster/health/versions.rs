@@ -16,8 +16,8 @@ use crate::state::View;
 /// The version of replicas and storage nodes that report none, as those of release 0.2 do.
 pub const UNREPORTED: &str = "0.1.0";
 
-/// How long an arbiter or a storage node may take to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a process may take to answer.
+pub(super) const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The most bytes that are read of the answer to a four-letter word.
 const MAX_ANSWER: u64 = 16 << 20;

@@ -18,6 +18,7 @@ use super::stored::{Piece, STUCK_AFTER_NS};
 use super::times::Times;
 use crate::console_port::wire::Ended;
 use crate::status::details::StoringStatus;
+use crate::status::kernel::Kernel;
 use crate::status::{ConsoleStatus, Health, Role};
 use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Stream};
 use lockstep_machine::machine::snapshot::Boot;
@@ -82,6 +83,7 @@ struct Inner {
     takes_exec: bool,
     /// The guest has a stock kernel.
     is_stock: bool,
+    kernel: Option<Kernel>,
     relay: Relay,
     /// The console port that the other host has named.
     reported_peer: Option<String>,
@@ -114,6 +116,7 @@ impl ConsoleBuffer {
                 stored_at_ns: None,
                 takes_exec: false,
                 is_stock: false,
+                kernel: None,
                 relay: Relay::default(),
                 reported_peer: None,
                 health: None,
@@ -307,12 +310,18 @@ impl ConsoleBuffer {
         self.changed.notify_waiters();
     }
 
-    /// Learns from the guest's command line whether it can be told of the end of its input, and whether it serves `exec`.
+    /// Learns which kernel the guest has, whether it can be told of the end of its input, and whether it serves `exec`.
     pub(crate) fn configure(&self, boot: &Boot) {
         let has = |setting| boot.command_line.split(' ').take_while(|word| *word != "--").any(|word| word == setting);
         let mut inner = self.lock();
         (inner.takes_eof, inner.takes_exec) = (has("eof=1"), has("exec=1"));
         inner.is_stock = stock::is_stock(boot);
+        inner.kernel = Some(Kernel::of(&boot.image));
+    }
+
+    /// The guest's kernel, once this host has a machine.
+    pub(super) fn kernel(&self) -> Option<Kernel> {
+        self.lock().kernel.clone()
     }
 
     /// Sets the time at which the guest has booted, which tells its output from that of other boots.

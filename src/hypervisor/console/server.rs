@@ -363,6 +363,7 @@ fn answer_status(shared: &Shared, out: &mut Vec<u8>) {
     let status = Status { console: shared.console.console_status(), ..shared.control.status() };
     let details = Details {
         backend: Some(Backend::current().name().into()),
+        kernel: shared.console.kernel(),
         safe_mode: shared.control.safe_mode_cause(),
         storing: shared.console.storing_status(),
         snapshots: shared.control.snapshot_status(),

@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::kernel::Kernel;
+
 /// See the module. Hosts of earlier releases give none of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -10,6 +12,8 @@ use serde::{Deserialize, Serialize};
 pub struct Details {
     /// What runs the guest on this host: `kvm` or `process`.
     pub backend: Option<String>,
+    /// The guest's kernel. `None`: this host has no machine yet.
+    pub kernel: Option<Kernel>,
     /// Why the guest runs in safe mode. `None`: it does not.
     pub safe_mode: Option<SafeModeCause>,
     /// How this host stores the guest's output. `None`: it is not meant to.

@@ -12,6 +12,8 @@ mod backends;
 #[doc(hidden)]
 pub mod details;
 pub mod histogram;
+#[doc(hidden)]
+pub mod kernel;
 mod log;
 mod usage;
 

@@ -2,7 +2,9 @@
 
 use std::process::ExitCode;
 
-use lockstep_cluster::health::versions::{self, ProcessVersion};
+use lockstep_cluster::health::kernels;
+use lockstep_cluster::health::versions::{self, Kind, ProcessVersion};
+use lockstep_cluster::state::View;
 use lockstep_cluster::state::reader::look_through;
 use lockstep_hypervisor::process::runtime;
 use lockstep_transport::program_version;
@@ -16,6 +18,9 @@ use super::volume::CatalogueArgs;
 ///
 /// A process keeps its version when the program's file is replaced. So this shows what an upgrade has left to do.
 /// Processes of releases 0.2 and 0.3 report the version 0.1.0; the column RELEASE tells them apart.
+///
+/// A Linux program keeps its kernel until its VM boots again. The VMs that an older release has booted are named below
+/// the table, with the command that restarts them.
 #[derive(Clone, Debug, clap::Args)]
 pub struct VersionsArgs {
     #[command(flatten)]
@@ -27,11 +32,17 @@ pub struct VersionsArgs {
 
 /// Runs `lockstep versions`.
 pub fn run(args: VersionsArgs) -> anyhow::Result<ExitCode> {
-    let all = runtime()?.block_on(ask(&args.cluster))?;
+    let (runtime, own) = (runtime()?, program_version());
+    let (view, all) = runtime.block_on(ask(&args.cluster))?;
+    let guests = runtime.block_on(kernels::ask(&view));
     if args.json {
         let line = |process: &ProcessVersion| {
             let mut object = json!(process);
             object["release"] = json!(process.release());
+            let vm = process.name.as_ref().filter(|_| matches!(process.kind, Kind::Primary | Kind::Backup));
+            let booted_by = vm.and_then(|vm| guests.get(vm));
+            object["booted_by"] = json!(booted_by.and_then(|it| it.text()));
+            object["needs_restart"] = json!(booted_by.and_then(|it| it.is_older_than(own)));
             format!("{object}\n")
         };
         super::print(&all.iter().map(line).collect::<String>())?;
@@ -43,17 +54,19 @@ pub fn run(args: VersionsArgs) -> anyhow::Result<ExitCode> {
         let (name, version) = (name.unwrap_or_else(|| "-".into()), version.unwrap_or_else(|| "unreachable".into()));
         table.row([kind.as_str().into(), name, host, version, process.release().unwrap_or("-").into()]);
     }
-    let own = program_version();
     let same = all.iter().filter(|process| process.version.as_deref() == Some(own)).count();
     super::print(&format!("{table}{same} of {} run the version of this command, {own}\n", all.len()))?;
+    let advice = guests.iter().filter_map(|(vm, booted_by)| kernels::advice(&view, vm, booted_by, own));
+    super::print(&advice.map(|line| line + "\n").collect::<String>())?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn ask(cluster: &ClusterArgs) -> anyhow::Result<Vec<ProcessVersion>> {
+async fn ask(cluster: &ClusterArgs) -> anyhow::Result<(View, Vec<ProcessVersion>)> {
     let sessions = cluster.open()?;
-    let mut all = versions::of_records(&look_through(&sessions).await?);
+    let view = look_through(&sessions).await?;
+    let mut all = versions::of_records(&view);
     let catalogue = CatalogueArgs { arbiter: cluster.arbiter.clone() }.read().await?.newest();
     all.extend(versions::of_servers(cluster.arbiter.servers(), &catalogue.catalogue).await);
     all.sort();
-    Ok(all)
+    Ok((view, all))
 }
