@@ -8,6 +8,7 @@ mod compose_directories;
 mod compose_habits;
 mod containers;
 mod doctor;
+mod exact;
 mod fuzzer;
 mod guest_cpuid;
 mod guest_faults;

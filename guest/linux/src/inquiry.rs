@@ -12,7 +12,7 @@ use lockstep_abi::inquiry::{
 use lockstep_rewriter::Origins;
 
 use crate::arch::entry::{self, Registers};
-use crate::errno::ENOEXEC;
+use crate::exec::stubs::{self, distance};
 use crate::memory::frames::{self, Frame};
 use crate::memory::pages::Pages;
 use crate::memory::{Area, Backing, Code, Memory};
@@ -131,18 +131,8 @@ fn page_at(memory: &Memory, address: u64) -> Option<Option<Frame>> {
 
 /// The start of the stubs that belong to the code at an address, and their origins.
 fn origins(memory: &Memory, address: u64) -> Option<(u64, Rc<Origins>)> {
-    let Code::Rewritten(stubs) = memory.code_at(address) else { return stubs_at(memory, address) };
-    stubs_at(memory, stubs)
-}
-
-fn stubs_at(memory: &Memory, address: u64) -> Option<(u64, Rc<Origins>)> {
-    let (start, area) = memory.area_at(address).filter(|(_, area)| area.code == Code::Stubs)?;
-    let Backing::Pages(stubs, _) = &area.backing else { return None };
-    Some((start, stubs.derived(|| Err(ENOEXEC)).ok()?))
-}
-
-fn distance(stubs: u64, address: u64) -> Option<i32> {
-    (address.wrapping_sub(stubs) as i64).try_into().ok()
+    let Code::Rewritten(stubs) = memory.code_at(address) else { return stubs::at(memory, address) };
+    stubs::at(memory, stubs)
 }
 
 /// See [`ORIGIN`].

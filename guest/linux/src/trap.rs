@@ -1,12 +1,14 @@
 //! Exceptions of programs: page faults, errors that become signals, and ticks between safepoints.
 
-use linux_raw_sys::general::{SIGBUS, SIGFPE, SIGILL, SIGSEGV, SIGTRAP};
+use linux_raw_sys::general::{
+    FPE_FLTDIV, FPE_FLTINV, FPE_FLTOVF, FPE_FLTRES, FPE_FLTUND, SIGBUS, SIGFPE, SIGILL, SIGSEGV, SIGTRAP,
+};
 use lockstep_runtime::safepoint;
 
 use crate::arch::entry::{self, Registers};
-use crate::errno::{EACCES, ENOMEM, ENXIO};
+use crate::errno::{EACCES, EFAULT, ENOMEM, ENXIO};
 use crate::exec::emulate::{self, emulate};
-use crate::exec::{generated, text, vdso};
+use crate::exec::{generated, stubs, vdso};
 use crate::memory::fault::{self, Intent};
 use crate::memory::page_map::is_program;
 use crate::memory::{self, Code};
@@ -15,13 +17,18 @@ use crate::process::usage::{self, Used};
 use crate::process::{resume, thread};
 use crate::signal::{self, Sent};
 
-/// Bits of a page fault's error code: the access was a write; it fetched an instruction.
+/// Bits of a page fault's error code: the page is present; the access was a write; it came from ring 3; it fetched an
+/// instruction.
+const PRESENT: u64 = 1;
 const WRITE: u64 = 2;
+const USER: u64 = 4;
 const FETCH: u64 = 16;
 
 const INVALID_OPCODE: u64 = 6;
 const GENERAL_PROTECTION: u64 = 13;
 const PAGE_FAULT: u64 = 14;
+const X87_ERROR: u64 = 16;
+const SIMD_ERROR: u64 = 19;
 
 /// `entry.s` calls this for every exception at ring 3.
 pub extern "C" fn trap(registers: &mut Registers, error: u64) {
@@ -68,7 +75,9 @@ fn page_fault(registers: &mut Registers, address: u64, error: u64) {
         _ if error & FETCH != 0 => Intent::Execute,
         _ => Intent::Read,
     };
-    let (signal, code) = match fault::resolve(&memory::current(), address, intent) {
+    let resolved =
+        if is_program(address, 1) { fault::resolve(&memory::current(), address, intent) } else { Err(EFAULT) };
+    let (signal, code) = match resolved {
         Ok(stale) => {
             stale.flush(true);
             if intent == Intent::Execute {
@@ -82,7 +91,11 @@ fn page_fault(registers: &mut Registers, address: u64, error: u64) {
         Err(EACCES) => (SIGSEGV, 2), // SEGV_ACCERR
         Err(_) => (SIGSEGV, 1),      // SEGV_MAPERR
     };
-    registers.rip = text::original_address(registers.rip);
+    // The processor's own bit may depend on the host.
+    let is_present = is_program(address, 1) && memory::current().borrow().is_present(address, false);
+    thread::current()
+        .exception
+        .set((PAGE_FAULT, USER | error & (WRITE | FETCH) | if is_present { PRESENT } else { 0 }));
     signal::force(Sent::fault(signal, code, address), registers);
 }
 
@@ -90,35 +103,53 @@ fn handle(registers: &mut Registers, error: u64) {
     // SAFETY: ring 0 writes it before it calls this function, and not again before the next fault.
     let address = unsafe { entry::fault_address };
     let vector = core::mem::replace(&mut registers.number, u64::MAX);
-    if vector == PAGE_FAULT && is_program(address, 1) {
-        if !entry::is_kernel(registers.rip) {
-            page_fault(registers, address, error);
-            resume::leave(registers);
-            return;
-        }
-        // The TLB may hold an old entry with fewer rights than the page tables have now.
-        if memory::current().borrow().is_present(address, error & WRITE != 0) {
-            return;
-        }
-    }
     if entry::is_kernel(registers.rip) {
+        // The TLB may hold an old entry with fewer rights than the page tables have now.
+        let is_present = || memory::current().borrow().is_present(address, error & WRITE != 0);
+        if vector == PAGE_FAULT && is_program(address, 1) && is_present() {
+            return;
+        }
         panic!("exception {vector} in the kernel: error {error:#x}, address {address:#x}, {registers:x?}");
     }
-    if matches!(vector, INVALID_OPCODE | GENERAL_PROTECTION) && emulate(registers) {
-        resume::leave(registers);
-        return;
+    // Where the program continues, unless it enters a signal handler. That must see the address in `registers`.
+    let next = if vector == INVALID_OPCODE
+        && let Some(copy) = stubs::copy_of(registers.rip)
+    {
+        copy
+    } else if matches!(vector, INVALID_OPCODE | GENERAL_PROTECTION) && emulate(registers) {
+        registers.rip
+    } else {
+        let again = stubs::leave(registers);
+        match vector {
+            PAGE_FAULT => page_fault(registers, address, error),
+            _ => send_signal(registers, vector),
+        }
+        again
+    };
+    if !resume::leave(registers) {
+        registers.rip = next;
     }
-    registers.rip = text::original_address(registers.rip);
+}
+
+/// The `si_code` of a floating-point exception: that of the most serious one.
+fn float_error(is_x87: bool) -> i32 {
+    let float = &thread::current().float;
+    float.save();
+    let codes = [(1, FPE_FLTINV), (4, FPE_FLTDIV), (8, FPE_FLTOVF), (0x12, FPE_FLTUND)];
+    codes.into_iter().find(|(bits, _)| float.exceptions(is_x87) & bits != 0).map_or(FPE_FLTRES, |(_, code)| code) as i32
+}
+
+/// Sends the signal for an exception other than a page fault.
+fn send_signal(registers: &Registers, vector: u64) {
+    thread::current().exception.set((vector, 0));
     let (signal, code, address) = match vector {
         0 => (SIGFPE, 1, registers.rip),
         1 => (SIGTRAP, 2, registers.rip),
         entry::BREAKPOINT => (SIGTRAP, signal::FROM_KERNEL, 0),
         INVALID_OPCODE => (SIGILL, 2, registers.rip),
-        PAGE_FAULT => (SIGSEGV, 1, address),
-        16 | 19 => (SIGFPE, 7, registers.rip),
+        X87_ERROR | SIMD_ERROR => (SIGFPE, float_error(vector == X87_ERROR), registers.rip),
         17 => (SIGBUS, 1, registers.rip),
         _ => (SIGSEGV, signal::FROM_KERNEL, 0),
     };
     signal::force(Sent::fault(signal, code, address), registers);
-    resume::leave(registers);
 }

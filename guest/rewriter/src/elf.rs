@@ -58,6 +58,8 @@ pub struct Image<'a> {
     pub go_table: Option<u64>,
     /// Address of `.go.module`, where the runtime of Go 1.26 and later finds its code.
     pub go_module: Option<u64>,
+    /// Whether it is always loaded at the same address, so that its instructions may have addresses as constants.
+    pub has_fixed_addresses: bool,
     /// Whether Go's linker has made it.
     pub is_go: bool,
     /// The parts of the code's segments that have instructions, sorted and without overlaps.
@@ -102,7 +104,8 @@ impl<'a> Image<'a> {
         if size != 56 {
             return Err(Error::Headers);
         }
-        let mut image = Image { entry: u64_at(file, 24).unwrap_or(0), ..Image::default() };
+        let has_fixed_addresses = array(file, 16) == Some([2, 0]);
+        let mut image = Image { entry: u64_at(file, 24).unwrap_or(0), has_fixed_addresses, ..Image::default() };
         let mut unwind_header = None;
         let mut loaded = 0;
         for index in 0..usize::from(count) {

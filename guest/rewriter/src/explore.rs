@@ -6,14 +6,12 @@
 
 use crate::elf::{Error, Image};
 use crate::functions::{Function, index_of};
+use crate::original::SIGNAL_RETURN;
 use crate::scan::Found;
 use crate::targets::{AddressSet, JumpTargets};
 use alloc::vec::Vec;
 use core::ops::Range;
 use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic, OpKind, Register};
-
-/// The code that returns from a signal handler. It must not change, because unwinders recognise it by its bytes.
-const SIGNAL_RETURN: &[u8] = &[0x48, 0xc7, 0xc0, 0x0f, 0, 0, 0, 0x0f, 0x05];
 
 /// The functions in these gaps, sorted and without overlaps. Adds the jump targets of what it cannot read to `found`.
 pub fn find(
@@ -211,7 +209,6 @@ impl Explorer<'_> {
             let end = self.open.find(start..gap.end, is_code).unwrap_or(gap.end);
             while is_code && start < end {
                 let next = self.entries.find(start + 1..end, true).unwrap_or(end);
-                self.targets.direct.insert(start);
                 functions.push(Function { start, end: next });
                 start = next;
             }

@@ -5,17 +5,16 @@
 //! | --- | --- |
 //! | `syscall` | a jump into the kernel, which is in the same address space |
 //! | `rdtsc`, `cpuid`, … : their results are not in the log | an invalid opcode of the same length: [`Trapped`] |
-//! | `xsave` | the same, and then its header marks all saved components as in use |
+//! | `xsave` | the same for the announced components only, and then its header marks them as in use |
 //! | `fnstenv`, `fnsave`, `fxsave` | the same, and then the x87 instruction and data pointers are zero |
 //! | backward jumps, indirect jumps, calls that may recurse | the same, with a *safepoint* before them |
 //!
-//! No instruction changes its address. Nothing is pushed on the stack, because programs use the 128 bytes below it. At
-//! each site, five bytes become a jump to a *stub*, which executes the overwritten instructions and jumps back. This is
-//! correct only if no jump leads into the middle of these five bytes. So the rewriter first collects all addresses that
-//! code or data refer to (`targets`). A site without room for a jump stays unchanged: a `syscall` there traps, and a
-//! loop has no safepoint. [`Statistics`] counts these sites.
+//! No instruction changes its address, and nothing is pushed on the stack. Near each site, one or two instructions become
+//! a jump (`detour`) to a *stub*, which executes them and jumps back. A site without `room` for a jump stays unchanged: a
+//! `syscall` there traps, and a loop has no safepoint. [`Statistics`] counts these sites.
 //!
-//! Code is what the file's tables of functions list (`functions`), and what can be found without them (`explore`).
+//! Functions are listed in the file's tables (`functions`), or found without them (`explore`). Only those of their bytes
+//! change that are known to be code (`reach`).
 //!
 //! # What the kernel has to do
 //! Map the image, write the [patches](Rewritten::patches) over it, and map the [stubs](Rewritten::stubs) at their
@@ -31,37 +30,49 @@
 //! reads them. Nothing was pushed. The kernel must make both numbers equal before the program continues. The program
 //! may then pass the same safepoint again.
 //!
-//! **An invalid opcode** in a program: use [`Trapped::decode`]. **A fault in a stub**: [`Rewritten::origin`] returns
-//! the address of the original instruction.
+//! **An invalid opcode** in a program: continue at its [`Origins::copy`], or use [`Trapped::decode`]. **A fault in a
+//! stub**: [`Origins::origin`] returns the address of the original instruction, which a signal handler must see. If the
+//! stub has borrowed registers, restore them and continue there. **A page of code that becomes writable**: take back its
+//! optional patches.
 //!
 //! All threads use the same scratch words for safepoints, so inside a stub the kernel may switch threads only at these
 //! two places, or at a fault.
-#![no_std]
+#![cfg_attr(not(test), no_std)]
 #![forbid(unsafe_code)]
 
 extern crate alloc;
+// The checker uses only the public items.
+#[cfg(test)]
+extern crate self as lockstep_rewriter;
 
 mod anchors;
+mod detour;
 mod elf;
 mod explore;
 mod functions;
 mod interpreter;
 mod liveness;
 mod loops;
+mod original;
+mod origins;
+mod reach;
 mod recursion;
+mod room;
 mod scan;
 mod sites;
+mod state;
 mod stubs;
 mod targets;
 #[cfg(test)]
 mod tests;
 mod trapped;
 pub mod unrewritten;
+mod unroll;
 
 use alloc::vec::Vec;
-use core::cell::OnceCell;
 pub use elf::Error;
 use functions::Function;
+pub use origins::Origins;
 pub use trapped::Trapped;
 
 /// Addresses that the rewritten code uses. All but the doorbell are below 2 GiB.
@@ -108,6 +119,9 @@ pub mod scratch {
     pub const PLACE: u32 = 16;
     /// The address where the program continues, for the kernel at [`Targets::preempt`](super::Targets::preempt).
     pub const RESUME: u32 = 24;
+    /// Where `rax`, `rcx` and `rdx` are while a stub has borrowed them.
+    #[doc(hidden)]
+    pub const BORROWED: [u32; 3] = [REGISTER, FLAGS, RESUME];
     /// Size of all words, in bytes.
     pub const SIZE: u32 = 32;
 }
@@ -123,13 +137,7 @@ pub struct Rewritten {
     pub stubs: Vec<u8>,
     /// Statistics of the sites.
     pub statistics: Statistics,
-    /// Instructions in the stubs that may fault: offset in the stubs, and distance from the start of the stubs to the
-    /// original.
-    moved: Vec<(u32, i32)>,
-    /// The same for those that do the work of an original without being its copy.
-    replaced: Vec<(u32, i32)>,
-    /// The distances to the jumps that overwrite instructions, in ascending order.
-    detours: Vec<i32>,
+    origins: Origins,
 }
 
 impl Rewritten {
@@ -137,87 +145,24 @@ impl Rewritten {
     /// headers.
     pub fn origin(&self, address: u64) -> Option<u64> {
         let offset = u32::try_from(address.checked_sub(self.stubs_at)?).ok()?;
-        let found = self.moved.binary_search_by_key(&offset, |&(at, _)| at).ok()?;
-        Some(self.stubs_at.wrapping_add_signed(self.moved[found].1.into()))
+        Some(self.stubs_at.wrapping_add_signed(self.origins.origin(offset)?.into()))
     }
 }
 
-/// Where the instructions in the stubs come from. All addresses are relative to the start of the stubs.
-#[derive(Debug)]
-pub struct Origins {
-    moved: Vec<(u32, i32)>,
-    replaced: Vec<(u32, i32)>,
-    detours: Vec<i32>,
-    /// Indices of `moved`, sorted by the original. Few programs need them.
-    by_origin: OnceCell<Vec<u32>>,
-}
-
-impl Origins {
-    /// Keeps only this part of a result.
-    pub fn of(mut rewritten: Rewritten) -> Self {
-        rewritten.moved.shrink_to_fit();
-        rewritten.replaced.shrink_to_fit();
-        rewritten.detours.shrink_to_fit();
-        let Rewritten { moved, replaced, detours, .. } = rewritten;
-        Origins { moved, replaced, detours, by_origin: OnceCell::new() }
-    }
-
-    /// For a debugger: the program's instruction whose work begins at this offset in the stubs. This method and the next
-    /// two change nothing.
-    pub fn stands_for(&self, offset: u32) -> Option<i32> {
-        let find = |all: &[(u32, i32)]| all.binary_search_by_key(&offset, |&(at, _)| at).ok().map(|found| all[found].1);
-        find(&self.moved).or_else(|| find(&self.replaced))
-    }
-
-    /// All offsets that [stand for](Self::stands_for) an instruction.
-    pub fn stand_ins(&self, origin: i32) -> impl Iterator<Item = u32> {
-        self.moved.iter().chain(&self.replaced).filter(move |found| found.1 == origin).map(|found| found.0)
-    }
-
-    /// Whether a jump to a stub overwrites this byte of the program.
-    pub fn is_overwritten(&self, origin: i32) -> bool {
-        let before = &self.detours[..self.detours.partition_point(|&start| start <= origin)];
-        before.last().is_some_and(|&start| u64::from(origin.abs_diff(start)) < sites::JUMP)
-    }
-
-    /// Bytes that the first call of [`origin`](Self::origin) allocates.
-    pub fn index_bytes(&self) -> usize {
-        if self.by_origin.get().is_some() { 0 } else { size_of::<u32>() * self.moved.len() }
-    }
-
-    /// The original of an instruction in the stubs.
-    pub fn origin(&self, offset: u32) -> Option<i32> {
-        let found = self.moved.binary_search_by_key(&offset, |&(at, _)| at).ok()?;
-        self.by_origin.get_or_init(|| {
-            let mut indices: Vec<u32> = (0..self.moved.len() as u32).collect();
-            indices.sort_unstable_by_key(|&index| (self.moved[index as usize].1, index));
-            indices
-        });
-        Some(self.moved[found].1)
-    }
-
-    /// The first copy of an instruction, whose own bytes a patch may have overwritten. A program can know such an
-    /// address only after [`origin`](Self::origin) has returned one, so there is none before.
-    pub fn copy(&self, origin: i32) -> Option<u32> {
-        let indices = self.by_origin.get()?;
-        let first = indices.partition_point(|&index| self.moved[index as usize].1 < origin);
-        let (at, found) = self.moved[*indices.get(first)? as usize];
-        (found == origin).then_some(at)
-    }
-}
-
-/// Up to five bytes that replace code of an image.
+/// Up to eight bytes that replace code of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Patch {
     /// Address, relative to the program headers.
     pub address: u64,
-    bytes: [u8; 5],
+    bytes: [u8; Patch::MAX_BYTES],
     length: u8,
 }
 
 impl Patch {
+    const MAX_BYTES: usize = 8;
+
     fn new(address: u64, new: &[u8]) -> Patch {
-        let mut bytes = [0; 5];
+        let mut bytes = [0; Patch::MAX_BYTES];
         bytes[..new.len()].copy_from_slice(new);
         Patch { address, bytes, length: new.len() as u8 }
     }
@@ -276,8 +221,8 @@ pub fn rewrite_with(file: &[u8], targets: &Targets, machine: &Machine) -> Result
     Ok(Some(sites::rewrite(&image, &mut found, &recursive, targets, machine)?))
 }
 
-/// Adds the code that the tables do not list, and returns it. Unless that is nearly all of the file, it is hand-written,
-/// and may jump to addresses that it computes. Then only its trapped instructions change, which stay in their place.
+/// Adds the code that the tables do not list, and returns it. Unless that is nearly all of the file, it is hand-written
+/// or embedded, and the program may copy it. Then it gets no jumps to stubs.
 fn add_unlisted(
     image: &elf::Image,
     listed: &[Function],
@@ -290,7 +235,7 @@ fn add_unlisted(
     let bytes = |functions: &[Function]| functions.iter().map(|function| function.end - function.start).sum::<u64>();
     let is_compiled = bytes(&gaps) > 10 * bytes(listed);
     let code = |gap: &Function| &image.code(gap.start).unwrap_or_default()[..(gap.end - gap.start) as usize];
-    gaps.retain(|gap| is_compiled || Trapped::may_be_in(code(gap)));
+    gaps.retain(|gap| is_compiled || Trapped::may_be_in(code(gap)) || state::Save::may_be_in(code(gap)));
     if gaps.is_empty() {
         return Ok(gaps);
     }
@@ -299,13 +244,13 @@ fn add_unlisted(
     found.statistics.suspects = unknown.iter().filter(|rest| Trapped::may_be_in(code(rest))).count() as u32;
     found.statistics.unlisted_functions = unlisted.len() as u32;
     let listed_sites = core::mem::take(&mut found.sites);
-    scan::scan_more(image, &unlisted, found, progress)?;
+    scan::scan_more(image, &unlisted, reach::Source::Exploration, found, progress)?;
     let may_move = if is_compiled { anchors::find(image, &unlisted, &found.calls) } else { Vec::new() };
     let has_room = |site: &scan::PatchSite| {
         functions::index_of(&unlisted, site.address).is_some_and(|index| may_move.get(index) == Some(&true))
     };
     recursive.extend(recursion::find(&unlisted, found).into_iter().filter(has_room));
     let sites = core::mem::replace(&mut found.sites, listed_sites);
-    found.sites.extend(sites.into_iter().filter(has_room));
+    found.sites.extend(sites.into_iter().filter_map(|site| if has_room(&site) { Some(site) } else { site.in_place() }));
     Ok(unlisted)
 }

@@ -17,8 +17,6 @@ pub struct Branch {
     pub address: u64,
     /// The address after it.
     pub next: u64,
-    /// See [`PatchSite::before`].
-    pub before: u64,
     pub to: To,
     /// Index of its function.
     pub function: u32,
@@ -30,10 +28,8 @@ pub enum To {
         target: u64,
         conditional: bool,
     },
-    /// The target is in a register or a table. `compiled`: the code there does not use the flags.
-    Indirect {
-        compiled: bool,
-    },
+    /// The target is in a register or a table.
+    Indirect,
     /// Leaves the function.
     Away,
 }
@@ -108,7 +104,7 @@ fn find_in(
     targets: &JumpTargets,
     sites: &mut Vec<PatchSite>,
 ) {
-    let is_indirect = |branch: &&Branch| matches!(branch.to, To::Indirect { .. });
+    let is_indirect = |branch: &&Branch| branch.to == To::Indirect;
     let indirect = branches.iter().filter(is_indirect).count();
     if indirect == 0 && !branches.iter().any(|b| matches!(b.to, To::Direct { target, .. } if target <= b.address)) {
         return;
@@ -137,8 +133,8 @@ fn find_in(
     // close a cycle are backward jumps.
     let edge = |branch: &Branch| match branch.to {
         To::Direct { target, conditional } => [if conditional { node(branch.next) } else { NOWHERE }, node(target)],
-        To::Indirect { .. } if growing.binary_search(&branch.address).is_ok() => [NOWHERE; 2],
-        To::Indirect { .. } => [NOWHERE, anywhere],
+        To::Indirect if growing.binary_search(&branch.address).is_ok() => [NOWHERE; 2],
+        To::Indirect => [NOWHERE, anywhere],
         To::Away => [NOWHERE; 2],
     };
     let edges: Vec<[u32; 2]> = branches.iter().map(edge).collect();
@@ -147,12 +143,8 @@ fn find_in(
     let first = largest.map_or(NOWHERE, |part| node(part.start));
     for (index, edge) in back_edges(&edges, &entries, first) {
         let branch = &branches[index];
-        let kind = match branch.to {
-            To::Direct { target, .. } if edge == 1 => Kind::Jump { target, next: branch.next },
-            To::Indirect { compiled } => Kind::Place { compiled },
-            _ => Kind::Place { compiled: false },
-        };
-        sites.push(PatchSite { address: branch.address, kind, before: branch.before });
+        let kind = if branch.to != To::Indirect && edge == 1 { Kind::Jump } else { Kind::Place };
+        sites.push(PatchSite { address: branch.address, kind });
     }
 }
 

@@ -5,7 +5,7 @@
 //! safepoint at every call through a pointer would make Debian's Python 5 to 20 % slower.
 
 use crate::functions::{Function, index_of};
-use crate::scan::{Call, Found, PatchSite};
+use crate::scan::{Call, Found, Kind, PatchSite};
 use alloc::vec;
 use alloc::vec::Vec;
 
@@ -65,7 +65,7 @@ pub fn find(functions: &[Function], found: &Found) -> Vec<PatchSite> {
                     states[callee] = State::Open;
                     path.push(callee);
                 }
-                State::Open => sites.push(found.calls[call].site),
+                State::Open => sites.push(PatchSite { address: found.calls[call].address, kind: Kind::Jump }),
                 State::Done => {}
             }
         }

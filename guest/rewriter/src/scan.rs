@@ -3,90 +3,92 @@
 use crate::elf::{Error, Image};
 use crate::functions::Function;
 use crate::loops::{self, Branch, To};
+use crate::reach::{Flow, Reach, Source};
+use crate::state::Save;
 use crate::targets::JumpTargets;
-use crate::{Patch, Statistics, Trapped};
+use crate::{Statistics, Trapped};
 use alloc::vec::Vec;
-use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction};
+use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic};
 
-/// An instruction that needs a safepoint or a jump into the kernel.
+/// An instruction that needs a patch.
 #[derive(Clone, Copy)]
 pub struct PatchSite {
     pub address: u64,
     pub kind: Kind,
-    /// Lengths of the instructions before it, four bits each, the nearest one in the lowest bits. They run in sequence
-    /// without a jump, and may be moved.
-    pub before: u64,
 }
 
+/// `may_move`: the code around the instruction may jump to a stub.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     SystemCall,
-    /// `xsave`.
-    SaveState,
-    /// An instruction that stores the x87 pointers.
-    SaveEnvironment,
-    /// `cpuid`, and the address after it.
-    Cpuid(u64),
-    /// A direct jump or call, and the address after it.
-    Jump {
-        target: u64,
-        next: u64,
+    /// See [`Save`].
+    SaveState {
+        may_move: bool,
     },
-    /// Any other instruction. `compiled`: compiled code, which does not use the flags after an indirect jump.
-    Place {
-        compiled: bool,
+    /// See [`Trapped`].
+    Trapped {
+        may_move: bool,
     },
+    /// A direct jump or call that needs a safepoint on the way to its target.
+    Jump,
+    /// Another jump, which needs one before it.
+    Place,
 }
 
-/// Where this instruction stores the pointers to the last x87 instruction and its operand, as offsets in its own operand.
-pub fn x87_pointers(code: Code) -> Option<core::ops::Range<u32>> {
-    match code {
-        Code::Fnstenv_m28byte | Code::Fnsave_m108byte => Some(12..26),
-        Code::Fxsave_m512byte | Code::Fxsave64_m512byte => Some(6..24),
-        _ => None,
+impl PatchSite {
+    /// What remains of it in code that must not jump to a stub.
+    pub fn in_place(self) -> Option<PatchSite> {
+        let kind = match self.kind {
+            Kind::SaveState { .. } => Kind::SaveState { may_move: false },
+            Kind::Trapped { .. } => Kind::Trapped { may_move: false },
+            Kind::SystemCall | Kind::Jump | Kind::Place => return None,
+        };
+        Some(PatchSite { kind, ..self })
     }
 }
 
 /// A call, or a jump into another function.
 pub struct Call {
+    pub address: u64,
     /// Index of the caller.
     pub from: u32,
     pub target: u64,
     pub is_jump: bool,
-    pub site: PatchSite,
 }
 
 pub struct Found {
     pub targets: JumpTargets,
+    pub reach: Reach,
     pub sites: Vec<PatchSite>,
     /// Those of the functions that were scanned last.
     pub calls: Vec<Call>,
     /// For each of them, the index of the one that represents all its parts.
     pub whole: Vec<u32>,
-    /// Patches for trapped instructions.
-    pub patches: Vec<Patch>,
     /// The starts of the functions that contain data, in ascending order.
     pub unreadable: Vec<u64>,
     pub statistics: Statistics,
 }
 
 pub fn scan(image: &Image, functions: &[Function], progress: &dyn Fn() -> bool) -> Result<Found, Error> {
+    let targets = JumpTargets::new(image);
+    progress().then_some(()).ok_or(Error::Size)?;
     let mut found = Found {
-        targets: JumpTargets::new(image),
+        targets,
+        reach: Reach::new(image),
         sites: Vec::new(),
         calls: Vec::new(),
         whole: Vec::new(),
-        patches: Vec::new(),
         unreadable: Vec::new(),
         statistics: Statistics::default(),
     };
-    scan_more(image, functions, &mut found, progress).map(|()| found)
+    scan_more(image, functions, Source::Table, &mut found, progress).map(|()| found)
 }
 
 /// Adds further functions.
 pub fn scan_more(
     image: &Image,
     functions: &[Function],
+    source: Source,
     found: &mut Found,
     progress: &dyn Fn() -> bool,
 ) -> Result<(), Error> {
@@ -99,7 +101,7 @@ pub fn scan_more(
         let last = functions.partition_point(|function| function.start < segment.end());
         for (index, function) in functions.iter().enumerate().take(last).skip(first) {
             progress().then_some(()).ok_or(Error::Size)?;
-            let before = (found.sites.len(), found.calls.len(), branches.len(), found.patches.len());
+            let before = (found.sites.len(), found.calls.len(), branches.len(), found.reach.data.len());
             let start = (function.start - segment.address) as usize;
             if decoder.set_position(start).is_err() {
                 continue;
@@ -112,12 +114,15 @@ pub fn scan_more(
                 found.sites.truncate(before.0);
                 found.calls.truncate(before.1);
                 branches.truncate(before.2);
-                found.patches.truncate(before.3);
+                found.reach.data.truncate(before.3);
+                found.reach.forget(function);
             }
         }
     }
-    found.statistics.trapped = found.patches.len() as u32;
     found.targets.read_tables(image);
+    let flow = Flow { source, functions, branches: &branches, calls: &found.calls, indirect: &found.targets.indirect };
+    found.reach.search(image, &flow);
+    progress().then_some(()).ok_or(Error::Size)?;
     found.whole = loops::find(image, functions, &branches, &found.targets, &mut found.sites);
     found.sites.sort_unstable_by_key(|site| site.address);
     Ok(())
@@ -137,123 +142,100 @@ impl Found {
         /// The instructions between two reports of progress. One function may be most of a file.
         const STEP: usize = 4096;
         let mut instruction = Instruction::default();
-        let mut before = 0;
         let first_branch = branches.len();
-        let mut starts = Vec::with_capacity(STEP.min((function.end - function.start) as usize / 4));
-        let mut compiled = true;
+        self.targets.direct.insert(function.start);
+        self.reach.stops.insert(function.end);
+        let mut count = 0;
         while decoder.ip() < function.end {
             decoder.decode_out(&mut instruction);
             let (address, next) = (instruction.ip(), instruction.next_ip());
             if instruction.is_invalid() || next > function.end {
                 return Ok(false);
             }
-            starts.push(address);
-            if starts.len() % STEP == 0 && !progress() {
+            count += 1;
+            if count % STEP == 0 && !progress() {
                 return Err(Error::Size);
             }
-            let flow = instruction.flow_control();
-            let to = match flow {
-                FlowControl::Next => {
-                    match instruction.code() {
-                        Code::Lea_r64_m if instruction.is_ip_rel_memory_operand() => {
-                            self.targets.taken(image, instruction.ip_rel_memory_address());
-                        }
-                        Code::Mov_r32_imm32 | Code::Mov_rm64_imm32 => {
-                            self.targets.indirect.insert(instruction.immediate32().into());
-                        }
-                        Code::Xsave_mem | Code::Xsave64_mem => {
-                            self.sites.push(PatchSite { address, kind: Kind::SaveState, before });
-                            // No other patch may move it.
-                            before = 0;
-                            continue;
-                        }
-                        code if x87_pointers(code).is_some() => {
-                            self.sites.push(PatchSite { address, kind: Kind::SaveEnvironment, before });
-                            before = 0;
-                            continue;
-                        }
-                        code => compiled &= !reads_carry(code),
-                    }
-                    if let Some(trapped) = Trapped::of(&instruction) {
-                        let (bytes, size) = trapped.encode(instruction.len());
-                        self.patches.push(Patch::new(address, &bytes[..size]));
-                        if trapped == Trapped::Cpuid {
-                            self.sites.push(PatchSite { address, kind: Kind::Cpuid(next), before });
-                        }
-                        before = 0;
-                    } else {
-                        before = before << 4 | instruction.len() as u64;
-                    }
-                    continue;
+            self.reach.starts.insert(address);
+            self.operands(image, &instruction);
+            self.sites.extend(kind_of(&instruction).map(|kind| PatchSite { address, kind }));
+            if let Some(to) = self.control_flow(image, &instruction, index, function) {
+                if !matches!(to, To::Direct { conditional: true, .. }) {
+                    self.reach.stops.insert(next);
                 }
-                FlowControl::Call => {
-                    if instruction.code() == Code::Syscall {
-                        self.sites.push(PatchSite { address, kind: Kind::SystemCall, before });
-                    } else if instruction.is_call_near() {
-                        let target = instruction.near_branch_target();
-                        let site = PatchSite { address, kind: Kind::Jump { target, next }, before };
-                        self.calls.push(Call { from: index, target, is_jump: false, site });
-                    }
-                    before = 0;
-                    continue;
+                branches.push(Branch { address, next, to, function: index });
+            }
+        }
+        // If data was decoded as instructions, the following ones are misaligned, and jumps lead into their middle. Only a
+        // jump past a `lock` prefix is valid.
+        let is_start = |address| self.reach.starts.contains(address);
+        let has_lock = |address| is_start(address) && image.code(address).is_some_and(|code| code[0] == 0xf0);
+        Ok(branches[first_branch..].iter().all(|branch| match branch.to {
+            To::Direct { target, .. } if function.contains(target) => is_start(target) || has_lock(target - 1),
+            _ => true,
+        }))
+    }
+
+    /// Notes the addresses that an instruction uses.
+    fn operands(&mut self, image: &Image, instruction: &Instruction) {
+        if instruction.is_ip_rel_memory_operand() {
+            let (address, is_read) = (instruction.ip_rel_memory_address(), instruction.mnemonic() != Mnemonic::Lea);
+            if !is_read {
+                self.targets.taken(image, address);
+            }
+            if image.has_instructions(address) {
+                self.reach.operands.push(address);
+                self.reach.data.extend(is_read.then(|| address..address + instruction.memory_size().size() as u64));
+            } else if (image.start()..image.end).contains(&address) {
+                self.reach.evidence.insert(instruction.ip());
+            }
+        } else if image.has_fixed_addresses {
+            let address = match instruction.code() {
+                Code::Mov_r32_imm32 | Code::Mov_rm64_imm32 | Code::Mov_r64_imm64 => {
+                    self.targets.indirect.insert(instruction.immediate(1));
+                    instruction.immediate(1)
                 }
-                FlowControl::UnconditionalBranch | FlowControl::ConditionalBranch | FlowControl::XbeginXabortXend => {
-                    let target = instruction.near_branch_target();
-                    self.targets.direct.insert(target);
-                    if !function.contains(target) {
-                        let site = PatchSite { address, kind: Kind::Jump { target, next }, before };
-                        self.calls.push(Call { from: index, target, is_jump: true, site });
-                    }
-                    To::Direct { target, conditional: flow != FlowControl::UnconditionalBranch }
-                }
-                // A jump relative to rip goes through the global offset table to a function of another file.
-                FlowControl::IndirectBranch if !instruction.is_ip_rel_memory_operand() => {
-                    To::Indirect { compiled: true }
-                }
-                FlowControl::IndirectBranch | FlowControl::Return | FlowControl::Exception => To::Away,
-                FlowControl::IndirectCall | FlowControl::Interrupt => {
-                    before = 0;
-                    continue;
-                }
+                _ if instruction.memory_displ_size() >= 4 => instruction.memory_displacement64(),
+                _ => return,
             };
-            branches.push(Branch { address, next, before, to, function: index });
-            before = 0;
+            self.reach.operands.extend(image.has_instructions(address).then_some(address));
         }
-        let code = image.code(function.start).unwrap_or_default();
-        let has_lock = |address: u64| code[(address - function.start) as usize] == 0xf0;
-        for branch in &mut branches[first_branch..] {
-            // If data was decoded as instructions, the following ones are misaligned, and jumps lead into their middle.
-            // Only a jump past a `lock` prefix is valid.
-            if let To::Direct { target, .. } = branch.to
-                && function.contains(target)
-                && let Err(next) = starts.binary_search(&target)
-                && !(starts[next - 1] == target - 1 && has_lock(target - 1))
-            {
-                return Ok(false);
-            }
-            if branch.to == (To::Indirect { compiled: true }) {
-                branch.to = To::Indirect { compiled };
-            }
+    }
+
+    /// Notes the target of a jump or call in the function with this index. Returns where a jump leads.
+    fn control_flow(&mut self, image: &Image, instruction: &Instruction, from: u32, function: &Function) -> Option<To> {
+        let conditional = match instruction.flow_control() {
+            FlowControl::Call if instruction.is_call_near() => None,
+            FlowControl::UnconditionalBranch => Some(false),
+            FlowControl::ConditionalBranch | FlowControl::XbeginXabortXend => Some(true),
+            // A jump relative to rip goes through the global offset table to a function of another file.
+            FlowControl::IndirectBranch if !instruction.is_ip_rel_memory_operand() => return Some(To::Indirect),
+            FlowControl::IndirectBranch | FlowControl::Return | FlowControl::Exception => return Some(To::Away),
+            FlowControl::Next | FlowControl::Call | FlowControl::IndirectCall | FlowControl::Interrupt => return None,
+        };
+        let (address, next, target) = (instruction.ip(), instruction.next_ip(), instruction.near_branch_target());
+        let (is_jump, leaves) = (conditional.is_some(), !function.contains(target));
+        self.targets.direct.insert(target);
+        if leaves || !is_jump {
+            self.calls.push(Call { address, from, target, is_jump });
         }
-        Ok(true)
+        // Small numbers are common in data.
+        if leaves && target.abs_diff(next) > if is_jump { 128 } else { 0 } && image.has_instructions(target) {
+            self.reach.evidence.insert(address);
+        }
+        // A call over some bytes is a way to get their address.
+        if !is_jump && !leaves && target > next {
+            self.reach.operands.push(next);
+        }
+        conditional.map(|conditional| To::Direct { target, conditional })
     }
 }
 
-/// Whether an instruction reads the carry flag. Hand-written code jumps into sequences of these while the flag is in
-/// use.
-fn reads_carry(code: Code) -> bool {
-    use Code::*;
-    matches!(
-        code,
-        Adc_r64_rm64
-            | Adc_rm64_r64
-            | Adc_rm64_imm8
-            | Adcx_r64_rm64
-            | Adox_r64_rm64
-            | Sbb_r64_rm64
-            | Sbb_rm64_r64
-            | Sbb_rm64_imm8
-            | Rcl_rm64_1
-            | Rcr_rm64_1
-    )
+/// The patch that an instruction needs wherever it is.
+fn kind_of(instruction: &Instruction) -> Option<Kind> {
+    match instruction.code() {
+        Code::Syscall => Some(Kind::SystemCall),
+        code if Save::of(code).is_some() => Some(Kind::SaveState { may_move: true }),
+        _ => Trapped::of(instruction).map(|_| Kind::Trapped { may_move: true }),
+    }
 }

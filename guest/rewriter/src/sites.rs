@@ -1,33 +1,49 @@
-//! The second pass: finds room for a jump at each site, and generates the patches and stubs.
+//! The second pass: chooses a patch for each site, and generates it with its stub.
 
+use crate::detour::INVALID_OPCODES;
 use crate::elf::{Error, Image};
-use crate::liveness::Liveness;
-use crate::scan::{Found, Kind, PatchSite, x87_pointers};
+use crate::liveness::{LOOK_AHEAD, Liveness};
+use crate::original::Original;
+use crate::origins::Entry;
+use crate::room::{PAGE, Room, Window, is_in_one_page, may_skip};
+use crate::scan::{Found, Kind, PatchSite};
+use crate::state::Save;
 use crate::stubs::Stubs;
-use crate::targets::{AddressSet, JumpTargets};
 use crate::{Machine, Patch, Rewritten, Statistics, Targets, Trapped};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction};
+use core::ops::Range;
 
-/// Size of a jump with a 32-bit distance.
-pub const JUMP: u64 = 5;
-const PAGE: u64 = 4096;
+/// What a stub does besides running the instructions of its window.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Work {
+    /// Passes a safepoint on the way to this instruction.
+    Safepoint(u64),
+    /// Has so many copies of a loop, and one safepoint for all.
+    Loop(usize),
+    /// Enters the kernel for the instruction after the window. That stays in place, because the kernel may return to it.
+    SystemCall {
+        resume: u64,
+    },
+    Cpuid {
+        resume: u64,
+        entry: u32,
+    },
+    SaveState,
+}
 
 struct Rewriter<'a> {
     image: &'a Image<'a>,
-    /// Addresses to which code may jump.
-    targets: &'a mut JumpTargets,
-    /// Patched bytes.
-    taken: AddressSet,
-    liveness: Liveness<'a>,
+    machine: &'a Machine<'a>,
+    room: Room<'a>,
+    liveness: Liveness,
     stubs: Stubs,
     patches: Vec<Patch>,
-    /// The distances from the stubs to the jumps that overwrite instructions.
-    detours: Vec<i32>,
     statistics: Statistics,
-    /// Shared stubs: a safepoint and a jump to this address.
-    on_the_way: BTreeMap<u64, u64>,
+    /// The stubs of redirected jumps, by their target, and by whether that is in the page of the jump.
+    redirections: BTreeMap<(u64, bool), u64>,
+    /// Stubs that wait for a place that suits their detour.
+    unplaced: Vec<(Window, Work)>,
 }
 
 /// Generates the result. `recursive`: additional sites for recursive calls.
@@ -41,56 +57,43 @@ pub fn rewrite(
     let stubs_at = image.end.next_multiple_of(PAGE);
     let mut rewriter = Rewriter {
         image,
-        targets: &mut found.targets,
-        taken: AddressSet::new(image),
-        liveness: Liveness::new(image),
+        machine,
+        room: Room::new(image, &found.reach, &mut found.targets),
+        liveness: Liveness::new(),
         stubs: Stubs::new(stubs_at, *targets),
-        patches: core::mem::take(&mut found.patches),
-        detours: Vec::new(),
+        patches: Vec::new(),
         statistics: found.statistics,
-        on_the_way: BTreeMap::new(),
+        redirections: BTreeMap::new(),
+        unplaced: Vec::new(),
     };
     for site in found.sites.iter().chain(recursive) {
         (machine.progress)().then_some(()).ok_or(Error::Size)?;
-        rewriter.site(site, machine);
+        rewriter.site(site);
     }
+    rewriter.place_the_rest()?;
     rewriter.stubs.finish();
-    let Rewriter { mut patches, mut detours, stubs, statistics, .. } = rewriter;
+    let Rewriter { mut patches, stubs, statistics, .. } = rewriter;
     if i32::try_from(stubs.next() - image.start()).is_err() {
         return Err(Error::Size);
     }
-    patches.sort_unstable();
-    detours.sort_unstable();
-    let Stubs { code, moved, replaced, .. } = stubs;
-    Ok(Rewritten { patches, stubs_at, stubs: code, statistics, moved, replaced, detours })
+    let Stubs { code, mut origins, .. } = stubs;
+    patches.sort_unstable_by_key(|patch| patch.address);
+    origins.entries.sort_unstable_by_key(|entry| entry.start);
+    origins.covered.sort_unstable_by_key(|link| link.1);
+    Ok(Rewritten { patches, stubs_at, stubs: code, statistics, origins })
 }
 
-/// Whether a copy of this instruction will do, because it needs no patch of its own.
-fn is_plain(instruction: &Instruction) -> bool {
-    !matches!(instruction.code(), Code::INVALID | Code::Xsave_mem | Code::Xsave64_mem)
-        && x87_pointers(instruction.code()).is_none()
-        && Trapped::of(instruction).is_none()
-}
-
-impl Rewriter<'_> {
-    fn site(&mut self, site: &PatchSite, machine: &Machine) {
+impl<'a> Rewriter<'a> {
+    fn site(&mut self, site: &PatchSite) {
+        let Some(one) = &Original::at(self.image, site.address) else { return };
         let done = match site.kind {
-            Kind::SystemCall => self.enter_kernel(site, |stubs| stubs.system_call(site.address + 2)),
-            Kind::Cpuid(next) => {
-                if let Some(entry) = machine.cpuid {
-                    self.enter_kernel(site, |stubs| stubs.cpuid(next, entry));
-                }
-                return;
+            Kind::Trapped { may_move } => return self.trap(one, may_move),
+            Kind::SaveState { may_move } => return self.save_state(one, may_move),
+            Kind::SystemCall => self.add(self.room.before(one), Work::SystemCall { resume: one.next_ip() }),
+            Kind::Jump => {
+                self.unroll(one) || self.redirect(one) || self.safepoint_before(one) || self.safepoint_at_target(one)
             }
-            Kind::SaveState => return self.save_state(site, machine.components),
-            Kind::SaveEnvironment => return self.save_environment(site),
-            Kind::Jump { target, next } => {
-                target < site.address && self.unroll(target, next)
-                    || next - site.address >= JUMP && self.redirect(target, next)
-                    || self.jump(site, false)
-                    || self.group(target, false)
-            }
-            Kind::Place { compiled } => self.jump(site, compiled),
+            Kind::Place => self.safepoint_before(one),
         };
         let statistics = &mut self.statistics;
         *match (site.kind == Kind::SystemCall, done) {
@@ -101,250 +104,161 @@ impl Rewriter<'_> {
         } += 1;
     }
 
-    /// Moves the instructions before a `syscall` or `cpuid` into a stub, which ends with `enter`. The instruction stays
-    /// in place, because the kernel may return to it, and other code may jump to it.
-    fn enter_kernel(&mut self, site: &PatchSite, enter: impl FnOnce(&mut Stubs)) -> bool {
-        let Some(start) = self.places(site).find(|start| site.address - start >= JUMP) else { return false };
-        if !self.may_change(start, site.address) {
-            return false;
-        }
-        let stub = self.stubs.begin();
-        self.relocate(start, site.address) && {
-            self.stubs.replace(site.address);
-            enter(&mut self.stubs);
-            self.detour(start, stub);
-            true
+    fn trap(&mut self, one: &Original<'a>, may_move: bool) {
+        let Some(trapped) = Trapped::of(one).filter(|_| self.room.is_free(one)) else {
+            return self.statistics.suspects += 1;
+        };
+        let (bytes, size) = trapped.encode(one.len());
+        self.patches.push(Patch::new(one.ip(), &bytes[..size]));
+        self.statistics.trapped += 1;
+        if let (Trapped::Cpuid, true, Some(entry)) = (trapped, may_move, self.machine.cpuid) {
+            self.add(self.room.before(one), Work::Cpuid { resume: one.next_ip(), entry });
         }
     }
 
-    /// Moves an `xsave` into a stub, which makes the header independent of the host. A processor marks a component that
-    /// is zero as in use or not, depending on when the host has last switched threads.
-    fn save_state(&mut self, site: &PatchSite, components: u8) {
-        let Some(code) = self.image.code(site.address) else { return };
-        let instruction = Decoder::with_ip(64, code, site.address, DecoderOptions::NONE).decode();
-        let end = instruction.next_ip();
-        let start = self.places(site).find(|start| end - start >= JUMP).filter(|start| self.may_change(*start, end));
-        let stub = self.stubs.begin();
-        if let Some(start) = start
-            && self.relocate(start, end)
-            && self.stubs.mark_in_use(&instruction, components)
-        {
-            self.stubs.jump(end);
-            self.targets.direct.insert(end);
-            self.detour(start, stub);
+    /// The original must never run. Unless a detour overwrites it, an invalid opcode does.
+    fn save_state(&mut self, one: &Original<'a>, may_move: bool) {
+        if !self.room.is_free(one) || !one.has_operand_in_reach(self.image) {
+            return self.statistics.suspects += 1;
         }
+        let window = self.room.around(one).filter(|_| may_move);
+        if !window.as_ref().is_some_and(|window| window.detour.range().contains(&one.ip())) {
+            self.patch(Patch::new(one.ip(), &INVALID_OPCODES[..1]), Some(Work::SaveState));
+            self.copy(one, Some(one.ip()));
+            self.stubs.jump(one.next_ip());
+        }
+        self.add(window, Work::SaveState);
     }
 
-    /// Moves an instruction that stores the x87 pointers into a stub, which clears them. AMD's processors lose them
-    /// whenever the host switches threads. The instruction is short, so those before or after it move too.
-    fn save_environment(&mut self, site: &PatchSite) {
-        let Some(code) = self.image.code(site.address) else { return };
-        let mut decoder = Decoder::with_ip(64, code, site.address, DecoderOptions::NONE);
-        let instruction = decoder.decode();
-        let (after, Some(pointers)) = (instruction.next_ip(), x87_pointers(instruction.code())) else { return };
-        let start = self.places(site).find(|start| after - start >= JUMP).unwrap_or(site.address);
-        while decoder.ip() - start < JUMP {
-            let next = decoder.decode();
-            if next.flow_control() != FlowControl::Next || !is_plain(&next) || self.targets.contains(next.ip()) {
-                return;
-            }
-        }
-        let end = decoder.ip();
-        if !self.may_change(start, end) {
-            return;
-        }
-        let stub = self.stubs.begin();
-        if self.relocate(start, after) && self.stubs.clear(&instruction, pointers) && self.relocate(after, end) {
-            self.stubs.jump(end);
-            self.targets.direct.insert(end);
-            self.detour(start, stub);
-        }
+    fn safepoint_before(&mut self, jump: &Original<'a>) -> bool {
+        let window = if self.room.may_move(jump) { self.room.around(jump) } else { self.room.before(jump) };
+        self.add(window, Work::Safepoint(jump.ip()))
     }
 
-    /// Inserts a safepoint before a jump. A short jump moves into the stub together with instructions before it.
-    fn jump(&mut self, site: &PatchSite, compiled: bool) -> bool {
-        let places: Vec<u64> = self.places(site).collect();
-        places.into_iter().any(|start| self.group(start, compiled))
+    fn safepoint_at_target(&mut self, jump: &Original) -> bool {
+        let Some(window) = self.room.after(jump.near_branch_target()) else { return false };
+        let work = Work::Safepoint(window.range.start);
+        self.add(Some(window), work)
     }
 
-    /// Addresses of instructions that always run directly before the one at the site. Begins with the site itself, then
-    /// goes backwards.
-    fn places(&self, site: &PatchSite) -> impl Iterator<Item = u64> {
-        let (mut next, mut before) = (Some(site.address), site.before);
-        core::iter::from_fn(move || {
-            let address = next?;
-            let length = before & 15;
-            before >>= 4;
-            next = (length != 0 && !self.targets.contains(address)).then(|| address - length);
-            Some(address)
-        })
-    }
-
-    /// Moves the instructions at `start` into a stub behind a safepoint, as many as the patch overwrites. Returns false
-    /// if they cannot move.
-    fn group(&mut self, start: u64, compiled: bool) -> bool {
-        let Some(code) = self.image.code(start) else { return false };
-        let mut decoder = Decoder::with_ip(64, code, start, DecoderOptions::NONE);
-        let mut instruction = Instruction::default();
-        let mut end = start;
-        let mut open = true;
-        while end - start < JUMP {
-            decoder.decode_out(&mut instruction);
-            let flow = instruction.flow_control();
-            let may_move = match flow {
-                FlowControl::Next => is_plain(&instruction),
-                FlowControl::ConditionalBranch => instruction.is_jcc_short_or_near(),
-                FlowControl::UnconditionalBranch | FlowControl::IndirectBranch => true,
-                _ => false,
-            };
-            open = matches!(flow, FlowControl::Next | FlowControl::ConditionalBranch);
-            end = instruction.next_ip();
-            let last = end - start >= JUMP;
-            // Only the last instruction may be a jump, and no other code may jump between them.
-            if !may_move || !last && (flow != FlowControl::Next || self.targets.contains(end)) {
-                return false;
-            }
-        }
-        if !self.may_change(start, end) {
-            return false;
-        }
-        let stub = self.stubs.begin();
-        let free = self.liveness.at(start, compiled);
-        self.stubs.safepoint(start, free);
-        if !self.relocate(start, end) {
-            return false;
-        }
-        if open {
-            self.stubs.jump(end);
-            self.targets.direct.insert(end);
-        }
-        self.detour(start, stub);
-        true
-    }
-
-    /// Copies a short loop into a stub several times, with one safepoint for all copies. `next` is the address after
-    /// its last jump. Returns false if the loop is too long, or contains calls or other loops.
-    fn unroll(&mut self, start: u64, next: u64) -> bool {
-        let rounds = match next - start {
-            JUMP..=16 => 8,
+    fn unroll(&mut self, jump: &Original) -> bool {
+        let range = jump.near_branch_target()..jump.next_ip();
+        let rounds = match range.end.wrapping_sub(range.start) {
+            1..=16 => 8,
             17..=32 => 4,
             33..=64 => 2,
             _ => return false,
         };
-        let Some(code) = self.image.code(start) else { return false };
-        let mut decoder = Decoder::with_ip(64, code, start, DecoderOptions::NONE);
-        let mut body = Vec::new();
-        while decoder.ip() < next {
-            let at = decoder.position();
-            let instruction = decoder.decode();
-            let target = instruction.near_branch_target();
-            let last = instruction.next_ip() == next;
-            let may_move = match instruction.flow_control() {
-                FlowControl::Next => is_plain(&instruction),
-                FlowControl::UnconditionalBranch => last,
-                FlowControl::ConditionalBranch if instruction.is_jcc_short_or_near() => {
-                    last || target > instruction.ip()
-                }
-                _ => false,
-            };
-            let entered = instruction.ip() != start && self.targets.indirect.contains(instruction.ip());
-            if !may_move || entered {
-                return false;
-            }
-            let offsets = decoder.get_constant_offsets(&instruction);
-            body.push((instruction, offsets, &code[at..decoder.position()]));
-        }
-        if decoder.ip() != next || !self.may_change(start, next) {
+        self.add(self.room.of_loop(range), Work::Loop(rounds))
+    }
+
+    /// Changes the target of a jump or call with a 32-bit distance to a stub with a safepoint.
+    fn redirect(&mut self, jump: &Original) -> bool {
+        let is_near = jump.is_jmp_near() || jump.is_jcc_near() || jump.is_call_near();
+        let fits = jump.len() <= Patch::MAX_BYTES && is_in_one_page(&jump.range());
+        if !(is_near && fits && jump.has_target_in_reach(self.image) && self.room.is_free(jump)) {
             return false;
         }
-        let Some(((last, ..), body)) = body.split_last() else { return false };
-        let stub = self.stubs.begin();
-        for _ in 0..rounds {
-            // Addresses of this copy's instructions, and the jumps between them.
-            let (mut places, mut jumps) = (Vec::new(), Vec::new());
-            for (instruction, offsets, code) in body {
-                places.push((instruction.ip(), self.stubs.next()));
-                if !self.stubs.relocate(instruction, offsets, code) {
-                    return false;
-                }
-                let target = instruction.near_branch_target();
-                if instruction.is_jcc_short_or_near() && (start..next).contains(&target) {
-                    jumps.push((target, self.stubs.next()));
-                }
-            }
-            places.push((last.ip(), self.stubs.next()));
-            self.stubs.replace(last.ip());
-            if last.flow_control() == FlowControl::ConditionalBranch {
-                self.stubs.jump_unless(last, next);
-            } else {
-                self.stubs.code.push(0x90); // nop: a place for a breakpoint on the jump
-            }
-            for (target, jump) in jumps {
-                let Some(&(_, place)) = places.iter().find(|place| place.0 == target) else { return false };
-                self.stubs.lead(jump, place);
-            }
-        }
-        let free = self.liveness.at(start, false);
-        self.stubs.safepoint(start, free);
-        self.stubs.jump(stub);
-        self.targets.direct.insert(next);
-        self.detour(start, stub);
+        let (target, page) = (jump.near_branch_target(), jump.ip() / PAGE);
+        let stub = *self.redirections.entry((target, target / PAGE == page)).or_insert_with(|| {
+            // Code in another page may change while this patch stays.
+            let is_in_page = |one: &Original| one.ip() / PAGE == page && is_in_one_page(&one.range());
+            let code: Vec<_> = Original::all_from(self.image, target).take(LOOK_AHEAD).take_while(is_in_page).collect();
+            let (_, free) = self.liveness.best(&code, |address| address == target).unwrap_or_default();
+            let stub = self.stubs.next();
+            self.stubs.safepoint(target, free);
+            self.stubs.jump(target);
+            stub
+        });
+        let distance = (stub.wrapping_sub(jump.next_ip()) as u32).to_le_bytes();
+        self.patch(Patch::new(jump.ip(), &[&jump.bytes()[..jump.len() - 4], &distance].concat()), None);
+        self.room.take(jump.range());
         true
     }
 
-    /// Copies instructions into the current stub.
-    fn relocate(&mut self, start: u64, end: u64) -> bool {
-        let Some(code) = self.image.code(start) else { return false };
-        let mut decoder = Decoder::with_ip(64, code, start, DecoderOptions::NONE);
-        let mut instruction = Instruction::default();
-        while decoder.ip() < end {
-            let at = decoder.position();
-            decoder.decode_out(&mut instruction);
-            let offsets = decoder.get_constant_offsets(&instruction);
-            if !self.stubs.relocate(&instruction, &offsets, &code[at..at + instruction.len()]) {
-                return false;
+    /// Adds a patch that leads to a stub. A redirection has no `work`.
+    fn patch(&mut self, patch: Patch, work: Option<Work>) {
+        self.stubs.origins.entries.push(Entry {
+            start: self.stubs.link(patch.address).1,
+            length: patch.length,
+            is_redirection: work.is_none(),
+            is_optional: work != Some(Work::SaveState),
+        });
+        self.patches.push(patch);
+    }
+
+    /// Gives a window its stub, now or later. Returns whether there is a window.
+    fn add(&mut self, window: Option<Window>, work: Work) -> bool {
+        let Some(window) = window else { return false };
+        self.room.take(window.range.clone());
+        while !self.place(&window, work) {
+            if window.detour.is_hard_to_place() {
+                self.unplaced.push((window, work));
+                break;
             }
+            self.stubs.pad(1);
         }
         true
     }
 
-    /// Whether a jump may replace these instructions: none of them is patched yet, and no direct jump leads to a byte
-    /// after the first. All bytes are checked, because code may jump past an instruction's `lock` prefix. The callers
-    /// check `indirect` targets, and only at the starts of instructions: data that only looks like a pointer can have
-    /// any value.
-    fn may_change(&self, start: u64, end: u64) -> bool {
-        !(start + 1..start + JUMP).any(|address| self.targets.direct.contains(address))
-            && !(start..end).any(|address| self.taken.contains(address))
-    }
-
-    /// Overwrites code with a jump to a stub.
-    fn detour(&mut self, start: u64, stub: u64) {
-        self.stubs.keep();
-        self.detours.push(self.stubs.distance_to(start));
-        let [a, b, c, d] = (stub.wrapping_sub(start + JUMP) as u32).to_le_bytes();
-        self.patches.push(Patch::new(start, &[0xe9, a, b, c, d]));
-        (start..start + JUMP).for_each(|address| _ = self.taken.insert(address));
-    }
-
-    /// Changes the target of a jump or call to a stub with a safepoint. The instruction ends at `next` and has a 32-bit
-    /// distance.
-    fn redirect(&mut self, target: u64, next: u64) -> bool {
-        if self.image.code(target).is_none() || (next - JUMP..next).any(|address| self.taken.contains(address)) {
-            return false;
-        }
-        let stub = match self.on_the_way.get(&target) {
-            Some(&stub) => stub,
-            None => {
-                let stub = self.stubs.begin();
-                let free = self.liveness.at(target, false);
-                self.stubs.safepoint(target, free);
-                self.stubs.jump(target);
-                self.on_the_way.insert(target, stub);
-                stub
+    /// Each round places about one stub in fourteen, so padding is needed only for the last ones.
+    fn place_the_rest(&mut self) -> Result<(), Error> {
+        let mut unplaced = core::mem::take(&mut self.unplaced);
+        while !unplaced.is_empty() {
+            let (before, mut has_memory) = (unplaced.len(), true);
+            unplaced.retain(|(window, work)| {
+                let is_placed = has_memory && self.place(window, *work);
+                has_memory &= !is_placed || (self.machine.progress)();
+                !is_placed
+            });
+            has_memory.then_some(()).ok_or(Error::Size)?;
+            if unplaced.len() == before {
+                self.stubs.pad(64);
             }
+        }
+        Ok(())
+    }
+
+    /// Generates a stub, if its detour can lead to the next address.
+    fn place(&mut self, window: &Window, work: Work) -> bool {
+        let Some(patch) = window.detour.to(self.stubs.next()) else { return false };
+        self.patch(patch, Some(work));
+        let Window { detour, range: Range { start, end } } = *window;
+        let code: Vec<Original> = Original::all_in(self.image, start..end).collect();
+        // After a tick, the program continues in its own code, which the covered instruction is no longer a part of.
+        let is_intact = |address| Some(address) != detour.covered;
+        let safepoint = match work {
+            Work::Safepoint(site) => self.liveness.best(&code, |at| is_intact(at) && at <= site),
+            Work::Loop(_) => self.liveness.best(&code, |at| is_intact(at) && !may_skip(&code, at)),
+            Work::SystemCall { .. } | Work::Cpuid { .. } | Work::SaveState => None,
         };
-        self.patches.push(Patch::new(next - 4, &(stub.wrapping_sub(next) as u32).to_le_bytes()));
-        (next - JUMP..next).for_each(|address| _ = self.taken.insert(address));
+        if let Work::Loop(rounds) = work {
+            self.stubs.unroll(&code, rounds, detour, safepoint);
+            return true;
+        }
+        for one in &code {
+            if let Some((address, free)) = safepoint.filter(|&(address, _)| address == one.ip()) {
+                self.stubs.safepoint(address, free);
+            }
+            self.copy(one, detour.covered);
+        }
+        match work {
+            Work::SystemCall { resume } => self.stubs.system_call(end, resume),
+            Work::Cpuid { resume, entry } => self.stubs.cpuid(end, resume, entry),
+            _ if code.last().is_some_and(Original::falls_through) => self.stubs.jump(end),
+            _ => {}
+        }
         true
+    }
+
+    /// Adds an instruction to the current stub. `covered`: the one that has an invalid opcode in its place.
+    fn copy(&mut self, one: &Original, covered: Option<u64>) {
+        if covered == Some(one.ip()) {
+            self.stubs.cover(one.ip());
+        }
+        match Save::of(one.code()) {
+            Some(save) => self.stubs.save_state(one, save, self.machine.components),
+            None => self.stubs.relocate(one),
+        }
     }
 }

@@ -8,11 +8,18 @@
 //! The slow path stores its position in memory for a few instructions, and clears that word at the end.
 
 use crate::liveness::Free;
+use crate::original::Original;
+use crate::origins::{Link, Origins};
 use crate::{Targets, scratch};
 use alloc::vec::Vec;
-use iced_x86::{ConditionCode, ConstantOffsets, FlowControl, Instruction, Register};
+use iced_x86::{ConditionCode, FlowControl};
 
-const RAX: u8 = 0;
+/// `lahf; seto al`: copies the status flags to `ax`.
+pub const SAVE_FLAGS: [u8; 4] = [0x9f, 0x0f, 0x90, 0xc0];
+/// `add al, 127; sahf`: the opposite.
+pub const RESTORE_FLAGS: [u8; 3] = [0x04, 0x7f, 0x9e];
+
+pub const RAX: u8 = 0;
 /// Registers that a safepoint may use: not the stack pointer, and not r12, which needs a longer encoding in the slow
 /// path.
 const REGISTERS: [u8; 14] = [RAX, 1, 2, 3, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15];
@@ -30,11 +37,11 @@ enum Means {
 
 impl Means {
     fn of(free: Free) -> Means {
-        let one_of = |set: u16| REGISTERS.into_iter().find(|register| set >> register & 1 != 0);
+        let one_of = |set: u16| REGISTERS.into_iter().rfind(|register| set >> register & 1 != 0);
         match one_of(free.registers) {
-            _ if !free.flags => Means::SavedFlags,
+            _ if !free.has_flags() => Means::SavedFlags,
             Some(register) => Means::Free(register),
-            None => Means::Saved(one_of(free.idle).unwrap_or(RAX)),
+            None => Means::Saved(one_of(!free.busy).unwrap_or(RAX)),
         }
     }
 
@@ -50,9 +57,7 @@ impl Means {
 
 /// A safepoint whose jump to the slow path is not generated yet.
 struct Pending {
-    /// Offset after the jump to the slow path.
-    jump: usize,
-    /// Offset where the safepoint continues.
+    /// Offset after the jump to the slow path, where the safepoint continues.
     back: usize,
     /// Address where the program continues after a tick.
     resume: u64,
@@ -61,29 +66,16 @@ struct Pending {
 
 pub struct Stubs {
     pub code: Vec<u8>,
-    /// Instructions from the program: offset in the stubs, and distance from the start of the stubs to the original.
-    pub moved: Vec<(u32, i32)>,
-    /// The same for instructions that do the work of one of the program's without being its copy.
-    pub replaced: Vec<(u32, i32)>,
-    /// How many of both are in complete stubs.
-    kept: (usize, usize),
+    pub origins: Origins,
     /// Address of the stubs.
     at: u64,
-    targets: Targets,
+    pub targets: Targets,
     pending: Vec<Pending>,
 }
 
 impl Stubs {
     pub fn new(at: u64, targets: Targets) -> Self {
-        Stubs {
-            code: Vec::new(),
-            moved: Vec::new(),
-            replaced: Vec::new(),
-            kept: (0, 0),
-            at,
-            targets,
-            pending: Vec::new(),
-        }
+        Stubs { code: Vec::new(), origins: Origins::default(), at, targets, pending: Vec::new() }
     }
 
     /// Address of the next byte.
@@ -91,27 +83,24 @@ impl Stubs {
         self.at + self.code.len() as u64
     }
 
-    /// Begins a stub, and returns its address. Forgets the instructions of one that was given up, so that no program
-    /// continues there.
-    pub fn begin(&mut self) -> u64 {
-        self.moved.truncate(self.kept.0);
-        self.replaced.truncate(self.kept.1);
-        self.next()
+    /// Adds bytes that never run.
+    pub fn pad(&mut self, bytes: usize) {
+        self.code.resize(self.code.len() + bytes, 0xcc);
     }
 
-    /// The current stub is complete.
-    pub fn keep(&mut self) {
-        self.kept = (self.moved.len(), self.replaced.len());
-    }
-
-    /// The distance from the start of the stubs to an address of the program.
-    pub fn distance_to(&self, address: u64) -> i32 {
-        address.wrapping_sub(self.at) as i32
+    /// Links the next instruction with the program's at `origin`.
+    pub fn link(&self, origin: u64) -> Link {
+        (self.code.len() as u32, origin.wrapping_sub(self.at) as i32)
     }
 
     /// Notes that the next instruction does the work of the program's at `origin`.
     pub fn replace(&mut self, origin: u64) {
-        self.replaced.push((self.code.len() as u32, self.distance_to(origin)));
+        self.origins.replaced.push(self.link(origin));
+    }
+
+    /// Notes that a program continues at the next instruction if it runs into the invalid opcode at `origin`.
+    pub fn cover(&mut self, origin: u64) {
+        self.origins.covered.push(self.link(origin));
     }
 
     /// Adds an instruction with a memory operand at an absolute address.
@@ -120,11 +109,11 @@ impl Stubs {
         self.code.extend(address.to_le_bytes());
     }
 
-    fn load(&mut self, register: u8, address: u32) {
+    pub fn load(&mut self, register: u8, address: u32) {
         self.absolute(0x8b, register, address);
     }
 
-    fn store(&mut self, register: u8, address: u32) {
+    pub fn store(&mut self, register: u8, address: u32) {
         self.absolute(0x89, register, address);
     }
 
@@ -142,7 +131,7 @@ impl Stubs {
     }
 
     /// Adds the distance to an address, which ends an instruction.
-    fn distance(&mut self, to: u64) {
+    pub fn distance(&mut self, to: u64) {
         let distance = to.wrapping_sub(self.next() + 4) as u32;
         self.code.extend(distance.to_le_bytes());
     }
@@ -152,22 +141,9 @@ impl Stubs {
         self.distance(to);
     }
 
-    fn conditional_jump(&mut self, condition: ConditionCode, to: u64) {
+    pub fn conditional_jump(&mut self, condition: ConditionCode, to: u64) {
         self.code.extend([0x0f, 0x80 | (condition as u8 - ConditionCode::o as u8)]);
         self.distance(to);
-    }
-
-    /// Adds a jump with the opposite condition of the program's conditional jump.
-    pub fn jump_unless(&mut self, instruction: &Instruction, to: u64) {
-        let mut opposite = *instruction;
-        opposite.negate_condition_code();
-        self.conditional_jump(opposite.condition_code(), to);
-    }
-
-    /// Changes the target of a jump in the stubs. `jump` is the address after it.
-    pub fn lead(&mut self, jump: u64, to: u64) {
-        let end = (jump - self.at) as usize;
-        self.code[end - 4..end].copy_from_slice(&(to.wrapping_sub(jump) as u32).to_le_bytes());
     }
 
     /// Adds a safepoint. After a tick, the program continues at `resume`, the address of the next instruction.
@@ -181,7 +157,7 @@ impl Stubs {
         self.compare(register, self.targets.limit);
         self.code.extend([0x0f, 0x83, 0, 0, 0, 0]); // jae slow path
         let back = self.code.len();
-        self.pending.push(Pending { jump: back, back, resume, means });
+        self.pending.push(Pending { back, resume, means });
         self.restore(means);
     }
 
@@ -191,48 +167,9 @@ impl Stubs {
             self.store(means.register(), self.targets.scratch + scratch::REGISTER);
         }
         if matches!(means, Means::SavedFlags) {
-            self.code.extend([0x9f, 0x0f, 0x90, 0xc0]); // lahf; seto al
+            self.code.extend(SAVE_FLAGS);
             self.store(RAX, self.targets.scratch + scratch::FLAGS);
         }
-    }
-
-    /// Follows this `xsave`: marks the components that it has written as in use. That cannot fault, because `xsave` has
-    /// just written there. Returns false unless its operand is a register and a displacement.
-    pub fn mark_in_use(&mut self, xsave: &Instruction, components: u8) -> bool {
-        const HEADER: u32 = 512;
-        let base = xsave.memory_base();
-        if !base.is_gpr64()
-            || base == Register::RAX
-            || xsave.memory_index() != Register::None
-            || xsave.has_segment_prefix()
-        {
-            return false;
-        }
-        let base = base.number() as u8;
-        self.save(Means::SavedFlags);
-        self.load(RAX, self.targets.scratch + scratch::REGISTER);
-        self.code.extend([0x24, components]); // and al, components
-        self.code.extend([0x40 | base >> 3, 0x08, 0x84, 0x20 | base & 7]); // or [base + displacement], al
-        self.code.extend(xsave.memory_displacement32().wrapping_add(HEADER).to_le_bytes());
-        self.restore(Means::SavedFlags);
-        true
-    }
-
-    /// Follows an instruction that has written to memory: clears these bytes of its operand, at least eight. Returns
-    /// false unless that is a register and a displacement.
-    pub fn clear(&mut self, instruction: &Instruction, bytes: core::ops::Range<u32>) -> bool {
-        let base = instruction.memory_base();
-        if !base.is_gpr64() || instruction.memory_index() != Register::None || instruction.has_segment_prefix() {
-            return false;
-        }
-        let base = base.number() as u8;
-        // The last store may overlap the one before.
-        for offset in bytes.clone().step_by(8).map(|offset| offset.min(bytes.end - 8)) {
-            self.code.extend([0x48 | base >> 3, 0xc7, 0x84, 0x20 | base & 7]); // mov qword [base + displacement], 0
-            self.code.extend(instruction.memory_displacement32().wrapping_add(offset).to_le_bytes());
-            self.code.extend([0; 4]);
-        }
-        true
     }
 
     /// Restores the register and flags for the program. If it does not need them, sets them to a fixed state.
@@ -242,7 +179,7 @@ impl Stubs {
             Means::Saved(register) => self.itself(0x39, register), // cmp
             Means::SavedFlags => {
                 self.load(RAX, self.targets.scratch + scratch::FLAGS);
-                self.code.extend([0x04, 0x7f, 0x9e]); // add al, 127; sahf
+                self.code.extend(RESTORE_FLAGS);
             }
         }
         if !matches!(means, Means::Free(_)) {
@@ -250,8 +187,9 @@ impl Stubs {
         }
     }
 
-    /// Adds a jump into the kernel for a system call. The program continues at `resume`.
-    pub fn system_call(&mut self, resume: u64) {
+    /// Adds a jump into the kernel for the system call at `origin`. The program continues at `resume`.
+    pub fn system_call(&mut self, origin: u64, resume: u64) {
+        self.replace(origin);
         self.code.extend([0x48, 0x8d, 0x0d]); // lea rcx, [resume]
         self.distance(resume);
         self.code.extend([0x41, 0xbb]); // mov r11d, kernel
@@ -260,7 +198,8 @@ impl Stubs {
     }
 
     /// Adds a jump to the kernel's `entry` for `cpuid`, which overwrites both registers that this uses.
-    pub fn cpuid(&mut self, resume: u64, entry: u32) {
+    pub fn cpuid(&mut self, origin: u64, resume: u64, entry: u32) {
+        self.replace(origin);
         self.code.extend([0x48, 0x8d, 0x1d]); // lea rbx, [resume]
         self.distance(resume);
         self.code.push(0xba); // mov edx, entry
@@ -268,40 +207,35 @@ impl Stubs {
         self.code.extend([0xff, 0xe2]); // jmp rdx
     }
 
-    /// Adds a copy of a program's instruction, whose bytes are `code`. Returns false if its operand is out of reach.
-    pub fn relocate(&mut self, instruction: &Instruction, offsets: &ConstantOffsets, code: &[u8]) -> bool {
-        self.moved.push((self.code.len() as u32, self.distance_to(instruction.ip())));
-        match instruction.flow_control() {
-            FlowControl::UnconditionalBranch => self.jump(instruction.near_branch_target()),
-            FlowControl::ConditionalBranch => {
-                self.conditional_jump(instruction.condition_code(), instruction.near_branch_target());
-            }
+    /// Adds a copy of a [movable](Original::is_movable) instruction.
+    pub fn relocate(&mut self, one: &Original) {
+        self.origins.moved.push(self.link(one.ip()));
+        match one.flow_control() {
+            FlowControl::UnconditionalBranch => self.jump(one.near_branch_target()),
+            FlowControl::ConditionalBranch => self.conditional_jump(one.condition_code(), one.near_branch_target()),
             _ => {
-                let start = self.code.len();
-                self.code.extend(code);
-                if instruction.is_ip_rel_memory_operand() {
-                    let distance = instruction.ip_rel_memory_address().wrapping_sub(self.next()) as i64;
-                    let Ok(distance) = i32::try_from(distance) else { return false };
-                    let at = start + offsets.displacement_offset();
+                let at = self.code.len() + one.displacement_offset;
+                self.code.extend(one.bytes());
+                if one.is_ip_rel_memory_operand() {
+                    let distance = one.ip_rel_memory_address().wrapping_sub(self.next()) as u32;
                     self.code[at..at + 4].copy_from_slice(&distance.to_le_bytes());
                 }
             }
         }
-        true
     }
 
     /// Adds the slow paths.
     pub fn finish(&mut self) {
-        let preempt = self.begin();
+        let preempt = self.next();
         self.code.extend(u64::from(self.targets.preempt).to_le_bytes());
         let mut slow_paths = Vec::new();
         for means in Means::all() {
             slow_paths.push((means, self.next()));
             self.slow_path(means, preempt);
         }
-        for Pending { jump, back, resume, means } in core::mem::take(&mut self.pending) {
-            let distance = (self.code.len() - jump) as u32;
-            self.code[jump - 4..jump].copy_from_slice(&distance.to_le_bytes());
+        for Pending { back, resume, means } in core::mem::take(&mut self.pending) {
+            let distance = (self.code.len() - back) as u32;
+            self.code[back - 4..back].copy_from_slice(&distance.to_le_bytes());
             let register = means.register();
             // The address of the two distances that follow the jump.
             self.code.extend([0x48 | register >> 3 << 2, 0x8d, 0x05 | (register & 7) << 3, 5, 0, 0, 0]);

@@ -1,8 +1,7 @@
-//! Collects all addresses to which code may jump: the targets of direct jumps, pointers, relocations and jump tables.
-//! Additional addresses are harmless, but none may be missing.
+//! Collects the addresses to which code may jump: the targets of direct jumps, pointers, relocations and jump tables.
 //!
-//! Exception handlers need not be included. They are reached through their own tables, and always follow an instruction
-//! after which execution does not continue.
+//! No such list is complete, because programs can compute addresses. A missing one costs time, but changes no result:
+//! see `detour`.
 
 use crate::elf::Image;
 use crate::functions::Function;
@@ -45,9 +44,18 @@ impl AddressSet {
     pub fn set(&mut self, range: Range<u64>, is_in: bool) {
         let area = self.areas.iter_mut().find(|(start, end, _)| (*start..*end).contains(&range.start));
         let Some((start, end, bits)) = area else { return };
-        for index in (range.start - *start) as usize..(range.end.min(*end) - *start) as usize {
-            bits[index / 64] = bits[index / 64] & !(1 << (index % 64)) | u64::from(is_in) << (index % 64);
+        let (mut index, end) = (range.start - *start, range.end.min(*end) - *start);
+        while index < end {
+            let count = (64 - index % 64).min(end - index);
+            let (word, mask) = (&mut bits[index as usize / 64], u64::MAX >> (64 - count) << (index % 64));
+            *word = if is_in { *word | mask } else { *word & !mask };
+            index += count;
         }
+    }
+
+    /// The end of the segment that contains an address.
+    pub fn end_of_segment(&self, address: u64) -> u64 {
+        self.areas.iter().map(|area| area.1).find(|&end| address < end).unwrap_or(address)
     }
 
     /// The first address of a range within one segment that is in the set, or that is not.
@@ -67,7 +75,7 @@ impl AddressSet {
 
 /// All jump targets.
 pub struct JumpTargets {
-    /// Targets of direct jumps.
+    /// Targets of direct jumps and calls, and the starts of functions.
     pub direct: AddressSet,
     /// Targets that are in data, or that code computes.
     pub indirect: AddressSet,

@@ -1,25 +1,42 @@
 //! Tests that check every patch of programs and libraries on this machine, and that damaged files are handled.
 
-extern crate std;
+#[path = "../examples/check/checker/mod.rs"]
+mod checker;
+#[path = "../tests/random/mod.rs"]
+mod random;
 
 use crate::elf::Image;
 use crate::functions::{self, Function};
 use crate::scan::Found;
-use crate::{Patch, Rewritten, Targets, Trapped, rewrite};
-use alloc::vec::Vec;
-use iced_x86::{Decoder, DecoderOptions, FlowControl, Instruction};
+use crate::{Patch, Rewritten, Trapped, rewrite};
+use checker::TARGETS;
+use iced_x86::{Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic, OpKind};
+use std::cell::Cell;
 use std::fs;
+use std::io::Write;
+use std::process::{Command, Stdio};
 
-const TARGETS: Targets = Targets {
-    count: 0x1000_0000,
-    limit: 0x1000_0040,
-    doorbell: 0xd000_0000,
-    ticks: 0x1000_0080,
-    seen_ticks: 0x1000_0088,
-    syscall: 0x1000_1000,
-    preempt: 0x1000_1100,
-    scratch: 0x1000_00c0,
-};
+/// A wrong assumption that the checker must notice.
+#[derive(Clone, Copy, Debug)]
+enum Bug {
+    FlagsAcrossJumps,
+    R11InCalls,
+    MemoryNeverFaults,
+}
+
+thread_local! {
+    static BUG: Cell<Option<Bug>> = const { Cell::new(None) };
+}
+
+/// The registers that the injected bug takes for free before an instruction, besides the flags.
+pub fn assumed_free(one: &Instruction) -> Option<u16> {
+    match (BUG.get()?, one.flow_control()) {
+        (Bug::FlagsAcrossJumps, FlowControl::IndirectBranch) => Some(0),
+        (Bug::R11InCalls, FlowControl::IndirectCall) => Some(1 << 11),
+        (Bug::MemoryNeverFaults, _) if one.mnemonic() == Mnemonic::Add && one.op0_kind() == OpKind::Memory => Some(0),
+        _ => None,
+    }
+}
 
 fn decode(code: &[u8], address: u64) -> Instruction {
     Decoder::with_ip(64, code, address, DecoderOptions::NONE).decode()
@@ -34,7 +51,7 @@ fn instructions<'a>(image: &'a Image, function: &Function) -> impl Iterator<Item
 /// Checks all patches and stubs of a file, and returns the result for further checks.
 fn check(name: &str) -> Option<Rewritten> {
     let Ok(file) = fs::read(name) else {
-        std::println!("{name} is not here");
+        println!("{name} is not here");
         return None;
     };
     Some(check_file(name, &file))
@@ -63,124 +80,97 @@ fn without_tables(file: &[u8]) -> Vec<u8> {
     file
 }
 
-fn check_file(name: &str, file: &[u8]) -> Rewritten {
-    let image = Image::read(file).expect("a good file");
-    let (functions, Found { targets, .. }) = analyse(&image);
-    let machine = crate::Machine { components: 3, cpuid: Some(TARGETS.syscall), progress: &|| true };
-    let rewrite = || crate::rewrite_with(file, &TARGETS, &machine);
-    let rewritten = rewrite().expect("a good file").expect("functions");
-    assert!(rewrite() == Ok(Some(rewritten.clone())), "{name}: the same file, another result");
-    let Rewritten { patches, stubs_at, stubs, statistics, .. } = &rewritten;
-    let in_stubs = |address: u64| (*stubs_at..stubs_at + stubs.len() as u64).contains(&address);
-    let end = |patch: &Patch| patch.address + patch.bytes().len() as u64;
-    assert!(patches.windows(2).all(|pair| end(&pair[0]) <= pair[1].address), "{name}: patches overlap");
-
-    let patch_at = |address| patches.binary_search_by_key(&address, |patch| patch.address).ok().map(|at| &patches[at]);
-    // Addresses inside the jumps that replace instructions.
-    let overwritten = |address: u64| {
-        let before = patches.partition_point(|patch| patch.address < address).checked_sub(1);
-        before.is_some_and(|index| patches[index].bytes().len() == 5 && address < end(&patches[index]))
-    };
-    let mut met = 0;
-    for function in &functions {
-        // The end of the instructions that were moved into the current stub.
-        let mut detour = 0;
-        for instruction in instructions(&image, function) {
-            let (address, next) = (instruction.ip(), instruction.next_ip());
-            if instruction.is_invalid() {
-                break;
-            }
-            if matches!(instruction.flow_control(), FlowControl::ConditionalBranch | FlowControl::UnconditionalBranch) {
-                let target = instruction.near_branch_target();
-                assert!(!overwritten(target), "{name}: {address:#x} jumps into a detour");
-            }
-            if let Some(patch) = patch_at(address) {
-                met += 1;
-                match patch.bytes() {
-                    [0xe9, distance @ ..] if distance.len() == 4 => {
-                        let distance = i32::from_le_bytes(distance.try_into().expect("4 bytes"));
-                        let stub = (address + 5).wrapping_add_signed(distance.into());
-                        assert!(in_stubs(stub), "{name}: {address:#x} leads to {stub:#x}");
-                        detour = check_stub(name, &image, &rewritten, address, stub);
-                    }
-                    short => {
-                        let trapped = Trapped::of(&instruction).expect("an instruction that has to trap");
-                        assert_eq!(Trapped::decode(short), Some((trapped, instruction.len())), "{name}: {address:#x}");
-                    }
-                }
-            } else if let Some(patch) = patch_at(next - 4).filter(|patch| patch.bytes().len() == 4) {
-                met += 1;
-                let distance = i32::from_le_bytes(patch.bytes().try_into().expect("4 bytes"));
-                let stub = next.wrapping_add_signed(distance.into());
-                assert!(in_stubs(stub), "{name}: {address:#x} leads to {stub:#x}");
-                // The stub ends in a jump to the old target.
-                let code = &stubs[(stub - stubs_at) as usize..];
-                let mut stub = Decoder::with_ip(64, code, stub, DecoderOptions::NONE).into_iter();
-                let last = stub.find(|i| i.flow_control() == FlowControl::UnconditionalBranch).expect("a jump");
-                assert_eq!(last.near_branch_target(), instruction.near_branch_target(), "{name}: {address:#x}");
-            } else {
-                assert!(!overwritten(address) || next <= detour, "{name}: {address:#x} is damaged");
-                let entered = targets.indirect.contains(address);
-                assert!(!overwritten(address) || !entered, "{name}: a table leads into a detour, to {address:#x}");
-            }
-        }
-    }
-    assert_eq!(met, patches.len(), "{name}: patches outside of instructions");
-    std::println!("{name}: {statistics:?}");
-    rewritten
+fn rewritten(file: &[u8]) -> Rewritten {
+    checker::rewrite(file).expect("a good file").expect("functions")
 }
 
-/// Compares the instructions in a stub with the originals from `start` on. Returns the end of the originals.
-fn check_stub(name: &str, image: &Image, rewritten: &Rewritten, start: u64, stub: u64) -> u64 {
-    let code = &rewritten.stubs[(stub - rewritten.stubs_at) as usize..];
-    // The program's address that corresponds to the position in the stub, and the highest one so far.
-    let (mut address, mut end) = (start, start);
-    for moved in Decoder::with_ip(64, code, stub, DecoderOptions::NONE) {
-        assert!(!moved.is_invalid(), "{name}: the stub for {start:#x}");
-        end = end.max(address);
-        let Some(origin) = rewritten.origin(moved.ip()) else {
-            let original = decode(image.code(address).expect("code"), address);
-            match moved.flow_control() {
-                // Back to the first copy of an unrolled loop.
-                FlowControl::UnconditionalBranch if moved.near_branch_target() == stub => break,
-                FlowControl::UnconditionalBranch => {
-                    assert_eq!(moved.near_branch_target(), address, "{name}: the stub for {start:#x}");
-                    break;
-                }
-                FlowControl::IndirectBranch => break, // into the kernel
-                // The end of one copy of an unrolled loop: leaves the loop, or continues with the next copy.
-                FlowControl::ConditionalBranch if moved.near_branch_target() == original.next_ip() => {
-                    assert_eq!(original.near_branch_target(), start, "{name}: the stub for {start:#x}");
-                    end = original.next_ip();
-                    address = start;
-                }
-                _ => {}
-            }
+fn check_file(name: &str, file: &[u8]) -> Rewritten {
+    let result = rewritten(file);
+    assert!(rewritten(file) == result, "{name}: the same file, another result");
+    let faults = checker::check(file, &result);
+    assert!(faults.is_empty(), "{name}: {} faults, such as {}", faults.len(), faults[0]);
+    println!("{name}: {:?}", result.statistics);
+    result
+}
+
+/// Compiles a C program.
+fn compiled(source: &str) -> Vec<u8> {
+    let script = r#"file=$(mktemp); trap 'rm -f "$file"' EXIT; gcc -O -no-pie -o "$file" -x c - && cat "$file""#;
+    let mut gcc = Command::new("sh").args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    gcc.stdin.take().unwrap().write_all(source.as_bytes()).unwrap();
+    let output = gcc.wait_with_output().unwrap();
+    assert!(output.status.success());
+    output.stdout
+}
+
+#[test]
+fn random_functions() {
+    for seed in 1..=3 {
+        let statistics = check_file(&format!("seed {seed}"), &compiled(&random::program(seed, 500))).statistics;
+        assert!(statistics.safepoints > 500 && statistics.system_calls > 50, "seed {seed}: {statistics:?}");
+        assert_eq!(statistics.trapped, 0, "seed {seed}: each `rdtsc` is data");
+    }
+}
+
+#[test]
+fn the_checker_finds_wrong_assumptions() {
+    let file = compiled(&random::program(1, 200));
+    for (bug, instruction, victim) in [
+        (Bug::FlagsAcrossJumps, "Jmp at", "flags"),
+        (Bug::R11InCalls, "Call at", "R11"),
+        (Bug::MemoryNeverFaults, "Add at", "flags"),
+    ] {
+        BUG.set(Some(bug));
+        let wrong = rewritten(&file);
+        BUG.set(None);
+        let faults = checker::check(&file, &wrong);
+        assert!(
+            faults.iter().any(|fault| fault.contains(instruction) && fault.contains(victim)),
+            "{bug:?}: {faults:?}"
+        );
+    }
+}
+
+/// It must also notice each missing instruction of a stub, whichever path that is on.
+#[test]
+fn the_checker_finds_damaged_stubs() {
+    let file =
+        compiled(r#"int main(void) { __asm__("1: adc 8(%rsi), %rax; adc 16(%rsi), %rax; jc 1b; xsave 64(%rsp)"); }"#);
+    let right = check_file("a loop and an xsave", &file);
+    let (mut starts, mut seen) = (Vec::new(), Vec::new());
+    starts.extend(right.patches.iter().map(|patch| decode(patch.bytes(), patch.address).near_branch_target()));
+    while let Some(address) = starts.pop() {
+        if address < right.stubs_at || seen.contains(&address) {
             continue;
-        };
-        // If the last jump of an unrolled loop is unconditional, there is nothing between two copies.
-        if origin == start && address != start {
-            let original = decode(image.code(address).expect("code"), address);
-            assert_eq!(original.near_branch_target(), start, "{name}: the stub for {start:#x}");
-            end = original.next_ip();
-            address = start;
         }
-        assert_eq!(origin, address, "{name}: the stub for {start:#x}");
-        let original = decode(image.code(origin).expect("code"), origin);
-        assert_eq!(moved.mnemonic(), original.mnemonic());
-        let target = original.near_branch_target();
-        assert!(moved.near_branch_target() == target || (start..start + 64).contains(&target));
-        if original.is_ip_rel_memory_operand() {
-            assert_eq!(moved.ip_rel_memory_address(), original.ip_rel_memory_address());
-        }
-        address = original.next_ip();
-        if matches!(moved.flow_control(), FlowControl::UnconditionalBranch | FlowControl::IndirectBranch) {
-            break;
+        seen.push(address);
+        let (at, mut wrong) = ((address - right.stubs_at) as usize, right.clone());
+        let one = decode(&right.stubs[at..], address);
+        starts.push(one.near_branch_target());
+        starts.extend((one.mnemonic() != Mnemonic::Jmp).then_some(one.next_ip()));
+        // A jump over it, which the checker can execute.
+        if let [opcode, distance, rest @ ..] = &mut wrong.stubs[at..at + one.len()] {
+            (*opcode, *distance) = (0xeb, rest.len() as u8);
+            assert!(!checker::check(&file, &wrong).is_empty(), "{:?} at {address:#x}", one.code());
         }
     }
-    let address = end.max(address);
-    assert!(address >= start + 5, "{name}: the stub for {start:#x} holds too little");
-    address
+    assert!(seen.len() > 70, "{} instructions", seen.len());
+}
+
+#[test]
+fn all_ways_to_save_the_state() {
+    let instructions = ["xsave", "xsave64", "xsaveopt", "xsavec64", "fxsave", "fxsave64", "fnstenv", "fnsave"];
+    let operands =
+        ["(%rax)", "64(%rsp)", "(%rdx,%r9,8)", "-999(%r13,%rcx)", "area(%rip)", "area", "%fs:8(%rcx)", "(%edi)"];
+    let all = instructions
+        .map(|name| operands.map(|at| format!("{name} {at}; call main; mov $1, %eax; {name} {at};")).concat());
+    let file = compiled(&format!("char area[64]; int main(void) {{ __asm__(\"{}\"); }}", all.concat()));
+    let (image, patches) = (Image::read(&file).unwrap(), check_file("saves", &file).patches);
+    let is_patched =
+        |at| patches.iter().any(|patch| (patch.address..patch.address + patch.bytes().len() as u64).contains(&at));
+    let all = functions::find(&image).into_iter().flat_map(|function| self::instructions(&image, &function));
+    let patched = all.filter(|one| crate::state::Save::of(one.code()).is_some() && is_patched(one.ip()));
+    assert_eq!(patched.count(), 2 * instructions.len() * operands.len());
 }
 
 #[test]
@@ -221,12 +211,12 @@ fn files_without_unwind_tables() {
         assert!(wrong.is_empty(), "{name}: no instructions: {wrong:x?}");
         assert!(right.len() * 100 >= real_starts.len() * 98, "{name}: {} of {}", right.len(), real_starts.len());
         let rewritten = check_file(name, &bare);
-        let mut trapped = found.patches.iter().filter(|patch| rewritten.patches.binary_search(patch).is_err());
-        assert_eq!(trapped.next(), None, "{name}: it is not trapped");
+        let is_missed = |patch: &Patch| Trapped::decode(patch.bytes()).is_some() && !rewritten.patches.contains(patch);
+        assert_eq!(self::rewritten(&file).patches.into_iter().find(is_missed), None, "{name}: it is not trapped");
         let outside = rewritten.patches.iter().find(|patch| functions::index_of(&real, patch.address).is_none());
         assert_eq!(outside, None, "{name}: this may be data");
-        for patch in rewritten.patches.iter().filter(|patch| patch.bytes().len() == 5) {
-            let mut overwritten = patch.address + 1..patch.address + 5;
+        for patch in &rewritten.patches {
+            let mut overwritten = patch.address + 1..patch.address + patch.bytes().len() as u64;
             assert!(!overwritten.any(|address| found.targets.direct.contains(address)), "{name}: {patch:x?}");
         }
     }
@@ -235,7 +225,7 @@ fn files_without_unwind_tables() {
 /// A program that the C linker has linked has no section for its table.
 #[test]
 fn go_program_without_a_section() {
-    let Ok(file) = fs::read("/usr/bin/etcd") else { return std::println!("etcd is not here") };
+    let Ok(file) = fs::read("/usr/bin/etcd") else { return println!("etcd is not here") };
     let mut image = Image::read(&file).expect("a good file");
     let expected = functions::find(&image);
     image.go_table = None;
@@ -254,7 +244,7 @@ fn go_program() {
 /// Since Go 1.26, the table does not say where the code starts. This gives an older program that layout.
 #[test]
 fn go_program_with_a_module_section() {
-    let Ok(mut file) = fs::read("/usr/bin/etcd") else { return std::println!("etcd is not here") };
+    let Ok(mut file) = fs::read("/usr/bin/etcd") else { return println!("etcd is not here") };
     let image = Image::read(&file).expect("a good file");
     let (expected, table) = (functions::find(&image), image.go_table.expect("a table"));
     // The runtime's description of the module begins with the table's address.

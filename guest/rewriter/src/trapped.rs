@@ -99,6 +99,6 @@ impl Trapped {
             kind @ 6..=8 => Trapped::Random { register: register()?, width: 2 << (kind - 6) },
             _ => return None,
         };
-        Some((trapped, usize::from(second >> 4)))
+        (second >> 4 >= 2).then_some((trapped, usize::from(second >> 4)))
     }
 }

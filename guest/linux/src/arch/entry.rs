@@ -200,6 +200,12 @@ pub fn safepoint_words_address() -> u64 {
     &raw const safepoint_words as u64
 }
 
+/// The one of these words at this offset.
+pub fn safepoint_word(offset: u32) -> u64 {
+    // SAFETY: only stubs write them, and none runs now.
+    unsafe { (&raw const safepoint_words[offset as usize / 8]).read_volatile() }
+}
+
 /// Address of the timer tick counter.
 pub fn ticks_address() -> u64 {
     &raw const LOCKSTEP_INTERRUPTS as u64

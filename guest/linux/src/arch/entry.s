@@ -115,19 +115,27 @@ safepoint_words: .skip 32               // the rewriter's `scratch`; the last wo
 .endm
 
 .text
-// From ring 0, for a `syscall` instruction that was not rewritten. The processor has put the return address into rcx.
+// From ring 0, for a `syscall` instruction that was not rewritten. The processor has put the return address into rcx,
+// and the flags into r11.
 system_call_trapped:
-    mov rsp, [program_rsp]
-    // falls through
+    mov rsp, [kernel_stack]
+    push 0x2b
+    push qword ptr [program_rsp]
+    jmp 1f
 
-// A system call: number in rax, return address in rcx. r11 is free.
+// A system call: number in rax, return address in rcx. r11 is free. As on Linux, the program gets its flags back, also
+// in r11.
 .globl system_call_entry
 system_call_entry:
     mov r11, rsp
     mov rsp, [kernel_stack]
     push 0x2b
     push r11
-    push 0x202                          // callers do not expect their flags to be preserved
+    pushfq
+    pop r11
+1:  and r11d, 0x240cd5                  // those that a program can set; the others may be the host's
+    or r11d, 0x202
+    push r11
     push 0x33
     push rcx
     push rax
@@ -137,6 +145,8 @@ system_call_entry:
     jnz return_to_program
     restore_registers
     mov rcx, [rsp + 8]
+    push r11
+    popfq
     mov rsp, [rsp + 32]
     jmp rcx
 

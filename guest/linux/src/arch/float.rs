@@ -94,6 +94,13 @@ impl FloatState {
         }
     }
 
+    /// The exceptions of the x87, or else of SSE, that have occurred and are not masked: a bit for each.
+    pub fn exceptions(&self, is_x87: bool) -> u16 {
+        let bytes = self.bytes();
+        let [control, status, mxcsr] = [0, 2, MXCSR.start].map(|at| u16::from_le_bytes([bytes[at], bytes[at + 1]]));
+        0x3f & if is_x87 { status & !control } else { mxcsr & !(mxcsr >> 7) }
+    }
+
     /// Sets the state from a program's bytes: a whole state, or only that of FXSAVE.
     pub fn set(&self, from: &[u8]) {
         let bytes = &mut *self.bytes();

@@ -5,5 +5,6 @@ pub mod emulate;
 pub mod generated;
 mod layout;
 pub mod load;
+pub mod stubs;
 pub mod text;
 pub mod vdso;

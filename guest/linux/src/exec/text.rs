@@ -134,31 +134,6 @@ impl Text {
     }
 }
 
-/// The start of the stubs that contain this address in the current address space, and their origins.
-fn origins(address: u64) -> Option<(u64, Rc<Origins>)> {
-    let memory = memory::current();
-    let memory = memory.borrow();
-    let (start, area) = memory.area_at(address).filter(|(_, area)| area.code == Code::Stubs)?;
-    let Backing::Pages(stubs, _) = &area.backing else { return None };
-    Some((start, stubs.derived(|| Err(ENOEXEC)).ok()?))
-}
-
-/// The address that the program knows for the instruction at this one, which may be a copy in a stub.
-pub fn original_address(address: u64) -> u64 {
-    let found = origins(address).filter(|(_, origins)| frames::has_room(origins.index_bytes() as u64));
-    let origin = found.and_then(|(start, origins)| Some((start, origins.origin((address - start) as u32)?)));
-    origin.map_or(address, |(start, origin)| start.wrapping_add_signed(origin.into()))
-}
-
-/// The opposite: where a program continues whose signal handler returns to this address.
-pub fn continuation(address: u64) -> u64 {
-    let Code::Rewritten(stubs) = memory::current().borrow().code_at(address) else { return address };
-    let copy = |(start, origins): (u64, Rc<Origins>)| {
-        Some(start + u64::from(origins.copy((address.wrapping_sub(start) as i64).try_into().ok()?)?))
-    };
-    origins(stubs).and_then(copy).unwrap_or(address)
-}
-
 fn targets() -> Targets {
     let page = safepoint::page_address();
     let address = |place: u64| u32::try_from(place).expect("the kernel lies below 2 GiB");

@@ -92,6 +92,8 @@ pub struct Thread {
     pub used: Cell<Used>,
     /// Whether a tick has found it in its program, until the end of the time slice.
     pub is_preempted: Cell<bool>,
+    /// Vector and error code of its last exception that became a signal. Handlers find them in their frame.
+    pub exception: Cell<(u64, u64)>,
     /// Whether its last time slice ended in the kernel. Its time until the next such sample counts as the kernel's.
     was_in_kernel: Cell<bool>,
     /// Whether it has ended, or left the program that it started in.
@@ -142,6 +144,7 @@ impl Thread {
             signal_stack: like.map_or_else(Cell::default, |like| like.signal_stack.clone()),
             used: Cell::default(),
             is_preempted: Cell::new(false),
+            exception: Cell::default(),
             was_in_kernel: Cell::new(false),
             has_left: Cell::new(false),
             ended: WaitQueue::new(),

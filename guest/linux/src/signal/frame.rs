@@ -68,6 +68,7 @@ pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Regist
         return Err(EFAULT);
     }
     let mask = thread.blocked_before.get().unwrap_or(thread.blocked.get());
+    let (trap, error) = thread.exception.get();
 
     push_float(thread, &r, float)?;
     user::put(
@@ -91,8 +92,8 @@ pub fn push(thread: &Thread, action: &Action, sent: Sent, registers: &mut Regist
                 rip: r.rip,
                 flags: r.flags,
                 segments: r.cs | r.ss << 48,
-                error: 0,
-                trap: 0,
+                error,
+                trap,
                 old_mask: mask,
                 address: sent.words[0],
                 float,

@@ -12,7 +12,7 @@ use lockstep_runtime::report;
 use crate::arch::entry::Registers;
 use crate::errno::{Answer, EACCES, EINVAL, ENODEV, ENOEXEC, ENOMEM, EOPNOTSUPP, EOVERFLOW, EPERM};
 use crate::exec::elf::Elf;
-use crate::exec::generated;
+use crate::exec::{generated, stubs};
 use crate::fs::files::{MOST_BYTES, Open};
 use crate::fs::{TYPE, mode};
 use crate::memory::frames::{self, PAGE};
@@ -108,6 +108,9 @@ pub fn mmap(r: &mut Registers) -> Answer {
     let is_locked_now = has(MAP_LOCKED) || memory.borrow().locks_new == Some(true);
     let writes = area.is_data();
     map(&mut memory.borrow_mut(), place, length, area, library, has(MAP_DENYWRITE))?;
+    if protection.write && protection.execute {
+        stubs::detach(&(start..start + length))?;
+    }
     if is_locked_now || has(MAP_POPULATE) && !has(MAP_NONBLOCK) {
         // As on Linux, the pages that are missing after an error come at their first access.
         let _ = fault::populate(&memory, start..start + length, writes);

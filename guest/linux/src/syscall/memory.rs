@@ -14,7 +14,7 @@ use linux_raw_sys::general::{
 
 use crate::arch::entry::Registers;
 use crate::errno::{Answer, EACCES, EAGAIN, EBUSY, EFAULT, EINVAL, ENOMEM, ENXIO, EOPNOTSUPP, EPERM};
-use crate::exec::generated;
+use crate::exec::{generated, stubs};
 use crate::fs::files::MOST_BYTES;
 use crate::ipc::shm;
 use crate::memory::frames::PAGE;
@@ -68,6 +68,9 @@ pub fn mprotect(r: &mut Registers) -> Answer {
         range.start = area.traits.grows_down.then_some(start).ok_or(EINVAL)?;
     }
     memory.borrow_mut().protect(&range, protection)?;
+    if protection.write {
+        stubs::detach(&range)?;
+    }
     if protection.execute {
         generated::announce();
     }

@@ -32,7 +32,7 @@ pub fn rt_sigprocmask(r: &mut Registers) -> Answer {
 }
 
 pub fn rt_sigreturn(r: &mut Registers) -> Answer {
-    frame::pop(r).inspect(|_| r.rip = crate::exec::text::continuation(r.rip))
+    frame::pop(r)
 }
 
 pub fn rt_sigpending(r: &mut Registers) -> Answer {

@@ -1,0 +1,87 @@
+//! The instructions of a program, and which of them do the same in a stub.
+
+use crate::Trapped;
+use crate::elf::Image;
+use crate::state::Save;
+use core::ops::{Deref, Range};
+use iced_x86::{Decoder, DecoderOptions, FlowControl, Instruction, Register};
+
+/// The code that returns from a signal handler. It must not change, because unwinders recognise it by its bytes.
+pub const SIGNAL_RETURN: &[u8] = &[0x48, 0xc7, 0xc0, 0x0f, 0, 0, 0, 0x0f, 0x05];
+
+/// An instruction as the file has it.
+#[derive(Clone, Copy)]
+pub struct Original<'a> {
+    instruction: Instruction,
+    /// Its bytes, and all after them.
+    code: &'a [u8],
+    /// Where its bytes have the displacement of its memory operand.
+    pub displacement_offset: usize,
+}
+
+impl Deref for Original<'_> {
+    type Target = Instruction;
+
+    fn deref(&self) -> &Instruction {
+        &self.instruction
+    }
+}
+
+impl<'a> Original<'a> {
+    /// The instructions from an address up to the first invalid one.
+    pub fn all_from(image: &Image<'a>, address: u64) -> impl Iterator<Item = Self> + use<'a> {
+        let code = image.code(address).unwrap_or_default();
+        let mut decoder = Decoder::with_ip(64, code, address, DecoderOptions::NONE);
+        core::iter::from_fn(move || {
+            let (code, instruction) = (&code[decoder.position()..], decoder.decode());
+            let displacement_offset = decoder.get_constant_offsets(&instruction).displacement_offset();
+            (!instruction.is_invalid()).then_some(Original { instruction, code, displacement_offset })
+        })
+    }
+
+    /// The instructions that begin in a range.
+    pub fn all_in(image: &Image<'a>, range: Range<u64>) -> impl Iterator<Item = Self> + use<'a> {
+        Self::all_from(image, range.start).take_while(move |one| one.ip() < range.end)
+    }
+
+    pub fn at(image: &Image<'a>, address: u64) -> Option<Self> {
+        Self::all_from(image, address).next()
+    }
+
+    pub fn bytes(&self) -> &'a [u8] {
+        &self.code[..self.len()]
+    }
+
+    pub fn range(&self) -> Range<u64> {
+        self.ip()..self.next_ip()
+    }
+
+    /// Whether the next instruction may run directly after it.
+    pub fn falls_through(&self) -> bool {
+        matches!(self.flow_control(), FlowControl::Next | FlowControl::ConditionalBranch)
+    }
+
+    /// Whether a stub can reach its memory operand.
+    pub fn has_operand_in_reach(&self, image: &Image) -> bool {
+        match self.memory_base() {
+            Register::RIP => (image.start()..=image.end).contains(&self.ip_rel_memory_address()),
+            base => base != Register::EIP,
+        }
+    }
+
+    /// Whether a stub can reach the target of this jump or call. With the prefix `66`, that depends on the vendor.
+    pub fn has_target_in_reach(&self, image: &Image) -> bool {
+        self.code[0] != 0x66 && image.code(self.near_branch_target()).is_some()
+    }
+
+    /// Whether a copy in a stub does the same. A call does not, because it pushes its address.
+    pub fn is_movable(&self, image: &Image) -> bool {
+        match self.flow_control() {
+            FlowControl::Next | FlowControl::IndirectBranch => {
+                let needs_patch = Save::of(self.code()).is_some() || Trapped::of(self).is_some();
+                !needs_patch && self.has_operand_in_reach(image) && !self.code.starts_with(SIGNAL_RETURN)
+            }
+            _ => (self.is_jcc_short_or_near() || self.is_jmp_short_or_near()) && self.has_target_in_reach(image),
+        }
+    }
+}

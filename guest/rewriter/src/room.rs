@@ -1,0 +1,138 @@
+//! Finds room for a [`Detour`] near a site. The instructions from there to the site are the site's *window*, and its stub
+//! has copies of them.
+//!
+//! A window lies within one page, so that the kernel can take back the patches of a page that becomes writable.
+
+use crate::detour::Detour;
+use crate::elf::Image;
+use crate::original::Original;
+use crate::reach::Reach;
+use crate::targets::{AddressSet, JumpTargets};
+use alloc::vec::Vec;
+use core::ops::Range;
+use iced_x86::{FlowControl, Mnemonic};
+
+pub const PAGE: u64 = 4096;
+/// The maximum number of instructions between a detour and its site.
+const MAX_DISTANCE: usize = 12;
+
+pub struct Window {
+    pub detour: Detour,
+    pub range: Range<u64>,
+}
+
+pub struct Room<'a> {
+    image: &'a Image<'a>,
+    reach: &'a Reach,
+    targets: &'a mut JumpTargets,
+    /// Bytes that are patched, or belong to a window.
+    taken: AddressSet,
+}
+
+pub fn is_in_one_page(range: &Range<u64>) -> bool {
+    range.start / PAGE == (range.end - 1) / PAGE
+}
+
+/// Whether a jump within a loop may skip the instruction at an address.
+pub fn may_skip(body: &[Original], address: u64) -> bool {
+    let end = body.last().map_or(0, |last| last.next_ip());
+    let mut before = body.iter().take_while(|one| one.ip() < address);
+    before.any(|one| one.is_jcc_short_or_near() && (address + 1..end).contains(&one.near_branch_target()))
+}
+
+impl<'a> Room<'a> {
+    pub fn new(image: &'a Image, reach: &'a Reach, targets: &'a mut JumpTargets) -> Self {
+        Room { image, reach, targets, taken: AddressSet::new(image) }
+    }
+
+    /// Reserves instructions for a stub, which may jump to the next one.
+    pub fn take(&mut self, range: Range<u64>) {
+        self.targets.direct.insert(range.end);
+        self.taken.set(range, true);
+    }
+
+    /// Whether an instruction may change. It may not if a jump leads into it, as one past a `lock` prefix does.
+    pub fn is_free(&self, one: &Original) -> bool {
+        self.reach.is_code(one)
+            && !self.taken.contains(one.ip())
+            && self.targets.direct.find(one.ip() + 1..one.next_ip(), true).is_none()
+    }
+
+    pub fn may_move(&self, one: &Original) -> bool {
+        self.is_free(one) && one.is_movable(self.image)
+    }
+
+    /// A detour that covers no known target, because each jump there would cost an exception.
+    fn detour(&self, first: &Original, second: Option<&Original>) -> Option<Detour> {
+        Detour::over(first, second.filter(|second| !self.targets.contains(second.ip())))
+    }
+
+    /// The shortest window that begins with this instruction.
+    fn beginning_with(&self, first: &Original) -> Option<Window> {
+        // All but padding is a target if it follows a jump.
+        let is_usable =
+            |one: &Original| self.may_move(one) && (first.falls_through() || one.mnemonic() == Mnemonic::Nop);
+        let second = Original::at(self.image, first.next_ip()).filter(is_usable);
+        let detour = self.detour(first, second.as_ref())?;
+        let range = first.ip()..detour.covered.and(second).unwrap_or(*first).next_ip();
+        is_in_one_page(&range).then_some(Window { detour, range })
+    }
+
+    /// The shortest window through which all known paths to `site` lead. It ends at `end`, before or after the site.
+    fn leading_to(&self, site: &Original<'a>, end: u64) -> Option<Window> {
+        let mut second = *site;
+        for _ in 0..MAX_DISTANCE {
+            let first = self.reach.before(self.image, second.ip()).filter(|_| !self.targets.contains(second.ip()))?;
+            let range = first.ip()..end;
+            if !(first.falls_through() && self.may_move(&first) && is_in_one_page(&range)) {
+                break;
+            }
+            if let Some(detour) = Detour::over(&first, (second.ip() < end).then_some(&second)) {
+                return Some(Window { detour, range });
+            }
+            second = first;
+        }
+        None
+    }
+
+    /// A window that ends directly before a site.
+    pub fn before(&self, site: &Original<'a>) -> Option<Window> {
+        self.leading_to(site, site.ip())
+    }
+
+    /// A window that contains a site.
+    pub fn around(&self, site: &Original<'a>) -> Option<Window> {
+        match self.beginning_with(site) {
+            Some(window) if window.detour.covered.is_none() => Some(window),
+            longer => self.leading_to(site, site.next_ip()).or(longer),
+        }
+    }
+
+    /// A window that the code from an address on reaches before it can jump elsewhere.
+    pub fn after(&self, address: u64) -> Option<Window> {
+        for one in Original::all_from(self.image, address).take(MAX_DISTANCE) {
+            let window = self.may_move(&one).then(|| self.beginning_with(&one)).flatten();
+            if window.is_some()
+                || !matches!(one.flow_control(), FlowControl::Next | FlowControl::Call | FlowControl::IndirectCall)
+            {
+                return window;
+            }
+        }
+        None
+    }
+
+    /// A window for a whole loop, which ends with its backward jump. It must contain no call and no other loop.
+    pub fn of_loop(&self, range: Range<u64>) -> Option<Window> {
+        let fits = |one: &Original| {
+            let is_backward = one.is_jcc_short_or_near() && one.near_branch_target() <= one.ip();
+            self.may_move(one) && (one.next_ip() == range.end || one.falls_through() && !is_backward)
+        };
+        let body: Vec<Original> = Original::all_in(self.image, range.clone()).take_while(fits).collect();
+        if body.last()?.next_ip() != range.end || !is_in_one_page(&range) {
+            return None;
+        }
+        let mut places = body.iter().enumerate().filter(|(_, one)| !may_skip(&body, one.ip()));
+        let detour = places.find_map(|(index, one)| self.detour(one, body.get(index + 1)))?;
+        Some(Window { detour, range })
+    }
+}

@@ -1,0 +1,111 @@
+//! Instructions that store the processor's state. Their stubs make the result independent of the host.
+
+use crate::original::Original;
+use crate::scratch;
+use crate::stubs::{RAX, RESTORE_FLAGS, SAVE_FLAGS, Stubs};
+use iced_x86::{Code, Mnemonic, Register};
+
+/// What an instruction stores.
+#[derive(Clone, Copy)]
+pub enum Save {
+    /// The components that `edx:eax` selects. The host may have more of them than CPUID has announced room for.
+    Components,
+    /// An x87 environment, with the pointers to the last instruction and its operand between these offsets. AMD's
+    /// processors lose them whenever the host switches threads.
+    Pointers(u8, u8),
+}
+
+impl Save {
+    pub fn of(code: Code) -> Option<Save> {
+        use Code::*;
+        Some(match code {
+            Xsave_mem | Xsave64_mem | Xsaveopt_mem | Xsaveopt64_mem | Xsavec_mem | Xsavec64_mem => Save::Components,
+            Fnstenv_m28byte | Fnsave_m108byte => Save::Pointers(12, 26),
+            Fxsave_m512byte | Fxsave64_m512byte => Save::Pointers(6, 24),
+            _ => return None,
+        })
+    }
+
+    /// Whether these bytes contain the opcode of `xsave` or its kin. It may be a part of another instruction, or data.
+    pub fn may_be_in(code: &[u8]) -> bool {
+        let is_save =
+            |opcode, operand: u8| operand < 0xc0 && matches!((opcode, operand >> 3 & 7), (0xae, 0 | 4 | 6) | (0xc7, 4));
+        code.windows(3).any(|bytes| bytes[0] == 0x0f && is_save(bytes[1], bytes[2]))
+    }
+}
+
+/// The parts of such an instruction's bytes.
+struct Encoding<'a> {
+    has_short_address: bool,
+    /// The prefix for `fs` or `gs`.
+    segment: Option<u8>,
+    rex: u8,
+    opcode: &'a [u8],
+    /// The ModR/M byte and all after it.
+    operand: &'a [u8],
+}
+
+impl<'a> Encoding<'a> {
+    fn of(original: &Original<'a>) -> Self {
+        let bytes = original.bytes();
+        let (prefixes, rest) =
+            bytes.split_at(bytes.iter().take_while(|byte| !matches!(byte, 0x0f | 0xd9 | 0xdd)).count());
+        let (opcode, operand) = rest.split_at(if rest[0] == 0x0f { 2 } else { 1 });
+        let segment = match original.segment_prefix() {
+            Register::FS => Some(0x64),
+            Register::GS => Some(0x65),
+            _ => None,
+        };
+        let rex = prefixes.last().copied().filter(|byte| byte >> 4 == 4).unwrap_or(0x40);
+        Encoding { has_short_address: prefixes.contains(&0x67), segment, rex, opcode, operand }
+    }
+}
+
+impl Stubs {
+    /// Adds the replacement of such an instruction. `components`: those that CPUID has announced room for.
+    pub fn save_state(&mut self, original: &Original, save: Save, components: u8) {
+        const RCX: u8 = 1;
+        const REGISTER_FIELD: u8 = 7 << 3;
+        let Encoding { has_short_address, segment, rex, opcode, operand } = Encoding::of(original);
+        let borrowed = (RAX..).zip(scratch::BORROWED.map(|word| self.targets.scratch + word));
+        self.replace(original.ip());
+        borrowed.clone().for_each(|(register, word)| self.store(register, word));
+
+        self.code.extend(has_short_address.then_some(0x67));
+        self.code.extend([0x48 | rex & 3, 0x8d, operand[0] & !REGISTER_FIELD | RCX << 3]); // lea rcx, [operand]
+        match original.is_ip_rel_memory_operand() {
+            true => self.distance(original.ip_rel_memory_address()),
+            false => self.code.extend(&operand[1..]),
+        }
+        if let Save::Components = save {
+            self.keeping_flags([0x81, 0xe2, components, 0, 0, 0]); // and edx, components
+            self.code.extend([0x89, 0xd0, 0xba, 0, 0, 0, 0]); // mov eax, edx; mov edx, 0
+        }
+
+        // `xsaveopt` becomes `xsave`, because what it leaves out depends on the host.
+        let is_optimised = matches!(original.mnemonic(), Mnemonic::Xsaveopt | Mnemonic::Xsaveopt64);
+        self.origins.borrowing.push(self.link(original.ip()));
+        self.code.extend(segment.iter().chain(&[rex & 0x48]).chain(opcode));
+        self.code.push(if is_optimised { 4 << 3 } else { operand[0] & REGISTER_FIELD } | RCX);
+
+        // These cannot fault, because the instruction has just written there.
+        match save {
+            // It has not written the components that it marks as unused. CPUID does not announce it for that reason.
+            _ if matches!(original.mnemonic(), Mnemonic::Xsavec | Mnemonic::Xsavec64) => {}
+            // A component that is zero is marked as in use or not, depending on when the host has last switched threads.
+            Save::Components => self.keeping_flags(segment.into_iter().chain([0x08, 0x91, 0, 2, 0, 0])), // or [rcx + 512], dl
+            // The last store may overlap the one before.
+            Save::Pointers(start, end) => (start..end).step_by(8).for_each(|offset| {
+                self.code.extend(segment);
+                self.code.extend([0x48, 0xc7, 0x41, offset.min(end - 8), 0, 0, 0, 0]); // mov qword [rcx + offset], 0
+            }),
+        }
+        borrowed.for_each(|(register, word)| self.load(register, word));
+    }
+
+    /// Adds an instruction that changes the flags, which wait in `eax` meanwhile. Its value moves to `edx` first.
+    fn keeping_flags(&mut self, instruction: impl IntoIterator<Item = u8>) {
+        self.code.extend([0x89, 0xc2]); // mov edx, eax
+        self.code.extend(SAVE_FLAGS.into_iter().chain(instruction).chain(RESTORE_FLAGS));
+    }
+}
