@@ -39,6 +39,11 @@ fn a_system_call_keeps_the_flags() {
 }
 
 #[test]
+fn a_programs_flags_do_not_make_the_kernel_or_a_safepoint_fault() {
+    compare(EXACT, "odd_flags");
+}
+
+#[test]
 fn xsave_stays_in_its_area_and_faults_with_the_programs_registers() {
     compare(EXACT, "xsave");
 }

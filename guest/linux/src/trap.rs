@@ -111,6 +111,7 @@ fn handle(registers: &mut Registers, error: u64) {
         }
         panic!("exception {vector} in the kernel: error {error:#x}, address {address:#x}, {registers:x?}");
     }
+    let detached = stubs::detached();
     // Where the program continues, unless it enters a signal handler. That must see the address in `registers`.
     let next = if vector == INVALID_OPCODE
         && let Some(copy) = stubs::copy_of(registers.rip)
@@ -126,7 +127,7 @@ fn handle(registers: &mut Registers, error: u64) {
         }
         again
     };
-    if !resume::leave(registers) {
+    if !resume::leave(registers) && stubs::detached() == detached {
         registers.rip = next;
     }
 }

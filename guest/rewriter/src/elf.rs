@@ -198,12 +198,23 @@ impl<'a> Image<'a> {
         self.dynamic(SYMBOLS).unwrap_or(0)..self.dynamic(STRINGS).unwrap_or(0)
     }
 
+    /// The addresses of the defined symbols of one type.
+    fn symbols_of(&self, kind: u8) -> impl Iterator<Item = u64> {
+        let symbols = self.symbol_tables.iter().flat_map(|table| table.chunks_exact(24));
+        let defined = symbols.filter(move |symbol| symbol[4] & 15 == kind && symbol[6..8] != [0, 0]);
+        defined.filter_map(|symbol| u64_at(symbol, 8))
+    }
+
     /// The entry point, and the addresses of the functions that have symbols.
     pub fn function_symbols(&self) -> impl Iterator<Item = u64> {
         const FUNCTION: u8 = 2;
-        let symbols = self.symbol_tables.iter().flat_map(|table| table.chunks_exact(24));
-        let defined = symbols.filter(|symbol| symbol[4] & 15 == FUNCTION && symbol[6..8] != [0, 0]);
-        defined.filter_map(|symbol| u64_at(symbol, 8)).chain([self.entry])
+        self.symbols_of(FUNCTION).chain([self.entry])
+    }
+
+    /// The addresses among the instructions that a symbol declares to be data.
+    pub fn data_symbols(&self) -> impl Iterator<Item = u64> {
+        const OBJECT: u8 = 1;
+        self.symbols_of(OBJECT).filter(|&address| self.has_instructions(address))
     }
 
     /// The address of the first segment.

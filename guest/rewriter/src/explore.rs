@@ -40,6 +40,39 @@ pub fn find(
     Ok(functions)
 }
 
+/// Whether a program is likely to have this instruction, whose bytes `code` begins with.
+pub fn is_plausible(image: &Image, instruction: &Instruction, code: &[u8]) -> bool {
+    let is_odd = match code {
+        // `add [rax], al`; segment registers, absolute addresses, far branches, interrupts, and relics.
+        [0, 0, ..] | [0x8c | 0x8e | 0xa0..=0xa3 | 0xc2 | 0xc8 | 0xca | 0xcb | 0xcd | 0xcf, ..] => true,
+        [0xd7 | 0xe0 | 0xe1 | 0xf1, ..] => true,
+        _ => instruction.is_call_far_indirect() || instruction.is_jmp_far_indirect(),
+    };
+    let is_possible = |address| (image.start()..=image.end).contains(&address);
+    let distance = instruction.memory_displacement64() as i64;
+    let has_odd_operand = match instruction.memory_base() {
+        Register::RIP => !is_possible(instruction.ip_rel_memory_address()),
+        _ if matches!(instruction.mnemonic(), Mnemonic::Lea | Mnemonic::Nop) => false,
+        base => base.is_gpr64() && distance.unsigned_abs() >= 1 << 28 && !is_possible(distance as u64),
+    };
+    let target = (instruction.op0_kind() == OpKind::NearBranch64).then(|| instruction.near_branch_target());
+    // A weak function that is missing has the address 0.
+    let leads_nowhere = target.is_some_and(|target| target != 0 && !image.has_instructions(target));
+    let is_forbidden = instruction.is_privileged() && instruction.code() != Code::Hlt;
+    !(instruction.is_invalid() || is_odd || has_odd_operand || leads_nowhere || is_forbidden)
+}
+
+/// Adds the jump targets of bytes that are not known to be code, but may be.
+pub fn add_targets(image: &Image, range: Range<u64>, targets: &mut JumpTargets) {
+    let code = &image.code(range.start).unwrap_or_default()[..(range.end - range.start) as usize];
+    for instruction in Decoder::with_ip(64, code, range.start, DecoderOptions::NONE) {
+        targets.direct.insert(instruction.near_branch_target());
+        if instruction.code() == Code::Lea_r64_m && instruction.is_ip_rel_memory_operand() {
+            targets.taken(image, instruction.ip_rel_memory_address());
+        }
+    }
+}
+
 struct Explorer<'a> {
     image: &'a Image<'a>,
     gaps: &'a [Function],
@@ -113,7 +146,8 @@ impl Explorer<'_> {
             let rest = &code[decoder.position()..];
             let instruction = decoder.decode();
             let next = instruction.next_ip();
-            if rest.starts_with(SIGNAL_RETURN) || !self.is_plausible(&instruction, rest) {
+            let is_open = (end..next).all(|address| self.open.contains(address));
+            if rest.starts_with(SIGNAL_RETURN) || !is_plausible(self.image, &instruction, rest) || !is_open {
                 break false;
             }
             self.open.set(end..next, false);
@@ -156,29 +190,6 @@ impl Explorer<'_> {
         is_code || last_call.is_some()
     }
 
-    /// Whether a program is likely to have this instruction, whose bytes `code` begins with.
-    fn is_plausible(&self, instruction: &Instruction, code: &[u8]) -> bool {
-        let is_odd = match code {
-            // `add [rax], al`; segment registers, absolute addresses, far branches, interrupts, and relics.
-            [0, 0, ..] | [0x8c | 0x8e | 0xa0..=0xa3 | 0xc2 | 0xc8 | 0xca | 0xcb | 0xcd | 0xcf, ..] => true,
-            [0xd7 | 0xe0 | 0xe1 | 0xf1, ..] => true,
-            _ => instruction.is_call_far_indirect() || instruction.is_jmp_far_indirect(),
-        };
-        let is_possible = |address| (self.image.start()..=self.image.end).contains(&address);
-        let distance = instruction.memory_displacement64() as i64;
-        let has_odd_operand = match instruction.memory_base() {
-            Register::RIP => !is_possible(instruction.ip_rel_memory_address()),
-            _ if matches!(instruction.mnemonic(), Mnemonic::Lea | Mnemonic::Nop) => false,
-            base => base.is_gpr64() && distance.unsigned_abs() >= 1 << 28 && !is_possible(distance as u64),
-        };
-        let target = (instruction.op0_kind() == OpKind::NearBranch64).then(|| instruction.near_branch_target());
-        // A weak function that is missing has the address 0.
-        let leads_nowhere = target.is_some_and(|target| target != 0 && !self.image.has_instructions(target));
-        let is_forbidden = instruction.is_privileged() && instruction.code() != Code::Hlt;
-        !(instruction.is_invalid() || is_odd || has_odd_operand || leads_nowhere || is_forbidden)
-            && (instruction.ip()..instruction.next_ip()).all(|address| self.open.contains(address))
-    }
-
     /// Tries what follows known code, which finds the cases of a `switch` and the handlers of exceptions. After a
     /// failure, it goes on at the next aligned address to which something points.
     fn sweep(&mut self, gap: &Function) -> Result<(), Error> {
@@ -212,13 +223,7 @@ impl Explorer<'_> {
                 functions.push(Function { start, end: next });
                 start = next;
             }
-            let rest = &self.image.code(start).unwrap_or_default()[..(end - start) as usize];
-            for instruction in Decoder::with_ip(64, rest, start, DecoderOptions::NONE) {
-                self.targets.direct.insert(instruction.near_branch_target());
-                if instruction.code() == Code::Lea_r64_m && instruction.is_ip_rel_memory_operand() {
-                    self.targets.taken(self.image, instruction.ip_rel_memory_address());
-                }
-            }
+            add_targets(self.image, start..end, self.targets);
             start = end;
         }
     }

@@ -235,7 +235,11 @@ fn add_unlisted(
     let bytes = |functions: &[Function]| functions.iter().map(|function| function.end - function.start).sum::<u64>();
     let is_compiled = bytes(&gaps) > 10 * bytes(listed);
     let code = |gap: &Function| &image.code(gap.start).unwrap_or_default()[..(gap.end - gap.start) as usize];
-    gaps.retain(|gap| is_compiled || Trapped::may_be_in(code(gap)) || state::Save::may_be_in(code(gap)));
+    for gap in
+        gaps.extract_if(.., |gap| !(is_compiled || Trapped::may_be_in(code(gap)) || state::Save::may_be_in(code(gap))))
+    {
+        explore::add_targets(image, gap.start..gap.end, &mut found.targets);
+    }
     if gaps.is_empty() {
         return Ok(gaps);
     }

@@ -1,11 +1,13 @@
 //! Decides which of the decoded bytes are code. A function may contain data that looks like instructions, and a patch
 //! there would change what the program computes.
 //!
-//! Code is what jumps and calls reach from the start of a listed function, from a symbol, or from a jump table. The
-//! rest, such as handlers of exceptions, counts only with *evidence*: a 32-bit distance that leads to another function
-//! or to the file's data. Bytes that an instruction reads never count.
+//! Code is what jumps and calls reach from the start of a function. The rest of a function, such as the cases of a
+//! `switch` and the handlers of exceptions, counts if the function has an indirect jump, or with *evidence*: a 32-bit
+//! distance that leads to another function or to the file's data. Where code reads from an address, a *table* begins,
+//! which does not count.
 
 use crate::elf::Image;
+use crate::explore::is_plausible;
 use crate::functions::Function;
 use crate::loops::{Branch, To};
 use crate::original::Original;
@@ -13,14 +15,14 @@ use crate::scan::Call;
 use crate::targets::AddressSet;
 use alloc::vec::Vec;
 use core::ops::Range;
-use iced_x86::Mnemonic;
+use iced_x86::{Instruction, Mnemonic, OpKind, Register};
 
 const MAX_INSTRUCTION_BYTES: u64 = 15;
 
 /// How functions were found.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Source {
-    Table,
+    List,
     Exploration,
 }
 
@@ -32,8 +34,10 @@ pub struct Reach {
     /// Instructions with evidence.
     pub evidence: AddressSet,
     /// Addresses among the instructions that code uses as operands. They may be labels or data.
-    pub operands: Vec<u64>,
-    /// Bytes among the instructions that code reads.
+    operands: Vec<u64>,
+    /// Those of them at which a table begins.
+    pub tables: Vec<u64>,
+    /// Bytes among the instructions that code reads. They never change, even if they are code too.
     pub data: Vec<Range<u64>>,
     /// Addresses of code that has not been decoded yet.
     pending: Vec<u64>,
@@ -50,10 +54,21 @@ pub struct Flow<'a> {
     pub indirect: &'a AddressSet,
 }
 
+/// Whether one of these sorted addresses is in a range.
+fn has_any(addresses: &[u64], range: Range<u64>) -> bool {
+    addresses.get(addresses.partition_point(|&at| at < range.start)).is_some_and(|&at| at < range.end)
+}
+
+/// Whether an instruction accesses memory through an operand.
+fn reads_memory(one: &Instruction) -> bool {
+    one.op_kinds().any(|kind| kind == OpKind::Memory) && !matches!(one.mnemonic(), Mnemonic::Lea | Mnemonic::Nop)
+}
+
 impl Reach {
     pub fn new(image: &Image) -> Self {
         let [starts, stops, evidence, reached] = [(); 4].map(|()| AddressSet::new(image));
-        Reach { starts, stops, evidence, operands: Vec::new(), data: Vec::new(), pending: Vec::new(), reached }
+        let tables = image.data_symbols().collect();
+        Reach { starts, stops, evidence, tables, operands: Vec::new(), data: Vec::new(), pending: Vec::new(), reached }
     }
 
     /// Forgets what was decoded in a function.
@@ -61,6 +76,30 @@ impl Reach {
         self.starts.set(function.start..function.end, false);
         self.evidence.set(function.start..function.end, false);
         self.stops.set(function.start + 1..function.end, false);
+    }
+
+    /// Notes that an instruction has an address among the instructions as its operand.
+    pub fn add_operand(&mut self, image: &Image, instruction: &Instruction, address: u64) {
+        const LOOK_AHEAD: usize = 16;
+        if reads_memory(instruction) && instruction.memory_displacement64() == address {
+            self.tables.push(address);
+            // With a register, the number may be a distance that is in this range by chance.
+            if matches!(instruction.memory_base(), Register::RIP | Register::None) {
+                self.data.push(address..address + instruction.memory_size().size() as u64);
+            }
+            return;
+        }
+        self.operands.push(address);
+        let pointer = instruction.op0_register().full_register();
+        for one in Original::all_from(image, instruction.next_ip()).take(LOOK_AHEAD) {
+            if pointer.is_gpr() && reads_memory(&one) && [one.memory_base(), one.memory_index()].contains(&pointer) {
+                // The pointer may be biased, to keep the distances short.
+                return self.tables.push(address.min(address.wrapping_add(one.memory_displacement64())));
+            }
+            if !one.falls_through() || one.op0_register().full_register() == pointer {
+                return;
+            }
+        }
     }
 
     /// Whether an instruction is known to be one.
@@ -76,8 +115,11 @@ impl Reach {
 
     /// Finds the code in the functions that were decoded last.
     pub fn search(&mut self, image: &Image, flow: &Flow) {
-        self.operands.sort_unstable();
-        self.operands.dedup();
+        self.operands.extend(&self.tables);
+        for addresses in [&mut self.operands, &mut self.tables] {
+            addresses.sort_unstable();
+            addresses.dedup();
+        }
         for index in 0..self.operands.len() {
             let address = self.operands[index];
             // Data may follow a call that never returns.
@@ -86,16 +128,22 @@ impl Reach {
                 self.stops.insert(address);
             }
         }
-        let listed = flow.functions.iter().map(|function| function.start).filter(|_| flow.source == Source::Table);
-        for address in listed.chain(core::mem::take(&mut self.pending)).chain(image.function_symbols()) {
+        for address in core::mem::take(&mut self.pending).into_iter().chain(image.function_symbols()) {
             self.follow(address, flow);
         }
-        for branches in flow.branches.chunk_by(|a, b| a.function == b.function) {
-            if branches.iter().any(|branch| branch.to == To::Indirect) {
-                self.follow_tables(&flow.functions[branches[0].function as usize], flow);
+        for &Function { start, end } in flow.functions {
+            // The exploration may have taken a table for a function.
+            if flow.source == Source::List || !has_any(&self.tables, start..end) {
+                self.follow(start, flow);
             }
         }
-        flow.functions.iter().for_each(|function| self.follow_evidence(image, function, flow));
+        let mut branches = flow.branches;
+        for function in flow.functions {
+            let own;
+            (own, branches) =
+                branches.split_at(branches.iter().take_while(|branch| branch.address < function.end).count());
+            self.follow_the_rest(image, function, own.iter().any(|branch| branch.to == To::Indirect), flow);
+        }
         self.data.iter().for_each(|range| self.reached.set(range.clone(), false));
     }
 
@@ -106,39 +154,26 @@ impl Reach {
         before.take(MAX_PADDING).find(|one| one.mnemonic() != Mnemonic::Nop)
     }
 
-    fn has_operand_in(&self, range: Range<u64>) -> bool {
-        self.operands.get(self.operands.partition_point(|&at| at < range.start)).is_some_and(|&at| at < range.end)
-    }
-
-    fn follow_tables(&mut self, function: &Function, flow: &Flow) {
-        let mut at = function.start;
-        while let Some(target) = flow.indirect.find(at..function.end, true) {
-            at = target + 1;
-            if self.starts.contains(target) && !self.has_operand_in(target..at) {
-                self.follow(target, flow);
-            }
-        }
-    }
-
-    /// The exploration has reached all of this function from its start, and found only usual instructions. Unless code
-    /// uses it as an operand, it is enough that a pointer leads to it, or that it follows other code.
-    fn begins_with_code(&self, image: &Image, function: &Function, flow: &Flow) -> bool {
-        let Function { start, end } = *function;
-        let follows_code = || self.before_padding(image, start).is_some_and(|last| self.is_code(&last));
-        self.evidence.find(start..end, true).is_some()
-            || !self.has_operand_in(start..end) && (flow.indirect.contains(start) || follows_code())
-    }
-
-    fn follow_evidence(&mut self, image: &Image, function: &Function, flow: &Flow) {
-        if flow.source == Source::Exploration && self.begins_with_code(image, function, flow) {
-            self.follow(function.start, flow);
-        }
-        let mut at = function.start;
-        while let Some(start) = self.reached.find(at..function.end, false) {
-            at = self.stops.find(start + 1..function.end, true).unwrap_or(function.end);
-            if let Some(evidence) = self.evidence.find(start..at, true) {
-                self.follow(if self.has_operand_in(start..evidence) { evidence } else { start }, flow);
-            }
+    /// Looks at each stretch of a function that no direct jump reaches. `jumps`: the function has an indirect one.
+    fn follow_the_rest(&mut self, image: &Image, function: &Function, jumps: bool, flow: &Flow) {
+        /// Bounds the time for damaged files.
+        const MAX_ATTEMPTS: usize = 16;
+        let mut end = function.start;
+        while let Some(start) = self.reached.find(end..function.end, false) {
+            end = self.stops.find(start + 1..function.end, true).unwrap_or(function.end);
+            let looks_like_code =
+                |at| Original::all_in(image, at..end).all(|one| is_plausible(image, &one, one.bytes()));
+            let entry = if has_any(&self.tables, start..end) {
+                // Nothing says where the table ends, but code may follow it.
+                let is_lead = |&at: &u64| self.evidence.contains(at) || jumps && flow.indirect.contains(at);
+                let leads = (start..end).filter(|&at| self.starts.contains(at) && !has_any(&self.tables, at..end));
+                leads.filter(is_lead).take(MAX_ATTEMPTS).find(|&at| looks_like_code(at))
+            } else if self.evidence.find(start..end, true).is_some() {
+                (!has_any(&self.operands, start..end) || looks_like_code(start)).then_some(start)
+            } else {
+                (jumps && looks_like_code(start)).then_some(start)
+            };
+            entry.into_iter().for_each(|entry| self.follow(entry, flow));
         }
     }
 

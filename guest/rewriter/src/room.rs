@@ -84,7 +84,7 @@ impl<'a> Room<'a> {
         for _ in 0..MAX_DISTANCE {
             let first = self.reach.before(self.image, second.ip()).filter(|_| !self.targets.contains(second.ip()))?;
             let range = first.ip()..end;
-            if !(first.falls_through() && self.may_move(&first) && is_in_one_page(&range)) {
+            if !(first.falls_through() && self.may_move(&first) && is_in_one_page(&(first.ip()..site.next_ip()))) {
                 break;
             }
             if let Some(detour) = Detour::over(&first, (second.ip() < end).then_some(&second)) {

@@ -81,7 +81,7 @@ pub fn scan(image: &Image, functions: &[Function], progress: &dyn Fn() -> bool) 
         unreadable: Vec::new(),
         statistics: Statistics::default(),
     };
-    scan_more(image, functions, Source::Table, &mut found, progress).map(|()| found)
+    scan_more(image, functions, Source::List, &mut found, progress).map(|()| found)
 }
 
 /// Adds further functions.
@@ -179,13 +179,12 @@ impl Found {
     /// Notes the addresses that an instruction uses.
     fn operands(&mut self, image: &Image, instruction: &Instruction) {
         if instruction.is_ip_rel_memory_operand() {
-            let (address, is_read) = (instruction.ip_rel_memory_address(), instruction.mnemonic() != Mnemonic::Lea);
-            if !is_read {
+            let address = instruction.ip_rel_memory_address();
+            if instruction.mnemonic() == Mnemonic::Lea {
                 self.targets.taken(image, address);
             }
             if image.has_instructions(address) {
-                self.reach.operands.push(address);
-                self.reach.data.extend(is_read.then(|| address..address + instruction.memory_size().size() as u64));
+                self.reach.add_operand(image, instruction, address);
             } else if (image.start()..image.end).contains(&address) {
                 self.reach.evidence.insert(instruction.ip());
             }
@@ -198,7 +197,9 @@ impl Found {
                 _ if instruction.memory_displ_size() >= 4 => instruction.memory_displacement64(),
                 _ => return,
             };
-            self.reach.operands.extend(image.has_instructions(address).then_some(address));
+            if image.has_instructions(address) {
+                self.reach.add_operand(image, instruction, address);
+            }
         }
     }
 
@@ -225,7 +226,7 @@ impl Found {
         }
         // A call over some bytes is a way to get their address.
         if !is_jump && !leaves && target > next {
-            self.reach.operands.push(next);
+            self.reach.tables.push(next);
         }
         conditional.map(|conditional| To::Direct { target, conditional })
     }

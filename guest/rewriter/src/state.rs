@@ -88,16 +88,18 @@ impl Stubs {
         self.code.extend(segment.iter().chain(&[rex & 0x48]).chain(opcode));
         self.code.push(if is_optimised { 4 << 3 } else { operand[0] & REGISTER_FIELD } | RCX);
 
-        // These cannot fault, because the instruction has just written there.
+        // These cannot fault, because the instruction has just written there, with at least their alignment.
         match save {
             // It has not written the components that it marks as unused. CPUID does not announce it for that reason.
             _ if matches!(original.mnemonic(), Mnemonic::Xsavec | Mnemonic::Xsavec64) => {}
             // A component that is zero is marked as in use or not, depending on when the host has last switched threads.
-            Save::Components => self.keeping_flags(segment.into_iter().chain([0x08, 0x91, 0, 2, 0, 0])), // or [rcx + 512], dl
-            // The last store may overlap the one before.
-            Save::Pointers(start, end) => (start..end).step_by(8).for_each(|offset| {
+            Save::Components => {
+                let mark = [0x08, 0x91, 0, 2, 0, 0]; // or [rcx + 512], dl
+                self.keeping_flags(segment.into_iter().chain(mark));
+            }
+            Save::Pointers(start, end) => (start..end).step_by(2).for_each(|offset| {
                 self.code.extend(segment);
-                self.code.extend([0x48, 0xc7, 0x41, offset.min(end - 8), 0, 0, 0, 0]); // mov qword [rcx + offset], 0
+                self.code.extend([0x66, 0xc7, 0x41, offset, 0, 0]); // mov word [rcx + offset], 0
             }),
         }
         borrowed.for_each(|(register, word)| self.load(register, word));

@@ -226,6 +226,8 @@ impl Stubs {
 
     /// Adds the slow paths.
     pub fn finish(&mut self) {
+        // A program may turn on the alignment check, and the slow path must never fault.
+        self.pad(self.code.len().wrapping_neg() % 8);
         let preempt = self.next();
         self.code.extend(u64::from(self.targets.preempt).to_le_bytes());
         let mut slow_paths = Vec::new();
@@ -233,6 +235,7 @@ impl Stubs {
             slow_paths.push((means, self.next()));
             self.slow_path(means, preempt);
         }
+        self.pad(self.code.len().wrapping_neg() % 4);
         for Pending { back, resume, means } in core::mem::take(&mut self.pending) {
             let distance = (self.code.len() - back) as u32;
             self.code[back - 4..back].copy_from_slice(&distance.to_le_bytes());

@@ -54,7 +54,9 @@ fn check(name: &str) -> Option<Rewritten> {
         println!("{name} is not here");
         return None;
     };
-    Some(check_file(name, &file))
+    let rewritten = check_file(name, &file);
+    assert_eq!(checker::places::missed(&file, &rewritten.patches), [], "{name}");
+    Some(rewritten)
 }
 
 /// All functions of an image, and what is found in them.
@@ -155,6 +157,23 @@ fn the_checker_finds_damaged_stubs() {
         }
     }
     assert!(seen.len() > 70, "{} instructions", seen.len());
+}
+
+#[test]
+fn code_behind_a_pointer_traps_and_tables_stay() {
+    let cases = [
+        ("lea 1f(%rip), %rax; jmp *%rax; 1: rdtsc; ret", 1),
+        ("lea 1f(%rip), %rax; add %rdi, %rax; jmp *%rax; 1: ret; rdtsc; ret", 1),
+        ("lea 1f(%rip), %rax; call *%rax; ret; .cfi_endproc; 1: rdtsc; ret; .cfi_startproc; ret", 1),
+        ("lea 1f(%rip), %rax; jmp *%rdi; 1: .long 4, 0x310f, 8, 12", 0),
+        ("mov 1f, %eax; jmp *%rdi; 1: rdtsc; ret", 0),
+        ("lea 1f+3(%rip), %rax; mov -3(%rax), %eax; ret; .cfi_endproc; 1: rdtsc; ret; .cfi_startproc; ret", 0),
+        ("ret; .cfi_endproc; .type table, @object; table: rdtsc; ret; .cfi_startproc; ret", 0),
+    ];
+    for (code, trapped) in cases {
+        let file = compiled(&format!("__asm__(\".globl main; main: .cfi_startproc; {code}; .cfi_endproc\");"));
+        assert_eq!(check_file(code, &file).statistics.trapped, trapped, "{code}");
+    }
 }
 
 #[test]

@@ -88,7 +88,7 @@ impl Trapped {
     /// opcode there.
     pub fn decode(code: &[u8]) -> Option<(Trapped, usize)> {
         let &[INVALID, second, ref rest @ ..] = code else { return None };
-        let register = || rest.first().copied();
+        let register = || rest.first().copied().filter(|&register| register < 16);
         let trapped = match second & 15 {
             0 => Trapped::Rdtsc,
             1 => Trapped::Rdtscp,

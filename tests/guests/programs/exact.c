@@ -30,6 +30,13 @@ long call_with_flags(long flags), trap_with_flags(long flags);
 FUNCTION(call_with_flags, "push rdi; popfq; mov eax, 110; syscall;" RESULT);
 FUNCTION(trap_with_flags, "push rdi; popfq; mov eax, 110; jmp 1f; 1: syscall;" RESULT);
 
+// Makes a system call and spins through some ticks, with the flags for the alignment check and for a nested task.
+long spin_with_odd_flags(void);
+FUNCTION(spin_with_odd_flags, "push 0x44202; popfq; mov eax, 110; syscall; mov ecx, 200000000;"
+         "1: add eax, 1000; dec ecx; jnz 1b; pushfq; pop rax; push 0x202; popfq; and eax, 0x40000; ret");
+
+static void odd_flags(void) { printf("%lx\n", spin_with_odd_flags()); }
+
 static void system_calls(void) {
     for (long flags = 0; flags <= 0xcd5; flags += 0xcd5)
         printf("%lx %lx\n", call_with_flags(flags | 0x202), trap_with_flags(flags | 0x202));
@@ -94,6 +101,8 @@ static void changed_code(void) {
     for (int constant = 1; constant <= 3; constant++) {
         printf("%d\n", ten_times());
         mprotect(page, 4096, PROT_READ | PROT_WRITE | PROT_EXEC);
+        if (constant == 2)
+            madvise(page, 4096, MADV_DONTNEED);
         memcpy(code + 9, &constant, 4);
         mprotect(page, 4096, PROT_READ | PROT_EXEC);
     }
@@ -123,5 +132,5 @@ static void faults(void) {
 
 int main(int count, char **arguments) {
 #define CASE(name) if (!strcmp(arguments[1], #name)) name();
-    CASE(system_calls) CASE(xsave) CASE(interrupts) CASE(changed_code) CASE(faults)
+    CASE(system_calls) CASE(odd_flags) CASE(xsave) CASE(interrupts) CASE(changed_code) CASE(faults)
 }

@@ -182,15 +182,15 @@ pub fn init() {
         // use it.
         unsafe { (&raw mut idt[vector]).write_volatile([low, at >> 32]) };
     }
-    // SAFETY: `syscall` enters ring 0 at a handler that returns to ring 3 at once. The mask clears only the trap and
-    // direction flags. It leaves the interrupt flag set, because a software hypervisor does not restore it; on a
+    // SAFETY: `syscall` enters ring 0 at a handler that returns to ring 3 at once. The mask clears only the flags TF,
+    // DF and NT. It leaves the interrupt flag set, because a software hypervisor does not restore it; on a
     // lockstep machine, the kernel gets interrupts only at safepoints and exits. EFER has long mode enabled and active,
     // and the no-execute bit of pages.
     unsafe {
         gate::write_msr(EFER, 0xd01);
         gate::write_msr(STAR, 8 << 32 | 0x23 << 48);
         gate::write_msr(LSTAR, ring0_syscall as *const () as u64);
-        gate::write_msr(FMASK, 0x500);
+        gate::write_msr(FMASK, 0x4500);
         gate::set_cr4_bits(TSD | FSGSBASE | if cpu::get().has_xsave() { OSXSAVE } else { 0 });
     }
 }

@@ -88,7 +88,11 @@ safepoint_words: .skip 32               // the rewriter's `scratch`; the last wo
     .irp r, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15
     movaps [rsp + 16 * \r], xmm\r
     .endr
-    cld
+    test dword ptr [rsp + 408], 0x44000 // the program's flags AC and NT would make the kernel fault
+    jz 9f
+    push 0x202
+    popfq
+9:  cld
     mov rdi, rsp
 .endm
 
@@ -133,7 +137,7 @@ system_call_entry:
     push r11
     pushfq
     pop r11
-1:  and r11d, 0x240cd5                  // those that a program can set; the others may be the host's
+1:  and r11d, 0x244cd5                  // those that a program can set; the others may be the host's
     or r11d, 0x202
     push r11
     push 0x33

@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 use lockstep_rewriter::{Origins, scratch};
+use lockstep_runtime::single::Single;
 
 use crate::arch::entry::{self, Registers};
 use crate::errno::{Answer, ENOEXEC};
@@ -47,7 +48,14 @@ pub fn copy_of(address: u64) -> Option<u64> {
     Some(stubs + u64::from(at(&memory, stubs)?.1.copy(distance(stubs, address)?)?))
 }
 
-/// Takes back the jumps to stubs in pages that have become writable, since the copies there would miss any change.
+static DETACHED: Single<u64> = Single::new(0);
+
+/// The number of jumps that were [taken back](detach). If it has grown, a thread must not return to a stub.
+pub fn detached() -> u64 {
+    *DETACHED.borrow_mut()
+}
+
+/// Takes back the jumps to stubs in those of these pages that are writable, since the copies there would miss any change.
 pub fn detach(pages: &Range<u64>) -> Answer<()> {
     let memory = memory::current();
     let rewritten = |(start, area): (u64, &Area)| {
@@ -56,7 +64,8 @@ pub fn detach(pages: &Range<u64>) -> Answer<()> {
         let range = distance(stubs, start.max(pages.start))?..distance(stubs, area.end.min(pages.end))?;
         Some((stubs, origins, range, [patched.clone(), file], start.wrapping_sub(area.file_offset())))
     };
-    let areas: Vec<_> = memory.borrow().areas_in(pages).filter_map(rewritten).collect();
+    let areas: Vec<_> =
+        memory.borrow().areas_in(pages).filter(|(_, area)| area.protection.write).filter_map(rewritten).collect();
     for (stubs, origins, range, [patched, file], file_start) in areas {
         for patch in origins.optional_patches(range) {
             lockstep_runtime::safepoint();
@@ -68,6 +77,7 @@ pub fn detach(pages: &Range<u64>) -> Answer<()> {
             let bytes = user::output(address, patch.len())?;
             if *bytes == *new {
                 bytes.copy_from_slice(&old);
+                *DETACHED.borrow_mut() += 1;
             }
         }
     }

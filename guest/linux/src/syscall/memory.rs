@@ -68,9 +68,7 @@ pub fn mprotect(r: &mut Registers) -> Answer {
         range.start = area.traits.grows_down.then_some(start).ok_or(EINVAL)?;
     }
     memory.borrow_mut().protect(&range, protection)?;
-    if protection.write {
-        stubs::detach(&range)?;
-    }
+    stubs::detach(&range)?;
     if protection.execute {
         generated::announce();
     }
@@ -137,7 +135,10 @@ pub fn madvise(r: &mut Registers) -> Answer {
         {
             return Err(EPERM);
         }
-        MADV_DONTNEED | MADV_DONTNEED_LOCKED | MADV_FREE => memory.borrow_mut().forget(&range),
+        MADV_DONTNEED | MADV_DONTNEED_LOCKED | MADV_FREE => {
+            memory.borrow_mut().forget(&range);
+            stubs::detach(&range)?;
+        }
         MADV_REMOVE if any(&range, |area| !area.shared || !area.may_write) => return Err(EACCES),
         MADV_REMOVE if shared_pages(&range).into_iter().all(|(pages, numbers)| pages.remove(numbers)) => {}
         MADV_REMOVE => return Err(EOPNOTSUPP),

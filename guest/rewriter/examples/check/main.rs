@@ -50,6 +50,13 @@ impl Totals {
             Ok(Some(rewritten)) => {
                 let faults = checker::check(&file, &rewritten);
                 faults.iter().take(10).for_each(|fault| println!("{}: {fault}", path.display()));
+                if let missed @ [first, ..] = &checker::places::missed(&file, &rewritten.patches)[..] {
+                    println!(
+                        "{}: {} instructions that must trap count as data, such as {first:#x}",
+                        path.display(),
+                        missed.len()
+                    );
+                }
                 self.files += 1;
                 self.patches += rewritten.patches.len();
                 self.faults += faults.len();

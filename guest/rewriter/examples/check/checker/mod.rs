@@ -17,11 +17,12 @@ macro_rules! require {
 
 mod additions;
 mod file;
+pub mod places;
 mod processor;
 mod taint;
 
 use file::{File, decode};
-use iced_x86::{Decoder, DecoderOptions, FlowControl, Instruction, InstructionInfoFactory, Mnemonic};
+use iced_x86::{FlowControl, Instruction, InstructionInfoFactory, Mnemonic};
 use lockstep_kernels::random::Random;
 use lockstep_rewriter::{Error, Machine, Origins, Patch, Rewritten, Targets, Trapped, rewrite_with};
 
@@ -48,7 +49,7 @@ pub fn check(file: &[u8], rewritten: &Rewritten) -> Vec<String> {
     let (file, origins) = (File::read(file), Origins::of(rewritten.clone()));
     let (factory, random) = (InstructionInfoFactory::new(), Random::new(1));
     let mut checker = Checker { file, rewritten, origins, factory, random, page: 0 };
-    let mut faults = checker.misplaced();
+    let mut faults = places::misplaced(&checker.file, &rewritten.patches);
     for patch in &rewritten.patches {
         faults.extend(checker.patch(patch).err().map(|fault| format!("the patch at {:#x}: {fault}", patch.address)));
     }
@@ -79,31 +80,6 @@ fn is_emulated(one: &Instruction) -> bool {
 }
 
 impl Checker<'_> {
-    /// The patches that overlap, or that begin inside of a function's instruction.
-    fn misplaced(&self) -> Vec<String> {
-        let patches = &self.rewritten.patches;
-        let mut wrong: Vec<&Patch> =
-            patches.windows(2).filter(|two| end(&two[0]) > two[1].address).map(|two| &two[1]).collect();
-        for function in self.file.functions() {
-            let [first, last] =
-                [function.start, function.end].map(|at| patches.partition_point(|patch| patch.address < at));
-            let mut decoder =
-                Decoder::with_ip(64, self.file.bytes(function.start), function.start, DecoderOptions::NONE);
-            'function: for patch in &patches[first..last] {
-                while decoder.ip() < patch.address {
-                    if decoder.decode().is_invalid() {
-                        break 'function;
-                    }
-                }
-                wrong.extend((decoder.ip() != patch.address).then_some(patch));
-            }
-        }
-        wrong
-            .iter()
-            .map(|patch| format!("the patch at {:#x} is inside of another instruction", patch.address))
-            .collect()
-    }
-
     fn offset(&self, address: u64) -> Option<u32> {
         let offset = address.wrapping_sub(self.rewritten.stubs_at);
         (offset < self.rewritten.stubs.len() as u64).then_some(offset as u32)
@@ -142,6 +118,11 @@ impl Checker<'_> {
             }
             done += 1;
         }
+        let [start, end] = [patch.address, end(patch)].map(|at| at.wrapping_sub(self.rewritten.stubs_at) as i32);
+        let is_optional = self.origins.optional_patches(start..end).next() == Some(start..end);
+        let must_stay =
+            || pairs.is_empty() || pairs.iter().any(|pair| additions::saves_state(&self.file.instruction(pair.1)));
+        require!(is_optional || must_stay(), "it would stay in a page that becomes writable");
         Ok(())
     }
 
@@ -185,9 +166,6 @@ impl Checker<'_> {
         require!(origin == address, "it executes {origin:#x} instead of {address:#x}");
         let (new, original) = (self.in_stubs(at), self.file.instruction(address));
         let (next, target) = (original.next_ip(), original.near_branch_target());
-        if matches!(original.mnemonic(), Mnemonic::Syscall | Mnemonic::Cpuid) {
-            return self.kernel_entry(at, &original).map(|()| Vec::new());
-        }
         if additions::saves_state(&original) {
             return Ok(vec![(self.state_save(at, &original)?, next)]);
         }
@@ -195,6 +173,9 @@ impl Checker<'_> {
             [address >> 12, (next - 1) >> 12] == [self.page; 2],
             "it has a copy of {address:#x}, from another page"
         );
+        if matches!(original.mnemonic(), Mnemonic::Syscall | Mnemonic::Cpuid) {
+            return self.kernel_entry(at, &original).map(|()| Vec::new());
+        }
         let mut opposite = original;
         opposite.negate_condition_code();
         let (new_next, new_target) = (new.next_ip(), new.near_branch_target());

@@ -79,6 +79,8 @@ impl Processor<'_> {
             OpKind::Register => self.register(one.op_register(operand)),
             OpKind::Memory => {
                 let address = self.address(one, operand)?;
+                // It would fault if the program has turned on the alignment check.
+                address.is_multiple_of(one.memory_size().size() as u64).then_some(())?;
                 self.loads.extend(self.in_stubs(address).is_none().then_some(address));
                 Some(self.load(address, one.memory_size().size()))
             }
