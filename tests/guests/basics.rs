@@ -119,3 +119,10 @@ fn a_trace_decodes_options_requests_and_messages() {
         assert!(reports.contains(line), "no `{line}` in\n{reports}");
     }
 }
+
+#[test]
+fn the_probes_of_common_libraries_cause_no_warning() {
+    let Recording { output, reports, .. } = Recording::of("probes", "");
+    assert_eq!(output, "000003e8 00000040 000f4240 3b9aca00\n");
+    assert!(!reports.contains("unsupported"), "{reports}");
+}

@@ -93,12 +93,23 @@ static void traced(void) {
     syscall(SYS_bpf, 0, 0, 0);
 }
 
+// What .NET, OpenBLAS and pyroute2 try at their start.
+static void probes(void) {
+    syscall(SYS_get_mempolicy, 0, 0, 0, 0, 0);
+    syscall(SYS_set_mempolicy, 0, 0, 0);
+    syscall(SYS_mbind, 0, 0, 0, 0, 0, 0);
+    char line[64];
+    FILE *units = fopen("/proc/net/psched", "r");
+    if (units && fgets(line, sizeof line, units)) fputs(line, stdout);
+}
+
 int main(int count, char **arguments) {
     struct {
         const char *name;
         void (*run)(void);
     } parts[] = {{"sleeps", sleeps},      {"reads", reads},           {"idle", idle},
-                 {"timers", fast_timers}, {"random", random_numbers}, {"traced", traced}};
+                 {"timers", fast_timers}, {"random", random_numbers}, {"traced", traced},
+                 {"probes", probes}};
     for (size_t i = 0; i < sizeof parts / sizeof *parts; i++)
         if (count == 2 && !strcmp(arguments[1], parts[i].name)) return parts[i].run(), 0;
     return 2;

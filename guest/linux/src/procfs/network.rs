@@ -22,6 +22,8 @@ pub const FILES: Table = &[
     ("net/icmp6", Text(|| sockets(AF_INET6, |protocol| protocol == Protocol::Echo))),
     ("net/if_inet6", Text(v6_addresses)),
     ("net/ipv6_route", Text(v6_routes)),
+    // The units of traffic control, which are constants in Linux. Netlink libraries read them when they are loaded.
+    ("net/psched", Text(|| "000003e8 00000040 000f4240 3b9aca00\n".into())),
     ("net/raw", Text(|| sockets(AF_INET, |protocol| matches!(protocol, Protocol::Raw(_))))),
     ("net/raw6", Text(|| sockets(AF_INET6, |protocol| matches!(protocol, Protocol::Raw(_))))),
     ("net/route", Text(routes)),

@@ -200,6 +200,9 @@ system_calls! {
     233 epoll_ctl(descriptor operation file event) wait::epoll_ctl;
     234 tgkill(process id signal) signals::tgkill;
     235 utimes(path times) attributes::utimes;
+    237 mbind(address bytes policy nodes count flags) system::not_there, "refused: as by a Linux without NUMA";
+    238 set_mempolicy(policy nodes count) system::not_there, "refused: as by a Linux without NUMA";
+    239 get_mempolicy(policy nodes count address flags) system::not_there, "refused: as by a Linux without NUMA";
     240 mq_open(name flags mode attributes) ipc::mq_open;
     241 mq_unlink(name) ipc::mq_unlink;
     242 mq_timedsend(descriptor buffer bytes priority timeout) ipc::mq_timedsend;
