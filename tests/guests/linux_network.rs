@@ -83,3 +83,33 @@ fn the_host_name_is_added_to_the_names_of_the_image() {
     guest.arg(image).args(["--", "/cat", "/etc/hosts"]);
     assert_eq!(output(guest, &site.host(0)).0, format!("{known}\n{GUEST}\tlockstep\n"));
 }
+
+#[test]
+fn interfaces_and_counters_are_shown_as_on_linux() {
+    let (site, directory) = (Site::new(0, 0).unwrap(), tempfile::tempdir().unwrap());
+    let program = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/guests/programs/counters.py");
+    let mut guest = process::lockstep(["run", "--", PYTHON, program]);
+    guest.current_dir(directory.path());
+    let mut linux = Command::new("unshare");
+    let script = r#"mount -t sysfs sysfs /sys && ip link set lo up && exec "$0" "$1""#;
+    linux.args(["--net", "--mount", "sh", "-c", script, PYTHON, program]);
+    let [guest, linux] = [guest, linux].map(|command| output(command, &site.client()).0);
+    assert!(guest == linux, "the guest:\n{guest}\nLinux:\n{linux}");
+}
+
+#[test]
+fn the_card_has_its_files_and_its_packets_are_counted() {
+    let script = "ping -c 1 -s 2000 10.9.0.1 >/dev/null; ping -c 1 ::1 >/dev/null
+        cd /sys/class/net; echo * $(cd eth0; cat address mtu operstate ifindex flags)
+        cd /proc/sys/net/ipv4/conf; echo *
+        cd /proc/net; sed -n 2p snmp | cut -d ' ' -f 15-; echo $(grep InEcho snmp6)";
+    let (out, _) = busybox(&Site::new(1, 0).unwrap(), ",ip=10.9.0.2/24,mac=02:00:00:00:00:2a", script);
+    let expected = [
+        "eth0 lo 02:00:00:00:00:2a 1500 up 2 0x1003",
+        "all default eth0 lo",
+        // Two fragments have made one packet, and one packet two fragments.
+        "2 1 0 1 0 2",
+        "Icmp6InEchos 1 Icmp6InEchoReplies 1",
+    ];
+    assert_eq!(Vec::from_iter(out.lines()), expected);
+}

@@ -325,3 +325,16 @@ fn the_guest_has_every_sysctl_that_is_accepted() {
         assert_eq!(Vec::from_iter(printed.split_whitespace()), expected);
     }
 }
+
+#[test]
+fn each_container_has_the_files_that_engines_add() {
+    let project = project("");
+    let user = &project.0;
+    define(user, &["a: volumes: [v:/v]", "b: volumes: [v:/v], read_only: true", "alone: read_only: true"]);
+    user.gets("compose up -d");
+    let look =
+        "ls /.dockerenv /etc/hostname /etc/hosts /etc/resolv.conf | wc -l; ls /sys/class/net; head -n 1 /etc/mtab";
+    for (service, access) in [("a", "rw"), ("b", "ro"), ("alone", "ro")] {
+        assert_eq!(says(user, service, look), format!("4 eth0 lo tmpfs / tmpfs {access},noatime 0 0"), "{service}");
+    }
+}
