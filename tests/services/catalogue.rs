@@ -15,14 +15,26 @@ pub struct Service {
     pub name: String,
     pub what: String,
     packages: String,
+    pub install: Option<String>,
     pub server: String,
     pub port: Option<u16>,
     pub ready: Option<String>,
     pub client: String,
     pub before: Vec<String>,
     pub after: Vec<String>,
+    pub data: Option<String>,
+    pub stop: Option<String>,
+    #[serde(default)]
+    pub again: Vec<String>,
     pub memory: Option<u32>,
     pub cause: Option<String>,
+}
+
+/// A service that stores data starts twice.
+#[derive(Clone, Copy)]
+pub enum Start {
+    First,
+    Second,
 }
 
 /// Where a package comes from.
@@ -62,12 +74,16 @@ impl Service {
     }
 
     /// The first line of its server's and its client's script.
-    pub fn environment(&self) -> String {
+    pub fn environment(&self, start: Start) -> String {
         let path = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/opt/conda/bin:/opt/npm/node_modules/.bin";
         // PyPI's packages would hide Debian's from other services.
         let needs_pypi = self.packages().any(|(registry, _)| registry == Registry::Pypi);
         let pypi = if needs_pypi { "PYTHONPATH=/opt/pypi" } else { "" };
-        format!("export PATH={path} HOME=/root LANG=C.UTF-8 {pypi}; mkdir -p /root; cd")
+        let once = match start {
+            Start::First => r#""$@""#,
+            Start::Second => "true",
+        };
+        format!("export PATH={path} HOME=/root LANG=C.UTF-8 {pypi}; mkdir -p /root; cd; once() {{ {once}; }}")
     }
 }
 
@@ -84,6 +100,9 @@ pub fn services() -> Vec<Service> {
     let mut all = Vec::new();
     for (group, services) in groups {
         all.extend(services.into_iter().map(|(name, service)| Service { group: group.clone(), name, ..service }));
+    }
+    for Service { name, data, again, .. } in &all {
+        assert_eq!(data.is_none(), again.is_empty(), "{name}: `data` and `again` need each other");
     }
     all
 }

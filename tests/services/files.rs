@@ -22,7 +22,7 @@ pub struct Files {
 }
 
 /// Runs a command without a time limit, and returns its output.
-fn output(command: &mut Command) -> anyhow::Result<String> {
+pub fn output(command: &mut Command) -> anyhow::Result<String> {
     let output = command.stdin(Stdio::null()).output().with_context(|| format!("cannot start {command:?}"))?;
     let (told, said) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     ensure!(output.status.success(), "{command:?}: {}\n{told}{said}", output.status);
@@ -38,6 +38,10 @@ fn installer(registry: Registry, root: &Path) -> (PathBuf, Command) {
             "micromamba".into(),
             "create --yes --quiet --override-channels --channel conda-forge --relocate-prefix /opt/conda --prefix",
         ),
+        // A group with conda-forge's Python uses it for PyPI's packages.
+        Registry::Pypi if root.join("opt/conda/bin/pip").exists() => {
+            ("opt/pypi", root.join("opt/conda/bin/python"), "-m pip install --quiet --no-compile --target")
+        }
         Registry::Pypi => {
             ("opt/pypi", "python3".into(), "-m pip install --quiet --python-version 3.11 --only-binary :all: --target")
         }
@@ -51,18 +55,29 @@ fn installer(registry: Registry, root: &Path) -> (PathBuf, Command) {
 }
 
 impl Files {
-    /// The files of a group. Installs what is missing.
+    /// The files of a group, and their image. Makes what is missing.
     pub fn of(group: &str) -> anyhow::Result<Files> {
+        let files = Files::install(group)?;
+        if !files.image.exists() {
+            output(process::lockstep(["image", "make"]).args([&files.image, &files.directory]))?;
+        }
+        Ok(files)
+    }
+
+    /// The same without making the image.
+    pub fn install(group: &str) -> anyhow::Result<Files> {
         let images = lockstep::image::cache::directory().context("neither XDG_CACHE_HOME nor HOME is set")?;
         let cache = images.with_file_name("services").join(group);
         fs::create_dir_all(&cache)?;
         let files = Files { directory: cache.join("root"), image: cache.join("root.img") };
-        let services = services();
+        let services = Vec::from_iter(services().into_iter().filter(|service| service.group == group));
         for registry in [Registry::Debian, Registry::Conda, Registry::Pypi, Registry::Npm, Registry::Musl] {
-            let all = services.iter().filter(|service| service.group == group).flat_map(Service::packages);
+            let all = services.iter().flat_map(Service::packages);
             let all = all.chain(ALWAYS.map(|name| (Registry::Debian, name)));
             let wanted: BTreeSet<&str> = all.filter(|(from, _)| *from == registry).map(|(_, name)| name).collect();
-            let list = Vec::from_iter(wanted.iter().copied()).join(" ");
+            let is_from_here = |service: &&Service| service.packages().take(1).any(|(from, _)| from == registry);
+            let scripts = services.iter().filter(is_from_here).filter_map(|service| service.install.as_deref());
+            let list = Vec::from_iter(wanted.iter().copied().chain(scripts.clone())).join(" ");
             // The list is written last, so it also says that the installation was finished.
             let (place, mut install) = installer(registry, &files.directory);
             if wanted.is_empty() || fs::read_to_string(place.join(".packages")).is_ok_and(|there| there == list) {
@@ -75,11 +90,16 @@ impl Files {
             if place.exists() {
                 fs::remove_dir_all(&place)?;
             }
+            if registry == Registry::Npm {
+                // n8n would take this package from its makers' site instead of the registry.
+                fs::create_dir_all(&place)?;
+                fs::write(place.join("package.json"), r#"{"overrides": {"xlsx": "0.18.5"}}"#)?;
+            }
             output(install.args(wanted))?;
+            for script in scripts {
+                output(Command::new(project("tests/services").join(script)).arg(&files.directory))?;
+            }
             fs::write(place.join(".packages"), list)?;
-        }
-        if !files.image.exists() {
-            output(process::lockstep(["image", "make"]).args([&files.image, &files.directory]))?;
         }
         Ok(files)
     }
@@ -87,7 +107,7 @@ impl Files {
     /// The registry and the upstream version of a service.
     pub fn origin(&self, service: &Service) -> anyhow::Result<String> {
         let (registry, package) = service.packages().next().context("it has no package")?;
-        let name = package.split(['=', '>']).next().unwrap_or(package);
+        let name = package.split(['=', '>', '@']).next().unwrap_or(package);
         let (place, _) = installer(registry, &self.directory);
         let in_file_name = |directory: &Path| {
             let names = directory.read_dir().ok()?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());

@@ -1,8 +1,10 @@
-//! Tests that real services do their job for a real client, keep its connection when the primary is killed, and replay
-//! as equivalent. `catalogue.toml` has the services. CI runs those that this host has; the campaign installs all.
+//! Tests that real services do their job for a real client, keep its connection when the primary is killed, replay as
+//! equivalent, and start again on their data. `catalogue.toml` has the services.
+//! CI runs those that this host has; the campaign installs all.
 #![allow(clippy::disallowed_methods, reason = "tests are the outside world")]
 
 mod catalogue;
+mod data;
 mod files;
 mod sandbox;
 mod table;
@@ -87,13 +89,23 @@ fn report(service: &Service, files: &Files, is_native: bool) -> Verdicts {
     verdicts
 }
 
+/// For campaigns that read the services' programs.
+#[test]
+#[ignore = "downloads gigabytes: scripts/campaign service-files"]
+fn the_packages_install() {
+    for group in BTreeSet::from_iter(selected().into_iter().map(|service| service.group)) {
+        println!("installed in {}", Files::install(&group).unwrap().directory.display());
+    }
+}
+
 /// With `LOCKSTEP_NATIVE=1`, the services run on this host's kernel, and the table stays as it is.
 #[test]
 #[ignore = "downloads gigabytes: scripts/campaign services"]
 fn the_catalogue() {
     let (selected, is_native) = (selected(), count_from("LOCKSTEP_NATIVE", 0) == 1);
     let groups: BTreeSet<&str> = selected.iter().map(|service| service.group.as_str()).collect();
-    let files: BTreeMap<&str, Files> = groups.into_iter().map(|group| (group, Files::of(group).unwrap())).collect();
+    let prepare = if is_native { Files::install } else { Files::of };
+    let files: BTreeMap<&str, Files> = groups.into_iter().map(|group| (group, prepare(group).unwrap())).collect();
     let (waiting, done) = (Mutex::new(selected.iter()), Mutex::new(Vec::new()));
     let next = || waiting.lock().unwrap().next();
     std::thread::scope(|scope| {
@@ -101,20 +113,19 @@ fn the_catalogue() {
         for _ in 0..count_from("LOCKSTEP_JOBS", 2) {
             scope.spawn(|| {
                 while let Some(service) = next() {
-                    let verdicts = report(service, &files[service.group.as_str()], is_native);
-                    done.lock().unwrap().push((service, verdicts));
+                    let files = &files[service.group.as_str()];
+                    let verdicts = report(service, files, is_native);
+                    // The lock also guards the table, which keeps the rows of an interrupted campaign.
+                    let mut done = done.lock().unwrap();
+                    if !is_native {
+                        table::update(service, table::row(service, &files.origin(service).unwrap(), &verdicts));
+                    }
+                    done.push((service, verdicts));
                 }
             });
         }
     });
     let done = done.into_inner().unwrap();
-    if !is_native {
-        let rows = done.iter().map(|(service, verdicts)| {
-            let origin = files[service.group.as_str()].origin(service).unwrap();
-            (service.name.clone(), table::row(service, &origin, verdicts))
-        });
-        table::update(rows.collect());
-    }
     let failed = done.iter().filter(|(_, verdicts)| verdicts.failure().is_some()).map(|(service, _)| service);
     println!("{} of {} services passed", done.len() - failed.clone().count(), done.len());
     let unexplained = failed.filter(|service| is_native || service.cause.is_none());

@@ -26,11 +26,18 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
-    pub fn start(root: &Path, namespace: &Namespace, script: &str) -> anyhow::Result<Sandbox> {
+    /// `volume` is a directory of this host, and the path at which the script finds it.
+    pub fn start(
+        root: &Path,
+        volume: Option<[&Path; 2]>,
+        namespace: &Namespace,
+        script: &str,
+    ) -> anyhow::Result<Sandbox> {
         let (mount_point, errors) = (tempfile::tempdir()?, NamedTempFile::new()?);
         let mut command = Command::new("unshare");
         command.args(["--mount", "--uts", "--ipc", "--pid", "--kill-child"]).arg(project("tests/services/sandbox"));
         command.args([root, mount_point.path()]).arg(script).env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+        command.args(volume.into_iter().flatten());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors.reopen()?);
         confine(&mut command, Some(namespace))?;
         let mut child = command.spawn().context("cannot start `unshare`")?;

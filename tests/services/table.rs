@@ -9,16 +9,19 @@ use crate::trial::Verdicts;
 const PAGE: &str = "docs/reference/services.md";
 const BEGIN: &str = "<!-- begin: scripts/campaign services -->\n";
 const END: &str = "<!-- end -->\n";
-const HEAD: &str = "| service | what | from | does its job | survives the kill | replays | cause of the failure |\n\
-                    | --- | --- | --- | --- | --- | --- | --- |\n";
+const HEAD: &str = "| service | what | from | does its job | survives the kill | replays | restarts on its data \
+                    | cause of the failure |\n\
+                    | --- | --- | --- | --- | --- | --- | --- | --- |\n";
 
 /// A service's row. A failure without a known cause gets the trial's message.
 pub fn row(service: &Service, origin: &str, verdicts: &Verdicts) -> String {
-    let [job, failover, replay] = verdicts.all().map(|verdict| if verdict.is_ok() { "yes" } else { "**no**" });
+    let [job, failover, replay, restart] = verdicts.all().map(|verdict| if verdict.is_ok() { "yes" } else { "**no**" });
+    let restart = if service.data.is_some() { restart } else { "stores none" };
     let state = if service.port.is_none() && verdicts.failover.is_ok() { " (UDP)" } else { "" };
     let cause = verdicts.failure().map(|failure| service.cause.clone().unwrap_or(failure)).unwrap_or_default();
     let (Service { name, what, .. }, cause) = (service, cause.replace(['\n', '|'], " "));
-    format!("| {name} | {what} | {origin} | {job} | {failover}{state} | {replay} | {cause} |\n").replace("|  |", "| |")
+    format!("| {name} | {what} | {origin} | {job} | {failover}{state} | {replay} | {restart} | {cause} |\n")
+        .replace("|  |", "| |")
 }
 
 /// The text before the table, the table, and the text after it.
@@ -36,14 +39,14 @@ pub fn rows() -> BTreeMap<String, String> {
     rows.map(|row| (row.split('|').nth(1).expect("a name").trim().to_owned(), row.to_owned())).collect()
 }
 
-/// Replaces these rows, and keeps those of the other services.
-pub fn update(new: BTreeMap<String, String>) {
+/// Replaces a service's row, and keeps those of the other services.
+pub fn update(service: &Service, row: String) {
     let ([before, _, after], mut rows) = (page(), rows());
-    rows.extend(new);
-    let untried = |service: &Service| format!("| {} | {} | | | | | not tried yet |\n", service.name, service.what);
+    rows.insert(service.name.clone(), row);
+    let untried = |service: &Service| format!("| {} | {} | | | | | | not tried yet |\n", service.name, service.what);
     let row = |service: &Service| rows.remove(&service.name).unwrap_or_else(|| untried(service));
     let rows: Vec<String> = services().iter().map(row).collect();
-    let passed = rows.iter().filter(|row| row.ends_with("| yes | |\n")).count();
+    let passed = rows.iter().filter(|row| row.ends_with("| |\n")).count();
     let table = format!("**{passed} of {} services pass.**\n\n{HEAD}{}", rows.len(), rows.concat());
     fs::write(project(PAGE), [&before, BEGIN, &table, END, &after].concat()).expect("the page can be written");
 }
