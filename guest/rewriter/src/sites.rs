@@ -66,9 +66,9 @@ pub fn rewrite(
         redirections: BTreeMap::new(),
         unplaced: Vec::new(),
     };
-    for site in found.sites.iter().chain(recursive) {
+    for (index, site) in found.sites.iter().chain(recursive).enumerate() {
         (machine.progress)().then_some(()).ok_or(Error::Size)?;
-        rewriter.site(site);
+        rewriter.site(site, found.sites.get(index + 1..).unwrap_or_default());
     }
     rewriter.place_the_rest()?;
     rewriter.stubs.finish();
@@ -84,12 +84,13 @@ pub fn rewrite(
 }
 
 impl<'a> Rewriter<'a> {
-    fn site(&mut self, site: &PatchSite) {
+    fn site(&mut self, site: &PatchSite, later: &[PatchSite]) {
         let Some(one) = &Original::at(self.image, site.address) else { return };
         let done = match site.kind {
             Kind::Trapped { may_move } => return self.trap(one, may_move),
             Kind::SaveState { may_move } => return self.save_state(one, may_move),
             Kind::SystemCall => self.add(self.room.before(one), Work::SystemCall { resume: one.next_ip() }),
+            Kind::Jump if self.must_share_target(one, later) && self.safepoint_at_target(one) => true,
             Kind::Jump => {
                 self.unroll(one) || self.redirect(one) || self.safepoint_before(one) || self.safepoint_at_target(one)
             }
@@ -139,6 +140,15 @@ impl<'a> Rewriter<'a> {
         let Some(window) = self.room.after(jump.near_branch_target()) else { return false };
         let work = Work::Safepoint(window.range.start);
         self.add(Some(window), work)
+    }
+
+    /// Whether a later short jump to the same target has no room. The patch for this one must then serve both, instead of
+    /// taking the room there.
+    fn must_share_target(&self, jump: &Original, later: &[PatchSite]) -> bool {
+        let target = jump.near_branch_target();
+        let near = later.iter().take_while(|site| site.address.wrapping_sub(target) < 128);
+        let mut jumps = near.filter_map(|site| Original::at(self.image, site.address));
+        jumps.any(|other| other.near_branch_target() == target && self.room.around(&other).is_none())
     }
 
     fn unroll(&mut self, jump: &Original) -> bool {

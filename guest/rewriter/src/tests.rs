@@ -176,6 +176,17 @@ fn code_behind_a_pointer_traps_and_tables_stay() {
     }
 }
 
+/// The second backward jump has no room. An unrolled loop for the first one would leave its cycle without a safepoint.
+#[test]
+fn two_loops_share_a_safepoint_at_their_head() {
+    let file = compiled(r#"int main(void) { __asm__("1: cmp $999, %eax; js 2f; inc %eax; jmp 1b; 2: jnz 1b; ret"); }"#);
+    let rewritten = check_file("two loops", &file);
+    let stub = decode(rewritten.patches[0].bytes(), rewritten.patches[0].address).near_branch_target();
+    let mut code = Decoder::new(64, &rewritten.stubs[(stub - rewritten.stubs_at) as usize..], DecoderOptions::NONE);
+    let mut straight = code.iter().take_while(|one| one.flow_control() == FlowControl::Next);
+    assert!(straight.any(|one| one.memory_displacement32() == TARGETS.count));
+}
+
 #[test]
 fn all_ways_to_save_the_state() {
     let instructions = ["xsave", "xsave64", "xsaveopt", "xsavec64", "fxsave", "fxsave64", "fnstenv", "fnsave"];
