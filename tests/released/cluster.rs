@@ -7,7 +7,7 @@ use support::eventually;
 
 use crate::stored::RELEASES;
 
-/// Whether a JSON value has all that a released one has, apart from the ports that the system chooses.
+/// Whether JSON values have all that the released ones have, apart from the ports that the system chooses.
 fn covers(now: &str, released: &str) -> bool {
     fn has(now: &Value, released: &Value) -> bool {
         match released {
@@ -16,7 +16,9 @@ fn covers(now: &str, released: &str) -> bool {
             _ => now == released,
         }
     }
-    has(&serde_json::from_str(now).unwrap(), &serde_json::from_str(released).unwrap())
+    let all =
+        |text| Value::from_iter(serde_json::Deserializer::from_str(text).into_iter::<Value>().map(Result::unwrap));
+    has(&all(now), &all(released))
 }
 
 #[test]
@@ -42,7 +44,28 @@ fn a_project_of_a_lone_machine_starts_again_and_is_unchanged() {
 
         let member = run("lockstep run --name solo --network home --pull never -m 272 127.0.0.1:5000/program:1");
         assert!(member.contains("from the pulled image"), "{member}");
+        if release.is_at_least("0.5") {
+            services_share_their_vm_and_the_volume_of_their_directory(|command| run(&format!("cd pod; {command}")));
+        }
     }
+}
+
+fn services_share_their_vm_and_the_volume_of_their_directory(run: impl Fn(&str) -> String) {
+    let (greeting, marks) = ("from the pulled image\n", "from the directory\nbooted\n");
+    for (service, output) in
+        [("writer", [greeting, marks].concat().repeat(2) + "booted\n"), ("reader", greeting.repeat(2))]
+    {
+        let logs = format!("lockstep compose logs --no-log-prefix {service} 2>/dev/null");
+        assert_eq!(eventually(&logs, || Some(run(&logs)).filter(|it| it.len() >= output.len())), output);
+    }
+    let services = run("cat services.json");
+    eventually("they are listed as before", || {
+        covers(&run("lockstep compose ps --format json"), &services).then_some(())
+    });
+    // It would warn if it took the directory for changed.
+    let said = run("lockstep compose up -d");
+    assert!(said.contains("nothing changes") && !said.contains("warning"), "{said}");
+    assert_eq!(run("lockstep compose cp reader:/shared/marks - 2>/dev/null | tar -xO"), format!("{marks}booted\n"));
 }
 
 #[test]

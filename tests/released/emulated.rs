@@ -9,6 +9,7 @@ use lockstep::log::entry::Body;
 use lockstep::log::file::LogReader;
 use lockstep::machine::Revision;
 use lockstep::testbed::process::{self, Process};
+use lockstep_hypervisor::migration::snapshot;
 use serde_json::Value;
 use support::console::Console;
 use support::eventually;
@@ -49,6 +50,42 @@ fn the_back_end_process_replays_or_says_why_not() {
     RELEASES.iter().for_each(|release| runs_without_kvm(&release.unpack(None)));
 }
 
+#[test]
+fn early_writes_replay_and_reach_their_volume() {
+    if std::env::var_os(INSIDE).is_none() {
+        return start_emulated("emulated::early_writes_replay_and_reach_their_volume");
+    }
+    for release in RELEASES.iter().filter(|release| release.is_at_least("0.5")) {
+        let stored = release.unpack(None);
+        let state = snapshot::skip(&mut LogReader::open(&stored.path("early.snapshot")).unwrap()).unwrap().unwrap();
+        assert!(!state.machine.devices.early_writes().is_empty());
+        let result = &stored.json("replay --json early.log --root root.img")[0];
+        assert!(result["equivalent"] == true && result["digests"].as_u64() > Some(0), "{result}");
+
+        let disk = "--root root.img --disk chain://marks,format=volumes";
+        stores_its_early_writes(stored, &format!("restore early --host beta --replace {disk}"));
+        let from_snapshot = format!("run --detached --from early.snapshot -v marks:/data {disk},force");
+        stores_its_early_writes(release.unpack(None), &from_snapshot);
+    }
+}
+
+/// Continues the guest whose last line has not reached its volume.
+fn stores_its_early_writes(stored: Stored, words: &str) {
+    let stored = stored.with_arbiter("early-catalogue");
+    let _nodes = [1, 2].map(|node| {
+        let addresses = format!("--listen 127.0.0.1:772{node} --nbd 127.0.0.1:0");
+        let node = stored.start(&format!("store {addresses} --data early-node-{node} --snapshot-every 0"));
+        node.hears("that it listens", |line| line.contains("NBD at").then_some(())).unwrap();
+        node
+    });
+    let guest = Guest::start(&stored, words);
+    guest.console.shows("2 early");
+    // The next boot finds only what the volume has.
+    stored.run_when_ready(&format!("reset {CONTROL}"));
+    guest.console.shows("booted\nstable\nearly\nbooted\n");
+    guest.stop();
+}
+
 fn start_emulated(test: &str) {
     let this = std::env::current_exe().unwrap();
     let on_path = |name: &str| {
@@ -61,7 +98,7 @@ fn start_emulated(test: &str) {
         .args(["ip", "tar", "xz"].map(on_path))
         .args(RELEASES.map(|release| release.archive()))
         // Its clock stands still while other tests have the processors, but this limit does not.
-        .env("EMULATE_LIMIT", "1400")
+        .env("EMULATE_LIMIT", "2300")
         // For `iretq` at ring 3, QEMU 7.2 reads the stack as ring 0 does, which SMAP forbids in a stub.
         .env("EMULATE_OPTIONS", "clearcpuid=smap")
         .output()
@@ -127,6 +164,10 @@ fn runs_without_kvm(stored: &Stored) {
         for log in ["transcript.log", "pair.log", "linux.log --root root.img"] {
             let (_, result) = replay(stored, &format!("--backend process {log}"));
             assert!(result["digests"].as_u64() > Some(0), "{log}: {result}");
+        }
+        for backend in ["process", "kvm"].iter().filter(|_| stored.release.is_at_least("0.5")) {
+            let (output, result) = replay(stored, &format!("--backend {backend} process.log --root root.img"));
+            assert!(output.contains("1 one") && result["digests"].as_u64() > Some(0), "{output}{result}");
         }
     } else {
         let refusal = stored.start("replay --backend process transcript.log").succeeds().unwrap_err();

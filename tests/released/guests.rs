@@ -4,6 +4,7 @@ use std::fs;
 
 use lockstep::guest;
 use lockstep::log::file::LogReader;
+use lockstep_hypervisor::status::kernel::Kernel;
 
 use crate::stored::RELEASES;
 
@@ -21,6 +22,14 @@ fn built_in_images_have_no_path_of_the_building_machine() {
 }
 
 #[test]
+fn the_built_in_kernel_names_this_version() {
+    assert_eq!(Kernel::of(guest::LINUX), Kernel { is_ours: true, version: Some(env!("CARGO_PKG_VERSION").into()) });
+    for other in [guest::IMAGE, &guest::LINUX[..100], b""] {
+        assert_eq!(Kernel::of(other), Kernel::default());
+    }
+}
+
+#[test]
 fn released_images_run_as_files() {
     for release in RELEASES {
         let stored = release.unpack(None);
@@ -32,6 +41,8 @@ fn released_images_run_as_files() {
             stored.run("run --disk pair.img,cache=writeback --guest apps.elf -- disk verify seed=2 size=65536");
         assert!(output.contains("disk: verified 30 operations, ok"), "{output}");
         if release.has_store {
+            let Kernel { is_ours, version } = Kernel::of(&image("linux.log"));
+            assert!(is_ours && version.is_none_or(|version| version.starts_with(release.number)));
             fs::write(stored.path("linux.elf"), image("linux.log")).unwrap();
             let output = stored.run("run --guest linux.elf --root root.img -- /program");
             assert!(output.contains("from the root image"), "{output}");

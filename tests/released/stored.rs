@@ -25,11 +25,12 @@ pub struct Release {
 }
 
 /// All releases, the oldest first.
-pub const RELEASES: [Release; 4] = [
+pub const RELEASES: [Release; 5] = [
     Release { number: "0.1", revision: Revision::V3, has_store: false, has_roster: false, has_compose: false },
     Release { number: "0.2", revision: Revision::V4, has_store: true, has_roster: false, has_compose: false },
     Release { number: "0.3", revision: Revision::V5, has_store: true, has_roster: true, has_compose: false },
     Release { number: "0.4", revision: Revision::V5, has_store: true, has_roster: true, has_compose: true },
+    Release { number: "0.5", revision: Revision::V5, has_store: true, has_roster: true, has_compose: true },
 ];
 
 /// The numbers and commits of the releases.
@@ -44,6 +45,11 @@ pub fn in_project(path: &str) -> PathBuf {
 }
 
 impl Release {
+    /// Whether it is the release with this number, or a later one.
+    pub fn is_at_least(&self, number: &str) -> bool {
+        table().skip_while(|row| row.0 != number).any(|row| row.0 == self.number)
+    }
+
     pub fn archive(&self) -> PathBuf {
         let (_, commit) = table().find(|(number, _)| *number == self.number).expect("the release is listed");
         in_project(&format!("tests/released/{commit}.tar.xz"))
@@ -56,7 +62,7 @@ impl Release {
         let mut tar = Command::new("tar");
         tar.args(["--no-same-owner", "-mxJf"]).arg(self.archive()).current_dir(directory.path());
         Process::start("tar", tar, None).unwrap().succeeds().unwrap();
-        Stored { release: self, directory, namespace }
+        Stored { release: self, directory, namespace, arbiter: None }
     }
 }
 
@@ -65,11 +71,17 @@ pub struct Stored {
     pub release: Release,
     directory: TempDir,
     pub namespace: Option<Namespace>,
+    arbiter: Option<PathBuf>,
 }
 
 impl Stored {
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
+    }
+
+    /// Makes one of their directories the arbiter of all commands.
+    pub fn with_arbiter(self, name: &str) -> Self {
+        Stored { arbiter: Some(self.path(name)), ..self }
     }
 
     /// Starts `lockstep` in their directory. `@` in the words stands for that directory.
@@ -80,6 +92,7 @@ impl Stored {
         // Not the keys of the test bed or of the user, nor the images that this host knows.
         command.env_clear().env("HOME", self.directory.path());
         command.envs(std::env::var_os("LOCKSTEP_BACKEND").map(|name| ("LOCKSTEP_BACKEND", name)));
+        command.envs(self.arbiter.iter().map(|path| ("LOCKSTEP_ARBITER", path)));
         Process::start(&format!("lockstep {words}"), command, self.namespace.as_ref()).unwrap()
     }
 

@@ -64,6 +64,7 @@ services:
     image: 127.0.0.1:5000/program:1
     restart: always
     mem_limit: 272m
+    stdin_open: true
     environment: {KEPT: secret}
     volumes: ["data:/data", "./greeting:/greeting:ro"]
     x-lockstep: {cpu: x86-64}
@@ -78,6 +79,34 @@ echo 'from the project' >greeting
     lockstep compose ps --format json >services.json
     lockstep network --local create home
     lockstep run --name solo --network home -m 272 127.0.0.1:5000/program:1 </dev/null
+)
+
+# Its second project has services that share a VM, because they share a directory of the host, which becomes a volume.
+mkdir -p pod/data
+cd pod
+cat >compose.yaml <<'END'
+name: pod
+x-program: &program {image: "127.0.0.1:5000/program:1", restart: always, mem_limit: 272m, stdin_open: true}
+services:
+  writer:
+    <<: *program
+    volumes: ["./data:/data"]
+    x-lockstep: {cpu: x86-64}
+  reader:
+    <<: *program
+    volumes: ["./data:/shared:ro"]
+    read_only: true
+    shm_size: 1m
+    ulimits: {nofile: 100}
+    extra_hosts: ["given:192.0.2.1"]
+END
+echo 'from the directory' >data/marks
+(
+    HOME=/run/stored/user
+    lockstep compose up -d
+    waits sh -c 'lockstep compose logs writer | grep booted'
+    waits sh -c 'lockstep compose logs reader | grep pulled'
+    lockstep compose ps --format json >services.json
 )
 
 # The third has a roster and one host, with a pulled image, a named volume, a network, and a VM's output.

@@ -1,5 +1,5 @@
 /* The Linux program in the stored files: prints /greeting, then every line of its input with the number of lines so
- * far. With a volume at /data, it adds a mark there at each boot, and prints all marks.
+ * far. With a volume at /data, it adds a mark there at each boot, prints all marks, and adds each line too.
  * It has no C library, so that the files hold only the project's own code. */
 
 enum { READ = 0, WRITE = 1, OPEN = 2, EXIT = 60, FSYNC = 74 };
@@ -24,6 +24,10 @@ void _start(void) {
     line[1] = ' ';
     while ((length = call(READ, 0, (long)(line + 2), sizeof line - 2)) > 0) {
         line[0]++;
+        if (marks >= 0) {
+            call(WRITE, marks, (long)(line + 2), length);
+            call(FSYNC, marks, 0, 0);
+        }
         call(WRITE, 1, (long)line, length + 2);
     }
     call(EXIT, 0, 0, 0);

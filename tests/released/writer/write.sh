@@ -130,6 +130,35 @@ if has store; then
     crash "$running" "$node"
 fi
 
+if lockstep run --help | grep -q -e --backend; then
+    # The Linux program on the back end `process`.
+    guest process record --backend process --detached --log process.log --memory 272 --root root.img -- /program
+    waits shows 'from the root image'
+    types one
+    waits shows '1 one'
+    stop
+
+    # Early writes that are only in a machine log and a recording: the volume's node hangs, and then all processes fail.
+    # The machine log goes to the node without the volume.
+    mkdir early-catalogue
+    export LOCKSTEP_ARBITER=/stored/early-catalogue
+    start early-node-1 store --id 1 --listen 127.0.0.1:7721 --nbd 127.0.0.1:0 --data early-node-1 --snapshot-every 0
+    node=$!
+    start early-node-2 store --id 2 --listen 127.0.0.1:7722 --nbd 127.0.0.1:0 --data early-node-2 --snapshot-every 0
+    other=$!
+    waits lockstep volume create marks --size 16M --chain 2
+    guest early primary --name early --host alpha --start-alone --log-quorum 1/1 --log early.log --digest-interval 200 \
+        --memory 272 -v marks:/data --root root.img -- /program
+    waits shows booted
+    types stable
+    waits shows '1 stable'
+    kill -STOP "$other"
+    types early
+    sleep 2
+    lockstep snapshot $control early.snapshot
+    crash "$running" "$node" "$other"
+fi
+
 if has keys; then
     lockstep keys init keys
     lockstep keys issue --directory keys --role host,storage,arbiter alpha
