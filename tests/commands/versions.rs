@@ -6,6 +6,7 @@ use std::process::Command;
 use lockstep::cluster::versions::{Kind, ProcessVersion};
 use lockstep::replication::message as pair;
 use lockstep::testbed::process::{Process, lockstep, program};
+use lockstep_cluster::health::kernels::BootedBy;
 use lockstep_ensemble::peer::message as arbiters;
 use lockstep_store::wire as storage;
 
@@ -14,7 +15,7 @@ type Spoken = (u32, RangeInclusive<u32>);
 
 #[test]
 fn this_build_and_the_previous_release_accept_what_the_other_sends() {
-    // The last column changes with each release, together with `released` in `scripts/campaign`.
+    // The last column changes with each release, together with `packaging/releases.tsv`.
     let protocols: [(&str, Spoken, Spoken); 4] = [
         ("the logging channel", (pair::VERSION, pair::ACCEPTED), (9, 9..=9)),
         ("the arbiters' protocol", (arbiters::VERSION, arbiters::ACCEPTED), (1, 1..=1)),
@@ -56,6 +57,13 @@ fn a_reported_version_tells_its_release() {
     }
     assert_eq!(release_of(Some("unknown")), None);
     assert_eq!(release_of(None), None);
+}
+
+#[test]
+fn only_a_guest_of_an_older_version_needs_a_restart() {
+    for (guest, is_older) in [("0.9.3", true), ("0.10.0", true), ("0.10.1", false), ("1.0.0", false)] {
+        assert_eq!(BootedBy::Version(guest.into()).is_older_than("0.10.1+12345678"), Some(is_older), "{guest}");
+    }
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests that the README's cluster, made by the previous release, is upgraded as `docs/guide/upgrading.md` says, under
 //! load. At the end all hosts lose their power, so that the new release reads what the previous one has stored.
+//! Through all that, `lockstep versions` knows that the guest has the old kernel, until it is restarted as advised.
 
 use lockstep::testbed::process::program;
 use support::net::tellers::{Tellers, audit};
@@ -26,9 +27,18 @@ fn the_readmes_cluster_is_upgraded_under_load() {
         let has_line = |output: &String| output.lines().any(|it| it.starts_with(&line));
         eventually(&line, || computers.start("you", "lockstep versions").ends().ok().filter(has_line));
     };
+    let advice = || {
+        let output = computers.run("you", "lockstep versions");
+        output.lines().find(|line| line.starts_with("`db`")).map(str::to_owned)
+    };
+    let replicas_say = |field: &str| {
+        let output = || computers.run("you", "lockstep versions --json");
+        eventually(field, || (output().matches(field).count() == 2).then_some(()));
+    };
     settles("the previous release runs PostgreSQL");
     computers.install("you", &program());
     settles("the new command line works with it");
+    eventually("the advice", || advice().filter(|line| line.contains("Upgrade all hosts, then restart it")));
 
     for (done, host) in HOSTS.into_iter().enumerate() {
         computers.install(host, &program());
@@ -43,6 +53,7 @@ fn the_readmes_cluster_is_upgraded_under_load() {
     for command in [replace_backup, "lockstep switch db", replace_backup] {
         computers.run("you", command);
         settles(command);
+        replicas_say(r#""needs_restart":true"#);
     }
     are_new(11);
 
@@ -50,6 +61,10 @@ fn the_readmes_cluster_is_upgraded_under_load() {
     HOSTS.iter().for_each(|host| drop(computers.run(host, "true")));
     settles("the VM is restored from a log that both releases have written");
     let committed = tellers.end();
-    computers.run("you", "lockstep stop db && lockstep protect db --boot-anew");
+    let restart = eventually("the advice", || Some(advice()?.split_once("Restart it: ")?.1.to_owned()));
+    replicas_say(r#""needs_restart":true"#);
+    computers.run("you", &restart);
+    replicas_say(&format!(r#""booted_by":"{}""#, env!("CARGO_PKG_VERSION")));
+    eventually("no advice", || advice().is_none().then_some(()));
     assert_eq!(audit(&computers), committed, "what the new kernel finds, and what was committed");
 }
