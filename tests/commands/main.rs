@@ -16,6 +16,7 @@ mod console_wire;
 mod divergence;
 mod documentation;
 mod dokuwiki;
+mod gitea;
 mod guides;
 mod health;
 mod kernel_layers;

@@ -75,11 +75,11 @@ pub fn listens(computers: &Computers) -> Option<()> {
 }
 
 /// Cuts a host's power while each visitor, who has a name, repeats a `visit`. Returns what the visits have returned.
-pub fn while_host_is_lost(
+pub fn while_host_is_lost<V: Send>(
     computers: &Computers,
     host: &str,
-    visitors: &mut [(&str, Visitor); 2],
-    visit: fn(&mut Visitor, &str) -> String,
+    visitors: &mut [(&str, V); 2],
+    visit: fn(&mut V, &str) -> String,
 ) -> Vec<String> {
     eventually("all is protected", || has_healed(computers).then_some(()));
     println!("{}", computers.run("you", "lockstep vms"));
