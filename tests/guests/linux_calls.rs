@@ -87,3 +87,12 @@ fn filters_log_what_they_are_asked_to_and_a_direct_datagram_takes_no_router() {
     assert_eq!(logged, ["system call 102: 0x7ffc0000", "system call 110: 0x50001"], "{said}");
     assert_eq!(output.status.code(), Some(0), "{said}");
 }
+
+#[test]
+fn raw_sockets_receive_and_send_segments_of_tcp() {
+    let directory = tempfile::tempdir().unwrap();
+    let image = support::linux::compiled_image(directory.path(), include_str!("programs/raw_tcp.c"));
+    let guest = lockstep(["run", "--root", &image, "--", "/program"]);
+    let output = Process::start("guest", guest, None).and_then(Process::output).unwrap();
+    assert!(output.status.success(), "{output:?}");
+}

@@ -122,10 +122,10 @@ impl Stack {
                 (Endpoint { ip: about.from, port: port(0) }, Endpoint { ip: about.to, port: port(2) });
             let mtu = u32::from_be_bytes(*word) & if v4 { 0xffff } else { u32::MAX };
             let notice = Notice { error, hard, kind, code, mtu, reporter: header.from, local, remote, quoted };
-            match about.protocol {
-                protocol::TCP => self.notify_connection(&notice),
-                number => self.notify_datagrams(number, notice),
+            if about.protocol == protocol::TCP {
+                self.notify_connection(&notice);
             }
+            self.notify_datagrams(about.protocol, notice);
         } else if !v4 {
             self.ip.receive_discovery(&header, message);
         }

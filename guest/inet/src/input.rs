@@ -60,7 +60,8 @@ impl Stack {
         let Some(packet) = packet::parse_v4(bytes).or_else(|| packet::parse_v6(bytes)) else { return };
         self.ip.statistics.of(packet.header.to).ip.count_received(bytes.len());
         let to_many = packet.header.to.is_multicast() || self.ip.is_broadcast(packet.header.to);
-        self.deliver(&packet, Arrival { device, checked: true, to_many });
+        // A raw socket may have sent a segment with a wrong checksum.
+        self.deliver(&packet, Arrival { device, checked: packet.header.protocol != protocol::TCP, to_many });
     }
 
     fn deliver(&mut self, packet: &Packet, arrival: Arrival) {

@@ -12,7 +12,7 @@ use crate::input::Arrival;
 use crate::ip::packet::{Header, Packet, as_v6, protocol};
 use crate::secret::Purpose;
 use crate::socket::{Owner, Role, Socket};
-use crate::{Device, Endpoint, Error, Hop, Id, Link, NEVER, Offload, Route, Stack};
+use crate::{Device, Endpoint, Error, Hop, Id, Link, NEVER, Offload, Protocol, Route, Stack};
 
 /// The most data of a packet that the card splits: what fits into an IPv4 packet with the longest TCP header.
 const BURST: u64 = 65535 - 20 - 60;
@@ -253,8 +253,24 @@ impl Stack {
         let bytes = range.len() + 52;
         self.ip.count_looped(bytes);
         self.ip.statistics.count_looped_segment(local.ip, bytes);
-        self.receive_segment(&Incoming { local, remote, device: Device::of(local.ip), segment, data });
+        let incoming = Incoming { local, remote, device: Device::of(local.ip), segment, data };
+        if !self.ports.at(Protocol::Raw(protocol::TCP), protocol::TCP.into()).is_empty() {
+            self.copy_to_raw_sockets(&incoming);
+        }
+        self.receive_segment(&incoming);
         self.scratch = scratch;
+    }
+
+    /// A segment within this machine becomes a packet only for raw sockets.
+    fn copy_to_raw_sockets(&mut self, &Incoming { local, remote, device, segment, data }: &Incoming) {
+        let header = Header { dont_fragment: true, ..Header::new(remote.ip, local.ip, protocol::TCP) };
+        let mut payload = segment.to_bytes([remote.port, local.port]);
+        if payload.try_reserve_exact(data.len()).is_ok() {
+            payload.extend_from_slice(data);
+            header.fill_checksum(&mut payload, CHECKSUM);
+            let packet = Packet { header, fragment: None, payload: &payload };
+            self.receive_raw(&packet, Arrival { device, checked: true, to_many: false });
+        }
     }
 
     /// Gives a connection its turn at the card, which has room.

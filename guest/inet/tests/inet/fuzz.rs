@@ -81,6 +81,7 @@ fn call(network: &mut Network, side: usize, open: &mut Vec<Id>) {
             Protocol::Udp,
             Protocol::Echo,
             Protocol::Raw(1),
+            Protocol::Raw(6),
             Protocol::Raw(58),
         ];
         let (protocol, v6) = (pick(network, &protocols), pick(network, &[false, true]));

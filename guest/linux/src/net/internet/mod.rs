@@ -93,8 +93,8 @@ pub fn open(class: Class) -> Answer<Rc<dyn Protocol>> {
         (SOCK_STREAM, 0 | SOL_TCP) => (inet::Protocol::Tcp, SOL_TCP),
         (SOCK_DGRAM, 0 | SOL_UDP) => (inet::Protocol::Udp, SOL_UDP),
         (SOCK_DGRAM, number) if number == icmp => (inet::Protocol::Echo, icmp),
-        // Segments of TCP within the machine are never packets. Protocol 255 would need headers from the program.
-        (SOCK_RAW, number @ 1..255) if number != SOL_TCP => {
+        // Protocol 255 would need headers from the program.
+        (SOCK_RAW, number @ 1..255) => {
             credentials::require(CAP_NET_RAW)?;
             (inet::Protocol::Raw(number as u8), number)
         }
