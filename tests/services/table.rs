@@ -9,6 +9,7 @@ use crate::trial::Verdicts;
 const PAGE: &str = "docs/reference/services.md";
 const BEGIN: &str = "<!-- begin: scripts/campaign services -->\n";
 const END: &str = "<!-- end -->\n";
+const UNTRIED: &str = "| not tried yet |\n";
 const HEAD: &str = "| service | what | from | does its job | survives the kill | replays | restarts on its data \
                     | cause of the failure |\n\
                     | --- | --- | --- | --- | --- | --- | --- | --- |\n";
@@ -43,10 +44,12 @@ pub fn rows() -> BTreeMap<String, String> {
 pub fn update(service: &Service, row: String) {
     let ([before, _, after], mut rows) = (page(), rows());
     rows.insert(service.name.clone(), row);
-    let untried = |service: &Service| format!("| {} | {} | | | | | | not tried yet |\n", service.name, service.what);
+    let untried = |service: &Service| format!("| {} | {} | | | | | {UNTRIED}", service.name, service.what);
     let row = |service: &Service| rows.remove(&service.name).unwrap_or_else(|| untried(service));
     let rows: Vec<String> = services().iter().map(row).collect();
     let passed = rows.iter().filter(|row| row.ends_with("| |\n")).count();
-    let table = format!("**{passed} of {} services pass.**\n\n{HEAD}{}", rows.len(), rows.concat());
+    let untried = rows.iter().filter(|row| row.ends_with(UNTRIED)).count();
+    let rest = if untried == 0 { String::new() } else { format!(" {untried} more were not tried yet.") };
+    let table = format!("**{passed} of {} services pass.**{rest}\n\n{HEAD}{}", rows.len() - untried, rows.concat());
     fs::write(project(PAGE), [&before, BEGIN, &table, END, &after].concat()).expect("the page can be written");
 }
