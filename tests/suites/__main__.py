@@ -97,7 +97,9 @@ def report(suite: Suite, units: Sequence[str]) -> bool:
         print(line)
     print(f"{suite.name}: {ran} of {len(units)} units have run; their output is in {suite.directory}/results")
     for side in dict.fromkeys(side for side, _ in total.counts):
-        print(f"  {side}: " + ", ".join(f"{total.counts[side, result]} {result}" for result in ("pass", "fail", "skip")))
+        print(
+            f"  {side}: " + ", ".join(f"{total.counts[side, result]} {result}" for result in ("pass", "fail", "skip"))
+        )
     print(f"  differences: {len(total.expected)} expected, {len(total.unexpected)} unexpected")
     return ran == len(units) and not total.unexpected
 

@@ -53,7 +53,7 @@ class Comparison:
 def results(suite: Suite, unit: str, side: Side) -> dict[str, str]:
     tests = sorted(suite.parse(log_path(suite, unit, side).read_text()), key=lambda test: SEVERITY.index(test[1]))
     # Some names contain the address of an object.
-    return {re.sub(r"(?<=at )0x[0-9a-f]+", "ADDRESS", name): result for name, result in tests}
+    return {re.sub(r"(?<=at )0x[0-9a-f]+|0x[0-9a-f]{10,12}\b", "ADDRESS", name): result for name, result in tests}
 
 
 def compare(suite: Suite, unit: str) -> Comparison | None:
@@ -85,6 +85,7 @@ def compare(suite: Suite, unit: str) -> Comparison | None:
     for test in sorted(tests["native"] | tests["guest"]):
         add(test, tests["native"].get(test, "missing"), tests["guest"].get(test, "missing"))
     # Failed tests on only one side explain another status.
-    if ("fail" in tests["native"].values()) == ("fail" in tests["guest"].values()):
+    failed = {side: {test for test, result in tests[side].items() if result == "fail"} for side in sides}
+    if failed["native"] == failed["guest"]:
         add("status", str(status["native"]), str(status["guest"]))
     return comparison

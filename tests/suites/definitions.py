@@ -38,7 +38,12 @@ class Go(Suite):
         return output(toolchain / "bin/go", *arguments, cwd=self.directory, env=env)
 
     def add_files(self) -> None:
-        for path in Path(self.go("env", "GOROOT").strip()).iterdir():
+        goroot = Path(self.go("env", "GOROOT").strip())
+        # Some tests read their source where it was compiled.
+        link = self.root / goroot.relative_to("/")
+        link.parent.mkdir(parents=True)
+        link.symlink_to("/suite/go")
+        for path in goroot.iterdir():
             if path.name not in ("bin", "pkg"):
                 link_tree(path, self.files / "go" / path.name)
         tested = self.go("list", "-f", "{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}", "std")
@@ -55,10 +60,18 @@ class Go(Suite):
             link_tree(program, linked)
 
     def script(self, unit: str) -> str:
-        return f"cd go/src/{unit} && GOROOT=/suite/go /suite/programs/{unit}.test -test.short -test.v -test.timeout=30m"
+        program = f"/suite/programs/{unit}.test"
+        script = f"cd go/src/{unit} && GOROOT=/suite/go {program} -test.short -test.v -test.timeout=30m"
+        if unit == "runtime/pprof":
+            # This test repeats until a signal arrives in `time.now`, and in a guest none does.
+            script += f""" -test.run "^($({program} -test.list . | grep -vx TestTimeVDSO | paste -sd '|'))$" """
+        return script
 
     def parse(self, text: str) -> Iterable[tuple[str, str]]:
-        return [(name, result.lower()) for result, name in re.findall(r"--- (PASS|FAIL|SKIP): (\S+) \(", text)]
+        lines = re.findall(r"^(.*)--- (PASS|FAIL|SKIP): (\S+) \(", text, re.M)
+        # Deeper lines are quoted from a child process, which may fail on purpose.
+        own = (line for line in lines if not line[0].startswith("    " * (line[2].count("/") + 1)))
+        return [(name, result.lower()) for _, result, name in own]
 
 
 class CPython(Suite):
@@ -157,8 +170,8 @@ class Clang(Suite):
             wanted = "*/gcc/testsuite/gcc.c-torture/execute"
             output("tar", "-xf", archive, "-C", work, "--strip-components=5", "--wildcards", wanted)
             sources = sorted(source.name for source in Path(work).glob("*.c"))
-            # Clang rejects some of GCC's extensions. One call compiles all the others.
-            output("sh", "-c", 'clang-14 -fintegrated-cc1 -w -O2 -fwrapv -c "$@" || :', "sh", *sources, cwd=Path(work))
+            # Clang rejects some of GCC's extensions.
+            output("sh", "-c", 'clang-14 -w -O2 -fwrapv -c "$@" || :', "sh", *sources, cwd=Path(work))
             link = 'for file in *.o; do gcc -fuse-ld=gold "$file" -lm -o "$1/${file%.o}" || :; done'
             output("sh", "-c", link, "sh", self.files, cwd=Path(work))
         print(f"{self.name}: {len(os.listdir(self.files))} of {len(sources)} programs can be built")

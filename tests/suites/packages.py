@@ -82,7 +82,12 @@ def debian_source(package: str) -> Path:
         line = "deb-src $(REPO_URI) $(RELEASE) $(COMPONENT)"
         sources = output("apt-get", "indextargets", "--format", line, "Origin: Debian", "Identifier: Packages")
         (apt / "sources.list").write_text(sources)
-        places = f"Etc::SourceList={apt}/sources.list", "Etc::SourceParts=-", f"State::Lists={apt}/lists", f"Cache={apt}"
+        places = (
+            f"Etc::SourceList={apt}/sources.list",
+            "Etc::SourceParts=-",
+            f"State::Lists={apt}/lists",
+            f"Cache={apt}",
+        )
         command = [*APT, *(f"-oDir::{place}" for place in places)]
         output(*command, "update")
         output(*command, "source", "--download-only", package, cwd=apt)

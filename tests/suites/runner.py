@@ -113,7 +113,9 @@ def run_in_guest(suite: Suite, units: Sequence[str], lockstep: Path) -> None:
     recording = suite.directory / f"{digest(*units)}.recording"
     options = "--log", recording, "--overwrite", "--root", suite.image, "--memory", str(suite.memory_mib)
     timeout_s = batch_timeout_s(suite, units)
-    text, error = run_isolated("the guest", [lockstep, "record", *options, "--", *batch_command(suite, units)], timeout_s)
+    text, error = run_isolated(
+        "the guest", [lockstep, "record", *options, "--", *batch_command(suite, units)], timeout_s
+    )
     if not error:
         _, error = run_isolated("the replay", [lockstep, "replay", recording, "--root", suite.image], timeout_s)
     keep(suite, units, "guest", text, error and f"{error} (see {recording})")
