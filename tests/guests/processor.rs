@@ -50,6 +50,19 @@ fn registers_survive_preemptions_and_signals_at_every_level() {
     }
 }
 
+#[test]
+fn a_replay_finds_its_image_after_a_copy_was_used_and_deleted() {
+    let directory = tempfile::tempdir().unwrap();
+    let image = compiled_image(directory.path(), "int main(void) { return 0; }");
+    let (copy, log) = (directory.path().join("copy"), directory.path().join("log"));
+    recorded_and_replayed(&log, &["--root", &image, "--", "/program"]);
+    std::fs::copy(&image, &copy).unwrap();
+    assert!(lockstep(&["replay", "--root", path(&copy), path(&log)]).status.success());
+    std::fs::remove_file(copy).unwrap();
+    let replayed = lockstep(&["replay", path(&log)]);
+    assert!(replayed.status.success(), "{}", text(&replayed));
+}
+
 /// Spins in generated code, then writes 512 pages at random. The time between two ticks is too short for their faults.
 const SCATTERING: &str = r#"
 #include <stdio.h>

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
+use lockstep_machine::machine::root_index;
 use lockstep_machine::os::task;
 use tokio::time::Instant;
 
@@ -63,7 +64,7 @@ impl Need {
     fn of_replica(id: RootId, guest: Option<&Guest>) -> Self {
         let used = || {
             let index = cache::directory().filter(|_| guest.is_none_or(|guest| guest.image.is_none()))?;
-            let path = fs::read_link(index.join(cache::INDEX).join(id.to_string())).ok()?;
+            let path = root_index::paths(&index.join(cache::INDEX), id.digest).into_iter().next()?;
             Some((path.clone(), fs::metadata(path).and_then(|found| found.modified()).ok()?))
         };
         Need { id, file: own_file(guest).or_else(used) }

@@ -25,6 +25,8 @@ pub mod processors;
 pub(crate) mod ram;
 pub mod revision;
 pub mod root_image;
+#[doc(hidden)]
+pub mod root_index;
 pub mod run;
 pub mod safe_mode;
 pub mod safepoint;

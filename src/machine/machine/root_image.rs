@@ -4,10 +4,9 @@
 //! the image. With an [index](keep_index), later processes find it without opening it first.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::num::NonZero;
-use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -16,6 +15,7 @@ use lockstep_abi::root_image::{MAGIC, SUPERBLOCK};
 use nix::sys::mman::{MapFlags, ProtFlags, mmap, mprotect, munmap};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::root_index;
 use super::snapshot::RootImageId;
 
 /// The word on a guest's command line with which a reset makes KVM forget its translations to the root image. The logs
@@ -68,28 +68,13 @@ unsafe impl Sync for RootImage {}
 
 static OPEN: Mutex<BTreeMap<u128, Arc<RootImage>>> = Mutex::new(BTreeMap::new());
 
-/// Directory with the paths of images: symbolic links, each named after the digest of its image.
+/// The directory of the [index](root_index).
 static INDEX: OnceLock<PathBuf> = OnceLock::new();
 
 /// Stores the paths of opened images in this directory, and uses it to find images that this process has not opened.
 /// Only the first call has an effect.
 pub fn keep_index(directory: PathBuf) {
     let _ = INDEX.set(directory);
-}
-
-/// Adds an image to the index. A failure is not fatal: without the index, users must name the image themselves.
-fn remember(path: &Path, id: RootImageId) -> io::Result<()> {
-    let Some(index) = INDEX.get() else { return Ok(()) };
-    let link = index.join(format!("{:032x}", id.digest));
-    let path = fs::canonicalize(path)?;
-    if fs::read_link(&link).is_ok_and(|known| known == path) {
-        return Ok(());
-    }
-    fs::create_dir_all(index)?;
-    // Replaced atomically, because other processes may read the index.
-    let new = index.join(format!("{:032x}.{}", id.digest, std::process::id()));
-    symlink(path, &new)?;
-    fs::rename(new, link)
 }
 
 /// Opens an image so that [`find`] can return it. Reads the whole file to compute its digest.
@@ -108,7 +93,8 @@ pub fn open(path: &Path) -> Result<RootImageId, RootImageError> {
     }
     image.id.digest = xxh3_128(image.contents());
     let id = image.id;
-    if let Err(error) = remember(path, id) {
+    // Without the index, users must name the image themselves.
+    if let Some(Err(error)) = INDEX.get().map(|index| root_index::add(index, id.digest, path)) {
         tracing::debug!("cannot remember the path of the root image {}: {error}", path.display());
     }
     // A panic elsewhere cannot leave a partial entry in the map.
@@ -125,9 +111,8 @@ pub fn find(id: RootImageId) -> Result<Arc<RootImage>, RootImageError> {
     if let Some(image) = find_open() {
         return Ok(image);
     }
-    let known = INDEX.get().and_then(|index| fs::read_link(index.join(format!("{:032x}", id.digest))).ok());
-    // The file may be missing, or may have been replaced.
-    known.and_then(|path| open(&path).ok()).and_then(|_| find_open()).ok_or(RootImageError::Missing(id))
+    let mut known = INDEX.get().into_iter().flat_map(|index| root_index::paths(index, id.digest));
+    known.find_map(|path| open(&path).ok().and_then(|_| find_open())).ok_or(RootImageError::Missing(id))
 }
 
 impl RootImage {

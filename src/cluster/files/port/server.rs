@@ -10,6 +10,7 @@ use std::time::UNIX_EPOCH;
 
 use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
+use lockstep_machine::machine::root_index;
 use lockstep_machine::os::task;
 use lockstep_store::space::FileSystem;
 use lockstep_store::space::usage::FileSystemUsage;
@@ -222,11 +223,10 @@ fn open_from(directory: &Path, name: &str, from: u64) -> io::Result<(File, u64)>
 /// `--root`. Its file may have been replaced since.
 fn open_used_image(data: &Path, name: &str, from: u64) -> io::Result<(File, u64)> {
     let index = cache::directory().unwrap_or_else(|| data.join(cache::BELOW_CACHE_HOME)).join(cache::INDEX);
-    let digest = name.strip_suffix(".img").ok_or(ErrorKind::NotFound)?;
-    let path = fs::read_link(index.join(digest))?;
-    if !path.is_file() || RootId::of(&path)?.to_string() != digest {
-        return Err(ErrorKind::NotFound.into());
-    }
+    let digest = name.strip_suffix(".img").and_then(|digest| u128::from_str_radix(digest, 16).ok());
+    let digest = digest.ok_or(ErrorKind::NotFound)?;
+    let is_intact = |path: &PathBuf| RootId::of(path).is_ok_and(|found| found.digest == digest);
+    let path = root_index::paths(&index, digest).into_iter().find(is_intact).ok_or(ErrorKind::NotFound)?;
     let (directory, name) =
         path.parent().zip(path.file_name().and_then(|name| name.to_str())).ok_or(ErrorKind::NotFound)?;
     open_from(directory, name, from)

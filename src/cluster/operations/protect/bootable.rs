@@ -6,6 +6,7 @@ use anyhow::{Context, bail, ensure};
 use lockstep_hypervisor::output::progress_bar;
 use lockstep_image::cache;
 use lockstep_image::roots::{RootId, Roots};
+use lockstep_machine::machine::root_index;
 
 use crate::files::{self, Directory, image_name, images};
 use crate::scheduling::filter::{Fitting, Wanted};
@@ -120,7 +121,7 @@ pub(crate) async fn root_here(view: &View, guest: &Guest, id: RootId) -> anyhow:
 
 /// A file of this computer with the guest's image.
 fn copy_here(guest: &Guest, id: RootId) -> Option<PathBuf> {
-    let used = cache::directory().map(|cache| cache.join(cache::INDEX).join(id.to_string()));
+    let used = cache::directory().into_iter().flat_map(|cache| root_index::paths(&cache.join(cache::INDEX), id.digest));
     let named = guest.root.iter().map(PathBuf::from).filter(|path| path.is_absolute());
     named.chain(used).find(|path| RootId::of(path).is_ok_and(|found| found == id))?.canonicalize().ok()
 }
