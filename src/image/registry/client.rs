@@ -1,5 +1,6 @@
 //! The requests to one repository of a registry, with its login and its redirects.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -22,6 +23,8 @@ use crate::oci::{Digest, printable};
 use crate::reference::Version;
 
 type Response = ureq::http::Response<Body>;
+/// Values of the header `Authorization`, by the [`origin`] that gets them.
+type Authorizations = BTreeMap<String, String>;
 
 /// How long a server may take to accept a connection, or be silent.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -39,8 +42,8 @@ pub(super) struct Client<'a> {
     repository: &'a str,
     /// It is looked up when the registry first asks for it.
     login: OnceLock<Option<Login>>,
-    /// The value of the header `Authorization` that answered the last challenge.
-    authorization: Mutex<Option<String>>,
+    /// What has answered the last challenge of each server.
+    authorizations: Mutex<Authorizations>,
     report: Report<'a>,
 }
 
@@ -73,8 +76,8 @@ impl<'a> Client<'a> {
             Security::Insecure if send(&agent, &at("https").parse()?, &[]).is_ok() => at("https"),
             Security::Insecure | Security::Plain => at("http"),
         };
-        let (login, authorization) = Default::default();
-        Ok(Client { agent, endpoint, base: base + repository, repository, login, authorization, report })
+        let (login, authorizations) = Default::default();
+        Ok(Client { agent, endpoint, base: base + repository, repository, login, authorizations, report })
     }
 
     pub(super) fn manifest(&self, version: &Version) -> Result<Response, Failure> {
@@ -92,33 +95,35 @@ impl<'a> Client<'a> {
         self.get(Get { url: &format!("{}/blobs/{digest}", self.base), headers, is_checked: true })
     }
 
-    /// Sends a request, and again with a new token if the registry asks for one: tokens expire during long pulls.
+    /// Sends a request, and again with a new token if a server asks for one: tokens expire during long pulls.
     fn get(&self, request: Get) -> Result<Response, Failure> {
-        let authorization = || self.authorization.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = authorization().clone();
-        let (mut response, is_own) = self.follow(request, known.as_deref())?;
-        if response.status() == 401 && is_own {
+        let authorizations = || self.authorizations.lock().unwrap_or_else(PoisonError::into_inner);
+        let (own, mut answered) = (origin(&parse(request.url)?), Vec::new());
+        loop {
+            let known = authorizations().clone();
+            let (response, server) = self.follow(request, &known)?;
+            if response.status() != 401 || answered.contains(&server) || answered.len() > MOST_REDIRECTS {
+                return self.succeeded(response);
+            }
             let challenges = response.headers().get_all("www-authenticate").iter().filter_map(|all| all.to_str().ok());
             let challenge = Challenge::parse(&challenges.collect::<Vec<_>>().join(", "));
-            if let Some(answer) = challenge.map(|challenge| self.answer(challenge)).transpose()?.flatten() {
-                *authorization() = Some(answer.clone());
-                (response, _) = self.follow(request, Some(&answer))?;
-            }
+            // A registry to which this one redirects gets an anonymous token.
+            let answer = |challenge| self.answer(challenge, if server == own { self.login() } else { None });
+            let Some(answer) = challenge.map(answer).transpose()?.flatten() else { return self.succeeded(response) };
+            authorizations().insert(server.clone(), answer);
+            answered.push(server);
         }
-        self.succeeded(response)
     }
 
-    /// Follows redirects. Only the server of the first URL gets `authorization`. Also returns whether the response is
-    /// that server's.
-    fn follow(&self, request: Get, authorization: Option<&str>) -> Result<(Response, bool), Failure> {
-        let first = parse(request.url)?;
-        let mut url = first.clone();
+    /// Follows redirects. Also returns the [`origin`] of the response.
+    fn follow(&self, request: Get, authorizations: &Authorizations) -> Result<(Response, String), Failure> {
+        let mut url = parse(request.url)?;
         for _ in 0..=MOST_REDIRECTS {
-            let is_own = (url.scheme(), url.authority()) == (first.scheme(), first.authority());
-            let login = authorization.filter(|_| is_own).map(|value| ("authorization", value));
+            let server = origin(&url);
+            let login = authorizations.get(&server).map(|value| ("authorization", value.as_str()));
             let response = send(&self.agent, &url, &[request.headers, login.as_slice()].concat())?;
             let location = header(&response, "location").filter(|_| response.status().is_redirection());
-            let Some(location) = location else { return Ok((response, is_own)) };
+            let Some(location) = location else { return Ok((response, server)) };
             url = parse(&join(&url, location))?;
             if !request.is_checked {
                 self.check_encrypted(&url)?;
@@ -142,15 +147,15 @@ impl<'a> Client<'a> {
     }
 
     /// The value of `Authorization` for a challenge. `None`: it needs a login, and there is none.
-    fn answer(&self, challenge: Challenge) -> Result<Option<String>, Failure> {
+    fn answer(&self, challenge: Challenge, login: Option<&Login>) -> Result<Option<String>, Failure> {
         let Challenge::Bearer { realm, service, scope } = challenge else {
-            return Ok(self.login().and_then(Login::basic));
+            return Ok(login.and_then(Login::basic));
         };
         let server = parse(&realm)?;
         self.check_encrypted(&server)?;
         let scope = scope.unwrap_or_else(|| format!("repository:{}:pull", self.repository));
         let mut fields: Vec<(&str, &str)> = service.iter().map(|service| ("service", service.as_str())).collect();
-        let response = match self.login() {
+        let response = match login {
             Some(Login::RegistryToken(token)) => return Ok(Some(format!("Bearer {token}"))),
             Some(Login::IdentityToken(token)) => {
                 fields.extend([("scope", scope.as_str()), ("client_id", "lockstep")]);
@@ -158,12 +163,13 @@ impl<'a> Client<'a> {
                 let request = self.agent.post(&server).config().proxy(proxy::of(&server)?).build();
                 request.send_form(fields).map_err(|error| failure(&server, error))?
             }
-            login @ (Some(Login::Password { .. }) | None) => {
+            Some(Login::Password { .. }) | None => {
                 fields.extend(scope.split(' ').map(|scope| ("scope", scope)));
                 let query: Vec<String> = fields.iter().map(|(key, value)| format!("{key}={}", escape(value))).collect();
                 let url = format!("{realm}{}{}", if server.query().is_some() { '&' } else { '?' }, query.join("&"));
                 let request = Get { url: &url, headers: &[], is_checked: false };
-                self.follow(request, login.and_then(Login::basic).as_deref())?.0
+                let basic = login.and_then(Login::basic).map(|basic| (origin(&server), basic));
+                self.follow(request, &Authorizations::from_iter(basic))?.0
             }
         };
         #[derive(Deserialize)]
@@ -202,6 +208,11 @@ impl<'a> Client<'a> {
             _ => anyhow!("it answers {said}").into(),
         })
     }
+}
+
+/// The scheme, the host and the port of a URL.
+fn origin(url: &Uri) -> String {
+    format!("{}://{}", url.scheme_str().unwrap_or_default(), url.authority().map_or("", |all| all.as_str()))
 }
 
 fn send(agent: &Agent, url: &Uri, headers: &[(&str, &str)]) -> Result<Response, Failure> {

@@ -7,7 +7,8 @@
 //!
 //! Besides its own needs, each list has what the C library and Rust's runtime use by themselves: glibc reads a file in
 //! /proc when it returns memory, for example, and musl uses older calls than glibc. The lists come from a trace of the
-//! tests (docs/reference/security.md).
+//! tests (docs/reference/security.md). A newer library may try other calls. They fail with `ENOSYS`, as on an older
+//! kernel.
 
 mod files;
 
@@ -203,6 +204,35 @@ const GENERAL: &[Sysno] = &[
     Sysno::umask,
 ];
 
+/// Calls that no library makes by itself. They are a sign of an attack, and end the process.
+const FORBIDDEN: &[Sysno] = &[
+    Sysno::bpf,
+    Sysno::chroot,
+    Sysno::delete_module,
+    Sysno::execve,
+    Sysno::execveat,
+    Sysno::finit_module,
+    Sysno::fsmount,
+    Sysno::fsopen,
+    Sysno::init_module,
+    Sysno::ioperm,
+    Sysno::iopl,
+    Sysno::kexec_file_load,
+    Sysno::kexec_load,
+    Sysno::mknod,
+    Sysno::mknodat,
+    Sysno::mount,
+    Sysno::move_mount,
+    Sysno::open_by_handle_at,
+    Sysno::pivot_root,
+    Sysno::process_vm_writev,
+    Sysno::ptrace,
+    Sysno::reboot,
+    Sysno::setns,
+    Sysno::umount2,
+    Sysno::unshare,
+];
+
 /// The type of KVM's `ioctl` requests, in bits 8 to 15.
 const KVM_IOCTLS: u64 = 0xae00;
 
@@ -232,7 +262,8 @@ pub fn allow_all_calls() {
 /// Limits the calling thread, and the threads that it starts from now on, to the system calls that threads of this kind
 /// need, to those of the capabilities in `kept` that it has, and to [some directories](allow_writes_only_in).
 ///
-/// A forbidden system call ends the process with a message that names the call and the thread.
+/// Other system calls fail. One that only an attacker would make ends the process, with a message that names the call
+/// and the thread.
 pub fn confine(kind: ThreadKind, kept: &[Capability]) -> Result<(), ConfinementError> {
     keep_capabilities(kept)?;
     match kind {
@@ -250,7 +281,9 @@ pub fn confine(kind: ThreadKind, kept: &[Capability]) -> Result<(), ConfinementE
         // the process.
         let _ = unsafe { sigaction(Signal::SIGSYS, &action) };
     });
-    seccompiler::apply_filter(&FILTERS[kind as usize]).map_err(ConfinementError::Seccomp)
+    // The kernel takes the stricter verdict. The second filter allows no further one in most threads.
+    let filters = [&*ALARM, &FILTERS[kind as usize]];
+    filters.into_iter().try_for_each(|filter| seccompiler::apply_filter(filter)).map_err(ConfinementError::Seccomp)
 }
 
 /// Confines a thread that has just started. The process is confined as a whole before its guest runs, and reports then
@@ -287,6 +320,13 @@ fn keep_capabilities(kept: &[Capability]) -> Result<(), ConfinementError> {
     caps::set(None, CapSet::Effective, &kept)?;
     Ok(caps::set(None, CapSet::Permitted, &kept)?)
 }
+
+/// The filter for [`FORBIDDEN`].
+static ALARM: LazyLock<BpfProgram> = LazyLock::new(|| {
+    let rules = FORBIDDEN.iter().map(|call| (number(*call), Vec::new())).collect();
+    let filter = SeccompFilter::new(rules, SeccompAction::Allow, SeccompAction::Trap, TargetArch::x86_64);
+    filter.and_then(TryInto::try_into).expect("the list is constant, and a test compiles it")
+});
 
 /// The filters in the order of [`ThreadKind`].
 static FILTERS: LazyLock<[BpfProgram; 4]> =
@@ -332,7 +372,8 @@ fn filter(kind: ThreadKind) -> BpfProgram {
         let others = others.map(|request| when(1, SeccompCmpOp::Eq, request));
         rules.insert(number(Sysno::ioctl), [of_kvm].into_iter().chain(others).collect());
     }
-    let filter = SeccompFilter::new(rules, SeccompAction::Trap, SeccompAction::Allow, TargetArch::x86_64);
+    let refusal = SeccompAction::Errno(libc::ENOSYS as u32);
+    let filter = SeccompFilter::new(rules, refusal, SeccompAction::Allow, TargetArch::x86_64);
     filter.and_then(TryInto::try_into).expect("the lists are constant, and a test compiles each of them")
 }
 
@@ -416,21 +457,40 @@ mod tests {
 
     /// Tells a copy of this process which kind of thread is to make the call.
     const KIND: &str = "CONFINED_THREAD";
-    const FORBIDDEN: [(ThreadKind, Sysno); 8] = [
-        (ThreadKind::Vcpu, Sysno::socket),
-        (ThreadKind::Vcpu, Sysno::clone3),
-        (ThreadKind::Vcpu, Sysno::ioctl),
-        (ThreadKind::Timer, Sysno::ioctl),
-        (ThreadKind::Disk, Sysno::listen),
+    const ATTACKS: [(ThreadKind, Sysno); 4] = [
+        (ThreadKind::Vcpu, Sysno::execveat),
+        (ThreadKind::Timer, Sysno::chroot),
+        (ThreadKind::Disk, Sysno::setns),
         (ThreadKind::General, Sysno::ptrace),
-        (ThreadKind::General, Sysno::chmod),
-        (ThreadKind::General, Sysno::sched_setscheduler),
     ];
+
+    #[test]
+    fn a_call_that_is_in_no_list_fails_also_while_signals_are_blocked() {
+        for (kind, call) in [
+            (ThreadKind::Vcpu, Sysno::socket),
+            (ThreadKind::Vcpu, Sysno::clone3),
+            (ThreadKind::Vcpu, Sysno::ioctl),
+            (ThreadKind::Timer, Sysno::ioctl),
+            (ThreadKind::Disk, Sysno::listen),
+            (ThreadKind::Disk, Sysno::fgetxattr),
+            (ThreadKind::General, Sysno::fsetxattr),
+            (ThreadKind::General, Sysno::chmod),
+            (ThreadKind::General, Sysno::sched_setscheduler),
+        ] {
+            let thread = std::thread::spawn(move || {
+                confine(kind, &[]).expect("this kernel has filters");
+                SigSet::all().thread_block().expect("every thread may do that");
+                // SAFETY: with these arguments, the calls do nothing, even if they are allowed.
+                nix::Error::result(unsafe { libc::syscall(call.id().into(), -1, -1, -1, 0, 0) })
+            });
+            assert_eq!(thread.join().expect("it ends"), Err(nix::Error::ENOSYS), "{kind:?} {call}");
+        }
+    }
 
     #[test]
     fn a_forbidden_call_ends_the_process_and_is_named_with_its_thread() {
         if let Ok(index) = std::env::var(KIND) {
-            let (kind, call) = FORBIDDEN[index.parse::<usize>().expect("an index")];
+            let (kind, call) = ATTACKS[index.parse::<usize>().expect("an index")];
             let thread = std::thread::Builder::new().name("culprit".into()).spawn(move || {
                 confine(kind, &[]).expect("this kernel has filters");
                 // What all threads may do.
@@ -441,7 +501,7 @@ mod tests {
             let _ = thread.expect("a thread").join();
             return;
         }
-        for (index, (kind, call)) in FORBIDDEN.iter().enumerate() {
+        for (index, (kind, call)) in ATTACKS.iter().enumerate() {
             let mut child = Command::new(std::env::current_exe().expect("this program"));
             child.args(["--exact", std::thread::current().name().expect("the test's name"), "--nocapture"]);
             let output = child.env(KIND, index.to_string()).output().expect("it starts");

@@ -120,6 +120,17 @@ pub fn kick(stub: Pid) {
 impl Stubs {
     /// There are none until the first is [added](Self::add).
     pub fn new(ram: &Ram, root: Option<&RootImage>) -> Result<Self, KvmError> {
+        if sandbox::is_vdso_sealed() {
+            return Err(KvmError::Missing("a kernel that does not seal the vDSO (CONFIG_MSEAL_SYSTEM_MAPPINGS)"));
+        }
+        let failed = |what| {
+            move |error: io::Error| match error.kind() {
+                io::ErrorKind::FileTooLarge => {
+                    KvmError::Missing("a file size limit (ulimit -f) above the guest's memory")
+                }
+                _ => failed(what)(error),
+            }
+        };
         let ram =
             ram.share(spawner::create_file).and_then(File::try_clone).map_err(failed("sharing the guest's RAM"))?;
         let root = root.map(executable).transpose().map_err(failed("sharing the root image"))?;

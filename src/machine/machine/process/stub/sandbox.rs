@@ -10,7 +10,7 @@ use std::num::NonZero;
 use nix::errno::Errno;
 use nix::libc::{self, c_long};
 use nix::sys::mman::{MapFlags, ProtFlags, mmap_anonymous, mprotect};
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{SigEvent, SigSet, SigevNotify, Signal};
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
     TargetArch, sock_filter,
@@ -21,6 +21,9 @@ use crate::machine::safepoint::PAGE;
 
 /// Interrupts the guest. Other processes ignore this signal, so it does no harm if a stub's number was used again.
 pub const KICK: Signal = Signal::SIGURG;
+
+/// The longest that a stub computes without its hypervisor. So it rests while that is stopped, as after Ctrl-Z.
+const MAX_TURN: libc::timespec = libc::timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 
 /// The signals that stop the guest.
 const HANDLED: [Signal; 7] =
@@ -87,6 +90,27 @@ fn call(number: c_long, [first, second, third, fourth]: [u64; 4]) -> nix::Result
     Errno::result(unsafe { libc::syscall(number, first, second, third, fourth, 0) }).map(drop)
 }
 
+/// Makes this process kick itself after each [`MAX_TURN`] of its processor time.
+fn start_turn_timer() -> nix::Result<()> {
+    let event = SigEvent::new(SigevNotify::SigevSignal { signal: KICK, si_value: 0 }).sigevent();
+    let mut timer: libc::c_int = 0;
+    // SAFETY: the call reads `event` and writes `timer`. The C library's own function may allocate.
+    Errno::result(unsafe {
+        libc::syscall(libc::SYS_timer_create, libc::CLOCK_THREAD_CPUTIME_ID, &raw const event, &raw mut timer)
+    })?;
+    let times = libc::itimerspec { it_interval: MAX_TURN, it_value: MAX_TURN };
+    call(libc::SYS_timer_settime, [timer as u64, 0, &raw const times as u64, 0])
+}
+
+/// Whether the kernel seals the vDSO of each process. A stub could not unmap it, and its guest would see it.
+pub fn is_vdso_sealed() -> bool {
+    // SAFETY: reads an entry of the process's auxiliary vector.
+    let vdso = unsafe { libc::getauxval(libc::AT_SYSINFO_EHDR) };
+    // It has these rights already.
+    let rights = (libc::PROT_READ | libc::PROT_EXEC) as u64;
+    vdso != 0 && call(libc::SYS_mprotect, [vdso, PAGE, rights, 0]) == Err(Errno::EPERM)
+}
+
 /// Continues as the stub with this slot. It does not allocate.
 ///
 /// # Safety
@@ -114,6 +138,8 @@ pub unsafe fn become_stub(page: &CodePage, slot: usize) -> nix::Result<Infallibl
     // The handler makes the calls in its mailbox, which the guest's other stubs can write. So no kick may start it before
     // the filter is there. The hypervisor unblocks the other signals in the first frame.
     SigSet::from(Signal::SIGILL).thread_unblock()?;
+    // The guest also runs without it, if its user may have no more timers.
+    let _ = start_turn_timer();
     call(libc::SYS_prctl, [libc::PR_SET_NO_NEW_PRIVS as u64, 1, 0, 0])?;
     call(libc::SYS_prctl, [libc::PR_SET_TSC as u64, libc::PR_TSC_SIGSEGV as u64, 0, 0])?;
     // SAFETY: `code.s` begins with a function of these arguments, which does not return.
