@@ -15,6 +15,7 @@
 //! | [`operations`] | protects, stops and updates VMs, reads their logs, and makes volumes and networks |
 //! | `membership` | how hosts join and leave, and the daemon that runs a host's arbiter and agent |
 //! | [`health`] | says what is wrong now, and what the next loss would stop |
+//! | `upgrade` | replaces the processes of an earlier version, one by one |
 //! | `compose` | runs the services of a Compose project as VMs |
 //! | `released` | keeps the paths of earlier releases working |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
@@ -42,6 +43,9 @@ mod released;
 pub mod scheduling;
 pub mod spec;
 pub mod state;
+#[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
+#[doc(hidden)]
+pub mod upgrade;
 
 #[doc(hidden)]
 pub use self::released::*;

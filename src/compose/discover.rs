@@ -18,6 +18,7 @@ const NAME_RULE: &str = "at most 255 lower-case letters, digits, `_` and `-`, an
 /// Where a project is.
 pub(crate) struct Found {
     pub name: String,
+    pub has_explicit_name: bool,
     pub files: Vec<PathBuf>,
     pub directory: PathBuf,
     pub variables: Variables,
@@ -32,11 +33,16 @@ pub(crate) fn project(source: &Source, report: &Report) -> Result<Found, Problem
     if directory != start {
         add_variables(&env_files(source, &directory), &source.working_directory, &mut variables, report)?;
     }
-    let mut found = Found { name: String::new(), files, directory, variables };
-    found.name = match given_name(source, &found.variables)? {
-        Some(name) => name,
-        None => derived_name(source, &found, report)?,
+    let mut found = Found { name: String::new(), has_explicit_name: false, files, directory, variables };
+    let explicit = match given_name(source, &found.variables)? {
+        None => written_name(source, &found, report)?,
+        given => given,
     };
+    found.has_explicit_name = explicit.is_some();
+    let of_directory = found.directory.file_name().map(|name| normalized(&name.to_string_lossy()));
+    found.name = explicit.or(of_directory).filter(|name| !name.is_empty()).ok_or_else(|| {
+        Problem::new(None, format!("the project needs a `name`, or `--project-name`, which has {NAME_RULE}"))
+    })?;
     found.variables.insert(NAME_VARIABLE.to_owned(), found.name.clone());
     Ok(found)
 }
@@ -144,8 +150,8 @@ fn given_name(source: &Source, variables: &Variables) -> Result<Option<String>, 
     }
 }
 
-/// The last `name` in the files, or else the directory's. It is needed first, as the files can use it as a variable.
-fn derived_name(source: &Source, found: &Found, report: &Report) -> Result<String, Problem> {
+/// The last `name` in the files. It is needed first, as the files can use it as a variable.
+fn written_name(source: &Source, found: &Found, report: &Report) -> Result<Option<String>, Problem> {
     let variables = Rc::new(found.variables.clone());
     let mut last = None;
     for file in &found.files {
@@ -158,10 +164,7 @@ fn derived_name(source: &Source, found: &Found, report: &Report) -> Result<Strin
         interpolate::tree(&mut node, report);
         node.text().map(normalized)
     });
-    let of_directory = found.directory.file_name().map(|name| normalized(&name.to_string_lossy()));
-    [written, of_directory].into_iter().flatten().find(|name| !name.is_empty()).ok_or_else(|| {
-        Problem::new(None, format!("the project needs a `name`, or `--project-name`, which has {NAME_RULE}"))
-    })
+    Ok(written.filter(|name| !name.is_empty()))
 }
 
 fn normalized(name: &str) -> String {

@@ -13,6 +13,9 @@ use crate::limits::{Sysctl, Ulimit};
 pub struct Project {
     /// Its name: lower-case letters, digits, `_` and `-`.
     pub name: String,
+    /// Whether the user has chosen that name. Otherwise it is that of its directory, which other projects may share.
+    #[doc(hidden)]
+    pub has_explicit_name: bool,
     /// The absolute path from which relative paths start.
     pub directory: PathBuf,
     /// The enabled services.

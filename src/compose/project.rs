@@ -16,7 +16,7 @@ const MAX_SERVICES: usize = 1000;
 
 /// The project is complete only if nothing was refused in `report`.
 pub(crate) fn read(source: &Source, report: &Report) -> Result<Project, Problem> {
-    let Found { name, files, directory, variables } = discover::project(source, report)?;
+    let Found { name, has_explicit_name, files, directory, variables } = discover::project(source, report)?;
     let files = Files { paths: &files, directory: &directory, variables: Rc::new(variables), named_by: None };
     let tree = Assembler { working_directory: &source.working_directory, report }.tree(&files, 0)?;
     let root = Field::new(&tree, String::new(), report);
@@ -54,7 +54,8 @@ pub(crate) fn read(source: &Source, report: &Report) -> Result<Project, Problem>
     relations::read(&mut services, &names);
     check_together(&services, &enabled);
     let Resources { networks, volumes, .. } = resources;
-    let mut project = Project { name, directory, services, disabled, networks, volumes, ..Project::default() };
+    let mut project =
+        Project { name, has_explicit_name, directory, services, disabled, networks, volumes, ..Project::default() };
     groups::read(&mut project, &enabled);
     Ok(project)
 }

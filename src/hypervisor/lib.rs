@@ -11,6 +11,7 @@
 //! | [`console_port`] | the messages of the port that carries console and control |
 //! | [`control`] | the operator's requests: status, commands and snapshots |
 //! | [`console`] | the guest's console over the network |
+//! | `stop` | stops a machine, and finds out whether its last writes were stored |
 //! | [`execution`] | runs the machine: records it live, replays a log, and switches between the two |
 //! | [`disk`] | the disk back end: image files, pending requests, writes that are held until released |
 //! | [`net`] | the network back end: TAP device, socket or published ports; packets that are held until released |
@@ -41,4 +42,6 @@ pub mod net;
 pub mod process;
 mod released;
 pub mod status;
+#[doc(hidden)]
+pub mod stop;
 pub mod units;

@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods, reason = "this module reads the host's clock")]
 
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Once, mpsc};
 use std::task::Poll;
 use std::time::Duration;
@@ -40,6 +41,18 @@ const SAME_REQUEST: Duration = Duration::from_millis(300);
 
 /// How long an orderly end may take: [`GRACE`] for a guest, and time to write files.
 pub const DEADLINE: Duration = Duration::from_secs(30);
+
+/// The same while the host shuts down. The units give it ten minutes.
+const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(570);
+
+static IS_SHUTDOWN: AtomicBool = AtomicBool::new(false);
+
+/// The host shuts down, and this process must wait for its VMs. It gets minutes for that, and ignores a further SIGTERM
+/// or SIGHUP: both its parent and the system send one.
+#[doc(hidden)]
+pub fn expect_shutdown() {
+    IS_SHUTDOWN.store(true, SeqCst);
+}
 
 /// Receives the signals that arrive after [`Signals::catch`].
 pub struct Signals(Vec<(SignalKind, Signal)>);
@@ -94,13 +107,20 @@ impl Signals {
     async fn enforce(mut self) -> ! {
         let mut kind = self.next().await;
         let first = Instant::now();
-        let second = async {
-            while first.elapsed() <= SAME_REQUEST {
+        let mut second = async || {
+            loop {
                 kind = self.next().await;
+                if first.elapsed() > SAME_REQUEST && (kind == SignalKind::interrupt() || !IS_SHUTDOWN.load(SeqCst)) {
+                    break;
+                }
             }
         };
-        if timeout(DEADLINE, second).await.is_err() {
-            let tell = || note!("no orderly end within {} s of the signal: ending now", DEADLINE.as_secs());
+        let (mut deadline, mut is_late) = (DEADLINE, timeout(DEADLINE, second()).await.is_err());
+        if is_late && IS_SHUTDOWN.load(SeqCst) {
+            (deadline, is_late) = (SHUTDOWN_DEADLINE, timeout(SHUTDOWN_DEADLINE - DEADLINE, second()).await.is_err());
+        }
+        if is_late {
+            let tell = move || note!("no orderly end within {} s of the signal: ending now", deadline.as_secs());
             // Standard error may be what the process waits for.
             let _ = timeout(Duration::from_secs(1), tokio::task::spawn_blocking(tell)).await;
         }
@@ -165,6 +185,12 @@ pub async fn leave_on_signal(mut signals: Signals, control: Arc<HostControl>) {
     if kind == SignalKind::interrupt() {
         return control.request_stop();
     }
+    leave(kind)
+}
+
+/// Ends a replica at a signal as if it were killed.
+#[doc(hidden)]
+pub fn leave(kind: SignalKind) -> ! {
     note!("this replica ends at signal {}, without stopping its VM", kind.as_raw_value());
     // SAFETY: this only ends the process.
     unsafe { nix::libc::_exit(128 + kind.as_raw_value()) }

@@ -19,13 +19,13 @@ const PREFIXES: [(u8, &[u8]); 3] = [(1, b"user."), (4, b"trusted."), (6, b"secur
 
 /// Whether an attribute belongs to the file. The others belong to the host: its security labels, its overlays, and
 /// access control lists, which guests do not enforce.
-pub(crate) fn is_kept(name: &[u8]) -> bool {
+pub fn is_kept(name: &[u8]) -> bool {
     let own = name.strip_prefix(b"user.").or_else(|| name.strip_prefix(b"trusted."));
     name == b"security.capability" || own.is_some_and(|rest| !rest.is_empty() && !rest.starts_with(b"overlay."))
 }
 
 /// The attributes of a file of this host.
-pub(crate) fn of_host(path: &Path) -> io::Result<Extended> {
+pub fn of_host(path: &Path) -> io::Result<Extended> {
     // Most files have none. Any name is too long for this buffer.
     if matches!(llistxattr(path, &mut [0u8; 1]), Ok(0) | Err(Errno::NOTSUP)) {
         return Ok(Extended::new());
@@ -37,6 +37,12 @@ pub(crate) fn of_host(path: &Path) -> io::Result<Extended> {
         Ok((name.to_vec(), value[..length].to_vec()))
     };
     names[..length].split(|&byte| byte == 0).filter(|name| is_kept(name)).map(read).collect()
+}
+
+/// Whether a file of this host has an access control list.
+pub fn has_acl(path: &Path) -> bool {
+    let names = ["system.posix_acl_access", "system.posix_acl_default"];
+    names.into_iter().any(|name| lgetxattr(path, name, &mut [0u8; 1]) == Err(Errno::RANGE))
 }
 
 /// The attributes as they follow an inode of EROFS: a header, and for each the length of its name, the number of its

@@ -13,7 +13,8 @@ mod compression;
 pub mod container;
 mod dpkg;
 pub mod erofs;
-mod extended;
+#[doc(hidden)]
+pub mod extended;
 pub mod host;
 pub mod oci;
 pub mod program;

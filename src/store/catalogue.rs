@@ -291,8 +291,9 @@ impl Catalogue {
         Ok(())
     }
 
-    /// Gives a volume that no virtual machine has used another name. Its nodes know it by its number.
-    pub(crate) fn rename(&mut self, old: &str, new: &str) -> Result<(), CatalogueError> {
+    /// Gives a volume that no virtual machine names another name. Its nodes know it by its number.
+    #[doc(hidden)]
+    pub fn rename(&mut self, old: &str, new: &str) -> Result<(), CatalogueError> {
         if self.volumes.contains_key(new) {
             return Err(CatalogueError::VolumeExists(new.into()));
         }

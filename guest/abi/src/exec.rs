@@ -149,6 +149,9 @@ pub mod field {
     pub const NEW_CONTAINER: u8 = b'f';
     /// Instead of a program: an [order](super::pod) for that container.
     pub const ORDER: u8 = b'o';
+    /// No value: the tree that is read may have hard links and extended attributes.
+    #[doc(hidden)]
+    pub const EXTENDED: u8 = b'x';
 }
 
 /// The orders for a guest with several containers. Each is answered on standard output, with a line for the
@@ -167,6 +170,10 @@ pub mod pod {
     pub const STOP: &str = "stop";
     /// Sends the signal whose number is the argument.
     pub const SIGNAL: &str = "signal";
+    /// Makes all changes of the volumes durable.
+    pub const SYNC: &str = "sync";
+    /// Answers with some of the files that a container would lose at its end, one on each line, and with no status.
+    pub const UNSAVED: &str = "unsaved";
     /// What is between a container's name and each line of its output.
     pub const SEPARATOR: &str = " | ";
 
@@ -238,6 +245,15 @@ pub mod tree {
     pub const DEPTH_MAX: usize = 256;
     /// The most bytes of a piece.
     pub const PIECE_MAX: usize = 64 << 10;
+    /// The mode of a head that stands for an extended attribute of the next file. Its target is the value.
+    #[doc(hidden)]
+    pub const ATTRIBUTE: u32 = 1;
+    /// The type of a hard link. Its target is the path of an earlier regular file, from the tree's first directory.
+    #[doc(hidden)]
+    pub const HARD_LINK: u32 = 0o110000;
+    /// The maximum size of the names and values of one file's extended attributes.
+    #[doc(hidden)]
+    pub const ATTRIBUTES_MAX: usize = 256 << 10;
 
     /// The attributes of a file.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

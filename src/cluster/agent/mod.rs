@@ -25,6 +25,7 @@
 //! | `routes` | moves routed addresses to this host |
 //! | [`ingress`] | opens the published ports of all VMs on this host |
 //! | `presence` | publishes the host's record while the agent makes progress |
+//! | `shutdown`, `replica_signals` | what the agent and its replicas do when their host shuts down |
 //! | [`run`] | the daemon; `start` builds the command lines of its processes |
 #![allow(
     clippy::disallowed_methods,
@@ -39,8 +40,11 @@ pub mod plug;
 mod presence;
 pub mod process_table;
 pub mod reconciler;
+#[doc(hidden)]
+pub mod replica_signals;
 mod routes;
 pub mod run;
+pub(crate) mod shutdown;
 mod start;
 
 pub use reconciler::reconcile;

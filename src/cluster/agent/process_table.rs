@@ -24,6 +24,7 @@ use super::{input, plug};
 use crate::files::Directory;
 use crate::local_system::process::Process;
 use crate::local_system::reporter::NODE;
+use crate::local_system::shutdown;
 use crate::local_system::supervisor::{Child, Launch, Lifetime, Supervised};
 
 pub use crate::local_system::supervisor::{MANAGED_VARIABLE, installed_program};
@@ -150,7 +151,7 @@ pub fn processes_of(directory: &Path) -> io::Result<Vec<u32>> {
 }
 
 /// One of the [processes of an agent](processes_of) that runs this command of `lockstep`.
-fn running_command(directory: &Path, command: &str) -> Option<Process> {
+pub(crate) fn running_command(directory: &Path, command: &str) -> Option<Process> {
     let runs_it = |pid: &u32| {
         let words = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         words.split(|byte| *byte == 0).nth(1) == Some(command.as_bytes())
@@ -189,6 +190,8 @@ impl ProcessTable {
             Err(std::fs::TryLockError::WouldBlock) => return Err(ProcessTableError::Taken(directory)),
             Err(std::fs::TryLockError::Error(source)) => return Err(failed(source)),
         }
+        // A full disk must not keep the agent down.
+        let _ = File::options().create(true).append(true).open(shutdown::lock_path(&directory));
         let inherited = |file, command| {
             let record = std::fs::read(directory.join(file)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
             // The last agent may have been killed between the start of a daemon and its record.
@@ -311,6 +314,11 @@ impl ProcessTable {
         self.entries.values().filter(|entry| entry.end.is_none()).map(|entry| entry.vm.clone()).collect()
     }
 
+    /// Their processes.
+    pub(super) fn replicas(&self) -> Vec<Process> {
+        self.entries.values().filter(|entry| entry.end.is_none()).map(|entry| entry.process.clone()).collect()
+    }
+
     /// Starts a process.
     pub fn start(&mut self, order: Order) -> Result<u32, ProcessTableError> {
         self.start_with(order, None)
@@ -409,6 +417,7 @@ impl Job {
         let prepare = |command: &mut Command| {
             command.env("LOCKSTEP_ARBITER", &arbiter).env("TMPDIR", &temporary).env(MANAGED_VARIABLE, "1");
             command.env(stored::DIRECTORY_VARIABLE, &stored_output);
+            command.env(shutdown::LOCK_VARIABLE, shutdown::lock_path(directory));
             if lockstep_image::cache::directory().is_none() {
                 // The agent's port finds the images that its processes use through the cache's index.
                 command.env("XDG_CACHE_HOME", directory);

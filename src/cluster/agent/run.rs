@@ -28,11 +28,13 @@ use tokio::time::Instant;
 use super::disk::Disk;
 use super::images::{Images, Root};
 use super::presence::Presence;
-use super::process_table::{ProcessTable, ProcessTableError};
+use super::process_table::{ProcessTable, ProcessTableError, running_command};
 use super::reconciler::{Action, What, host_record, reconcile};
 use super::routes::Routes;
+use super::shutdown::{self, Shutdown, Stage};
 use super::{ingress, plug};
 use crate::files::space::AgentSpace;
+use crate::local_system::shutdown::has_begun;
 use crate::records::paths::Paths;
 use crate::records::placement::Placement;
 use crate::records::{Host, Replica, history};
@@ -155,7 +157,7 @@ pub async fn run_with_space(
 ) -> Result<Vec<String>, AgentError> {
     settings.host.routes = Some(route_command.is_some());
     settings.host.labels.insert(GATEWAY_LABEL.0.into(), GATEWAY_LABEL.1.into());
-    let (ended_here, ended) = mpsc::unbounded_channel();
+    let (ended_here, mut ended) = mpsc::unbounded_channel();
     let processes = ProcessTable::open(&settings.data, ended_here)?;
     let _reclaimer = Reclaimer::start(settings.data.clone(), space.clone())
         .map_err(|source| ProcessTableError::Directory { path: settings.data.clone(), source })?;
@@ -164,17 +166,26 @@ pub async fn run_with_space(
     let disk = disk.map_err(|source| ProcessTableError::Directory { path: settings.data.clone(), source })?;
     let mut agent = Agent::new(settings, sessions, processes, following, disk, space);
     agent.routes.command = route_command;
-    tokio::pin!(stop);
-    tokio::select! {
-        ended = agent.work(ended) => ended?,
-        () = &mut stop => {}
-    }
+    let is_shutdown = async {
+        stop.await;
+        has_begun().await
+    };
+    let shutdown = match agent.work_during(&mut ended, is_shutdown).await? {
+        Some(true) => agent.shut_down(&mut ended).await?,
+        Some(false) | None => None,
+    };
     if let Some(presence) = agent.presence.take() {
         presence.end().await;
+    }
+    if let Some(shutdown) = shutdown {
+        shutdown.await_others().await;
     }
     agent.processes.look().await;
     Ok(agent.processes.running())
 }
+
+/// Receives the name of each VM whose process ends.
+type Ends = mpsc::UnboundedReceiver<String>;
 
 /// The state of the agent.
 pub(super) struct Agent {
@@ -205,6 +216,10 @@ pub(super) struct Agent {
     printed: BTreeMap<String, String>,
     /// Whether the ensemble cannot be reached, and a message about it was printed.
     alone: bool,
+    /// The last view that the arbiters have given.
+    last_view: Arc<View>,
+    /// `None`: the host does not shut down.
+    stage: Option<Stage>,
 }
 
 /// The result of a request to a replica: its answer, or an error.
@@ -245,6 +260,8 @@ impl Agent {
             answered: mpsc::unbounded_channel(),
             printed: BTreeMap::new(),
             alone: false,
+            last_view: Arc::default(),
+            stage: None,
         }
     }
 
@@ -253,9 +270,38 @@ impl Agent {
         &self.settings.host.name
     }
 
-    async fn work(&mut self, mut ended: mpsc::UnboundedReceiver<String>) -> Result<(), AgentError> {
-        self.wait_for_the_predecessor().await?;
-        self.presence = Some(Presence::start(self.sessions.clone(), self.record.subscribe()));
+    /// Works until `task` is done. `None`: the connection to the cluster was closed before.
+    async fn work_during<T>(
+        &mut self,
+        ended: &mut Ends,
+        task: impl Future<Output = T>,
+    ) -> Result<Option<T>, AgentError> {
+        tokio::select! {
+            worked = self.work(ended) => worked.map(|()| None),
+            done = task => Ok(Some(done)),
+        }
+    }
+
+    /// Takes the host through [the stages of a shutdown](shutdown).
+    async fn shut_down(&mut self, ended: &mut Ends) -> Result<Option<Shutdown>, AgentError> {
+        note!("this host shuts down: its VMs move or end first");
+        self.stage = Some(Stage::Vms);
+        self.update_record(&self.last_view.clone());
+        let begun = Shutdown::begin(self.me().into(), self.views.clone());
+        let Some(shutdown) = self.work_during(ended, begun).await? else { return Ok(None) };
+        self.work_during(ended, shutdown.move_vms(self.last_view.clone())).await?;
+        self.work_during(ended, shutdown::end_replicas(self.processes.replicas())).await?;
+        self.stage = Some(Stage::Storage);
+        let (node, address) = (running_command(&self.settings.data, "store"), self.settings.at(STORE_PORT));
+        self.work_during(ended, shutdown.end_node(node, &address, self.sessions.clone())).await?;
+        Ok(Some(shutdown))
+    }
+
+    async fn work(&mut self, ended: &mut Ends) -> Result<(), AgentError> {
+        if self.presence.is_none() {
+            self.wait_for_the_predecessor().await?;
+            self.presence = Some(Presence::start(self.sessions.clone(), self.record.subscribe()));
+        }
         let (mut view, mut changed_at, mut pulse) = (None, Instant::now(), Pulse::default());
         loop {
             let latest = self.views.borrow().as_ref().ok().map(|seen| seen.view.clone());
@@ -346,6 +392,7 @@ impl Agent {
             return;
         }
         let view = without_ended_replicas(view, self.me());
+        self.last_view = view.clone();
         for (vm, id) in view.vms.iter().filter_map(|(name, vm)| Some((name, vm.spec.as_ref()?.is.id?))) {
             if let Err(error) = self.processes.identify(vm, id) {
                 note!("cannot delete the files of an earlier VM `{vm}`: {error}");
@@ -399,7 +446,7 @@ impl Agent {
 
     /// Starts the host's storage node, if it is to have one and it does not run.
     fn keep_storage_node(&mut self) {
-        let Some(store) = &self.settings.store else { return };
+        let Some(store) = self.settings.store.as_ref().filter(|_| self.stage != Some(Stage::Storage)) else { return };
         let host = &self.settings.host;
         let site = host.labels.get("site").unwrap_or(&host.name);
         let (listen, data) = (self.settings.at(STORE_PORT), store.display().to_string());
@@ -431,6 +478,11 @@ impl Agent {
         host.uplink = self.settings.uplink.as_deref().map(plug::has_carrier);
         host.labels = self.settings.host.labels.clone();
         host.labels.extend(self.disk.sickness().map(|sickness| (sick_disk::LABEL.into(), sickness.to_string())));
+        if let Some(stage) = self.stage {
+            host.labels.insert(shutdown::LABEL.into(), stage.as_str().into());
+            // So no agent of any release chooses this host.
+            host.capacity_mib = 0;
+        }
         self.record.send_if_modified(|latest| std::mem::replace(latest, host) != *latest);
     }
 
@@ -564,6 +616,8 @@ impl Agent {
                     note!("`{vm}` (placement {number}): it cannot run here: {reason}");
                     self.processes.failed((vm, number, boot), reason.to_string());
                 }
+                // It is declined when the view has the new capacity.
+                What::Start { .. } if self.stage.is_some() => {}
                 What::Start { number, boot, .. } if self.disk.sickness() == Some(Sickness::Hung) => {
                     note!("`{vm}` (placement {number}): it cannot run here: the disk hangs");
                     self.processes.failed((vm, number, boot), "its disk hangs".into());

@@ -1,6 +1,5 @@
 //! The volumes that stand for writable directories of the host. Each appears as a whole copy, once.
 
-use std::collections::BTreeSet;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -10,36 +9,23 @@ use indicatif::HumanBytes;
 use lockstep_compose::{Project, Service};
 use lockstep_hypervisor::files::create_private_directory;
 use lockstep_hypervisor::output::progress_bar;
-use lockstep_store::catalogue::{Catalogue, Known};
+use lockstep_image::extended::has_acl;
+use lockstep_machine::os::clock::wall_clock_ns;
+use lockstep_store::catalogue::Known;
 use lockstep_store::transfer::{Check, Image, Transfer};
 
 use super::Stack;
-use super::file_system::{Contents, FINGERPRINT_AT};
-use super::origin::{self, Origin, copied_directories, first_block};
+use super::data_choice::{DataChoice, Decisions};
+use super::file_system::Contents;
+use super::inventory::Inventory;
+use super::origin::{Directory, Origin, copied_directories, on_a_thread};
 use crate::operations::volumes::{self, DEFAULT_BYTES, least_used, unreachable, wait_for_chain};
 
-/// A writable directory, and its volume.
-struct Directory<'a> {
-    path: &'a Path,
-    volume: &'a str,
-    /// As the user would write it.
-    shown: String,
-    /// The directories in it that have volumes of their own.
-    inner: Vec<PathBuf>,
-}
-
-impl<'a> Directory<'a> {
-    fn of(project: &'a Project, key: &str) -> Option<Self> {
-        let volume = &project.volumes[key];
-        let path = volume.host_directory.as_deref()?;
-        let all = project.volumes.values().filter_map(|other| other.host_directory.as_deref());
-        let inner = all.filter(|other| *other != path).filter_map(|other| Some(other.strip_prefix(path).ok()?.into()));
-        Some(Directory { path, volume: &volume.name, shown: origin::shown(project, path), inner: inner.collect() })
-    }
-
-    async fn contents(&self) -> anyhow::Result<Contents> {
-        let (path, inner) = (self.path.to_owned(), self.inner.clone());
-        on_a_thread(move || Ok(Contents::of(&path, &inner)?)).await
+impl Directory<'_> {
+    fn warn_of_acl(&self, contents: &Contents) {
+        if let Some(path) = contents.paths().map(|path| self.path.join(path)).find(|path| has_acl(path)) {
+            note!("warning: the copy of {} drops access control lists, such as that of {}", self.shown, path.display());
+        }
     }
 
     /// Creates the volume.
@@ -48,6 +34,7 @@ impl<'a> Directory<'a> {
         ensure!(!catalogue.nodes.is_empty(), "there are no storage nodes: start the agents with --store DIR");
         let (contents, scratch) = (self.contents().await?, volumes::data_directory("compose")?);
         let (fingerprint, bytes) = (contents.fingerprint, contents.bytes);
+        self.warn_of_acl(&contents);
         create_private_directory(&scratch)?;
         let file = on_a_thread(move || {
             let (file, bar) = (tempfile::tempfile_in(scratch)?, progress_bar(bytes));
@@ -75,76 +62,50 @@ impl<'a> Directory<'a> {
         }
         wait_for_chain(known, self.volume).await
     }
-
-    /// Whether it differs from what the volume has started with.
-    async fn has_changed(&self, known: &Known) -> anyhow::Result<bool> {
-        let head = first_block(known, self.volume).await?;
-        Ok(!head[FINGERPRINT_AT..].starts_with(&self.contents().await?.fingerprint))
-    }
-}
-
-/// Unlike a blocking task, the work does not keep an interrupted command from ending.
-async fn on_a_thread<T: Send + 'static>(
-    work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
-) -> anyhow::Result<T> {
-    let (done, result) = tokio::sync::oneshot::channel();
-    std::thread::Builder::new().spawn(move || done.send(work()).ok())?;
-    result.await?
-}
-
-/// The volumes that may have newer data of a directory than the directory itself, each with the reason. `running`: the
-/// projects of which a VM runs.
-fn rivals(project: &Project, directory: &Directory, catalogue: &Catalogue, running: &BTreeSet<String>) -> Vec<String> {
-    let own_key = Project::split_directory_volume(directory.volume).map(|(_, key)| key);
-    let reason = |name: &String| match Project::split_directory_volume(name)? {
-        (owner, _) if owner == project.name => {
-            let is_mounted = project.volumes.values().any(|volume| volume.name == *name);
-            (!is_mounted).then(|| format!("`{name}` keeps a directory that no service mounts now"))
-        }
-        // Most projects have a `./data`. One that does not run may be this one under its former name.
-        (owner, key) => {
-            let may_be_same = !directory.path.starts_with(&project.directory) || !running.contains(owner);
-            (Some(key) == own_key && may_be_same).then(|| format!("`{name}` keeps that path for the project `{owner}`"))
-        }
-    };
-    catalogue.volumes.keys().filter_map(reason).collect()
 }
 
 impl Stack<'_> {
     /// Creates the missing volumes for the directories of these services, and tells the user where their data are.
-    pub(super) async fn provide_directories(&self, services: impl Iterator<Item = &Service>) -> anyhow::Result<()> {
+    pub(super) async fn provide_directories(
+        &self,
+        services: impl Iterator<Item = &Service>,
+        choices: &[DataChoice],
+    ) -> anyhow::Result<()> {
         let services = Vec::from_iter(services);
-        let keys = BTreeSet::from_iter(services.iter().flat_map(|service| &service.volumes).map(|mount| &mount.volume));
-        let directories = Vec::from_iter(keys.into_iter().filter_map(|key| Directory::of(self.project, key)));
-        if directories.is_empty() && services.iter().all(|service| copied_directories(service).next().is_none()) {
+        let directories = Directory::of_services(self.project, services.iter().copied());
+        let copies = services.iter().any(|service| copied_directories(service).next().is_some());
+        if directories.is_empty() && !copies && choices.is_empty() {
             return Ok(());
         }
-        let known = Known::read(lockstep_arbiter::catalogue::open(self.arbiter())?).await?;
-        let (before, running) = (known.newest().catalogue.clone(), self.running_projects()?);
-        self.check_unmounted_directories(&known, &services).await?;
-        for directory in directories.iter().filter(|directory| !before.volumes.contains_key(directory.volume)) {
-            self.check_new_directory(&known, directory.path).await?;
+        let before = Inventory::take(self).await?;
+        self.check_unmounted_directories(&before.known, &services).await?;
+        for directory in directories.iter().filter(|it| !it.is_seed && !before.has(it.volume)) {
+            self.check_new_directory(&before.known, directory.path).await?;
         }
+        Decisions::make(self, &before, (&directories, &services), choices).await?.carry_out(self, &before).await?;
+        let inventory = Inventory::take(self).await?;
         for directory @ Directory { shown, volume, .. } in &directories {
-            if before.volumes.contains_key(*volume) {
-                match directory.has_changed(&known).await {
-                    Ok(false) => {}
-                    Ok(true) if !directory.path.exists() => {
-                        let command = self.command("volume delete", volume);
-                        note!(
-                            "warning: {shown} is gone, but the services still have its data. To delete them: {command}"
-                        );
-                    }
-                    Ok(true) => note!("warning: {shown} has changed since it was copied. The services do not see that"),
-                    Err(error) => note!("cannot tell whether {shown} has changed since it was copied: {error:#}"),
+            if directory.is_seed {
+                if !inventory.has(volume)
+                    && let Ok(contents) = directory.contents().await
+                {
+                    directory.warn_of_acl(&contents);
                 }
+                continue;
+            }
+            if inventory.has(volume) {
+                inventory.claim(volume, directory.path).await?;
+                self.warn_of_edits_in(&inventory, directory).await;
             } else {
-                directory
-                    .copy(self.project, &known)
-                    .await
-                    .with_context(|| format!("cannot copy {shown} into a volume"))?;
-                for reason in rivals(self.project, directory, &before, &running) {
-                    note!("warning: a volume may have newer data than {shown}: {reason}");
+                let copied_ns = wall_clock_ns();
+                let copied = directory.copy(self.project, &inventory.known).await;
+                copied.with_context(|| format!("cannot copy {shown} into a volume"))?;
+                inventory.claim(volume, directory.path).await?;
+                inventory.change(volume, |identity| _ = identity.copied.insert(PathBuf::new(), copied_ns)).await?;
+                for other in inventory.unmounted() {
+                    note!(
+                        "warning: a volume may have newer data than {shown}: `{other}` keeps a directory that no service mounts now"
+                    );
                 }
             }
             note!("{shown} itself is no longer written: its data are in the volume `{volume}` (lockstep compose cp)");

@@ -11,7 +11,7 @@ use lockstep_store::catalogue::Known;
 
 use super::{Stack, image_volumes, lone, pod, settings, together};
 use crate::operations::update::stop_quietly;
-use crate::operations::{lifecycle, networks, volumes};
+use crate::operations::{lifecycle, networks, unsaved, volumes};
 
 /// The options of `down`.
 #[derive(Clone, Debug, Default)]
@@ -95,12 +95,25 @@ impl Stack<'_> {
         Ok(kept)
     }
 
+    /// Warns of the files that these services lose when they end. Each comes after the name of its VM.
+    pub(super) async fn warn_of_unsaved(
+        &self,
+        services: impl IntoIterator<Item = &(String, String)>,
+    ) -> anyhow::Result<()> {
+        together(services.into_iter().map(async |(vm, service)| {
+            unsaved::warn(&self.managed, vm, if self.is_pod(vm)? { service } else { "" }, service).await;
+            Ok(())
+        }))
+        .await
+    }
+
     /// Stops the `named` services, or all.
     pub async fn stop(&self, named: &[String], grace: Option<Duration>) -> anyhow::Result<()> {
         let mut rounds = self.vms_in_rounds(named)?;
         rounds
             .iter_mut()
             .for_each(|round| round.retain(|(_, service)| !named.is_empty() || !self.is_left_out(service)));
+        self.warn_of_unsaved(rounds.iter().flatten()).await?;
         for round in rounds.iter().rev() {
             together(round.iter().map(async |(vm, service)| {
                 if self.is_pod(vm)? {

@@ -16,6 +16,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 /// The second half of a file system's UUID is the fingerprint of its source, so that goes wherever the volume goes.
 pub(super) const FINGERPRINT_AT: usize = 1024 + 0x70;
+/// Where it has the second in which it was made.
+pub(super) const MADE_AT: usize = 1024 + 0x108;
 /// A file system has one inode for so many bytes.
 const BYTES_PER_INODE: u64 = 16 << 10;
 /// Bytes of a file that are copied at a time.
@@ -57,6 +59,11 @@ impl Contents {
         // A read-only mount could not create these mount points.
         left_out.iter().for_each(|path| _ = tree.insert(path, Node::directory()));
         Ok(Contents { tree, fingerprint: hash.digest().to_le_bytes(), bytes, files })
+    }
+
+    /// The relative paths of all files.
+    pub fn paths(&self) -> impl Iterator<Item = PathBuf> {
+        self.tree.walk().map(|(path, _)| path.strip_prefix("/").unwrap_or(&path).into())
     }
 
     /// The size of a file system that they fill at most by half.

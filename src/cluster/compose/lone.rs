@@ -21,6 +21,7 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::local_system::shutdown;
 use crate::local_system::supervisor::{Child, Launch, Lifetime, Supervised};
 use crate::operations::orders::Managed;
 use crate::operations::volumes;
@@ -73,6 +74,10 @@ impl Host {
         Ok(format!("zk://{}", self.address(PORTS[0])?).parse()?)
     }
 
+    fn shutdown_lock(&self) -> PathBuf {
+        shutdown::lock_path(&self.0.join("agent"))
+    }
+
     fn file(&self, name: &str) -> io::Result<File> {
         File::options().append(true).create(true).open(self.0.join(name))
     }
@@ -96,6 +101,7 @@ impl Host {
         let prepare = |command: &mut Command| {
             let log = self.file("log")?;
             command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+            command.env(shutdown::LOCK_VARIABLE, self.shutdown_lock());
             Ok(())
         };
         Launch { arguments: words, lifetime, is_realtime: false, prepare: &prepare }.start(|| ())
@@ -237,7 +243,10 @@ pub async fn serve() -> anyhow::Result<()> {
         }
         tokio::select! {
             () = sleep(if following.is_some() { DAEMON_LOOK_EVERY } else { LOOK_EVERY }) => {}
-            _ = &mut stop => break,
+            _ = &mut stop => {
+                shutdown::await_lock(&host.shutdown_lock()).await;
+                break;
+            }
         }
     }
     for process in processes.iter_mut().rev() {

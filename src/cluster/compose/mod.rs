@@ -7,6 +7,10 @@
 //! | `image_volumes` | the volumes that an image asks for |
 //! | `file_system`, `directories` | copy writable directories of the host into volumes |
 //! | `origin` | which directory such a volume keeps, and the mounts that would hide its data |
+//! | `identity`, `inventory` | whose directory that is, and which volumes may have a directory's data |
+//! | `data_choice` | lets the user choose among those |
+//! | `edits` | warns of files that have changed on the host since |
+//! | `backup` | saves and restores all volumes |
 //! | `settings` | turns a service into a VM's specification |
 //! | [`up`] | creates, changes and starts the services |
 //! | `pod` | gives orders to the kernel of a VM with several services |
@@ -19,13 +23,18 @@
 //! | [`listing`] | their states and their output |
 //! | [`lone`] | the agent of a machine that is in no cluster |
 
+mod backup;
 mod conditions;
+mod data_choice;
 mod directories;
 mod down;
+mod edits;
 mod file_system;
 mod host_files;
+mod identity;
 mod image_volumes;
 pub mod images;
+mod inventory;
 pub mod listing;
 pub mod lone;
 mod origin;
@@ -51,6 +60,8 @@ use tokio::sync::watch;
 use crate::operations::orders::Managed;
 use crate::state::Vm;
 
+#[doc(hidden)]
+pub use data_choice::DataChoice;
 pub use down::Down;
 #[doc(hidden)]
 pub use settings::check::{check, warnings};

@@ -1,6 +1,7 @@
 //! Which directory of the host a volume keeps. The files no longer tell that once a mount is edited, so the volume does,
 //! and mounts that would hide its data are refused.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -12,13 +13,88 @@ use lockstep_store::catalogue::Known;
 use lockstep_store::chain::storage::BLOCK_BYTES;
 use lockstep_store::client::ChainVolume;
 use lockstep_store::volume::Volume as _;
+use tokio::sync::OnceCell;
 
 use super::Stack;
+use super::file_system::{Contents, FINGERPRINT_AT, MADE_AT};
 
 /// ext4 leaves so many bytes before its superblock to a boot loader.
 const RECORD_BYTES: usize = 1024;
 /// How long a volume may take to tell what it was copied from.
 const READ_PATIENCE: Duration = Duration::from_secs(5);
+
+/// A directory of the host, and its volume.
+pub(super) struct Directory<'a> {
+    pub path: &'a Path,
+    pub volume: &'a str,
+    /// As the user would write it.
+    pub shown: String,
+    /// The directories in it that have volumes of their own.
+    pub inner: Vec<PathBuf>,
+    /// Whether it only gives a named volume its first files (`from:`).
+    pub is_seed: bool,
+    fingerprint: OnceCell<Option<[u8; 8]>>,
+}
+
+impl<'a> Directory<'a> {
+    fn of(project: &'a Project, key: &str) -> Option<Self> {
+        let volume = &project.volumes[key];
+        let path = volume.host_directory.as_deref().or(volume.initial_contents.as_deref())?;
+        let all = project.volumes.values().filter_map(|other| other.host_directory.as_deref());
+        let inner = all.filter(|other| *other != path).filter_map(|other| Some(other.strip_prefix(path).ok()?.into()));
+        let (shown, is_seed) = (shown(project, path), volume.host_directory.is_none());
+        Some(Directory {
+            path,
+            volume: &volume.name,
+            shown,
+            inner: inner.collect(),
+            is_seed,
+            fingerprint: OnceCell::new(),
+        })
+    }
+
+    /// Those that these services mount.
+    pub fn of_services<'s>(project: &'a Project, services: impl IntoIterator<Item = &'s Service>) -> Vec<Self> {
+        let keys = BTreeSet::from_iter(services.into_iter().flat_map(|it| &it.volumes).map(|mount| &mount.volume));
+        keys.into_iter().filter_map(|key| Directory::of(project, key)).collect()
+    }
+
+    pub async fn contents(&self) -> anyhow::Result<Contents> {
+        let (path, inner) = (self.path.to_owned(), self.inner.clone());
+        on_a_thread(move || Ok(Contents::of(&path, &inner)?)).await
+    }
+
+    /// Its fingerprint, if it has data. Otherwise unrelated directories may have the same.
+    pub async fn distinct_fingerprint(&self) -> Option<[u8; 8]> {
+        let read = async || self.contents().await.ok().filter(|it| it.bytes > 0).map(|it| it.fingerprint);
+        *self.fingerprint.get_or_init(read).await
+    }
+}
+
+/// Unlike a blocking task, the work does not keep an interrupted command from ending.
+pub(super) async fn on_a_thread<T: Send + 'static>(
+    work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
+) -> anyhow::Result<T> {
+    let (done, result) = tokio::sync::oneshot::channel();
+    std::thread::Builder::new().spawn(move || done.send(work()).ok())?;
+    result.await?
+}
+
+/// The copy with which a volume has begun.
+pub(super) struct FirstCopy {
+    pub fingerprint: [u8; 8],
+    /// It was made before this time, in nanoseconds since 1970.
+    pub before_ns: u64,
+}
+
+pub(super) async fn first_copy(known: &Known, volume: &str) -> anyhow::Result<FirstCopy> {
+    let head = first_block(known, volume).await?;
+    let made_s = u32::from_le_bytes(head[MADE_AT..][..4].try_into()?);
+    Ok(FirstCopy {
+        fingerprint: head[FINGERPRINT_AT..][..8].try_into()?,
+        before_ns: (u64::from(made_s) + 1) * 1_000_000_000,
+    })
+}
 
 /// What a volume was copied from.
 pub(super) struct Origin {
@@ -52,7 +128,7 @@ impl Origin {
     }
 }
 
-pub(super) async fn first_block(known: &Known, volume: &str) -> anyhow::Result<Vec<u8>> {
+async fn first_block(known: &Known, volume: &str) -> anyhow::Result<Vec<u8>> {
     let number = known.newest().catalogue.volume(volume)?.number;
     let read = async { ChainVolume::open(known.clone(), number, None).await?.read(0, BLOCK_BYTES as u32).await };
     Ok(tokio::time::timeout(READ_PATIENCE, read).await.context("the volume does not answer")??[..].to_vec())

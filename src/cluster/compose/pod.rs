@@ -5,15 +5,14 @@ use std::fs::{File, TryLockError};
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
-use lockstep_abi::exec::field;
+use anyhow::{Context, ensure};
 use lockstep_abi::exec::pod::{self, Phase};
 use lockstep_compose::Project;
-use lockstep_hypervisor::console::exec::client::{Output, Process, Wishes};
+use lockstep_hypervisor::console::exec::order::{Order, OrderError};
 use lockstep_hypervisor::files::create_private_directory;
 use lockstep_hypervisor::output::print;
-use tokio::sync::{OwnedMutexGuard, watch};
-use tokio::time::{Instant, timeout};
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::Instant;
 
 use super::{Stack, settings};
 use crate::operations::orders::{Managed, STARTED_AFTER};
@@ -24,8 +23,6 @@ use crate::state::{Vm, consoles};
 
 /// How long a guest may take to answer. It may be paused.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(15);
-/// How long an order waits for a host after it has lost one.
-const HOST_PATIENCE: Duration = Duration::from_secs(60);
 /// The time between two looks at a container.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// The exit status for a program that is not found. No order ends with it.
@@ -118,27 +115,11 @@ impl Stack<'_> {
         service: &str,
         argument: u64,
     ) -> anyhow::Result<Vec<Status>> {
-        let (argument, (_wish, wishes)) = (argument.to_string(), watch::channel(Wishes::default()));
-        let fields = [(field::ORDER, order), (field::CONTAINER, service), (field::ARGUMENT, &argument)];
-        let fields = fields.into_iter().filter(|it| !it.1.is_empty()).map(|(letter, value)| (letter, value.as_bytes()));
         let hosts = consoles::follow(vm, self.arbiter()).await?;
-        let Process { mut output, mut is_open, task, .. } = Process::start(hosts, fields, wishes, HOST_PATIENCE)?;
-        if timeout(ANSWER_PATIENCE, is_open.changed()).await.is_err() {
-            task.abort();
-            bail!("`{vm}` does not answer: it may be paused");
-        }
-        let (mut answer, mut failure, mut status) = (Vec::new(), None, None);
-        while let Some(next) = output.recv().await {
-            match next {
-                Output::Bytes(_, bytes) if answer.len() < 1 << 20 => answer.extend(bytes),
-                Output::Failed(text) => failure = Some(text),
-                Output::Exit(code) => status = Some(code),
-                Output::Bytes(..) => {}
-            }
-        }
-        task.await?.with_context(|| format!("`{vm}` does not answer"))?;
-        failure.map_or(Ok(()), |text| Err(refusal(vm, order, &text, status)))?;
-        let answer = String::from_utf8_lossy(&answer);
+        let answer = match (Order { verb: order, container: service, argument }).give(hosts, ANSWER_PATIENCE).await {
+            Err(OrderError::Refused(text, status)) => return Err(refusal(vm, order, &text, status)),
+            answer => answer.with_context(|| format!("`{vm}` does not answer"))?,
+        };
         answer
             .lines()
             .map(Status::parse)

@@ -124,6 +124,7 @@ impl Stack<'_> {
         named.iter().try_for_each(|service| self.vm_of(service).map(drop))?;
         ensure!(!vms.is_empty(), "the project `{}` has no VMs yet: lockstep compose up -d", self.project.name);
         let names = Vec::from_iter(vms.into_iter().map(|(_, service)| service));
+        self.warn_of_edits(&names).await?;
         self.renew_all_files(&names, None).await?;
         self.start_exactly(&names).await
     }
@@ -156,6 +157,8 @@ impl Stack<'_> {
                 names.push(service.name.clone());
             }
         }
+        self.warn_of_edits(&names).await?;
+        self.warn_of_unsaved(&self.vms(&names)?).await?;
         self.renew_all_files(&names, Some(grace)).await?;
         let (vms, services): (Vec<_>, Vec<_>) = self.vms(&names)?.into_iter().unzip();
         after_dependencies(self.project, &Vec::from_iter(&services), async |index| {

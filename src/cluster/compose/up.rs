@@ -16,6 +16,7 @@ use lockstep_hypervisor::output::print;
 use lockstep_hypervisor::process::GRACE;
 use lockstep_store::catalogue::Known;
 
+use super::data_choice::DataChoice;
 use super::images::Images;
 use super::listing::{Listed, State};
 use super::pod_update::{self, Pod};
@@ -26,6 +27,7 @@ use crate::operations::networks;
 use crate::operations::orders::Managed;
 use crate::operations::protect::Mode;
 use crate::operations::update::{print_changes, update};
+use crate::records::table::stop_timeouts;
 use crate::spec::mounts::NamedVolume;
 use crate::state::Vm;
 use crate::state::writer::Written;
@@ -50,6 +52,9 @@ pub struct Up {
     pub renews_anonymous_volumes: bool,
     /// How long a service waits for each of its dependencies.
     pub patience: Option<Duration>,
+    /// Where the data of directories come from, if that is in doubt.
+    #[doc(hidden)]
+    pub data_from: Vec<DataChoice>,
 }
 
 /// An `up` whose images are on this computer.
@@ -192,7 +197,9 @@ impl<'a> Plan<'a> {
         }
         self.complete_settings(&stack).await?;
         let old_vms = self.old_vms(&stack)?;
-        stack.provide_directories(self.services.iter().map(|settings| settings.service)).await?;
+        stack
+            .provide_directories(self.services.iter().map(|settings| settings.service), &self.options.data_from)
+            .await?;
         let displaced = self.remove_old_vms(&stack, &old_vms).await?;
         self.choose_ports(&stack)?;
         if self.options.renews_anonymous_volumes {
@@ -201,6 +208,7 @@ impl<'a> Plan<'a> {
         if self.options.recreates != Some(false) {
             self.release_ports(&stack).await?;
         }
+        self.record_stop_timeouts(&stack).await?;
         let created = self.create(&stack).await?;
         if self.options.skips_start {
             return Ok(stack);
@@ -465,6 +473,20 @@ impl<'a> Plan<'a> {
             stack.managed.write(release).await?;
         }
         Ok(())
+    }
+
+    /// Tells the hosts how long each VM may take to end at a shutdown. Its services may end one after the other.
+    async fn record_stop_timeouts(&self, stack: &Stack<'_>) -> anyhow::Result<()> {
+        let record = |all: &mut BTreeMap<String, u64>| {
+            for Settings { vm, .. } in self.vms() {
+                let graces = self.members(vm).map(|service| stack.grace(service, None));
+                match graces.fold(Duration::ZERO, Duration::saturating_add) {
+                    GRACE => all.remove(vm),
+                    sum => all.insert(vm.clone(), sum.as_millis().try_into().unwrap_or(u64::MAX)),
+                };
+            }
+        };
+        stop_timeouts(&stack.managed.writer.sessions).change(record).await
     }
 
     /// Creates the networks and the missing VMs, and returns those. So every name resolves before any service starts.

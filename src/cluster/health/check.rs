@@ -34,5 +34,5 @@ pub async fn observe_own_cluster() -> anyhow::Result<Observation> {
     let view = look_through(&sessions).await.map(Arc::new).map_err(|error| format!("{error:#}"));
     let seen = Observation::of_cluster(&sessions, view, |roster| cluster.ask_daemons(roster)).await;
     cluster.heed(&seen.roster.clone().unwrap_or_default())?;
-    Ok(seen)
+    Ok(Observation { obstacle: crate::membership::obstacle(), ..seen })
 }

@@ -116,6 +116,8 @@ pub enum Problem {
     Advice { advice: String },
     /// A storage node's copy of the VM's log lacks entries, and so counts in no quorum.
     LogCatchesUp { node: u64, machine: Option<String> },
+    /// The machine on which this command runs lacks its address or its data.
+    CannotTakePart { reason: String },
 }
 
 impl Finding {
@@ -141,6 +143,7 @@ impl Finding {
             | SickDisk { .. }
             | ServiceSilent { .. }
             | ServiceFails { .. }
+            | CannotTakePart { .. }
             | ArbiterIsolated
             | Unreachable { .. }
             | ClockDiffers { .. }
@@ -203,8 +206,8 @@ impl fmt::Display for Problem {
             NoRecords { error, silent } if silent.is_empty() => f.write_str(error),
             NoRecords { error, silent } => write!(
                 f,
-                "{error}. Start {}. If a majority of the hosts is gone for good, run `lockstep cluster recover` on \
-                 one that is left",
+                "{error}. Start {}. If their addresses have changed: lockstep cluster readdress. If a majority of the \
+                 hosts is gone for good, run `lockstep cluster recover` on one that is left",
                 silent.join(", ")
             ),
             LossNotSurvived { machines, harm } => write!(f, "if {} is lost now, {harm}", machines.join(" or ")),
@@ -234,6 +237,7 @@ impl fmt::Display for Problem {
             ServiceFails { service, error } => {
                 write!(f, "its {} has ended. Its last message: {error}", name_of(*service))
             }
+            CannotTakePart { reason } => f.write_str(reason),
             ArbiterIsolated => f.write_str("its arbiter is cut off from the others"),
             Unreachable { machines } => write!(f, "it does not reach {}: check the network", machines.join(", ")),
             ClockDiffers { seconds } => write!(f, "its clock differs from this computer's by {seconds} s"),

@@ -152,7 +152,15 @@ impl<'a> Machines<'a> {
     /// cannot: a hung disk may be what silences its daemon.
     pub fn is_sound(&self, name: &str) -> bool {
         let is_member = self.all.get(name).is_some_and(|machine| machine.member.is_some());
-        self.disk_fault(name).is_none() && (!is_member || self.reports(name).next().is_some())
+        (self.disk_fault(name).is_none() || self.has_only_full_volume(name))
+            && (!is_member || self.reports(name).next().is_some())
+    }
+
+    /// Whether a volume here is full, but the disk still takes the writes of arbiters and logs.
+    fn has_only_full_volume(&self, name: &str) -> bool {
+        let mut full = self.seen.catalogue.volumes.values().filter(|volume| self.seen.is_full(volume));
+        self.disk_fault(name) == Some((None, DiskFault::Full))
+            && full.any(|volume| self.all[name].nodes.iter().any(|node| volume.nodes.contains(node)))
     }
 
     /// Whether an agent runs there that takes new work.
@@ -235,6 +243,9 @@ impl<'a> Machines<'a> {
     }
 
     fn problems(&self, name: &str, machine: &Machine) -> Vec<Problem> {
+        if let Some((_, reason)) = self.seen.obstacle.as_ref().filter(|(own, _)| own == name) {
+            return vec![Problem::CannotTakePart { reason: reason.clone() }];
+        }
         if machine.member.is_some() && !self.lives(name, machine) {
             return vec![Problem::MachineDown { member: name.into() }];
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use lockstep_arbiter::ensemble::Server;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_hypervisor::status::details::{SafeModeCause, SnapshotStatus};
-use lockstep_store::catalogue::{Catalogue, CatalogueError, Known};
+use lockstep_store::catalogue::{Catalogue, CatalogueError, Known, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::link;
 use lockstep_store::wire::{DiskHealth, NodeState};
@@ -62,6 +62,8 @@ pub struct Observation {
     pub(super) agents: BTreeMap<String, HostReport>,
     /// The daemons that answer, by machine.
     pub(super) daemons: BTreeMap<String, Daemon>,
+    /// The name of this computer, and why it cannot take part.
+    pub(super) obstacle: Option<(String, String)>,
 }
 
 /// What an arbiter says about itself.
@@ -77,6 +79,12 @@ pub(super) enum ArbiterMode {
 }
 
 impl Observation {
+    /// Whether a volume has copies, and none of them has room.
+    pub(super) fn is_full(&self, volume: &VolumeRecord) -> bool {
+        let mut copies = volume.chain.members.iter().filter(|member| member.complete);
+        volume.chain.copies() > 0 && copies.all(|member| self.sick_nodes.get(&member.node) == Some(&DiskHealth::Full))
+    }
+
     /// Asks the replicas in `view`, and nobody else.
     pub async fn of_replicas(view: Arc<View>) -> Observation {
         let figures = replica_status::ask(&view, PATIENCE).await;

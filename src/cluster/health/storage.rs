@@ -83,8 +83,7 @@ fn volume_outage(
         missing.sort();
         return Some((Problem::ChainWaits { volume: name.clone(), missing }, Harm::VolumeWaits(name)));
     }
-    let is_full = |member: &Member| seen.sick_nodes.get(&member.node) == Some(&DiskHealth::Full);
-    complete(volume).all(is_full).then_some((Problem::NoRoom, Harm::NoCopy(name)))
+    seen.is_full(volume).then_some((Problem::NoRoom, Harm::VolumeFull(name)))
 }
 
 fn examine_log(
@@ -98,8 +97,10 @@ fn examine_log(
     let runner = seen.view.vms.get(vm).and_then(|vm| seen.figures.get(&vm.runner()?.control)?.as_ref().ok());
     let written = runner.and_then(|status| status.machine_log.as_ref()).map_or(&[][..], |log| &log.nodes);
     let takes_entries = |node: &NodeId| {
+        // Logs have room of their own, and their writer knows whether that is used up.
+        let is_written = written.iter().any(|it| it.node == Some(*node));
         seen.nodes.contains_key(node)
-            && !seen.sick_nodes.contains_key(node)
+            && seen.sick_nodes.get(node).is_none_or(|disk| *disk == DiskHealth::Full && is_written)
             && written.iter().all(|it| it.node != Some(*node) || (it.is_reachable && !it.is_full))
     };
     let (harm, mut catching_up) = (Harm::NoQuorum(vm.clone()), BTreeSet::new());

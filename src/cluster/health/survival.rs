@@ -20,6 +20,8 @@ pub enum Harm {
     VolumeWaits(String),
     /// The log of this VM has no write quorum.
     NoQuorum(String),
+    /// No copy of this volume has room.
+    VolumeFull(String),
 }
 
 impl fmt::Display for Harm {
@@ -30,6 +32,7 @@ impl fmt::Display for Harm {
             Harm::VmStalled(vm) => write!(f, "VM {vm} is stalled"),
             Harm::NoCopy(volume) => write!(f, "volume {volume} has no copy"),
             Harm::VolumeWaits(volume) => write!(f, "volume {volume} waits"),
+            Harm::VolumeFull(volume) => write!(f, "volume {volume} is full"),
             Harm::NoQuorum(vm) => write!(f, "the log of {vm} has no quorum"),
         }
     }

@@ -251,7 +251,7 @@ impl Case<'_> {
         match harm {
             Harm::NoMajority => true,
             Harm::VmDown(vm) | Harm::VmStalled(vm) | Harm::NoQuorum(vm) => vm == self.name,
-            Harm::NoCopy(volume) | Harm::VolumeWaits(volume) => {
+            Harm::NoCopy(volume) | Harm::VolumeWaits(volume) | Harm::VolumeFull(volume) => {
                 self.seen.catalogue.volumes.get(volume).and_then(user_of) == Some(self.name)
             }
         }

@@ -7,9 +7,15 @@
 //! | `supervisor` | starts the child processes of a host's daemon and of its agent |
 //! | [`report`] | what only a host can observe: whether its disks work, and why its processes end |
 //! | [`reporter`] | makes that report for an agent |
+//! | `memory` | how much memory guests can get |
+//! | `shutdown` | whether the host shuts down, and which process then waits for which |
 
 pub mod background_io;
+#[doc(hidden)]
+pub mod memory;
 pub mod process;
 pub mod report;
 pub mod reporter;
+#[doc(hidden)]
+pub mod shutdown;
 pub(crate) mod supervisor;

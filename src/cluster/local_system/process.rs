@@ -44,6 +44,14 @@ impl Process {
         stat_field(self.pid, 52, true).filter(|status| *status != 0).map(ExitStatus::from_raw)
     }
 
+    /// Sends it SIGTERM, if it still runs here.
+    pub(crate) fn terminate(&self) {
+        if self.runs_here() {
+            // It may have ended at this moment.
+            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(self.pid as i32), nix::sys::signal::SIGTERM);
+        }
+    }
+
     /// Whether it runs on this host, in this PID namespace. It does not if the host has booted since.
     pub fn runs_here(&self) -> bool {
         self.place == place() && started(self.pid) == Some(self.started)

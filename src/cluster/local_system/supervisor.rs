@@ -43,8 +43,13 @@ pub fn installed_program() -> PathBuf {
 
 /// Whether a child would run the very program that this process runs.
 pub(crate) fn is_own_program_installed() -> bool {
+    is_installed(Path::new(OWN_PROGRAM))
+}
+
+/// Whether a child would run this very file.
+pub(crate) fn is_installed(program: &Path) -> bool {
     let file = |path: &Path| std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-    file(Path::new(OWN_PROGRAM)).is_some_and(|own| Some(own) == file(&installed_program()))
+    file(program).is_some_and(|own| Some(own) == file(&installed_program()))
 }
 
 /// What becomes of a child when this process ends.

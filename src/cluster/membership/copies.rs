@@ -71,11 +71,19 @@ pub async fn unlist_removed(arbiters: &Arbiters) -> anyhow::Result<()> {
     // In this order, the roster knows the host of each listed node, unless it was removed.
     let known = arbiters.catalogue().await?;
     let roster = arbiters.read().await?.roster;
+    // During a change of addresses, the members know the new ones before the arbiters do.
+    let is_current = lockstep_transport::roster::known().is_none_or(|known| known.version <= roster.version);
+    anyhow::ensure!(is_current, "the roster is changing: finish `lockstep cluster readdress`, or try again");
     let mut nodes = known.newest().catalogue.nodes.clone();
     nodes.retain(|_, node| !roster.machines().any(|(.., address)| address_of(node) == Some(address)));
     let unlisted = known.change(move |new| {
         for (number, node) in &nodes {
-            if new.catalogue.nodes.get(number).is_some_and(|listed| listed.log_node == node.log_node) {
+            if new
+                .catalogue
+                .nodes
+                .get(number)
+                .is_some_and(|it| (it.log_node, &it.address) == (node.log_node, &node.address))
+            {
                 new.catalogue.remove_node(*number)?;
             }
         }

@@ -2,7 +2,6 @@
 //! roster asks for, and serves the [port](super::port).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::{Arc, OnceLock};
@@ -15,8 +14,6 @@ use lockstep_hypervisor::output::wait::{self, Wait};
 use lockstep_machine::os::task;
 use lockstep_transport::roster::{self, Kind, Member, Roster, SeatState};
 use lockstep_transport::timer::Pulse;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio::sync::watch;
@@ -28,9 +25,12 @@ use super::record::Arbiters;
 use super::reporter::Reporter;
 use super::{copies, seats};
 use crate::agent::process_table::processes_of;
+use crate::agent::shutdown::Shutdown;
 use crate::local_system::background_io::Background;
 use crate::local_system::report::Service;
 use crate::local_system::supervisor::{Launch, Lifetime, Supervised, installed_program};
+use crate::local_system::{process, shutdown};
+use crate::state::watcher::Following;
 
 /// Time between two looks at the processes, and at a group of arbiters that is changing.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -51,6 +51,8 @@ const HAS_COPIES: &str = "has-copies";
 pub enum End {
     /// By a signal.
     Stopped,
+    /// By a signal, because the host shuts down.
+    ShutDown,
     /// The host was removed from the cluster.
     Removed,
     /// `lockstep cluster recover` needs the host's files.
@@ -62,9 +64,6 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
     let stopped = lockstep_hypervisor::process::signalled();
     messages::write_in_background();
     let address = me.roster.members[&me.name].address.context("an operator's computer has no processes to start")?;
-    // The data of the arbiter and the agent contain the VMs' secrets.
-    let made = std::fs::DirBuilder::new().recursive(true).mode(0o711).create(DATA);
-    made.with_context(|| format!("cannot make {DATA}"))?;
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let listener = TcpListener::bind((any, MEMBER_PORT)).await;
     let listener = listener.with_context(|| format!("cannot listen on TCP port {MEMBER_PORT}"))?;
@@ -84,7 +83,7 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
             std::future::pending().await
         };
         tokio::select! {
-            () = processes.keep(&me.id) => {}
+            () = processes.keep(&me.id, me.roster.clone()) => {}
             () = tend(&arbiters, &me.id) => {}
             () = hear_of_removal(&me.id) => {}
             () = announced => {}
@@ -96,18 +95,27 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
         _ = stopped => Ok(End::Stopped),
         () = recovery() => Ok(End::SteppedAside),
     };
+    let end = if matches!(end, Ok(End::Stopped)) && shutdown::has_begun().await { Ok(End::ShutDown) } else { end };
+    // Hosts that shut down at the same time need a witness's arbiter. An agent waits for them itself.
+    if let (Ok(End::ShutDown), false, Some(arbiters)) = (&end, processes.agent.supervised.runs(), for_newcomers.get()) {
+        let following = Following::start(arbiters.sessions.clone());
+        Shutdown::begin(me.name.clone(), following.views()).await.await_others().await;
+    }
     // The agent needs the arbiters to take its record away.
     processes.agent.supervised.stop().await;
     processes.arbiter.supervised.stop().await;
     if matches!(end, Ok(End::Removed)) {
-        // The storage node, the published ports, and replicas that were cut off. They can reach nobody any more.
-        for pid in processes_of(&Path::new(DATA).join("agent"))? {
-            let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM);
-        }
+        end_agents_processes();
         let _ = local::keep_former_keys().inspect_err(|error| note!("cannot keep a copy of the old keys: {error}"));
         local::forget_cluster()?;
     }
     end
+}
+
+/// Ends the storage node, the published ports and the replicas, which can reach nobody any more.
+fn end_agents_processes() {
+    let all = processes_of(&Path::new(DATA).join("agent")).unwrap_or_default();
+    all.into_iter().for_each(|pid| process::Process::of(pid).terminate());
 }
 
 /// Waits until `lockstep cluster recover` needs the host's files.
@@ -137,10 +145,11 @@ async fn catch_up(id: &str) -> bool {
                 roster::adopt(newer);
                 continue;
             }
+            News::None if let Some(what) = local::awaited_address(&roster, id) => what,
             News::None if heard.len() > silent.len() || silent.is_empty() => return true,
             News::None => format!(
-                "a majority of the arbiters' hosts: no answer from {} at TCP port {MEMBER_PORT}. If they are lost for \
-                 good: lockstep cluster recover",
+                "a majority of the arbiters' hosts: no answer from {} at TCP port {MEMBER_PORT}. If their addresses \
+                 have changed: lockstep cluster readdress. If they are lost for good: lockstep cluster recover",
                 silent.into_iter().cloned().collect::<Vec<_>>().join(", ")
             ),
             News::Dispute(names) => format!("{} to agree on who was removed: shut that host down", names.join(", ")),
@@ -231,8 +240,9 @@ struct Processes {
 }
 
 impl Processes {
-    /// Keeps them, and the roster's file, in line with the roster. Ends when the host is not in it.
-    async fn keep(&mut self, id: &str) {
+    /// Keeps them, and the roster's file, in line with the roster. Ends when the host is not in it. `before`: the
+    /// roster with which the host's processes were started.
+    async fn keep(&mut self, id: &str, mut before: Arc<Roster>) {
         let (mut changes, mut stored, mut wait) = (roster::changes(), 0, Wait::default());
         let (mut storing, mut pulse) = (Background::default(), Pulse::default());
         loop {
@@ -246,6 +256,15 @@ impl Processes {
             }
             let Some((name, me)) = roster.with_id(id) else { return };
             let Some(address) = me.address else { return };
+            let has_moved = |now: &Member| before.with_id(&now.id).is_some_and(|(_, then)| then.address != now.address);
+            if has_moved(me) {
+                self.agent.supervised.stop().await;
+                end_agents_processes();
+            }
+            if roster.members.values().any(has_moved) {
+                self.arbiter.supervised.stop().await;
+            }
+            before = roster.clone();
             // The others count on an arbiter until it has left their group, whatever the roster says.
             let seat = me.seat.map(|seat| seat.number.to_string());
             if self.arbiter.supervised.runs() && self.arbiter.purpose != seat && !votes(&roster, address).await {
@@ -330,7 +349,7 @@ impl Process {
         }
         self.purpose = purpose;
         let prepare = |command: &mut Command| {
-            command.env_remove("LOCKSTEP_ARBITER").stdin(Stdio::null());
+            command.env_remove("LOCKSTEP_ARBITER").env(local::MEMBER_VARIABLE, "1").stdin(Stdio::null());
             if let Ok(relay) = self.reporter.relay(self.service) {
                 command.stderr(relay);
             }

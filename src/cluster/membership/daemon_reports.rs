@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use super::local::{MEMBER_PORT, Membership, now_s};
 use super::port::{self, Answer};
 use super::record::Arbiters;
+use super::tasks::Task;
 use crate::local_system::report::Daemon;
 
 /// Asks all daemons of a roster, as the member with this ID. Returns their answers, and what they say of their machines.
@@ -60,6 +61,11 @@ impl OwnCluster {
         let daemons;
         (self.answers, daemons) = ask_all(&roster, &self.me.id).await;
         daemons
+    }
+
+    /// Has the daemon at this address carry out a task.
+    pub async fn request(&self, address: std::net::IpAddr, task: Task) -> anyhow::Result<bool> {
+        port::request(address, &self.me.id, task).await
     }
 
     /// Adopts a newer roster that they have sent. Fails if they say that this computer was removed.

@@ -17,12 +17,11 @@ use lockstep_transport::enrolment::{self, Token};
 use lockstep_transport::roster::{self, ARBITER_PORT, HOST_KEYS, Kind, Member, Roster, Seat, SeatState};
 
 use super::connection::closed_ports;
-use super::join_command;
 use super::local::{self, AGENT_PORT, DATA, MEMBER_PORT, Membership, PEER_PORT, STORE_PORT, VM_PORTS, now_s};
 use super::port::{self, Answer, Applicant, Application};
 use super::record::Arbiters;
 use super::service::{self, Then};
-use crate::records::replica_entry::own_ip;
+use super::{data, join_command, unit};
 
 /// The largest accepted difference between the clocks of two machines, in seconds.
 const CLOCK_DIFFERENCE_S: u64 = 300;
@@ -70,8 +69,8 @@ impl Newcomer {
             self.name.as_ref().is_none_or(|name| *name == me.name)
                 && self.address.is_none_or(|address| member.address == Some(address))
                 && kind.is_none_or(|kind| kind == member.kind),
-            "this computer is in the cluster already, with another name, address or role. To change them, first run: \
-             lockstep cluster remove {}",
+            "this computer is in the cluster already, with another name, address or role. `lockstep cluster \
+             readdress` changes an address. For the others, first run: lockstep cluster remove {}",
             me.name
         );
         Ok(())
@@ -80,18 +79,6 @@ impl Newcomer {
 
 fn check_kvm(otherwise: &str) -> anyhow::Result<()> {
     vcpu::host_cpuid().map(drop).with_context(|| format!("this host cannot run VMs (lockstep doctor){otherwise}"))
-}
-
-/// The address of the default route, or else the only one that the host has.
-fn own_address() -> anyhow::Result<IpAddr> {
-    if let Some(address) = own_ip(&[]) {
-        return Ok(address);
-    }
-    let addresses = nix::ifaddrs::getifaddrs()?.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()));
-    match addresses.filter(|address| !address.is_loopback()).collect::<Vec<_>>()[..] {
-        [address] => Ok(address.into()),
-        _ => bail!("this host has no default route: give the address at which the other hosts reach it with --address"),
-    }
 }
 
 /// Listens at the ports that a machine will need, which shows that they are free and can be probed.
@@ -163,6 +150,9 @@ fn new_keys(kind: Kind) -> anyhow::Result<Keys> {
         }
     }
     local::forget_cluster()?;
+    if kind != Kind::Operator {
+        data::adopt().with_context(|| format!("cannot make {DATA}"))?;
+    }
     let (keys, path) = (Keys::new(kind)?, local::keys_path());
     keys.write(&path).with_context(|| format!("cannot write {}", path.display()))?;
     Ok(keys)
@@ -179,6 +169,7 @@ fn store(roster: &Roster) -> anyhow::Result<()> {
 /// Makes this host the first one of a new cluster, and starts its daemon.
 pub fn init(newcomer: &Newcomer) -> anyhow::Result<()> {
     local::act_as_host()?;
+    unit::check()?;
     let lock = local::lock_keys()?;
     match Membership::find()? {
         Some(me) => {
@@ -187,7 +178,10 @@ pub fn init(newcomer: &Newcomer) -> anyhow::Result<()> {
         }
         None => {
             check_kvm("")?;
-            let (name, address) = (newcomer.name()?, newcomer.address.map_or_else(own_address, Ok)?);
+            let name = newcomer.name()?;
+            let address = newcomer.address.or_else(local::own_address).context(
+                "this host has no default route: give the address at which the other hosts reach it with --address",
+            )?;
             reserve_ports(address, Kind::Host)?;
             let seat = Some(Seat { number: 1, state: SeatState::Voting });
             let members = [(name, Member { seat, ..entry(&new_keys(Kind::Host)?, Kind::Host, Some(address)) })].into();
@@ -202,6 +196,7 @@ pub fn init(newcomer: &Newcomer) -> anyhow::Result<()> {
 /// Adds this host to a cluster, and starts its daemon.
 pub fn join(contact: Contact, newcomer: &Newcomer, is_witness: bool) -> anyhow::Result<()> {
     local::act_as_host()?;
+    unit::check()?;
     let kind = if is_witness { Kind::Witness } else { Kind::Host };
     if kind == Kind::Host {
         check_kvm(". With --witness, it only runs an arbiter")?;

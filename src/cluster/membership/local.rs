@@ -2,6 +2,7 @@
 
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
+use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -9,6 +10,8 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, ensure};
 use lockstep_transport::roster::{self, HOST_KEYS, Roster};
 use lockstep_transport::{Keys, Settings};
+
+use crate::records::replica_entry::own_ip;
 
 /// The port of an arbiter, for the other arbiters.
 pub const PEER_PORT: u16 = 7710;
@@ -23,8 +26,12 @@ pub const VM_PORTS: (u16, u16) = (7800, 7999);
 
 /// The parent of the directories of the agent, the storage node and the arbiter.
 pub const DATA: &str = "/var/lib/lockstep/cluster";
+/// The file in it with [the ID of the data](super::data).
+pub const DATA_ID: &str = "data-id";
 /// The administrator's options for the agent.
 pub const AGENT_OPTIONS: &str = "/etc/lockstep/agent.toml";
+/// The variable by which a process knows that a member's daemon has started it.
+pub const MEMBER_VARIABLE: &str = "LOCKSTEP_MEMBER";
 /// The daemon locks this file.
 const DAEMON_LOCK: &str = "/var/lib/lockstep/cluster.lock";
 
@@ -52,6 +59,11 @@ pub fn act_as_host() -> anyhow::Result<()> {
 /// The file of this process's keys.
 pub fn keys_path() -> PathBuf {
     lockstep_transport::keys_path()
+}
+
+/// The copy of [`DATA_ID`].
+pub fn data_id_path() -> PathBuf {
+    keys_path().with_file_name(DATA_ID)
 }
 
 /// This process's keys. `None`: there are none yet.
@@ -99,9 +111,37 @@ impl Membership {
     }
 }
 
+/// The address of the default route, or else the only one that the host has.
+pub fn own_address() -> Option<IpAddr> {
+    own_ip(&[]).or_else(|| {
+        let all =
+            nix::ifaddrs::getifaddrs().ok()?.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()));
+        let [only] = Vec::from_iter(all.filter(|address| !address.is_loopback()))[..] else { return None };
+        Some(only.into())
+    })
+}
+
+/// Whether no interface of this host has this address.
+pub fn lacks_address(address: IpAddr) -> bool {
+    UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+/// What the member with this ID, which is this host, waits for if it lacks its address.
+pub fn awaited_address(roster: &Roster, id: &str) -> Option<String> {
+    let (name, me) = roster.with_id(id)?;
+    let old = me.address.filter(|address| lacks_address(*address))?;
+    Some(match own_address() {
+        Some(new) => format!(
+            "its address {old}, but has {new} now. If that is to stay, name each host with a new address: lockstep \
+             cluster readdress {name}={new} …"
+        ),
+        None => format!("its address {old}. If it has another one now: lockstep cluster readdress"),
+    })
+}
+
 /// Deletes this computer's keys and its copy of the roster.
 pub fn forget_cluster() -> anyhow::Result<()> {
-    for path in [roster::path(), keys_path()] {
+    for path in [roster::path(), keys_path(), data_id_path()] {
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 return Err(error).with_context(|| format!("cannot delete {}", path.display()));

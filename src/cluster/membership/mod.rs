@@ -6,26 +6,32 @@
 //! | module | what is in it |
 //! | --- | --- |
 //! | `local` | this computer's files, keys and ports |
+//! | `data` | whether a member's data are there |
 //! | `record` | the roster and the tokens, at the arbiters |
 //! | `connection` | connects to other machines, with a time limit |
 //! | `reporter` | what a daemon observes of its disk and its children |
 //! | `port` | a daemon's port, for newcomers and for members that missed a change |
+//! | `tasks` | what members can ask of a daemon |
 //! | `daemon_reports` | asks all daemons for their reports |
 //! | `seats` | decides who runs an arbiter |
 //! | `copies` | adds storage nodes to volumes, and takes them out |
 //! | `survey` | what a removal has to move, and where |
-//! | `daemon`, `service` | the daemon, and how it is started |
+//! | `daemon`, `service`, `unit` | the daemon, and how it is started |
 //! | [`join`] | how a host makes a cluster or joins one, and how an operator logs in |
 //! | [`remove`] | moves everything away from a host, and revokes its keys |
+//! | `readdress` | gives members new addresses |
 //! | [`recover`] | makes a cluster of one host, after the others are lost |
 
 mod connection;
 mod copies;
 mod daemon;
 mod daemon_reports;
+mod data;
 pub mod join;
 mod local;
 mod port;
+#[doc(hidden)]
+pub mod readdress;
 mod record;
 pub mod recover;
 pub mod remove;
@@ -33,11 +39,17 @@ mod reporter;
 mod seats;
 mod service;
 mod survey;
+pub(crate) mod tasks;
+mod unit;
 
 use lockstep_transport::enrolment::Token;
 
 pub(crate) use self::daemon_reports::{OwnCluster, ask_daemons};
 pub use self::service::start;
+#[doc(hidden)]
+pub use self::service::{accept_new_disk, obstacle};
+#[doc(hidden)]
+pub use self::unit::check as check_unit;
 #[doc(hidden)]
 pub use crate::released::in_membership::*;
 

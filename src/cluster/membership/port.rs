@@ -9,7 +9,7 @@
 //! client: with a token, an `Application`
 //! server: the roster that lists the client
 //! client: as a member, from version 2 on, it may send a `Request`
-//! server: a `HostReport`
+//! server: a `HostReport`, or from version 3 on the result of a `Task`
 //! ```
 //!
 //! The greeting has the server's [`VERSION`]. A client speaks that or its own, whichever is older, and says which. Release
@@ -36,10 +36,13 @@ use super::connection::{ANSWER_TIME, closed_ports, connect};
 use super::local::{MEMBER_PORT, now_s};
 use super::record::{Arbiters, Record};
 use super::reporter::Reporter;
+use super::tasks::Task;
 use crate::local_system::report::{DISK_PATIENCE, HostReport};
 
 /// The version of these messages.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
+/// The first version with [tasks](Task).
+const HAS_TASKS: u32 = 3;
 
 const MAGIC: &[u8; 8] = b"lockstep";
 const BY_TOKEN: u8 = b't';
@@ -92,6 +95,7 @@ impl<T> Versioned<T> {
 #[serde(tag = "request", rename_all = "snake_case")]
 enum Request {
     Report,
+    Task { task: Task },
 }
 
 /// What a host knows.
@@ -159,11 +163,13 @@ async fn answer(mut socket: TcpStream, arbiters: Option<Arbiters>, reporter: &Re
             send(&mut stream, &Ok(greeting(roster))).await?;
             // Most members only want the roster.
             let Ok(request) = receive(&mut stream).await else { return Ok(()) };
-            let report = match Versioned::known(request) {
-                Ok(Request::Report) => Ok(reporter.report().await),
-                Err(error) => Err(error.to_string()),
-            };
-            send(&mut stream, &report).await
+            match Versioned::known(request) {
+                Ok(Request::Report) => send(&mut stream, &Ok(reporter.report().await)).await,
+                Ok(Request::Task { task }) => {
+                    send(&mut stream, &task.carry_out().await.map_err(|error| format!("{error:#}"))).await
+                }
+                Err(error) => send::<()>(&mut stream, &Err(error.to_string())).await,
+            }
         }
         Some((&BY_TOKEN, id)) => {
             let read = async { Some((arbiters.clone()?, arbiters?.read_patiently().await.ok()?)) };
@@ -356,6 +362,15 @@ pub async fn ask_for_report(Greeted { mut stream, version }: Greeted) -> Option<
         receive(&mut stream).await
     };
     Some(timeout(DISK_PATIENCE + Duration::from_secs(1), asking).await.ok()?.unwrap_or_default())
+}
+
+/// Has the daemon at `address` carry out a task for the member with this ID.
+pub async fn request(address: IpAddr, id: &str, task: Task) -> anyhow::Result<bool> {
+    let Greeted { mut stream, version } =
+        greet((address, MEMBER_PORT), id).await?.1.context("these keys were removed")?;
+    ensure!(version >= HAS_TASKS, "its daemon is older than 0.6: install the new program, and restart its unit");
+    send(&mut stream, &Ok(Versioned::to(version, Request::Task { task }))).await?;
+    timeout(APPLICATION_TIME, receive(&mut stream)).await.context("no answer")?
 }
 
 /// The answers of all machines of a roster that give one, by name.

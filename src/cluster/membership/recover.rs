@@ -53,6 +53,9 @@ pub trait Operator {
 pub fn run(accept_incomplete: &[String], operator: &impl Operator) -> anyhow::Result<()> {
     local::act_as_host()?;
     let me = Membership::required()?;
+    if let Some((name, obstacle)) = service::obstacle() {
+        bail!("a recovery would not help {name}: {obstacle}");
+    }
     let is_alone = me.roster.machines().count() == 1 && !me.roster.removed.is_empty();
     if is_alone && accept_incomplete.is_empty() {
         note!("this host is a cluster of one already");

@@ -1,7 +1,6 @@
 //! Starts a host's daemon, by systemd or in the foreground, and waits until the host takes part in the cluster.
 
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -16,15 +15,12 @@ use tokio::time::{sleep, timeout};
 use super::daemon::{self, End};
 use super::local::{self, DATA, Membership};
 use super::record::Arbiters;
-use super::{copies, join_command, port, seats};
+use super::unit::NAME as UNIT;
+use super::{copies, data, join_command, port, seats, unit};
+use crate::local_system::shutdown::has_systemd;
 use crate::local_system::supervisor::installed_program;
 use crate::operations::volumes::state_of;
 use crate::state::reader::look_through;
-
-const UNIT: &str = "lockstep-cluster.service";
-const UNIT_TEXT: &str = include_str!("../../../packaging/systemd/lockstep-cluster.service");
-/// The program that the packaged unit starts.
-const PACKAGED_PROGRAM: &str = "/usr/bin/lockstep";
 
 /// How long a command waits for a daemon that is another process.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -42,36 +38,38 @@ pub enum Then {
     Invite,
 }
 
-/// The test of `sd_booted(3)`.
-fn has_systemd() -> bool {
-    Path::new("/run/systemd/system").is_dir()
-}
-
-fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
-    let status = Command::new("systemctl").args(arguments).status().context("cannot run systemctl")?;
-    ensure!(status.success(), "`systemctl {}` has failed", arguments.join(" "));
-    Ok(())
-}
-
-/// Has systemd run the daemon, now and after each boot. A program that no package has installed brings its own unit.
-fn enable_unit() -> anyhow::Result<()> {
-    let program = installed_program();
-    let is_packaged = program.canonicalize().is_ok_and(|program| program == Path::new(PACKAGED_PROGRAM))
-        && Path::new("/usr/lib/systemd/system").join(UNIT).exists();
-    if !is_packaged {
-        let quoted = format!("{program:?}").replace('%', "%%").replace('$', "$$");
-        let path = Path::new("/etc/systemd/system").join(UNIT);
-        let written = roster::write_durably(&path, UNIT_TEXT.replace(PACKAGED_PROGRAM, &quoted).as_bytes(), 0o644);
-        written.with_context(|| format!("cannot write {}", path.display()))?;
-    }
-    systemctl(&["daemon-reload"])?;
-    systemctl(&["enable", "--now", UNIT])
-}
-
 /// Starts this host's daemon: by systemd if that runs, unless it is to stay in the `foreground`.
 pub fn start(foreground: bool) -> anyhow::Result<()> {
     local::act_as_host()?;
     if foreground { run_daemon(Then::Report) } else { start_and(Then::Report) }
+}
+
+/// Lets this host start without its data, which it then gets from the others.
+pub fn accept_new_disk() -> anyhow::Result<()> {
+    local::act_as_host()?;
+    Membership::required()?;
+    ensure!(!data::are_there(), "--new-disk: this host's data are in {DATA}. Leave the option out");
+    let arbiters = Arbiters::open()?;
+    runtime()?.block_on(arbiters.read_patiently()).context(
+        "--new-disk needs a majority of the arbiters on other hosts. Start those; if their data are lost too, run \
+         `lockstep cluster recover` on a host that has its disk",
+    )?;
+    data::adopt().with_context(|| format!("cannot make {DATA}"))
+}
+
+/// Waits for this member's data. Nothing may be created or locked before, because their mount would hide it.
+fn await_data(me: &Membership) {
+    if !data::are_there() {
+        note!("{} waits for {}", me.name, data::awaited());
+    }
+    while !data::are_there() {
+        std::thread::sleep(PAUSE);
+    }
+    if !local::data_id_path().exists()
+        && let Err(error) = data::adopt()
+    {
+        note!("cannot give the data in {DATA} an ID: {error}");
+    }
 }
 
 /// Starts the daemon, unless it runs.
@@ -81,7 +79,7 @@ pub fn start_and(then: Then) -> anyhow::Result<()> {
         return wait_for_daemon(&me, then);
     }
     if has_systemd() {
-        enable_unit()?;
+        unit::enable()?;
         return wait_for_daemon(&me, then);
     }
     note!("there is no systemd, so this command keeps running. After a reboot, run: lockstep cluster start");
@@ -99,6 +97,7 @@ fn exec_daemon() -> anyhow::Result<()> {
 }
 
 fn run_daemon(then: Then) -> anyhow::Result<()> {
+    await_data(&Membership::required()?);
     let _shown = local::show_daemon();
     while local::is_being_recovered() {
         std::thread::sleep(PAUSE);
@@ -117,6 +116,7 @@ fn run_daemon(then: Then) -> anyhow::Result<()> {
         End::Stopped => {
             note!("the agent and the arbiter of {} have ended. Its VMs and its storage node go on", me.name)
         }
+        End::ShutDown => note!("{} is ready to shut down", me.name),
         End::SteppedAside => {
             note!("the agent and the arbiter of {} pause for `lockstep cluster recover`", me.name);
             return exec_daemon();
@@ -124,10 +124,7 @@ fn run_daemon(then: Then) -> anyhow::Result<()> {
         End::Removed => {
             let name = &me.name;
             note!("{name} was removed from the cluster, or that was recovered without it. Its data stay in {DATA}");
-            if has_systemd() {
-                // There is no unit if the daemon was only ever started by hand.
-                let _ = systemctl(&["disable", UNIT]);
-            }
+            unit::disable();
         }
     }
     Ok(())
@@ -174,8 +171,25 @@ async fn report(
     Ok(())
 }
 
+/// What this member lacks, as far as it can tell by itself.
+fn awaited(me: &Membership) -> Option<String> {
+    me.roster.members[&me.name].address?;
+    let address = || local::awaited_address(&roster::known().unwrap_or_default(), &me.id);
+    (!data::are_there()).then(data::awaited).or_else(address)
+}
+
+/// If this computer is a member that lacks its data or its address: its name, and what to do.
+pub fn obstacle() -> Option<(String, String)> {
+    // An operator may use a copy of a host's keys.
+    let me = Membership::find().ok()?.filter(|_| local::keys_path() == std::path::Path::new(roster::HOST_KEYS))?;
+    awaited(&me).map(|what| (me.name, format!("it waits for {what}")))
+}
+
 /// What the host still waits for.
 async fn missing(arbiters: &Arbiters, me: &Membership) -> anyhow::Result<Option<String>> {
+    if let Some(what) = awaited(me) {
+        return Ok(Some(what));
+    }
     let roster = arbiters.read().await?.roster;
     let (_, member) = roster.with_id(&me.id).context("this host was removed")?;
     if let Some(address) = member.address.filter(|_| member.kind == Kind::Host) {

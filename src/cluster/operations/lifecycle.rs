@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use super::orders::{Managed, Until};
 use super::protect::{Change, Mode, Request};
 use super::update::stop_quietly;
+use crate::records::table::stop_timeouts;
 use crate::spec::Spec;
 use crate::state::Vm;
 
@@ -74,6 +75,7 @@ pub(crate) async fn order_start(managed: &Managed, name: &str) -> anyhow::Result
 /// Stops a VM, whose program has `grace` to end, and starts it again.
 pub async fn restart(managed: &mut Managed, name: &str, grace: Duration) -> anyhow::Result<ExitCode> {
     bootable(managed, name)?;
+    super::unsaved::warn(managed, name, "", name).await;
     match stop_quietly(managed, name, grace).await? {
         ExitCode::SUCCESS => start(managed, name).await,
         interrupted => Ok(interrupted),
@@ -108,6 +110,7 @@ pub async fn remove(managed: &mut Managed, name: &str, grace: Option<Duration>) 
         });
         delete.await?;
     }
+    stop_timeouts(&managed.writer.sessions).change(|all| _ = all.remove(name)).await?;
     let forget = async |managed: &Managed| {
         let view = managed.view()?;
         let vm = managed.vm(&view, name)?;

@@ -7,6 +7,7 @@
 //! | [`networks`] | the networks between VMs, and the addresses of their members |
 //! | [`protect`] | lets the agents manage a VM, or changes its specification |
 //! | [`stop`] | stops a VM |
+//! | `unsaved` | warns of the files that it loses then |
 //! | [`update`] | boots it again with a new image or setting |
 //! | [`lifecycle`] | starts, restarts and removes it |
 //! | [`console_output`] | reads its output from its console |
@@ -19,5 +20,6 @@ pub mod networks;
 pub mod orders;
 pub mod protect;
 pub mod stop;
+pub(crate) mod unsaved;
 pub mod update;
 pub mod volumes;

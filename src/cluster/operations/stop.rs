@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use lockstep_hypervisor::control::commands::stop_named;
+use lockstep_hypervisor::stop::{WritesLost, stop_named};
 
 use super::orders::{Managed, Until};
 use crate::records::placement::Placement;
@@ -14,6 +14,7 @@ use crate::state::{Versioned, View};
 
 /// Stops a VM that agents may manage. The agents are informed, so that they do not start it again.
 pub async fn stop(name: &str, managed: &Managed, grace: Duration) -> anyhow::Result<ExitCode> {
+    let mut loss = None;
     loop {
         let before = managed.view()?.vms.get(name).cloned().unwrap_or_default();
         let (Some(spec), Some(placement)) = (&before.spec, &before.placement) else {
@@ -23,13 +24,17 @@ pub async fn stop(name: &str, managed: &Managed, grace: Duration) -> anyhow::Res
         let runs = before.runner().map(|runner| runner.generation);
         if runs.is_some() {
             // The agents record how it ended.
-            if let Err(error) = async { stop_named(Some(name), &managed.consoles(name).await?, grace).await }.await {
-                managed.renewed().await?;
-                // Otherwise it has ended by itself, or another host has taken over.
-                if managed.vm(&*managed.view()?, name)?.runner().map(|runner| runner.generation) == runs {
-                    return Err(error);
+            match async { stop_named(Some(name), &managed.consoles(name).await?, grace).await }.await {
+                Ok(()) => {}
+                Err(error) if error.is::<WritesLost>() => loss = Some(error.context(format!("`{name}` is stopped"))),
+                Err(error) => {
+                    managed.renewed().await?;
+                    // Otherwise it has ended by itself, or another host has taken over.
+                    if managed.vm(&*managed.view()?, name)?.runner().map(|runner| runner.generation) == runs {
+                        return Err(error);
+                    }
+                    continue;
                 }
-                continue;
             }
         } else if !keep_down(name, managed, spec, placement).await? {
             managed.renewed().await?;
@@ -44,7 +49,7 @@ pub async fn stop(name: &str, managed: &Managed, grace: Duration) -> anyhow::Res
             vm.runner().is_none() && (!spec.is.restart || placement.is_none_or(has_ended))
         });
         if status != ExitCode::SUCCESS || is_down {
-            return Ok(status);
+            return loss.map_or(Ok(status), Err);
         }
     }
 }

@@ -37,10 +37,10 @@ pub async fn update(
     let vm = managed.vm(&*managed.view()?, name)?.clone();
     let stops = new.next_boot.is_some() && vm.runner().is_some();
     if stops {
-        let status = stop_quietly(&mut managed, name, grace).await?;
-        if status != ExitCode::SUCCESS {
+        let stopped = stop_quietly(&mut managed, name, grace).await;
+        if !matches!(stopped, Ok(ExitCode::SUCCESS)) {
             note!("`{name}` does not boot again before `lockstep update {name}`");
-            return Ok(status);
+            return stopped;
         }
     }
     let before = if stops { managed.vm(&*managed.view()?, name)?.clone() } else { before };

@@ -7,6 +7,8 @@
 //! ROOT/vms/VM/spec             what the VM's owner wants (persistent; JSON)
 //! ROOT/vms/VM/placement        the hosts of its replicas (persistent; JSON; changed by compare-and-set)
 //! ROOT/networks                the names of the networks between VMs (persistent; JSON; changed by compare-and-set)
+//! ROOT/stop-timeouts           the time that each VM gets when its host shuts down (the same)
+//! ROOT/directories             whose directory each of Compose's volumes keeps (the same)
 //! ROOT/hosts/HOST              a host whose agent runs (ephemeral; a JSON record)
 //! ROOT/reservations/HOST       changes with every placement on a host, so that two agents cannot place there at once
 //!                              without noticing (persistent)
@@ -22,6 +24,7 @@
 //! | `documents` | the encoding of all records, and the records of hosts and replicas |
 //! | [`placement`] | the hosts of a VM's replicas |
 //! | [`history`] | the events of a VM |
+//! | `table` | reads and changes a record with one row for each VM or volume |
 //! | [`publication`] | keeps a record in the ensemble while its process runs |
 //! | [`replica_entry`] | does so for a primary or a backup |
 
@@ -31,6 +34,7 @@ pub mod paths;
 pub mod placement;
 pub mod publication;
 pub mod replica_entry;
+pub(crate) mod table;
 
 pub use self::documents::{Document, Failure, GuestEnd, Host, MAX_BYTES, Record, RecordError, Replica, VERSION};
 #[doc(hidden)]

@@ -49,7 +49,7 @@ pub struct Placing<'a> {
 /// Writes to the ensemble.
 #[derive(Clone)]
 pub struct Writer {
-    sessions: Arc<Sessions>,
+    pub(crate) sessions: Arc<Sessions>,
     paths: Paths,
     /// Time limit for a write.
     patience: Duration,

@@ -4,7 +4,12 @@ use super::*;
 
 #[track_caller]
 fn assert_reads_back(source: &Source) {
-    let project = Project { warnings: Vec::new(), disabled: Default::default(), ..load(source).unwrap() };
+    let project = Project {
+        warnings: Vec::new(),
+        has_explicit_name: true,
+        disabled: Default::default(),
+        ..load(source).unwrap()
+    };
     for text in [project.to_yaml(), project.to_json()] {
         let file = project.directory.join("canonical.yaml");
         std::fs::write(&file, &text).unwrap();
@@ -34,7 +39,8 @@ fn any_string_is_read_back() {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut text = || String::from_iter((0..random.usize(1..5)).map(|_| pieces[random.usize(..pieces.len())]));
         let fixture = Fixture::new("-- compose.yaml\nservices: {a: {image: x, env_file: empty}}\n-- empty");
-        let mut project = Project { warnings: Vec::new(), ..load(&fixture.sources()[0]).unwrap() };
+        let mut project =
+            Project { warnings: Vec::new(), has_explicit_name: true, ..load(&fixture.sources()[0]).unwrap() };
         let service = project.services.get_mut("a").unwrap();
         service.environment = (0..100).map(|_| (text(), text())).collect();
         service.command = Some((0..100).map(|_| text()).chain([String::new(), "long ".repeat(50)]).collect());

@@ -249,6 +249,7 @@ impl<N: Net> Links<N> {
 
     /// The link to a member. Creates it if necessary.
     pub fn to(&self, member: MemberId, address: &Address) -> Arc<PeerConnection> {
+        let address = member.address(address);
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(link) = links.get(&member).filter(|link| link.address == address.peer) {
             return link.clone();

@@ -85,7 +85,7 @@ pub fn group<N>(core: &Core<N>) -> Option<Group> {
     let metrics = core.raft.server_metrics();
     let metrics = metrics.borrow();
     let membership = metrics.membership_config.membership();
-    let members: Vec<(MemberId, Address)> = membership.nodes().map(|(id, at)| (*id, at.clone())).collect();
+    let members: Vec<(MemberId, Address)> = membership.nodes().map(|(id, at)| (*id, id.address(at).clone())).collect();
     if members.is_empty() {
         return None;
     }

@@ -49,7 +49,7 @@ impl<N: Net> RaftNetworkFactory<Types> for Factory<N> {
 
     async fn new_client(&mut self, target: MemberId, node: &Address) -> Peer<N> {
         let link = self.links.to(target, node);
-        Peer { me: self.me, target, address: node.clone(), links: self.links.clone(), link }
+        Peer { me: self.me, target, address: target.address(node).clone(), links: self.links.clone(), link }
     }
 }
 

@@ -367,6 +367,7 @@ fn answer_status(shared: &Shared, out: &mut Vec<u8>) {
         safe_mode: shared.control.safe_mode_cause(),
         storing: shared.console.storing_status(),
         snapshots: shared.control.snapshot_status(),
+        has_lost_writes: shared.control.has_lost_writes(),
     };
     let json = serde_json::to_vec(&Both { status, details }).ok().filter(|json| json.len() <= PAYLOAD_MAX);
     ServerMessage::Status(json.as_deref().unwrap_or(b"{}")).encode(out);

@@ -26,6 +26,11 @@ pub trait ControlHandler: Send + Sync {
     fn snapshot_status(&self) -> Option<SnapshotStatus> {
         None
     }
+    /// Whether the guest has ended here without all of its writes.
+    #[doc(hidden)]
+    fn has_lost_writes(&self) -> bool {
+        false
+    }
     /// Executes `command` for the client `requester`.
     fn command(&self, command: Command, requester: &Requester) -> Result<Pending, ControlError>;
     /// Takes a snapshot for the client `requester`. Returns the frames of a log that starts from it. If the last one is

@@ -23,6 +23,7 @@ use lockstep_machine::os::host_events::{Captured, HostEvents};
 
 use super::schedule::Schedule;
 use super::{Backends, has_flush};
+use crate::stop::DISK_TIMEOUT;
 
 /// Receives the log entries of a live machine.
 pub trait Log {
@@ -114,9 +115,6 @@ const CHECKPOINT_PATIENCE: Duration = Duration::from_millis(5);
 
 /// How often a guest that has ended and waits for its disk looks for an operator's request.
 const DISK_PATIENCE: Duration = Duration::from_millis(5);
-
-/// How long a guest that is stopped waits for its early writes, ns: longer than a chain needs to remove a dead node.
-const STOP_PATIENCE_NS: u64 = 6_000_000_000;
 
 /// How often the guest's wall clock is checked, in nanoseconds.
 const WALL_EVERY_NS: u64 = 10_000_000;
@@ -215,19 +213,21 @@ impl<L: Log> Recorder<L> {
     /// The guest has ended. Waits until its early writes are stable, and logs that. A host that takes over meanwhile
     /// runs the guest to the same end, and waits there too.
     fn await_early_writes(&mut self, at: ExecutionPoint, reason: &EndReason) -> Result<(), Halt> {
-        let mut patience_ends = None;
+        let (mut is_stopped, mut deadline_ns) = (*reason == EndReason::Stopped, None);
         while self.backends.disk.has_early_writes() {
             if self.events.abandoned() {
                 return Err(Halt::Requested(at));
             }
-            let (is_stopped, now_ns) = (*reason == EndReason::Stopped || self.events.take_due(0).stop, boot_clock_ns());
-            if is_stopped && now_ns >= *patience_ends.get_or_insert(now_ns + STOP_PATIENCE_NS) {
+            is_stopped = is_stopped || self.events.take_due(0).stop;
+            let now_ns = boot_clock_ns();
+            if is_stopped && now_ns >= *deadline_ns.get_or_insert(now_ns + DISK_TIMEOUT.as_nanos() as u64) {
                 tracing::warn!(
                     "the disk takes no writes: the guest ends as by a power failure, without its last outputs"
                 );
                 break;
             }
             if let Some(completions) = self.backends.disk.take_after_end(DISK_PATIENCE) {
+                deadline_ns = None;
                 self.disk_completions(at, completions)?;
             }
         }

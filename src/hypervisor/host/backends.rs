@@ -1,7 +1,6 @@
 //! The back ends (console, network and disk) of a machine on this host.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use lockstep_machine::any::AnyMachine;
 use lockstep_machine::machine::snapshot::Boot;
@@ -17,15 +16,13 @@ use crate::execution::{Backends, Disk};
 use crate::migration::state::GuestState;
 use crate::net::port::Port;
 use crate::status::Role;
-
-/// How long a host whose guest has ended waits for storage nodes: longer than a chain needs to remove a dead node.
-const END_TIMEOUT: Duration = Duration::from_secs(6);
+use crate::stop::DISK_TIMEOUT;
 
 /// Writes all data of a guest that has ended to its disk image, and marks the image as complete. If the storage fails
 /// (for example because it is full), the guest's result does not change and no flushed data is lost, but the image
 /// metadata (stamp) still says that data may be missing.
 pub(super) fn finish_disk(disk: &Arc<DiskPort>) {
-    disk.set_timeout(END_TIMEOUT);
+    disk.set_timeout(DISK_TIMEOUT);
     if let Err(error) = disk.on_own_thread(DiskPort::ended) {
         tracing::warn!(
             error = &error as &dyn std::error::Error,
@@ -140,6 +137,13 @@ impl HostBackends {
         self.disk.as_ref().is_some_and(|disk| disk.has_early_writes())
     }
 
+    /// Whether a guest that has just ended loses writes: some that it knows as complete, or, if it `was_asked_to_end`
+    /// and so had time to save its data, some for which its storage has kept it waiting.
+    pub(super) fn loses_writes(&self, was_asked_to_end: bool) -> bool {
+        let is_stuck = |disk: &Arc<DiskPort>| disk.has_changes_to_make() && disk.counters().trouble.is_some();
+        self.has_early_writes() || (was_asked_to_end && self.disk.as_ref().is_some_and(is_stuck))
+    }
+
     /// This host runs the machine from now on.
     pub fn go_live(&self, generation: u64, protection: Protection) -> Result<(), DiskError> {
         if let Some(disk) = &self.disk {
@@ -195,7 +199,7 @@ impl Gated for HostBackends {
 #[cfg(test)]
 mod tests {
     use std::os::unix::net::UnixListener;
-    use std::time::Instant;
+    use std::time::{Duration, Instant};
 
     use super::*;
     use crate::console::buffer::{Admission, Step};

@@ -128,6 +128,8 @@ pub struct HostControl {
     live: AtomicBool,
     /// The loss of the other host, which the next change of the phase shows, is an event already.
     has_reported_loss: AtomicBool,
+    has_lost_writes: AtomicBool,
+    is_shutting_down: AtomicBool,
     keeper: OnceLock<Arc<Keeper>>,
     snapshot_after: OnceLock<Duration>,
     snapshot_status: Mutex<Option<SnapshotStatus>>,
@@ -159,6 +161,8 @@ impl HostControl {
             requested: Notify::new(),
             live: AtomicBool::new(false),
             has_reported_loss: AtomicBool::new(false),
+            has_lost_writes: AtomicBool::new(false),
+            is_shutting_down: AtomicBool::new(false),
             keeper: OnceLock::new(),
             snapshot_after: OnceLock::new(),
             snapshot_status: Mutex::new(None),
@@ -222,6 +226,11 @@ impl HostControl {
 
     pub(super) fn set_safe_mode_cause(&self, cause: Option<SafeModeCause>) {
         *self.safe_mode_cause.lock().unwrap_or_else(PoisonError::into_inner) = cause;
+    }
+
+    /// The guest has ended without all of its writes.
+    pub(super) fn report_lost_writes(&self) {
+        self.has_lost_writes.store(true, SeqCst);
     }
 
     /// Makes a new result of the health check an event, unless the other host runs the guest and does so.
@@ -352,6 +361,18 @@ impl HostControl {
         self.ask(Request::Operate(Operation::PowerButton));
     }
 
+    /// The same because the host shuts down. No backup learns of that end, so the VM counts as lost with its host.
+    #[doc(hidden)]
+    pub fn shut_down(&self) {
+        self.is_shutting_down.store(true, SeqCst);
+        self.ask(Request::Operate(Operation::Resume));
+        self.press_power_button();
+    }
+
+    pub(super) fn is_shutting_down(&self) -> bool {
+        self.is_shutting_down.load(SeqCst)
+    }
+
     /// Passes the operation to the driver.
     fn operate_on(&self, operation: Operation, text: &str) -> Pending {
         self.ask(Request::Operate(operation));
@@ -394,6 +415,10 @@ impl ControlHandler for HostControl {
 
     fn snapshot_status(&self) -> Option<SnapshotStatus> {
         self.snapshot_status.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn has_lost_writes(&self) -> bool {
+        self.has_lost_writes.load(SeqCst)
     }
 
     fn command(&self, command: Command, requester: &Requester) -> Result<Pending, ControlError> {

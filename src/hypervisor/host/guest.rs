@@ -9,7 +9,7 @@
 //! ```
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use lockstep_machine::any::AnyMachine;
@@ -114,6 +114,8 @@ struct Shared {
     schedule: Mutex<Option<Schedule>>,
     /// Set before the guest's end is reported.
     circumstances: Mutex<Circumstances>,
+    /// So is this.
+    has_lost_writes: AtomicBool,
 }
 
 /// The machine, as its driver uses it.
@@ -201,6 +203,7 @@ impl Guest {
             permission: Mutex::default(),
             schedule: Mutex::default(),
             circumstances: Mutex::default(),
+            has_lost_writes: AtomicBool::new(false),
         });
         let (sender, reports) = mpsc::unbounded_channel();
         let (boot, safepoints, pages) = (machine.boot().clone(), machine.safepoints(), machine.pages());
@@ -220,6 +223,8 @@ impl Guest {
                     if shared.environment.backends.has_early_writes() {
                         circumstances.output = b"lockstep: the guest's last writes and outputs were dropped\n".into();
                     }
+                    let loses_writes = shared.environment.backends.loses_writes(circumstances.was_asked_to_end);
+                    shared.has_lost_writes.store(loses_writes, SeqCst);
                     *shared.circumstances.lock().unwrap_or_else(PoisonError::into_inner) = circumstances;
                     if let (Ok(_), Some(disk)) = (&done, &shared.environment.backends.disk) {
                         super::backends::finish_disk(disk);
@@ -258,6 +263,11 @@ impl Guest {
     /// Takes the circumstances of the guest's end.
     pub fn take_circumstances(&self) -> Circumstances {
         std::mem::take(&mut self.shared.circumstances.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Whether the guest has ended without all of its writes.
+    pub(super) fn has_lost_writes(&self) -> bool {
+        self.shared.has_lost_writes.load(SeqCst)
     }
 
     /// The events and the log of a live machine.

@@ -31,8 +31,10 @@ use super::machine_log::earlier::BootArbiter;
 use super::outgoing::Outgoing;
 use super::state::{HostState, NextRole};
 use super::{LogSettings, Outcome, PairError, backup, primary, relief, system};
+use crate::control::handler::ControlHandler;
 use crate::migration::source;
 use crate::status::Role;
+use crate::stop::{LOSS_LINGER, WritesLost};
 
 /// The configuration of a host.
 pub struct HostConfig {
@@ -216,8 +218,17 @@ async fn finish(mut host: HostState, result: Result<(), PairError>, restores: bo
         host.connection = None;
     }
     let outcome = outcome(&host);
-    let report = ExitReport::of(&outcome, &host.guest.as_ref().map(Guest::take_circumstances).unwrap_or_default());
+    let mut report = ExitReport::of(&outcome, &host.guest.as_ref().map(Guest::take_circumstances).unwrap_or_default());
+    if host.control.has_lost_writes() {
+        report.text += &format!("; {WritesLost}");
+    }
     host.control.report_end(&report);
+    if host.control.is_shutting_down() {
+        report = ExitReport::failure(format!("its host has shut down ({})", report.text));
+    }
+    if host.control.has_lost_writes() {
+        tokio::time::sleep(LOSS_LINGER).await;
+    }
     let report = loss(&host).filter(|_| restores).unwrap_or(report);
     if let Some(guest) = host.guest.take() {
         guest.stop().await;

@@ -261,6 +261,9 @@ impl<'a> Driver<'a> {
         tracing::info!("{reason}");
         self.role.recording.events.end();
         if let Some(guest) = &mut self.host.guest {
+            if guest.has_lost_writes() {
+                self.host.control.report_lost_writes();
+            }
             guest.ended = Some(reason);
         }
         // The last outputs leave when they are durable.
@@ -403,6 +406,9 @@ impl RoleDriver for Driver<'_> {
     }
 
     fn settle(&mut self) -> Result<(), PairError> {
+        if self.host.control.is_shutting_down() && self.host.connection.is_some() {
+            self.feed(Input::Disconnected)?;
+        }
         self.retry_last_report()?;
         self.gather();
         self.allow_early_writes();
@@ -478,7 +484,7 @@ impl RoleDriver for Driver<'_> {
     }
 
     fn on_accepted(&mut self, connection: Connection) -> Result<(), PairError> {
-        if self.host.connection.is_some() {
+        if self.host.connection.is_some() || self.host.control.is_shutting_down() {
             refuse(connection, Refusal::Busy);
             return Ok(());
         }

@@ -8,6 +8,7 @@ use lockstep_machine::machine::execution_point::ExecutionPoint;
 use lockstep_machine::machine::interface::{EndReason, Halt};
 use lockstep_machine::os::host_events::HostEvents;
 use lockstep_machine::os::task;
+use lockstep_replication::message::Operation;
 use lockstep_replication::output_gate::Protection;
 use lockstep_replication::phase::Phase;
 use tokio::sync::mpsc;
@@ -23,6 +24,7 @@ use crate::keeper::Tapped;
 use crate::migration::state::GuestState;
 use crate::migration::{VmHandle, snapshot};
 use crate::status::{GuestState as Doing, Role};
+use crate::stop::{LOSS_LINGER, WritesLost};
 
 /// How long a guest may take to reach a point where it can be stopped, after it was asked to stop.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -102,13 +104,14 @@ pub async fn run<L: Log + Send + 'static>(
     if let Some((log, every)) = from.snapshots {
         snapshot::take_every(every, vm, log).map_err(system("start the thread of snapshots"))?;
     }
-    let (mut stopping, mut has_lost_disk) = (false, false);
+    let (mut stopping, mut has_lost_disk, mut was_asked_to_end) = (false, false, false);
     let mut refresh = tokio::time::interval(Duration::from_millis(100));
     let ended = loop {
         tokio::select! {
             ended = done.recv() => break ended,
             () = HostBackends::more_is_stable(backends.disk.as_deref()) => backends.let_out_stable(),
             request = control.requested() => {
+                was_asked_to_end |= matches!(request, Request::Operate(Operation::PowerButton));
                 let stops = match request {
                     Request::End => true,
                     Request::Operate(operation) => operation.control().map(|control| events.control(control)).is_none(),
@@ -145,6 +148,11 @@ pub async fn run<L: Log + Send + 'static>(
         }
     };
     events.end();
+    if !has_lost_disk && backends.loses_writes(was_asked_to_end) {
+        note!("the machine has ended, and {WritesLost}");
+        control.report_lost_writes();
+        tokio::time::sleep(LOSS_LINGER).await;
+    }
     backends.let_out_stable();
     if let (Some(network), Some((Ok(_), ..))) = (&backends.network, &ended) {
         network.drain().await;

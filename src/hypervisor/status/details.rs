@@ -20,6 +20,9 @@ pub struct Details {
     pub storing: Option<StoringStatus>,
     /// The snapshots of the machine log. `None`: this host makes none.
     pub snapshots: Option<SnapshotStatus>,
+    /// Whether the guest has ended here without all of its writes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_lost_writes: bool,
 }
 
 /// What keeps a host from shortening its machine log.

@@ -171,10 +171,7 @@ fn ports(text: &str) -> Result<(u16, u16), String> {
 
 /// Most of this host's memory, in MiB: the default of `--capacity`.
 fn most_of_the_memory() -> anyhow::Result<u64> {
-    let told = std::fs::read_to_string("/proc/meminfo").context("cannot read /proc/meminfo")?;
-    let total_kib =
-        told.lines().find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse::<u64>().ok());
-    let total_mib = total_kib.context("/proc/meminfo has no MemTotal: use --capacity")? >> 10;
+    let total_mib = lockstep_cluster::local_system::memory::usable_mib().context("use --capacity")?;
     Ok(total_mib - (total_mib / 8).max(512).min(total_mib / 2))
 }
 

@@ -166,6 +166,8 @@ fn plan(args: &ArbiterArgs) -> anyhow::Result<Plan> {
     super::args::listen::check(&listen_peers, "--listen-peers")?;
     super::args::listen::check(&listen_clients, "--listen-clients")?;
     super::args::listen::wait_for_predecessor([&listen_peers, &listen_clients], || false);
+    #[cfg(all(feature = "store", feature = "tls"))]
+    lockstep_cluster::membership::readdress::prefer_addresses(&peers);
     let ms = Duration::from_millis;
     let settings = Settings {
         heartbeat: ms(args.heartbeat),

@@ -1,6 +1,7 @@
 //! `lockstep doctor`: finds out whether this host can run and protect guests.
 
 mod host;
+mod system;
 mod trial;
 
 use std::process::ExitCode;
@@ -73,7 +74,7 @@ pub fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     let [kvm, backend] = host::kvm_and_backend();
     let runs_guests = backend.verdict == Verdict::Ok;
     let always = [kvm, backend, host::kernel(), host::processor(), host::priority(), host::network(), host::keys()];
-    for finding in always.into_iter().chain(host::firewall()) {
+    for finding in always.into_iter().chain(host::firewall()).chain(system::findings()) {
         found(finding)?;
     }
     for (check, trial) in [("replay", trial::replay as fn() -> anyhow::Result<String>), ("failover", trial::failover)] {

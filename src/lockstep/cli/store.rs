@@ -177,7 +177,11 @@ pub fn run(args: StoreArgs) -> anyhow::Result<ExitCode> {
         let policy = Policy { every: Duration::from_secs(args.snapshot_every), history: args.history, archive };
         let snapshots =
             |known, me| retention.preferring_hosts(args.prefer_host_snapshots).run(known, me, policy, replayer);
-        daemon::run(plan, snapshots, async { _ = stopped.await }).await?;
+        let stopped = async {
+            stopped.await;
+            lockstep_cluster::local_system::shutdown::await_replicas().await;
+        };
+        daemon::run(plan, snapshots, stopped).await?;
         Ok(ExitCode::SUCCESS)
     })
 }

@@ -246,7 +246,11 @@ impl Drop for Open {
     fn drop(&mut self) {
         locks::forget_open(self);
         if !self.is_path() {
-            self.notify(if self.permit(O_WRONLY).is_ok() { IN_CLOSE_WRITE } else { IN_CLOSE_NOWRITE });
+            let writes = self.permit(O_WRONLY).is_ok();
+            self.notify(if writes { IN_CLOSE_WRITE } else { IN_CLOSE_NOWRITE });
+            if let Some(dentry) = self.dentry.as_ref().filter(|_| writes) {
+                dentry.node.closed();
+            }
         }
     }
 }

@@ -78,6 +78,12 @@ pub(super) fn empty(node: &Rc<dyn Node>) {
     }
 }
 
+/// The names in a directory. One that was never read has none here, since nothing below it has changed.
+pub fn loaded_names(directory: &Rc<dyn Node>) -> Vec<Box<[u8]>> {
+    let Ok(MemoryNode { content: Content::Directory(entries, _), .. }) = own(directory) else { return Vec::new() };
+    entries.borrow().iter().flat_map(Entries::keys).cloned().collect()
+}
+
 /// Takes [`make_read_only`] back for one file.
 pub fn make_writable(node: &Rc<dyn Node>) -> Answer<()> {
     own(node).map(|node| node.read_only.set(false))

@@ -232,10 +232,16 @@ pub trait Node {
     fn is_read_only(&self) -> bool {
         false
     }
+    /// A program that could write to the file has closed it. Does not wait.
+    fn closed(&self) {}
     /// Hands written data to the disk, without making them durable.
     fn write_out(&self) {}
     /// Makes the file durable, if it is on a disk. `data`: the times need not be written.
     fn sync(&self, _data: bool) -> Answer<()> {
+        Ok(())
+    }
+    /// The same for all files of its file system.
+    fn sync_system(&self) -> Answer<()> {
         Ok(())
     }
     /// The size of its file system, or `None` if only memory limits it.

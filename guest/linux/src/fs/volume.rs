@@ -2,6 +2,9 @@
 //!
 //! The contents of files are in the page cache. They are written to the disk when they are synced, when there are many,
 //! and every few seconds. One thread at a time uses the file system. Other threads run while it waits for the disk.
+//!
+//! Many programs replace a file without a sync: by a rename, or by a truncation. As with ext4's `auto_da_alloc`, the new
+//! contents are then written before the next commit, so that a crash does not leave the file empty.
 
 use alloc::collections::BTreeMap;
 use alloc::rc::{Rc, Weak};
@@ -49,6 +52,8 @@ pub struct Volume {
     nodes: RefCell<BTreeMap<u32, Rc<VolumeNode>>>,
     /// Files without a name. Their space is freed when they are closed.
     unlinked: RefCell<Vec<u32>>,
+    /// Files that were emptied, written again and closed, and whose new contents are not on the disk yet.
+    rewritten: RefCell<Vec<u32>>,
     /// Files whose data the disk could not write, which no program has been told yet.
     failed: FailedInodes,
     /// Whether there is something to write back.
@@ -87,6 +92,7 @@ pub fn mount(disk: Disk, place: &Rc<Dentry>, read_only: bool) -> Answer<Rc<Volum
         system: Lock::new(system),
         nodes: RefCell::default(),
         unlinked: RefCell::default(),
+        rewritten: RefCell::default(),
         failed,
         changed: Cell::new(false),
         changes: others.first().map(|first| first.changes.clone()).unwrap_or_default(),
@@ -99,14 +105,8 @@ pub fn mount(disk: Disk, place: &Rc<Dentry>, read_only: bool) -> Answer<Rc<Volum
 
 /// Makes all earlier changes durable.
 pub fn sync() -> Answer<()> {
-    let sync = |volume: &Rc<Volume>| {
-        volume.write_back();
-        let mut system = volume.system.lock();
-        // Some pages were not written then.
-        if system.waits_for_space() { Err(ENOSPC) } else { system.commit().map_err(errno) }
-    };
     // Sync all volumes, even if one fails.
-    volumes().iter().map(sync).fold(Ok(()), Answer::and)
+    volumes().iter().map(|volume| volume.sync()).fold(Ok(()), Answer::and)
 }
 
 /// Writes dirty pages back if they use too much memory.
@@ -163,7 +163,7 @@ pub extern "C" fn write_back_regularly() -> ! {
         }
         for volume in volumes.iter().filter(|volume| volume.changed.get()) {
             volume.changed.set(volume.write_back());
-            let mut system = volume.lock();
+            let mut system = volume.lock_to_commit();
             if let Err(error) = system.commit() {
                 report!("linux: volume: {error}");
             }
@@ -205,7 +205,23 @@ impl Volume {
     /// Locks the file system for a change.
     fn lock_to_change(&self) -> Locked<'_, System> {
         self.change();
-        self.lock()
+        // Any change may fill the journal.
+        self.lock_to_commit()
+    }
+
+    /// Locks the file system, and writes what must precede a commit.
+    fn lock_to_commit(&self) -> Locked<'_, System> {
+        let mut system = self.lock();
+        while !self.rewritten.borrow().is_empty() {
+            for node in self.rewritten.take().into_iter().filter_map(|number| self.cached(number)) {
+                node.write_back(&mut system, false);
+            }
+        }
+        system
+    }
+
+    fn cached(&self, number: u32) -> Option<Rc<VolumeNode>> {
+        self.nodes.borrow().get(&number).cloned()
     }
 
     fn change(&self) {
@@ -248,6 +264,7 @@ impl Volume {
                 number,
                 attributes: Cell::new(attributes),
                 times_changed: Cell::new(false),
+                was_emptied: Cell::new(false),
                 pages: regular.then(|| Rc::new(Pages::new(Source::Stored(stored, attributes.size)))),
                 error: Cell::new(None),
             }
@@ -297,10 +314,16 @@ impl Volume {
         mapped
     }
 
+    fn sync(&self) -> Answer<()> {
+        self.write_back();
+        let mut system = self.lock_to_commit();
+        // Some pages were not written then.
+        if system.waits_for_space() { Err(ENOSPC) } else { system.commit().map_err(errno) }
+    }
+
     /// Updates a file after one of its names was removed.
     fn removed(&self, system: &mut System, removed: lockstep_ext4::Removed) {
-        let node = self.nodes.borrow().get(&removed.inode).cloned();
-        if let Some(node) = node {
+        if let Some(node) = self.cached(removed.inode) {
             node.refresh(system);
         }
         if removed.last {
@@ -352,6 +375,8 @@ struct VolumeNode {
     /// For regular files, size and times may be newer than on the disk.
     attributes: Cell<Attributes>,
     times_changed: Cell<bool>,
+    /// Whether it has lost its contents by a truncation since it was last closed.
+    was_emptied: Cell<bool>,
     /// The contents of a regular file.
     pages: Option<Rc<Pages>>,
     /// An error while data were written back, which no program has been told yet.
@@ -425,9 +450,16 @@ impl VolumeNode {
         self.refresh(system);
     }
 
+    /// Writes a file that is about to replace another one. After an error, that one must stay.
+    fn write_before_rename(&self, system: &mut System) -> Answer<()> {
+        system.make_room().map_err(errno)?;
+        self.write_back(system, true);
+        self.error.take().or(system.waits_for_space().then_some(ENOSPC)).map_or(Ok(()), Err)
+    }
+
     fn make_durable(&self, data: bool) -> Answer<()> {
         self.write_most_back();
-        let mut system = self.volume.lock();
+        let mut system = self.volume.lock_to_commit();
         // If the storage runs full after this, the run that fails leaves an error.
         system.make_room().map_err(errno)?;
         self.write_back(&mut system, !data);
@@ -493,6 +525,7 @@ impl Node for VolumeNode {
                 // The cache must not be cut if the file cannot be.
                 system.make_room().map_err(errno)?;
                 pages.truncate(size)?;
+                self.was_emptied.set(self.was_emptied.get() || size == 0);
                 self.attributes.set(Attributes { size, ..self.attributes.get() });
             }
             system.truncate(self.number, size).map_err(errno)?;
@@ -553,6 +586,12 @@ impl Node for VolumeNode {
     fn rename(&self, name: &[u8], to: &Rc<dyn Node>, new_name: &[u8], how: RenameMode) -> Answer<()> {
         let to = self.own(to)?;
         let mut system = self.volume.lock_to_change();
+        if let (Ok(moved), Ok(other)) = (system.lookup(self.number, name), system.lookup(to.number, new_name)) {
+            let replacing = [moved].into_iter().chain(matches!(how, RenameMode::Exchange).then_some(other));
+            for node in replacing.filter_map(|number| self.volume.cached(number)) {
+                node.write_before_rename(&mut system)?;
+            }
+        }
         let replaced = system.rename((self.number, name), (to.number, new_name), how).map_err(errno)?;
         if let Some(replaced) = replaced {
             self.volume.removed(&mut system, replaced);
@@ -560,7 +599,7 @@ impl Node for VolumeNode {
         // The files have a new time of change.
         for (directory, name) in [(self.number, name), (to.number, new_name)] {
             let inode = system.lookup(directory, name).ok();
-            let moved = inode.and_then(|inode| self.volume.nodes.borrow().get(&inode).cloned());
+            let moved = inode.and_then(|inode| self.volume.cached(inode));
             moved.inspect(|moved| moved.refresh(&mut system));
         }
         self.refresh(&mut system);
@@ -641,6 +680,12 @@ impl Node for VolumeNode {
         self.volume.read_only
     }
 
+    fn closed(&self) {
+        if self.was_emptied.take() {
+            self.volume.rewritten.borrow_mut().push(self.number);
+        }
+    }
+
     fn write_out(&self) {
         self.write_most_back();
         self.write_back(&mut self.volume.lock(), false);
@@ -651,6 +696,13 @@ impl Node for VolumeNode {
             group_commit::join();
         }
         self.make_durable(data)
+    }
+
+    fn sync_system(&self) -> Answer<()> {
+        self.volume.sync()?;
+        // The errors stay for the programs that sync those files.
+        let error = self.volume.nodes.borrow().values().find_map(|node| node.error.get());
+        error.or((!self.volume.failed.borrow().is_empty()).then_some(EIO)).map_or(Ok(()), Err)
     }
 
     fn space(&self) -> Answer<Option<Space>> {

@@ -1,17 +1,20 @@
 //! The guest's side of `lockstep cp`: writes and reads [trees](lockstep_abi::exec::tree). The kernel does that itself,
 //! in a process of root, because an image need not have any program for it.
 
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::rc::Rc;
 use alloc::vec::Vec;
 
 use linux_raw_sys::general::{IN_ATTRIB, IN_MODIFY, O_NONBLOCK, O_RDONLY, O_WRONLY};
-use lockstep_abi::exec::tree::{self, DEPTH_MAX, Existing, Head, PIECE_MAX, Place};
+use lockstep_abi::exec::tree::{
+    self, ATTRIBUTE, ATTRIBUTES_MAX, DEPTH_MAX, Existing, HARD_LINK, Head, PIECE_MAX, Place,
+};
 
 use super::launch::Failure;
-use crate::errno::{Answer, EINVAL, EISDIR, ELOOP, ENOENT, ENOTDIR, EPIPE, Errno};
+use crate::errno::{Answer, E2BIG, EINVAL, EISDIR, ELOOP, ENOENT, ENOSPC, ENOTDIR, EOPNOTSUPP, EPIPE, EXDEV, Errno};
 use crate::fs::files::Open;
-use crate::fs::{Change, Dentry, New, RenameMode, TYPE, mode, notify, system};
+use crate::fs::{Change, Condition, Dentry, Extended, FileId, New, RenameMode, TYPE, mode, notify, system};
 use crate::memory::user;
 use crate::paths::walk::{Part, Walk};
 use crate::paths::{self, names};
@@ -47,16 +50,33 @@ fn read_exactly(from: &Open, mut to: &mut [u8]) -> Answer<()> {
     Ok(())
 }
 
-/// Writes the tree at `path` to a pipe.
-pub(super) fn read(path: &[u8], follow: bool, to: &Open) -> Result<(), Failure> {
+/// Writes the tree at `path` to a pipe. `is_extended`: its reader knows hard links and extended attributes.
+pub(super) fn read(path: &[u8], follow: bool, is_extended: bool, to: &Open) -> Result<(), Failure> {
     let top = paths::find(&paths::root(), path, follow).map_err(|error| failed("read", path, error))?;
-    let mut buffer = alloc::vec![0; 4 + PIECE_MAX];
-    let names = send(&top, b"", to, &mut buffer).map_err(|error| failed("read", path, error))?;
-    // The directories that are being sent, each with the names that are left.
-    let mut open = Vec::from_iter(names.map(|names| (top, names)));
+    let (mut buffer, mut linked) = (alloc::vec![0; 4 + PIECE_MAX], BTreeMap::<FileId, Vec<u8>>::new());
+    // `above`: the path of its directory in the tree.
+    let mut send_one = |file: Rc<Dentry>, above: &[u8], name: &[u8]| {
+        let found = file.node.attributes();
+        let own = if above.is_empty() { name.to_vec() } else { [above, b"/", name].concat() };
+        if is_extended {
+            if file.kind() == mode::REGULAR && found.links > 1 {
+                if let Some(first) = linked.get(&found.id()) {
+                    let head = Head { mode: HARD_LINK | found.mode & !TYPE, ..head_of(&file) };
+                    return send_record(head, name, first, to).map(|()| None);
+                }
+                linked.insert(found.id(), own.clone());
+            }
+            for (name, value) in extended_of(&file)? {
+                send_record(Head { mode: ATTRIBUTE, ..Head::default() }, &name, &value, to)?;
+            }
+        }
+        Ok(send(&file, name, to, &mut buffer)?.map(|names| (file, own, names)))
+    };
+    // The directories that are being sent, each with its path in the tree and the names that are left.
+    let mut open = Vec::from_iter(send_one(top, b"", b"").map_err(|error| failed("read", path, error))?);
     loop {
         let depth = open.len();
-        let Some((directory, names)) = open.last_mut() else { return Ok(()) };
+        let Some((directory, above, names)) = open.last_mut() else { return Ok(()) };
         let Some(name) = names.pop() else {
             write_all(to, &Head::default().to_bytes()).map_err(|error| failed("read", path, error))?;
             open.pop();
@@ -66,26 +86,34 @@ pub(super) fn read(path: &[u8], follow: bool, to: &Open) -> Result<(), Failure> 
             // It was removed meanwhile.
             Err(ENOENT) => continue,
             Ok(_) if depth > DEPTH_MAX => Err(ELOOP),
-            found => found.and_then(|file| Ok(send(&file, &name, to, &mut buffer)?.map(|names| (file, names)))),
+            found => found.and_then(|file| send_one(file, above, &name)),
         };
         let sent = sent.map_err(|error| failed("read", &path_in(directory, &name), error))?;
         open.extend(sent);
     }
 }
 
+fn head_of(file: &Dentry) -> Head {
+    let found = file.node.attributes();
+    let modified_ns = (found.times_ns[1] as i64).max(0) as u64;
+    Head { mode: found.mode, user: found.user, group: found.group, modified_ns, ..Head::default() }
+}
+
+fn extended_of(file: &Dentry) -> Answer<Extended> {
+    file.node.extended().or_else(|error| if error == EOPNOTSUPP { Ok(Extended::new()) } else { Err(error) })
+}
+
+/// Sends a hard link or an extended attribute.
+fn send_record(head: Head, name: &[u8], target: &[u8], to: &Open) -> Answer<()> {
+    let (name_bytes, target_bytes) = name.len().try_into().ok().zip(target.len().try_into().ok()).ok_or(E2BIG)?;
+    write_all(to, &[&Head { name_bytes, target_bytes, ..head }.to_bytes(), name, target].concat())
+}
+
 /// Sends a file. For a directory, returns the names of its files, the first one last.
 fn send(file: &Rc<Dentry>, name: &[u8], to: &Open, buffer: &mut [u8]) -> Answer<Option<Vec<Vec<u8>>>> {
     let found = file.node.attributes();
     let target = if file.kind() == mode::LINK { file.node.target()? } else { Vec::new() };
-    let head = Head {
-        mode: found.mode,
-        user: found.user,
-        group: found.group,
-        name_bytes: name.len() as u8,
-        target_bytes: target.len() as u16,
-        is_implied: false,
-        modified_ns: (found.times_ns[1] as i64).max(0) as u64,
-    };
+    let head = Head { name_bytes: name.len() as u8, target_bytes: target.len() as u16, ..head_of(file) };
     let contents =
         (file.kind() == mode::REGULAR).then(|| open_dentry(file.clone(), O_RDONLY | O_NONBLOCK)).transpose()?;
     write_all(to, &[&head.to_bytes(), name, &target].concat())?;
@@ -113,18 +141,26 @@ struct Entry {
     head: Head,
     name: Vec<u8>,
     target: Vec<u8>,
+    extended: Extended,
 }
 
 impl Entry {
     fn read(from: &Open) -> Answer<Self> {
-        let mut bytes = [0; Head::BYTES];
-        read_exactly(from, &mut bytes)?;
-        let head = Head::parse(&bytes);
-        let [mut name, mut target] =
-            [head.name_bytes.into(), head.target_bytes.into()].map(|bytes| alloc::vec![0; bytes]);
-        read_exactly(from, &mut name)?;
-        read_exactly(from, &mut target)?;
-        Ok(Entry { head, name, target })
+        let (mut extended, mut room) = (Extended::new(), ATTRIBUTES_MAX);
+        loop {
+            let mut bytes = [0; Head::BYTES];
+            read_exactly(from, &mut bytes)?;
+            let head = Head::parse(&bytes);
+            let [mut name, mut target] =
+                [head.name_bytes.into(), head.target_bytes.into()].map(|bytes| alloc::vec![0; bytes]);
+            read_exactly(from, &mut name)?;
+            read_exactly(from, &mut target)?;
+            if head.mode != ATTRIBUTE {
+                return Ok(Entry { head, name, target, extended });
+            }
+            room = room.checked_sub(name.len() + target.len()).ok_or(E2BIG)?;
+            extended.insert(name, target);
+        }
     }
 
     fn is_directory(&self) -> bool {
@@ -132,8 +168,8 @@ impl Entry {
     }
 }
 
-/// Places the tree from a pipe at `path`.
-pub(super) fn write(path: &[u8], from: &Open) -> Result<(), Failure> {
+/// Places the tree from a pipe at `path`, and makes it durable. Writes a line to `notes` if it leaves something out.
+pub(super) fn write(path: &[u8], from: &Open, notes: &Open) -> Result<(), Failure> {
     let at_path = |error| failed("write", path, error);
     let mut first = Entry::read(from).map_err(at_path)?;
     let found = match paths::find(&paths::root(), path, true) {
@@ -163,14 +199,20 @@ pub(super) fn write(path: &[u8], from: &Open) -> Result<(), Failure> {
             parent
         }
     };
-    let mut buffer = alloc::vec![0; PIECE_MAX];
-    let mut receive_in = |directory: &Rc<Dentry>, entry: &Entry| {
-        receive(directory, entry, from, &mut buffer)
-            .map_err(|error| failed("write", &path_in(directory, &entry.name), error))
+    let mut receiver = Receiver {
+        from,
+        buffer: alloc::vec![0; PIECE_MAX],
+        top: directory.clone(),
+        systems: Vec::new(),
+        incomplete: None,
     };
     // The directories that are being filled, each with the attributes that it gets afterwards.
     let is_contents = first.name.is_empty() && first.is_directory();
-    let mut open = Vec::from_iter(if is_contents { Some((directory, None)) } else { receive_in(&directory, &first)? });
+    let mut open =
+        Vec::from_iter(if is_contents { Some((directory, None)) } else { receiver.receive(&directory, &first)? });
+    if let Some((top, _)) = open.first() {
+        receiver.top = top.clone();
+    }
     while let Some((directory, head)) = open.last() {
         let entry = Entry::read(from).map_err(at_path)?;
         if entry.head.mode == 0 {
@@ -180,48 +222,116 @@ pub(super) fn write(path: &[u8], from: &Open) -> Result<(), Failure> {
         } else if open.len() > DEPTH_MAX {
             return Err(at_path(ELOOP));
         } else {
-            let made = receive_in(directory, &entry)?;
+            let made = receiver.receive(directory, &entry)?;
             open.extend(made);
         }
     }
-    Ok(())
+    receiver.systems.iter().try_for_each(|directory| directory.node.sync_system()).map_err(at_path)?;
+    let Some(example) = receiver.incomplete else { return Ok(()) };
+    let note = format!(
+        "left out hard links or extended attributes that do not fit there, for example at {}\n",
+        user::text(&example)
+    );
+    write_all(notes, note.as_bytes()).map_err(at_path)
 }
 
-/// Creates a file. Returns a directory, with its attributes unless it keeps those that it has.
-fn receive(
-    directory: &Rc<Dentry>,
-    entry: &Entry,
-    from: &Open,
-    buffer: &mut [u8],
-) -> Answer<Option<(Rc<Dentry>, Option<Head>)>> {
-    let Entry { head, name, target } = entry;
-    let kind = head.mode & TYPE;
-    if !tree::is_name(name) || !matches!(kind, mode::DIRECTORY | mode::REGULAR | mode::LINK | mode::FIFO) {
-        return Err(EINVAL);
+/// A directory that is being filled, with its attributes unless it keeps those that it has.
+type Unfinished = (Rc<Dentry>, Option<Head>);
+
+struct Receiver<'a> {
+    from: &'a Open,
+    buffer: Vec<u8>,
+    /// Where the targets of hard links start.
+    top: Rc<Dentry>,
+    /// A directory of each file system that has got files.
+    systems: Vec<Rc<Dentry>>,
+    /// The path of the first file that lacks a hard link or an extended attribute.
+    incomplete: Option<Vec<u8>>,
+}
+
+impl Receiver<'_> {
+    fn receive(&mut self, directory: &Rc<Dentry>, entry: &Entry) -> Result<Option<Unfinished>, Failure> {
+        if !self.systems.iter().any(|known| known.shares_mount(directory)) {
+            self.systems.push(directory.clone());
+        }
+        self.create(directory, entry).map_err(|error| failed("write", &path_in(directory, &entry.name), error))
     }
-    let permissions = if kind == mode::LINK { 0o777 } else { 0o700 };
-    let new = New { mode: kind | permissions, user: head.user, group: head.group, device: 0, target: target.clone() };
-    // An archive's `lib/file` goes through a link `lib`.
-    match (paths::find(directory, name, head.is_implied), entry.is_directory()) {
-        (Ok(known), true) if known.is_directory() => return Ok(Some((known, (!head.is_implied).then_some(*head)))),
-        (Ok(_), true) => return Err(ENOTDIR),
-        (Ok(known), false) if known.is_directory() => return Err(EISDIR),
-        (Err(ENOENT), true) => return Ok(Some((names::create(directory, name, new)?, Some(*head)))),
-        (Ok(_) | Err(ENOENT), false) => {}
-        (Err(error), _) => return Err(error),
+
+    fn create(&mut self, directory: &Rc<Dentry>, entry: &Entry) -> Answer<Option<Unfinished>> {
+        let Entry { head, name, .. } = entry;
+        let is_known =
+            matches!(head.mode & TYPE, mode::DIRECTORY | mode::REGULAR | mode::LINK | mode::FIFO | HARD_LINK);
+        if !tree::is_name(name) || !is_known {
+            return Err(EINVAL);
+        }
+        // An archive's `lib/file` goes through a link `lib`.
+        let (made, head) = match (paths::find(directory, name, head.is_implied), entry.is_directory()) {
+            (Ok(known), true) if known.is_directory() => (known, (!head.is_implied).then_some(*head)),
+            (Ok(_), true) => return Err(ENOTDIR),
+            (Ok(known), false) if known.is_directory() => return Err(EISDIR),
+            (Err(ENOENT), true) => (names::create(directory, name, private(*head, b""))?, Some(*head)),
+            (Ok(_) | Err(ENOENT), false) => return self.replace(directory, entry).map(|()| None),
+            (Err(error), _) => return Err(error),
+        };
+        self.set_extended(&made, directory, entry).map(|()| Some((made, head)))
     }
-    // Programs see the old file or the whole new one, and one that runs from the old file goes on.
-    let temporary = format!(".lockstep-cp.{}", process::current().id).into_bytes();
-    let _ = names::unlink(directory, &temporary, false);
-    let file = names::create(directory, &temporary, new)?;
-    let filled = if kind == mode::REGULAR { fill(&file, from, buffer) } else { Ok(()) };
-    let placed = filled
-        .and_then(|()| finish(&file, *head))
-        .and_then(|()| names::rename((directory, &temporary), (directory, name), RenameMode::Replace));
-    if placed.is_err() {
+
+    /// Programs see the old file or the whole new one, and one that runs from the old file goes on.
+    fn replace(&mut self, directory: &Rc<Dentry>, entry: &Entry) -> Answer<()> {
+        let temporary = format!(".lockstep-cp.{}", process::current().id).into_bytes();
         let _ = names::unlink(directory, &temporary, false);
+        let mut make = || {
+            if entry.head.mode & TYPE == HARD_LINK {
+                return self.link(directory, &temporary, entry);
+            }
+            let file = names::create(directory, &temporary, private(entry.head, &entry.target))?;
+            if file.kind() == mode::REGULAR {
+                fill(&file, self.from, &mut self.buffer)?;
+            }
+            finish(&file, entry.head).and_then(|()| self.set_extended(&file, directory, entry))
+        };
+        let placed =
+            make().and_then(|()| names::rename((directory, &temporary), (directory, &entry.name), RenameMode::Replace));
+        // A rename of one hard link to another leaves both.
+        let _ = names::unlink(directory, &temporary, false);
+        placed
     }
-    placed.map(|()| None)
+
+    /// Makes a hard link, or a copy if its target is in another file system.
+    fn link(&mut self, directory: &Rc<Dentry>, name: &[u8], entry: &Entry) -> Answer<()> {
+        let target = paths::find(&self.top, &entry.target, false)?;
+        match names::link(&target, directory, name) {
+            Err(EXDEV) if target.kind() == mode::REGULAR => {}
+            linked => return linked,
+        }
+        self.incomplete.get_or_insert_with(|| path_in(directory, &entry.name));
+        let head = head_of(&target);
+        let copy = names::create(directory, name, private(head, b""))?;
+        let (from, to) = (open_dentry(target, O_RDONLY)?, open_dentry(copy.clone(), O_WRONLY)?);
+        while let length @ 1.. = from.with_disk(None, PIECE_MAX, false, || from.read(None, &mut self.buffer))? {
+            write_all(&to, &self.buffer[..length])?;
+        }
+        finish(&copy, head)
+    }
+
+    fn set_extended(&mut self, file: &Dentry, directory: &Dentry, entry: &Entry) -> Answer<()> {
+        for (name, value) in &entry.extended {
+            match file.node.set_extended(name, Some(value), Condition::Any) {
+                Err(ENOSPC | E2BIG | EOPNOTSUPP) => {
+                    self.incomplete.get_or_insert_with(|| path_in(directory, &entry.name));
+                }
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A file that only its owner may use until it is [finished](finish).
+fn private(head: Head, target: &[u8]) -> New {
+    let kind = head.mode & TYPE;
+    let permissions = if kind == mode::LINK { 0o777 } else { 0o700 };
+    New { mode: kind | permissions, user: head.user, group: head.group, device: 0, target: target.to_vec() }
 }
 
 fn fill(file: &Rc<Dentry>, from: &Open, buffer: &mut [u8]) -> Answer<()> {

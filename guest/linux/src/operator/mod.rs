@@ -6,6 +6,7 @@ mod health;
 mod launch;
 pub mod pod;
 mod session;
+mod unsaved;
 
 use alloc::rc::Rc;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};

@@ -22,7 +22,7 @@ use lockstep_runtime::single::Single;
 
 use super::health::{self, Check};
 use super::launch::{self, Command, Failure};
-use super::machine;
+use super::{machine, unsaved};
 use crate::container::settings::{fields, parse};
 use crate::container::{Container, Settings};
 use crate::errno::{self, Answer, EINVAL};
@@ -142,6 +142,10 @@ pub(super) fn running(name: Option<&[u8]>) -> Result<Rc<Container>, Failure> {
 pub(super) fn obey(order: &[u8], name: Option<&[u8]>, argument: Option<&[u8]>) -> Result<String, Failure> {
     match (&*user::text(order), argument.and_then(parse::<u64>)) {
         (pod::LIST, _) => {}
+        (pod::SYNC, _) => {
+            fs::volume::sync().map_err(|error| Failure::to_start(error, "cannot write the volumes".into()))?
+        }
+        (pod::UNSAVED, _) => return Ok(unsaved::list(&running(name)?.root)),
         (pod::START, _) => member(name)?.start(),
         (pod::STOP, Some(grace_ns)) => member(name)?.stop(grace_ns),
         (pod::SIGNAL, Some(number)) if (1..=signal::LAST.into()).contains(&number) => {

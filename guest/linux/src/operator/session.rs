@@ -171,9 +171,10 @@ impl Ends {
         let has = |letter| fields.first(letter).is_some();
         let pipes = || self.open(false).map_err(|error| Failure::to_start(error, "cannot open pipes".into()));
         if let Some(path) = fields.first(field::READ) {
-            copy::read(path, has(field::FOLLOW), &pipes()?[1])?;
+            copy::read(path, has(field::FOLLOW), has(field::EXTENDED), &pipes()?[1])?;
         } else if let Some(path) = fields.first(field::WRITE) {
-            copy::write(path, &pipes()?[0])?;
+            let [input, _, errors] = pipes()?;
+            copy::write(path, &input, &errors)?;
         } else if let Some(order) = fields.first(field::ORDER) {
             let answer = pod::obey(order, fields.first(field::CONTAINER), fields.first(field::ARGUMENT))?;
             let written = copy::write_all(&pipes()?[1], answer.as_bytes());

@@ -328,7 +328,7 @@ impl<'a> OneOff<'a> {
             let mut pod = Settings::of_pod(&project, &Vec::from_iter(&plan.services))?;
             pod.make_one_off(one_off_label(&project, self.service), self.id);
             plan.pods.push(pod);
-            stack.provide_directories(project.services.values()).await?;
+            stack.provide_directories(project.services.values(), &[]).await?;
             plan.choose_ports(&stack)?;
             self.may_have_vm.set(true);
             plan.create(&stack).await?;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::compose::DataChoice;
 use lockstep_cluster::spec::boot::signal_number;
 use lockstep_hypervisor::units;
 
@@ -193,9 +194,30 @@ pub(super) enum Command {
         /// Print only the names of the volumes
         #[arg(long, group = "printed")]
         volumes: bool,
+        /// Print only the writable directories of the host, each after the name of its volume
+        #[arg(long, group = "printed")]
+        directories: bool,
         /// Print only the names of the images
         #[arg(long, group = "printed")]
         images: bool,
+    },
+    /// Save all volumes of the project in a new directory, also while its services run
+    ///
+    /// That includes the volumes for directories of the host and for the images' VOLUMEs, with any profile. Each is as
+    /// after a power failure. Stop the services first if several must be of exactly one moment.
+    Backup {
+        /// The directory to create
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
+    /// Create the project's volumes from a backup: all of them, or none
+    Restore {
+        /// Also replace volumes that exist, after `down`. They are kept under other names
+        #[arg(long)]
+        replace: bool,
+        /// The directory that `backup` has created
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
     },
     /// Keep the agent of a machine without a cluster running until Ctrl-C, and print its --arbiter
     Agent,
@@ -303,6 +325,10 @@ pub(super) struct UpArgs {
     /// Remove the VMs of services that the files no longer have
     #[arg(long)]
     pub remove_orphans: bool,
+    /// Decide where a directory's data come from, if `up` cannot tell: from a volume, or with `host` from the directory
+    /// itself. No volume is deleted. May be given several times
+    #[arg(long, value_name = "DIR=VOLUME")]
+    pub data_from: Vec<DataChoice>,
     #[command(flatten)]
     pub stopped: Stopped,
 }
@@ -326,7 +352,12 @@ impl Command {
             Command::Run(RunArgs { words, .. }) => vec![words[0].clone()],
             Command::Cp(copy) => copy.in_guest().into_iter().map(|(service, _)| service).collect(),
             Command::Port { service, .. } => vec![service.clone()],
-            Command::Config { .. } | Command::Ls { .. } | Command::Agent | Command::Serve => Vec::new(),
+            Command::Config { .. }
+            | Command::Backup { .. }
+            | Command::Restore { .. }
+            | Command::Ls { .. }
+            | Command::Agent
+            | Command::Serve => Vec::new(),
         }
     }
 }

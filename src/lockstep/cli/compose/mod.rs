@@ -35,10 +35,21 @@ fn project(args: &ComposeArgs) -> anyhow::Result<Project> {
     (source.files, source.env_files) = (args.file.clone(), args.env_file.clone());
     (source.project_name, source.project_directory) = (args.project_name.clone(), args.project_directory.clone());
     (source.profiles, source.services) = (args.profile.clone(), args.command.services());
-    let needs_files = matches!(
-        args.command,
-        Command::Up(_) | Command::Run(_) | Command::Pull { .. } | Command::Build(_) | Command::Config { .. }
-    );
+    let needs_all_volumes = matches!(args.command, Command::Backup { .. } | Command::Restore { .. });
+    let needs_files = needs_all_volumes
+        || matches!(
+            args.command,
+            Command::Up(_) | Command::Run(_) | Command::Pull { .. } | Command::Build(_) | Command::Config { .. }
+        );
+    if needs_all_volumes {
+        let mut whole = source.clone();
+        whole.profiles = vec!["*".into()];
+        match lockstep_compose::load(&whole) {
+            Ok(project) => return Ok(project),
+            Err(_) if lockstep_compose::load(&source).is_err() => {}
+            Err(error) => note!("warning: named volumes of inactive profiles may be left out: {error}"),
+        }
+    }
     match lockstep_compose::load(&source) {
         Ok(project) => {
             project.warnings.iter().filter(|_| needs_files).for_each(|warning| note!("warning: {warning}"));
@@ -77,7 +88,7 @@ fn up(project: &Project, arbiter: Option<&ArbiterUri>, args: UpArgs) -> anyhow::
     (options.skips_dependencies, options.skips_start) = (args.no_deps, args.no_start);
     options.recreates = choice(args.force_recreate || args.renew_anon_volumes, args.no_recreate);
     (options.removes_orphans, options.renews_anonymous_volumes) = (args.remove_orphans, args.renew_anon_volumes);
-    options.patience = args.wait_timeout;
+    (options.patience, options.data_from) = (args.wait_timeout, args.data_from);
     images.builds = choice(args.build, args.no_build);
     images.policy = args.pull.map(pull_policy);
     let mut plan = Plan::new(project, arbiter, &options, &mut images)?;
@@ -113,6 +124,11 @@ fn table(all: &[Listed]) -> Table<6> {
 
 fn lines<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
     names.into_iter().map(|name| format!("{name}\n")).collect()
+}
+
+/// The volumes that keep directories of the host, each with its directory.
+fn directories_of(project: &Project) -> impl Iterator<Item = (&String, std::path::Display<'_>)> {
+    project.volumes.values().filter_map(|volume| Some((&volume.name, volume.host_directory.as_ref()?.display())))
 }
 
 /// Carries out a command for the project's VMs.
@@ -163,6 +179,8 @@ async fn operate(stack: &Stack<'_>, command: Command) -> anyhow::Result<()> {
             }
             interruptible(stack.remove_services(&stopped, volumes)).await
         }
+        Command::Backup { directory } => stack.backup(&directory).await,
+        Command::Restore { replace, directory } => stack.restore(&directory, replace).await,
         Command::Port { protocol, service, port } => {
             Ok(print(&(stack.published_at(&service, port, &protocol)? + "\n"))?)
         }
@@ -255,10 +273,15 @@ pub fn run(args: ComposeArgs) -> anyhow::Result<ExitCode> {
         Command::Up(options) => up(&project, arbiter, options)?,
         Command::Pull { ignore_pull_failures, .. } => get_images(&project, &services, false, ignore_pull_failures)?,
         Command::Build(_) => get_images(&project, &services, true, false)?,
-        Command::Config { format, quiet, services, volumes, images } => print(&match format.as_deref() {
+        Command::Config { format, quiet, services, volumes, directories, images } => print(&match format.as_deref() {
             _ if quiet => String::new(),
             _ if services => lines(project.start_order(&[], true)?.into_iter().map(|service| &service.name)),
-            _ if volumes => lines(project.volumes.iter().filter(|(_, it)| it.host_directory.is_none()).map(|it| it.0)),
+            _ if volumes => {
+                directories_of(&project)
+                    .for_each(|(name, path)| note!("{path} has the volume `{name}` (--directories)"));
+                lines(project.volumes.iter().filter(|(_, it)| it.host_directory.is_none()).map(|it| it.0))
+            }
+            _ if directories => directories_of(&project).map(|(name, path)| format!("{name} {path}\n")).collect(),
             _ if images => lines(project.services.values().map(|service| &service.image)),
             Some("json") => project.to_json(),
             _ => project.to_yaml(),

@@ -6,9 +6,12 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use lockstep_arbiter::uri::ArbiterUri;
+use lockstep_cluster::compose::Stack;
 use lockstep_cluster::compose::images::Images;
 use lockstep_cluster::compose::up::one_off::{OneOff, Place, Run};
 use lockstep_compose::Project;
+use lockstep_hypervisor::process::runtime;
+use lockstep_machine::os::clock::wall_clock_ns;
 use nix::unistd::dup2_stdout;
 
 use super::args::RunArgs;
@@ -95,5 +98,12 @@ pub(super) fn copy(project: &Project, arbiter: Option<&ArbiterUri>, args: &CopyA
     let (service, written) = args.in_guest()?;
     let (one_off, mut images) = (OneOff::new(project, arbiter, &service)?, Images::open(pull::pull)?);
     let result = aside(|| one_off.copy(written, &mut images)).map(target);
-    end(one_off, result.and_then(|(hosts, container)| args.copy(&hosts, &container)))
+    let began_ns = wall_clock_ns();
+    let status = end(one_off, result.and_then(|(hosts, container)| args.copy(&hosts, &container)))?;
+    if let Some(destination) = written.filter(|_| status == ExitCode::SUCCESS) {
+        runtime()?.block_on(async {
+            Stack::open(project, arbiter).await?.note_copy(args.source.as_ref(), &service, destination, began_ns).await
+        })?;
+    }
+    Ok(status)
 }

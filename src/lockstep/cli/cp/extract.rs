@@ -2,12 +2,13 @@
 //!
 //! Nothing lands outside the destination: each file is created by one name in a directory that is open, and no symbolic
 //! link is followed. The destination itself is never reached through [a link of an earlier copy](super::links). The guest
-//! gets no devices here, and no programs that lend their owner's rights.
+//! gets no devices here, no programs that lend rights, and hard links only to files of the same copy.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
@@ -16,10 +17,12 @@ use anyhow::{Context, anyhow, bail};
 use lockstep_abi::exec::tree::{self, Existing, Head, Place};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat, renameat};
-use nix::sys::stat::{Mode, SFlag, UtimensatFlags, fchmod, fstatat, mkdirat, utimensat};
+use nix::sys::stat::{Mode, SFlag, UtimensatFlags, fchmod, fstat, fstatat, mkdirat, utimensat};
 use nix::sys::time::TimeSpec;
-use nix::unistd::{UnlinkatFlags, fchownat, mkfifoat, symlinkat, unlinkat};
+use nix::unistd::{UnlinkatFlags, fchownat, linkat, mkfifoat, symlinkat, unlinkat};
+use rustix::fs::{XattrFlags, fsetxattr};
 
+use super::dropped::{Dropped, Property};
 use super::links;
 use super::stream::{self, Entry};
 
@@ -54,7 +57,8 @@ pub fn tree(from: &mut impl Read, name: Vec<u8>, destination: &Path, keeps_owner
         }
     };
     let directory = openat(AT_FDCWD, path, OFlag::O_PATH | OFlag::O_DIRECTORY, Mode::empty()).with_context(cannot)?;
-    let mut extraction = Extraction { from, keeps_owners };
+    let mut extraction =
+        Extraction { from, keeps_owners, top: None, created: BTreeSet::new(), dropped: Dropped::default() };
     match first.name.is_empty() {
         true => extraction.fill(directory.as_fd(), path, 0),
         false => extraction.create(directory.as_fd(), path, &first, 0),
@@ -62,7 +66,7 @@ pub fn tree(from: &mut impl Read, name: Vec<u8>, destination: &Path, keeps_owner
 }
 
 fn is_copied(entry: &Entry) -> bool {
-    [SFlag::S_IFDIR, SFlag::S_IFREG, SFlag::S_IFLNK, SFlag::S_IFIFO].contains(&entry.kind())
+    entry.is_hard_link() || [SFlag::S_IFDIR, SFlag::S_IFREG, SFlag::S_IFLNK, SFlag::S_IFIFO].contains(&entry.kind())
 }
 
 fn permissions(head: Head) -> Mode {
@@ -72,11 +76,19 @@ fn permissions(head: Head) -> Mode {
 struct Extraction<'a, R> {
     from: &'a mut R,
     keeps_owners: bool,
+    /// The tree's first directory.
+    top: Option<OwnedFd>,
+    /// The devices and inodes of its regular files.
+    created: BTreeSet<(u64, u64)>,
+    dropped: Dropped,
 }
 
 impl<R: Read> Extraction<'_, R> {
     /// Creates the files of a directory. Its path is only for messages.
     fn fill(&mut self, directory: BorrowedFd<'_>, path: &Path, depth: usize) -> anyhow::Result<()> {
+        if depth == 0 {
+            self.top = Some(directory.try_clone_to_owned()?);
+        }
         while let Some(entry) = Entry::read_next(self.from, depth)? {
             self.create(directory, path, &entry, depth + 1)?;
         }
@@ -91,24 +103,35 @@ impl<R: Read> Extraction<'_, R> {
             stream::leave_out(path.as_os_str().as_bytes());
             return Ok(());
         }
+        if entry.head.mode & 0o6000 != 0 {
+            self.dropped.add(Property::SetId, &path);
+        }
         if !entry.is_directory() {
-            return self.replace(parent, name, entry).with_context(cannot);
+            return self.replace(parent, name, entry, &path).with_context(cannot);
         }
         let made = mkdirat(parent, name, Mode::S_IRWXU)
             .or_else(|error| if error == Errno::EEXIST { Ok(()) } else { Err(error) });
         let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW;
         let directory = made.and_then(|()| openat(parent, name, flags, Mode::empty())).with_context(cannot)?;
         self.fill(directory.as_fd(), &path, depth)?;
+        self.set_extended(Some(directory.as_fd()), entry, &path);
         let finished = self.set_owner_and_time(parent, name, entry);
         finished.and_then(|()| fchmod(&directory, permissions(entry.head))).with_context(cannot)
     }
 
     /// Creates a file that is no directory. One that has its name is replaced when the new one is complete, and is never
     /// written to: it may be a link to anywhere.
-    fn replace(&mut self, parent: BorrowedFd<'_>, name: &OsStr, entry: &Entry) -> io::Result<()> {
+    fn replace(&mut self, parent: BorrowedFd<'_>, name: &OsStr, entry: &Entry, path: &Path) -> io::Result<()> {
         let temporary = format!(".lockstep-cp.{:016x}", getrandom::u64()?);
         let temporary = OsStr::new(&temporary);
         let mut create = || -> io::Result<()> {
+            if entry.is_hard_link() {
+                self.link(parent, temporary, entry, path)?;
+                return Ok(renameat(parent, temporary, parent, name)?);
+            }
+            if entry.kind() != SFlag::S_IFREG {
+                self.set_extended(None, entry, path);
+            }
             match entry.kind() {
                 SFlag::S_IFLNK => symlinkat(OsStr::from_bytes(&entry.target), parent, temporary)?,
                 SFlag::S_IFIFO => mkfifoat(parent, temporary, permissions(entry.head))?,
@@ -116,6 +139,8 @@ impl<R: Read> Extraction<'_, R> {
                     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
                     let file = File::from(openat(parent, temporary, flags, Mode::S_IRUSR | Mode::S_IWUSR)?);
                     stream::read_contents(self.from, &file)?;
+                    self.created.insert(fstat(&file).map(|found| (found.st_dev, found.st_ino))?);
+                    self.set_extended(Some(file.as_fd()), entry, path);
                     fchmod(&file, permissions(entry.head))?;
                 }
             }
@@ -133,6 +158,45 @@ impl<R: Read> Extraction<'_, R> {
         };
         // If the removal fails, the file was never created.
         create().inspect_err(|_| _ = unlinkat(parent, temporary, UnlinkatFlags::NoRemoveDir))
+    }
+
+    /// Makes a hard link, or a copy where the file system has none.
+    fn link(&mut self, parent: BorrowedFd<'_>, name: &OsStr, entry: &Entry, path: &Path) -> io::Result<()> {
+        let unknown = || io::Error::other("it is a hard link to a file that was not copied");
+        let mut names = entry.target.split(|&byte| byte == b'/');
+        let (target, mut directory) =
+            (names.next_back().ok_or_else(unknown)?, self.top.as_ref().ok_or_else(unknown)?.try_clone()?);
+        for step in names {
+            directory =
+                openat(&directory, step, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW, Mode::empty())?;
+        }
+        let found = fstatat(&directory, target, AtFlags::AT_SYMLINK_NOFOLLOW)?;
+        if !self.created.contains(&(found.st_dev, found.st_ino)) {
+            return Err(unknown());
+        }
+        match linkat(&directory, target, parent, name.as_bytes(), AtFlags::empty()) {
+            Err(Errno::EPERM | Errno::EXDEV | Errno::EMLINK | Errno::EOPNOTSUPP) => {}
+            linked => return Ok(linked?),
+        }
+        self.dropped.add(Property::HardLink, path);
+        let mut from = File::from(openat(&directory, target, OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK, Mode::empty())?);
+        let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
+        let mut to = File::from(openat(parent, name, flags, Mode::from_bits_truncate(found.st_mode))?);
+        io::copy(&mut from, &mut to)?;
+        if self.keeps_owners {
+            std::os::unix::fs::fchown(&to, Some(found.st_uid), Some(found.st_gid))?;
+        }
+        to.set_modified(from.metadata()?.modified()?)
+    }
+
+    /// Sets the extended attributes that mean nothing to this host's kernel. Only files and directories can have those.
+    fn set_extended(&mut self, file: Option<BorrowedFd<'_>>, entry: &Entry, path: &Path) {
+        for (name, value) in &entry.extended {
+            let file = file.filter(|_| name.starts_with(b"user.") && lockstep_image::extended::is_kept(name));
+            if file.is_none_or(|file| fsetxattr(file, &name[..], value, XattrFlags::empty()).is_err()) {
+                self.dropped.add(Property::Attribute, path);
+            }
+        }
     }
 
     fn set_owner_and_time(&self, parent: BorrowedFd<'_>, name: &OsStr, entry: &Entry) -> nix::Result<()> {
@@ -156,8 +220,8 @@ mod tests {
     fn sent(files: &[(&str, u32, &str)]) -> Vec<u8> {
         let mut bytes = Vec::new();
         for &(name, mode, text) in [("../top", 0o040755, "")].iter().chain(files) {
-            let target = if mode == 0o120777 { text.into() } else { Vec::new() };
-            Entry { head: Head { mode, ..Head::default() }, name: name.into(), target }.write(&mut bytes).unwrap();
+            let target = if matches!(mode, 0o120777 | tree::HARD_LINK) { text.into() } else { Vec::new() };
+            Entry::plain(mode, name.into(), target).write(&mut bytes).unwrap();
             if mode & 0o170000 == 0o100000 {
                 stream::write_contents(text.as_bytes(), &mut bytes).unwrap();
             }
@@ -182,7 +246,7 @@ mod tests {
     /// Copies one file or link, which is called `kept`.
     fn copy(mode: u32, text: &str, destination: &Path) -> anyhow::Result<()> {
         let (mut bytes, target) = (Vec::new(), if mode == 0o120777 { text.into() } else { Vec::new() });
-        Entry { head: Head { mode, ..Head::default() }, name: Vec::new(), target }.write(&mut bytes).unwrap();
+        Entry::plain(mode, Vec::new(), target).write(&mut bytes).unwrap();
         stream::write_contents(text.as_bytes(), &mut bytes).unwrap();
         tree(&mut &bytes[..], b"kept".into(), destination, false)
     }
@@ -205,7 +269,9 @@ mod tests {
         }
         assert!(tree(&mut &sent(&[("kept", file, "changed")])[..], Vec::new(), &at("report"), false).is_err());
         for source in ["report/kept", "report/."] {
-            assert!(super::super::pack::tree(&at(source), Vec::new(), false, false, &mut io::sink()).is_err());
+            assert!(
+                super::super::pack::tree(&at(source), Vec::new(), false, Default::default(), &mut io::sink()).is_err()
+            );
         }
         std::fs::hard_link(at("outside/kept"), at("hard")).unwrap();
         copy(file, "changed", &at("hard")).unwrap();
@@ -225,7 +291,10 @@ mod tests {
         std::fs::write(&outside, "kept").unwrap();
         let (outside_text, around_text) = (outside.to_str().unwrap(), around.path().to_str().unwrap());
         let deep = [("d", 0o040755, ""); 300];
-        let trees: [(&[_], bool); 7] = [
+        let trees: [(&[_], bool); 10] = [
+            (&[("twin", tree::HARD_LINK, "../outside")], false),
+            (&[("link", 0o120777, around_text), ("twin", tree::HARD_LINK, "link/outside")], false),
+            (&[("own", file, "text"), ("twin", tree::HARD_LINK, "own")], true),
             (&[("../outside", file, "changed")], false),
             (&[(outside_text, file, "changed")], false),
             (&[("..", 0o040755, ""), ("outside", file, "changed")], false),

@@ -1,6 +1,7 @@
 //! `lockstep cp`: copies files between this host and a VM, as a [tree](lockstep_abi::exec::tree).
 
 mod archive;
+mod dropped;
 mod extract;
 mod links;
 mod pack;
@@ -11,13 +12,18 @@ use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::bail;
 use lockstep_abi::exec::{PAYLOAD_MAX, field};
 use lockstep_hypervisor::console::exec::client::Output;
+use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::output;
+use lockstep_hypervisor::process::runtime;
+use lockstep_machine::machine::interface::Stream;
 use tokio::sync::mpsc;
 
+use self::stream::Keeps;
 use super::args::hosts::{Hosts, LookupArgs};
 use super::exec::in_guest::{self, Container, PatienceArgs, Request};
 
@@ -25,7 +31,8 @@ use super::exec::in_guest::{self, Container, PatienceArgs, Request};
 ///
 /// The rules are those of `docker cp`, and the image needs no program for it. If DESTINATION is a directory, SOURCE goes
 /// into it, and `SOURCE/.` stands for what is in SOURCE. Otherwise DESTINATION is created or replaced. Files keep their
-/// permissions and times, and belong to root in the VM and to you here. `-` is a tar archive on standard input or output.
+/// permissions, times, hard links and extended attributes, and belong to root in the VM and to you here. `-` is a tar
+/// archive on standard input or output.
 #[derive(Clone, Debug, clap::Args)]
 pub struct CpArgs {
     #[command(flatten)]
@@ -46,7 +53,7 @@ pub(super) struct CopyArgs {
     #[command(flatten)]
     patience: PatienceArgs,
     /// PATH, `-`, VM:PATH, or HOST:PORT:PATH with a console port. Begin a path of this host that has a colon with `./`
-    source: OsString,
+    pub source: OsString,
     /// The same. One of the two is in a VM
     destination: OsString,
 }
@@ -73,6 +80,19 @@ fn name_of(path: &[u8]) -> Vec<u8> {
     last.filter(|name| !matches!(*name, b"." | b"..")).unwrap_or_default().to_vec()
 }
 
+/// Whether a host says that the guest's kernel is of release 0.5 or earlier, which name no version.
+async fn has_old_kernel(hosts: &Hosts) -> bool {
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    for address in hosts.addresses().await.unwrap_or_default() {
+        if let Ok((status, details)) = request::details(&address, TIMEOUT).await
+            && status.guest != lockstep_hypervisor::status::GuestState::Starting
+        {
+            return details.kernel.is_none_or(|kernel| kernel.is_ours && kernel.version.is_none());
+        }
+    }
+    false
+}
+
 /// Runs `lockstep cp`.
 pub fn run(args: CpArgs) -> anyhow::Result<ExitCode> {
     args.copy.copy(&args.arbiter.hosts(&args.copy.in_guest()?.0)?, &Container::default())
@@ -96,10 +116,17 @@ impl CopyArgs {
         let ((from, source), (_, destination)) = (split(&self.source), split(&self.destination));
         let (name, keeps_owners, follows) = (name_of(source), self.archive, self.follow_link);
         let here = |path: &[u8]| (path != b"-").then(|| PathBuf::from(OsStr::from_bytes(path)));
+        let keeps = Keeps { owners: keeps_owners, extended: !runtime()?.block_on(has_old_kernel(hosts)) };
+        if !keeps.extended {
+            note!(
+                "until this guest boots with release 0.6, a copy drops hard links and extended attributes, and is not flushed"
+            );
+        }
         match from {
             Some(_) => {
-                let fields =
-                    [(field::READ, source.to_vec())].into_iter().chain(follows.then(|| (field::FOLLOW, Vec::new())));
+                let fields = [(field::READ, source.to_vec()), (field::EXTENDED, Vec::new())]
+                    .into_iter()
+                    .chain(follows.then(|| (field::FOLLOW, Vec::new())));
                 let (request, destination) =
                     (Request { fields: fields.chain(container.fields()).collect(), is_raw: false }, here(destination));
                 in_guest::run(hosts, &self.patience, request, move |_, output| {
@@ -118,8 +145,8 @@ impl CopyArgs {
                 in_guest::run(hosts, &self.patience, request, move |input, output| {
                     let mut tree = BufWriter::with_capacity(PAYLOAD_MAX, input);
                     let copied = match source {
-                        Some(path) => pack::tree(&path, name, follows, keeps_owners, &mut tree),
-                        None => archive::to_tree(io::stdin().lock(), keeps_owners, &mut tree),
+                        Some(path) => pack::tree(&path, name, follows, keeps, &mut tree),
+                        None => archive::to_tree(io::stdin().lock(), keeps, &mut tree),
                     };
                     let copied = copied.and_then(|()| Ok(tree.flush()?));
                     // The guest says why it has taken no more. After an error here, it removes the file that it was writing.
@@ -167,6 +194,9 @@ impl Read for FromGuest {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         while self.unread.position() == self.unread.get_ref().len() as u64 {
             match self.output.blocking_recv() {
+                Some(Output::Bytes(Stream::Error, text)) => {
+                    note!("{}", String::from_utf8_lossy(&text).trim_end().escape_debug());
+                }
                 Some(Output::Bytes(_, bytes)) => self.unread = io::Cursor::new(bytes),
                 Some(Output::Failed(text)) => self.failure = Some(text),
                 Some(Output::Exit(status)) => {

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use lockstep_arbiter::Opened;
+use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_cluster::agent::process_table::MANAGED_VARIABLE;
+use lockstep_cluster::agent::replica_signals::ManagedReplica;
 use lockstep_cluster::local_system::process::Process;
 use lockstep_cluster::records::Replica;
 use lockstep_cluster::records::replica_entry::{Entry, Listed, reachable};
@@ -24,7 +26,7 @@ use lockstep_hypervisor::host::{LogSettings, Outcome};
 use lockstep_hypervisor::migration::source;
 use lockstep_hypervisor::net::port::Port;
 use lockstep_hypervisor::output::{messages, wait};
-use lockstep_hypervisor::process::{Signals, leave_on_signal, stop_on_signal};
+use lockstep_hypervisor::process::{Signals, stop_on_signal};
 use lockstep_hypervisor::status::Role;
 use lockstep_machine::machine::cpuid;
 use lockstep_machine::machine::snapshot::RootImageId;
@@ -169,16 +171,19 @@ async fn serve<T: Send + 'static>(
     control: Listener,
     console: Arc<ConsoleBuffer>,
     host_control: Arc<HostControl>,
+    sessions: Option<Arc<Sessions>>,
     machine: impl Future<Output = T> + Send + 'static,
 ) -> anyhow::Result<T> {
     let signals = Signals::catch()?;
+    let managed =
+        ManagedReplica { control: host_control.clone(), console: control.local_addr()?.to_string(), sessions };
     let (over, stop) = tokio::sync::oneshot::channel::<()>();
     let serve = task::spawn(server::serve(control, console, host_control.clone(), async {
         let _ = stop.await;
     }));
     let waits = task::spawn(wait::print_waits(host_control.waits_for()));
     let interrupts = match std::env::var_os(MANAGED_VARIABLE) {
-        Some(_) => task::spawn(leave_on_signal(signals, host_control)),
+        Some(_) => task::spawn(managed.follow(signals)),
         None => task::spawn(stop_on_signal(signals, host_control)),
     };
     let result = task::spawn(machine).await.context("the driver of the pair panicked");
@@ -242,10 +247,11 @@ pub(in crate::cli) async fn run_side(
     let history = config.arbiter.events(&vm)?;
     http.serve_machine(control.local_addr()?.to_string(), Some((vm.clone(), history.clone()))).await?;
     let printing = task::spawn(events::print_events(host_control.events(), vm, advice, history, stop));
+    let sessions = entry.as_ref().map(|entry| entry.sessions.clone());
     let listed = entry.map(|entry| Listed::start(entry, &host_control));
     let directory = std::env::var_os(stored::DIRECTORY_VARIABLE);
     let storing = directory.map(|directory| Storing::start(console.clone(), directory.into())).transpose()?;
-    let end = serve(control, console, host_control.clone(), pair::run_host(config, start)).await;
+    let end = serve(control, console, host_control.clone(), sessions, pair::run_host(config, start)).await;
     if let Some(storing) = storing {
         let has_ended = matches!(&end, Ok(Ok(end)) if end.report.ended);
         tokio::task::spawn_blocking(move || storing.finish(has_ended)).await?;

@@ -67,6 +67,9 @@ enum ClusterCommand {
         /// Run them in the foreground, even if there is systemd
         #[arg(long)]
         foreground: bool,
+        /// This host's disk was replaced: do not wait for its data, but get them from the other hosts
+        #[arg(long)]
+        new_disk: bool,
     },
     /// List the members, and say which losses the cluster would survive now
     Status {
@@ -89,6 +92,25 @@ enum ClusterCommand {
         #[arg(long)]
         cancel: bool,
     },
+    /// Tell the cluster the new addresses of hosts or witnesses. All data stay
+    ///
+    /// Run it once, on any member, when those machines have their new addresses and their daemons run. VMs that still
+    /// run there fail over or are restored. Other operators' computers need the same command. If it is interrupted, run it
+    /// again.
+    Readdress {
+        /// Each machine whose address has changed
+        #[arg(value_name = "HOST=IP", required = true, value_parser = new_address)]
+        changes: Vec<(String, IpAddr)>,
+    },
+    /// Finish an upgrade, after each machine has got the new program and has restarted its unit
+    ///
+    /// It replaces the storage nodes, backups and primaries one by one, and no VM stops. It goes on only while the cluster
+    /// is healthy. If it is interrupted, run it again.
+    Upgrade {
+        /// Also replace the processes that serve published ports, which resets the connections to those
+        #[arg(long)]
+        published_ports: bool,
+    },
     /// Make this host a cluster of one, with its volumes and VMs, after most hosts are lost for good
     ///
     /// Its copy of the data may be stale, and the old hosts must stay off. The VMs boot anew, their machine logs are
@@ -103,8 +125,7 @@ struct HostArgs {
     /// Name of this host in the cluster; by default the system's host name
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// The address at which the other hosts reach this one, which must not change; by default the one from which it
-    /// reaches them
+    /// The address at which the other hosts reach this one; by default the one from which it reaches them
     #[arg(long, value_name = "IP")]
     address: Option<IpAddr>,
 }
@@ -118,6 +139,11 @@ struct Contact {
     /// A token, from `lockstep cluster init` or `lockstep cluster token`
     #[arg(value_name = "TOKEN")]
     token: String,
+}
+
+fn new_address(text: &str) -> Result<(String, IpAddr), &'static str> {
+    let parse = |(name, address): (&str, &str)| Some((name.into(), address.trim_matches(['[', ']']).parse().ok()?));
+    text.rsplit_once('=').and_then(parse).ok_or("write it as HOST=IP, for example host-a=192.168.1.10")
 }
 
 impl From<HostArgs> for Newcomer {
@@ -152,7 +178,14 @@ pub fn run(args: ClusterCommandArgs) -> anyhow::Result<ExitCode> {
             note!("valid for {valid}; on an operator's computer, write `login` for `join`");
             print(&command)?;
         }
-        ClusterCommand::Start { foreground } => membership::start(foreground)?,
+        ClusterCommand::Start { foreground, new_disk } => {
+            if new_disk {
+                membership::accept_new_disk()?;
+            }
+            membership::start(foreground)?;
+        }
+        ClusterCommand::Readdress { changes } => membership::readdress::run(&changes)?,
+        ClusterCommand::Upgrade { published_ports } => lockstep_cluster::upgrade::run(published_ports)?,
         ClusterCommand::Status { json, check } => return status::run(json, check),
         ClusterCommand::Remove { name, cancel } => remove::run(&name, cancel)?,
         ClusterCommand::Recover(args) => recover::run(&args)?,

@@ -1,0 +1,76 @@
+//! What a replica of an agent does at a signal. Only Ctrl-C stops its VM: the others come from a host that shuts down.
+//!
+//! If a backup or a machine log has the VM, the replica ends as if it were killed. Otherwise the guest's memory is about
+//! to be lost, so its programs first get their stop signal and their time.
+
+use std::fs::File;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockstep_arbiter::zookeeper::Sessions;
+use lockstep_hypervisor::control::handler::ControlHandler;
+use lockstep_hypervisor::host::control::HostControl;
+use lockstep_hypervisor::process::{GRACE, Signals, expect_shutdown, leave};
+use lockstep_hypervisor::status::Role;
+use lockstep_hypervisor::stop;
+use tokio::signal::unix::SignalKind;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::local_system::shutdown::LOCK_VARIABLE;
+use crate::records::table::stop_timeouts;
+
+/// The longest time that programs get.
+pub(super) const MAX_GRACE: Duration = Duration::from_secs(300);
+/// How often the VM's time is read. The arbiters may be gone when it is needed.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+const LAST_READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A replica of an agent.
+pub struct ManagedReplica {
+    /// Its host's state.
+    pub control: Arc<HostControl>,
+    /// Its console port.
+    pub console: String,
+    /// Its sessions with the cluster's arbiters.
+    pub sessions: Option<Arc<Sessions>>,
+}
+
+impl ManagedReplica {
+    async fn read_grace(&self) -> Option<Duration> {
+        let all = stop_timeouts(self.sessions.as_ref()?).read().await.ok()?;
+        Some(all.get(&self.control.status().vm).map_or(GRACE, |ms| Duration::from_millis(*ms).min(MAX_GRACE)))
+    }
+
+    /// Acts on the first signal.
+    pub async fn follow(self, mut signals: Signals) {
+        let mut grace = GRACE;
+        let refresh = async {
+            loop {
+                grace = self.read_grace().await.unwrap_or(grace);
+                sleep(REFRESH_INTERVAL).await;
+            }
+        };
+        let kind = tokio::select! {
+            kind = signals.next() => kind,
+            never = refresh => never,
+        };
+        if kind == SignalKind::interrupt() {
+            return self.control.request_stop();
+        }
+        let status = self.control.status();
+        if status.role != Role::Unprotected || status.machine_log.is_some() {
+            leave(kind);
+        }
+        expect_shutdown();
+        let lock = std::env::var_os(LOCK_VARIABLE).and_then(|path| File::open(path).ok());
+        // It is held until the process ends.
+        std::mem::forget(lock.inspect(|lock| _ = lock.lock_shared()));
+        note!("signal {}: the guest has neither a backup nor a log, and is asked to end", kind.as_raw_value());
+        self.control.shut_down();
+        let asked_at = Instant::now();
+        let grace = timeout(LAST_READ_TIMEOUT, self.read_grace()).await.ok().flatten().unwrap_or(grace);
+        sleep_until(asked_at + grace).await;
+        stop::sync(&self.console).await;
+        self.control.request_stop();
+    }
+}

@@ -1,0 +1,192 @@
+//! Whose directory a volume keeps. The volume's name does not tell: folders are renamed, and many are called `docker`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use lockstep_compose::Project;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// So many of a volume's locations are kept, the newest ones.
+const MAX_LOCATIONS: usize = 4;
+
+/// A directory of one computer. It need not exist.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Folder {
+    /// Without symbolic links.
+    path: PathBuf,
+    /// Its inode's number and time of birth, which a rename keeps. A device's number may change at each boot.
+    inode: Option<(u64, u64)>,
+}
+
+impl Folder {
+    fn at(path: &Path) -> Self {
+        let real = path.ancestors().find_map(|above| {
+            Some(PathBuf::from_iter(above.canonicalize().ok()?.iter().chain(path.strip_prefix(above).ok()?)))
+        });
+        let inode = fs::metadata(path).ok().and_then(|found| {
+            Some((found.ino(), found.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos() as u64))
+        });
+        // JSON has only Unicode.
+        Folder { path: real.as_deref().unwrap_or(path).to_string_lossy().into_owned().into(), inode }
+    }
+
+    fn has_inode_of(&self, other: &Folder) -> bool {
+        self.inode.is_some() && self.inode == other.inode
+    }
+}
+
+/// Where a project has mounted a directory from.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Location {
+    computer: u64,
+    project: Folder,
+    directory: Folder,
+}
+
+impl Location {
+    pub fn of(project: &Project, directory: &Path) -> Self {
+        let name = fs::read("/etc/machine-id").ok().filter(|id| !id.is_empty());
+        let name = name.or_else(|| fs::read("/proc/sys/kernel/hostname").ok()).unwrap_or_default();
+        Location { computer: xxh3_64(&name), project: Folder::at(&project.directory), directory: Folder::at(directory) }
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.directory.path
+    }
+
+    fn in_project(&self) -> Option<&Path> {
+        self.path().strip_prefix(&self.project.path).ok()
+    }
+
+    /// Whether both are the very same directory, whatever it is called now.
+    fn has_inode_of(&self, other: &Location) -> bool {
+        let is_in_same_folder = self.project.has_inode_of(&other.project)
+            && self.in_project().is_some_and(|path| Some(path) == other.in_project());
+        self.computer == other.computer && (self.directory.has_inode_of(&other.directory) || is_in_same_folder)
+    }
+}
+
+/// What the cluster knows of a volume that keeps a directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Identity {
+    pub project: String,
+    /// The project's services, each with its image's name without a tag.
+    services: BTreeMap<String, String>,
+    /// The newest is the last.
+    locations: Vec<Location>,
+    /// The projects that are to get the host's files of this directory, although those are older.
+    pub readers: BTreeSet<String>,
+    /// The paths in the directory that `cp` has copied in since, and when, in nanoseconds since 1970.
+    pub copied: BTreeMap<PathBuf, u64>,
+}
+
+fn services_of(project: &Project) -> BTreeMap<String, String> {
+    let name = |image: &str| image.rsplit('/').next().and_then(|last| last.split([':', '@']).next()).map(str::to_owned);
+    // A built image is named after its project.
+    let images = project.services.values().map(|it| name(&it.image).filter(|_| it.build.is_none()).unwrap_or_default());
+    project.services.keys().cloned().zip(images).collect()
+}
+
+impl Identity {
+    /// Notes that this project uses the volume for the directory `here`.
+    pub fn update(&mut self, project: &Project, here: &Location) {
+        (self.project, self.services) = (project.name.clone(), services_of(project));
+        self.locations
+            .retain(|old| !old.has_inode_of(here) && (old.computer, old.path()) != (here.computer, here.path()));
+        self.locations.push(here.clone());
+        self.locations.drain(..self.locations.len().saturating_sub(MAX_LOCATIONS));
+    }
+
+    fn on_computer_of<'a>(&'a self, here: &'a Location) -> impl Iterator<Item = &'a Location> {
+        self.locations.iter().filter(|it| it.computer == here.computer)
+    }
+
+    /// Whether most services of the smaller project are in the other one too. A common database is not enough.
+    fn is_same_application(&self, project: &Project) -> bool {
+        let own = services_of(project);
+        let common = own.iter().filter(|(name, image)| self.services.get(*name) == Some(image)).count();
+        2 * common > own.len().min(self.services.len())
+    }
+
+    /// Whether both have a service's name or an image in common.
+    fn is_related(&self, project: &Project) -> bool {
+        let own = services_of(project);
+        let has = |name, image| {
+            own.contains_key(name) || project.disabled.contains(name) || own.values().any(|it| it == image)
+        };
+        self.services.iter().any(|(name, image)| has(name, image))
+    }
+
+    /// For a volume that has the name which `project` expects for the directory `here`: whether it is that project's.
+    pub fn belongs_to(&self, project: &Project, here: &Location) -> bool {
+        if self.locations.iter().any(|it| it.has_inode_of(here)) {
+            return true;
+        }
+        if project.has_explicit_name || self.on_computer_of(here).any(|it| it.path() == here.path()) {
+            return self.is_related(project);
+        }
+        // A folder that is still there was not moved, so this is a second one.
+        !self.on_computer_of(here).any(|it| it.project.path.exists()) && self.is_same_application(project)
+    }
+
+    /// Whether the volume keeps exactly the directory `here`.
+    pub fn keeps(&self, here: &Location) -> bool {
+        self.on_computer_of(here).any(|it| it.has_inode_of(here) || it.path() == here.path())
+    }
+
+    /// Whether it keeps a directory above that one.
+    pub fn keeps_outer(&self, here: &Location) -> bool {
+        self.on_computer_of(here).any(|it| here.path().starts_with(it.path()))
+    }
+
+    /// Whether it keeps a directory inside that one.
+    pub fn keeps_inner(&self, here: &Location) -> bool {
+        self.on_computer_of(here).any(|it| it.path().starts_with(here.path()))
+    }
+
+    /// Whether its project looks like this one, in a folder that is gone or on another computer.
+    pub fn may_have_become(&self, project: &Project, here: &Location) -> bool {
+        self.is_same_application(project) && !self.on_computer_of(here).any(|it| it.project.path.exists())
+    }
+
+    /// Completes "The volume …".
+    pub fn describe(&self, here: &Location) -> String {
+        let last = self.locations.last().cloned().unwrap_or_default();
+        let computer = if last.computer == here.computer { "" } else { " of another computer" };
+        let services = Vec::from_iter(self.services.keys().take(5).map(String::as_str)).join(", ");
+        format!("keeps {}{computer} for the project `{}` ({services})", last.path().display(), self.project)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::test_project;
+    use super::*;
+
+    #[test]
+    fn another_computer_gets_the_volume_only_for_the_same_application() {
+        let project = |services: &str, has_explicit_name| {
+            let mut project = test_project(&format!("services: {{{services}}}"));
+            project.has_explicit_name = has_explicit_name;
+            project
+        };
+        let (first, mut identity) =
+            (project("db: {image: 'postgres:16'}, app: {image: wiki}", false), Identity::default());
+        identity.update(&first, &Location { computer: 1, ..Location::of(&first, &first.directory.join("data")) });
+        for (services, has_explicit_name, belongs) in [
+            ("db: {image: 'mirror:5000/postgres:17'}, app: {image: 'wiki:2'}, cache: {image: redis}", false, true),
+            ("db: {image: postgres}, app: {image: shop}", false, false),
+            ("db: {image: postgres}, app: {image: fork-of-wiki}", true, true),
+            ("proxy: {image: nginx}", true, false),
+        ] {
+            let other = project(services, has_explicit_name);
+            let here = Location::of(&other, &other.directory.join("data"));
+            assert_eq!(identity.belongs_to(&other, &here), belongs, "{services}");
+        }
+    }
+}
