@@ -127,23 +127,24 @@ fn is_in_chain(catalogue: &Catalogue, address: &str) -> bool {
 pub(crate) struct Shutdown {
     me: String,
     views: watch::Receiver<ViewResult>,
-    /// When the arbiters have last answered.
-    answered_at: watch::Sender<Instant>,
+    /// Since when the arbiters have been awaited in vain.
+    silent_since: watch::Sender<Option<Instant>>,
 }
 
 impl Shutdown {
     /// Waits for the hosts that begin at the same time.
     pub async fn begin(me: String, views: watch::Receiver<ViewResult>) -> Self {
-        let answered_at = watch::Sender::new(Instant::now());
         sleep(SAME_SHUTDOWN).await;
-        Shutdown { me, views, answered_at }
+        Shutdown { me, views, silent_since: watch::Sender::default() }
     }
 
     /// `None`: the arbiters have no majority.
     async fn view(&self) -> Option<Arc<View>> {
-        let (mut views, deadline) = (self.views.clone(), *self.answered_at.borrow() + ELECTION);
+        let since = self.silent_since.borrow().unwrap_or_else(Instant::now);
+        self.silent_since.send_replace(Some(since));
+        let (mut views, deadline) = (self.views.clone(), since + ELECTION);
         let seen = tokio::time::timeout_at(deadline, views.wait_for(Result::is_ok)).await.ok()?.ok()?.clone().ok()?;
-        self.answered_at.send_replace(Instant::now());
+        self.silent_since.send_replace(None);
         Some(seen.view)
     }
 

@@ -29,6 +29,7 @@ const FORMAT: u32 = 1;
 struct Manifest {
     format: u32,
     project: String,
+    services: BTreeSet<String>,
     volumes: BTreeSet<String>,
 }
 
@@ -136,7 +137,8 @@ impl Stack<'_> {
             transfer.end().await.unwrap_or_else(|left| note!("warning: {left}"));
         }
         saved?;
-        let manifest = Manifest { format: FORMAT, project: self.project.name.clone(), volumes };
+        let services = self.project.services.keys().cloned().collect();
+        let manifest = Manifest { format: FORMAT, project: self.project.name.clone(), services, volumes };
         write_durably(&partial.path().join(MANIFEST), &serde_json::to_vec_pretty(&manifest)?, 0o600)?;
         let complete = partial.keep();
         fs::rename(&complete, &to).with_context(|| format!("{}: the backup is in {}", cannot(), complete.display()))?;
@@ -149,8 +151,13 @@ impl Stack<'_> {
         let manifest =
             Manifest::read(from).with_context(|| format!("cannot read {}", from.join(MANIFEST).display()))?;
         let names = Vec::from_iter(manifest.volumes.iter().map(|saved| manifest.name_in(self.project, saved)));
-        let fits = names.iter().any(|name| is_of(self.project, name));
-        ensure!(fits, "this is a backup of `{}`, and has no volume of these files", manifest.project);
+        let fits = names.iter().any(|name| is_of(self.project, name))
+            && manifest.services.iter().any(|service| self.project.services.contains_key(service));
+        ensure!(
+            fits,
+            "this is a backup of `{}`, which has other services or volumes than these files",
+            manifest.project
+        );
         let inventory = Inventory::take(self).await?;
         ensure!(!inventory.catalogue.nodes.is_empty(), "there are no storage nodes: start the agents with --store DIR");
         for name in names.iter().filter(|name| inventory.has(name)) {

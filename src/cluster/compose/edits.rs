@@ -16,6 +16,11 @@ const MAX_SHOWN: usize = 3;
 /// So many paths that `cp` has copied into one volume are remembered.
 const MAX_COPIED: usize = 64;
 
+fn is_born_after(file: &fs::Metadata, time_ns: i128) -> bool {
+    let born = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    born.is_some_and(|born| born.as_nanos() as i128 > time_ns)
+}
+
 /// The relative paths of the files that have changed since they were `copied`, and of new directories. The others must
 /// not be copied again: the volume may have newer versions.
 fn edited(directory: &Directory, copied: &BTreeMap<PathBuf, u64>) -> Vec<PathBuf> {
@@ -25,8 +30,7 @@ fn edited(directory: &Directory, copied: &BTreeMap<PathBuf, u64>) -> Vec<PathBuf
             let path = above.join(entry.file_name());
             let Some(file) = entry.metadata().ok().filter(|_| !directory.inner.contains(&path)) else { continue };
             let copied_ns = i128::from(path.ancestors().filter_map(|it| copied.get(it).copied()).max().unwrap_or(0));
-            let born = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-            let is_new = born.is_some_and(|born| born.as_nanos() as i128 > copied_ns);
+            let is_new = is_born_after(&file, copied_ns);
             let modified_ns = i128::from(file.mtime()) * 1_000_000_000 + i128::from(file.mtime_nsec());
             if file.is_dir() && !is_new {
                 ahead.push(path);
@@ -73,12 +77,14 @@ impl Stack<'_> {
         }
         let mut copied = inventory.identity(volume).map(|it| it.copied.clone()).unwrap_or_default();
         let was_updated = copied.values().any(|at_ns| *at_ns > first.before_ns);
-        copied.entry(PathBuf::new()).or_insert(first.before_ns);
-        let paths = edited(directory, &copied);
+        let copied_ns = *copied.entry(PathBuf::new()).or_insert(first.before_ns);
+        // In a new clone of the project, all files look edited, although they are those of the first day.
+        let is_clone = is_born_after(&fs::metadata(directory.path)?, copied_ns.into());
+        let paths = if is_clone { Vec::new() } else { edited(directory, &copied) };
         let commands =
             Vec::from_iter(paths.iter().take(MAX_SHOWN).filter_map(|it| command(self.project, directory, it)));
         let remedy = match paths.len() {
-            0 if was_updated => return Ok(None),
+            0 if was_updated && !is_clone => return Ok(None),
             0 => "Change their files with `lockstep compose cp` or `exec`".into(),
             1..=MAX_SHOWN => format!("To replace their versions with yours: {}", commands.join(" && ")),
             _ => format!("To replace their versions with yours, for the first files: {}", commands.join(" && ")),
@@ -111,27 +117,17 @@ impl Stack<'_> {
     #[doc(hidden)]
     pub async fn note_copy(&self, source: &Path, service: &str, destination: &Path, at_ns: u64) -> anyhow::Result<()> {
         for directory in Directory::of_services(self.project, self.project.services.get(service)) {
-            let inside = || {
-                Some(
-                    source
-                        .canonicalize()
-                        .ok()?
-                        .strip_prefix(directory.path.canonicalize().ok()?)
-                        .ok()?
-                        .to_str()?
-                        .to_owned(),
-                )
-            };
-            let Some(path) = inside() else { continue };
-            let is_its_place = |target: &Path| target.join(&path).ancestors().take(2).any(|it| it == destination);
+            let (Ok(source), Ok(top)) = (source.canonicalize(), directory.path.canonicalize()) else { continue };
+            let Some(path) = source.strip_prefix(top).ok().and_then(Path::to_str) else { continue };
+            let is_its_place = |target: &Path| target.join(path).ancestors().take(2).any(|it| it == destination);
             let inventory = Inventory::take(self).await?;
             if inventory.identity(directory.volume).is_some()
                 && mounts(self.project, &directory).any(|(name, target)| name == service && is_its_place(target))
             {
                 let note = inventory.change(directory.volume, |identity| {
-                    identity.copied.retain(|known, _| !known.starts_with(&path));
+                    identity.copied.retain(|known, _| !known.starts_with(path));
                     if identity.copied.len() < MAX_COPIED {
-                        identity.copied.insert(path.clone().into(), at_ns);
+                        identity.copied.insert(path.into(), at_ns);
                     }
                 });
                 note.await?;

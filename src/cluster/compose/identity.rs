@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use lockstep_compose::Project;
+use lockstep_compose::{Project, Service};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -75,7 +75,7 @@ impl Location {
 #[serde(default)]
 pub(super) struct Identity {
     pub project: String,
-    /// The project's services, each with its image's name without a tag.
+    /// The project's services, each with [its program](program_of).
     services: BTreeMap<String, String>,
     /// The newest is the last.
     locations: Vec<Location>,
@@ -85,11 +85,26 @@ pub(super) struct Identity {
     pub copied: BTreeMap<PathBuf, u64>,
 }
 
+/// What a service runs, in any version.
+fn program_of(service: &Service) -> String {
+    if service.build.is_none() {
+        return service
+            .image
+            .rsplit('/')
+            .next()
+            .and_then(|last| last.split([':', '@']).next())
+            .unwrap_or_default()
+            .into();
+    }
+    // A built image is named after its project. The service's interface tells more.
+    let (mounts, ports) =
+        (service.volumes.iter().map(|it| it.target.clone()), service.ports.iter().map(|it| it.target.to_string()));
+    let interface = Vec::from_iter(service.environment.keys().cloned().chain(mounts).chain(ports));
+    format!("{:x}", xxh3_64(interface.join("\n").as_bytes()))
+}
+
 fn services_of(project: &Project) -> BTreeMap<String, String> {
-    let name = |image: &str| image.rsplit('/').next().and_then(|last| last.split([':', '@']).next()).map(str::to_owned);
-    // A built image is named after its project.
-    let images = project.services.values().map(|it| name(&it.image).filter(|_| it.build.is_none()).unwrap_or_default());
-    project.services.keys().cloned().zip(images).collect()
+    project.services.iter().map(|(name, service)| (name.clone(), program_of(service))).collect()
 }
 
 impl Identity {
@@ -124,14 +139,19 @@ impl Identity {
 
     /// For a volume that has the name which `project` expects for the directory `here`: whether it is that project's.
     pub fn belongs_to(&self, project: &Project, here: &Location) -> bool {
-        if self.locations.iter().any(|it| it.has_inode_of(here)) {
+        if self.has_inode_of(here) {
             return true;
         }
-        if project.has_explicit_name || self.on_computer_of(here).any(|it| it.path() == here.path()) {
+        if project.has_explicit_name {
             return self.is_related(project);
         }
-        // A folder that is still there was not moved, so this is a second one.
-        !self.on_computer_of(here).any(|it| it.project.path.exists()) && self.is_same_application(project)
+        let has_path = self.on_computer_of(here).any(|it| it.path() == here.path());
+        (has_path && self.is_same_application(project)) || self.may_have_become(project, here)
+    }
+
+    /// Whether the volume has kept this very directory, and not only one with its path.
+    pub fn has_inode_of(&self, here: &Location) -> bool {
+        self.locations.iter().any(|it| it.has_inode_of(here))
     }
 
     /// Whether the volume keeps exactly the directory `here`.
@@ -149,7 +169,8 @@ impl Identity {
         self.on_computer_of(here).any(|it| it.path().starts_with(here.path()))
     }
 
-    /// Whether its project looks like this one, in a folder that is gone or on another computer.
+    /// Whether its project looks like this one, in a folder that is gone or on another computer. A folder that is still
+    /// there was not moved.
     pub fn may_have_become(&self, project: &Project, here: &Location) -> bool {
         self.is_same_application(project) && !self.on_computer_of(here).any(|it| it.project.path.exists())
     }

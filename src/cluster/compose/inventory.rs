@@ -13,6 +13,9 @@ use super::{Stack, own_name, vm_name};
 use crate::operations::volumes::owners;
 use crate::records::table::Table;
 
+/// Follows the former name of a volume that was replaced.
+const SET_ASIDE: &str = ".old";
+
 /// A volume that may have newer data of a directory than the directory itself.
 #[derive(Clone)]
 pub(super) struct Candidate {
@@ -96,7 +99,12 @@ impl<'a> Inventory<'a> {
         let (project, volume) = (self.stack.project, directory.volume);
         let here = Location::of(project, directory.path);
         let reason = match self.identity(volume) {
-            Some(identity) => (!identity.belongs_to(project, &here)).then(|| identity.describe(&here))?,
+            Some(identity) => {
+                // Another project's folder was given this one's name.
+                let is_displaced = !identity.has_inode_of(&here)
+                    && self.others().filter_map(|it| self.identity(it)).any(|it| it.has_inode_of(&here));
+                (is_displaced || !identity.belongs_to(project, &here)).then(|| identity.describe(&here))?
+            }
             None => {
                 let vm = self.last_vm(volume).filter(|vm| !self.is_of_a_service(vm, &project.name))?;
                 if !directory.path.starts_with(&project.directory) || self.is_copy_of(volume, directory).await {
@@ -169,7 +177,23 @@ impl<'a> Inventory<'a> {
             };
             found.push(Candidate { volume: volume.clone(), reason, is_exact: true });
         }
+        for volume in self.catalogue.volumes.keys().filter(|volume| self.identity(volume).is_none()) {
+            let reason = self.former_name(volume, directory);
+            found.extend(reason.map(|reason| Candidate { volume: volume.clone(), reason, is_exact: true }));
+        }
         found
+    }
+
+    /// Why a volume without an identity may be the directory's, although its name is not that of any directory.
+    fn former_name(&self, volume: &str, directory: &Directory<'_>) -> Option<String> {
+        if volume.strip_prefix(directory.volume).is_some_and(|rest| rest.starts_with(SET_ASIDE)) {
+            return Some(format!("was once called `{}`", directory.volume));
+        }
+        let project = self.stack.project;
+        let key =
+            directory.volume.strip_prefix(&project.name).filter(|_| directory.is_seed && !project.has_explicit_name)?;
+        let (former, vm) = (volume.strip_suffix(key)?, self.last_vm(volume)?);
+        (!self.running.contains(former) && self.is_of_a_service(vm, former)).then(|| format!("was last used by `{vm}`"))
     }
 
     /// The project's own volumes for directories that no service mounts now.
@@ -194,7 +218,7 @@ impl<'a> Inventory<'a> {
             let mut kept = Vec::new();
             for (old, name) in &renames {
                 if let Some(volume) = new.catalogue.volumes.get(name) {
-                    let aside = format!("{name}.old{:06x}", volume.number & 0xff_ffff);
+                    let aside = format!("{name}{SET_ASIDE}{:06x}", volume.number & 0xff_ffff);
                     new.catalogue.rename(name, &aside)?;
                     kept.push((name.clone(), aside));
                 }

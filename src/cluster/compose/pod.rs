@@ -21,6 +21,8 @@ use crate::spec::program::Container;
 use crate::state::writer::Written;
 use crate::state::{Vm, consoles};
 
+/// How long a stopped container may wait for its volumes. Then the stop of its VM follows their progress.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a guest may take to answer. It may be paused.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(15);
 /// The time between two looks at a container.
@@ -202,7 +204,11 @@ impl Stack<'_> {
             self.mark(vm, |started| started.retain(|other| other != service)).await?;
         }
         let stopped = match self.state_of(vm)?.runner() {
-            Some(_) => self.stop_container(vm, service, grace).await.map(|all| all.iter().all(is_at_rest)),
+            Some(_) => {
+                let limit = if is_whole { grace.saturating_add(SYNC_TIMEOUT) } else { Duration::MAX };
+                let stopped = tokio::time::timeout(limit, self.stop_container(vm, service, grace)).await;
+                stopped.map_or(anyhow::Ok(true), |all| Ok(all?.iter().all(is_at_rest)))
+            }
             None => Ok(is_whole),
         };
         // The whole VM can be stopped although it does not answer.

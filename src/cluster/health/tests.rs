@@ -238,6 +238,17 @@ fn logging(entries: Option<u64>) -> Status {
     Status { role: Role::Primary, state: Phase::Protected, machine_log, log_kinds, ..Status::default() }
 }
 
+#[test]
+fn a_full_volume_is_the_only_outage_while_the_log_has_room() {
+    let health = after(|seen| {
+        *status(seen, "a") = logging(Some(9000));
+        seen.sick_nodes.extend((1..=3).map(|node| (node, DiskHealth::Full)));
+    });
+    says(&health, Severity::Outage, "disks of all its copies are full");
+    let text = String::from_iter(health.findings.iter().map(|finding| format!("{finding}\n")));
+    assert!(!text.contains("quorum") && !text.contains("no copy") && !text.contains("majority"), "{text}");
+}
+
 #[track_caller]
 fn does_not_count_on_the_log_of_c(health: &Assessment) {
     says(health, Severity::Risk, "VM db: the copy of its log on c counts in no quorum");

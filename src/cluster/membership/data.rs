@@ -9,16 +9,23 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use lockstep_transport::enrolment::new_id;
-use lockstep_transport::roster::write_durably;
+use lockstep_transport::roster::{Kind, Member, write_durably};
 
-use super::local::{DATA, DATA_ID, data_id_path};
+use super::local::{DATA, DATA_ID, Membership, data_id_path};
 
 /// Whether this member's data are there. Releases up to 0.5 have given them no ID.
 pub fn are_there() -> bool {
     match fs::read(data_id_path()) {
         Ok(expected) => fs::read(Path::new(DATA).join(DATA_ID)).is_ok_and(|found| found == expected),
+        Err(_) if needs_none() => true,
         Err(_) => fs::read_dir(DATA).into_iter().flatten().flatten().any(|entry| entry.file_name() != "lost+found"),
     }
+}
+
+/// A witness has no data until it runs an arbiter.
+fn needs_none() -> bool {
+    let is_idle = |me: &Member| me.kind == Kind::Witness && me.seat.is_none();
+    Membership::required().is_ok_and(|me| is_idle(&me.roster.members[&me.name]))
 }
 
 /// What a member without them waits for.

@@ -51,8 +51,8 @@ pub fn accept_new_disk() -> anyhow::Result<()> {
     ensure!(!data::are_there(), "--new-disk: this host's data are in {DATA}. Leave the option out");
     let arbiters = Arbiters::open()?;
     runtime()?.block_on(arbiters.read_patiently()).context(
-        "--new-disk needs a majority of the arbiters on other hosts. Start those; if their data are lost too, run \
-         `lockstep cluster recover` on a host that has its disk",
+        "--new-disk needs a majority of the arbiters on other hosts. Start those. If there are none, or their data are \
+         lost too, see docs/guide/hosts.md",
     )?;
     data::adopt().with_context(|| format!("cannot make {DATA}"))
 }
@@ -97,6 +97,7 @@ fn exec_daemon() -> anyhow::Result<()> {
 }
 
 fn run_daemon(then: Then) -> anyhow::Result<()> {
+    unit::complete().unwrap_or_else(|error| note!("warning: cannot give the unit time for a shutdown: {error:#}"));
     await_data(&Membership::required()?);
     let _shown = local::show_daemon();
     while local::is_being_recovered() {

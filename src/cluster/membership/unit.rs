@@ -77,6 +77,19 @@ pub fn enable() -> anyhow::Result<()> {
     systemctl(&["enable", "--now", NAME])
 }
 
+/// Gives the settings for a shutdown to a unit that release 0.5 or earlier has written. No package replaces that one.
+pub fn complete() -> anyhow::Result<()> {
+    let (unit, timeout) = (format!("/etc/systemd/system/{NAME}"), "TimeoutStopSec=");
+    let path = format!("{unit}.d/00-shutdown.conf");
+    let is_old = std::fs::read_to_string(unit).is_ok_and(|text| !text.contains(timeout));
+    if !has_systemd() || !is_old || Path::new(&path).exists() {
+        return Ok(());
+    }
+    let is_needed = |line: &&str| ["[Unit]", "After=", "[Service]", timeout].iter().any(|it| line.starts_with(it));
+    write(&path, &String::from_iter(TEXT.split_inclusive('\n').filter(is_needed)))?;
+    systemctl(&["daemon-reload"])
+}
+
 /// Keeps systemd from running it at the next boot.
 pub fn disable() {
     if has_systemd() {

@@ -91,6 +91,8 @@ pub struct State {
     pub counters: DiskStatus,
     /// Why early writes are being repeated.
     pub trouble: Option<String>,
+    /// Whether a request has failed for lack of room since the last flush.
+    pub is_full: bool,
     /// Kinds of errors that were already logged.
     reported: BTreeSet<(&'static str, i32)>,
     tasks: VecDeque<Task>,
@@ -131,6 +133,7 @@ impl State {
             changed: false,
             counters: DiskStatus::default(),
             trouble: None,
+            is_full: false,
             reported: BTreeSet::new(),
             tasks: VecDeque::new(),
             waiters: 0,
@@ -407,7 +410,10 @@ impl Shared {
             self.progress.notify_all();
         }
         let outcome = match result {
-            Ok(outcome) => outcome,
+            Ok(outcome) => {
+                state.is_full &= !matches!(*job.operation, Operation::Flush);
+                outcome
+            }
             Err(ImageError::NotAllowed | ImageError::Unreachable) => {
                 state.queue.put_back(job);
                 return false;
@@ -419,6 +425,7 @@ impl Shared {
             }
             Err(ImageError::Io(what, error)) => {
                 state.counters.errors += 1;
+                state.is_full |= error.kind() == io::ErrorKind::StorageFull;
                 self.report(state, what, &job.operation, &error);
                 Outcome::Failed
             }

@@ -291,6 +291,11 @@ impl DiskPort {
         self.shared.state().queue.unexecuted().0 > 0
     }
 
+    /// Whether a request has failed for lack of room since the last flush.
+    pub(crate) fn is_full(&self) -> bool {
+        self.shared.state().is_full
+    }
+
     /// The current counters.
     pub fn counters(&self) -> DiskStatus {
         let trouble = self.shared.image.trouble();

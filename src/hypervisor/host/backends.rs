@@ -138,9 +138,10 @@ impl HostBackends {
     }
 
     /// Whether a guest that has just ended loses writes: some that it knows as complete, or, if it `was_asked_to_end`
-    /// and so had time to save its data, some for which its storage has kept it waiting.
+    /// and so had time to save its data, some for which its storage has kept it waiting or has no room.
     pub(super) fn loses_writes(&self, was_asked_to_end: bool) -> bool {
-        let is_stuck = |disk: &Arc<DiskPort>| disk.has_changes_to_make() && disk.counters().trouble.is_some();
+        let is_stuck =
+            |disk: &Arc<DiskPort>| disk.is_full() || (disk.has_changes_to_make() && disk.counters().trouble.is_some());
         self.has_early_writes() || (was_asked_to_end && self.disk.as_ref().is_some_and(is_stuck))
     }
 

@@ -240,8 +240,8 @@ pub trait Node {
     fn sync(&self, _data: bool) -> Answer<()> {
         Ok(())
     }
-    /// The same for all files of its file system.
-    fn sync_system(&self) -> Answer<()> {
+    /// The same for all files of its file system. Reports write errors only of the files with these numbers.
+    fn sync_system(&self, _files: &[u64]) -> Answer<()> {
         Ok(())
     }
     /// The size of its file system, or `None` if only memory limits it.

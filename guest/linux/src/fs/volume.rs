@@ -450,11 +450,16 @@ impl VolumeNode {
         self.refresh(system);
     }
 
+    /// The error that the next sync will report.
+    fn write_error(&self) -> Option<Errno> {
+        self.error.get().or(self.volume.failed.borrow().contains(&self.number).then_some(EIO))
+    }
+
     /// Writes a file that is about to replace another one. After an error, that one must stay.
     fn write_before_rename(&self, system: &mut System) -> Answer<()> {
         system.make_room().map_err(errno)?;
         self.write_back(system, true);
-        self.error.take().or(system.waits_for_space().then_some(ENOSPC)).map_or(Ok(()), Err)
+        self.write_error().or(system.waits_for_space().then_some(ENOSPC)).map_or(Ok(()), Err)
     }
 
     fn make_durable(&self, data: bool) -> Answer<()> {
@@ -698,11 +703,13 @@ impl Node for VolumeNode {
         self.make_durable(data)
     }
 
-    fn sync_system(&self) -> Answer<()> {
+    fn sync_system(&self, files: &[u64]) -> Answer<()> {
         self.volume.sync()?;
-        // The errors stay for the programs that sync those files.
-        let error = self.volume.nodes.borrow().values().find_map(|node| node.error.get());
-        error.or((!self.volume.failed.borrow().is_empty()).then_some(EIO)).map_or(Ok(()), Err)
+        let error = |number: u32| match self.volume.cached(number) {
+            Some(node) => node.write_error(),
+            None => self.volume.failed.borrow().contains(&number).then_some(EIO),
+        };
+        files.iter().find_map(|number| error(*number as u32)).map_or(Ok(()), Err)
     }
 
     fn space(&self) -> Answer<Option<Space>> {

@@ -226,7 +226,7 @@ pub(super) fn write(path: &[u8], from: &Open, notes: &Open) -> Result<(), Failur
             open.extend(made);
         }
     }
-    receiver.systems.iter().try_for_each(|directory| directory.node.sync_system()).map_err(at_path)?;
+    receiver.systems.iter().try_for_each(|(directory, files)| directory.node.sync_system(files)).map_err(at_path)?;
     let Some(example) = receiver.incomplete else { return Ok(()) };
     let note = format!(
         "left out hard links or extended attributes that do not fit there, for example at {}\n",
@@ -243,18 +243,22 @@ struct Receiver<'a> {
     buffer: Vec<u8>,
     /// Where the targets of hard links start.
     top: Rc<Dentry>,
-    /// A directory of each file system that has got files.
-    systems: Vec<Rc<Dentry>>,
+    /// A directory of each file system that has got files, and their numbers.
+    systems: Vec<(Rc<Dentry>, Vec<u64>)>,
     /// The path of the first file that lacks a hard link or an extended attribute.
     incomplete: Option<Vec<u8>>,
 }
 
 impl Receiver<'_> {
     fn receive(&mut self, directory: &Rc<Dentry>, entry: &Entry) -> Result<Option<Unfinished>, Failure> {
-        if !self.systems.iter().any(|known| known.shares_mount(directory)) {
-            self.systems.push(directory.clone());
+        let made =
+            self.create(directory, entry).map_err(|error| failed("write", &path_in(directory, &entry.name), error))?;
+        let number = directory.child(&entry.name).map(|file| file.node.attributes().number);
+        match self.systems.iter_mut().find(|(known, _)| known.shares_mount(directory)) {
+            Some((_, files)) => files.extend(number),
+            None => self.systems.push((directory.clone(), Vec::from_iter(number))),
         }
-        self.create(directory, entry).map_err(|error| failed("write", &path_in(directory, &entry.name), error))
+        Ok(made)
     }
 
     fn create(&mut self, directory: &Rc<Dentry>, entry: &Entry) -> Answer<Option<Unfinished>> {

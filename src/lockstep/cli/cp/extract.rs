@@ -62,7 +62,23 @@ pub fn tree(from: &mut impl Read, name: Vec<u8>, destination: &Path, keeps_owner
     match first.name.is_empty() {
         true => extraction.fill(directory.as_fd(), path, 0),
         false => extraction.create(directory.as_fd(), path, &first, 0),
+    }?;
+    make_stable(path, &first).with_context(cannot)
+}
+
+/// For a copy in `directory`. One flush of the file system is faster than one for each file of a tree.
+fn make_stable(directory: &Path, first: &Entry) -> io::Result<()> {
+    let file = (first.kind() == SFlag::S_IFREG).then(|| File::open(directory.join(OsStr::from_bytes(&first.name))));
+    match (File::open(directory), file) {
+        (Ok(directory), Some(Ok(file))) => {
+            file.sync_all()?;
+            // Some file systems cannot flush a directory.
+            directory.sync_all().or_else(|_| rustix::fs::syncfs(directory))?;
+        }
+        (Ok(directory), _) => rustix::fs::syncfs(directory)?,
+        (Err(_), _) => rustix::fs::sync(),
     }
+    Ok(())
 }
 
 fn is_copied(entry: &Entry) -> bool {
