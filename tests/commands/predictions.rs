@@ -14,12 +14,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use lockstep::testbed::process::program;
 use serde_json::Value;
-use support::computers::Computers;
+use support::computers::{Computers, Layout};
 use support::net::tellers::{Tellers, audit};
 use support::readme::{self, HOSTS, PAUSE};
 use support::{PATIENCE, Random, count_from};
 
-use self::faults::{Fault, Faults, Kind, READER_MIB};
+use self::faults::{Fault, Faults, Kind, ORDERLY, READER_MIB};
 
 /// Status must name a cause within any such time without a commit.
 const STALL: Duration = Duration::from_secs(15);
@@ -214,7 +214,9 @@ fn status_predicts_what_mixed_faults_do_and_no_commit_is_lost() {
     let wanted = std::env::var("LOCKSTEP_CASE").unwrap_or_default();
     let mut kinds = faults::draw(&mut random, count_from("LOCKSTEP_FAULTS", 6) as usize, &wanted);
     let memory = if kinds.contains(&Kind::GuestReads) { format!("--memory {READER_MIB}") } else { String::new() };
-    let computers = &readme::cluster(&program(), &format!("--restart always {memory}"));
+    let layout =
+        if ORDERLY.iter().any(|kind| kinds.contains(kind)) { Layout::Booted } else { Layout::RoutedWithSystemd };
+    let computers = &readme::cluster_in(layout, &program(), &format!("--restart always {memory}"));
     let tellers = Tellers::begin_slowly(computers, &mut random, PAUSE);
     let (faults, now, counts) = (Faults::new(computers, &kinds), Instant::now(), Counts::default());
     let mut run = Run { computers, random, faults, tellers, progress: (0, now), explained: now, injected: now, counts };

@@ -2,17 +2,9 @@
 
 use serde_json::{Value, json};
 use support::computers::{Computers, Layout};
-use support::eventually;
 use support::registry::{Image, Registry};
 
 const RECOVER: &str = "lockstep cluster recover";
-
-/// Repeats a command until it succeeds and prints this text.
-#[track_caller]
-fn prints(computers: &Computers, on: &str, command: &str, text: &str) {
-    println!("{on}# {command}");
-    eventually(text, || computers.start(on, command).ends().ok().filter(|output| output.contains(text)));
-}
 
 fn vm(computers: &Computers, on: &str, name: &str) -> Value {
     let all = computers.run(on, "lockstep vms --json 2>/dev/null");
@@ -35,7 +27,7 @@ fn the_last_host_goes_on_with_its_vm_and_the_old_hosts_stop() {
     computers.run("a", "lockstep protect stopped --guest idle && lockstep stop stopped");
     computers.run("a", "lockstep protect db -m 300 --primary b --backup a -e WORD=boot -v data:/data service:1");
     let boots = "lockstep exec db -- sh -c 'echo $(cat /data/boots).'";
-    prints(&computers, "a", boots, "boot.");
+    computers.prints("a", boots, "boot.");
     computers.run("a", "lockstep exec db -- sync");
     let generation = vm(&computers, "a", "db")["generation"].as_u64().unwrap();
     computers.refuses("a", &format!("{RECOVER} --force"), "a majority of the arbiters is there (a, b, c)");
@@ -50,7 +42,7 @@ fn the_last_host_goes_on_with_its_vm_and_the_old_hosts_stop() {
     for text in ["may be stale", "VM db boots anew", "VM stopped stays stopped", "volume elsewhere is NOT served"] {
         assert!(said.contains(text), "{said}");
     }
-    prints(&computers, "a", boots, "boot boot.");
+    computers.prints("a", boots, "boot boot.");
     assert!(vm(&computers, "a", "db")["generation"].as_u64().unwrap() > generation);
     assert!(computers.run("a", &format!("{RECOVER} --force")).contains("a cluster of one already"));
 
@@ -58,19 +50,19 @@ fn the_last_host_goes_on_with_its_vm_and_the_old_hosts_stop() {
     cut("delete");
     for host in ["b", "c"] {
         let has_stopped = "! grep -qsx lockstep /proc/[0-9]*/comm && ls /var/lib/lockstep/cluster/store";
-        prints(&computers, host, has_stopped, "blocks");
+        computers.prints(host, has_stopped, "blocks");
     }
 
     let join = said.lines().find(|line| line.starts_with("lockstep cluster join")).unwrap().trim();
     ["b", "c"].into_iter().for_each(|host| drop(computers.run(host, join)));
     let copies = "lockstep volume status data";
-    prints(&computers, "b", copies, "3 of 3");
-    prints(&computers, "b", "lockstep vms", " protected ");
+    computers.prints("b", copies, "3 of 3");
+    computers.prints("b", "lockstep vms", " protected ");
     assert_eq!(vm(&computers, "b", "stopped")["condition"], "down");
-    prints(&computers, "b", "lockstep volume status elsewhere || true", "0 of ");
+    computers.prints("b", "lockstep volume status elsewhere || true", "0 of ");
     computers.crash("a");
-    prints(&computers, "b", "lockstep exec db -- sh -c 'echo new >>/data/boots; sync'", "");
-    prints(&computers, "b", boots, "boot boot new");
+    computers.prints("b", "lockstep exec db -- sh -c 'echo new >>/data/boots; sync'", "");
+    computers.prints("b", boots, "boot boot new");
 }
 
 #[test]
@@ -98,7 +90,7 @@ fn a_host_is_recovered_after_a_power_failure_and_an_interruption() {
 
     // Without a daemon, the command becomes one.
     let join = computers.start("b", &format!("{RECOVER} --force")).line_with("lockstep cluster join");
-    prints(&computers, "b", "lockstep vms", " unprotected ");
+    computers.prints("b", "lockstep vms", " unprotected ");
     computers.refuses("you", "lockstep cluster status", "join or log in again");
     computers.run("you", &join.replace(" join ", " login "));
     assert_eq!(vm(&computers, "you", "vm")["runs_on"], "b");

@@ -228,6 +228,28 @@ fn stubs_have_nothing_of_the_hypervisor_and_end_with_it() {
 }
 
 #[test]
+fn a_busy_guest_rests_while_its_job_is_stopped() {
+    let files = Files::new();
+    busybox_image(files.0.path(), "busy", &[("work", "echo busy; while :; do :; done")]);
+    let vm = files.start(PROCESS, "run --detached --control 127.0.0.1:0 --root busy.img -m 272 -- sh /work");
+    Console::attach(&[vm.control().unwrap()], None).shows("busy");
+    let all = descendants(&vm.pid().to_string());
+    let runs = |process| fs::read_to_string(format!("/proc/{process}/stat")).is_ok_and(|stat| stat.contains("stub) R"));
+    for _ in 0..3 {
+        eventually("the guest to run", || all.iter().any(runs).then_some(()));
+        vm.signal(Signal::SIGSTOP);
+        eventually("the guest to rest", || (!all.iter().any(runs)).then_some(()));
+        vm.signal(Signal::SIGCONT);
+    }
+}
+
+#[test]
+fn a_limit_for_files_below_the_guests_memory_is_named() {
+    let prefix = [PROCESS, &["prlimit", "--fsize=100000000"]].concat();
+    Files::new().fails(&prefix, "run --root shell.img -m 272 -- sh /work", "ulimit -f");
+}
+
+#[test]
 fn a_guest_has_more_mappings_and_processes_than_its_stubs_may() {
     let files = Files::new();
     assert_eq!(files.succeeds(PROCESS, "run --root image -m 1024 -- /program scatter"), "sum 210000\n");

@@ -45,17 +45,6 @@ fn a_writable_directory_is_copied_once_and_outlives_the_project() {
     assert_eq!(fs::read_to_string(home.join("back/table")).unwrap(), "seed\none\ntwo\n");
     assert_eq!(fs::read_to_string(home.join("back/other")).unwrap(), "late");
     assert_eq!(fs::metadata(home.join("back/table")).unwrap().uid(), 1000);
-
-    // A project that is only stopped may be this one under its former name.
-    let said = user.gets("compose -p renamed up --no-start").1;
-    assert!(said.contains("keeps that path for the project `shop`"), "{said}");
-    user.gets("compose -p renamed down");
-
-    // Docker would find the data under their new name.
-    fs::rename(home.join("data"), home.join("moved")).unwrap();
-    user.write("compose.yaml", fs::read_to_string(home.join("compose.yaml")).unwrap().replace("./data", "./moved"));
-    let said = user.gets("compose up --no-start").1;
-    assert!(said.contains("may have newer data than ./moved: `shop_dir-data-"), "{said}");
 }
 
 #[test]

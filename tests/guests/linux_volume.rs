@@ -100,6 +100,23 @@ fn what_was_synced_survives_the_host_and_the_cache_of_its_disk() {
 }
 
 #[test]
+fn a_replaced_or_rewritten_file_is_not_empty_after_a_power_failure() {
+    // The flush of another file commits the rename and the truncation.
+    const EDIT: &str = "b=/bin/busybox; cd /data; echo old >renamed; echo old >truncated; $b sync
+        $b sed -i s/old/new/ renamed; echo new >truncated; echo row >table; $b sync table; echo done; $b sleep 999";
+    let directory = files(16);
+    let mut host = Command::new(LOCKSTEP);
+    host.args(script(&["run"], "disk.img,faults=seed:1+volatile", EDIT)).current_dir(&directory);
+    let mut host = host.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+    let said = BufReader::new(host.stdout.as_mut().unwrap()).lines().next();
+    host.kill().unwrap();
+    host.wait().unwrap();
+    assert_eq!(said.unwrap().unwrap(), "done");
+    let read = script(&["run"], "disk.img", "/bin/busybox cat /data/renamed /data/truncated");
+    assert_eq!(succeed(directory.path(), LOCKSTEP, &read), "new\nnew\n");
+}
+
+#[test]
 fn fsync_fails_if_and_only_if_data_or_journal_were_not_written() {
     // Most requests are for the data of these files, so most errors hit those.
     const WRITE: &str = r#"

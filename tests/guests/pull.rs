@@ -239,6 +239,28 @@ fn a_download_is_resumed_and_its_server_gets_no_token() {
 }
 
 #[test]
+fn a_registry_behind_a_redirect_gets_an_anonymous_token() {
+    let user = User::with("app:1", &version("one"));
+    let redirect = |head: &str, stream, to: &str| {
+        let path = head.split(' ').nth(1).unwrap();
+        respond(stream, &format!("307 Temporary Redirect\r\nLocation: http://{to}{path}"), 0, b"")
+    };
+    let token = br#"{"token": "anybody"}"#;
+    let (issuer, asked) = serve(move |_, stream| respond(stream, "200 OK", token.len(), token));
+    let challenge = format!("401 Unauthorized\r\nWWW-Authenticate: Bearer realm=\"http://{issuer}/token\"");
+    let registry = user.registry.address().to_owned();
+    let (guard, _) = serve(move |head, stream| match head.contains("Bearer anybody") {
+        true => redirect(head, stream, &registry),
+        false => respond(stream, &challenge, 0, b""),
+    });
+    let (front, _) = serve(move |head, stream| redirect(head, stream, &guard));
+    user.write(".docker/config.json", json!({ "auths": { &front: { "auth": LOGIN } } }).to_string());
+    succeeded(user.run("image pull app:1", &[(MIRROR, &format!("http://{front}"))]));
+    let asked = asked.lock().unwrap();
+    assert!(!asked.is_empty() && !asked.concat().contains(LOGIN), "{asked:?}");
+}
+
+#[test]
 fn a_proxy_gets_plain_requests_and_tunnels_tls() {
     let user = User::with("app:1", &version("one"));
     certificate(&user);

@@ -8,9 +8,6 @@ use support::pair::turn;
 use support::readme::{self, HOSTS, PAUSE};
 use support::{Random, eventually, seed};
 
-/// Step 4 of the guide.
-const REPLACE_NODE: &str = r#"kill $(grep -Po '"pid": *\K[0-9]+' /var/lib/lockstep/cluster/agent/storage.node)"#;
-
 #[test]
 fn the_readmes_cluster_is_upgraded_under_load() {
     let _turn = turn();
@@ -40,21 +37,25 @@ fn the_readmes_cluster_is_upgraded_under_load() {
     settles("the new command line works with it");
     eventually("the advice", || advice().filter(|line| line.contains("Upgrade all hosts, then restart it")));
 
+    computers.refuses("you", "lockstep cluster upgrade", "First install the same release everywhere");
     for (done, host) in HOSTS.into_iter().enumerate() {
         computers.install(host, &program());
         computers.run(host, "systemctl restart lockstep-cluster");
-        computers.run(host, REPLACE_NODE);
-        are_new(3 * (done + 1));
+        are_new(2 * (done + 1));
+        computers.run(host, "grep -r TimeoutStopSec /etc/systemd/system/lockstep-cluster.service*");
         settles(&format!("{host} is upgraded"));
         // The last host still has the previous release's command line.
         computers.run("c", "lockstep cluster status && lockstep vms && lockstep volume status data");
     }
-    let replace_backup = "lockstep unprotect db && lockstep protect db --backups 1";
-    for command in [replace_backup, "lockstep switch db", replace_backup] {
-        computers.run("you", command);
-        settles(command);
-        replicas_say(r#""needs_restart":true"#);
-    }
+    let mut interrupted = computers.start("you", "echo $$ >/run/upgrade; exec lockstep cluster upgrade");
+    interrupted.line_with("c: restarting its storage node");
+    computers.run("you", "kill -KILL $(cat /run/upgrade)");
+    settles("the upgrade is interrupted");
+    let said = computers.run("you", "lockstep cluster upgrade --published-ports");
+    assert!(!said.contains("a: restarting its storage") && said.contains("db: switching to"), "{said}");
+    settles("the upgrade is complete");
+    replicas_say(r#""needs_restart":true"#);
+    assert!(computers.run("you", "lockstep cluster upgrade").starts_with("all arbiters"));
     are_new(11);
 
     HOSTS.iter().for_each(|host| computers.crash(host));

@@ -1,9 +1,13 @@
 //! Tests that a guest does not wait for its volume, and that its outputs and its end do, on whichever host.
 
+use std::io::{BufRead, BufReader, ErrorKind, Write};
+use std::net::TcpStream;
+
 use lockstep::console::status::{Health, Role, Status};
 use lockstep::replication::phase::Phase;
 use lockstep::testbed::pair::{Host, Vm, words};
 use lockstep::testbed::process::{Process, lockstep, run};
+use lockstep::testbed::site::{GUEST, Site};
 use lockstep::testbed::store::{Store, address};
 use nix::sys::signal::Signal;
 use support::console::{Console, reports};
@@ -79,6 +83,13 @@ impl Clerk {
         assert!(!text.contains(&format!("stored {name}")), "{text}");
     }
 
+    fn loses_writes_at(&self, command: &str) {
+        let address = self.hosts[0].address("console").unwrap();
+        let output = lockstep(words(&format!("{command} {address}"))).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && said.contains("writes were lost"), "{output:?}");
+    }
+
     fn operates(&self, command: &str) {
         let address = self.hosts[0].address("console").unwrap();
         Process::start("command", lockstep(words(&format!("{command} {address}"))), None).unwrap().succeeds().unwrap();
@@ -89,6 +100,19 @@ impl Clerk {
 fn restart(store: &mut Store) {
     store.nodes.iter().for_each(|node| node.process.signal(Signal::SIGKILL));
     store.nodes.iter_mut().for_each(|node| node.process.restart().unwrap());
+}
+
+/// A file of the volume, as the next mount would find it.
+fn stored(store: &Store, name: &str) -> Vec<u8> {
+    let copy = store.files.path().join("v.img").display().to_string();
+    run(&format!("qemu-img convert -f raw -O raw {} {copy}", store.nbd(0))).unwrap();
+    run(&format!("/usr/sbin/e2fsck -E journal_only -y {copy}")).unwrap();
+    run(&format!("/usr/sbin/e2fsck -f -n {copy}")).unwrap();
+    std::process::Command::new("/usr/sbin/debugfs")
+        .args(["-R", &format!("cat /{name}"), &copy])
+        .output()
+        .unwrap()
+        .stdout
 }
 
 #[test]
@@ -109,11 +133,52 @@ fn outputs_and_the_end_wait_for_a_flush_through_a_switch_and_a_failover() {
     restart(&mut store);
     clerk.console.shows("stored third");
     assert_eq!(clerk.hosts[0].ends().unwrap().code(), Some(7), "{:?}", clerk.hosts[0].said());
-    let copy = store.files.path().join("v.img").display().to_string();
-    run(&format!("qemu-img convert -f raw -O raw {} {copy}", store.nbd(0))).unwrap();
-    run(&format!("/usr/sbin/e2fsck -f -n {copy}")).unwrap();
-    let read = std::process::Command::new("/usr/sbin/debugfs").args(["-R", "cat /third", &copy]).output().unwrap();
-    assert_eq!(read.stdout, b"third\n");
+    assert_eq!(stored(&store, "third"), b"third\n");
+}
+
+#[test]
+fn packets_wait_for_a_flush() {
+    let site = Site::new(2, 3).unwrap();
+    let (_turn, store) = nodes::start(Some(&site), "16M");
+    let root = busybox_image(store.files.path(), "root", &[("run", SCRIPT)]);
+    let mut setup = Setup::program(root, words("busybox nc -l -p 70 -e /bin/sh /run"));
+    (setup.net, setup.arbiter, setup.primary_options) = (true, Some(store.arbiter.clone()), words("-v v:/data"));
+    let mut vm = setup.vm([0, 1].map(|host| Host::of(&site, host)));
+    vm.follows.extend(words("--disk chain://v,format=volumes"));
+    let pair = vm.pair().unwrap();
+    let client =
+        support::eventually("the server", || site.client().within(|| TcpStream::connect((GUEST, 70))).unwrap().ok());
+    let mut answers = BufReader::new(&client).lines().map(Result::unwrap);
+    (&client).write_all(b"first\nsecond\n").unwrap();
+    assert_eq!(answers.nth(2).unwrap(), "stored second");
+
+    reports(&pair.primary, "an idle disk", |status| (status.disk.as_ref()?.in_flight == 0).then_some(()));
+    store.nodes.iter().for_each(|node| node.process.signal(Signal::SIGSTOP));
+    (&client).write_all(b"third\n").unwrap();
+    // A guest that waited for its disk would have nothing to send.
+    reports(&pair.primary, "packets that have waited for seconds", |status| {
+        (status.disk.as_ref()?.trouble.is_some() && status.net.as_ref()?.tx_held > 0).then_some(())
+    });
+    client.set_nonblocking(true).unwrap();
+    assert_eq!(client.peek(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
+    client.set_nonblocking(false).unwrap();
+    store.nodes.iter().for_each(|node| node.process.signal(Signal::SIGCONT));
+    assert_eq!(answers.next().unwrap(), "stored third");
+}
+
+#[test]
+fn a_stop_waits_for_nodes_that_pause() {
+    let (_turn, store) = nodes::start(None, "16M");
+    let clerk = Clerk::start(&store, "");
+    clerk.stores_without(&store, "third");
+    let stop = lockstep(words(&format!("stop --grace 0 {}", clerk.hosts[0].address("console").unwrap())));
+    let mut stop = Process::start("stop", stop, None).unwrap();
+    // This is the pause, which is shorter than the disk's time-out.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    assert_eq!(stop.ended(), None);
+    store.nodes.iter().for_each(|node| node.process.signal(Signal::SIGCONT));
+    stop.succeeds().unwrap();
+    assert_eq!(stored(&store, "third"), b"third\n");
 }
 
 #[test]
@@ -129,7 +194,7 @@ fn a_health_check_passes_when_the_flushes_before_it_are_stable() {
 }
 
 #[test]
-fn a_stop_gives_up_the_outputs_with_the_writes_and_the_log_replays() {
+fn a_stop_that_gives_up_writes_fails_withholds_their_outputs_and_replays() {
     let (_turn, store) = nodes::start(None, "16M");
     let log = store.files.path().join("run.lslog").display().to_string();
     let report = store.files.path().join("report.json");
@@ -138,7 +203,7 @@ fn a_stop_gives_up_the_outputs_with_the_writes_and_the_log_replays() {
     // The guest ends by itself, but its status would claim the file.
     clerk.console.type_bytes(b"end\n");
     clerk.withholds("third");
-    clerk.operates("stop --grace 0");
+    clerk.loses_writes_at("stop --grace 0");
     for host in &mut clerk.hosts {
         assert_eq!(host.ends().unwrap().code(), Some(0), "{:?}", host.said());
     }
@@ -173,11 +238,13 @@ fn promised_room_is_there_after_another_volume_has_filled_the_node_and_then_the_
     clerk.operates("resume");
     // The first batch is promised room, and its answer ends the promise.
     clerk.console.type_bytes(b"third\n");
-    clerk
-        .console
-        .sees("an answer", |seen| ["stored third", "lost third"].into_iter().find(|it| seen.text().contains(it)));
+    let answers = ["stored third", "lost third"];
+    let answer = clerk.console.sees("an answer", |seen| answers.into_iter().find(|it| seen.text().contains(it)));
+    assert_eq!(answer, "stored third");
+    assert_eq!(stored(&store, "third"), b"third\n");
     clerk.console.type_bytes(b"fourth\n");
     clerk.console.shows("lost fourth");
+    clerk.loses_writes_at("stop --grace 1");
     drop(clerk);
     drop(store.nodes);
     drop(disk);

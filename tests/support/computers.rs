@@ -1,6 +1,6 @@
 //! Whole computers as namespaces, each with its own network, processes, `/etc` and `/var/lib`. A test types commands
 //! there, cuts their power, and makes their disks sick. The scripts `computers/site` and `computers/disk` make them, and
-//! others beside them stand in for ssh and systemd.
+//! others beside them stand in for ssh and systemd, or boot the real systemd.
 
 use std::cell::Cell;
 use std::fs::{self, File};
@@ -26,6 +26,8 @@ pub enum Layout {
     Routed,
     /// The same, and each seems to run systemd.
     RoutedWithSystemd,
+    /// The same, and each runs the real systemd in a container.
+    Booted,
 }
 
 /// The computers. All their processes end when this is dropped.
@@ -90,6 +92,7 @@ impl Computers {
             Layout::Switched => "switched",
             Layout::Routed => "routed",
             Layout::RoutedWithSystemd => "systemd",
+            Layout::Booted => "booted",
         };
         let mut init = Command::new("unshare");
         init.args(["--mount", "--net", "--pid", "--fork", "--kill-child=TERM", "--mount-proc"]);
@@ -181,6 +184,13 @@ impl Computers {
         assert!(result.as_ref().is_err_and(|error| error.contains(text)), "`{command}` lacks `{text}`: {result:?}");
     }
 
+    /// Repeats a command until it succeeds and prints this text.
+    #[track_caller]
+    pub fn prints(&self, computer: &str, command: &str, text: &str) {
+        println!("{computer}# {command}");
+        eventually(text, || self.start(computer, command).ends().ok().filter(|output| output.contains(text)));
+    }
+
     /// Runs a shell command in the router's network.
     #[track_caller]
     pub fn on_router(&self, command: &str) {
@@ -197,7 +207,19 @@ impl Computers {
     pub fn crash_together(&self, computers: &[&str]) {
         let names = computers.join(" ");
         println!("{names} lose their power");
-        self.on_router(&format!("printf '%s\\n' {names} | xargs -P 0 -n 1 /mnt/bin/site crash"));
+        self.on_router(&format!("/mnt/bin/site crash {names}"));
+    }
+
+    /// Has the real systemd shut these computers down at the same moment, and waits until they are off.
+    pub fn shut_down(&self, computers: &[&str]) {
+        println!("{computers:?} shut down");
+        self.on_router(&format!("/mnt/bin/site halt poweroff {}", computers.join(" ")));
+    }
+
+    /// Has the real systemd reboot a computer, and waits until it has booted.
+    pub fn reboot(&self, computer: &str) {
+        println!("{computer} reboots");
+        self.on_router(&format!("/mnt/bin/site halt reboot {computer}"));
     }
 
     /// Fills a computer's disk until only so many bytes are free.

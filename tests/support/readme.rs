@@ -15,10 +15,15 @@ pub const PAUSE: Duration = Duration::from_millis(500);
 
 /// Makes the cluster with this program on all computers, and protects the VM `db` with more `options`.
 pub fn cluster(program: &Path, options: &str) -> Computers {
+    cluster_in(Layout::RoutedWithSystemd, program, options)
+}
+
+/// The same in this layout.
+pub fn cluster_in(layout: Layout, program: &Path, options: &str) -> Computers {
     let registry = Registry::start();
     registry.push("postgres:17", &Image::postgres());
     let names = [&HOSTS[..], &["you"]].concat();
-    let mut computers = Computers::up(Layout::RoutedWithSystemd, &names);
+    let mut computers = Computers::up(layout, &names);
     names.iter().for_each(|computer| computers.install(computer, program));
     computers.reach_registry("a", &registry);
     let join = computers.start("a", "lockstep cluster init").line_with("lockstep cluster join");

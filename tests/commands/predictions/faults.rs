@@ -19,6 +19,12 @@ pub enum Kind {
     Crash,
     /// All hosts do.
     PowerFailure,
+    /// systemd reboots the host.
+    Reboot,
+    /// systemd shuts it down. From then on it counts as crashed.
+    Shutdown,
+    /// A UPS has all hosts shut down at once.
+    ShutdownOfAll,
     /// A process with this command is killed.
     Kill(&'static str),
     /// The process that runs the VM is killed.
@@ -32,7 +38,7 @@ pub enum Kind {
 }
 
 /// Each kind is drawn as often as it stands here. Those of the disk are first, so that a short run has them all.
-const DECK: [Kind; 20] = [
+const DECK: [Kind; 25] = [
     Kind::FullDisk,
     Kind::HungDisk,
     Kind::SlowDisk,
@@ -53,7 +59,15 @@ const DECK: [Kind; 20] = [
     Kind::FailedFlush("log"),
     Kind::FailedFlush("blocks"),
     Kind::GuestReads,
+    Kind::Reboot,
+    Kind::Reboot,
+    Kind::Shutdown,
+    Kind::Shutdown,
+    Kind::ShutdownOfAll,
 ];
+
+/// The kinds that need the real systemd.
+pub const ORDERLY: [Kind; 3] = [Kind::Reboot, Kind::Shutdown, Kind::ShutdownOfAll];
 
 /// The memory of a guest that is to read much, and the size of its file, which therefore never fits into its cache.
 pub const READER_MIB: u64 = 384;
@@ -134,14 +148,10 @@ impl<'a> Faults<'a> {
                 let read = format!("sh -c 'trap \"\" HUP; cat {LARGE_FILE} {LARGE_FILE} >/dev/null 2>&1 &'");
                 return computers.start("you", &format!("timeout -s KILL 4 lockstep exec db {read}")).ends().is_ok();
             }
-            Kind::Crash => {
-                computers.crash(name);
-                let ends = [Kind::HungDisk, Kind::SlowDisk, Kind::FailingDisk];
-                self.open.retain(|other| other.host != host || !ends.contains(&other.kind));
-            }
-            Kind::PowerFailure => {
-                (0..HOSTS.len()).for_each(|host| _ = self.inject(Fault { kind: Kind::Crash, host }));
-                return true;
+            Kind::Crash | Kind::Reboot | Kind::Shutdown => return self.take_down(kind, &[host]),
+            Kind::PowerFailure | Kind::ShutdownOfAll => {
+                let running = Vec::from_iter((0..HOSTS.len()).filter(|&host| !self.has(Kind::Crash, host)));
+                return self.take_down(kind, &running);
             }
             Kind::Kill(command) => return self.kill(name, &[command]),
             Kind::KillPrimary | Kind::KillBackup => {
@@ -153,6 +163,25 @@ impl<'a> Faults<'a> {
             Kind::CutLink | Kind::CutClients => self.route("add", fault),
         }
         self.open.push(fault);
+        true
+    }
+
+    fn take_down(&mut self, kind: Kind, hosts: &[usize]) -> bool {
+        // No shutdown can end a process that waits for a hung disk.
+        if ORDERLY.contains(&kind) && hosts.iter().any(|&host| self.has(Kind::HungDisk, host)) {
+            return false;
+        }
+        let names = Vec::from_iter(hosts.iter().map(|&host| HOSTS[host]));
+        match kind {
+            Kind::Reboot => self.computers.reboot(names[0]),
+            Kind::Shutdown | Kind::ShutdownOfAll => self.computers.shut_down(&names),
+            _ => self.computers.crash_together(&names),
+        }
+        let ends = [Kind::HungDisk, Kind::SlowDisk, Kind::FailingDisk];
+        self.open.retain(|other| !hosts.contains(&other.host) || !ends.contains(&other.kind));
+        if kind != Kind::Reboot {
+            self.open.extend(hosts.iter().map(|&host| Fault { kind: Kind::Crash, host }));
+        }
         true
     }
 
@@ -178,6 +207,9 @@ impl<'a> Faults<'a> {
             Kind::FailedFlush(_)
             | Kind::GuestReads
             | Kind::PowerFailure
+            | Kind::Reboot
+            | Kind::Shutdown
+            | Kind::ShutdownOfAll
             | Kind::Kill(_)
             | Kind::KillPrimary
             | Kind::KillBackup => {
