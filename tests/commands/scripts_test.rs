@@ -129,6 +129,21 @@ fn run_after(setup: &str, script: &str, cargo: &str) -> (String, Option<i32>) {
 }
 
 #[test]
+fn every_suite_of_the_workspace_is_in_a_group() {
+    let metadata =
+        Command::new(env!("CARGO")).args(["metadata", "--no-deps", "--offline"]).current_dir(root()).output();
+    let metadata: serde_json::Value = serde_json::from_slice(&metadata.expect("cargo").stdout).expect("JSON");
+    let script = std::fs::read_to_string(root().join("scripts/test")).expect("the script");
+    let listed =
+        Vec::from_iter(script.lines().filter_map(|line| line.strip_prefix("    run ")).flat_map(|it| it.split(' ')));
+    let targets = metadata["packages"].as_array().unwrap().iter().flat_map(|it| it["targets"].as_array().unwrap());
+    let suites =
+        targets.filter(|it| it["kind"][0] == "test" && it["test"] == true).map(|it| it["name"].as_str().unwrap());
+    let (found, omitted): (Vec<_>, Vec<_>) = suites.partition(|suite| listed.contains(suite));
+    assert!(omitted.is_empty() && !found.is_empty(), "scripts/test does not run {omitted:?}");
+}
+
+#[test]
 fn what_an_installation_removes_is_installed_as_well() {
     let (said, status) = run("echo 'test result: ok. 2 passed; 0 failed; 0 ignored'");
     assert!(said.contains("installing qemu-system-x86\n") && said.contains("installing qemu-utils\n"), "{said}");

@@ -124,7 +124,7 @@ fn the_units_of_a_host_that_is_set_up_by_hand_survive_a_reboot() {
         systemctl enable --now lockstep-arbiter lockstep-agent"#;
     computers.run("a", set_up);
     computers.variables.push(("LOCKSTEP_ARBITER".into(), "zk://10.0.1.1".into()));
-    computers.prints("a", "lockstep volume create probe --size 1M", "");
+    computers.prints("a", "lockstep volume create probe --size 1M --chain 1", "");
     protect(&computers, "db", "--backups 0 --restart always");
     computers.reboot("a");
     tells(&computers, "db", "boot saved boot");
