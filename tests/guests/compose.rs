@@ -39,6 +39,12 @@ secrets:
 /// A user with a project, whose VMs and daemon end when this is dropped.
 pub struct Project(pub User);
 
+/// The arbiter with which other commands reach this user's services.
+pub fn arbiter(user: &User) -> String {
+    let ip = std::fs::read_to_string(user.home.path().join(".local/share/lockstep/compose/host/address")).unwrap();
+    format!("zk://{ip}:27710")
+}
+
 impl Drop for Project {
     fn drop(&mut self) {
         self.0.run("compose -p shop down --timeout 0", &[]);

@@ -181,8 +181,7 @@ networks:
     assert!(says(user, "back", "wget -qO- server.example.test").contains("bad address"));
 
     // This keeps both from agents of release 0.4.
-    let ip = std::fs::read_to_string(user.home.path().join(".local/share/lockstep/compose/host/address")).unwrap();
-    let vms = user.gets(&format!("vms --json --arbiter zk://{ip}:27710")).0;
+    let vms = user.gets(&format!("vms --json --arbiter {}", crate::compose::arbiter(user))).0;
     assert_eq!(vms.matches(r#""require":{"lockstep-gateway":"0.5"}"#).count(), 2, "{vms}");
 }
 

@@ -23,6 +23,7 @@ mod linux_memory;
 mod linux_network;
 mod linux_volume;
 mod named_volumes;
+mod neighbours;
 mod networks;
 mod pods;
 mod processor;

@@ -240,6 +240,13 @@ pub mod streams {
     pub const SUSPECT: u64 = 56;
     /// Size of that text in bytes.
     pub const SUSPECT_BYTES: usize = 200;
+    /// Offset of a word (u64) that changes with the text at [`CONTAINERS`].
+    pub const CONTAINERS_VERSION: u64 = 256;
+    /// Offset of a text that ends at its first zero. If the machine has several containers, each has a line: `1` if it was
+    /// asked to end and else `0`, a space, and its [status](super::exec::pod::Status).
+    pub const CONTAINERS: u64 = 264;
+    /// Size of that text in bytes.
+    pub const CONTAINERS_BYTES: usize = (INPUT - CONTAINERS) as usize;
     /// Offset of the input ring.
     pub const INPUT: u64 = 4096;
     /// Size of the input ring in bytes.

@@ -1,6 +1,6 @@
 //! Too little memory, and too much: kills a process when nothing else helps, and gives free memory back to the host.
 
-use alloc::rc::Rc;
+use alloc::rc::{Rc, Weak};
 use alloc::vec::Vec;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -63,13 +63,31 @@ fn free_caches() -> bool {
     }
 }
 
+/// A container that is beyond its limit loses its processes first.
 fn kill_largest() {
     let lives = |process: &Rc<Process>| process.threads.borrow().iter().any(|thread| !thread.is_ending());
     let living: Vec<_> =
         process::all().into_iter().filter(lives).filter_map(|it| Some((it.try_memory()?, it))).collect();
-    let Some((memory, largest)) = living.iter().max_by_key(|(memory, _)| memory.borrow().weight()) else { return };
+    // Each container has one first process. Their usage is counted only now, because that walks their page tables.
+    let containers = living.iter().filter(|(_, it)| it.id == it.namespace.first.get()).map(|(_, it)| &it.namespace);
+    let greedy = Vec::from_iter(containers.filter(|namespace| {
+        let own = living.iter().filter(|(_, it)| Rc::ptr_eq(&it.namespace, namespace));
+        let bytes = own.map(|(memory, _)| memory.borrow().charged_bytes());
+        namespace.memory_limit_mib.get().is_some_and(|limit| bytes.sum::<u64>() >> 20 >= limit)
+    }));
+    let is_greedy = |process: &Process| greedy.iter().any(|namespace| Rc::ptr_eq(&process.namespace, namespace));
+    let Some((memory, largest)) = living.iter().max_by_key(|(memory, it)| (is_greedy(it), memory.borrow().weight()))
+    else {
+        return;
+    };
     let (name, mib) = (user::text(&largest.program.borrow().name), (memory.borrow().resident().0 * PAGE) >> 20);
     report!("linux: out of memory: killed {name}[{}], which had {mib} MiB", largest.id);
+    let say = largest.namespace.say.borrow().as_ref().and_then(Weak::upgrade);
+    if let Some(say) = say {
+        let why =
+            if is_greedy(largest) { "this service is beyond its mem_limit" } else { "it was the VM's largest process" };
+        say(&alloc::format!("out of memory: killed {name}, which had {mib} MiB, because {why}"));
+    }
     living.iter().filter(|(other, _)| Rc::ptr_eq(other, memory)).for_each(|(_, process)| process.end_for_memory());
     *VICTIM.borrow_mut() = Some((largest.id, clock::now_ns()));
 }

@@ -38,6 +38,7 @@ use crate::local_system::shutdown::has_begun;
 use crate::records::paths::Paths;
 use crate::records::placement::Placement;
 use crate::records::{Host, Replica, history};
+use crate::scheduling::features;
 use crate::scheduling::scheduler::{Act, Place, decide};
 use crate::scheduling::sick_disk::{self, Sickness};
 use crate::scheduling::times::Times;
@@ -157,6 +158,7 @@ pub async fn run_with_space(
 ) -> Result<Vec<String>, AgentError> {
     settings.host.routes = Some(route_command.is_some());
     settings.host.labels.insert(GATEWAY_LABEL.0.into(), GATEWAY_LABEL.1.into());
+    settings.host.labels.extend([features::label()]);
     let (ended_here, mut ended) = mpsc::unbounded_channel();
     let processes = ProcessTable::open(&settings.data, ended_here)?;
     let _reclaimer = Reclaimer::start(settings.data.clone(), space.clone())

@@ -13,6 +13,7 @@ use lockstep_hypervisor::status::Health;
 use lockstep_image::container::Config;
 use lockstep_image::store::Store;
 
+use super::settings::Settings;
 use super::{Stack, pod};
 use crate::state::Vm;
 use crate::state::replica_status::REPLICA_PATIENCE;
@@ -21,6 +22,8 @@ use crate::state::replica_status::REPLICA_PATIENCE;
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// After so many ends in a row, nobody waits for a service that its policy restarts.
 const MOST_ENDS: u32 = 3;
+/// How long a service without a health check may take to open its port.
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether a service's program has one. `None`: this computer does not have its image.
 fn has_health_check(vm: &Vm, service: &str) -> Option<bool> {
@@ -86,6 +89,33 @@ impl Stack<'_> {
                 () = tokio::time::sleep(LOOK_EVERY) => {}
                 word = wait.notice() => self.announce(word),
             }
+        }
+        Ok(())
+    }
+
+    /// Fails if one of these `members` of a pod has ended because another one has its port. If two expose the same port,
+    /// that is awaited, within the time that is `left`. It is not certain: a worker often inherits a server's `expose`.
+    pub(super) async fn check_ports_in(
+        &self,
+        vm: &str,
+        members: Vec<&Settings<'_>>,
+        left: Duration,
+    ) -> anyhow::Result<()> {
+        let exposed = Vec::from_iter(members.iter().map(|member| member.exposed_ports()));
+        let is_shared = |port| exposed.iter().filter(|ports| ports.contains::<String>(port)).count() > 1;
+        if !members.iter().zip(&exposed).any(|(member, ports)| !member.has_health_check && ports.iter().any(is_shared))
+        {
+            return Ok(());
+        }
+        let end = tokio::time::Instant::now() + left.min(LISTEN_TIMEOUT);
+        while tokio::time::Instant::now() < end {
+            // Its host may just have died.
+            let all = self.statuses(vm).await.unwrap_or_default();
+            let own = all.iter().filter(|status| members.iter().any(|it| it.service.name == status.name));
+            if let Some(conflict) = own.filter(|status| status.exit_status != 0).find_map(pod::conflict) {
+                bail!("{conflict}: let one of them use another");
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
         }
         Ok(())
     }

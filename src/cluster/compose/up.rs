@@ -278,9 +278,18 @@ impl<'a> Plan<'a> {
             )
         }));
         // As in Docker, 0 is no limit.
-        let Some(patience) = patience.filter(|patience| !patience.is_zero()) else { return all.await };
+        let (began, patience) =
+            (tokio::time::Instant::now(), patience.filter(|it| !it.is_zero()).unwrap_or(Duration::MAX));
         let waited = tokio::time::timeout(patience, all).await;
-        waited.ok().with_context(|| format!("not all services are healthy after {patience:?} (lockstep compose ps)"))?
+        waited
+            .ok()
+            .with_context(|| format!("not all services are healthy after {patience:?} (lockstep compose ps)"))??;
+        let left = patience.saturating_sub(began.elapsed());
+        together(self.pods.iter().map(|pod| {
+            let members = self.services.iter().filter(|it| it.vm == pod.vm && self.wanted.contains(&it.service.name));
+            stack.check_ports_in(&pod.vm, members.collect(), left)
+        }))
+        .await
     }
 
     /// Refuses names that other VMs have, and external networks and volumes that are missing.
@@ -371,7 +380,8 @@ impl<'a> Plan<'a> {
         self.pods.clear();
         for vm in BTreeSet::from_iter(self.services.iter().filter(|it| it.is_container()).map(|it| &it.vm)) {
             let members = Vec::from_iter(self.services.iter().filter(|member| member.vm == *vm));
-            let settings = Settings::of_pod(self.project, &members)?;
+            let mut settings = Settings::of_pod(self.project, &members)?;
+            settings.defer_memory_limits(stack, members.iter().all(|it| self.is_recreated(&it.service.name)))?;
             settings.request(Mode::Create)?.check_releases(&stack.managed)?;
             pod_update::announce(self.project, &settings);
             self.pods.push(settings);

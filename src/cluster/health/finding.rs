@@ -118,6 +118,8 @@ pub enum Problem {
     LogCatchesUp { node: u64, machine: Option<String> },
     /// The machine on which this command runs lacks its address or its data.
     CannotTakePart { reason: String },
+    /// One of the services that share the VM should run, and does not.
+    ServiceDown { service: String, end: String, is_restarting: bool },
 }
 
 impl Finding {
@@ -137,6 +139,7 @@ impl Finding {
             | NoQuorum { .. }
             | Paused { .. }
             | Unhealthy { .. }
+            | ServiceDown { .. }
             | FileSystemFull { .. } => Severity::Outage,
             LossNotSurvived { .. }
             | MachineDown { .. }
@@ -236,6 +239,10 @@ impl fmt::Display for Problem {
             ServiceSilent { service, address: None } => write!(f, "its {} does not answer", name_of(*service)),
             ServiceFails { service, error } => {
                 write!(f, "its {} has ended. Its last message: {error}", name_of(*service))
+            }
+            ServiceDown { service, end, is_restarting } => {
+                let state = if *is_restarting { "is restarting" } else { "is down" };
+                write!(f, "its service `{service}` {state}. It has {end} (lockstep compose logs {service})")
             }
             CannotTakePart { reason } => f.write_str(reason),
             ArbiterIsolated => f.write_str("its arbiter is cut off from the others"),

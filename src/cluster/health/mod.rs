@@ -32,6 +32,7 @@ mod machines;
 mod observation;
 mod progress;
 mod safe_mode;
+mod services;
 mod snapshots;
 mod storage;
 mod survival;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use lockstep_arbiter::ensemble::Server;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_hypervisor::status::details::{SafeModeCause, SnapshotStatus};
+use lockstep_hypervisor::status::services::ServiceStatus;
 use lockstep_store::catalogue::{Catalogue, CatalogueError, Known, VolumeRecord};
 use lockstep_store::chain::config::NodeId;
 use lockstep_store::link;
@@ -18,7 +19,7 @@ use tokio::time::timeout;
 
 use super::progress::{self, Stall};
 use super::versions::four_letters;
-use super::{log_lag, safe_mode, snapshots};
+use super::{log_lag, safe_mode, services, snapshots};
 use crate::files;
 use crate::local_system::report::{DISK_PATIENCE, Daemon, HostReport};
 use crate::state::View;
@@ -52,6 +53,8 @@ pub struct Observation {
     pub(super) safe_modes: BTreeMap<String, SafeModeCause>,
     /// What keeps the logs of VMs from being shortened.
     pub(super) snapshots: BTreeMap<String, SnapshotStatus>,
+    /// The services of shared VMs, by VM.
+    pub(super) services: BTreeMap<String, Vec<ServiceStatus>>,
     /// The arbiters, by their addresses. Empty if only the replicas were asked.
     pub(super) arbiters: BTreeMap<String, ArbiterMode>,
     /// The storage nodes that answer.
@@ -88,13 +91,14 @@ impl Observation {
     /// Asks the replicas in `view`, and nobody else.
     pub async fn of_replicas(view: Arc<View>) -> Observation {
         let figures = replica_status::ask(&view, PATIENCE).await;
-        let (stalls, lagging, safe_modes, snapshots) = tokio::join!(
+        let (stalls, lagging, safe_modes, services, snapshots) = tokio::join!(
             progress::watch(&view, &figures, PATIENCE),
             log_lag::watch(&view, &figures, PATIENCE),
             safe_mode::ask(&view, &figures, PATIENCE),
+            services::ask(&view, &figures, PATIENCE),
             snapshots::ask(&view, &figures, PATIENCE)
         );
-        Observation { view, figures, stalls, lagging, safe_modes, snapshots, ..Observation::default() }
+        Observation { view, figures, stalls, lagging, safe_modes, services, snapshots, ..Observation::default() }
     }
 
     /// Asks all processes. `view` has the records, or why they cannot be read. `ask_daemons` is called if the cluster

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use lockstep_hypervisor::status::services::ServiceStatus;
 use lockstep_hypervisor::status::{GuestState, Health, Role, Status};
 use lockstep_replication::ReleaseOn;
 use lockstep_replication::phase::Phase;
@@ -13,7 +14,7 @@ use super::machines::Machines;
 use super::observation::Observation;
 use super::storage::user_of;
 use super::survival::{Dependencies, Dependency, Harm, Quorum};
-use super::{safe_mode, snapshots};
+use super::{safe_mode, services, snapshots};
 use crate::records::Replica;
 use crate::scheduling::advice::advice;
 use crate::scheduling::filter::{Fitting, Wanted};
@@ -76,6 +77,9 @@ pub struct VmHealth {
     pub is_stopped: bool,
     /// What would keep it from working if the host that runs it were lost now.
     pub if_lost: Vec<Harm>,
+    /// Whether each of Compose's services in it runs and passes its health check.
+    #[doc(hidden)]
+    pub services: BTreeMap<String, bool>,
 }
 
 /// Adds the dependencies and the findings of all VMs. Those of their volumes and logs must be there.
@@ -135,6 +139,10 @@ impl Case<'_> {
         self.seen.figures.get(&replica.control)?.as_deref().ok()
     }
 
+    fn services(&self) -> &[ServiceStatus] {
+        self.seen.services.get(self.name).map_or(&[], Vec::as_slice)
+    }
+
     fn waits(&self, replica: &Replica) -> Option<String> {
         Some(format!("it waits for {}", self.status(replica)?.waits_for.as_ref()?))
     }
@@ -180,6 +188,7 @@ impl Case<'_> {
         problems.extend(status.filter(|it| it.guest == GuestState::Paused).map(|_| Problem::Paused { vm: vm() }));
         problems
             .extend(status.filter(|it| it.health == Some(Health::Unhealthy)).map(|_| Problem::Unhealthy { vm: vm() }));
+        problems.extend(self.services().iter().filter_map(services::problem));
         let full = disk.into_iter().flat_map(|disk| &disk.volumes).filter(|volume| volume.available_bytes == Some(0));
         problems.extend(full.map(|volume| Problem::FileSystemFull { volume: volume.name.clone() }));
         problems
@@ -280,6 +289,7 @@ impl Case<'_> {
             }
             Condition::Protected => VmState::Degraded,
         };
-        VmHealth { state, is_stopped: runner.is_none() && self.is_stopped(), if_lost }
+        let services = services::are_up(self.vm, &self.seen.figures, self.services());
+        VmHealth { state, is_stopped: runner.is_none() && self.is_stopped(), if_lost, services }
     }
 }

@@ -108,14 +108,6 @@ pub struct Host {
     pub without: BTreeMap<String, u64>,
 }
 
-impl Host {
-    /// Whether it runs this release, or a later one.
-    pub(crate) fn has_release(&self, major: u32, minor: u32) -> bool {
-        let mut numbers = self.program.split('.').map(|number| number.parse::<u32>().unwrap_or(0));
-        (numbers.next(), numbers.next()) >= (Some(major), Some(minor))
-    }
-}
-
 /// A replica that the host was asked to start and could not.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -9,6 +9,7 @@ use lockstep_machine::machine::cpu::Cpu;
 use lockstep_machine::stock::{self, StockError};
 use lockstep_replication::cpus_match;
 
+use super::features::{self, Feature};
 use super::sick_disk;
 use super::times::Times;
 use crate::records::Host;
@@ -237,7 +238,8 @@ impl<'a> Fitting<'a> {
             return Err(PlacementError::Out { why });
         }
         let image = wanted.spec.guest.as_ref().and_then(|guest| guest.image.as_ref());
-        if image.is_some_and(|image| !image.is_file) && agent.control.is_none() {
+        let lacks = |feature| features::check(agent, &[feature]).is_err();
+        if image.is_some_and(|image| !image.is_file) && lacks(Feature::IMAGES) {
             return Err(PlacementError::Out { why: "its agent is of a release that cannot fetch images".into() });
         }
         let avoided = avoided(self.view, wanted.vm, wanted.spec);
@@ -260,12 +262,15 @@ impl<'a> Fitting<'a> {
         if matches!(link, Some(LinkKind::Routed(_))) && agent.routes != Some(true) {
             return Err(PlacementError::NoRoutes);
         }
-        if (link == Some(LinkKind::User) || !wanted.spec.publish.is_empty()) && agent.routes.is_none() {
+        if (link == Some(LinkKind::User) || !wanted.spec.publish.is_empty()) && lacks(Feature::PORTS) {
             return Err(PlacementError::NoPorts);
         }
-        if wanted.spec.keep.is_some() && agent.control.is_none() {
+        if wanted.spec.keep.is_some() && lacks(Feature::RECORDINGS) {
             return Err(PlacementError::NoRecordings);
         }
+        let mut needed = features::needed_by(wanted.spec).unwrap_or_default();
+        needed.retain(|feature| feature.is_announced());
+        features::check(agent, &needed).map_err(|lack| PlacementError::Out { why: lack.to_string() })?;
         let placement = self.view.vms.get(wanted.vm).and_then(|vm| vm.placement.as_ref());
         if let Some(out) = placement.and_then(|placement| placement.is.out(host)) {
             let left_out = match out.why {

@@ -9,6 +9,7 @@
 //! | [`advice`] | tells the operator why a VM does not run as specified, by the same rules |
 
 pub mod advice;
+pub(crate) mod features;
 pub mod filter;
 pub mod scheduler;
 pub(crate) mod sick_disk;

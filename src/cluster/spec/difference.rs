@@ -28,6 +28,33 @@ pub fn between(old: &Spec, new: &Spec) -> Vec<String> {
     names.into_iter().filter_map(line).collect()
 }
 
+/// The same in a few words.
+pub(super) fn kinds(old: &Spec, new: &Spec) -> Vec<&'static str> {
+    const OPTIONS: &str = "program's options";
+    /// Each with the first words of its lines.
+    const KINDS: [(&str, &[&str]); 12] = [
+        ("guest", &["name"]),
+        ("root image", &["root", "image"]),
+        ("program", &["arguments"]),
+        (OPTIONS, &[]),
+        ("processor", &["cpu"]),
+        ("memory", &["memory"]),
+        ("disk", &["disk"]),
+        ("network card", &["net"]),
+        ("heartbeat", &["heartbeat"]),
+        ("time-out", &["timeout"]),
+        ("method of protection", &["method"]),
+        ("log", &["log"]),
+    ];
+    let kind = |name: &String| {
+        let word = name.split(' ').next().unwrap_or_default();
+        KINDS.iter().find(|(_, words)| words.contains(&word)).map_or(OPTIONS, |(kind, _)| *kind)
+    };
+    let [old, new] = [old, new].map(settings);
+    let changed = BTreeSet::from_iter(old.keys().chain(new.keys()).filter(|it| old.get(*it) != new.get(*it)).map(kind));
+    KINDS.into_iter().map(|(kind, _)| kind).filter(|kind| changed.contains(kind)).collect()
+}
+
 fn settings(spec: &Spec) -> Settings {
     let (mut spec, mut settings) = (Spec { next_boot: None, previous: None, ..spec.clone() }, Settings::new());
     let restart = spec.restart_name();
@@ -112,5 +139,9 @@ mod tests {
         ];
         assert_eq!(between(&old, &new), expected);
         assert!(between(&old.until_boot_of(&new), &old).is_empty());
+
+        let mut other = Spec { method: lockstep_replication::Method::ON_DEMAND, timeout_ms: 77, ..old.clone() };
+        other.guest.as_mut().unwrap().cpu = Some("x86-64-v2".into());
+        assert_eq!(old.until_boot_of(&other).pending_changes(), ["processor", "time-out", "method of protection"]);
     }
 }

@@ -388,22 +388,7 @@ impl Spec {
 
     /// What the next boot changes, for people.
     pub fn pending_changes(&self) -> Vec<&'static str> {
-        let Some(next) = &self.next_boot else { return Vec::new() };
-        let [old, new] = [&self.guest, &next.guest].map(|guest| guest.clone().unwrap_or_default());
-        let changes = [
-            ("guest", old.name != new.name),
-            ("root image", old.root != new.root || old.image != new.image),
-            ("program", old.arguments != new.arguments),
-            ("program's options", old.options != new.options),
-            ("memory", self.memory_mib != next.memory_mib),
-            ("disk", self.disk != next.disk),
-            ("network card", self.net != next.net),
-            ("heartbeat", self.heartbeat_ms != next.heartbeat_ms),
-            ("time-out", self.timeout_ms != next.timeout_ms),
-            ("method of protection", self.method != next.method),
-            ("log", self.log != next.log),
-        ];
-        changes.into_iter().filter_map(|(what, differs)| differs.then_some(what)).collect()
+        difference::kinds(self, &self.at_next_boot())
     }
 }
 

@@ -15,14 +15,15 @@ use super::setting::{Field, Setting, taken};
 
 impl Container {
     /// Each field with the name of its option.
-    pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
-        let Container { name: _, image, arguments, restart, after, shares, program } = self;
+    pub(crate) fn settings(&mut self) -> Vec<Setting<'_>> {
+        let Container { name: _, image, arguments, restart, after, shares, memory_limit_mib, program } = self;
         let mut settings = vec![
             Setting::shown("image", image),
             Setting::hidden("argument", arguments),
             Setting::shown("restart", restart),
             Setting::shown("after", after),
             Setting::shown("share", shares),
+            Setting::shown("mem-limit", memory_limit_mib),
         ];
         settings.extend(program.settings());
         settings
@@ -126,6 +127,7 @@ impl Program {
             settings.extend(names.map(|name| ("neighbour", name.clone())));
         }
         settings.extend(restart.iter().map(|policy| ("restart", policy.clone())));
+        settings.extend(container.memory_limit_mib.map(|mib| ("memory", mib.to_string())));
         settings.extend(after.iter().map(|other| ("after", other.clone())));
         // Agents boot the VM again if one container has a restart policy. That must not repeat the job of another.
         let may_start = restart.is_some() || self.containers.iter().all(|other| other.restart.is_none());
@@ -169,7 +171,6 @@ mod tests {
         assert_eq!(guest.options.join(" "), POD);
         guest.hide_values();
         assert!(!guest.options.concat().contains("secret"));
-        assert_eq!(program("").unwrap().first_new_in_0_5(), Some("pod"));
         assert!(format!("{:#}", program("--pod=a:later").unwrap_err()).contains("--later of `a`"));
     }
 

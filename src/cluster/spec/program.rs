@@ -107,6 +107,8 @@ pub struct Container {
     pub(crate) after: Vec<String>,
     /// The volumes of the pod that it has.
     pub(crate) shares: Vec<Share>,
+    /// Beyond this, its processes are the first to be killed when the pod's memory runs out.
+    pub(crate) memory_limit_mib: Option<u64>,
     /// Without volumes that have a name, and without variables: the pod has those.
     pub(crate) program: Program,
 }
@@ -198,7 +200,7 @@ impl Program {
     /// The name of the first option that it has.
     #[doc(hidden)]
     pub fn first_option(&self) -> Option<&'static str> {
-        self.clone().settings().iter().find(|setting| !setting.field.values().is_empty()).map(|setting| setting.name)
+        self.clone().used_settings().first().copied()
     }
 
     /// Its volumes, by kind. Fails if they contradict each other.
@@ -213,19 +215,17 @@ impl Program {
         Ok(self.mounts()?.mount_points(images).into_iter().chain(tmpfs).collect())
     }
 
-    /// Whether an agent of release 0.3 could not start it. `images`: how many its disk has.
-    pub(crate) fn is_new_in_0_4(&self, images: usize) -> anyhow::Result<bool> {
+    /// Whether a volume or a tmpfs covers files of the host. `images`: how many its disk has.
+    pub(crate) fn has_files_in_volumes(&self, images: usize) -> anyhow::Result<bool> {
         let (mounts, covered) = (self.mounts()?, self.covered(images)?);
-        let has_files_in_volumes = mounts.host.iter().any(|files| files.is_below(&covered) || mounts.is_seed(files));
-        let has_new_setting = self.sees_clients || self.service.is_some() || self.kernel.is_some();
-        Ok(has_files_in_volumes || !self.tmpfs.is_empty() || has_new_setting)
+        Ok(mounts.host.iter().any(|files| files.is_below(&covered) || mounts.is_seed(files)))
     }
 
-    /// The name of its first option that an agent of release 0.4 does not know.
-    pub(crate) fn first_new_in_0_5(&self) -> Option<&'static str> {
-        let mut program = self.clone();
-        let mut new = program.settings().into_iter().skip_while(|setting| setting.name != "ulimit");
-        new.find(|setting| !setting.field.values().is_empty()).map(|setting| setting.name)
+    /// The names of the options that it has, and then those of its containers.
+    pub(crate) fn used_settings(mut self) -> Vec<&'static str> {
+        let mut containers = self.containers.clone();
+        let all = self.settings().into_iter().chain(containers.iter_mut().flat_map(Container::settings));
+        all.filter(|setting| !setting.field.values().is_empty()).map(|setting| setting.name).collect()
     }
 
     /// The value that it gives a variable.
@@ -305,8 +305,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_in_any_kind_of_volume_need_agents_of_release_0_4() {
-        for (volumes, images, is_new) in [
+    fn files_in_any_kind_of_volume_are_found() {
+        for (volumes, images, are_inside) in [
             ("db:/db /x:/etc/x:ro", 1, false),
             ("db:/db /x:/db/x:ro", 1, true),
             ("db:/db /x:/db:ro", 1, true),
@@ -315,7 +315,7 @@ mod tests {
         ] {
             let program =
                 Program { volumes: volumes.split(' ').map(|it| it.parse().unwrap()).collect(), ..Program::default() };
-            assert_eq!(program.is_new_in_0_4(images).unwrap(), is_new, "{volumes}");
+            assert_eq!(program.has_files_in_volumes(images).unwrap(), are_inside, "{volumes}");
         }
     }
 }

@@ -19,6 +19,7 @@ use super::times::Times;
 use crate::console_port::wire::Ended;
 use crate::status::details::StoringStatus;
 use crate::status::kernel::Kernel;
+use crate::status::services::Services;
 use crate::status::{ConsoleStatus, Health, Role};
 use lockstep_machine::machine::interface::{ConsoleInput, EndReason, Stream};
 use lockstep_machine::machine::snapshot::Boot;
@@ -88,6 +89,7 @@ struct Inner {
     /// The console port that the other host has named.
     reported_peer: Option<String>,
     health: Option<Health>,
+    services: Services,
 }
 
 impl ConsoleBuffer {
@@ -120,6 +122,7 @@ impl ConsoleBuffer {
                 relay: Relay::default(),
                 reported_peer: None,
                 health: None,
+                services: Services::default(),
             }),
             waiting_bytes: AtomicUsize::new(0),
             changed: Notify::new(),

@@ -21,6 +21,7 @@ use crate::console_port::wire::{
 use crate::control::handler::Tunnel;
 #[doc(hidden)]
 pub use crate::control::handler::{ControlError, ControlHandler, Pending, Requester};
+use crate::status::Role;
 use crate::status::Status;
 use crate::status::details::Details;
 use lockstep_machine::machine::Backend;
@@ -368,6 +369,11 @@ fn answer_status(shared: &Shared, out: &mut Vec<u8>) {
         storing: shared.console.storing_status(),
         snapshots: shared.control.snapshot_status(),
         has_lost_writes: shared.control.has_lost_writes(),
+        services: if status.role == Role::Backup {
+            Vec::new()
+        } else {
+            shared.console.with_services(|services| services.now.clone())
+        },
     };
     let json = serde_json::to_vec(&Both { status, details }).ok().filter(|json| json.len() <= PAYLOAD_MAX);
     ServerMessage::Status(json.as_deref().unwrap_or(b"{}")).encode(out);

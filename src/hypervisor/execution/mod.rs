@@ -45,6 +45,9 @@ pub trait Console: Send + Sync {
     fn exec(&self, _entry: u64, _messages: &[u8]) {}
     /// The result of the guest's health check has changed, live or in a replay.
     fn health(&self, _health: Option<Health>) {}
+    /// The live guest shows these states of its containers. `_is_inherited`: another host may have seen them already.
+    #[doc(hidden)]
+    fn containers(&self, _text: &str, _is_inherited: bool) {}
     /// Waits at most this long until the guest may write more to its streams. False: it may not yet.
     fn wait_for_readers(&self, _patience: Duration) -> bool {
         true
@@ -235,6 +238,10 @@ impl Console for crate::console::buffer::ConsoleBuffer {
 
     fn exec(&self, entry: u64, messages: &[u8]) {
         self.write_exec(entry, messages);
+    }
+
+    fn containers(&self, text: &str, is_inherited: bool) {
+        self.with_services(|services| services.update(text, is_inherited));
     }
 
     fn health(&self, health: Option<Health>) {

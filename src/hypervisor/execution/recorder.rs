@@ -99,6 +99,7 @@ pub struct Recorder<L> {
     /// The guest is known to use the console's streams.
     has_streams: bool,
     kernel: KernelState,
+    containers_version: Option<u64>,
     /// The next entry at the last change of the guest's health, while that change waits for the flushes before it.
     health_waits_at: Option<u64>,
     /// The room for console input and for messages of `exec` when no input was found last. More may have waited.
@@ -137,6 +138,7 @@ impl<L: Log> Recorder<L> {
             has_written: false,
             has_streams: false,
             kernel: KernelState::default(),
+            containers_version: None,
             searched_rooms: [usize::MAX; 2],
             health_waits_at: None,
             ended_after: None,
@@ -391,6 +393,13 @@ impl<L: Log> Inputs for Recorder<L> {
 
     fn run_until(&mut self, _: ExecutionPoint) -> Result<Until, Halt> {
         Ok(Until::Exit)
+    }
+
+    fn observe_containers(&mut self, version: u64, read: &dyn Fn() -> String) {
+        let before = self.containers_version.replace(version);
+        if before != Some(version) {
+            self.backends.console.containers(&read(), before.is_none());
+        }
     }
 
     fn observe(&mut self, kernel: KernelState) {

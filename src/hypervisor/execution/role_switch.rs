@@ -145,6 +145,12 @@ impl<S: Source, L: Log, T: RoleChange<S, L>> Inputs for RoleSwitch<S, L, T> {
         self.call(at, |replay| replay.run_until(at), |live| live.run_until(at))
     }
 
+    fn observe_containers(&mut self, version: u64, read: &dyn Fn() -> String) {
+        if let Mode::Recording(live) = &mut self.mode {
+            live.observe_containers(version, read);
+        }
+    }
+
     fn observe(&mut self, kernel: KernelState) {
         match &mut self.mode {
             Mode::Recording(live) => live.observe(kernel),

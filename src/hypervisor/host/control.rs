@@ -202,6 +202,12 @@ impl HostControl {
         if status.peer_control != peer {
             self.console.set_reported_peer(status.peer_control.clone());
         }
+        for service in self.console.with_services(|services| std::mem::take(&mut services.changes)) {
+            let (at_ms, host) = (wall_clock_ns() / 1_000_000, status.host.clone());
+            // This fails if there is no receiver.
+            let _ =
+                self.events.send(Event { at_ms, host, generation: status.generation, ..Event::of_service(&service) });
+        }
         self.follow_health(&mut status);
         self.summary.send_if_modified(|summary| {
             let before = summary.clone();

@@ -8,7 +8,8 @@ use lockstep_replication::phase::Phase;
 use serde::{Deserialize, Serialize};
 
 use super::control::Summary;
-use crate::status::VolumeStatus;
+use crate::status::services::ServiceStatus;
+use crate::status::{Health, VolumeStatus};
 
 /// An event of a VM, as one of its hosts has seen it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,6 +115,18 @@ impl Event {
         Some(Event { at_ms, host, generation: now.generation, what, volume, ..Event::default() })
     }
 
+    /// What a service in a shared VM would report in a VM of its own. The reason names it.
+    pub(super) fn of_service(ServiceStatus { name, end, has_crashed, health, .. }: &ServiceStatus) -> Self {
+        let what = match end {
+            Some(_) if *has_crashed => What::Crashed,
+            Some(_) => What::Ended,
+            None if *health == Some(Health::Healthy) => What::Healthy,
+            None => What::Unhealthy,
+        };
+        let end = end.as_ref().map(|end| format!(" {end}")).unwrap_or_default();
+        Event { what, reason: Some(format!("service `{name}`{end}")), ..Event::default() }
+    }
+
     /// Whether the VM would be lost if this host failed after this event.
     pub fn leaves_unprotected(&self) -> bool {
         matches!(self.what, What::Started | What::Alone | What::TookOver)
@@ -139,6 +152,8 @@ impl fmt::Display for Event {
             What::Ended => write!(f, "ended: {reason}"),
             What::Crashed => write!(f, "crashed: {reason}"),
             What::Lost => write!(f, "lost: {reason}"),
+            What::Unhealthy if self.reason.is_some() => write!(f, "unhealthy: {reason}"),
+            What::Healthy if self.reason.is_some() => write!(f, "healthy: {reason}"),
             What::Unhealthy => f.write_str("unhealthy: its health check fails"),
             What::Healthy => f.write_str("healthy"),
             What::Recorded => write!(f, "saved {}: {reason}", self.recording.as_deref().unwrap_or("a recording")),

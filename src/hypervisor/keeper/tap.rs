@@ -140,6 +140,10 @@ impl<I: Inputs> Inputs for Tapped<'_, I> {
         self.inner.run_until(at)
     }
 
+    fn observe_containers(&mut self, version: u64, read: &dyn Fn() -> String) {
+        self.inner.observe_containers(version, read);
+    }
+
     fn observe(&mut self, kernel: KernelState) {
         self.inner.observe(kernel);
     }

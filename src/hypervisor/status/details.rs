@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::kernel::Kernel;
+use super::services::ServiceStatus;
 
 /// See the module. Hosts of earlier releases give none of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +24,9 @@ pub struct Details {
     /// Whether the guest has ended here without all of its writes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_lost_writes: bool,
+    /// The services that share the VM, if this host runs it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<ServiceStatus>,
 }
 
 /// What keeps a host from shortening its machine log.

@@ -15,6 +15,8 @@ pub mod histogram;
 #[doc(hidden)]
 pub mod kernel;
 mod log;
+#[doc(hidden)]
+pub mod services;
 mod usage;
 
 pub use arbiter::{ArbiterStatus, RegisterStatus};

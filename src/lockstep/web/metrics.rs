@@ -99,6 +99,10 @@ pub fn of_assessed_vms(metrics: &mut Metrics, health: &Assessment) {
         let state = vm.state.to_string();
         let help = "1 for the VM's state, as `lockstep vms` shows it";
         metrics.gauge("lockstep_vm_state", help, &[("vm", name), ("state", &state)], 1.0);
+        for (service, is_up) in &vm.services {
+            let help = "1 while a service of Compose runs and passes its health check";
+            metrics.gauge("lockstep_service_up", help, &[("vm", name), ("service", service)], f64::from(*is_up));
+        }
         for finding in health.about(Subject::Vm(name.clone())) {
             if let Problem::SafeMode { cause, remedy } = &finding.problem {
                 let labels = [("vm", name.as_str()), ("cause", cause), ("remedy", remedy)];

@@ -186,6 +186,9 @@ pub trait Inputs {
     fn run_until(&mut self, at: ExecutionPoint) -> Result<Until, Halt>;
     /// Called before each [`event`](Self::event).
     fn observe(&mut self, _kernel: KernelState) {}
+    /// So is this. `_read` gives the [states of the containers](lockstep_abi::streams::CONTAINERS) with this version.
+    #[doc(hidden)]
+    fn observe_containers(&mut self, _version: u64, _read: &dyn Fn() -> String) {}
     /// The next event to be delivered at exactly `at`.
     fn event(&mut self, at: ExecutionPoint, ready: Readiness) -> Result<Option<Event>, Halt>;
     /// A signal interrupted the guest between two execution points. `Err` stops the machine.

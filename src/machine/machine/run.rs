@@ -264,7 +264,9 @@ impl Machine {
                 time_record: self.devices.pv.has_time_record(),
                 wall_offset_ns: self.devices.pv.wall_offset_ns(),
             };
-            interface.observe(self.devices.streams.kernel_state(&self.memory));
+            let (streams, memory) = (&self.devices.streams, &self.memory);
+            interface.observe(streams.kernel_state(memory));
+            interface.observe_containers(streams.containers_version(memory), &|| streams.containers(memory));
             let event = interface.event(self.at, ready)?;
             // A waiting guest does not wait for these: digests, captures, operator's commands, the time.
             self.waiting &= match event {

@@ -57,6 +57,8 @@ struct Resident {
     shared: u64,
     /// The sum of each page's bytes divided by its number of users.
     proportional_bytes: u64,
+    /// Pages of the root image, which take none of the guest's memory.
+    never_freed: u64,
 }
 
 impl Memory {
@@ -104,6 +106,7 @@ impl Memory {
                 sum.anonymous += u64::from(!is_cached);
                 sum.shared += u64::from(users > 1);
                 sum.proportional_bytes += PAGE / u64::from(users);
+                sum.never_freed += u64::from(mapping.frame.users() == u32::MAX);
             }
         });
     }
@@ -116,6 +119,12 @@ impl Memory {
 
     fn pages_where(&self, count: impl Fn(&Area) -> bool) -> u64 {
         self.bytes_in(&EVERYWHERE, count) / PAGE
+    }
+
+    /// The memory that it takes. A page with several users counts in part.
+    pub fn charged_bytes(&self) -> u64 {
+        let sum = self.count_all();
+        sum.proportional_bytes - sum.never_freed * PAGE
     }
 
     /// `/proc/PID/statm`

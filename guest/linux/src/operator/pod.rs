@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `arg=` | the program and its arguments |
 //! | `restart=` | `always`, or how often it is started again after a failure |
+//! | `memory=` | beyond so many MiB, its processes are killed first when the machine's memory runs out |
 //! | `started=1` | it starts at the boot. Others wait for an [order](lockstep_abi::exec::pod) |
 //! | `after=CONDITION:NAME` | at the boot, it waits until that one has `started`, is `healthy`, or has `completed` |
 
@@ -29,10 +30,11 @@ use crate::errno::{self, Answer, EINVAL};
 use crate::fs::{self, Context};
 use crate::ipc::pipe;
 use crate::memory::user;
+use crate::process::namespace::Say;
 use crate::process::thread::Thread;
 use crate::sched::{self, WaitQueue};
 use crate::tty::labelled::Labelled;
-use crate::tty::line::Stream;
+use crate::tty::line::{self, Stream};
 use crate::{clock, signal};
 
 /// As in Docker, the pause before a restart doubles from the first to the last of these.
@@ -47,6 +49,8 @@ struct Member {
     is_wanted: Cell<bool>,
     /// Whether an order has cut short what it waits for.
     is_urged: Cell<bool>,
+    /// Whether it was asked to end since the last order to start.
+    was_stopped: Cell<bool>,
     /// Its restarts since the last order to start.
     restarts: Cell<u64>,
     /// From the creation of its first process until the end of its last.
@@ -79,8 +83,16 @@ pub fn init(containers: Vec<Settings>) {
         let name = user::text(&settings.first("name").unwrap_or_default());
         let status =
             Status { name, phase: if is_wanted { Phase::Starting } else { Phase::Created }, ..Status::default() };
-        let (is_urged, restarts, container) = Default::default();
-        Member { settings, status: status.into(), is_wanted: is_wanted.into(), is_urged, restarts, container }
+        let (is_urged, was_stopped, restarts, container) = Default::default();
+        Member {
+            settings,
+            status: status.into(),
+            is_wanted: is_wanted.into(),
+            is_urged,
+            was_stopped,
+            restarts,
+            container,
+        }
     };
     let pod = Pod { members: containers.into_iter().map(member).collect(), changed: WaitQueue::new() };
     *POD.borrow_mut() = Some(alloc::boxed::Box::leak(pod.into()));
@@ -172,6 +184,8 @@ impl Member {
 
     fn change(&self, change: impl FnOnce(&mut Status<String>)) {
         change(&mut self.status.borrow_mut());
+        let shown = |member: &Member| format!("{} {}\n", u8::from(member.was_stopped.get()), member.status.borrow());
+        line::show_containers(&pod().members.iter().map(shown).collect::<String>());
         pod().changed.wake();
     }
 
@@ -190,6 +204,7 @@ impl Member {
         }
         self.is_wanted.set(true);
         self.is_urged.set(true);
+        self.was_stopped.set(false);
         self.restarts.set(0);
         self.change(|status| (status.phase, status.ends_in_a_row) = (Phase::Starting, 0));
         until(|| self.phase() != Phase::Starting);
@@ -199,8 +214,14 @@ impl Member {
         matches!(self.phase(), Phase::Created | Phase::Exited)
     }
 
-    fn ask_to_end(&self) {
+    fn give_up(&self) {
         self.is_wanted.set(false);
+        self.was_stopped.set(true);
+        self.change(|_| {});
+    }
+
+    fn ask_to_end(&self) {
+        self.give_up();
         let container = self.container.borrow().clone();
         container.inspect(|container| container.ask_to_end());
         pod().changed.wake();
@@ -209,7 +230,7 @@ impl Member {
     fn stop(&self, grace_ns: u64) {
         let container = self.container.borrow().clone();
         let has_ended = || self.is_wanted.get() || self.is_at_rest();
-        self.is_wanted.set(false);
+        self.give_up();
         if grace_ns > 0 {
             self.ask_to_end();
             // A client that leaves does not cut the time short.
@@ -280,7 +301,7 @@ impl Member {
         // Nothing is ever typed into an input that stays open.
         let ((input, _typed), is_closed) = (pipe::new(0), self.settings.first("stdin").is_some());
         let streams = move || Ok([if is_closed { launch::null()? } else { input }, out, error]);
-        let exit_status = self.run_with(streams, fail.clone(), &say);
+        let exit_status = self.run_with(streams, fail.clone(), Rc::new(say.clone()));
         let exit_status = exit_status.unwrap_or_else(|error| fail(Failure::to_start(error, "cannot start".into())));
         let conflict = self.status().conflict;
         if let Some((port, other)) = conflict.as_ref().filter(|_| exit_status != 0) {
@@ -299,9 +320,11 @@ impl Member {
         &'static self,
         streams: impl FnOnce() -> Answer<[Rc<fs::files::Open>; 3]> + 'static,
         fail: impl FnOnce(Failure) -> u8 + 'static,
-        say: &dyn Fn(&str),
+        say: Rc<Say>,
     ) -> Answer<u8> {
         let container = Container::new(self.settings)?;
+        container.namespace.say.replace(Some(Rc::downgrade(&say)));
+        container.namespace.memory_limit_mib.set(self.settings.number("memory"));
         let (own, check) = (container.clone(), Check::of(&container));
         let first = launch::spawn_first(&container, move |set_up| {
             let command = Command { arguments: self.settings.all("arg").collect(), ..Command::default() };
@@ -315,7 +338,7 @@ impl Member {
             sched::wait(&[&pod().changed, &first.signalled], None, || {
                 (self.phase() == Phase::Running || first.is_ending()).then_some(())
             })?;
-            check.watch(&first, |health| self.set_health(Some(health)), say);
+            check.watch(&first, |health| self.set_health(Some(health)), &*say);
             self.set_health(None);
         }
         let status = sched::wait_uninterrupted(&first.signalled, || first.status.get());

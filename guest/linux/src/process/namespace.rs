@@ -1,7 +1,7 @@
 //! What the processes of one container have in common. Their numbers are unique in the machine, but they know their
 //! first process as number 1: inits insist on that, and scripts write to `/proc/1/fd/1`.
 
-use alloc::rc::Rc;
+use alloc::rc::{Rc, Weak};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::cell::{Cell, RefCell};
@@ -21,15 +21,31 @@ pub struct Namespace {
     pub domain_name: RefCell<Vec<u8>>,
     /// The last port that it could not get because of another container, and the name of that one.
     pub conflict: RefCell<Option<(u16, String)>>,
+    /// Beyond this, its processes are the first to be killed for memory.
+    pub memory_limit_mib: Cell<Option<u64>>,
+    /// Set while it runs, if the machine has several containers.
+    pub say: RefCell<Option<Weak<Say>>>,
     /// Its files last as long as its processes.
     _files: Option<Tree>,
 }
 
+/// Writes a line of the kernel to a container's log.
+pub type Say = dyn Fn(&str);
+
 impl Namespace {
     /// One whose first process is that of the machine.
     pub fn new(name: String, files: Option<Tree>) -> Rc<Self> {
-        let (host_name, domain_name, conflict) = Default::default();
-        Rc::new(Namespace { name, first: Cell::new(FIRST), host_name, domain_name, conflict, _files: files })
+        let (host_name, domain_name, conflict, memory_limit_mib, say) = Default::default();
+        Rc::new(Namespace {
+            name,
+            first: Cell::new(FIRST),
+            host_name,
+            domain_name,
+            conflict,
+            memory_limit_mib,
+            say,
+            _files: files,
+        })
     }
 
     /// The number by which its processes know a process, thread, group or session.

@@ -32,7 +32,8 @@ struct Shared {
     health: AtomicU64,
     unchecked: AtomicU64,
     suspect: [AtomicU8; streams::SUSPECT_BYTES],
-    padding: [u8; (streams::INPUT - streams::SUSPECT) as usize - streams::SUSPECT_BYTES],
+    containers_version: AtomicU64,
+    containers: [AtomicU8; streams::CONTAINERS_BYTES],
     input: UnsafeCell<[u8; INPUT_BYTES]>,
     output: UnsafeCell<[u8; OUTPUT_BYTES]>,
 }
@@ -49,6 +50,7 @@ const _: () = assert!(
         && offset_of!(Shared, health) as u64 == streams::HEALTH
         && offset_of!(Shared, unchecked) as u64 == streams::UNCHECKED
         && offset_of!(Shared, suspect) as u64 == streams::SUSPECT
+        && offset_of!(Shared, containers) as u64 == streams::CONTAINERS
         && offset_of!(Shared, output) as u64 == streams::OUTPUT
         && size_of::<Shared>() == streams::SIZE
 );
@@ -144,6 +146,12 @@ pub fn read(mut take: impl FnMut(&[u8]) -> usize) -> bool {
 /// Shows the host the result of the health check.
 pub fn show_health(health: Option<Health>) {
     SHARED.health.store(health.map_or(0, |health| health as u64), Relaxed);
+}
+
+/// Shows the host the states of the containers, as far as they fit.
+pub fn show_containers(text: &str) {
+    SHARED.containers.iter().zip(text.bytes().chain([0])).for_each(|(place, byte)| place.store(byte, Relaxed));
+    SHARED.containers_version.fetch_add(1, Relaxed);
 }
 
 /// Whether a client of `exec` has sent a message.

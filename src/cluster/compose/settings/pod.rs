@@ -14,6 +14,7 @@ use super::super::{Stack, group_of, own_name};
 use super::{Settings, network_owner};
 use crate::launch_settings::{Card, Launch};
 use crate::operations::protect::{first_difference, root_here};
+use crate::scheduling::features::{self, Feature};
 use crate::spec::Spec;
 use crate::spec::mounts::{NamedVolume, Share, WrittenMount};
 use crate::spec::program::{Container, Program, Variable};
@@ -54,6 +55,7 @@ fn container(project: &Project, member: &Settings, members: &[&Settings]) -> any
         },
         after: after.collect(),
         shares: member.shares.clone().unwrap_or_default(),
+        memory_limit_mib: service.memory_bytes.map(|bytes| bytes.div_ceil(1 << 20)),
         program: contained(launch.program),
     })
 }
@@ -168,6 +170,16 @@ impl<'a> Settings<'a> {
         self.shares.is_some()
     }
 
+    /// The ports on which the service probably listens, each as `PORT/PROTOCOL`.
+    pub fn exposed_ports(&self) -> BTreeSet<String> {
+        let Service { expose, ports, command, entrypoint, .. } = self.service;
+        let of_image = || Config::of(&lockstep_machine::image::open(&self.image.1).ok()?.1).ok()?.exposed_ports;
+        let of_image = (command.is_none() && entrypoint.is_none()).then(of_image).flatten().unwrap_or_default();
+        let published = ports.iter().map(|port| format!("{}/{}", port.target, if port.is_udp { "udp" } else { "tcp" }));
+        let all = expose.iter().cloned().chain(of_image.into_keys()).chain(published);
+        all.map(|port| if port.contains('/') { port } else { port + "/tcp" }).collect()
+    }
+
     /// Those of the pod of these containers, which are in the order of their starts. Its ports are not chosen yet.
     pub fn of_pod(project: &Project, members: &[&Settings<'a>]) -> anyhow::Result<Self> {
         let (mut images, mut containers) = (BTreeMap::new(), Vec::<(Container, Tree)>::new());
@@ -227,6 +239,25 @@ impl<'a> Settings<'a> {
         pod.restart = if restarts { Restart::OnFailure(None) } else { Restart::No };
         (pod.shares, pod.assembled) = (None, Some(private_image(&image)?));
         Ok(pod)
+    }
+
+    /// Leaves the memory limits out of a pod if an agent lacks them, or if its VM would boot only to get them.
+    pub fn defer_memory_limits(&mut self, stack: &Stack<'_>, is_recreated: bool) -> anyhow::Result<()> {
+        let has_limits = |all: &[Container]| all.iter().any(|container| container.memory_limit_mib.is_some());
+        let (view, Launch { program, memory_mib, .. }) = (stack.managed.view()?, &mut self.launch);
+        let old = view.vms.get(&self.vm).and_then(|vm| Some(vm.spec.as_ref()?.is.at_next_boot()));
+        let old = old.filter(|old| old.memory_mib == *memory_mib).and_then(|old| old.guest?.program().ok());
+        let runs_without =
+            old.is_some_and(|old| old.containers.len() == program.containers.len() && !has_limits(&old.containers));
+        let remedy = match features::check_all(&view, &[Feature::MEMORY_LIMITS]) {
+            _ if !has_limits(&program.containers) => return Ok(()),
+            Err(lack) => lack.to_string(),
+            Ok(()) if runs_without && !is_recreated => "lockstep compose up -d --force-recreate".into(),
+            Ok(()) => return Ok(()),
+        };
+        note!("warning: in `{}`, a service beyond its `mem_limit` can get another one killed ({remedy})", self.vm);
+        program.containers.iter_mut().for_each(|container| container.memory_limit_mib = None);
+        Ok(())
     }
 
     /// Whether this pod gives a member the image that it has in the VM `old`. Names do not tell, because tags move.

@@ -10,6 +10,7 @@ use super::super::Stack;
 use super::{DEFAULT_MIB, Settings, files_of, numbered_name};
 use crate::launch_settings::Card;
 use crate::operations::protect::Mode;
+use crate::scheduling::features::{self, Feature};
 use crate::spec::program::Program;
 
 /// Takes those settings out of a program, and returns them.
@@ -70,12 +71,11 @@ impl Settings<'_> {
         if seen.is_empty() {
             remember();
         }
-        let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());
-        let old_agent = agents.find(|agent| !agent.has_release(0, 5));
+        let old_agent = features::check_all(&view, &[Feature::of_setting("ulimit")]).err();
         match (record, old_agent) {
             (_, Some(_)) if seen.is_empty() => {}
             (_, Some(old)) => {
-                note!("warning: `{name}` runs without {}: the agent of {} is too old", keys(&ignored), old.name)
+                note!("warning: `{name}` runs without {}: the agent of {} is too old", keys(&ignored), old.host)
             }
             (Some(old), None) if !is_recreated && !has_changed && !is_later => {
                 let request = without.request(Mode::NextBoot)?;

@@ -2,12 +2,12 @@
 
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
-use lockstep_replication::Method;
 use lockstep_store::catalogue::Known;
 
 use super::Request;
 use crate::operations::volumes::owners;
-use crate::spec::{Card, Guest, LinkKind, Spec};
+use crate::scheduling::features;
+use crate::spec::{Card, LinkKind, Spec};
 use crate::state::View;
 
 impl Request<'_> {
@@ -40,24 +40,7 @@ impl Request<'_> {
 
 /// Refuses what an agent of an earlier release could not start.
 pub(super) fn check_releases(view: &View, spec: &Spec) -> anyhow::Result<()> {
-    let program = spec.guest.as_ref().map(Guest::program).transpose()?.unwrap_or_default();
-    let is_new = program.is_new_in_0_4(spec.disk_images())?
-        || spec.net.as_ref().and_then(Card::membership).is_some()
-        || spec.method == Method::ON_DEMAND;
-    let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());
-    if let Some((option, old)) = program.first_new_in_0_5().zip(agents.clone().find(|agent| !agent.has_release(0, 5))) {
-        let what =
-            if program.containers.is_empty() { format!("--{option}") } else { "services that share a VM".into() };
-        bail!("the agent of {} is too old for {what}: upgrade it first", old.name);
-    }
-    match agents.find(|agent| is_new && !agent.has_release(0, 4)) {
-        Some(old) => bail!(
-            "the agent of {} is too old for networks, Compose, --kernel, --tmpfs, --client-addresses, \
-             checkpoint=on-demand and files inside volumes: upgrade it first",
-            old.name
-        ),
-        None => Ok(()),
-    }
+    Ok(features::check_all(view, &features::needed_by(spec)?)?)
 }
 
 /// Refuses ports and a routed address that another VM has.
@@ -80,7 +63,7 @@ mod tests {
     use crate::records::Host;
     use crate::scheduling::filter::{Fitting, Wanted};
     use crate::scheduling::times::Times;
-    use crate::spec::GATEWAY_LABEL;
+    use crate::spec::{GATEWAY_LABEL, Guest};
 
     #[test]
     fn no_agent_of_release_0_4_gets_a_guest_whose_gateway_it_lacks() {
@@ -112,21 +95,6 @@ mod tests {
                 fitting.fits(&wanted, "old").is_err_and(|why| why.to_string().contains("`internal`")),
                 is_kept_away
             );
-        }
-    }
-
-    #[test]
-    fn what_an_agent_of_release_0_4_could_not_boot_is_refused_by_name() {
-        for (option, named) in [("--pod=a:image=x", "services that share a VM"), ("--read-only", "--read-only")] {
-            let guest = Some(Guest { options: vec![option.into()], ..Guest::default() });
-            let check = |program: &str| {
-                let mut view = View::default();
-                view.hosts.entry("a".into()).or_default().record =
-                    Some(Host { name: "a".into(), program: program.into(), ..Host::default() });
-                check_releases(&view, &Spec { guest: guest.clone(), ..Spec::default() })
-            };
-            check("0.5.0").unwrap();
-            assert!(check("0.4.0").unwrap_err().to_string().contains(&format!("of a is too old for {named}")));
         }
     }
 }

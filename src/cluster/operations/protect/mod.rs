@@ -13,7 +13,7 @@ mod unchanged;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use lockstep_image::reference::Reference;
 use lockstep_image::store::Pulled;
 use lockstep_replication::Method;
@@ -27,6 +27,7 @@ use super::orders::Managed;
 use super::volumes;
 use crate::launch_settings::{Amendment, Disk, Guest, Root};
 use crate::records::{Document, MAX_BYTES};
+use crate::scheduling::features::{self, Feature};
 use crate::spec::mounts::Mounts;
 use crate::spec::root_files::warn_of_data_in_memory_for;
 use crate::spec::{Card, Image, RestartPolicy, Spec};
@@ -211,12 +212,8 @@ impl<'a> Request<'a> {
             return Ok(None);
         }
         warn_of_data_in_memory_for(&wanted)?;
-        // Agents without a port are of releases that know no such policy, and would ignore it.
-        let mut agents = view.hosts.values().filter_map(|host| host.record.as_ref());
-        if self.restart_policy.is_some()
-            && let Some(old) = agents.find(|agent| agent.control.is_none())
-        {
-            bail!("the agent of {} is too old for --restart {}: upgrade it first", old.name, wanted.restart_name());
+        if self.restart_policy.is_some() {
+            features::check_all(view, &[Feature::RESTART_POLICIES])?;
         }
         Ok(Some((wanted, networks)))
     }

@@ -8,6 +8,7 @@ use lockstep_machine::os::clock::boot_clock_ns;
 use super::{Admission, Attachment, ConsoleBuffer, Step};
 use crate::console_port::wire::{Attach, Attached, NotLive, Refusal};
 use crate::status::Health;
+use crate::status::services::Services;
 
 const CANNOT: &str = "exec and cp need a Linux program that this version of lockstep has booted, with its own kernel and \
                       without --previous-machine";
@@ -101,6 +102,10 @@ impl ConsoleBuffer {
     /// The result of the guest's health check, if it has one.
     pub fn health(&self) -> Option<Health> {
         self.lock().health
+    }
+
+    pub(crate) fn with_services<T>(&self, with: impl FnOnce(&mut Services) -> T) -> T {
+        with(&mut self.lock().services)
     }
 
     pub(crate) fn set_health(&self, health: Option<Health>) {

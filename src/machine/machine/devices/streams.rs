@@ -3,8 +3,9 @@
 
 use bincode::{Decode, Encode};
 use lockstep_abi::streams::{
-    ERROR, HAS_EXEC, HEADER_BYTES, HEALTH, INPUT, INPUT_BYTES, INPUT_ENDED, INPUT_READ, INPUT_WRITTEN, OUTPUT,
-    OUTPUT_BYTES, OUTPUT_LENGTH, SIZE, SUSPECT, SUSPECT_BYTES, UNCHECKED,
+    CONTAINERS, CONTAINERS_BYTES, CONTAINERS_VERSION, ERROR, HAS_EXEC, HEADER_BYTES, HEALTH, INPUT, INPUT_BYTES,
+    INPUT_ENDED, INPUT_READ, INPUT_WRITTEN, OUTPUT, OUTPUT_BYTES, OUTPUT_LENGTH, SIZE, SUSPECT, SUSPECT_BYTES,
+    UNCHECKED,
 };
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 
@@ -71,6 +72,20 @@ impl Streams {
         }
         let text = bytes.iter().take_while(|&&byte| byte != 0);
         (bytes[0] != 0).then(|| text.map(|&byte| if matches!(byte, b' '..=b'~') { byte.into() } else { '?' }).collect())
+    }
+
+    /// A number that changes with [`containers`](Self::containers).
+    pub(in crate::machine) fn containers_version(&self, memory: &Memory) -> u64 {
+        if self.are_registered() { self.word(CONTAINERS_VERSION, memory) } else { 0 }
+    }
+
+    /// The text at [`CONTAINERS`], up to the first byte that is neither printable ASCII nor a line feed.
+    pub(in crate::machine) fn containers(&self, memory: &Memory) -> String {
+        let mut bytes = [0; CONTAINERS_BYTES];
+        if self.are_registered() {
+            memory.read_slice(&mut bytes, GuestAddress(self.address + CONTAINERS)).expect(CHECKED);
+        }
+        bytes.into_iter().take_while(|byte| matches!(byte, b'\n' | b' '..=b'~')).map(char::from).collect()
     }
 
     fn word(&self, offset: u64, memory: &Memory) -> u64 {

@@ -1,0 +1,45 @@
+//! Finds out which of Compose's services work, whether they share a VM or not.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::status::Health;
+use lockstep_hypervisor::status::services::ServiceStatus;
+
+use super::finding::Problem;
+use crate::spec::program::Program;
+use crate::state::replica_status::{Figures, status_of};
+use crate::state::{View, Vm};
+
+fn program(vm: &Vm) -> Option<Program> {
+    vm.spec.as_ref()?.is.guest.as_ref()?.program().ok()
+}
+
+/// What the kernels of shared VMs say about their services, by VM.
+pub(super) async fn ask(view: &View, figures: &Figures, timeout: Duration) -> BTreeMap<String, Vec<ServiceStatus>> {
+    let questions = view.vms.iter().map(async |(name, vm)| {
+        let runner = vm.runner().filter(|runner| status_of(figures, runner).is_some())?;
+        program(vm).filter(|program| !program.containers.is_empty())?;
+        Some((name.clone(), request::details(&runner.control, timeout).await.ok()?.1.services))
+    });
+    futures_util::future::join_all(Vec::from_iter(questions)).await.into_iter().flatten().collect()
+}
+
+/// A service should run unless it was stopped or has done its job, like a VM.
+pub(super) fn problem(status: &ServiceStatus) -> Option<Problem> {
+    let end = status.end.clone().filter(|_| status.has_crashed || status.is_restarting)?;
+    Some(Problem::ServiceDown { service: status.name.clone(), end, is_restarting: status.is_restarting })
+}
+
+/// Whether each service of a VM runs and passes its health check. One that was not observed is left out.
+pub(super) fn are_up(vm: &Vm, figures: &Figures, shown: &[ServiceStatus]) -> BTreeMap<String, bool> {
+    let Program { containers, service, .. } = program(vm).unwrap_or_default();
+    let own = service.filter(|_| containers.is_empty()).and_then(|label| Some(label.split_once('/')?.1.to_owned()));
+    let Some(runner) = vm.runner() else {
+        return containers.into_iter().map(|container| container.name).chain(own).map(|name| (name, false)).collect();
+    };
+    let passes = |health: Option<Health>| health.is_none_or(|health| health == Health::Healthy);
+    let own = own.zip(status_of(figures, runner).map(|status| passes(status.health)));
+    shown.iter().map(|it| (it.name.clone(), it.is_running && passes(it.health))).chain(own).collect()
+}

@@ -1,0 +1,57 @@
+//! Tests that sharing a VM does not change what happens to a service, or what lockstep says about it.
+
+use support::eventually;
+
+use crate::compose::{arbiter, states};
+use crate::pods::{define, project, says};
+
+#[test]
+fn a_crash_is_an_event_and_an_outage_in_both_kinds_of_vm() {
+    let project = project("");
+    let user = &project.0;
+    let crash = "command: [sh, -c, 'until [ -e /dev/shm/bad ]; do sleep 0.2; done; exit 3']";
+    define(user, &["db: volumes: [v:/v]", &format!("shared: volumes: [v:/v], {crash}"), &format!("alone: {crash}")]);
+    user.gets("compose up -d");
+    let ask = |command: &str| user.gets(&format!("{command} --arbiter {}", arbiter(user))).0;
+    let has_outage =
+        |vm: &str| ask("vms --json").lines().any(|it| it.contains(&format!("\"{vm}\"")) && it.contains("outage"));
+    for (service, vm) in [("alone", "shop-alone"), ("shared", "shop-db")] {
+        assert!(!has_outage(vm));
+        user.run(&format!("compose exec {service} touch /dev/shm/bad"), &[]);
+        eventually("the event", || ask(&format!("events {vm}")).contains("crashed: ").then_some(()));
+        eventually("the outage", || has_outage(vm).then_some(()));
+    }
+    assert!(ask("events shop-db").contains("service `shared` exited with status 3"));
+    user.gets("compose start shared");
+    user.gets("compose stop shared");
+    assert!(!has_outage("shop-db"));
+}
+
+#[test]
+fn the_service_beyond_its_memory_limit_is_killed_and_not_its_larger_neighbour() {
+    let project = project("");
+    let user = &project.0;
+    // `dd` fills its buffer, and then waits for a reader that has taken one byte.
+    let take = |mib| format!("dd if=/dev/zero bs={mib}M count=1 | (head -c 1 >>/dev/shm/taken; sleep 999)");
+    define(
+        user,
+        &[&format!("db: volumes: [v:/v], command: [sh, -c, '{}']", take(200)), "web: volumes: [v:/v], mem_limit: 100m"],
+    );
+    user.gets("compose up -d");
+    says(user, "db", "until [ -s /dev/shm/taken ]; do sleep 0.1; done");
+    says(user, "web", &format!("for n in 1 2 3 4; do ({}) >/dev/null 2>&1 & done", take(90)));
+    let log = eventually("a process is killed", || {
+        Some(user.gets("compose logs")).map(|(out, error)| out + &error).filter(|log| log.contains("out of memory"))
+    });
+    assert!(log.contains("beyond its mem_limit") && !log.contains("largest process"), "{log}");
+    assert_eq!(says(user, "db", "pidof dd | wc -w"), "1");
+    assert_eq!(states(user), ["running", "running"]);
+}
+
+#[test]
+fn up_fails_with_both_names_if_two_services_take_one_port_late() {
+    let project = project("");
+    let server = "volumes: [v:/v], restart: always, expose: [80], command: [sh, -c, 'sleep 3; exec httpd -f']";
+    define(&project.0, &[&format!("admin: {server}"), &format!("public: {server}")]);
+    project.0.is_refused("compose up --wait", "share a VM, and both want port 80");
+}
