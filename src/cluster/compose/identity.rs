@@ -12,6 +12,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// So many of a volume's locations are kept, the newest ones.
 const MAX_LOCATIONS: usize = 4;
+/// So many variables, mounts and ports describe a service whose image is built.
+const MAX_HASHES: usize = 32;
 
 /// A directory of one computer. It need not exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,8 +101,15 @@ fn program_of(service: &Service) -> String {
     // A built image is named after its project. The service's interface tells more.
     let (mounts, ports) =
         (service.volumes.iter().map(|it| it.target.clone()), service.ports.iter().map(|it| it.target.to_string()));
-    let interface = Vec::from_iter(service.environment.keys().cloned().chain(mounts).chain(ports));
-    format!("{:x}", xxh3_64(interface.join("\n").as_bytes()))
+    let interface = service.environment.keys().cloned().chain(mounts).chain(ports);
+    let hashes = BTreeSet::from_iter(interface.map(|item| format!(" {:04x}", xxh3_64(item.as_bytes()) as u16)));
+    hashes.into_iter().take(MAX_HASHES).collect()
+}
+
+/// An interface changes a little with each version.
+fn is_same_program(one: &str, other: &str) -> bool {
+    let [one, other] = [one, other].map(|program| BTreeSet::from_iter(program.split_whitespace()));
+    one == other || 2 * one.intersection(&other).count() > one.len().min(other.len())
 }
 
 fn services_of(project: &Project) -> BTreeMap<String, String> {
@@ -124,7 +133,10 @@ impl Identity {
     /// Whether most services of the smaller project are in the other one too. A common database is not enough.
     fn is_same_application(&self, project: &Project) -> bool {
         let own = services_of(project);
-        let common = own.iter().filter(|(name, image)| self.services.get(*name) == Some(image)).count();
+        let common = own
+            .iter()
+            .filter(|(name, image)| self.services.get(*name).is_some_and(|it| is_same_program(it, image)))
+            .count();
         2 * common > own.len().min(self.services.len())
     }
 
@@ -188,6 +200,17 @@ impl Identity {
 mod tests {
     use super::super::test_project;
     use super::*;
+
+    #[test]
+    fn a_built_service_is_known_by_most_of_its_interface() {
+        let built = |variables: &str| {
+            program_of(
+                &test_project(&format!("services: {{app: {{build: ., environment: [{variables}]}}}}")).services["app"],
+            )
+        };
+        assert!(is_same_program(&built("DB=1, WIKI=1"), &built("DB=1, WIKI=2, THEME=1")));
+        assert!(!is_same_program(&built("DB=1, WIKI=1"), &built("DB=1, SHOP=1")));
+    }
 
     #[test]
     fn another_computer_gets_the_volume_only_for_the_same_application() {

@@ -196,7 +196,7 @@ impl Stack<'_> {
         &self,
         vm: &str,
         service: &str,
-        grace: Duration,
+        mut grace: Duration,
         is_whole: bool,
     ) -> anyhow::Result<()> {
         // After a stop of all, `lockstep start` brings them back.
@@ -207,6 +207,11 @@ impl Stack<'_> {
             Some(_) => {
                 let limit = if is_whole { grace.saturating_add(SYNC_TIMEOUT) } else { Duration::MAX };
                 let stopped = tokio::time::timeout(limit, self.stop_container(vm, service, grace)).await;
+                if stopped.is_err() {
+                    // The stop of the VM must leave the other services their time.
+                    let others = containers(&self.state_of(vm)?).into_iter().map(|it| self.grace(&it.name, None));
+                    grace = others.fold(grace, Duration::max);
+                }
                 stopped.map_or(anyhow::Ok(true), |all| Ok(all?.iter().all(is_at_rest)))
             }
             None => Ok(is_whole),

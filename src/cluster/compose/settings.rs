@@ -328,6 +328,8 @@ impl<'a> Settings<'a> {
 
     /// Makes it the VM of one command: `label` replaces the `PROJECT/SERVICE` in its record, which gets this `id`.
     pub fn make_one_off(&mut self, label: String, id: u32) {
+        // Alone in its VM it needs no limit, for which an agent may be too old.
+        self.launch.program.containers.iter_mut().for_each(|container| container.memory_limit_mib = None);
         (self.launch.program.service, self.one_off_id) = (Some(label), Some(id));
     }
 

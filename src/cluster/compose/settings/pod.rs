@@ -246,11 +246,13 @@ impl<'a> Settings<'a> {
         let has_limits = |all: &[Container]| all.iter().any(|container| container.memory_limit_mib.is_some());
         let (view, Launch { program, memory_mib, .. }) = (stack.managed.view()?, &mut self.launch);
         let old = view.vms.get(&self.vm).and_then(|vm| Some(vm.spec.as_ref()?.is.at_next_boot()));
-        let old = old.filter(|old| old.memory_mib == *memory_mib).and_then(|old| old.guest?.program().ok());
-        let runs_without =
-            old.is_some_and(|old| old.containers.len() == program.containers.len() && !has_limits(&old.containers));
+        let has_same_size = old.as_ref().is_some_and(|old| old.memory_mib == *memory_mib);
+        let old = old.and_then(|old| old.guest?.program().ok()).unwrap_or_default().containers;
+        if !has_limits(&program.containers) || has_limits(&old) {
+            return Ok(());
+        }
+        let runs_without = has_same_size && old.len() == program.containers.len();
         let remedy = match features::check_all(&view, &[Feature::MEMORY_LIMITS]) {
-            _ if !has_limits(&program.containers) => return Ok(()),
             Err(lack) => lack.to_string(),
             Ok(()) if runs_without && !is_recreated => "lockstep compose up -d --force-recreate".into(),
             Ok(()) => return Ok(()),
