@@ -316,6 +316,20 @@ impl DiskPair {
     pub fn stops(&mut self) {
         // On a busy machine, a database takes longer than usual to end.
         self.operates(&["stop", "--grace", "100"]);
+        self.ends();
+    }
+
+    /// The same while its storage is gone. The command fails if the guest had writes that were not stable yet.
+    #[track_caller]
+    pub fn stops_without_storage(&mut self) {
+        let output = self.pair.lockstep(self.live, &["stop", &self.pair.consoles[self.live]]);
+        let names_loss = String::from_utf8_lossy(&output.stderr).contains("writes were lost");
+        assert_eq!(output.status.success(), !names_loss, "{output:?}");
+        self.ends();
+    }
+
+    #[track_caller]
+    fn ends(&mut self) {
         for side in self.running() {
             let process = self.pair.side_mut(side);
             assert!(process.ends().unwrap().success(), "{:?}", process.said());

@@ -103,7 +103,7 @@ fn next_step<'a>(view: &View, (name, vm): (&str, &Vm), me: &str, own: Option<&'a
 }
 
 /// Sends these processes SIGTERM, and waits for their end.
-async fn end(processes: Vec<Process>, limit: Duration) {
+pub(crate) async fn end_all(processes: Vec<Process>, limit: Duration) {
     processes.iter().for_each(Process::terminate);
     let began = Instant::now();
     while processes.iter().any(Process::runs_here) && began.elapsed() < limit {
@@ -113,7 +113,7 @@ async fn end(processes: Vec<Process>, limit: Duration) {
 
 /// Ends the replicas that could not move.
 pub(super) async fn end_replicas(replicas: Vec<Process>) {
-    end(replicas, MAX_GRACE + STORAGE_TIMEOUT).await;
+    end_all(replicas, MAX_GRACE + STORAGE_TIMEOUT).await;
 }
 
 /// Whether a volume that a VM uses still has the node at `address` in its chain, and could do without it.
@@ -210,7 +210,7 @@ impl Shutdown {
     pub(super) async fn end_node(&self, node: Option<Process>, address: &str, sessions: Arc<Sessions>) {
         self.await_none(|stage| stage == Some(Stage::Vms)).await;
         let Some(node) = node else { return };
-        end(vec![node], STORAGE_TIMEOUT).await;
+        end_all(vec![node], STORAGE_TIMEOUT).await;
         let known = Known::unread(lockstep_arbiter::catalogue::over(sessions));
         let removed = async {
             while self.has_other(|stage| stage != Some(Stage::Storage)).await

@@ -372,6 +372,7 @@ fn without_the_records_no_loss_is_survived_and_the_way_out_is_named() {
     says(
         &health,
         Severity::Outage,
-        "no answer. Start c. If a majority of the hosts is gone for good, run `lockstep cluster recover`",
+        "no answer. Start c. If their addresses have changed: lockstep cluster readdress. \
+         If a majority of the hosts is gone for good, run `lockstep cluster recover`",
     );
 }

@@ -25,13 +25,15 @@ use super::record::Arbiters;
 use super::reporter::Reporter;
 use super::{copies, seats};
 use crate::agent::process_table::processes_of;
-use crate::agent::shutdown::Shutdown;
+use crate::agent::shutdown::{Shutdown, end_all};
 use crate::local_system::background_io::Background;
 use crate::local_system::report::Service;
 use crate::local_system::supervisor::{Launch, Lifetime, Supervised, installed_program};
 use crate::local_system::{process, shutdown};
 use crate::state::watcher::Following;
 
+/// How long the agent's processes are awaited after their signal.
+const END_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two looks at the processes, and at a group of arbiters that is changing.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Time between two looks at a cluster in which nothing changes.
@@ -105,7 +107,7 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
     processes.agent.supervised.stop().await;
     processes.arbiter.supervised.stop().await;
     if matches!(end, Ok(End::Removed)) {
-        end_agents_processes();
+        end_agents_processes().await;
         let _ = local::keep_former_keys().inspect_err(|error| note!("cannot keep a copy of the old keys: {error}"));
         local::forget_cluster()?;
     }
@@ -113,9 +115,10 @@ pub async fn run(me: &Membership, announce: impl AsyncFnOnce(Arbiters)) -> anyho
 }
 
 /// Ends the storage node, the published ports and the replicas, which can reach nobody any more.
-fn end_agents_processes() {
+/// Their successors need their ports.
+async fn end_agents_processes() {
     let all = processes_of(&Path::new(DATA).join("agent")).unwrap_or_default();
-    all.into_iter().for_each(|pid| process::Process::of(pid).terminate());
+    end_all(all.into_iter().map(process::Process::of).collect(), END_TIMEOUT).await;
 }
 
 /// Waits until `lockstep cluster recover` needs the host's files.
@@ -259,7 +262,7 @@ impl Processes {
             let has_moved = |now: &Member| before.with_id(&now.id).is_some_and(|(_, then)| then.address != now.address);
             if has_moved(me) {
                 self.agent.supervised.stop().await;
-                end_agents_processes();
+                end_agents_processes().await;
             }
             if roster.members.values().any(has_moved) {
                 self.arbiter.supervised.stop().await;

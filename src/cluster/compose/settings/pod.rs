@@ -257,7 +257,7 @@ impl<'a> Settings<'a> {
             Ok(()) if runs_without && !is_recreated => "lockstep compose up -d --force-recreate".into(),
             Ok(()) => return Ok(()),
         };
-        note!("warning: in `{}`, a service beyond its `mem_limit` can get another one killed ({remedy})", self.vm);
+        note!("in `{}`, a service beyond its `mem_limit` can still get another one killed ({remedy})", self.vm);
         program.containers.iter_mut().for_each(|container| container.memory_limit_mib = None);
         Ok(())
     }
