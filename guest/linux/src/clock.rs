@@ -40,6 +40,29 @@ pub fn wall_ns() -> u64 {
     now_ns() + wall_offset_ns()
 }
 
+/// The start of the last microsecond that a program has read from the wall clock, and how often it was read.
+pub static LAST_MICROSECOND: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
+/// After more reads of one microsecond, programs do not see the next.
+pub const MAX_READS: u64 = 10;
+
+/// [`wall_ns`] as a program reads it. libuuid gives the eleventh UUID of a microsecond the time of the next one, and
+/// repeats that UUID if it then reads that time. Natively it is too slow for this, but here its work takes no time.
+pub fn wall_ns_for_program() -> u64 {
+    let [start, reads] = &LAST_MICROSECOND;
+    loop {
+        let now = wall_ns();
+        match now.wrapping_sub(start.load(Relaxed)) {
+            ..1000 => _ = reads.fetch_add(1, Relaxed),
+            1000..2000 if reads.load(Relaxed) > MAX_READS => continue,
+            _ => {
+                start.store(now - now % 1000, Relaxed);
+                reads.store(1, Relaxed);
+            }
+        }
+        return now;
+    }
+}
+
 /// When the machine booted: seconds since 1970 UTC.
 pub fn boot_s() -> u64 {
     wall_offset_ns() / 1_000_000_000

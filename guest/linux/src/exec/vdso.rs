@@ -23,6 +23,8 @@ const MULTIPLICATIONS: u64 = READ_NS * 6 / 3;
 core::arch::global_asm!(
     include_str!("vdso.s"),
     told = sym clock::TOLD_NS,
+    microsecond = sym clock::LAST_MICROSECOND,
+    max_reads = const clock::MAX_READS,
     step = const READ_NS,
     delay = const MULTIPLICATIONS,
     page = sym LOCKSTEP_SAFEPOINT,

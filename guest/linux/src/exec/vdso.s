@@ -96,6 +96,29 @@ vdso_now:
 vdso_now_end:
     ret
 
+vdso_wall:                              // like `clock::wall_ns_for_program`: the time in rax
+    call vdso_now
+    add rax, [r9 + 8]
+    mov r8d, offset {microsecond}
+    mov rdx, rax
+    sub rdx, [r8]
+    cmp rdx, 1000
+    jb 2f
+    cmp rdx, 2000
+    jae 1f
+    cmp qword ptr [r8 + 8], {max_reads}
+    ja vdso_wall
+1:  mov r9, rax
+    xor edx, edx
+    mov ecx, 1000
+    div rcx
+    mov rax, r9
+    sub r9, rdx
+    mov [r8], r9
+    mov qword ptr [r8 + 8], 0
+2:  add qword ptr [r8 + 8], 1
+    ret
+
 vdso_clock_gettime:                     // edi: the clock, rsi: pointer to the result
     cmp edi, 7
     ja 3f
@@ -106,8 +129,7 @@ vdso_clock_gettime:                     // edi: the clock, rsi: pointer to the r
     jnz 1f
     test dl, 0x21                       // CLOCK_REALTIME, _COARSE
     jz 3f
-    call vdso_now
-    add rax, [r9 + 8]
+    call vdso_wall
     jmp 2f
 1:  call vdso_now
 2:  xor edx, edx
@@ -126,8 +148,7 @@ vdso_clock_gettime:                     // edi: the clock, rsi: pointer to the r
 vdso_gettimeofday:                      // rdi: pointer to the result or null; rsi: pointer to the time zone or null
     test rdi, rdi
     jz 1f
-    call vdso_now
-    add rax, [r9 + 8]
+    call vdso_wall
     xor edx, edx
     mov ecx, 1000000000
     div rcx

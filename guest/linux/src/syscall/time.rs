@@ -20,7 +20,7 @@ use crate::{sched, signal};
 /// The time of a clock of `clock_gettime`.
 fn read_clock(id: u64) -> Answer {
     match id as u32 {
-        0 | 5 | 8 | 11 => Ok(clock::wall_ns()),
+        0 | 5 | 8 | 11 => Ok(clock::wall_ns_for_program()),
         1 | 4 | 6 | 7 | 9 => Ok(clock::now_ns()),
         id if matches!(id, 2 | 3) || (id as i32) < 0 => {
             // Processor time is accounted with the coarse clock, which this brings up to date.
@@ -41,7 +41,7 @@ pub fn clock_getres(r: &mut Registers) -> Answer {
 }
 
 pub fn gettimeofday(r: &mut Registers) -> Answer {
-    let [s, ns] = timespec(clock::wall_ns());
+    let [s, ns] = timespec(clock::wall_ns_for_program());
     user::put_option(r.rdi, [s, ns / 1000])?;
     user::put_option(r.rsi, 0u64).map(|()| 0)
 }
