@@ -21,9 +21,9 @@ pub fn emulate(registers: &mut Registers) -> bool {
     let mut split = |value: u64| (registers.rax, registers.rdx) = (value & 0xffff_ffff, value >> 32);
     match trapped {
         // 1 GHz, from the same clock as all other time.
-        Trapped::Rdtsc => split(clock::now_ns()),
+        Trapped::Rdtsc => split(clock::counter_ns()),
         Trapped::Rdtscp => {
-            split(clock::now_ns());
+            split(clock::counter_ns());
             registers.rcx = 0;
         }
         Trapped::Cpuid => cpuid(registers),
