@@ -74,6 +74,23 @@ fn the_debian_package_works_outside_the_checkout() {
     };
     assert!(installed(&["demo", "--count", "10", "--pace", "20ms"]).contains("every number once"));
     assert_eq!(installed(&["run", "--", "/bin/busybox", "echo", "hello"]), "hello\n");
+    let licences = fs::read_to_string(root.join("usr/share/doc/lockstep/LICENSE-THIRD-PARTY")).expect("the licences");
+    for text in ["======== ring v", "======== iced-x86 v", "Tokio Contributors"] {
+        assert!(licences.contains(text), "{text}");
+    }
+}
+
+#[test]
+fn a_licence_that_is_not_accepted_is_named() {
+    let output = Command::new("packaging/licenses").env("ACCEPTED", "Apache-2.0").output().expect("it runs");
+    let said = String::from_utf8_lossy(&output.stderr);
+    // `Apache-2.0 AND ISC`, `MIT`, and `MIT OR Apache-2.0`.
+    assert_eq!(
+        ["ring", "tokio", "serde"].map(|name| said.contains(&format!(" of {name} v"))),
+        [true, true, false],
+        "{said}"
+    );
+    assert!(!output.status.success());
 }
 
 /// At each start, systemd gives a unit's `StateDirectory` to the unit's user, with everything in it.
