@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use support::computers::Computers;
+use support::computers::{Computers, Layout};
 use support::readme::{HOSTS, is_whole, status};
 use support::registry::{Image, Layer, Registry};
 use support::{PATIENCE, eventually};
@@ -106,7 +106,7 @@ fn a_connection_between_services_survives_the_loss_of_each_host() {
     let registry = Registry::start();
     let redis = Layer::default().programs(&["/usr/bin/redis-server"]).file("relay", relay()).gzip();
     registry.push("redis:7", &Image::busybox(json!({ "Env": ["PATH=/usr/bin:/bin"] })).with(redis));
-    let mut computers = Computers::cluster(&["a", "b", "c", "you"], 3);
+    let mut computers = Computers::cluster_in(Layout::Lan, &["a", "b", "c", "you"], 3);
     computers.reach_registry("you", &registry);
     computers.start_typing("you", "cat >compose.yaml", COUNTER, true).ends().unwrap();
     computers.run("you", "lockstep compose up -d");

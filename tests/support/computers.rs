@@ -28,6 +28,8 @@ pub enum Layout {
     RoutedWithSystemd,
     /// The same, and each runs the real systemd in a container.
     Booted,
+    /// Like `RoutedWithSystemd`, but they are 10.0.0.1, 10.0.0.2 and so on, and all are on one switch.
+    Lan,
 }
 
 /// The computers. All their processes end when this is dropped.
@@ -93,6 +95,7 @@ impl Computers {
             Layout::Routed => "routed",
             Layout::RoutedWithSystemd => "systemd",
             Layout::Booted => "booted",
+            Layout::Lan => "lan",
         };
         let mut init = Command::new("unshare");
         init.args(["--mount", "--net", "--pid", "--fork", "--kill-child=TERM", "--mount-proc"]);
@@ -109,7 +112,12 @@ impl Computers {
 
     /// Boots computers with systemd, and makes a cluster of the first `hosts`. The others log in as operators.
     pub fn cluster(names: &[&str], hosts: usize) -> Self {
-        let computers = Self::up(Layout::RoutedWithSystemd, names);
+        Self::cluster_in(Layout::RoutedWithSystemd, names, hosts)
+    }
+
+    /// The same in another layout.
+    pub fn cluster_in(layout: Layout, names: &[&str], hosts: usize) -> Self {
+        let computers = Self::up(layout, names);
         let join = computers.start(names[0], "lockstep cluster init").line_with("lockstep cluster join");
         for (index, name) in names.iter().enumerate().skip(1) {
             computers.run(name, &if index < hosts { join.clone() } else { join.replace(" join ", " login ") });

@@ -14,22 +14,20 @@ use tempfile::TempDir;
 
 use super::eventually;
 use super::process::{Process, program};
-use super::site::{NAMES, Namespace, Site, guests_address};
+use super::site::{BUILDER, NAMES, Namespace, Site, guests_address};
 
 /// The hosts.
 pub const HOSTS: [usize; 3] = [0, 1, 2];
 /// The operator's computer, where the clients are.
 pub const OPERATOR: usize = 3;
 
-/// Sets up a computer, and keeps its namespaces. $1: its directory, $2: its name.
+/// Sets up a computer, and keeps its namespaces. $1: its directory, $2: its name, $3: the [`BUILDER`].
 const BOOT: &str = r#"cd "$1"
-mkdir -p etc work lib home
-mount -t overlay overlay -o "lowerdir=/etc,upperdir=$1/etc,workdir=$1/work" /etc
-mkdir -p /etc/lockstep
+sh -c "$3" builder host "$2" "$1" /etc
+mkdir -p lib home /etc/lockstep
 mount -t tmpfs tmpfs /etc/lockstep
 mount --bind lib /var/lib
 mount -t tmpfs tmpfs /run
-echo "$2" >/proc/sys/kernel/hostname
 echo booted >&2
 exec sleep infinity"#;
 
@@ -74,7 +72,7 @@ impl Cluster {
             let own = cluster.directory().join(computer.to_string());
             std::fs::create_dir(&own)?;
             let mut command = Command::new("unshare");
-            command.args(["--mount", "--uts", "sh", "-ec", BOOT, "sh"]).arg(own).arg(name);
+            command.args(["--mount", "--uts", "sh", "-ec", BOOT, "sh"]).arg(own).args([name, BUILDER]);
             let process = Process::start(name, command, Some(&cluster.network(computer)))?;
             process.hears("that it has booted", |line| (line == "booted").then_some(()))?;
             cluster.computers.push(process);

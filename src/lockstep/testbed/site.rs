@@ -26,7 +26,7 @@ use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::process::run;
+use super::process::{confine, run};
 
 /// The guest's address.
 pub const GUEST: &str = "10.9.0.2";
@@ -63,6 +63,9 @@ fn manage_address(host: usize) -> String {
 pub fn arbiter_address(arbiter: usize) -> String {
     format!("10.9.2.{}", arbiter + 21)
 }
+
+/// The script that builds hosts and their networks.
+pub(super) const BUILDER: &str = include_str!("builder.sh");
 
 /// Waits until standard input is closed. Then ends all processes in the namespaces, which would keep them, and removes
 /// the namespaces. A subshell does it, because an interruption kills all children of this process.
@@ -231,7 +234,6 @@ impl Site {
         let mut namespaces: Vec<Namespace> = machines.iter().map(|machine| namespace(&name, *machine)).collect();
         namespaces.push(Namespace(format!("{name}-switch")));
         let site = Site { name, _remover: Remover::start(&namespaces)? };
-        let switch = site.switch();
         for namespace in &namespaces {
             run(&format!("ip netns add {namespace}"))?;
             run(&format!("ip -n {namespace} link set lo up"))?;
@@ -239,12 +241,10 @@ impl Site {
             // without that firewall does not have this setting.
             let _ = namespace.within(|| std::fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "0"))?;
         }
-        for bridge in ["guests", "channel", "manage"] {
-            run(&format!("ip -n {switch} link add {bridge} up type bridge mcast_snooping 0"))?;
+        // The addresses are those of observers, whom no cut link affects.
+        for switch in ["guests", "channel 10.9.1.254", "manage 10.9.2.254"] {
+            build(&site.switch(), &format!("switch {switch}"))?;
         }
-        // The addresses of observers, whom no cut link affects.
-        run(&format!("ip -n {switch} address add 10.9.1.254/24 dev channel"))?;
-        run(&format!("ip -n {switch} address add 10.9.2.254/24 dev manage"))?;
         for machine in machines {
             match machine {
                 Machine::Host(host) => {
@@ -252,11 +252,10 @@ impl Site {
                     site.plug(machine, "channel", &port(Cable::Channel(host)), Some(channel_address(host)))?;
                     site.plug(machine, "manage", &port(Cable::Manage(host)), Some(manage_address(host)))?;
                     let namespace = site.host(host);
-                    run(&format!("ip -n {namespace} link add bridge up type bridge mcast_snooping 0"))?;
+                    build(&namespace, &format!("switch bridge {}", guests_address(host)))?;
                     run(&format!("ip -n {namespace} tuntap add tap0 mode tap"))?;
                     run(&format!("ip -n {namespace} link set tap0 master bridge up"))?;
-                    run(&format!("ip -n {namespace} link set guests master bridge"))?;
-                    run(&format!("ip -n {namespace} address add {}/24 dev bridge", guests_address(host)))?;
+                    run(&format!("ip -n {namespace} link set guests master bridge up"))?;
                 }
                 Machine::Arbiter(arbiter) => {
                     let address = arbiter_address(arbiter);
@@ -270,14 +269,8 @@ impl Site {
 
     /// Connects a machine's device `network` with the network's bridge.
     fn plug(&self, machine: Machine, network: &str, port: &str, address: Option<String>) -> anyhow::Result<()> {
-        let (namespace, switch) = (self.namespace(machine), self.switch());
-        run(&format!("ip link add {network} netns {namespace} type veth peer name {port} netns {switch}"))?;
-        run(&format!("ip -n {switch} link set {port} master {network} up"))?;
-        run(&format!("ip -n {namespace} link set {network} up"))?;
-        match address {
-            Some(address) => run(&format!("ip -n {namespace} address add {address}/24 dev {network}")),
-            None => Ok(()),
-        }
+        let (namespace, address) = (self.namespace(machine), address.unwrap_or_default());
+        build(&self.switch(), &format!("plug /run/netns/{namespace} {network} {network} {port} {address}"))
     }
 
     /// A machine's namespace.
@@ -339,6 +332,15 @@ impl Site {
     pub fn free_channel(&self) -> anyhow::Result<()> {
         [0, 1].into_iter().try_for_each(|host| run(&format!("tc -n {} qdisc delete dev channel root", self.host(host))))
     }
+}
+
+/// Runs a command of the [`BUILDER`] in a namespace.
+fn build(namespace: &Namespace, words: &str) -> anyhow::Result<()> {
+    let mut command = Command::new("sh");
+    confine(command.args(["-c", BUILDER, "builder"]).args(words.split_whitespace()), Some(namespace))?;
+    let output = command.stdin(Stdio::null()).output().context("cannot start a shell")?;
+    ensure!(output.status.success(), "`{words}`: {}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
 }
 
 fn namespace(site: &str, machine: Machine) -> Namespace {
