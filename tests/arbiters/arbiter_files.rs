@@ -46,6 +46,10 @@ fn one_process_wins_each_generation() {
 
 #[test]
 fn a_claimant_killed_at_any_moment_leaves_a_register_that_works() {
+    // The contenders of all tests begin here.
+    if let Ok(uri) = std::env::var("CONTENDER_URI") {
+        return kinds::contend_at(&uri);
+    }
     kinds::a_claimant_killed_at_any_moment_leaves_a_register_that_works(&Directory::new(), 30);
 }
 

@@ -128,21 +128,19 @@ pub fn one_thread_wins_each_generation(place: &dyn Place) {
     assert_eq!(shared.read(VM).unwrap().unwrap().generation, last);
 }
 
-/// The process of a contender, for other tests. Does nothing without its environment variables.
-#[test]
-fn a_contender_claims_generation_after_generation() {
+/// The process of a [`contender`].
+pub fn contend_at(uri: &str) {
     let read = |name| std::env::var(name).ok();
-    let Some(uri) = read("CONTENDER_URI") else { return };
     let number = |name| read(name).expect("a number").parse::<u64>().expect("a number");
     let (host, last) = (number("CONTENDER_HOST"), number("CONTENDER_LAST"));
-    let contended = contend(open(&uri).as_ref(), host, 1, |generation| generation > last);
+    let contended = contend(open(uri).as_ref(), host, 1, |generation| generation > last);
     println!("won {:?}", contended.won);
 }
 
 /// Starts a process that claims the generations up to `last` as `host`.
 pub fn contender(place: &dyn Place, host: u64, last: u64) -> Child {
     Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "kinds::a_contender_claims_generation_after_generation", "--nocapture"])
+        .args(["--exact", "arbiter_files::a_claimant_killed_at_any_moment_leaves_a_register_that_works", "--nocapture"])
         .env("CONTENDER_URI", place.uri())
         .env("CONTENDER_HOST", host.to_string())
         .env("CONTENDER_LAST", last.to_string())

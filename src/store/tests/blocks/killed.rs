@@ -68,10 +68,8 @@ fn write_on(volume: &StoredVolume, name: &str, events: &mpsc::Receiver<Event>) {
     }
 }
 
-/// The process that gets killed. Without its variable, this is no test.
-#[test]
-fn writer() {
-    let Some(directory) = std::env::var_os(DIRECTORY) else { return };
+/// The process that gets killed.
+fn writer(directory: std::ffi::OsString) {
     // An error in one thread must not go unnoticed while the other one goes on.
     std::panic::set_hook(Box::new(|panic| {
         eprintln!("{panic}");
@@ -89,6 +87,9 @@ fn writer() {
 
 #[test]
 fn a_killed_process_loses_nothing_that_was_flushed() {
+    if let Some(directory) = std::env::var_os(DIRECTORY) {
+        return writer(directory);
+    }
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
     for name in ["a", "b"] {
@@ -99,7 +100,7 @@ fn a_killed_process_loses_nothing_that_was_flushed() {
     let mut flushed = [0, 0];
     for round in 0..20 {
         let mut writer = Process::new(std::env::current_exe().unwrap())
-            .args(["--exact", "killed::writer", "--nocapture"])
+            .args(["--exact", "killed::a_killed_process_loses_nothing_that_was_flushed", "--nocapture"])
             .env(DIRECTORY, directory.path())
             .stdout(Stdio::piped())
             .spawn()

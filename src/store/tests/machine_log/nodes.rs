@@ -33,10 +33,8 @@ fn addresses(base: &Path) -> Addresses {
     Arc::new(move |node: NodeId| fs::read_to_string(base.join(format!("{}.address", node.0))).ok())
 }
 
-/// The process of a node. Other tests start it; otherwise it does nothing.
-#[test]
-fn storage_node() {
-    let Some(directory) = std::env::var_os(NODE).map(PathBuf::from) else { return };
+/// The process of a node.
+fn storage_node(directory: PathBuf) {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let listener = Listener::bind("127.0.0.1:0", Service::Storage).await.unwrap();
         let base = directory.parent().unwrap();
@@ -76,7 +74,7 @@ impl Nodes {
         let directory = self.base.path().join(node.to_string());
         fs::create_dir_all(&directory).unwrap();
         let process = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "nodes::storage_node"])
+            .args(["--exact", "nodes::a_flipped_bit_is_repaired_from_another_node"])
             .env(NODE, directory)
             .stdout(Stdio::null())
             .spawn();
@@ -177,6 +175,10 @@ async fn log_on(nodes: &Nodes) -> LogAccess {
 
 #[test]
 fn a_flipped_bit_is_repaired_from_another_node() {
+    // The nodes of all tests begin here.
+    if let Some(directory) = std::env::var_os(NODE) {
+        return storage_node(directory.into());
+    }
     let nodes = Nodes::start();
     let directory = nodes.base.path().join(format!("0/logs/{LOG:016x}"));
     let segment = || {
