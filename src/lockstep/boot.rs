@@ -42,6 +42,10 @@ pub fn boot(name: &str, launch: &Launch, disk: Option<&DiskPort>, unkept: Unkept
         Guest::Linux { root, kernel } => {
             let linux = linux_program(launch, root, disk, unkept)?;
             let command_line = linux_command_line(launch, &linux, kernel.is_none(), net.as_ref(), name_servers);
+            anyhow::ensure!(
+                option_env!("LOCKSTEP_WITHOUT_LINUX").is_none(),
+                "this is the build of scripts/demo, which runs no Linux programs: cargo build --release"
+            );
             let image = kernel.as_deref().map_or_else(|| Ok(guest::LINUX.to_vec()), read_image)?;
             let what = kernel.as_ref().map_or("the Linux program".into(), |path| path.display().to_string());
             (what, image, command_line, Some(linux.root))

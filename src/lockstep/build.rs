@@ -21,6 +21,9 @@ const NOT_INHERITED: [&str; 9] = [
     "CARGO_MAKEFLAGS",
 ];
 
+/// Set by `scripts/demo`. The kernel for Linux programs takes a quarter of a first build.
+const WITHOUT_LINUX: &str = "LOCKSTEP_WITHOUT_LINUX";
+
 fn main() {
     let variable = |name: &str| env::var_os(name).unwrap_or_else(|| panic!("cargo sets {name}"));
     let guest = Path::new(&variable("CARGO_MANIFEST_DIR")).join("guest");
@@ -36,9 +39,11 @@ fn main() {
         }
     }
 
+    println!("cargo::rerun-if-env-changed={WITHOUT_LINUX}");
+    let has_linux = env::var_os(WITHOUT_LINUX).is_none();
     let mut cargo = Command::new(variable("CARGO"));
     cargo.current_dir(&guest);
-    cargo.args(["images", "--target-dir"]).arg(&target_dir);
+    cargo.args([if has_linux { "images" } else { "demo-image" }, "--target-dir"]).arg(&target_dir);
     for name in NOT_INHERITED {
         cargo.env_remove(name);
     }
@@ -54,8 +59,14 @@ fn main() {
     println!("cargo::rustc-env=LOCKSTEP_OPT_LEVEL={}", variable("OPT_LEVEL").display());
     let images = target_dir.join(TARGET).join("release");
     println!("cargo::rustc-env=LOCKSTEP_GUEST_ELF={}", images.join("lockstep-guest").display());
-    println!("cargo::rustc-env=LOCKSTEP_LINUX_ELF={}", images.join("lockstep-linux").display());
-    println!("cargo::rustc-env=LOCKSTEP_STRESS_ELF={}", images.join("lockstep-stress").display());
+    let empty = out_dir.join("empty");
+    std::fs::write(&empty, "").expect("OUT_DIR is writable");
+    for (variable, image) in [("LOCKSTEP_LINUX_ELF", "lockstep-linux"), ("LOCKSTEP_STRESS_ELF", "lockstep-stress")] {
+        println!(
+            "cargo::rustc-env={variable}={}",
+            if has_linux { images.join(image) } else { empty.clone() }.display()
+        );
+    }
     // For the test that boots the guide's example.
     println!("cargo::rustc-env=LOCKSTEP_HELLO_ELF={}", images.join("hello").display());
 }
