@@ -8,6 +8,7 @@ use vm_memory::GuestMemoryError;
 use crate::any::{AnyBlank, AnyError, AnyMachine};
 use crate::machine::boot::BootError;
 use crate::machine::pages::Pages;
+use crate::machine::process::ProcessError;
 use crate::machine::snapshot::{Boot, MachineState, StateError};
 use crate::machine::vcpu::KvmError;
 use crate::machine::{Backend, MachineError, Tracking};
@@ -71,5 +72,31 @@ impl AnyBlank {
     /// The machine that continues from `state`. The clocks of a stock machine make up for the state's `age` at once.
     pub fn finish(self, state: &MachineState, age: Duration) -> Result<AnyMachine, MachineError> {
         Ok(self.resume(state, age)?)
+    }
+}
+
+/// The released functions of both back ends fail with a [`KvmError`].
+impl From<ProcessError> for KvmError {
+    fn from(error: ProcessError) -> Self {
+        use ProcessError::*;
+        let failed = |what, code| KvmError::Failed { what, code };
+        match error {
+            OldHost => KvmError::Missing("a processor with FSGSBASE and XSAVE under Linux 5.9 or later"),
+            SealedVdso => KvmError::Missing("a kernel that does not seal the vDSO (CONFIG_MSEAL_SYSTEM_MAPPINGS)"),
+            FileSizeLimit => KvmError::Missing("a file size limit (ulimit -f) above the guest's memory"),
+            ProcessCount => KvmError::Missing("a number from 1 to 64 in LOCKSTEP_PROCESSES"),
+            Call(call, error) => {
+                KvmError::Call { call, source: kvm_ioctls::Error::new(error.raw_os_error().unwrap_or(nix::libc::EIO)) }
+            }
+            Damaged(address) => failed("the guest has damaged its process, at", address),
+            Ended(status) => failed("a process of the guest has ended, with the status", status),
+            IgnoresSignal(signal) => failed("a process of the guest ignores the signal", signal),
+            ReservedAddress(address) => failed("the guest maps an address that its process needs:", address),
+            NoPage(address) => {
+                failed("the host has no memory, or cannot read the root image, for the address", address)
+            }
+            UnknownInstruction(address) => failed("only KVM can execute the guest's instruction at", address),
+            WritesWatched(address) => failed("the guest writes to watched memory, in its instruction at", address),
+        }
     }
 }

@@ -149,6 +149,7 @@ impl Drop for DirtyLog {
         let mut collector = self.pages.collector();
         collector.resting.remove(&self.number);
         collector.copiers.remove(&self.number);
+        self.pages.inner.vm.opened().filter(|_| collector.copiers.is_empty()).inspect(|opened| opened.reset(false));
         if collector.logging
             && collector.digest.is_none()
             && collector.copiers.is_empty()
@@ -208,6 +209,8 @@ impl Pages {
             self.inner.vm.log_written_pages(true)?;
             collector.logging = true;
         }
+        // The receiver may have other contents than those that were hashed.
+        self.inner.vm.opened().inspect(|opened| opened.reset(true));
         let number = collector.next_copier;
         collector.next_copier += 1;
         collector.copiers.insert(number, Bitmap::default());
@@ -270,17 +273,30 @@ impl Pages {
     /// # Panics
     /// If there is no such page.
     pub fn read(&self, page: u32, bytes: &mut [u8; PAGE as usize]) {
-        match self.readable(page) {
-            Some(from) => from.read_slice(bytes, 0).expect("it has the size of a page"),
-            None => bytes.fill(0),
-        }
+        self.copy(page, move || {
+            match self.readable(page) {
+                Some(from) => from.read_slice(bytes, 0).expect("it has the size of a page"),
+                None => bytes.fill(0),
+            }
+            &bytes[..]
+        });
     }
 
     /// The same, to the end of `bytes`.
     pub fn append_to(&self, page: u32, bytes: &mut Vec<u8>) {
-        match self.readable(page) {
-            Some(from) => from.write_all_volatile_to(0, bytes, PAGE as usize).expect("it has the size of a page"),
-            None => bytes.extend_from_slice(&[0; PAGE as usize]),
+        self.copy(page, move || {
+            match self.readable(page) {
+                Some(from) => from.write_all_volatile_to(0, bytes, PAGE as usize).expect("it has the size of a page"),
+                None => bytes.extend_from_slice(&[0; PAGE as usize]),
+            }
+            &bytes[bytes.len() - PAGE as usize..]
+        });
+    }
+
+    fn copy<'a>(&self, page: u32, read: impl FnOnce() -> &'a [u8]) {
+        match self.inner.vm.opened() {
+            Some(opened) => opened.copy(page as usize, read),
+            None => _ = read(),
         }
     }
 
@@ -294,7 +310,7 @@ impl Pages {
     pub(super) fn take_for_digest(&self, may_keep: bool) -> Result<Vec<u64>, KvmError> {
         let mut collector = self.collector();
         let empties = !may_keep || collector.retention.before_digest(Instant::now());
-        self.inner.collect_by(&mut collector, if empties { Vm::take_written_pages } else { Vm::written_pages })?;
+        self.inner.collect_by(&mut collector, empties)?;
         collector.stretch = collector.logging.then(Bitmap::default);
         let Some(mut written) = collector.digest.as_mut().map(std::mem::take) else { return Ok(Vec::new()) };
         if collector.used.is_none() {
@@ -387,17 +403,18 @@ impl Inner {
 
     /// Reads both records of written pages, and adds them to all bitmaps.
     fn collect(&self, collector: &mut Collector) -> Result<(), KvmError> {
-        self.collect_by(collector, Vm::take_written_pages)
+        self.collect_by(collector, true)
     }
 
-    fn collect_by(
-        &self,
-        collector: &mut Collector,
-        read_log: fn(&Vm) -> Result<Vec<u64>, KvmError>,
-    ) -> Result<(), KvmError> {
-        let mut written = Bitmap(if collector.logging { read_log(&self.vm)? } else { Vec::new() });
-        written.add(&memory::take_written(self.ram.low()));
-        collector.accumulators().for_each(|accumulator| accumulator.add(&written.0));
+    fn collect_by(&self, collector: &mut Collector, empties: bool) -> Result<(), KvmError> {
+        let (of_guest, spared) = if collector.logging { self.vm.read_log(empties)? } else { Default::default() };
+        let (mut written, of_host) = (Bitmap(of_guest), memory::take_written(self.ram.low()));
+        let Collector { digest, stretch, used, copiers, .. } = collector;
+        written.add(&of_host);
+        digest.iter_mut().chain(stretch).chain(used).for_each(|bitmap| bitmap.add(&written.0));
+        spared.into_iter().for_each(|page| written.remove(page));
+        written.add(&of_host);
+        copiers.values_mut().for_each(|bitmap| bitmap.add(&written.0));
         Ok(())
     }
 }

@@ -363,12 +363,17 @@ impl Machine {
         loop {
             self.set_traps().map_err(failed("set breakpoints"))?;
             let exit = self.vcpu.run();
-            if let (Some(debug), Some(vm)) = (&mut self.debug, &watched_vm)
-                && debug.has_run(vm, exit.as_ref().err()).map_err(failed("watch memory"))?
-            {
-                return Err(self.writes_watched());
-            }
-            let exit = exit.map_err(failed("run the vCPU"))?;
+            let was_protected = match (&mut self.debug, &watched_vm) {
+                (Some(debug), Some(vm)) => debug.has_run(vm).map_err(failed("watch memory"))?,
+                _ => false,
+            };
+            let exit = match exit {
+                Ok(exit) => exit,
+                Err(error) => {
+                    let is_watched = was_protected && self.vcpu.is_memory_fault(&error);
+                    return Err(if is_watched { self.writes_watched() } else { failed("run the vCPU")(error) });
+                }
+            };
             match exit {
                 Exit::Interrupted => {
                     interface.interrupted(self.at).inspect_err(|_| self.between_points = true)?;

@@ -73,13 +73,6 @@ pub enum KvmError {
     },
 }
 
-impl KvmError {
-    /// Whether the guest cannot run because it writes to memory that the host has [protected](Vm::protect).
-    pub(super) fn is_memory_fault(&self) -> bool {
-        kvm::is_memory_fault(self) || matches!(self, KvmError::Failed { what: process::WRITES_PROTECTED, .. })
-    }
-}
-
 pub(crate) fn failed(call: &'static str) -> impl FnOnce(kvm_ioctls::Error) -> KvmError {
     move |source| KvmError::Call { call, source }
 }
@@ -243,6 +236,11 @@ impl Vcpu {
             self.vm.forget_translations()?;
         }
         self.processor.run()
+    }
+
+    /// Whether the last run has failed, with this `error`, because the guest writes to [protected](Vm::protect) memory.
+    pub(super) fn is_memory_fault(&mut self, error: &KvmError) -> bool {
+        self.processor.is_memory_fault(error)
     }
 
     /// Completes the access of the last exit without running the guest, so that the registers are valid. False: the

@@ -11,10 +11,12 @@
 //! | `interpreter` | executes one instruction, or delivers an exception |
 //! | `stub` | starts a stub, confines it, and talks to it |
 //! | `shadow` | keeps a stub's mappings equal to an address space of the guest |
+//! | `storm` | stops logging single pages while the guest writes many |
 //! | `spaces` | the shadows of all stubs, for all threads |
 //! | `placement` | chooses the host's processors for the stubs |
 //! | `vcpu` | runs the guest from exit to exit |
 
+mod error;
 mod interpreter;
 mod paging;
 mod physical;
@@ -22,35 +24,33 @@ mod placement;
 mod registers;
 mod shadow;
 mod spaces;
+mod storm;
 mod stub;
 #[cfg(test)]
 mod test_machine;
 mod vcpu;
 
 use std::arch::x86_64::{__cpuid_count, _xgetbv};
-use std::io;
 
 use kvm_bindings::{CpuId, kvm_cpuid_entry2};
 use nix::libc;
 
 use super::cpuid::STATE;
-use super::vcpu::KvmError;
 
+pub(crate) use error::ProcessError;
 pub(super) use spaces::Spaces;
+pub(super) use storm::Opened;
 pub use stub::spawner::start_spawner;
 pub use stub::usage::{ram_bytes, used_ns};
 pub(super) use vcpu::ProcessVcpu;
 
-/// The failure of a run before the guest writes to a protected page.
-pub(super) const WRITES_PROTECTED: &str = "the guest writes to watched memory, in its instruction at";
-
 /// The CPUID leaves of the host, as far as templates use them.
-pub(super) fn supported_cpuid() -> Result<CpuId, KvmError> {
+pub(super) fn supported_cpuid() -> Result<CpuId, ProcessError> {
     const FSGSBASE_IS_ON: u64 = 2;
     const OSXSAVE: u32 = 1 << 27;
     // SAFETY: reads a number that the kernel has given to this process.
     if unsafe { libc::getauxval(libc::AT_HWCAP2) } & FSGSBASE_IS_ON == 0 || __cpuid_count(1, 0).ecx & OSXSAVE == 0 {
-        return Err(KvmError::Missing("a processor with FSGSBASE and XSAVE under Linux 5.9 or later"));
+        return Err(ProcessError::OldHost);
     }
     let leaves = [0, 1, 7, 0x8000_0000, 0x8000_0001, 0x8000_0008].map(|leaf| (leaf, 0));
     let entry = |(function, index)| {
@@ -75,8 +75,4 @@ pub(super) fn supported_cpuid() -> Result<CpuId, KvmError> {
 fn host_components() -> u64 {
     // SAFETY: `supported_cpuid` has checked that.
     unsafe { _xgetbv(0) }
-}
-
-fn failed(call: &'static str) -> impl FnOnce(io::Error) -> KvmError {
-    move |error| KvmError::Call { call, source: kvm_ioctls::Error::new(error.raw_os_error().unwrap_or(libc::EIO)) }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use lockstep_abi::root_image;
 use vm_memory::{Bytes, MmapRegion, VolatileSlice};
 
+use super::storm::{Opened, Storm};
 use crate::machine::ram::{Bank, Ram};
 use crate::machine::root_image::RootImage;
 use crate::machine::safepoint::PAGE;
@@ -53,7 +54,7 @@ impl Frame {
 /// The memory of one guest.
 pub struct Physical {
     /// Keeps the `banks` mapped.
-    _ram: Ram,
+    ram: Ram,
     banks: Vec<Bank>,
     root: Option<Arc<RootImage>>,
     extra: Arc<MmapRegion>,
@@ -63,6 +64,8 @@ pub struct Physical {
     copies: BTreeMap<u64, u64>,
     /// The written pages, one bit each, while they are logged.
     written: Option<Vec<u64>>,
+    pub storm: Storm,
+    pub opened: Arc<Opened>,
     /// The pages that the guest must not write.
     pub protected: Vec<usize>,
 }
@@ -75,13 +78,15 @@ impl Physical {
     pub fn new(ram: &Ram, root: Option<Arc<RootImage>>, extra: Arc<MmapRegion>) -> Self {
         assert!(extra.size() as u64 >= EXTRA_BYTES);
         Physical {
-            _ram: ram.clone(),
+            ram: ram.clone(),
             banks: ram.banks().collect(),
             root,
             extra,
             debugger: 0..0,
             copies: BTreeMap::new(),
             written: None,
+            storm: Storm::default(),
+            opened: Arc::default(),
             protected: Vec::new(),
         }
     }
@@ -159,6 +164,19 @@ impl Physical {
         }
     }
 
+    /// Lets the guest write a page without telling, although it may never do so. The guest must not run.
+    pub fn open(&mut self, frame: &Frame) {
+        if let Some(page) = frame.page().filter(|_| !self.is_open(frame) && !self.is_protected(frame)) {
+            self.opened.insert(page, self.ram.page(page).expect("it is RAM"));
+            self.mark(frame);
+        }
+    }
+
+    /// Those of the [opened](Self::open) pages that have not changed. The guest must not run.
+    pub fn take_unchanged(&self) -> Vec<usize> {
+        self.opened.take_unchanged(|page| self.ram.page(page).expect("it is RAM"))
+    }
+
     pub fn log_written_pages(&mut self, log: bool) {
         self.written = log.then(|| self.written.take().unwrap_or_default());
     }
@@ -168,6 +186,7 @@ impl Physical {
     }
 
     pub fn take_written_pages(&mut self) -> Vec<u64> {
+        self.storm = Storm::default();
         self.written.as_mut().map(std::mem::take).unwrap_or_default()
     }
 

@@ -7,11 +7,13 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Instant;
 
 use nix::libc;
 
 use super::paging::{ADDRESS, AddressSpace, Intent, LARGE, LARGE_PAGE};
 use super::physical::{Frame, Physical, Source};
+use super::storm::REGION_FAULTS;
 use super::stub::layout::{Call, MAPPABLE, OWN};
 use crate::machine::safepoint::PAGE;
 
@@ -43,6 +45,8 @@ struct Region {
     mapped: Range<usize>,
     /// Some page may be writable.
     is_writable: bool,
+    /// Its faults in [storms](super::storm), since it was protected or opened.
+    storm_faults: u8,
 }
 
 /// The table of level 1 below an entry. `None`: there is no memory for it.
@@ -65,7 +69,7 @@ fn run_around(index: usize, passes: impl Fn(usize) -> bool) -> Range<usize> {
 impl Region {
     fn new(memory: &Physical, start: u64, level2: u64) -> Self {
         let entries = copy_of_table(memory, level2);
-        Region { start, level2, entries, rights: [0; PAGES], mapped: 0..0, is_writable: false }
+        Region { start, level2, entries, rights: [0; PAGES], mapped: 0..0, is_writable: false, storm_faults: 0 }
     }
 
     fn address(&self, index: usize) -> u64 {
@@ -192,6 +196,24 @@ impl Region {
         }
     }
 
+    /// Counts a fault for the dirty log. In a storm, a few of them make all mapped pages writable.
+    fn count_fault(&mut self, memory: &mut Physical, space: AddressSpace, now: Instant, calls: &mut Vec<Call>) {
+        // Large pages are the kernel's view of all memory, used or not.
+        self.storm_faults += u8::from(!self.entries.is_empty() && memory.storm.on_fault(now));
+        if self.storm_faults < REGION_FAULTS {
+            return;
+        }
+        let mut wanted = self.rights;
+        for index in self.mapped.clone().filter(|&index| self.rights[index] != 0) {
+            if let Some(page) = self.page(memory, space, index).filter(|(_, rights)| rights & WRITE != 0) {
+                memory.open(&page.0);
+                wanted[index] = granted(memory, page);
+            }
+        }
+        self.change_all(&wanted, calls);
+        self.storm_faults = 0;
+    }
+
     /// The guest writes a page. If it has written those beside it, the next ones count as written too.
     fn note_write(&self, memory: &mut Physical, space: AddressSpace, index: usize) {
         let written = run_around(index, |other| self.rights[other] & WRITE != 0);
@@ -270,7 +292,7 @@ impl Shadow {
     pub fn protect(&mut self) {
         for region in self.regions.values_mut().filter(|region| region.is_writable) {
             region.change_all(&region.rights.map(|rights| rights & !WRITE), &mut self.calls);
-            region.is_writable = false;
+            (region.is_writable, region.storm_faults) = (false, 0);
         }
     }
 
@@ -304,6 +326,10 @@ impl Shadow {
         };
         if intent == Intent::Write && memory.is_logged() {
             region.note_write(memory, space, index);
+            if region.rights[index] != 0 {
+                #[allow(clippy::disallowed_methods, reason = "the time only adds pages to the log")]
+                region.count_fault(memory, space, Instant::now(), calls);
+            }
         }
         if self.faulted == region.address(index) {
             self.faulted = 0;

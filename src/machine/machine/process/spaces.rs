@@ -12,6 +12,7 @@ use vm_memory::{FileOffset, MmapRegion};
 
 use super::physical::Physical;
 use super::shadow::Shadow;
+use super::storm::Opened;
 use super::stub;
 
 /// How long another thread waits for the guest to leave its stub.
@@ -23,6 +24,7 @@ pub struct Spaces {
     /// The guest has left its stub, or the threads that have waited for that are done.
     changed: Condvar,
     extra: Arc<File>,
+    pub(in crate::machine) opened: Arc<Opened>,
 }
 
 pub(super) struct State {
@@ -68,6 +70,7 @@ impl State {
 
 impl Spaces {
     pub(super) fn new(memory: Physical, extra: Arc<File>) -> Self {
+        let opened = memory.opened.clone();
         let state = State {
             memory,
             shadows: Vec::new(),
@@ -77,7 +80,7 @@ impl Spaces {
             waiting: 0,
             watched: Default::default(),
         };
-        Spaces { state: Mutex::new(state), changed: Condvar::new(), extra }
+        Spaces { state: Mutex::new(state), changed: Condvar::new(), extra, opened }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
@@ -118,26 +121,29 @@ impl Spaces {
         self.while_stopped(|state| {
             let begins = log && !state.memory.is_logged();
             state.memory.log_written_pages(log);
+            self.opened.reset(false);
             if begins {
                 state.protect();
             }
         });
     }
 
-    /// The pages that the guest may have written since the last call, one bit each.
-    pub fn take_written_pages(&self) -> Vec<u64> {
+    /// The pages that the guest may have written, one bit each, and those of them that copiers do not need now. Unless it
+    /// `empties` the log, the guest keeps its right to write them, and must not run.
+    pub fn read_log(&self, empties: bool) -> (Vec<u64>, Vec<usize>) {
+        if !empties {
+            return (self.lock().memory.written_pages(), self.opened.pages());
+        }
         self.while_stopped(|state| {
-            let written = state.memory.take_written_pages();
+            if state.running.is_some() {
+                self.opened.reset(true);
+            }
+            let log = (state.memory.take_written_pages(), state.memory.take_unchanged());
             if state.memory.is_logged() {
                 state.protect();
             }
-            written
+            log
         })
-    }
-
-    /// The same, but they stay in the log, and the guest keeps its right to write them. The guest must not run.
-    pub fn written_pages(&self) -> Vec<u64> {
-        self.lock().memory.written_pages()
     }
 
     /// The host has written pages that may be page tables.

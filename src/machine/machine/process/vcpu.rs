@@ -7,6 +7,7 @@ use kvm_bindings::{kvm_debugregs, kvm_regs, kvm_sregs, kvm_vcpu_events, kvm_xsav
 use lockstep_abi::port;
 use nix::errno::Errno;
 
+use super::error::{ProcessError, failed};
 use super::interpreter::{
     Accesses, BREAKPOINT, Cause, DEBUG, Decoded, Exception, GENERAL_PROTECTION, Interpreter, PAGE_FAULT, Stop,
 };
@@ -18,7 +19,6 @@ use super::shadow::Shadow;
 use super::spaces::{Spaces, State};
 use super::stub::layout::{MAPPABLE, OWN, SLOTS};
 use super::stub::{Outcome, Stubs, Trap};
-use super::{WRITES_PROTECTED, failed};
 use crate::machine::ram::Ram;
 use crate::machine::root_image::RootImage;
 use crate::machine::safepoint::PAGE;
@@ -73,15 +73,15 @@ pub struct ProcessVcpu {
     end: End,
 }
 
-fn most_stubs() -> Result<usize, KvmError> {
+fn most_stubs() -> Result<usize, ProcessError> {
     let Some(text) = std::env::var_os(STUBS_VARIABLE).filter(|text| !text.is_empty()) else { return Ok(SLOTS) };
     let number = text.to_str().and_then(|text| text.trim().parse().ok()).filter(|number| (1..=SLOTS).contains(number));
-    number.ok_or(KvmError::Missing("a number from 1 to 64 in LOCKSTEP_PROCESSES"))
+    number.ok_or(ProcessError::ProcessCount)
 }
 
 impl ProcessVcpu {
     /// Moves `ram` into memory that the stubs share.
-    pub fn new(ram: &Ram, root: Option<Arc<RootImage>>, cpuid: &[CpuidLeaf]) -> Result<Self, KvmError> {
+    pub fn new(ram: &Ram, root: Option<Arc<RootImage>>, cpuid: &[CpuidLeaf]) -> Result<Self, ProcessError> {
         let stubs = Stubs::new(ram, root.as_deref())?;
         let (file, extra) = stubs.extra();
         Ok(ProcessVcpu {
@@ -115,7 +115,7 @@ impl ProcessVcpu {
         }
     }
 
-    fn run_to_end(&mut self, spaces: &Spaces) -> Result<End, KvmError> {
+    fn run_to_end(&mut self, spaces: &Spaces) -> Result<End, ProcessError> {
         let (mut state, mut steps) = (spaces.lock(), 0);
         let mut result = self.complete(&mut state.memory);
         self.stubs.is_interrupted = false;
@@ -149,7 +149,7 @@ impl ProcessVcpu {
     }
 
     /// The stub for an address space: its own, a new one, or the one that has rested longest.
-    fn choose_stub(&mut self, state: &mut State, space: AddressSpace) -> Result<usize, KvmError> {
+    fn choose_stub(&mut self, state: &mut State, space: AddressSpace) -> Result<usize, ProcessError> {
         let own = self.recent.iter().rposition(|&stub| state.shadows[stub].space == space);
         let count = self.recent.len();
         if own.is_none() && count < self.most_stubs {
@@ -160,7 +160,7 @@ impl ProcessVcpu {
                     return Ok(count);
                 }
                 // The host allows no more processes.
-                Err(KvmError::Call { .. }) if count > 0 => self.most_stubs = count,
+                Err(ProcessError::Call(..)) if count > 0 => self.most_stubs = count,
                 Err(error) => return Err(error),
             }
         }
@@ -169,7 +169,7 @@ impl ProcessVcpu {
     }
 
     /// The stub in which ring 3 can run now.
-    fn prepare(&mut self, state: &mut State) -> Result<usize, KvmError> {
+    fn prepare(&mut self, state: &mut State) -> Result<usize, ProcessError> {
         let flush = std::mem::take(&mut state.is_stale).then_some(Flush::Other).or(self.registers.flush.take());
         if flush == Some(Flush::Other) {
             state.shadows.iter_mut().for_each(|shadow| shadow.has_seen_last_load = false);
@@ -195,9 +195,9 @@ impl ProcessVcpu {
         }
         // All of the stub's own pages are below one entry of level 2.
         if space.level3(&state.memory, OWN.start).is_some()
-            && let Some(code) = OWN.step_by(PAGE as usize).find(|&page| space.physical(&state.memory, page).is_some())
+            && let Some(page) = OWN.step_by(PAGE as usize).find(|&page| space.physical(&state.memory, page).is_some())
         {
-            return Err(KvmError::Failed { what: "the guest maps an address that its process needs:", code });
+            return Err(ProcessError::ReservedAddress(page));
         }
         Ok(stub)
     }
@@ -206,7 +206,7 @@ impl ProcessVcpu {
         &mut self,
         spaces: &'a Spaces,
         mut state: MutexGuard<'a, State>,
-    ) -> Result<(MutexGuard<'a, State>, Next), KvmError> {
+    ) -> Result<(MutexGuard<'a, State>, Next), ProcessError> {
         let stub = self.prepare(&mut state)?;
         let (process, calls) = (self.stubs.process(stub), std::mem::take(&mut state.shadows[stub].calls));
         self.registers.events.interrupt.shadow = 0;
@@ -238,7 +238,7 @@ impl ProcessVcpu {
     }
 
     /// What the guest's processor would do where the host's has trapped.
-    fn after(&mut self, trap: Trap, state: &mut State, stub: usize) -> Result<Next, KvmError> {
+    fn after(&mut self, trap: Trap, state: &mut State, stub: usize) -> Result<Next, ProcessError> {
         /// The bytes of `syscall` and of `int`.
         const CALL_BYTES: u64 = 2;
         const OVERFLOW: u8 = 4;
@@ -267,17 +267,12 @@ impl ProcessVcpu {
                 Next::Continue
             }
             Trap::OtherMode => Next::Deliver(Exception::protection(0)),
-            Trap::NoPage(code) => {
-                return Err(KvmError::Failed {
-                    what: "the host has no memory, or cannot read the root image, for the address",
-                    code,
-                });
-            }
+            Trap::NoPage(address) => return Err(ProcessError::NoPage(address)),
         })
     }
 
     /// The guest gets the fault only if its own tables forbid the access.
-    fn page_fault(&mut self, state: &mut State, stub: usize, error: u32, address: u64) -> Result<Next, KvmError> {
+    fn page_fault(&mut self, state: &mut State, stub: usize, error: u32, address: u64) -> Result<Next, ProcessError> {
         let intent = match (error & 2, error & 16) {
             (0, 0) => Intent::Read,
             (0, _) => Intent::Execute,
@@ -313,6 +308,7 @@ impl Drop for ProcessVcpu {
 
 impl Processor for ProcessVcpu {
     fn run(&mut self) -> Result<Exit<'_>, KvmError> {
+        self.end = End::Interrupted;
         self.end = self.run_to_end(&self.spaces())?;
         if matches!(self.end, End::Stop(Stop::Halt))
             || matches!(self.accesses.exit(), Some(Exit::PortWrite { port: port::WAIT, .. }))
@@ -332,7 +328,6 @@ impl Processor for ProcessVcpu {
     }
 
     fn last_exit(&mut self) -> Result<Exit<'_>, KvmError> {
-        let failure = |what| KvmError::Failed { what, code: self.registers.rip };
         match self.end {
             End::Interrupted => Ok(Exit::Interrupted),
             End::InterruptWindow => Ok(Exit::InterruptWindow),
@@ -340,9 +335,13 @@ impl Processor for ProcessVcpu {
             End::Stop(Stop::Halt) => Ok(Exit::Halt),
             End::Stop(Stop::Shutdown) => Ok(Exit::Shutdown),
             End::Stop(Stop::NoCode) => Ok(Exit::CannotExecute),
-            End::Stop(Stop::Protected) => Err(failure(WRITES_PROTECTED)),
-            End::Stop(Stop::Unknown) => Err(failure("only KVM can execute the guest's instruction at")),
+            End::Stop(Stop::Protected) => Err(ProcessError::WritesWatched(self.registers.rip).into()),
+            End::Stop(Stop::Unknown) => Err(ProcessError::UnknownInstruction(self.registers.rip).into()),
         }
+    }
+
+    fn is_memory_fault(&mut self, _: &KvmError) -> bool {
+        matches!(self.end, End::Stop(Stop::Protected))
     }
 
     fn accepts_interrupt(&mut self) -> bool {

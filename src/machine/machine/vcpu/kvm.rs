@@ -22,8 +22,6 @@ mod ioctl {
 }
 use ioctl::{KVM_CLEAR_DIRTY_LOG, KVM_INTERRUPT};
 
-const UNEXPECTED_EXIT: &str = "unexpected exit";
-
 pub(crate) fn open() -> Result<Kvm, KvmError> {
     let kvm = Kvm::new().map_err(KvmError::Open)?;
     match kvm.get_api_version() {
@@ -85,15 +83,6 @@ pub(super) fn clear_dirty_log(vm: &VmFd, slot: u32, bitmap: &[u64], slot_pages: 
     }
 }
 
-/// Whether the guest cannot run because it accesses memory that the host does not let it access.
-pub(super) fn is_memory_fault(error: &KvmError) -> bool {
-    match error {
-        KvmError::Call { call: "KVM_RUN", source } => source.errno() == libc_errno::EFAULT,
-        KvmError::Failed { what: UNEXPECTED_EXIT, code } => *code == u64::from(KVM_EXIT_MEMORY_FAULT),
-        _ => false,
-    }
-}
-
 /// An exit that lockstep has not asked for. An instruction that KVM cannot emulate ends the guest, on every host.
 /// Anything else is a failure of this host, and a backup must take over.
 fn unexpected_exit(run: &kvm_run) -> Result<Exit<'static>, KvmError> {
@@ -108,7 +97,7 @@ fn unexpected_exit(run: &kvm_run) -> Result<Exit<'static>, KvmError> {
             KVM_EXIT_FAIL_ENTRY => {
                 ("the processor refused the guest, reason", details.fail_entry.hardware_entry_failure_reason)
             }
-            other => (UNEXPECTED_EXIT, other.into()),
+            other => ("unexpected exit", other.into()),
         }
     };
     Err(KvmError::Failed { what, code })
@@ -158,6 +147,13 @@ fn msr_list(values: impl Iterator<Item = (u32, u64)>) -> Result<Msrs, KvmError> 
 impl Processor for KvmVcpu {
     fn run(&mut self) -> Result<Exit<'_>, KvmError> {
         run(&mut self.fd)
+    }
+
+    fn is_memory_fault(&mut self, error: &KvmError) -> bool {
+        match error {
+            KvmError::Call { source, .. } => source.errno() == libc_errno::EFAULT,
+            _ => self.fd.get_kvm_run().exit_reason == KVM_EXIT_MEMORY_FAULT,
+        }
     }
 
     fn complete_access(&mut self) -> Result<bool, KvmError> {

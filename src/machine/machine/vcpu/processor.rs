@@ -22,6 +22,7 @@ pub(in crate::machine) fn guest_msrs() -> impl Iterator<Item = u32> {
 pub(in crate::machine) trait Processor: Send + Sync {
     fn run(&mut self) -> Result<Exit<'_>, KvmError>;
     fn complete_access(&mut self) -> Result<bool, KvmError>;
+    fn is_memory_fault(&mut self, error: &KvmError) -> bool;
     /// The last exit again, or the access that has kept [`complete_access`](Self::complete_access) from succeeding.
     fn last_exit(&mut self) -> Result<Exit<'_>, KvmError>;
 

@@ -10,7 +10,7 @@ use nix::sys::mman::{ProtFlags, mprotect};
 use vm_memory::MmapRegion;
 
 use super::{KvmError, failed, kvm};
-use crate::machine::process::Spaces;
+use crate::machine::process::{Opened, Spaces};
 use crate::machine::ram::Ram;
 use crate::machine::root_image::RootImage;
 use crate::machine::safepoint::PAGE;
@@ -122,22 +122,25 @@ impl Vm {
         Ok(())
     }
 
-    /// Like [`take_written_pages`](Self::take_written_pages), but they stay in the log if the host can do that, so that
-    /// the next writes to them cost no fault. The guest must not run.
-    pub(crate) fn written_pages(&self) -> Result<Vec<u64>, KvmError> {
+    /// Like [`take_written_pages`](Self::take_written_pages), and those of them that copiers do not need now. Unless it
+    /// `empties` the log, they stay there if the host can do that, so that the next writes to them cost no fault. The
+    /// guest must not run then.
+    pub(crate) fn read_log(&self, empties: bool) -> Result<(Vec<u64>, Vec<usize>), KvmError> {
         match &self.host {
-            Host::Process(spaces) => Ok(spaces.written_pages()),
-            Host::Kvm(_) => self.read_dirty_log(false),
+            Host::Process(spaces) => Ok(spaces.read_log(empties)),
+            Host::Kvm(_) => Ok((self.read_dirty_log(empties)?, Vec::new())),
         }
+    }
+
+    /// The pages that count as written without a fault, if the back end has such.
+    pub(in crate::machine) fn opened(&self) -> Option<&Opened> {
+        if let Host::Process(spaces) = &self.host { Some(&spaces.opened) } else { None }
     }
 
     /// The pages that the guest has written since the last call, one bit each. May include pages that were not written.
     /// Of the RAM above 3 GiB, it leaves out the words of zeros at the end.
     pub fn take_written_pages(&self) -> Result<Vec<u64>, KvmError> {
-        match &self.host {
-            Host::Process(spaces) => Ok(spaces.take_written_pages()),
-            Host::Kvm(_) => self.read_dirty_log(true),
-        }
+        Ok(self.read_log(true)?.0)
     }
 
     fn read_dirty_log(&self, empties: bool) -> Result<Vec<u64>, KvmError> {
@@ -158,7 +161,7 @@ impl Vm {
         Ok(written)
     }
 
-    /// Makes a run [fail](KvmError::is_memory_fault) before the guest writes to one of these pages, or ends that. In
+    /// Makes a run [fail](super::Vcpu::is_memory_fault) before the guest writes to one of these pages, or ends that. In
     /// between, the host must not write to them either.
     pub(in crate::machine) fn protect(&self, pages: &[usize], is_protected: bool) -> Result<(), KvmError> {
         if let Host::Process(spaces) = &self.host {

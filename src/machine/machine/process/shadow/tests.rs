@@ -60,6 +60,32 @@ fn allows(registers: &Registers, memory: &mut Physical, address: u64, intent: In
     translate(registers, memory, address, intent, true).ok()
 }
 
+#[test]
+#[allow(clippy::disallowed_methods, reason = "the time stands still")]
+fn a_storm_opens_a_region_and_its_unchanged_pages_are_known() {
+    let ((registers, mut memory), mut shadow, mut stub) = (machine(0x33), Shadow::default(), Stub::default());
+    let (frame, space, now) = (|index| 2 * LARGE_PAGE + index * PAGE, AddressSpace::of(&registers), Instant::now());
+    put(&mut memory, TABLES[2] + 8, LEAVES[0] | ALL_RIGHTS);
+    // The first page is read-only.
+    (0..USED).for_each(|index| {
+        put(&mut memory, LEAVES[0] + 8 * index, frame(index) | ALL_RIGHTS ^ if index == 0 { 2 } else { 0 })
+    });
+    memory.log_written_pages(true);
+    memory.opened.reset(true);
+    shadow.flush(&memory, space);
+    assert!(shadow.map(&mut memory, WINDOW, Intent::Read));
+    for (faults, writable) in [(100, 0), (1000, USED as usize - 1)] {
+        let region = shadow.regions.get_mut(&WINDOW).unwrap();
+        (0..faults).for_each(|_| region.count_fault(&mut memory, space, now, &mut shadow.calls));
+        stub.make(&mut shadow.calls);
+        assert_eq!(stub.0.values().filter(|(_, rights)| rights & WRITE != 0).count(), writable);
+        assert_eq!(crate::machine::pages::page_numbers(&memory.written_pages()).count(), writable);
+    }
+    put(&mut memory, frame(5), 1);
+    let unchanged = memory.take_unchanged();
+    assert!(unchanged.len() == USED as usize - 2 && !unchanged.contains(&((frame(5) / PAGE) as usize)));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(57), failure_persistence: None, ..Default::default() })]
 

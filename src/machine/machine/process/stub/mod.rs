@@ -21,11 +21,10 @@ use nix::libc;
 use nix::unistd::Pid;
 use vm_memory::{ByteValued, Bytes, FileOffset, MmapRegion, VolatileMemory, VolatileSlice};
 
-use super::failed;
+use super::error::{ProcessError, failed};
 use super::registers::{Registers, flags, is_canonical, xsave};
 use crate::machine::ram::Ram;
 use crate::machine::root_image::RootImage;
-use crate::machine::vcpu::KvmError;
 use crate::machine::vcpu_state::XSAVE_BYTES;
 use layout::{Call, MOST_CALLS, Mailbox, SLOT, SLOT_BYTES, SLOTS, STACK, slot_offset};
 use spawner::Parent;
@@ -84,10 +83,6 @@ pub enum Outcome {
     CallFailed(Errno),
 }
 
-fn broken(code: u64) -> KvmError {
-    KvmError::Failed { what: "the guest has damaged its process, at", code }
-}
-
 /// The stubs of a machine.
 pub struct Stubs {
     /// Before `parent`, so that it can still read the stubs' clocks when it is dropped.
@@ -119,18 +114,10 @@ pub fn kick(stub: Pid) {
 
 impl Stubs {
     /// There are none until the first is [added](Self::add).
-    pub fn new(ram: &Ram, root: Option<&RootImage>) -> Result<Self, KvmError> {
+    pub fn new(ram: &Ram, root: Option<&RootImage>) -> Result<Self, ProcessError> {
         if sandbox::is_vdso_sealed() {
-            return Err(KvmError::Missing("a kernel that does not seal the vDSO (CONFIG_MSEAL_SYSTEM_MAPPINGS)"));
+            return Err(ProcessError::SealedVdso);
         }
-        let failed = |what| {
-            move |error: io::Error| match error.kind() {
-                io::ErrorKind::FileTooLarge => {
-                    KvmError::Missing("a file size limit (ulimit -f) above the guest's memory")
-                }
-                _ => failed(what)(error),
-            }
-        };
         let ram =
             ram.share(spawner::create_file).and_then(File::try_clone).map_err(failed("sharing the guest's RAM"))?;
         let root = root.map(executable).transpose().map_err(failed("sharing the root image"))?;
@@ -161,7 +148,7 @@ impl Stubs {
     }
 
     /// Starts another stub, which has none of the guest's pages. Its number is that of those before it.
-    pub fn add(&mut self) -> Result<(), KvmError> {
+    pub fn add(&mut self) -> Result<(), ProcessError> {
         let stub = self.processes.len();
         self.turn(stub).store(1, SeqCst);
         let process = self.parent.start_stub(stub).map_err(failed("starting a process for the guest"))?;
@@ -194,22 +181,19 @@ impl Stubs {
     }
 
     /// Waits until the stub does. A signal for this thread interrupts the guest.
-    fn wait(&mut self, stub: usize) -> Result<(), KvmError> {
+    fn wait(&mut self, stub: usize) -> Result<(), ProcessError> {
         let (process, mut kicked_at_ns) = (self.processes[stub], None);
         while let turn @ 1.. = self.turn(stub).load(SeqCst) {
             let result = self.futex(stub, libc::FUTEX_WAIT, turn);
             self.is_interrupted |= result == Err(Errno::EINTR);
             if matches!(result, Err(Errno::EINTR | Errno::ETIMEDOUT)) {
                 if let Some(code) = self.parent.end() {
-                    return Err(KvmError::Failed { what: "a process of the guest has ended, with the status", code });
+                    return Err(ProcessError::Ended(code));
                 }
                 if let Some(used_ns) = usage::read_ns(usage::clock(process)).filter(|_| self.is_interrupted)
                     && used_ns.saturating_sub(*kicked_at_ns.get_or_insert(used_ns)) > DEAF_NS
                 {
-                    return Err(KvmError::Failed {
-                        what: "a process of the guest ignores the signal",
-                        code: sandbox::KICK as u64,
-                    });
+                    return Err(ProcessError::IgnoresSignal(sandbox::KICK as u64));
                 }
                 if self.is_interrupted {
                     kick(process);
@@ -220,15 +204,15 @@ impl Stubs {
     }
 
     /// The offset in the slot of `bytes` bytes at an address that the stub has named.
-    fn in_stack(address: u64, bytes: usize) -> Result<usize, KvmError> {
+    fn in_stack(address: u64, bytes: usize) -> Result<usize, ProcessError> {
         let offset = address.wrapping_sub(SLOT);
         (STACK.contains(&offset) && offset + bytes as u64 <= STACK.end)
             .then_some(offset as usize)
-            .ok_or(broken(address))
+            .ok_or(ProcessError::Damaged(address))
     }
 
     /// The offset of the last signal's [`Context`], and that.
-    fn context(&self, stub: usize) -> Result<(usize, Context), KvmError> {
+    fn context(&self, stub: usize) -> Result<(usize, Context), ProcessError> {
         let address: u64 = self.get(stub, offset_of!(Mailbox, context));
         let offset = Self::in_stack(
             address.wrapping_add(offset_of!(libc::ucontext_t, uc_mcontext) as u64),
@@ -238,12 +222,12 @@ impl Stubs {
     }
 
     /// The XSAVE area of a signal's frame.
-    fn float(&self, stub: usize, context: &Context) -> Result<VolatileSlice<'_>, KvmError> {
+    fn float(&self, stub: usize, context: &Context) -> Result<VolatileSlice<'_>, ProcessError> {
         /// Where Linux puts the size of the area.
         const SIZE: usize = xsave::SOFTWARE.start + 16;
         let offset = Self::in_stack(context[FLOAT], xsave::HEADER.end)?;
         let bytes = (self.get::<u32>(stub, offset + SIZE) as usize).clamp(xsave::HEADER.end, XSAVE_BYTES);
-        self.slot(stub).subslice(offset, bytes).map_err(|_| broken(context[FLOAT]))
+        self.slot(stub).subslice(offset, bytes).map_err(|_| ProcessError::Damaged(context[FLOAT]))
     }
 
     /// The selectors for `ds`, `es`, `fs` and `gs` in a stub, where only the host's are valid.
@@ -253,7 +237,7 @@ impl Stubs {
             .map(|it| if matches!(it.selector, 0..=3 | CODE | DATA) { it.selector } else { 0 })
     }
 
-    fn put_registers(&self, stub: usize, registers: &Registers) -> Result<(), KvmError> {
+    fn put_registers(&self, stub: usize, registers: &Registers) -> Result<(), ProcessError> {
         let (offset, mut context) = self.context(stub)?;
         GENERAL.into_iter().zip(registers.general).for_each(|(index, value)| context[index as usize] = value);
         context[libc::REG_RIP as usize] = registers.rip;
@@ -263,7 +247,9 @@ impl Stubs {
         self.set(stub, offset + MASK, sandbox::blocked());
         let float = self.float(stub, &context)?;
         for part in [0..xsave::SOFTWARE.start, xsave::SOFTWARE.end..float.len()] {
-            float.write_slice(&registers.float[part.clone()], part.start).map_err(|_| broken(context[FLOAT]))?;
+            float
+                .write_slice(&registers.float[part.clone()], part.start)
+                .map_err(|_| ProcessError::Damaged(context[FLOAT]))?;
         }
         let bases = [registers.system.fs.base, registers.system.gs.base];
         self.set(stub, offset_of!(Mailbox, bases), bases.map(|base| if is_canonical(base) { base } else { 0 }));
@@ -272,7 +258,7 @@ impl Stubs {
         Ok(())
     }
 
-    fn take_registers(&self, stub: usize, registers: &mut Registers) -> Result<Outcome, KvmError> {
+    fn take_registers(&self, stub: usize, registers: &mut Registers) -> Result<Outcome, ProcessError> {
         let (offset, context) = self.context(stub)?;
         let word = |index: i32| context[index as usize];
         (registers.general, registers.rip) = (GENERAL.map(word), word(libc::REG_RIP));
@@ -299,7 +285,7 @@ impl Stubs {
     }
 
     /// Has a stub make these calls, and then run ring 3 until it traps.
-    pub fn run(&mut self, stub: usize, calls: &[Call], registers: &mut Registers) -> Result<Outcome, KvmError> {
+    pub fn run(&mut self, stub: usize, calls: &[Call], registers: &mut Registers) -> Result<Outcome, ProcessError> {
         self.account.begin_turn(stub);
         self.put_registers(stub, registers)?;
         let batches = calls.len().div_ceil(MOST_CALLS).max(1);

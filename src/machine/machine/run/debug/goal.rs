@@ -444,8 +444,8 @@ impl Machine {
 }
 
 impl super::Debug {
-    /// Called after each run of the vCPU. Returns whether that has failed because the guest writes to a protected frame.
-    pub(in crate::machine::run) fn has_run(&mut self, vm: &Vm, error: Option<&KvmError>) -> Result<bool, KvmError> {
-        Ok(self.watches.unprotect(vm)? && error.is_some_and(KvmError::is_memory_fault))
+    /// Called after each run of the vCPU. Returns whether frames were protected in it.
+    pub(in crate::machine::run) fn has_run(&mut self, vm: &Vm) -> Result<bool, KvmError> {
+        self.watches.unprotect(vm)
     }
 }
