@@ -3,7 +3,7 @@
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::{Shared, State};
 use crate::disk::image::{Buffer, ImageError};
@@ -15,7 +15,7 @@ const RETRY: Duration = Duration::from_millis(200);
 impl Shared {
     /// Carries out a batch, and tells those who wait for it.
     pub(super) fn carry_out(&self, batch: &Batch, buffer: &mut Buffer) -> MutexGuard<'_, State> {
-        let writes = batch.writes();
+        let (writes, began) = (batch.writes(), Instant::now());
         let perform = || match batch.gated {
             Some(entry) => {
                 self.image.write_in_order(&writes, buffer, &|| self.may_change(entry)).map(|()| writes.len())
@@ -39,6 +39,7 @@ impl Shared {
                 let waited = self.progress.wait_timeout_while(state, RETRY, |state| !state.closing);
                 state = waited.unwrap_or_else(PoisonError::into_inner).0;
             }
+            Ok(_) if batch.gated.is_some() => state.queue.note_duration(batch, began.elapsed()),
             Ok(_) | Err(_) => {}
         }
         let (stable, held_from) = (result.as_ref().ok().copied(), state.queue.stable_below());

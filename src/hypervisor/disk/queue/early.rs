@@ -14,7 +14,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
+use lockstep_abi::volumes::SLOT_BYTES;
 use lockstep_machine::machine::blocks::{Completion, Completions, MAX_COUNT, MAX_EARLY, Operation, Outcome, Requests};
 
 use super::{Comparison, Item, Logged, Queue, State};
@@ -26,6 +28,10 @@ mod simulator_tests;
 
 /// Stands for the entry of completions between [`Queue::take`] and [`Queue::completed`]. No gate releases it.
 const NOT_LOGGED: u64 = u64::MAX;
+
+/// Each switch between volumes costs a flush in series, and all outputs wait for those before them. The switches among
+/// the early writes may take this long.
+const MAX_BACKLOG: Duration = Duration::from_millis(10);
 
 /// When a request completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +56,10 @@ pub(super) struct Early {
     /// The early writes whose ordinary completion is not logged, in order, and their bytes.
     writes: VecDeque<u64>,
     bytes: usize,
+    /// Those of them that go to another volume than the one before.
+    switches: VecDeque<u64>,
+    /// How many of these fit into [`MAX_BACKLOG`], at the speed of the last batch.
+    max_switches: usize,
     /// The other changes in flight, without flushes.
     others: BTreeSet<u64>,
     /// The entry of each flush that is not stable, with the id of the last write that it covers.
@@ -88,6 +98,10 @@ impl Batch {
 impl Item {
     fn is_executed(&self) -> bool {
         matches!(self.state, State::Executed(_))
+    }
+
+    fn volume(&self) -> Option<u64> {
+        self.extent.map(|(from, _)| from / SLOT_BYTES)
     }
 
     fn overlaps(&self, (begin, end): (u64, u64)) -> bool {
@@ -168,17 +182,19 @@ impl Queue {
     /// output, so that they share its round, unless the guest would have to wait for them.
     pub(in crate::disk) fn is_awaited(&mut self, requests: &Requests, place: impl Fn(&Operation) -> Place) -> bool {
         let (mut count, mut bytes, mut waits) = (0, 0, false);
+        let (mut volume, mut switches) = (self.last_volume(), 0);
         for operation in requests.iter().map(|request| &request.operation) {
             let Some((at, length)) = operation.extent() else { continue };
             if !operation.changes() {
                 waits |= self.early.writes.iter().any(|number| self.items[number].overlaps((at, at + length)));
             } else if self.offers_early() && place(operation) == Place::Stored {
                 (count, bytes) = (count + 1, bytes + length as usize);
+                switches += usize::from(volume.replace(at / SLOT_BYTES).is_some_and(|last| last != at / SLOT_BYTES));
             } else {
                 return true;
             }
         }
-        waits |= count > 0 && !(self.early.others.is_empty() && self.fits(count, bytes));
+        waits |= count > 0 && !(self.early.others.is_empty() && self.fits(count, bytes, switches));
         let before = if self.early.writes.is_empty() { (0, 0) } else { self.early.unawaited };
         let unawaited = (before.0 + count, before.1 + bytes);
         let is_awaited = waits || unawaited.0 > MAX_EARLY.0 / 4 || unawaited.1 > MAX_EARLY.1 / 4;
@@ -186,8 +202,25 @@ impl Queue {
         is_awaited
     }
 
-    fn fits(&self, count: usize, bytes: usize) -> bool {
-        self.early.writes.len() + count <= MAX_EARLY.0 && self.early.bytes + bytes <= MAX_EARLY.1
+    fn fits(&self, count: usize, bytes: usize, switches: usize) -> bool {
+        self.early.writes.len() + count <= MAX_EARLY.0
+            && self.early.bytes + bytes <= MAX_EARLY.1
+            && (switches == 0 || self.early.switches.len() + switches <= self.early.max_switches)
+    }
+
+    /// That of the last early write.
+    fn last_volume(&self) -> Option<u64> {
+        self.items[self.early.writes.back()?].volume()
+    }
+
+    fn is_switch(&self, item: &Item) -> bool {
+        self.last_volume().is_some_and(|last| Some(last) != item.volume())
+    }
+
+    /// A batch has taken this long.
+    pub(in crate::disk) fn note_duration(&mut self, batch: &Batch, duration: Duration) {
+        let flushes = batch.writes().chunk_by(|one, other| one.0 / SLOT_BYTES == other.0 / SLOT_BYTES).count();
+        self.early.max_switches = (flushes as f64 * MAX_BACKLOG.div_duration_f64(duration)) as usize;
     }
 
     /// The write that may complete early now.
@@ -196,7 +229,7 @@ impl Queue {
         let item = &self.items[&number];
         let is_open_read = |other: &Item| other.is_read() && other.logged == Logged::Nothing;
         let may = item.timing == Timing::Eligible
-            && self.fits(1, item.bytes())
+            && self.fits(1, item.bytes(), self.is_switch(item).into())
             && self.early.others.iter().all(|other| self.items[other].timing != Timing::Begun)
             && (item.blockers == 0
                 || !self
@@ -219,6 +252,9 @@ impl Queue {
     }
 
     fn make_early(&mut self, number: u64, entry: u64) {
+        if self.is_switch(&self.items[&number]) {
+            self.early.switches.push_back(number);
+        }
         let item = self.items.get_mut(&number).expect("every number has its item");
         (item.timing, item.entry) = (Timing::Early, entry);
         self.ready.remove(&number);
@@ -265,6 +301,8 @@ impl Queue {
         self.early.others.remove(&number);
         if item.timing == Timing::Early {
             self.early.writes.retain(|other| *other != number);
+            let first = self.early.writes.front().copied().unwrap_or(u64::MAX);
+            while self.early.switches.pop_front_if(|switch| *switch <= first).is_some() {}
             self.early.bytes -= item.bytes();
             self.early.stable_entry = NOT_LOGGED;
             self.note_stable(item.id);

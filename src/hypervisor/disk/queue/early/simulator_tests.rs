@@ -560,3 +560,23 @@ fn beyond_the_limits_the_guest_waits() {
         assert!(queue.has_done() && !queue.has_awaited_completions(), "nothing waits behind the last write");
     }
 }
+
+#[test]
+fn the_guest_is_only_as_many_switches_of_volumes_ahead_as_the_disks_make_in_time() {
+    let queue = &mut World::new(0, Bug::None).primary;
+    queue.set_has_room(true);
+    queue.gate.protect(Protection::Unprotected);
+    // Two writes to each volume in turn.
+    for id in 0..100 {
+        let sector = id / 2 % 2 * super::SLOT_BYTES / SECTOR;
+        queue.push(0, Request { id, operation: Operation::Write { sector, data: vec![0; SECTOR as usize] } }, false);
+        queue.note_place(id, Place::Stored);
+    }
+    for (volumes, flush_ms) in [(1, 3), (4, 20), (1, 20)] {
+        while queue.take().inspect(|completions| _ = queue.completed(1, completions)).is_some() {}
+        let batch = queue.begin_batch(0).unwrap();
+        assert_eq!(batch.writes().len(), 2 * volumes);
+        queue.note_duration(&batch, std::time::Duration::from_millis(flush_ms * volumes as u64));
+        queue.finish_batch(&batch, Some(2 * volumes));
+    }
+}
