@@ -96,12 +96,6 @@ impl Identity {
         })
     }
 
-    /// Marks the process's number, so that its peer sees that it [knows early writes](message::Hello::knows_early_writes).
-    #[doc(hidden)]
-    pub fn knowing_early_writes(self) -> Self {
-        Identity { host: self.host & !message::MARK_BITS | message::EARLY_WRITES, ..self }
-    }
-
     /// Adds the address of this process's console port, `HOST:PORT`.
     pub fn at(self, control: String) -> Self {
         Identity { control: Some(control), ..self }

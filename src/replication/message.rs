@@ -243,11 +243,6 @@ impl Operation {
     }
 }
 
-/// The bits of a process's number that say what it knows. A [`Hello`] has no other room that release 0.4 ignores in both
-/// roles. If one of its random numbers has the mark, that backup refuses the state or the entry, and loses nothing.
-pub(crate) const MARK_BITS: u64 = 0xff_ffff << 40;
-pub(crate) const EARLY_WRITES: u64 = 0x5e_a71d << 40;
-
 /// The sender's identity and settings.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, bincode::Encode, bincode::Decode)]
 pub struct Hello {
@@ -286,25 +281,9 @@ impl Hello {
             cpu: me.cpu().into(),
             heartbeat_ns: settings.heartbeat_ns,
             timeout_ns: settings.timeout_ns,
-            method: if role == Role::Backup { Self::NEW_CHECKPOINTS } else { settings.method },
+            method: if role == Role::Backup { crate::released::NEW_CHECKPOINTS } else { settings.method },
             machine_log: settings.machine_log,
         }
-    }
-
-    /// A primary of release 0.3 ignores the method of its backup. No user can choose this one, so no backup of that
-    /// release has it from an earlier primary.
-    const NEW_CHECKPOINTS: Method = Method::Checkpoint { every_ms: 1 };
-
-    /// Whether the sender, as a backup with checkpoints, takes the changes of pages, and can take over in a switch. One
-    /// of release 0.3 does not. A primary has become the backup by such a switch.
-    pub fn knows_new_checkpoints(&self) -> bool {
-        self.role == Role::Primary || self.method == Self::NEW_CHECKPOINTS
-    }
-
-    /// Whether the sender, as a backup, keeps the writes that have completed early. One of release 0.4 does not.
-    #[doc(hidden)]
-    pub fn knows_early_writes(&self) -> bool {
-        self.host & MARK_BITS == EARLY_WRITES
     }
 
     /// Why `me`, which needs a peer in `role`, cannot work with the sender.

@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use lockstep_transport::accept::with_write_timeout;
+use lockstep_transport::features::Features;
 use lockstep_transport::{Service, Stream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -129,6 +130,14 @@ pub async fn new_copies(address: String) -> Option<BTreeMap<u64, NodeId>> {
     let mut stream = call(Some(address), Caller::State).await.ok()?;
     let (_, extension, _) = read_extended::<NodeState, (DiskHealth, _)>(&mut stream).await.ok()?;
     Some(extension?.1)
+}
+
+/// The features of the node at `address`. `None`: it does not say.
+#[doc(hidden)]
+pub async fn features(address: String) -> Option<Features> {
+    let mut stream = call(Some(address), Caller::Version).await.ok()?;
+    let (version, announced, _) = read_extended::<String, String>(&mut stream).await.ok()?;
+    Some(announced.map_or_else(|| crate::released::features(&version), |names| Features::parse(&names)))
 }
 
 /// How many clients of a volume are connected to a node. `None`: it does not say, like those of release 0.3.

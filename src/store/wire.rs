@@ -14,7 +14,7 @@
 //! | a host or node that uses the snapshots of a machine; the extension qualifies its request | the content of one | [answers](crate::machine_log::snapshots) |
 //! | whoever asks for the state | | one [`NodeState`], with its [`DiskHealth`] as the extension |
 //! | the same, with a volume's number as the extension | | one [`NodeState`], with the number of that volume's clients as the extension |
-//! | whoever asks for the program's version | | a text |
+//! | whoever asks for the program's version | | a text, with the node's features as the extension |
 //! | a node on which a block is damaged | | its content, or `None` |
 //!
 //! A payload may have an *extension* behind its value. A release that does not know the extension ignores it.

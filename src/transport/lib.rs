@@ -14,6 +14,8 @@ pub mod accept;
 pub mod authority;
 #[cfg(feature = "tls")]
 pub mod enrolment;
+#[doc(hidden)]
+pub mod features;
 pub mod roster;
 #[cfg(feature = "tls")]
 pub mod site;

@@ -16,6 +16,7 @@ mod guest_faults;
 mod guest_runtime;
 mod image;
 mod last_words;
+mod life_cycle;
 mod linux;
 mod linux_calls;
 mod linux_files;

@@ -27,6 +27,10 @@ pub struct Down {
     pub grace: Option<Duration>,
 }
 
+fn services_in(rounds: &[Vec<(String, String)>]) -> Vec<&String> {
+    rounds.iter().flatten().map(|(_, service)| service).collect()
+}
+
 impl Stack<'_> {
     /// Whether the project has files, and they do not enable this service.
     pub(super) fn is_left_out(&self, service: &str) -> bool {
@@ -50,15 +54,14 @@ impl Stack<'_> {
         lifecycle::await_verdict(&self.managed, vm).await
     }
 
+    /// Stops a VM unless it stays down anyway.
+    pub(super) async fn keep_down(&self, vm: &str, grace: Duration) -> anyhow::Result<()> {
+        if self.state_of(vm)?.stays_down() { Ok(()) } else { self.stop_vm(vm, grace).await }
+    }
+
     pub(super) async fn remove(&self, vm: &str, grace: Duration) -> anyhow::Result<()> {
         lifecycle::remove(&mut self.connect().await?, vm, Some(grace)).await?;
         Ok(print(&format!("{vm}: removed\n"))?)
-    }
-
-    /// Whether these rounds have all services of a pod.
-    fn has_all_of(&self, rounds: &[Vec<(String, String)>], vm: &str) -> anyhow::Result<bool> {
-        let has = |name: &String| rounds.iter().flatten().any(|(_, service)| service == name);
-        Ok(pod::containers(&self.state_of(vm)?).iter().all(|container| has(&container.name)))
     }
 
     /// Stops services, and removes their VMs. Returns the pods that stay for other services. If the command
@@ -73,8 +76,7 @@ impl Stack<'_> {
         let is_shared = |vm: &String| all.iter().filter(|(other, _)| other == vm).count() > 1;
         for round in rounds.iter().rev() {
             together(round.iter().map(async |(vm, service)| match is_shared(vm) {
-                true if !self.is_pod(vm)? => self.stop_vm(vm, self.grace(service, grace)).await,
-                true => self.stop_in_pod(vm, service, self.grace(service, grace), self.has_all_of(rounds, vm)?).await,
+                true => self.life_cycle(vm)?.stop(service, self.grace(service, grace), &services_in(rounds)).await,
                 false => self.remove(vm, self.grace(service, grace)).await,
             }))
             .await?;
@@ -101,7 +103,7 @@ impl Stack<'_> {
         services: impl IntoIterator<Item = &(String, String)>,
     ) -> anyhow::Result<()> {
         together(services.into_iter().map(async |(vm, service)| {
-            unsaved::warn(&self.managed, vm, if self.is_pod(vm)? { service } else { "" }, service).await;
+            unsaved::warn(&self.managed, vm, self.life_cycle(vm)?.container(service).unwrap_or(""), service).await;
             Ok(())
         }))
         .await
@@ -116,14 +118,10 @@ impl Stack<'_> {
         self.warn_of_unsaved(rounds.iter().flatten()).await?;
         for round in rounds.iter().rev() {
             together(round.iter().map(async |(vm, service)| {
-                if self.is_pod(vm)? {
-                    self.stop_in_pod(vm, service, self.grace(service, grace), self.has_all_of(&rounds, vm)?).await?;
-                    return Ok(print(&format!("{vm}: `{service}` is stopped\n"))?);
-                }
-                if !self.state_of(vm)?.stays_down() {
-                    self.stop_vm(vm, self.grace(service, grace)).await?;
-                }
-                Ok(print(&format!("{vm}: stopped\n"))?)
+                let life_cycle = self.life_cycle(vm)?;
+                life_cycle.stop(service, self.grace(service, grace), &services_in(&rounds)).await?;
+                let which = life_cycle.container(service).map(|name| format!("`{name}` is ")).unwrap_or_default();
+                Ok(print(&format!("{vm}: {which}stopped\n"))?)
             }))
             .await?;
         }

@@ -8,7 +8,7 @@ use lockstep_image::roots::RootId;
 use lockstep_image::store::Pulled;
 use lockstep_image::tree::{ROOT, Tree};
 
-use super::{Stack, pod};
+use super::Stack;
 use crate::operations::protect::{self, Change, Mode, Request, first_difference};
 use crate::spec::root_files::{add_host_files, private_image};
 use crate::spec::{Image, Spec};
@@ -76,16 +76,12 @@ impl Stack<'_> {
             }
         };
         let path = path.display();
-        if self.is_pod(vm)? && self.state_of(vm)?.runner().is_some() {
-            let statuses = self.statuses(vm).await?;
-            if let Some(other) = statuses.iter().find(|it| !pod::is_at_rest(it) && !services.contains(&it.name)) {
-                note!(
-                    "warning: {path} has changed, but `{vm}` keeps its old copy while `{}` runs there. To boot them all \
-                     with the new one: lockstep compose up -d",
-                    other.name
-                );
-                return Ok(false);
-            }
+        if let Some(other) = self.life_cycle(vm)?.running().await?.iter().find(|other| !services.contains(other)) {
+            note!(
+                "warning: {path} has changed, but `{vm}` keeps its old copy while `{other}` runs there. To boot them all \
+                 with the new one: lockstep compose up -d"
+            );
+            return Ok(false);
         }
         let file = private_image(&files)?;
         let change = NewRoot { old: image.id, new: RootId::of(&file)? };

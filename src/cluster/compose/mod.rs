@@ -13,6 +13,7 @@
 //! | `backup` | saves and restores all volumes |
 //! | `settings` | turns a service into a VM's specification |
 //! | [`up`] | creates, changes and starts the services |
+//! | `life_cycle` | starts, stops and describes a service, whether it is alone in its VM or not |
 //! | `pod` | gives orders to the kernel of a VM with several services |
 //! | `pod_update` | gives such a VM its settings |
 //! | `host_files` | renews the copies of the host's files |
@@ -35,6 +36,7 @@ mod identity;
 mod image_volumes;
 pub mod images;
 mod inventory;
+mod life_cycle;
 pub mod listing;
 pub mod lone;
 mod origin;

@@ -1,7 +1,9 @@
 //! Starts, stops and asks for the containers of a pod. Its kernel carries the orders out, and its record only has which
 //! containers start if it boots again.
 
-use std::fs::{File, TryLockError};
+mod released;
+
+use std::fs::File;
 use std::sync::PoisonError;
 use std::time::Duration;
 
@@ -19,16 +21,12 @@ use crate::operations::orders::{Managed, STARTED_AFTER};
 use crate::spec::Spec;
 use crate::spec::program::Container;
 use crate::state::writer::Written;
-use crate::state::{Vm, consoles};
+use crate::state::{Vm, consoles, safe_mode};
 
-/// How long a stopped container may wait for its volumes. Then the stop of its VM follows their progress.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a guest may take to answer. It may be paused.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(15);
 /// The time between two looks at a container.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// The exit status for a program that is not found. No order ends with it.
-const NO_SUCH_PROGRAM: u8 = 127;
 
 pub(super) type Status = pod::Status<String>;
 
@@ -66,18 +64,6 @@ pub(super) fn find(mut all: Vec<Status>, vm: &str, service: &str) -> anyhow::Res
     found.with_context(|| format!("`{vm}` gets `{service}` at its next boot: lockstep compose up -d"))
 }
 
-/// Why a guest has not carried an order out, given its `text` and the exit `status`.
-fn refusal(vm: &str, order: &str, text: &str, status: Option<u8>) -> anyhow::Error {
-    // The kernel of release 0.4 knows no orders, and looks for a program that is named like the argument.
-    if order == pod::SIGNAL && status == Some(NO_SUCH_PROGRAM) {
-        return anyhow::anyhow!(
-            "`{vm}` was booted by release 0.4, whose kernel cannot send this signal. It can after its next boot \
-             (lockstep compose restart). Until then, run `kill` in the service (lockstep compose exec)"
-        );
-    }
-    anyhow::anyhow!("`{vm}`: {text}")
-}
-
 /// Changes which containers start at a boot, for all guests of the record alike.
 pub(super) fn marked(mut spec: Spec, change: impl Fn(&mut Vec<String>)) -> Spec {
     let mut changed = None;
@@ -93,16 +79,6 @@ pub(super) fn marked(mut spec: Spec, change: impl Fn(&mut Vec<String>)) -> Spec 
 }
 
 impl Stack<'_> {
-    pub(super) fn is_pod(&self, vm: &str) -> anyhow::Result<bool> {
-        Ok(!containers(&self.state_of(vm)?).is_empty())
-    }
-
-    /// The name of a service's container, if its VM has several.
-    #[doc(hidden)]
-    pub fn container_of(&self, service: &str) -> anyhow::Result<Option<String>> {
-        Ok(self.is_pod(&self.vm_of(service)?)?.then(|| service.into()))
-    }
-
     /// Waits until no other service of this command boots or stops the pod.
     pub(super) async fn turn(&self, vm: &str) -> OwnedMutexGuard<()> {
         let turn = self.turns.lock().unwrap_or_else(PoisonError::into_inner).entry(vm.into()).or_default().clone();
@@ -119,7 +95,7 @@ impl Stack<'_> {
     ) -> anyhow::Result<Vec<Status>> {
         let hosts = consoles::follow(vm, self.arbiter()).await?;
         let answer = match (Order { verb: order, container: service, argument }).give(hosts, ANSWER_PATIENCE).await {
-            Err(OrderError::Refused(text, status)) => return Err(refusal(vm, order, &text, status)),
+            Err(OrderError::Refused(text, status)) => return Err(released::refusal(vm, order, &text, status)),
             answer => answer.with_context(|| format!("`{vm}` does not answer"))?,
         };
         answer
@@ -183,59 +159,14 @@ impl Stack<'_> {
             _ => print(&format!("{vm}: `{service}` runs\n"))?,
         }
         conflict(&status).iter().for_each(|conflict| note!("warning: {conflict}"));
+        if let Ok(state) = self.state_of(vm) {
+            safe_mode::warn(vm, &state).await;
+        }
         Ok(true)
     }
 
     /// Stops a container, and returns the states of all.
     pub(super) async fn stop_container(&self, vm: &str, service: &str, grace: Duration) -> anyhow::Result<Vec<Status>> {
         self.order(vm, pod::STOP, service, grace.as_nanos().try_into().unwrap_or(u64::MAX)).await
-    }
-
-    /// Stops a service for good, and its pod if no other one runs there. `is_whole`: the command stops all of them.
-    pub(super) async fn stop_in_pod(
-        &self,
-        vm: &str,
-        service: &str,
-        mut grace: Duration,
-        is_whole: bool,
-    ) -> anyhow::Result<()> {
-        // After a stop of all, `lockstep start` brings them back.
-        if !is_whole {
-            self.mark(vm, |started| started.retain(|other| other != service)).await?;
-        }
-        let stopped = match self.state_of(vm)?.runner() {
-            Some(_) => {
-                let limit = if is_whole { grace.saturating_add(SYNC_TIMEOUT) } else { Duration::MAX };
-                let stopped = tokio::time::timeout(limit, self.stop_container(vm, service, grace)).await;
-                if stopped.is_err() {
-                    // The stop of the VM must leave the other services their time.
-                    let others = containers(&self.state_of(vm)?).into_iter().map(|it| self.grace(&it.name, None));
-                    grace = others.fold(grace, Duration::max);
-                }
-                stopped.map_or(anyhow::Ok(true), |all| Ok(all?.iter().all(is_at_rest)))
-            }
-            None => Ok(is_whole),
-        };
-        // The whole VM can be stopped although it does not answer.
-        let is_idle = if is_whole { stopped.unwrap_or(true) } else { stopped? };
-        let _turn = self.turn(vm).await;
-        let is_held = |lock: File| matches!(lock.try_lock(), Err(TryLockError::WouldBlock));
-        if is_idle && !is_whole && run_lock(self.project, vm).is_ok_and(is_held) {
-            note!("the VM `{vm}` stays up for a `run` in progress: `lockstep compose stop` ends both");
-            return Ok(());
-        }
-        if is_idle && !self.state_of(vm)?.stays_down() { self.stop_vm(vm, grace).await } else { Ok(()) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_guest_that_takes_a_signal_for_a_program_is_of_release_0_4() {
-        let said = |text, status| refusal("vm", pod::SIGNAL, text, Some(status)).to_string();
-        assert!(said("cannot run 1: No such file or directory", 127).starts_with("`vm` was booted by release 0.4"));
-        assert_eq!(said("`web` does not run", 1), "`vm`: `web` does not run");
     }
 }

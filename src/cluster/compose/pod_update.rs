@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use lockstep_compose::{Group, Project};
 
-use super::pod::{is_at_rest, marked};
+use super::pod::marked;
 use super::settings::Settings;
 use super::start::awaited;
 use super::{Stack, group_of};
@@ -88,14 +88,8 @@ impl<'a> Pod<'a> {
             // This refuses what cannot boot, before anything is stopped.
             stack.managed.write(async |managed| request.write(managed).await).await?;
             stack.managed.renewed().await?;
-            let is_pod = stack.is_pod(vm)?;
-            let running = match is_pod {
-                true => stack.statuses(vm).await?.into_iter().filter(|it| !is_at_rest(it)).map(|it| it.name).collect(),
-                false => {
-                    let label = old.guest.clone().unwrap_or_default().program()?.service;
-                    Vec::from_iter(label.and_then(|label| Some(label.split_once('/')?.1.to_owned())))
-                }
-            };
+            let life_cycle = stack.life_cycle(vm)?;
+            let running = life_cycle.running().await?;
             if running.len() > 1 {
                 note!("the change boots `{vm}`, and so all of {}", listed(&running));
             }
@@ -103,8 +97,9 @@ impl<'a> Pod<'a> {
             // The new guest starts none of them before its dependencies in other VMs.
             stack.mark(vm, Vec::clear).await?;
             let order = stack.project.start_order(&[], true)?;
-            for service in order.iter().rev().filter(|service| is_pod && running.contains(&service.name)) {
-                stack.stop_container(vm, &service.name, stack.grace(&service.name, grace)).await?;
+            let names = order.iter().rev().map(|service| &service.name).filter(|name| running.contains(name));
+            for container in names.filter_map(|name| life_cycle.container(name)) {
+                stack.stop_container(vm, container, stack.grace(container, grace)).await?;
             }
         }
         awaited(

@@ -54,7 +54,7 @@ impl Stack<'_> {
     pub fn published_at(&self, service: &str, port: u16, protocol: &str) -> anyhow::Result<String> {
         let vm = self.vm_of(service)?;
         let spec = self.managed.specified(&vm)?.0.is;
-        let publish = if self.is_pod(&vm)? { self.ports_in_pod(&spec, service) } else { spec.publish };
+        let publish = self.life_cycle(&vm)?.ports(&spec.publish, service);
         let address = publish.iter().find_map(|text| text.strip_suffix(&format!(":{port}/{protocol}")));
         let address = address.with_context(|| format!("`{service}` does not publish {port}/{protocol}"))?;
         Ok(if address.contains(':') { address.into() } else { format!("0.0.0.0:{address}") })

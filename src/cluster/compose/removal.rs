@@ -1,18 +1,13 @@
 //! `kill` and `rm`.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use lockstep_abi::exec::pod::SIGNAL;
 use lockstep_hypervisor::output::print;
-use lockstep_hypervisor::process::GRACE;
 use nix::libc::SIGKILL;
 
 use super::listing::{Listed, State};
 use super::{Stack, image_volumes, together};
-
-/// How long a guest may take to kill its program, before the whole VM is stopped.
-const KILL_PATIENCE: Duration = Duration::from_secs(2);
 
 impl Stack<'_> {
     /// Sends a signal to the programs of the `named` services, or of all. After SIGKILL, they are stopped.
@@ -22,20 +17,13 @@ impl Stack<'_> {
         listed.retain(|it| !matches!(it.state, State::Created | State::Exited));
         listed.retain(|it| !named.is_empty() || !self.is_left_out(&it.service));
         anyhow::ensure!(!listed.is_empty() || named.is_empty(), "none of these services runs");
-        let send = async |Listed { name, service, .. }: &Listed| {
-            let container = if self.is_pod(name)? { service.as_str() } else { "" };
-            self.order(name, SIGNAL, container, signal.unsigned_abs().into()).await.map(drop)
-        };
-        together(listed.iter().map(async |one @ Listed { name, service, .. }| {
-            if signal != SIGKILL {
-                send(one).await?;
-                return Ok(print(&format!("{name}: `{service}` has got signal {signal}\n"))?);
+        together(listed.iter().map(async |Listed { name, service, .. }| {
+            let life_cycle = self.life_cycle(name)?;
+            if signal == SIGKILL {
+                return self.stop(std::slice::from_ref(service), Some(life_cycle.prepare_kill().await)).await;
             }
-            // As in Docker, what the program has written survives it. That needs the guest's kernel to end by itself.
-            let is_killed =
-                !self.is_pod(name)? && matches!(tokio::time::timeout(KILL_PATIENCE, send(one)).await, Ok(Ok(())));
-            let grace = if is_killed { GRACE } else { Duration::ZERO };
-            self.stop(std::slice::from_ref(service), Some(grace)).await
+            self.order(name, SIGNAL, life_cycle.container(service).unwrap_or(""), signal.unsigned_abs().into()).await?;
+            Ok(print(&format!("{name}: `{service}` has got signal {signal}\n"))?)
         }))
         .await
     }

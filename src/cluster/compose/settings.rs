@@ -2,7 +2,7 @@
 
 pub(super) mod check;
 mod pod;
-mod release_0_4;
+mod released;
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};

@@ -77,13 +77,7 @@ impl Stack<'_> {
         let turn = self.turn(vm).await;
         self.settle_loss(vm).await?;
         self.check_ports_are_free(service, self.managed.specified(vm)?.0.is.ports().collect()).await?;
-        if self.is_pod(vm)? {
-            self.boot_pod(vm).await?;
-            drop(turn);
-            self.start_container(vm, service).await?;
-        } else {
-            self.start_vm(vm).await?;
-        }
+        self.life_cycle(vm)?.start(service, turn).await?;
         self.check_ports_are_open(vm).await
     }
 
@@ -97,23 +91,14 @@ impl Stack<'_> {
         }
         together(BTreeSet::from_iter(listed.iter().map(|(vm, _)| vm)).into_iter().map(async |vm| {
             let services = Vec::from_iter(listed.iter().filter(|it| it.0 == *vm).map(|it| it.1.clone()));
-            // A container gets new files only with a boot of its pod.
-            if self.renew_files(vm, &services).await? && self.is_pod(vm)? && !self.state_of(vm)?.stays_down() {
+            // Only a boot brings new files.
+            if self.renew_files(vm, &services).await? {
                 let grace = services.iter().map(|service| self.grace(service, restarts.flatten())).max();
-                self.stop_vm(vm, grace.unwrap_or_default()).await?;
+                self.life_cycle(vm)?.require_boot(grace.unwrap_or_default()).await?;
             }
             Ok(())
         }))
         .await
-    }
-
-    async fn restart_service(&self, vm: &str, service: &str, grace: Duration) -> anyhow::Result<()> {
-        if !self.is_pod(vm)? {
-            self.stop_vm(vm, grace).await?;
-        } else if self.state_of(vm)?.runner().is_some() {
-            self.stop_container(vm, service, grace).await?;
-        }
-        self.start_service(vm, service).await
     }
 
     /// Starts the VMs that the `named` services and their dependencies have, or those of all services.
@@ -168,7 +153,8 @@ impl Stack<'_> {
                 let leads = |other: &&String| service.depends_on.get(*other).is_some_and(|it| it.restarts);
                 self.await_dependencies(service, &Vec::from_iter(services.iter().filter(leads).cloned())).await?;
             }
-            self.restart_service(&vms[index], name, self.grace(name, grace)).await
+            self.life_cycle(&vms[index])?.interrupt(name, self.grace(name, grace)).await?;
+            self.start_service(&vms[index], name).await
         })
         .await
     }

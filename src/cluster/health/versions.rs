@@ -6,6 +6,7 @@ use lockstep_store::catalogue::Catalogue;
 use lockstep_store::link;
 use lockstep_store::wire::Caller;
 use lockstep_transport::Service;
+use lockstep_transport::features::{Feature, Lack};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
@@ -124,6 +125,17 @@ pub async fn of_servers(arbiters: Vec<String>, catalogue: &Catalogue) -> Vec<Pro
         });
     }
     asked.join_all().await.into_iter().flatten().collect()
+}
+
+/// What the storage nodes among these processes are too old for. VMs run without it, but more slowly.
+#[doc(hidden)]
+pub async fn lacks_of_nodes(all: &[ProcessVersion]) -> Vec<Lack> {
+    let nodes = all.iter().filter(|process| process.kind == Kind::Store && process.version.is_some());
+    let lacks = futures_util::future::join_all(nodes.map(async |ProcessVersion { host, .. }| {
+        let features = timeout(PATIENCE, link::features(host.clone())).await.ok()??;
+        features.check(Feature::OF_NODES, "storage node", host).err()
+    }));
+    lacks.await.into_iter().flatten().collect()
 }
 
 async fn of_node(address: &str) -> Option<String> {

@@ -21,7 +21,7 @@ use crate::spec::Spec;
 use crate::state::replica_status::REPLICA_PATIENCE;
 use crate::state::watcher::Following;
 use crate::state::writer::{Writer, Written};
-use crate::state::{Condition, Versioned, View, Vm, consoles, reader};
+use crate::state::{Condition, Versioned, View, Vm, consoles, reader, safe_mode};
 
 /// How long a VM must be down without an explanation before it is reported as lost.
 const SURE_AFTER: Duration = Duration::from_millis(500);
@@ -218,6 +218,9 @@ impl Managed {
                     if line != reported && !self.is_quiet && is_sure && !is_young {
                         lockstep_hypervisor::output::print(&format!("{line}\n"))?;
                         reported = line;
+                    }
+                    if boots && until == Until::AsSpecified {
+                        safe_mode::warn(name, vm).await;
                     }
                     if has_arrived && !is_young {
                         return Ok(ExitCode::SUCCESS);

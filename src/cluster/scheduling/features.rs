@@ -1,91 +1,31 @@
-//! What agents can do and specifications need, by name.
+//! The [features](lockstep_transport::features) that agents have and specifications need.
 //!
 //! Each setting of a program is a feature with the name of its option, so its row declares both. An agent announces its
 //! features in a label. Those that are older than that label follow from [its release](released).
 
 mod released;
 
-use std::fmt;
-
 use lockstep_replication::Method;
+pub(crate) use lockstep_transport::features::Feature;
+use lockstep_transport::features::{Features, Lack};
 
 use crate::records::Host;
 use crate::spec::program::Container;
 use crate::spec::{Card, Guest, Spec};
 use crate::state::View;
 
-/// Its value has the names, separated by `+`.
 const LABEL: &str = "lockstep-features";
 
-/// Something that not every release can do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Feature {
-    name: &'static str,
-    /// `None`: users know it as the option of that name.
-    description: Option<&'static str>,
-}
-
-impl Feature {
-    pub const IMAGES: Self = Self::described("images", "images of other hosts");
-    pub const PORTS: Self = Self::described("ports", "published ports");
-    pub const RECORDINGS: Self = Self::described("recordings", "--keep-last");
-    pub const RESTART_POLICIES: Self = Self::described("restart-policies", "this policy of --restart");
-    pub const MEMORY_LIMITS: Self = Self::described("mem-limit", "`mem_limit` in a shared VM");
-    const NETWORKS: Self = Self::described("networks", "networks");
-    const ON_DEMAND: Self = Self::described("on-demand", "checkpoint=on-demand");
-    const FILES_IN_VOLUMES: Self = Self::described("files-in-volumes", "files inside volumes");
-
-    const DESCRIBED: [Self; 10] = [
-        Self::IMAGES,
-        Self::PORTS,
-        Self::RECORDINGS,
-        Self::RESTART_POLICIES,
-        Self::MEMORY_LIMITS,
-        Self::NETWORKS,
-        Self::ON_DEMAND,
-        Self::FILES_IN_VOLUMES,
-        Self::described("compose-service", "Compose"),
-        Self::described("pod", "services that share a VM"),
-    ];
-
-    const fn described(name: &'static str, description: &'static str) -> Self {
-        Feature { name, description: Some(description) }
-    }
-
-    /// That of the setting whose option has this name.
-    pub fn of_setting(name: &'static str) -> Self {
-        Self::DESCRIBED.into_iter().find(|it| it.name == name).unwrap_or(Feature { name, description: None })
-    }
-
-    /// Whether it is newer than the label, so that an agent without it cannot even read a specification with it.
-    pub fn is_announced(self) -> bool {
-        released::has(&Host::default(), self.name).is_none()
-    }
-}
-
-impl fmt::Display for Feature {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.description {
-            Some(description) => f.write_str(description),
-            None => write!(f, "--{}", self.name),
-        }
-    }
-}
-
-/// An agent lacks a feature.
-#[derive(Debug, thiserror::Error)]
-#[error("the agent of {host} is too old for {feature}: upgrade it first")]
-pub(crate) struct Lack {
-    pub host: String,
-    pub feature: Feature,
+/// Whether it is newer than the label, so that an agent without it cannot even read a specification with it.
+pub(crate) fn is_announced(feature: Feature) -> bool {
+    !released::ALL.has(feature)
 }
 
 /// The label of this release's agents.
 pub(crate) fn label() -> (String, String) {
     let mut all = Vec::from_iter(Container::default().settings().iter().map(|it| Feature::of_setting(it.name)));
-    all.retain(|feature| feature.description.is_none());
-    let announced = all.into_iter().chain(Feature::DESCRIBED).filter(|feature| feature.is_announced());
-    (LABEL.into(), Vec::from_iter(announced.map(|feature| feature.name)).join("+"))
+    all.extend(Feature::OF_AGENTS);
+    (LABEL.into(), Features::from_iter(all.into_iter().filter(|feature| is_announced(*feature))).to_string())
 }
 
 /// What an agent needs to boot this VM.
@@ -102,9 +42,8 @@ pub(crate) fn needed_by(spec: &Spec) -> anyhow::Result<Vec<Feature>> {
 
 /// Fails unless this agent has all `needed` features.
 pub(crate) fn check(agent: &Host, needed: &[Feature]) -> Result<(), Lack> {
-    let announces = |name| agent.labels.get(LABEL).is_some_and(|names| names.split('+').any(|it| it == name));
-    let lacking = needed.iter().find(|it| !released::has(agent, it.name).unwrap_or_else(|| announces(it.name)));
-    lacking.map_or(Ok(()), |&feature| Err(Lack { host: agent.name.clone(), feature }))
+    let announced = agent.labels.get(LABEL).map(|names| Features::parse(names)).unwrap_or_default();
+    released::features(agent).and(announced).check(needed, "agent", &agent.name)
 }
 
 /// The same for all agents that run.

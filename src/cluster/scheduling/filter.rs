@@ -269,7 +269,7 @@ impl<'a> Fitting<'a> {
             return Err(PlacementError::NoRecordings);
         }
         let mut needed = features::needed_by(wanted.spec).unwrap_or_default();
-        needed.retain(|feature| feature.is_announced());
+        needed.retain(|feature| features::is_announced(*feature));
         features::check(agent, &needed).map_err(|lack| PlacementError::Out { why: lack.to_string() })?;
         let placement = self.view.vms.get(wanted.vm).and_then(|vm| vm.placement.as_ref());
         if let Some(out) = placement.and_then(|placement| placement.is.out(host)) {

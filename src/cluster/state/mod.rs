@@ -21,6 +21,7 @@ pub mod raw_nodes;
 pub mod reader;
 pub mod recovery;
 pub mod replica_status;
+pub(crate) mod safe_mode;
 pub mod watcher;
 pub mod writer;
 

@@ -326,7 +326,12 @@ impl RoleDriver for Driver<'_> {
                     lockstep_transport::connect(primary, Service::Channel, CONNECT_TIMEOUT).await
                 }));
             }
-            Action::Send(envelope) => self.broken |= !self.host.send(&envelope),
+            Action::Send(mut envelope) => {
+                if let Message::Hello(hello) = &mut envelope.message {
+                    hello.ask_for_features();
+                }
+                self.broken |= !self.host.send(&envelope);
+            }
             Action::Disconnect => self.host.disconnect(),
             Action::Load(boot) => {
                 self.host.use_settings(self.protocol.common().settings());

@@ -1,6 +1,8 @@
 //! One connection of the logging channel: sends and receives messages without blocking. Data that the socket does not
 //! accept at once waits in the outbox, whose size the protocol's window limits.
 
+mod features;
+
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
@@ -11,6 +13,7 @@ use lockstep_machine::log::frame::{self, FrameError, FrameKind};
 use lockstep_replication::message::{Envelope, Head, Kind, MessageError};
 use lockstep_transport::Stream;
 use lockstep_transport::accept::Acceptor;
+use lockstep_transport::features::Features;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 /// Bytes read from the socket at a time.
@@ -55,6 +58,8 @@ pub struct Connection {
     /// Messages stay in the outbox until [`arrived`](Self::arrived) sends them, together.
     pub collects: bool,
     traffic: Traffic,
+    /// What the peer has announced.
+    features: Option<Features>,
 }
 
 /// An event on a connection.
@@ -109,6 +114,7 @@ impl Connection {
             payload: Vec::new(),
             collects: false,
             traffic: Traffic::default(),
+            features: None,
         }
     }
 
@@ -118,7 +124,7 @@ impl Connection {
         loop {
             let arrived = &connection.inbox[connection.used..connection.filled];
             match frame::parse(arrived)? {
-                Some((frame, _)) if frame.kind == FrameKind::Hello => return Ok(connection),
+                Some((frame, _)) if frame.kind == FrameKind::Hello => return connection.exchange_features().await,
                 Some((frame, _)) => return Err(ChannelError::Kind(frame.kind)),
                 None if arrived.len() > MAX_HELLO_BYTES => return Err(ChannelError::Closed),
                 None => drop(connection.arrived().await?),
@@ -212,6 +218,7 @@ impl Connection {
 
     /// The next complete message that was received.
     pub fn next_message(&mut self) -> Result<Option<Envelope>, ChannelError> {
+        self.take_announcement()?;
         let Some((envelope, length)) = decode(&self.inbox[self.used..self.filled])? else { return Ok(None) };
         self.used += length;
         Ok(Some(envelope))

@@ -223,7 +223,11 @@ where
         // Messages after a change of roles are for the next driver.
         while self.next_role.is_none() && !self.messages_wait() {
             let Some(connection) = &mut self.host.connection else { return Ok(()) };
-            match connection.next_message() {
+            let next = connection.next_message();
+            if let Ok(Some(Envelope { message: Message::Hello(hello), .. })) = &next {
+                self.host.peer_features = connection.features(hello);
+            }
+            match next {
                 Ok(Some(envelope)) => match self.examine(&envelope) {
                     Ok(()) => {
                         // A backup answers a heartbeat with two messages.

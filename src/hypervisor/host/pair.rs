@@ -108,6 +108,7 @@ pub async fn run_host(site: HostConfig, start: Start) -> Result<PairEnd, PairErr
         listener: Listener::new(listener),
         peers,
         next_peer: 0,
+        peer_features: Default::default(),
         connection: None,
         guest: None,
         log_copy: None,

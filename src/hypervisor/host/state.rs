@@ -71,6 +71,8 @@ pub(super) struct HostState {
     /// next.
     pub peers: Vec<String>,
     pub next_peer: usize,
+    /// The features of the replica that has sent the last hello.
+    pub peer_features: lockstep_transport::features::Features,
     pub connection: Option<Connection>,
     pub guest: Option<Guest>,
     pub log_copy: Option<LogCopy>,

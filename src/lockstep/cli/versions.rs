@@ -57,7 +57,8 @@ pub fn run(args: VersionsArgs) -> anyhow::Result<ExitCode> {
     let same = all.iter().filter(|process| process.version.as_deref() == Some(own)).count();
     super::print(&format!("{table}{same} of {} run the version of this command, {own}\n", all.len()))?;
     let advice = guests.iter().filter_map(|(vm, booted_by)| kernels::advice(&view, vm, booted_by, own));
-    super::print(&advice.map(|line| line + "\n").collect::<String>())?;
+    let lacks = runtime.block_on(versions::lacks_of_nodes(&all));
+    super::print(&advice.chain(lacks.iter().map(ToString::to_string)).map(|line| line + "\n").collect::<String>())?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use lockstep_transport::accept::{Acceptor, with_write_timeout};
+use lockstep_transport::features::{Feature, Features};
 use lockstep_transport::{Listener, Stream, program_version};
 use serde::Serialize;
 use tokio::io::{AsyncWrite, AsyncWriteExt, BufReader, split};
@@ -141,7 +142,8 @@ pub(super) async fn serve_beside_nbd(
                 clients.spawn(async move { log(tell(stream, Ok(state)).await) });
             }
             Caller::Version => {
-                clients.spawn(async move { log(tell(stream, Ok(program_version())).await) });
+                let answer = (program_version(), Features::from(Feature::OF_NODES).to_string());
+                clients.spawn(async move { log(tell(stream, Ok(answer)).await) });
             }
             Caller::Block { volume, block, version } => {
                 let (store, wanted) =

@@ -6,8 +6,8 @@ use std::time::Duration;
 use lockstep_machine::machine::interface::Control;
 use lockstep_machine::machine::pages::DirtyLog;
 use lockstep_replication::Method;
-use lockstep_replication::common::Replica;
 use lockstep_replication::output_gate::{Gated, Protection};
+use lockstep_transport::features::Feature;
 
 use super::Driver;
 use crate::host::PairError;
@@ -40,7 +40,7 @@ impl Driver<'_> {
                 events.control(Control::Switch);
             }
         };
-        let sends_changes = self.protocol.common().peer.as_ref().is_some_and(|peer| peer.knows_new_checkpoints());
+        let sends_changes = self.host.peer_features.has(Feature::NEW_CHECKPOINTS);
         let (checkpoints, disk) = (Checkpoints { schedule, sends_changes, missing }, self.host.backends.disk.clone());
         self.role.source = Some(Source::begin_with(transfer, vm, disk, settings, checkpoints, at_pause));
     }

@@ -72,7 +72,8 @@ impl Driver<'_> {
             return Some(format!("a new snapshot from this host: {why}"));
         }
         if self.join_waits_for_disk() {
-            return Some("the disk's last writes, because the backup is of release 0.4".into());
+            let why = self.check_early_writes().err().map(|lack| format!(", because {lack}")).unwrap_or_default();
+            return Some(format!("the disk's last writes{why}"));
         }
         let back_off = &self.role.back_off;
         back_off.lasts(Instant::now()).then(|| format!("a pause, because {} backups have failed", back_off.failures))

@@ -1,13 +1,14 @@
-//! Decides whether writes may complete early. A backup of release 0.4 would refuse the state and the log.
+//! Decides whether writes may complete early. A backup without that feature would refuse the state and the log.
 
 use lockstep_replication::common::Replica;
 use lockstep_replication::phase::Phase;
+use lockstep_transport::features::{Feature, Lack};
 
 use super::Driver;
 
 impl Driver<'_> {
     fn may_complete_early(&self) -> bool {
-        let peer_knows = self.protocol.common().peer.as_ref().is_some_and(|peer| peer.knows_early_writes());
+        let peer_knows = self.protocol.common().peer.is_some() && self.host.peer_features.has(Feature::EARLY_WRITES);
         // A backup with checkpoints sees no entries.
         !self.host.takes_checkpoints() && (peer_knows || self.protocol.phase() == Phase::Unprotected)
     }
@@ -17,6 +18,12 @@ impl Driver<'_> {
         if let Some(disk) = &self.host.backends.disk {
             disk.allow_early_writes(self.may_complete_early());
         }
+    }
+
+    /// Fails if the backup lacks the feature.
+    pub(super) fn check_early_writes(&self) -> Result<(), Lack> {
+        let Some(peer) = &self.protocol.common().peer else { return Ok(()) };
+        self.host.peer_features.check(&[Feature::EARLY_WRITES], "replica", &peer.host_name)
     }
 
     /// Whether a new backup has to wait until the early writes so far are stable.
