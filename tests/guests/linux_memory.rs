@@ -166,3 +166,14 @@ fn one_function_that_is_too_large_to_rewrite_runs_unchanged() {
     let [_, reported] = run(&directory, LOCKSTEP, "run --root image --memory 272 -- /program");
     assert!(reported.contains("runs unchanged: too little memory to rewrite it"), "{reported}");
 }
+
+#[test]
+fn a_program_is_rewritten_in_eight_times_its_size() {
+    let directory = tempfile::tempdir().unwrap();
+    // 34 MiB, with a `je` in every 16 bytes.
+    let code = r#"asm(".rept 8704; .cfi_startproc; .rept 256; .octa 0x01c6834800000001c081480774ff8548; .endr; ret;"
+        ".cfi_endproc; .endr"); int main(void) { return !__builtin_ia32_rdtsc(); }"#;
+    support::linux::compiled_image(directory.path(), code);
+    let [_, reported] = run(&directory, LOCKSTEP, "run --root image --memory 272 -- /program");
+    assert!(!reported.contains("rewrit"), "{reported}");
+}

@@ -106,6 +106,16 @@ fn code_without_an_unwind_table_replays_and_its_data_stays() {
 }
 
 #[test]
+fn the_counter_needs_no_trap_and_replays_also_in_code_that_becomes_writable() {
+    let directory = tempfile::tempdir().unwrap();
+    let (program, log) = (compiled(directory.path(), include_str!("programs/counter.c")), directory.path().join("log"));
+    for how in [&[][..], &["writable"]] {
+        let said = recorded_and_replayed(&log, &[&program.each_ref().map(String::as_str), how].concat());
+        assert_eq!(said, "backwards: 0\nahead of the clock: 0\ntraps: 0 1\nbackwards: 0\n", "{how:?}");
+    }
+}
+
+#[test]
 fn generated_code_that_reads_the_clock_is_named_and_replays() {
     let directory = tempfile::tempdir().unwrap();
     let (program, log) = (compiled(directory.path(), UNREPLAYABLE), directory.path().join("log"));

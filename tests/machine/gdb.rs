@@ -203,6 +203,24 @@ No more reverse-execution history.";
     Recorded::new(CRASHES, "-static", 139).replay(session);
 }
 
+#[test]
+fn gdb_steps_across_rdtsc_in_both_directions() {
+    let code = r#"int main(void) { asm("nop; reads: rdtsc; shifts: shl $32, %%rdx; ends: nop" ::: "rax", "rdx"); }"#;
+    let session = "\
+(gdb) break *reads
+(gdb) continue
+(gdb) stepi
+(gdb) print $pc == &shifts
+$1 = 1
+(gdb) stepi
+(gdb) print $pc == &ends
+$2 = 1
+(gdb) reverse-stepi 2
+(gdb) print $pc == &reads
+$3 = 1";
+    Recorded::new(code, "-static", 0).replay(session);
+}
+
 const SPINS_IN_GENERATED_CODE: &str = r#"
 #include <signal.h>
 #include <string.h>

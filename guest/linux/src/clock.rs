@@ -30,12 +30,6 @@ pub fn coarse_ns() -> u64 {
     now
 }
 
-/// [`now_ns`] for `rdtsc`. Go's tracer needs two reads to differ by 64, and the trap takes longer than that.
-pub fn counter_ns() -> u64 {
-    TOLD_NS.fetch_add(64, Relaxed);
-    now_ns()
-}
-
 /// The difference between the wall clock and [`now_ns`], in nanoseconds.
 pub fn wall_offset_ns() -> u64 {
     time::coarse_wall_clock_ns().map_or(0, |wall| wall - time::coarse_clock_ns())

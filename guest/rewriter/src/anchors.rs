@@ -3,7 +3,7 @@
 //! call code that does.
 
 use crate::elf::Image;
-use crate::functions::{Function, index_of};
+use crate::functions::Function;
 use crate::loops::root;
 use crate::scan::Call;
 use alloc::vec::Vec;
@@ -13,10 +13,8 @@ use iced_x86::{Decoder, DecoderOptions};
 pub fn find(image: &Image, functions: &[Function], calls: &[Call]) -> Vec<bool> {
     let mut parents: Vec<u32> = (0..functions.len() as u32).collect();
     for call in calls {
-        if let Some(callee) = index_of(functions, call.target) {
-            let [caller, callee] = [call.from, callee as u32].map(|function| root(&mut parents, function));
-            parents[caller as usize] = callee;
-        }
+        let [caller, callee] = [call.from, call.to].map(|function| root(&mut parents, function));
+        parents[caller as usize] = callee;
     }
     let refers_to_data = |function: &Function| {
         let code = &image.code(function.start).unwrap_or_default()[..(function.end - function.start) as usize];

@@ -22,6 +22,14 @@ const PREFIX: u8 = 0x2e;
 /// Opcodes that are invalid in 64-bit code. `06` belongs to [`Trapped`](crate::Trapped).
 pub const INVALID_OPCODES: [u8; 18] =
     [0x07, 0x0e, 0x16, 0x17, 0x1e, 0x1f, 0x27, 0x2f, 0x37, 0x3f, 0x60, 0x61, 0x82, 0x9a, 0xce, 0xd4, 0xd6, 0xea];
+static IS_INVALID: [bool; 256] = {
+    let (mut all, mut index) = ([false; 256], 0);
+    while index < INVALID_OPCODES.len() {
+        all[INVALID_OPCODES[index] as usize] = true;
+        index += 1;
+    }
+    all
+};
 
 #[derive(Clone, Copy)]
 pub struct Detour {
@@ -57,7 +65,7 @@ impl Detour {
         let bytes = &mut [PREFIX; Patch::MAX_BYTES][..self.length];
         let [a, b, c, d] = (stub.wrapping_sub(self.range().end) as u32).to_le_bytes();
         bytes[self.length - JUMP..].copy_from_slice(&[0xe9, a, b, c, d]);
-        let traps = |covered: u64| INVALID_OPCODES.contains(&bytes[(covered - self.start) as usize]);
+        let traps = |covered: u64| IS_INVALID[usize::from(bytes[(covered - self.start) as usize])];
         self.covered.is_none_or(traps).then(|| Patch::new(self.start, bytes))
     }
 }

@@ -1,8 +1,11 @@
 //! Reads the parts of an ELF file that the rewriter needs.
 
+use alloc::boxed::Box;
 use alloc::vec::Vec;
+use core::cell::RefCell;
 use core::fmt;
 use core::ops::Range;
+use iced_x86::{Decoder, DecoderOptions, Instruction};
 
 /// Why a file cannot be rewritten.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,9 +42,21 @@ pub struct Segment<'a> {
     pub bytes: &'a [u8],
     /// Executable and not writable.
     pub code: bool,
+    /// Decodes the instruction at an offset. A new decoder would cost more than that.
+    pub decode: Box<dyn Fn(usize) -> Instruction + 'a>,
 }
 
-impl Segment<'_> {
+impl<'a> Segment<'a> {
+    fn new(address: u64, bytes: &'a [u8], code: bool) -> Self {
+        let decoder = RefCell::new(Decoder::new(64, bytes, DecoderOptions::NONE));
+        let decode = Box::new(move |offset| {
+            let mut decoder = decoder.borrow_mut();
+            decoder.set_ip(address + offset as u64);
+            if decoder.set_position(offset).is_ok() { decoder.decode() } else { Instruction::default() }
+        });
+        Segment { address, bytes, code, decode }
+    }
+
     pub fn end(&self) -> u64 {
         self.address + self.bytes.len() as u64
     }
@@ -122,7 +137,7 @@ impl<'a> Image<'a> {
                     loaded += bytes.len();
                     image.end = image.end.max(end.ok_or(Error::Headers)?);
                     let code = flags & EXECUTE != 0 && flags & WRITE == 0;
-                    image.segments.push(Segment { address, bytes, code });
+                    image.segments.push(Segment::new(address, bytes, code));
                 }
                 DYNAMIC => image.dynamic = Some(address),
                 GNU_EH_FRAME => unwind_header = Some(address),
@@ -222,6 +237,12 @@ impl<'a> Image<'a> {
         self.segments.first().map_or(0, |segment| segment.address)
     }
 
+    /// From the first segment with code to the end of the last one.
+    pub fn code_span(&self) -> Range<u64> {
+        let mut code = self.segments.iter().filter(|segment| segment.code && !segment.bytes.is_empty());
+        code.next().map_or(0..0, |first| first.address..code.next_back().unwrap_or(first).end())
+    }
+
     /// Whether an address is in one of the [parts with instructions](Self::instructions).
     pub fn has_instructions(&self, address: u64) -> bool {
         let before = &self.instructions[..self.instructions.partition_point(|range| range.start <= address)];
@@ -258,7 +279,7 @@ impl<'a> Image<'a> {
 
     /// The code from this address to the end of its segment.
     pub fn code(&self, address: u64) -> Option<&'a [u8]> {
-        self.segment(address).filter(|segment| segment.code)?;
-        self.from(address)
+        let segment = self.segment(address).filter(|segment| segment.code)?;
+        Some(&segment.bytes[(address - segment.address) as usize..])
     }
 }

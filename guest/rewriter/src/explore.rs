@@ -17,6 +17,7 @@ use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic
 pub fn find(
     image: &Image,
     gaps: &[Function],
+    listed: &[Function],
     found: &mut Found,
     progress: &dyn Fn() -> bool,
 ) -> Result<Vec<Function>, Error> {
@@ -24,7 +25,9 @@ pub fn find(
     gaps.iter().for_each(|gap| open.set(gap.start..gap.end, true));
     let budget = gaps.iter().map(|gap| gap.end - gap.start).sum::<u64>() + 1000;
     let mut explorer = Explorer { image, gaps, targets: &mut found.targets, open, inner, entries, budget, progress };
-    let called = found.calls.iter().map(|call| call.target);
+    let calls = if found.unreadable.is_empty() { &[] } else { &found.calls[..] };
+    let listed = calls.iter().filter(|call| call.enters_at_start).map(|call| listed[call.to as usize].start);
+    let called = found.leads.iter().map(|lead| lead.target).chain(listed);
     for start in image.function_symbols().chain(called) {
         explorer.follow(start)?;
     }
@@ -102,15 +105,15 @@ struct Attempt {
 impl Explorer<'_> {
     /// Adds the function at `start` and all that it reaches. Returns whether there is code at `start`.
     fn follow(&mut self, start: u64) -> Result<bool, Error> {
-        let mut ahead = Vec::from([(start, true)]);
-        while let Some((start, is_entry)) = ahead.pop() {
+        let (mut first, mut ahead) = (Some((start, true)), Vec::new());
+        while let Some((start, is_entry)) = first.take().or_else(|| ahead.pop()) {
             if self.open.contains(start) && self.budget > 0 {
                 (self.progress)().then_some(()).ok_or(Error::Size)?;
                 let mut attempt = Attempt { near: [start].into(), ..Attempt::default() };
                 if core::iter::from_fn(|| attempt.near.pop().map(|at| self.run(at, &mut attempt)))
                     .all(|is_code| is_code)
                 {
-                    attempt.pointers.iter().for_each(|&address| _ = self.targets.indirect.insert(address));
+                    attempt.pointers.iter().for_each(|&address| self.targets.indirect.insert(address));
                     ahead.append(&mut attempt.far);
                 } else {
                     attempt.decoded.into_iter().for_each(|range| self.forget(range));
@@ -146,7 +149,7 @@ impl Explorer<'_> {
             let rest = &code[decoder.position()..];
             let instruction = decoder.decode();
             let next = instruction.next_ip();
-            let is_open = (end..next).all(|address| self.open.contains(address));
+            let is_open = self.open.find(end..next, false).is_none();
             if rest.starts_with(SIGNAL_RETURN) || !is_plausible(self.image, &instruction, rest) || !is_open {
                 break false;
             }

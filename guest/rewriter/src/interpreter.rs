@@ -6,9 +6,9 @@
 //! at the end of those operations need a safepoint. To find them, this module tracks the counter through registers and
 //! the stack.
 
+use crate::branches::{Branch, To};
 use crate::elf::Image;
 use crate::functions::Function;
-use crate::loops::{Branch, To};
 use crate::targets::JumpTargets;
 use alloc::vec;
 use alloc::vec::Vec;

@@ -46,10 +46,12 @@ extern crate alloc;
 extern crate self as lockstep_rewriter;
 
 mod anchors;
+mod branches;
 mod detour;
 mod elf;
 mod explore;
 mod functions;
+mod index;
 mod interpreter;
 mod liveness;
 mod loops;
@@ -60,6 +62,7 @@ mod recursion;
 mod room;
 mod scan;
 mod sites;
+mod skim;
 mod state;
 mod stubs;
 mod targets;
@@ -210,6 +213,18 @@ pub fn rewrite(file: &[u8], targets: &Targets) -> Result<Option<Rewritten>, Erro
 /// # Errors
 /// As for [`rewrite`].
 pub fn rewrite_with(file: &[u8], targets: &Targets, machine: &Machine) -> Result<Option<Rewritten>, Error> {
+    rewrite_with_counter(file, targets, machine, None)
+}
+
+/// Like [`rewrite_with`], with a routine for `rdtsc` that is copied into the stubs, and reached by a jump where there is
+/// room for one. It sets `rax` and `rdx`, and continues where `rdx` pointed, or at [`scratch::RESUME`] after a tick.
+#[doc(hidden)]
+pub fn rewrite_with_counter(
+    file: &[u8],
+    targets: &Targets,
+    machine: &Machine,
+    counter: Option<&[u8]>,
+) -> Result<Option<Rewritten>, Error> {
     let image = elf::Image::read(file)?;
     let listed = functions::find(&image);
     let mut found = scan::scan(&image, &listed, machine.progress)?;
@@ -218,7 +233,8 @@ pub fn rewrite_with(file: &[u8], targets: &Targets, machine: &Machine) -> Result
     if found.statistics.functions == 0 {
         return if image.go_table.is_some() { Err(Error::GoTable) } else { Ok(None) };
     }
-    Ok(Some(sites::rewrite(&image, &mut found, &recursive, targets, machine)?))
+    (found.calls, found.leads) = Default::default();
+    Ok(Some(sites::rewrite(&image, &mut found, &recursive, targets, machine, counter)?))
 }
 
 /// Adds the code that the tables do not list, and returns it. Unless that is nearly all of the file, it is hand-written
@@ -243,7 +259,7 @@ fn add_unlisted(
     if gaps.is_empty() {
         return Ok(gaps);
     }
-    let unlisted = explore::find(image, &gaps, found, progress)?;
+    let unlisted = explore::find(image, &gaps, listed, found, progress)?;
     let unknown = functions::gaps(gaps.iter().map(|gap| gap.start..gap.end), unlisted.iter().copied());
     found.statistics.suspects = unknown.iter().filter(|rest| Trapped::may_be_in(code(rest))).count() as u32;
     found.statistics.unlisted_functions = unlisted.len() as u32;

@@ -5,7 +5,9 @@
 //! arithmetic on general registers.
 
 use crate::original::Original;
-use iced_x86::{Instruction, InstructionInfoFactory, Mnemonic, OpAccess, OpKind, Register, RflagsBits};
+use iced_x86::{
+    Instruction, InstructionInfoFactory, InstructionInfoOptions, Mnemonic, OpAccess, OpKind, Register, RflagsBits,
+};
 
 const STATUS_FLAGS: u32 =
     RflagsBits::CF | RflagsBits::PF | RflagsBits::AF | RflagsBits::ZF | RflagsBits::SF | RflagsBits::OF;
@@ -53,7 +55,13 @@ impl Liveness {
     /// What is free before an instruction, given what is free after it.
     fn before(&mut self, instruction: &Instruction, after: Free) -> Free {
         let (mut written, mut read) = (0, 0);
-        for used in self.0.info(instruction).used_registers().iter().filter(|used| used.register().is_gpr()) {
+        for used in self
+            .0
+            .info_options(instruction, InstructionInfoOptions::NO_MEMORY_USAGE)
+            .used_registers()
+            .iter()
+            .filter(|used| used.register().is_gpr())
+        {
             let bit = 1 << (used.register().full_register() as u32 - Register::RAX as u32);
             // A narrower write keeps the other bits.
             match used.access() == OpAccess::Write && used.register().size() >= 4 {

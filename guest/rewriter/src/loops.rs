@@ -4,73 +4,56 @@
 //! the next jump after its target and the next one in the code. Many backward jumps are no loops, because compilers
 //! move unlikely code to other places.
 
-use crate::elf::Image;
-use crate::functions::{Function, index_of};
+use crate::branches::{Branch, Branches, To};
+use crate::elf::{Error, Image};
+use crate::functions::Function;
 use crate::interpreter;
-use crate::scan::{Kind, PatchSite};
+use crate::scan::{Call, Kind, PatchSite};
 use crate::targets::JumpTargets;
 use alloc::vec::Vec;
 
-/// An instruction after which execution may continue elsewhere.
-#[derive(Clone, Copy)]
-pub struct Branch {
-    pub address: u64,
-    /// The address after it.
-    pub next: u64,
-    pub to: To,
-    /// Index of its function.
-    pub function: u32,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum To {
-    Direct {
-        target: u64,
-        conditional: bool,
-    },
-    /// The target is in a register or a table.
-    Indirect,
-    /// Leaves the function.
-    Away,
-}
-
 const NOWHERE: u32 = u32::MAX;
 
-/// Adds the sites of all loops. `branches` must be sorted. Returns for each function the index of the one that
+/// Adds the sites of all loops. Returns for each function the index of the one that
 /// represents all its parts.
 pub fn find(
     image: &Image,
     functions: &[Function],
-    branches: &[Branch],
+    branches: &Branches,
+    calls: &[Call],
     targets: &JumpTargets,
     sites: &mut Vec<PatchSite>,
-) -> Vec<u32> {
+    progress: &dyn Fn() -> bool,
+) -> Result<Vec<u32>, Error> {
+    /// The branches between two reports of progress.
+    const STEP: usize = 1024;
     // Compilers move unlikely parts of a function elsewhere, with their own entries in the tables. Jumps into the
     // middle of a function show which parts belong together.
     let mut parents: Vec<u32> = (0..functions.len() as u32).collect();
     let mut joined = Vec::new();
-    for branch in branches {
-        let To::Direct { target, .. } = branch.to else { continue };
-        let function = &functions[branch.function as usize];
-        if !function.contains(target)
-            && let Some(other) = index_of(functions, target)
-            && functions[other].start != target
-        {
-            let [one, other] = [branch.function, other as u32].map(|function| root(&mut parents, function));
-            parents[one as usize] = other;
-            joined.extend([branch.function, other]);
-        }
+    for call in calls.iter().filter(|call| call.is_jump && !call.enters_at_start) {
+        let [one, other] = [call.from, call.to].map(|function| root(&mut parents, function));
+        parents[one as usize] = other;
+        joined.extend([call.from, other]);
     }
-    let slice = |function: u32| {
-        let first = branches.partition_point(|branch| branch.function < function);
-        let count = branches[first..].iter().take_while(|branch| branch.function == function).count();
-        &branches[first..first + count]
-    };
     joined.sort_unstable();
     joined.dedup();
-    for part in branches.chunk_by(|a, b| a.function == b.function) {
-        if joined.binary_search(&part[0].function).is_err() {
-            find_in(image, functions, &[part[0].function], part, targets, sites);
+    let mut all = Vec::new();
+    let mut search = |parts: &[u32]| {
+        all.clear();
+        for mut rest in parts.iter().map(|&function| branches.of(function)) {
+            while rest.len() > 0 {
+                all.extend(rest.by_ref().take(STEP));
+                progress().then_some(()).ok_or(Error::Size)?;
+            }
+        }
+        find_in(image, functions, parts, &all, targets, sites);
+        Ok(())
+    };
+    let mut apart = joined.iter().peekable();
+    for function in (0..functions.len() as u32).filter(|function| apart.next_if_eq(&function).is_none()) {
+        if branches.may_loop(function, functions[function as usize].start) {
+            search(&[function])?;
         }
     }
     joined.sort_by_key(|&function| (root(&mut parents, function), function));
@@ -79,10 +62,9 @@ pub fn find(
     for group in roots.chunk_by(|a, b| a == b) {
         let members = &joined[first..first + group.len()];
         first += group.len();
-        let all: Vec<Branch> = members.iter().flat_map(|&function| slice(function)).copied().collect();
-        find_in(image, functions, members, &all, targets, sites);
+        search(members)?;
     }
-    (0..functions.len() as u32).map(|function| root(&mut parents, function)).collect()
+    Ok((0..functions.len() as u32).map(|function| root(&mut parents, function)).collect())
 }
 
 /// The member that represents a set of a union-find structure.
@@ -113,8 +95,7 @@ fn find_in(
     let entries: Vec<u64> = if indirect == 0 {
         Vec::new()
     } else {
-        let inside = |part: Function| part.start + 1..part.end;
-        parts().flat_map(inside).filter(|&address| targets.indirect.contains(address)).collect()
+        parts().flat_map(|part| targets.indirect.within(part.start + 1..part.end)).collect()
     };
     let growing = if indirect >= interpreter::JUMPS {
         interpreter::growing(image, parts(), branches, &entries, targets)
@@ -131,13 +112,17 @@ fn find_in(
     let anywhere = branches.len() as u32;
     // The first edge leads to the next instruction. So the search follows the compiler's order, and the edges that
     // close a cycle are backward jumps.
-    let edge = |branch: &Branch| match branch.to {
-        To::Direct { target, conditional } => [if conditional { node(branch.next) } else { NOWHERE }, node(target)],
+    let edge = |(index, branch): (usize, &Branch)| match branch.to {
+        To::Direct { target, conditional } => {
+            let is_next = |next: &Branch| functions[next.function as usize].contains(branch.next);
+            let goes_on = conditional && branches.get(index + 1).is_some_and(is_next);
+            [if goes_on { index as u32 + 1 } else { NOWHERE }, node(target)]
+        }
         To::Indirect if growing.binary_search(&branch.address).is_ok() => [NOWHERE; 2],
         To::Indirect => [NOWHERE, anywhere],
         To::Away => [NOWHERE; 2],
     };
-    let edges: Vec<[u32; 2]> = branches.iter().map(edge).collect();
+    let edges: Vec<[u32; 2]> = branches.iter().enumerate().map(edge).collect();
     let entries: Vec<u32> = entries.into_iter().map(node).collect();
     let largest = parts().max_by_key(|part| part.end - part.start);
     let first = largest.map_or(NOWHERE, |part| node(part.start));

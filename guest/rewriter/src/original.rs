@@ -15,8 +15,6 @@ pub struct Original<'a> {
     instruction: Instruction,
     /// Its bytes, and all after them.
     code: &'a [u8],
-    /// Where its bytes have the displacement of its memory operand.
-    pub displacement_offset: usize,
 }
 
 impl Deref for Original<'_> {
@@ -29,19 +27,20 @@ impl Deref for Original<'_> {
 
 impl<'a> Original<'a> {
     /// The instructions from an address up to the first invalid one.
-    pub fn all_from(image: &Image<'a>, address: u64) -> impl Iterator<Item = Self> + use<'a> {
-        let code = image.code(address).unwrap_or_default();
-        let mut decoder = Decoder::with_ip(64, code, address, DecoderOptions::NONE);
+    pub fn all_from(image: &Image<'a>, address: u64) -> impl Iterator<Item = Self> {
+        let segment = image.segment(address).filter(|segment| segment.code);
+        let mut offset = segment.map_or(0, |segment| address - segment.address) as usize;
         core::iter::from_fn(move || {
-            let (code, instruction) = (&code[decoder.position()..], decoder.decode());
-            let displacement_offset = decoder.get_constant_offsets(&instruction).displacement_offset();
-            (!instruction.is_invalid()).then_some(Original { instruction, code, displacement_offset })
+            let (code, instruction) = (&segment?.bytes[offset..], (segment?.decode)(offset));
+            offset += instruction.len();
+            (!instruction.is_invalid()).then_some(Original { instruction, code })
         })
     }
 
     /// The instructions that begin in a range.
-    pub fn all_in(image: &Image<'a>, range: Range<u64>) -> impl Iterator<Item = Self> + use<'a> {
-        Self::all_from(image, range.start).take_while(move |one| one.ip() < range.end)
+    pub fn all_in(image: &Image<'a>, range: Range<u64>) -> impl Iterator<Item = Self> {
+        let (mut all, mut next) = (Self::all_from(image, range.start), range.start);
+        core::iter::from_fn(move || (next < range.end).then(|| all.next())?.inspect(|one| next = one.next_ip()))
     }
 
     pub fn at(image: &Image<'a>, address: u64) -> Option<Self> {
@@ -50,6 +49,13 @@ impl<'a> Original<'a> {
 
     pub fn bytes(&self) -> &'a [u8] {
         &self.code[..self.len()]
+    }
+
+    /// Where its bytes have the displacement of its memory operand.
+    pub fn displacement_offset(&self) -> usize {
+        let mut decoder = Decoder::new(64, self.code, DecoderOptions::NONE);
+        let instruction = decoder.decode();
+        decoder.get_constant_offsets(&instruction).displacement_offset()
     }
 
     pub fn range(&self) -> Range<u64> {

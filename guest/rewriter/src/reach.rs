@@ -6,14 +6,16 @@
 //! distance that leads to another function or to the file's data. Where code reads from an address, a *table* begins,
 //! which does not count.
 
+use crate::branches::Branches;
 use crate::elf::Image;
 use crate::explore::is_plausible;
 use crate::functions::Function;
-use crate::loops::{Branch, To};
+use crate::index::Index;
 use crate::original::Original;
-use crate::scan::Call;
+use crate::scan::Lead;
 use crate::targets::AddressSet;
 use alloc::vec::Vec;
+use core::hint::select_unpredictable;
 use core::ops::Range;
 use iced_x86::{Instruction, Mnemonic, OpKind, Register};
 
@@ -41,6 +43,8 @@ pub struct Reach {
     pub data: Vec<Range<u64>>,
     /// Addresses of code that has not been decoded yet.
     pending: Vec<u64>,
+    /// The addresses that the search has yet to follow.
+    ahead: Vec<u64>,
     reached: AddressSet,
 }
 
@@ -48,8 +52,9 @@ pub struct Reach {
 pub struct Flow<'a> {
     pub source: Source,
     pub functions: &'a [Function],
-    pub branches: &'a [Branch],
-    pub calls: &'a [Call],
+    pub index: Index<'a>,
+    pub branches: &'a Branches,
+    pub leads: &'a [Lead],
     /// Addresses in jump tables and pointers.
     pub indirect: &'a AddressSet,
 }
@@ -68,7 +73,17 @@ impl Reach {
     pub fn new(image: &Image) -> Self {
         let [starts, stops, evidence, reached] = [(); 4].map(|()| AddressSet::new(image));
         let tables = image.data_symbols().collect();
-        Reach { starts, stops, evidence, tables, operands: Vec::new(), data: Vec::new(), pending: Vec::new(), reached }
+        Reach {
+            starts,
+            stops,
+            evidence,
+            tables,
+            operands: Vec::new(),
+            data: Vec::new(),
+            pending: Vec::new(),
+            ahead: Vec::new(),
+            reached,
+        }
     }
 
     /// Forgets what was decoded in a function.
@@ -128,21 +143,21 @@ impl Reach {
                 self.stops.insert(address);
             }
         }
-        for address in core::mem::take(&mut self.pending).into_iter().chain(image.function_symbols()) {
-            self.follow(address, flow);
-        }
-        for &Function { start, end } in flow.functions {
+        let pending = core::mem::take(&mut self.pending);
+        for (number, function) in (0..).zip(flow.functions) {
             // The exploration may have taken a table for a function.
-            if flow.source == Source::List || !has_any(&self.tables, start..end) {
-                self.follow(start, flow);
+            if flow.source == Source::List || !has_any(&self.tables, function.start..function.end) {
+                self.sweep(function, number, flow);
             }
         }
-        let mut branches = flow.branches;
-        for function in flow.functions {
-            let own;
-            (own, branches) =
-                branches.split_at(branches.iter().take_while(|branch| branch.address < function.end).count());
-            self.follow_the_rest(image, function, own.iter().any(|branch| branch.to == To::Indirect), flow);
+        for lead in flow.leads {
+            if self.reached.contains(lead.address) {
+                self.follow(lead.target, flow);
+            }
+        }
+        pending.into_iter().chain(image.function_symbols()).for_each(|address| self.follow(address, flow));
+        for (number, function) in (0..).zip(flow.functions) {
+            self.follow_the_rest(image, function, number, flow);
         }
         self.data.iter().for_each(|range| self.reached.set(range.clone(), false));
     }
@@ -154,11 +169,11 @@ impl Reach {
         before.take(MAX_PADDING).find(|one| one.mnemonic() != Mnemonic::Nop)
     }
 
-    /// Looks at each stretch of a function that no direct jump reaches. `jumps`: the function has an indirect one.
-    fn follow_the_rest(&mut self, image: &Image, function: &Function, jumps: bool, flow: &Flow) {
+    /// Looks at each stretch of a function that no direct jump reaches.
+    fn follow_the_rest(&mut self, image: &Image, function: &Function, number: u32, flow: &Flow) {
         /// Bounds the time for damaged files.
         const MAX_ATTEMPTS: usize = 16;
-        let mut end = function.start;
+        let (mut end, jumps) = (function.start, flow.branches.has_indirect(number));
         while let Some(start) = self.reached.find(end..function.end, false) {
             end = self.stops.find(start + 1..function.end, true).unwrap_or(function.end);
             let looks_like_code =
@@ -177,28 +192,54 @@ impl Reach {
         }
     }
 
-    /// Adds the code at an address, and all that it reaches.
-    fn follow(&mut self, address: u64, flow: &Flow) {
-        let (mut first, mut ahead) = (Some(address), Vec::new());
-        while let Some(start) = first.take().or_else(|| ahead.pop()) {
-            if self.reached.contains(start) {
-                continue;
-            }
-            if !self.starts.contains(start) {
-                self.pending.push(start);
-                continue;
-            }
-            // Each function ends at a stop, or with its segment.
-            let end = self.stops.find(start + 1..u64::MAX, true).unwrap_or_else(|| self.stops.end_of_segment(start));
-            self.stops.insert(start);
-            self.reached.set(start..end, true);
-            let calls = &flow.calls[flow.calls.partition_point(|call| call.address < start)..];
-            ahead.extend(calls.iter().take_while(|call| call.address < end).map(|call| call.target));
-            let branches = &flow.branches[flow.branches.partition_point(|branch| branch.address < start)..];
-            for branch in branches.iter().take_while(|branch| branch.address < end) {
-                if let To::Direct { target, .. } = branch.to {
-                    ahead.push(target);
+    /// Adds the code from `start` to the next stop, and returns that. `None`: no decoded instruction begins there.
+    fn add_stretch(&mut self, start: u64) -> Option<u64> {
+        if !self.starts.contains(start) {
+            self.pending.push(start);
+            return None;
+        }
+        let end = self.stops.find(start + 1..u64::MAX, true).expect("each function ends at a stop");
+        self.stops.insert(start);
+        self.reached.set(start..end, true);
+        Some(end)
+    }
+
+    /// Adds what a function's jumps reach within it. Most lead forwards, so one pass that marks their targets finds
+    /// nearly all of it.
+    fn sweep(&mut self, function: &Function, number: u32, flow: &Flow) {
+        let (mut jumps, mut next) = (flow.branches.jumps_of(number).peekable(), Some(function.start));
+        while let Some(start) = next {
+            let end = self.add_stretch(start).unwrap_or_else(|| {
+                self.reached.set(start..start + 1, false);
+                start
+            });
+            while jumps.next_if(|&(address, _)| address < start).is_some() {}
+            while let Some((_, target)) = jumps.next_if(|&(address, _)| address < end) {
+                self.reached.insert(select_unpredictable(
+                    target.wrapping_sub(start) < function.end - start,
+                    target,
+                    start,
+                ));
+                if !self.reached.contains(target) && function.contains(target) {
+                    self.ahead.push(target);
                 }
+            }
+            next = self.reached.find(end..function.end, true);
+        }
+        self.follow(function.start, flow);
+    }
+
+    /// Adds the code at an address and at those that are `ahead`, and all that it reaches.
+    fn follow(&mut self, address: u64, flow: &Flow) {
+        self.ahead.push(address);
+        while let Some(start) = self.ahead.pop() {
+            if !self.reached.contains(start)
+                && let Some(end) = self.add_stretch(start)
+                && let Some(function) = flow.index.find(start)
+            {
+                let leads = &flow.leads[flow.leads.partition_point(|lead| lead.address < start)..];
+                self.ahead.extend(leads.iter().take_while(|lead| lead.address < end).map(|lead| lead.target));
+                self.ahead.extend(flow.branches.targets(function as u32, start, end));
             }
         }
     }

@@ -4,8 +4,8 @@
 //! Recursion through function pointers is not found. Nearly all such code also runs loops or makes system calls. A
 //! safepoint at every call through a pointer would make Debian's Python 5 to 20 % slower.
 
-use crate::functions::{Function, index_of};
-use crate::scan::{Call, Found, Kind, PatchSite};
+use crate::functions::Function;
+use crate::scan::{Found, Kind, PatchSite};
 use alloc::vec;
 use alloc::vec::Vec;
 
@@ -16,26 +16,21 @@ enum State {
     Done,
 }
 
-const ELSEWHERE: u32 = u32::MAX;
-
 /// The calls that close a cycle in the search.
 pub fn find(functions: &[Function], found: &Found) -> Vec<PatchSite> {
-    let whole = |function: usize| found.whole[function];
-    let callee = |call: &Call| index_of(functions, call.target).map_or(ELSEWHERE, whole);
-    let callees: Vec<u32> = found.calls.iter().map(callee).collect();
     let caller = |call: usize| found.whole[found.calls[call].from as usize] as usize;
     // Indices of calls, sorted by caller, and for each function where its calls begin and end.
     let mut next = vec![0; functions.len() + 1];
-    (0..callees.len()).for_each(|call| next[caller(call) + 1] += 1);
+    (0..found.calls.len()).for_each(|call| next[caller(call) + 1] += 1);
     for index in 1..next.len() {
         next[index] += next[index - 1];
     }
     let end = next[1..].to_vec();
     let mut free = next.clone();
-    let mut sorted = vec![0; callees.len()];
-    for call in 0..callees.len() {
+    let mut sorted = vec![0; found.calls.len()];
+    for call in 0..found.calls.len() {
         let place: &mut usize = &mut free[caller(call)];
-        sorted[*place] = call;
+        sorted[*place] = call as u32;
         *place += 1;
     }
 
@@ -53,11 +48,11 @@ pub fn find(functions: &[Function], found: &Found) -> Vec<PatchSite> {
                 path.pop();
                 continue;
             }
-            let call = sorted[next[function]];
+            let call = &found.calls[sorted[next[function]] as usize];
             next[function] += 1;
-            let callee = callees[call] as usize;
-            // A call into another file, or a jump within the function, which is a loop.
-            if callees[call] == ELSEWHERE || callee == function && found.calls[call].is_jump {
+            let callee = found.whole[call.to as usize] as usize;
+            // A jump within the function is a loop.
+            if callee == function && call.is_jump {
                 continue;
             }
             match states[callee] {
@@ -65,7 +60,10 @@ pub fn find(functions: &[Function], found: &Found) -> Vec<PatchSite> {
                     states[callee] = State::Open;
                     path.push(callee);
                 }
-                State::Open => sites.push(PatchSite { address: found.calls[call].address, kind: Kind::Jump }),
+                State::Open => sites.push(PatchSite {
+                    address: functions[call.from as usize].start + u64::from(call.offset),
+                    kind: Kind::Jump,
+                }),
                 State::Done => {}
             }
         }

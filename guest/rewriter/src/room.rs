@@ -68,7 +68,7 @@ impl<'a> Room<'a> {
     }
 
     /// The shortest window that begins with this instruction.
-    fn beginning_with(&self, first: &Original) -> Option<Window> {
+    pub fn beginning_with(&self, first: &Original) -> Option<Window> {
         // All but padding is a target if it follows a jump.
         let is_usable =
             |one: &Original| self.may_move(one) && (first.falls_through() || one.mnemonic() == Mnemonic::Nop);
@@ -127,7 +127,8 @@ impl<'a> Room<'a> {
             let is_backward = one.is_jcc_short_or_near() && one.near_branch_target() <= one.ip();
             self.may_move(one) && (one.next_ip() == range.end || one.falls_through() && !is_backward)
         };
-        let body: Vec<Original> = Original::all_in(self.image, range.clone()).take_while(fits).collect();
+        let mut body = Vec::with_capacity(16);
+        body.extend(Original::all_in(self.image, range.clone()).take_while(fits));
         if body.last()?.next_ip() != range.end || !is_in_one_page(&range) {
             return None;
         }

@@ -1,14 +1,18 @@
 //! The first pass: decodes every function once, and collects data for the second pass.
 
+use crate::branches::{BranchKind, Branches};
 use crate::elf::{Error, Image};
 use crate::functions::Function;
-use crate::loops::{self, Branch, To};
+use crate::index::Index;
+use crate::loops;
+use crate::original::Original;
 use crate::reach::{Flow, Reach, Source};
+use crate::skim::{Addresses, Effect, Skimmed, plain_length, skim};
 use crate::state::Save;
 use crate::targets::JumpTargets;
 use crate::{Statistics, Trapped};
 use alloc::vec::Vec;
-use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic};
+use iced_x86::{Code, FlowControl, Instruction, Mnemonic};
 
 /// An instruction that needs a patch.
 #[derive(Clone, Copy)]
@@ -47,13 +51,21 @@ impl PatchSite {
     }
 }
 
-/// A call, or a jump into another function.
+/// A call of a function, or a jump into another one.
 pub struct Call {
-    pub address: u64,
-    /// Index of the caller.
+    /// From the start of the caller.
+    pub offset: u32,
+    /// The indices of the functions.
     pub from: u32,
-    pub target: u64,
+    pub to: u32,
     pub is_jump: bool,
+    pub enters_at_start: bool,
+}
+
+/// A call or jump out of a function that may lead to code which no table lists.
+pub struct Lead {
+    pub address: u64,
+    pub target: u64,
 }
 
 pub struct Found {
@@ -62,6 +74,7 @@ pub struct Found {
     pub sites: Vec<PatchSite>,
     /// Those of the functions that were scanned last.
     pub calls: Vec<Call>,
+    pub leads: Vec<Lead>,
     /// For each of them, the index of the one that represents all its parts.
     pub whole: Vec<u32>,
     /// The starts of the functions that contain data, in ascending order.
@@ -70,6 +83,10 @@ pub struct Found {
 }
 
 pub fn scan(image: &Image, functions: &[Function], progress: &dyn Fn() -> bool) -> Result<Found, Error> {
+    let span = image.code_span();
+    if i32::try_from(span.end - span.start).is_err() {
+        return Err(Error::Size);
+    }
     let targets = JumpTargets::new(image);
     progress().then_some(()).ok_or(Error::Size)?;
     let mut found = Found {
@@ -77,6 +94,7 @@ pub fn scan(image: &Image, functions: &[Function], progress: &dyn Fn() -> bool) 
         reach: Reach::new(image),
         sites: Vec::new(),
         calls: Vec::new(),
+        leads: Vec::new(),
         whole: Vec::new(),
         unreadable: Vec::new(),
         statistics: Statistics::default(),
@@ -92,148 +110,243 @@ pub fn scan_more(
     found: &mut Found,
     progress: &dyn Fn() -> bool,
 ) -> Result<(), Error> {
+    progress().then_some(()).ok_or(Error::Size)?;
     found.calls.clear();
+    found.leads.clear();
     found.statistics.functions += functions.len() as u32;
-    let mut branches = Vec::new();
-    for segment in image.segments.iter().filter(|segment| segment.code) {
-        let mut decoder = Decoder::with_ip(64, segment.bytes, segment.address, DecoderOptions::NONE);
-        let first = functions.partition_point(|function| function.start < segment.address);
-        let last = functions.partition_point(|function| function.start < segment.end());
-        for (index, function) in functions.iter().enumerate().take(last).skip(first) {
-            progress().then_some(()).ok_or(Error::Size)?;
-            let before = (found.sites.len(), found.calls.len(), branches.len(), found.reach.data.len());
-            let start = (function.start - segment.address) as usize;
-            if decoder.set_position(start).is_err() {
-                continue;
-            }
-            decoder.set_ip(function.start);
-            if !found.function(image, &mut decoder, index as u32, function, &mut branches, progress)? {
-                // The function contains data, so none of it can be trusted to be code.
-                found.statistics.unreadable_functions += 1;
-                found.unreadable.push(function.start);
-                found.sites.truncate(before.0);
-                found.calls.truncate(before.1);
-                branches.truncate(before.2);
-                found.reach.data.truncate(before.3);
-                found.reach.forget(function);
-            }
-        }
+    let (span, index) = (image.code_span(), Index::new(functions));
+    let addresses = (span.start as u32, if image.has_fixed_addresses { (span.end - span.start) as u32 } else { 0 });
+    let branches = Branches::new(span.start);
+    let mut scanner =
+        Scanner { image, functions, index: &index, source, addresses, found, branches, exits: Vec::new() };
+    for number in 0..functions.len() {
+        scanner.function(number as u32, progress)?;
     }
+    let branches = scanner.branches;
     found.targets.read_tables(image);
-    let flow = Flow { source, functions, branches: &branches, calls: &found.calls, indirect: &found.targets.indirect };
+    let flow =
+        Flow { source, functions, index, branches: &branches, leads: &found.leads, indirect: &found.targets.indirect };
     found.reach.search(image, &flow);
     progress().then_some(()).ok_or(Error::Size)?;
-    found.whole = loops::find(image, functions, &branches, &found.targets, &mut found.sites);
-    found.sites.sort_unstable_by_key(|site| site.address);
+    found.whole = loops::find(image, functions, &branches, &found.calls, &found.targets, &mut found.sites, progress)?;
+    found.sites.sort_by_key(|site| site.address);
     Ok(())
 }
 
-impl Found {
-    /// Scans a function. Returns false if not all of it is code.
-    fn function(
-        &mut self,
-        image: &Image,
-        decoder: &mut Decoder,
-        index: u32,
-        function: &Function,
-        branches: &mut Vec<Branch>,
-        progress: &dyn Fn() -> bool,
-    ) -> Result<bool, Error> {
-        /// The instructions between two reports of progress. One function may be most of a file.
-        const STEP: usize = 4096;
-        let mut instruction = Instruction::default();
-        let first_branch = branches.len();
-        self.targets.direct.insert(function.start);
-        self.reach.stops.insert(function.end);
-        let mut count = 0;
-        while decoder.ip() < function.end {
-            decoder.decode_out(&mut instruction);
-            let (address, next) = (instruction.ip(), instruction.next_ip());
-            if instruction.is_invalid() || next > function.end {
-                return Ok(false);
-            }
-            count += 1;
-            if count % STEP == 0 && !progress() {
-                return Err(Error::Size);
-            }
-            self.reach.starts.insert(address);
-            self.operands(image, &instruction);
-            self.sites.extend(kind_of(&instruction).map(|kind| PatchSite { address, kind }));
-            if let Some(to) = self.control_flow(image, &instruction, index, function) {
-                if !matches!(to, To::Direct { conditional: true, .. }) {
-                    self.reach.stops.insert(next);
-                }
-                branches.push(Branch { address, next, to, function: index });
-            }
+/// A direct call, or a jump that leaves its function.
+struct Exit {
+    address: u64,
+    next: u64,
+    target: u64,
+    is_jump: bool,
+}
+
+struct Scanner<'a> {
+    image: &'a Image<'a>,
+    functions: &'a [Function],
+    index: &'a Index<'a>,
+    source: Source,
+    addresses: Addresses,
+    found: &'a mut Found,
+    branches: Branches,
+    /// Those of the current function.
+    exits: Vec<Exit>,
+}
+
+impl Scanner<'_> {
+    fn function(&mut self, number: u32, progress: &dyn Fn() -> bool) -> Result<(), Error> {
+        /// The bytes between two reports of progress. One function may be most of a file.
+        const STEP: u64 = 16 << 10;
+        let function = self.functions[number as usize];
+        let before = (self.found.sites.len(), self.found.reach.data.len());
+        self.found.targets.direct.insert(function.start);
+        self.found.reach.stops.insert(function.end);
+        self.exits.clear();
+        let mut next = Some(function.start);
+        while let Some(start) = next.filter(|&next| next < function.end) {
+            progress().then_some(()).ok_or(Error::Size)?;
+            next = self.instructions(&function, start, function.end.min(start + STEP));
         }
-        // If data was decoded as instructions, the following ones are misaligned, and jumps lead into their middle. Only a
-        // jump past a `lock` prefix is valid.
-        let is_start = |address| self.reach.starts.contains(address);
-        let has_lock = |address| is_start(address) && image.code(address).is_some_and(|code| code[0] == 0xf0);
-        Ok(branches[first_branch..].iter().all(|branch| match branch.to {
-            To::Direct { target, .. } if function.contains(target) => is_start(target) || has_lock(target - 1),
-            _ => true,
-        }))
+        let is_code = next.is_some() && self.has_aligned_jumps(number);
+        self.branches.end_function(is_code);
+        self.exits.iter().for_each(|exit| self.found.targets.direct.insert(exit.target));
+        self.note_exits(number, is_code);
+        if !is_code {
+            // The function contains data, so none of it can be trusted to be code.
+            self.found.statistics.unreadable_functions += 1;
+            self.found.unreadable.push(function.start);
+            self.found.sites.truncate(before.0);
+            self.found.reach.data.truncate(before.1);
+            self.found.reach.forget(&function);
+        }
+        Ok(())
+    }
+
+    /// Notes the instructions that begin from `address` to `end`. Returns where the last one ends, unless one is invalid.
+    #[inline(never)]
+    fn instructions(&mut self, function: &Function, mut address: u64, end: u64) -> Option<u64> {
+        let (mut code, addresses) = (self.image.code(address)?, self.addresses);
+        while address < end {
+            // Most instructions need nothing but their bit.
+            let (mut skipped, mut starts, limit) = (0, 1, (end - address).min(64) as usize);
+            while let Some(next) =
+                plain_length(&code[skipped..], addresses).map(|it| skipped + it).filter(|it| *it < limit)
+            {
+                (skipped, starts) = (next, starts | 1 << next);
+            }
+            self.found.reach.starts.insert_bits(address, starts);
+            (address, code) = (address + skipped as u64, &code[skipped..]);
+            let length = match skim(code, addresses).filter(|one| address + one.length as u64 <= function.end) {
+                Some(one) if self.note_skimmed(function, address, &one) => one.length,
+                _ => self.decode(function, address)?,
+            };
+            (address, code) = (address + length as u64, &code[length..]);
+        }
+        Some(address)
+    }
+
+    /// Returns false if it has to be decoded.
+    #[inline(always)]
+    fn note_skimmed(&mut self, function: &Function, address: u64, one: &Skimmed) -> bool {
+        let next = address + one.length as u64;
+        let target = next.wrapping_add_signed(one.distance.into());
+        match one.effect {
+            Effect::Nothing => {}
+            Effect::Access | Effect::Address if self.image.has_instructions(target) => return false,
+            Effect::Access | Effect::Address => self.note_relative(address, target, one.effect == Effect::Address),
+            Effect::Call => self.exits.push(Exit { address, next, target, is_jump: false }),
+            Effect::Jump => self.note_jump(function, address, next, target, BranchKind::Jump),
+            Effect::ConditionalJump => self.note_jump(function, address, next, target, BranchKind::ConditionalJump),
+            Effect::Return => self.note_branch(address, next, BranchKind::Away, address),
+        }
+        true
+    }
+
+    /// Notes any instruction. Returns its length, unless it is invalid.
+    #[inline(never)]
+    fn decode(&mut self, function: &Function, address: u64) -> Option<usize> {
+        let one = Original::at(self.image, address)?;
+        let (next, target) = (one.next_ip(), one.near_branch_target());
+        if next > function.end {
+            return None;
+        }
+        self.note_operands(&one);
+        self.found.sites.extend(kind_of(&one).map(|kind| PatchSite { address, kind }));
+        match one.flow_control() {
+            FlowControl::Call if one.is_call_near() => self.exits.push(Exit { address, next, target, is_jump: false }),
+            FlowControl::UnconditionalBranch => self.note_jump(function, address, next, target, BranchKind::Jump),
+            FlowControl::ConditionalBranch | FlowControl::XbeginXabortXend => {
+                self.note_jump(function, address, next, target, BranchKind::ConditionalJump);
+            }
+            // A jump relative to rip goes through the global offset table to a function of another file.
+            FlowControl::IndirectBranch if !one.is_ip_rel_memory_operand() => {
+                self.note_branch(address, next, BranchKind::Indirect, address);
+            }
+            FlowControl::IndirectBranch | FlowControl::Return | FlowControl::Exception => {
+                self.note_branch(address, next, BranchKind::Away, address);
+            }
+            FlowControl::Next | FlowControl::Call | FlowControl::IndirectCall | FlowControl::Interrupt => {}
+        }
+        Some(one.len())
     }
 
     /// Notes the addresses that an instruction uses.
-    fn operands(&mut self, image: &Image, instruction: &Instruction) {
-        if instruction.is_ip_rel_memory_operand() {
-            let address = instruction.ip_rel_memory_address();
-            if instruction.mnemonic() == Mnemonic::Lea {
-                self.targets.taken(image, address);
+    fn note_operands(&mut self, one: &Instruction) {
+        let operand = if one.is_ip_rel_memory_operand() {
+            self.note_relative(one.ip(), one.ip_rel_memory_address(), one.mnemonic() == Mnemonic::Lea);
+            one.ip_rel_memory_address()
+        } else {
+            let Some(number) = number_in(one).filter(|_| self.image.has_fixed_addresses) else { return };
+            if loads_number(one) {
+                self.found.targets.indirect.insert(number);
             }
-            if image.has_instructions(address) {
-                self.reach.add_operand(image, instruction, address);
-            } else if (image.start()..image.end).contains(&address) {
-                self.reach.evidence.insert(instruction.ip());
-            }
-        } else if image.has_fixed_addresses {
-            let address = match instruction.code() {
-                Code::Mov_r32_imm32 | Code::Mov_rm64_imm32 | Code::Mov_r64_imm64 => {
-                    self.targets.indirect.insert(instruction.immediate(1));
-                    instruction.immediate(1)
-                }
-                _ if instruction.memory_displ_size() >= 4 => instruction.memory_displacement64(),
-                _ => return,
-            };
-            if image.has_instructions(address) {
-                self.reach.add_operand(image, instruction, address);
-            }
+            number
+        };
+        if self.image.has_instructions(operand) {
+            self.found.reach.add_operand(self.image, one, operand);
         }
     }
 
-    /// Notes the target of a jump or call in the function with this index. Returns where a jump leads.
-    fn control_flow(&mut self, image: &Image, instruction: &Instruction, from: u32, function: &Function) -> Option<To> {
-        let conditional = match instruction.flow_control() {
-            FlowControl::Call if instruction.is_call_near() => None,
-            FlowControl::UnconditionalBranch => Some(false),
-            FlowControl::ConditionalBranch | FlowControl::XbeginXabortXend => Some(true),
-            // A jump relative to rip goes through the global offset table to a function of another file.
-            FlowControl::IndirectBranch if !instruction.is_ip_rel_memory_operand() => return Some(To::Indirect),
-            FlowControl::IndirectBranch | FlowControl::Return | FlowControl::Exception => return Some(To::Away),
-            FlowControl::Next | FlowControl::Call | FlowControl::IndirectCall | FlowControl::Interrupt => return None,
-        };
-        let (address, next, target) = (instruction.ip(), instruction.next_ip(), instruction.near_branch_target());
-        let (is_jump, leaves) = (conditional.is_some(), !function.contains(target));
-        self.targets.direct.insert(target);
-        if leaves || !is_jump {
-            self.calls.push(Call { address, from, target, is_jump });
+    /// The instruction at `address` has an operand relative to `rip`. `is_taken`: it only loads its address.
+    fn note_relative(&mut self, address: u64, operand: u64, is_taken: bool) {
+        if is_taken {
+            self.found.targets.taken(self.image, operand);
         }
-        // Small numbers are common in data.
-        if leaves && target.abs_diff(next) > if is_jump { 128 } else { 0 } && image.has_instructions(target) {
-            self.reach.evidence.insert(address);
+        if (self.image.start()..self.image.end).contains(&operand) && !self.image.has_instructions(operand) {
+            self.found.reach.evidence.insert(address);
         }
-        // A call over some bytes is a way to get their address.
-        if !is_jump && !leaves && target > next {
-            self.reach.tables.push(next);
+    }
+
+    #[inline(always)]
+    fn note_jump(&mut self, function: &Function, address: u64, next: u64, target: u64, kind: BranchKind) {
+        match function.contains(target) {
+            true => self.found.targets.direct.insert(target),
+            false => self.exits.push(Exit { address, next, target, is_jump: true }),
         }
-        conditional.map(|conditional| To::Direct { target, conditional })
+        self.note_branch(address, next, kind, target);
+    }
+
+    #[inline(always)]
+    fn note_branch(&mut self, address: u64, next: u64, kind: BranchKind, target: u64) {
+        if !matches!(kind, BranchKind::ConditionalJump) {
+            self.found.reach.stops.insert(next);
+        }
+        self.branches.push(address, next, kind, target);
+    }
+
+    /// If data was decoded as instructions, the following ones are misaligned, and jumps lead into their middle. Only a
+    /// jump past a `lock` prefix is valid.
+    fn has_aligned_jumps(&self, number: u32) -> bool {
+        let function = &self.functions[number as usize];
+        let is_start = |address| self.found.reach.starts.contains(address);
+        let has_lock = |address| is_start(address) && self.image.code(address).is_some_and(|code| code[0] == 0xf0);
+        self.branches
+            .jumps_of(number)
+            .all(|(_, target)| is_start(target) | !function.contains(target) || has_lock(target - 1))
+    }
+
+    fn note_exits(&mut self, from: u32, is_code: bool) {
+        let (function, found) = (&self.functions[from as usize], &mut *self.found);
+        for &Exit { address, next, target, is_jump } in &self.exits {
+            // A call over some bytes is a way to get their address.
+            if function.contains(target) && target > next {
+                found.reach.tables.push(next);
+            }
+            if !is_code {
+                continue;
+            }
+            // Small numbers are common in data.
+            let is_far = !function.contains(target) && target.abs_diff(next) > if is_jump { 128 } else { 0 };
+            if is_far && self.image.has_instructions(target) {
+                found.reach.evidence.insert(address);
+            }
+            let to = self.index.find(target);
+            let enters_at_start = to.is_some_and(|to| self.functions[to].start == target);
+            if let Some(to) = to {
+                let offset = (address - function.start) as u32;
+                found.calls.push(Call { offset, from, to: to as u32, is_jump, enters_at_start });
+            }
+            if !enters_at_start || self.source == Source::Exploration {
+                found.leads.push(Lead { address, target });
+            }
+        }
+    }
+}
+
+fn loads_number(instruction: &Instruction) -> bool {
+    matches!(instruction.code(), Code::Mov_r32_imm32 | Code::Mov_rm64_imm32 | Code::Mov_r64_imm64)
+}
+
+/// The number in an instruction that may be a fixed address.
+pub fn number_in(instruction: &Instruction) -> Option<u64> {
+    match loads_number(instruction) {
+        true => Some(instruction.immediate(1)),
+        false => (instruction.memory_displ_size() >= 4).then(|| instruction.memory_displacement64()),
     }
 }
 
 /// The patch that an instruction needs wherever it is.
-fn kind_of(instruction: &Instruction) -> Option<Kind> {
+pub fn kind_of(instruction: &Instruction) -> Option<Kind> {
     match instruction.code() {
         Code::Syscall => Some(Kind::SystemCall),
         code if Save::of(code).is_some() => Some(Kind::SaveState { may_move: true }),

@@ -30,11 +30,16 @@ enum Work {
         entry: u32,
     },
     SaveState,
+    /// Runs the routine for the `rdtsc` in the window.
+    Counter,
 }
 
 struct Rewriter<'a> {
     image: &'a Image<'a>,
     machine: &'a Machine<'a>,
+    /// The routine for `rdtsc`, and the address of its copy once that is needed.
+    counter: Option<&'a [u8]>,
+    counter_at: Option<u64>,
     room: Room<'a>,
     liveness: Liveness,
     stubs: Stubs,
@@ -53,11 +58,14 @@ pub fn rewrite(
     recursive: &[PatchSite],
     targets: &Targets,
     machine: &Machine,
+    counter: Option<&[u8]>,
 ) -> Result<Rewritten, Error> {
     let stubs_at = image.end.next_multiple_of(PAGE);
     let mut rewriter = Rewriter {
         image,
         machine,
+        counter,
+        counter_at: None,
         room: Room::new(image, &found.reach, &mut found.targets),
         liveness: Liveness::new(),
         stubs: Stubs::new(stubs_at, *targets),
@@ -109,9 +117,26 @@ impl<'a> Rewriter<'a> {
         let Some(trapped) = Trapped::of(one).filter(|_| self.room.is_free(one)) else {
             return self.statistics.suspects += 1;
         };
+        self.statistics.trapped += 1;
+        if let Some(routine) = self.counter.filter(|_| may_move && Trapped::decode_clock(one.bytes()).is_some()) {
+            if self.counter_at.is_none() {
+                self.counter_at = Some(self.stubs.next());
+                self.stubs.code.extend(routine);
+            }
+            // A path that skips the routine's safepoint needs the room for one of its own.
+            let is_straight =
+                |it: &Window| !Original::all_in(self.image, it.range.clone()).any(|it| it.is_jcc_short_or_near());
+            let before = self
+                .room
+                .before(one)
+                .filter(is_straight)
+                .map(|it| Window { range: it.range.start..one.next_ip(), ..it });
+            if !self.add(before, Work::Counter) && self.add(self.room.beginning_with(one), Work::Counter) {
+                return;
+            }
+        }
         let (bytes, size) = trapped.encode(one.len());
         self.patches.push(Patch::new(one.ip(), &bytes[..size]));
-        self.statistics.trapped += 1;
         if let (Trapped::Cpuid, true, Some(entry)) = (trapped, may_move, self.machine.cpuid) {
             self.add(self.room.before(one), Work::Cpuid { resume: one.next_ip(), entry });
         }
@@ -173,7 +198,8 @@ impl<'a> Rewriter<'a> {
         let stub = *self.redirections.entry((target, target / PAGE == page)).or_insert_with(|| {
             // Code in another page may change while this patch stays.
             let is_in_page = |one: &Original| one.ip() / PAGE == page && is_in_one_page(&one.range());
-            let code: Vec<_> = Original::all_from(self.image, target).take(LOOK_AHEAD).take_while(is_in_page).collect();
+            let mut code = Vec::with_capacity(LOOK_AHEAD);
+            code.extend(Original::all_from(self.image, target).take(LOOK_AHEAD).take_while(is_in_page));
             let (_, free) = self.liveness.best(&code, |address| address == target).unwrap_or_default();
             let stub = self.stubs.next();
             self.stubs.safepoint(target, free);
@@ -234,13 +260,14 @@ impl<'a> Rewriter<'a> {
         let Some(patch) = window.detour.to(self.stubs.next()) else { return false };
         self.patch(patch, Some(work));
         let Window { detour, range: Range { start, end } } = *window;
-        let code: Vec<Original> = Original::all_in(self.image, start..end).collect();
+        let mut code = Vec::with_capacity(16);
+        code.extend(Original::all_in(self.image, start..end));
         // After a tick, the program continues in its own code, which the covered instruction is no longer a part of.
         let is_intact = |address| Some(address) != detour.covered;
         let safepoint = match work {
             Work::Safepoint(site) => self.liveness.best(&code, |at| is_intact(at) && at <= site),
             Work::Loop(_) => self.liveness.best(&code, |at| is_intact(at) && !may_skip(&code, at)),
-            Work::SystemCall { .. } | Work::Cpuid { .. } | Work::SaveState => None,
+            Work::SystemCall { .. } | Work::Cpuid { .. } | Work::SaveState | Work::Counter => None,
         };
         if let Work::Loop(rounds) = work {
             self.stubs.unroll(&code, rounds, detour, safepoint);
@@ -268,6 +295,9 @@ impl<'a> Rewriter<'a> {
         }
         match Save::of(one.code()) {
             Some(save) => self.stubs.save_state(one, save, self.machine.components),
+            None if let Some((entry, trapped)) = self.counter_at.zip(Trapped::of(one)) => {
+                self.stubs.read_counter(one, trapped, entry)
+            }
             None => self.stubs.relocate(one),
         }
     }

@@ -10,7 +10,7 @@
 use crate::liveness::Free;
 use crate::original::Original;
 use crate::origins::{Link, Origins};
-use crate::{Targets, scratch};
+use crate::{Targets, Trapped, scratch};
 use alloc::vec::Vec;
 use iced_x86::{ConditionCode, FlowControl};
 
@@ -207,6 +207,19 @@ impl Stubs {
         self.code.extend([0xff, 0xe2]); // jmp rdx
     }
 
+    /// Adds a jump to the `routine` for `rdtsc` or `rdtscp`, which comes back to the next instruction here.
+    pub fn read_counter(&mut self, one: &Original, trapped: Trapped, routine: u64) {
+        self.replace(one.ip());
+        if trapped == Trapped::Rdtscp {
+            self.code.extend([0xb9, 0, 0, 0, 0]); // mov ecx, 0
+        }
+        self.code.extend([0x48, 0x8d, 0x05]); // lea rax, [resume]
+        self.distance(one.next_ip());
+        self.store(RAX, self.targets.scratch + scratch::RESUME);
+        self.code.extend([0x48, 0x8d, 0x15, 5, 0, 0, 0]); // lea rdx, [after the jump]
+        self.jump(routine);
+    }
+
     /// Adds a copy of a [movable](Original::is_movable) instruction.
     pub fn relocate(&mut self, one: &Original) {
         self.origins.moved.push(self.link(one.ip()));
@@ -214,9 +227,9 @@ impl Stubs {
             FlowControl::UnconditionalBranch => self.jump(one.near_branch_target()),
             FlowControl::ConditionalBranch => self.conditional_jump(one.condition_code(), one.near_branch_target()),
             _ => {
-                let at = self.code.len() + one.displacement_offset;
                 self.code.extend(one.bytes());
                 if one.is_ip_rel_memory_operand() {
+                    let at = self.code.len() - one.len() + one.displacement_offset();
                     let distance = one.ip_rel_memory_address().wrapping_sub(self.next()) as u32;
                     self.code[at..at + 4].copy_from_slice(&distance.to_le_bytes());
                 }

@@ -11,40 +11,46 @@ use core::ops::Range;
 
 /// A set of code addresses: one bit for each byte.
 pub struct AddressSet {
-    areas: Vec<(u64, u64, Vec<u64>)>,
+    /// The start of the first segment with code.
+    start: u64,
+    bits: Vec<u64>,
 }
 
 impl AddressSet {
     pub fn new(image: &Image) -> Self {
-        let area = |s: &crate::elf::Segment| (s.address, s.end(), vec![0; s.bytes.len().div_ceil(64)]);
-        AddressSet { areas: image.segments.iter().filter(|s| s.code).map(area).collect() }
+        let span = image.code_span();
+        AddressSet { start: span.start, bits: vec![0; (span.end - span.start) as usize / 64 + 2] }
     }
 
-    /// Adds an address. Returns false if it is not in the code.
-    pub fn insert(&mut self, address: u64) -> bool {
-        let Some((start, _, bits)) = self.areas.iter_mut().find(|(start, end, _)| (*start..*end).contains(&address))
-        else {
-            return false;
-        };
-        let index = (address - *start) as usize;
-        bits[index / 64] |= 1 << (index % 64);
-        true
+    /// Adds an address, unless it is outside of the code.
+    #[inline]
+    pub fn insert(&mut self, address: u64) {
+        let index = address.wrapping_sub(self.start) as usize;
+        if let Some(word) = self.bits.get_mut(index / 64) {
+            *word |= 1 << (index % 64);
+        }
     }
 
+    /// Adds addresses from `first` on, which must be in the code: one for each bit that is set.
+    #[inline]
+    pub fn insert_bits(&mut self, first: u64, bits: u64) {
+        let index = (first - self.start) as usize;
+        let (words, bits) = (&mut self.bits[index / 64..][..2], u128::from(bits) << (index % 64));
+        words[0] |= bits as u64;
+        words[1] |= (bits >> 64) as u64;
+    }
+
+    #[inline]
     pub fn contains(&self, address: u64) -> bool {
-        self.areas.iter().any(|(start, end, bits)| {
-            (*start..*end).contains(&address) && {
-                let index = (address - start) as usize;
-                bits[index / 64] >> (index % 64) & 1 != 0
-            }
-        })
+        let index = address.wrapping_sub(self.start) as usize;
+        self.bits.get(index / 64).is_some_and(|word| word >> (index % 64) & 1 != 0)
     }
 
-    /// Adds or removes a range within one segment.
+    /// Adds or removes a range.
     pub fn set(&mut self, range: Range<u64>, is_in: bool) {
-        let area = self.areas.iter_mut().find(|(start, end, _)| (*start..*end).contains(&range.start));
-        let Some((start, end, bits)) = area else { return };
-        let (mut index, end) = (range.start - *start, range.end.min(*end) - *start);
+        let bits = &mut self.bits;
+        let [mut index, end] =
+            [range.start, range.end].map(|at| at.saturating_sub(self.start).min(64 * bits.len() as u64));
         while index < end {
             let count = (64 - index % 64).min(end - index);
             let (word, mask) = (&mut bits[index as usize / 64], u64::MAX >> (64 - count) << (index % 64));
@@ -53,15 +59,15 @@ impl AddressSet {
         }
     }
 
-    /// The end of the segment that contains an address.
-    pub fn end_of_segment(&self, address: u64) -> u64 {
-        self.areas.iter().map(|area| area.1).find(|&end| address < end).unwrap_or(address)
+    /// The addresses of a range that are in the set.
+    pub fn within(&self, range: Range<u64>) -> impl Iterator<Item = u64> {
+        core::iter::successors(self.find(range.clone(), true), move |last| self.find(last + 1..range.end, true))
     }
 
-    /// The first address of a range within one segment that is in the set, or that is not.
+    /// The first address of a range that is in the set, or that is not.
     pub fn find(&self, range: Range<u64>, is_in: bool) -> Option<u64> {
-        let (start, _, bits) = self.areas.iter().find(|(start, end, _)| (*start..*end).contains(&range.start))?;
-        let mut index = range.start - start;
+        let AddressSet { start, bits } = self;
+        let mut index = range.start.checked_sub(*start)?;
         while start + index < range.end {
             let word = *bits.get(index as usize / 64)?;
             match if is_in { word } else { !word } >> (index % 64) {
@@ -111,7 +117,7 @@ impl JumpTargets {
         for (index, &table) in tables.iter().enumerate() {
             let own = tables.get(index + 1).map_or(usize::MAX, |next| (next - table).div_ceil(4) as usize);
             let targets = entries(image, table).take(own.saturating_add(budget));
-            let read = targets.map(|target| self.indirect.insert(target)).count();
+            let read = targets.inspect(|&target| self.indirect.insert(target)).count();
             budget -= read.saturating_sub(own);
         }
     }
@@ -127,7 +133,7 @@ fn entries(image: &Image, table: u64) -> impl Iterator<Item = u64> {
 /// Adds pointers in data, and those that the dynamic linker writes. Skips the symbol table, which is only for other
 /// files.
 fn from_data(image: &Image, targets: &mut AddressSet) {
-    let symbols = image.symbols();
+    let (symbols, code) = (image.symbols(), image.code_span());
     // Older linkers put constants into the segment of the code.
     let segments = image.segments.iter().map(|segment| segment.address..segment.end());
     let instructions = image.instructions.iter().map(|range| Function { start: range.start, end: range.end });
@@ -135,8 +141,9 @@ fn from_data(image: &Image, targets: &mut AddressSet) {
         let first = data.start.next_multiple_of(8).min(data.end);
         let words = image.from(first).unwrap_or_default()[..(data.end - first) as usize].as_chunks().0;
         for (address, word) in (first..).step_by(8).zip(words) {
-            if !symbols.contains(&address) {
-                targets.insert(u64::from_le_bytes(*word));
+            let word = u64::from_le_bytes(*word);
+            if word.wrapping_sub(code.start) < code.end - code.start && !symbols.contains(&address) {
+                targets.insert(word);
             }
         }
     }

@@ -281,6 +281,7 @@ fn go_program_with_a_module_section() {
     let mut words = image.segments.last().map(|data| (data.address..data.end()).step_by(8)).expect("data");
     let module = words.find(|&at| crate::elf::u64_at(image.from(at).unwrap(), 0) == Some(table));
     let table = image.from(table).expect("a table").as_ptr() as usize - file.as_ptr() as usize;
+    drop(image);
     file[table + 24..][..8].fill(0);
     assert!(functions::find(&Image::read(&file).unwrap()).len() < 1000);
 

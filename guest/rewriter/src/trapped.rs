@@ -84,6 +84,14 @@ impl Trapped {
         }
     }
 
+    /// Replaces an `rdtsc` or `rdtscp` at the start of these bytes. It must still trap when its patch is taken back.
+    #[doc(hidden)]
+    pub fn replace_clock(code: &mut [u8]) {
+        if let Some((trapped, length)) = Self::decode_clock(code) {
+            code[..length].copy_from_slice(&trapped.encode(length).0[..length]);
+        }
+    }
+
     /// The replaced instruction at the start of these bytes, and its length. `None`: the program itself has an invalid
     /// opcode there.
     pub fn decode(code: &[u8]) -> Option<(Trapped, usize)> {

@@ -33,8 +33,15 @@ const LOAD: u32 = 1;
 const INTERPRETER: u32 = 3;
 const STACK: u32 = 0x6474_e551;
 const EXECUTABLE: u32 = 1;
+const WRITABLE: u32 = 2;
 
 impl Segment {
+    /// The addresses of its code, if it has any that is rewritten.
+    pub fn code(&self) -> Option<core::ops::Range<u64>> {
+        (self.kind == LOAD && self.flags & (EXECUTABLE | WRITABLE) == EXECUTABLE && self.file_bytes > 0)
+            .then(|| self.address..self.address + self.file_bytes)
+    }
+
     /// The offset of the file's byte that it maps at this address.
     pub fn offset_of(&self, address: u64) -> Option<u64> {
         let within = address.checked_sub(self.address).filter(|&within| self.kind == LOAD && within < self.file_bytes);

@@ -5,8 +5,9 @@ use lockstep_rewriter::Trapped;
 
 use crate::arch::cpu;
 use crate::arch::entry::Registers;
+use crate::exec::counter;
 use crate::memory::user;
-use crate::{clock, random};
+use crate::random;
 
 /// Sets the registers that `cpuid` does.
 pub fn cpuid(registers: &mut Registers) {
@@ -20,10 +21,9 @@ pub fn emulate(registers: &mut Registers) -> bool {
     let Some((trapped, length)) = Trapped::decode(code).or_else(|| Trapped::decode_clock(code)) else { return false };
     let mut split = |value: u64| (registers.rax, registers.rdx) = (value & 0xffff_ffff, value >> 32);
     match trapped {
-        // 1 GHz, from the same clock as all other time.
-        Trapped::Rdtsc => split(clock::counter_ns()),
+        Trapped::Rdtsc => split(counter::read()),
         Trapped::Rdtscp => {
-            split(clock::counter_ns());
+            split(counter::read());
             registers.rcx = 0;
         }
         Trapped::Cpuid => cpuid(registers),

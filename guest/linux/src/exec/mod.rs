@@ -1,5 +1,6 @@
 //! Programs' code: loading it, rewriting it, and the vDSO.
 
+mod counter;
 pub mod elf;
 pub mod emulate;
 pub mod generated;

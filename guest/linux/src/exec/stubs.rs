@@ -5,7 +5,7 @@ use alloc::rc::Rc;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use lockstep_rewriter::{Origins, scratch};
+use lockstep_rewriter::{Origins, Trapped, scratch};
 use lockstep_runtime::single::Single;
 
 use crate::arch::entry::{self, Registers};
@@ -73,6 +73,7 @@ pub fn detach(pages: &Range<u64>) -> Answer<()> {
             let [mut new, mut old] = [(); 2].map(|()| alloc::vec![0; patch.len()]);
             patched.fetch(address.wrapping_sub(file_start), &mut new)?;
             file.fetch(address.wrapping_sub(file_start), &mut old)?;
+            Trapped::replace_clock(&mut old);
             // The page may have been writable before.
             let bytes = user::output(address, patch.len())?;
             if *bytes == *new {

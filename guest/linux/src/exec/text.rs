@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use core::cell::Cell;
 
 use lockstep_abi::{pv, safepoint as safepoint_page};
-use lockstep_rewriter::{Error, Machine, Origins, Rewritten, Targets, rewrite_with, scratch};
+use lockstep_rewriter::{Error, Machine, Origins, Rewritten, Targets, rewrite_with_counter, scratch};
 use lockstep_runtime::safepoint;
 
 use crate::arch::{cpu, entry};
@@ -32,12 +32,14 @@ pub struct Text {
 }
 
 /// Rewrites a file as long as there is memory for it: the rewriter cannot survive a failed allocation.
-fn rewrite(bytes: &[u8]) -> Answer<Result<Option<Rewritten>, Error>> {
+fn rewrite(bytes: &[u8], code_pages: u64) -> Answer<Result<Option<Rewritten>, Error>> {
     let (before, is_starved) = (heap::pages(), Cell::new(false));
+    let pages = code_pages.max(bytes.len() as u64 / PAGE);
     let progress = || {
         safepoint();
-        // Up to the next call, it may double all that it has, and add some bits for each byte of the file.
-        let needed = 2 * heap::pages().saturating_sub(before) + bytes.len() as u64 / 2 / PAGE;
+        // Up to the next call, it may add four bits for each byte, and double its lists. Six bits for each byte of
+        // code are in no list.
+        let needed = 2 * heap::pages().saturating_sub(before + code_pages * 6 / 8) + pages / 2;
         let fits = || frames::usage().0 > needed && !frames::is_exhausted();
         if !fits() {
             frames::reclaim();
@@ -45,9 +47,10 @@ fn rewrite(bytes: &[u8]) -> Answer<Result<Option<Rewritten>, Error>> {
         }
         !is_starved.get()
     };
-    let cpuid = u32::try_from(entry::cpuid_entry as *const () as u64).ok();
+    let (cpuid, counter) =
+        (u32::try_from(entry::cpuid_entry as *const () as u64).ok(), Some(super::counter::routine()));
     let machine = Machine { components: cpu::get().components as u8, cpuid, progress: &progress };
-    let rewritten = progress().then(|| rewrite_with(bytes, &targets(), &machine));
+    let rewritten = progress().then(|| rewrite_with_counter(bytes, &targets(), &machine, counter));
     rewritten.filter(|_| !is_starved.get()).ok_or(ENOMEM)
 }
 
@@ -64,7 +67,12 @@ impl Text {
                 Cow::Owned(bytes)
             }
         };
-        let rewritten = match rewrite(&bytes)? {
+        let code = || segments.iter().filter_map(Segment::code);
+        let start = code().map(|code| code.start).min().unwrap_or(0);
+        let end = code().map(|code| code.end).max().unwrap_or(0);
+        // The rewriter refuses more at once.
+        let code_bytes = Some(end - start).filter(|bytes| *bytes < 1 << 31).unwrap_or(0);
+        let rewritten = match rewrite(&bytes, code_bytes / PAGE)? {
             Ok(Some(rewritten)) => rewritten,
             other => return Ok(other.map(|_| None)),
         };

@@ -97,7 +97,7 @@ static SCHEDULER: Single<Scheduler> = Single::new(Scheduler {
 
 /// Number of ticks when the running thread got the processor. Safepoints in programs compare it with the current
 /// number.
-static SEEN_TICKS: AtomicU64 = AtomicU64::new(0);
+pub static SEEN_TICKS: AtomicU64 = AtomicU64::new(0);
 
 /// The time up to which processor time is accounted.
 static ACCOUNTED_NS: AtomicU64 = AtomicU64::new(0);

@@ -2,7 +2,7 @@
 
 use super::processor::{Processor, STATUS, Store};
 use super::taint::prove_dead;
-use super::{COMPONENTS, CPUID, Checker, TARGETS};
+use super::{COMPONENTS, COUNTER, CPUID, Checker, TARGETS};
 use iced_x86::{Code, Instruction, Mnemonic, Register};
 use lockstep_rewriter::scratch;
 
@@ -125,6 +125,26 @@ impl<'a> Checker<'a> {
             require!(is_right, "{:#x} enters the kernel wrongly", original.ip());
         }
         Ok(())
+    }
+
+    /// Checks the replacement of an `rdtsc` or `rdtscp`. Returns where its routine comes back to.
+    pub fn counter_entry(&mut self, at: u64, original: &Instruction) -> Result<u64, String> {
+        let mut back = None;
+        for mut expected in self.states(at) {
+            let end = self.run(&expected, |_| false)?;
+            (expected.registers[RAX], expected.registers[RDX]) =
+                (end.registers[RAX], *back.get_or_insert(end.registers[RDX]));
+            if original.mnemonic() == Mnemonic::Rdtscp {
+                expected.registers[RCX] = 0;
+            }
+            let is_right = (end.rip, end.registers, end.flags) == (COUNTER.into(), expected.registers, expected.flags);
+            require!(
+                is_right && end.load(word(scratch::RESUME), 8) == original.next_ip(),
+                "{:#x} enters the kernel wrongly",
+                original.ip()
+            );
+        }
+        back.ok_or_else(|| "no state was tried".into())
     }
 
     /// Checks the replacement of an instruction that [saves state](saves_state). Returns where it ends.

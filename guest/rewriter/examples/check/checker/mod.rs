@@ -24,7 +24,7 @@ mod taint;
 use file::{File, decode};
 use iced_x86::{FlowControl, Instruction, InstructionInfoFactory, Mnemonic};
 use lockstep_kernels::random::Random;
-use lockstep_rewriter::{Error, Machine, Origins, Patch, Rewritten, Targets, Trapped, rewrite_with};
+use lockstep_rewriter::{Error, Machine, Origins, Patch, Rewritten, Targets, Trapped, rewrite_with_counter};
 
 pub const TARGETS: Targets = Targets {
     count: 0x7f00_0000,
@@ -37,11 +37,18 @@ pub const TARGETS: Targets = Targets {
     scratch: 0x7f00_00c0,
 };
 const CPUID: u32 = 0x7f00_1200;
+const COUNTER: u32 = 0x7f00_1300;
 const COMPONENTS: u8 = 7;
 
 /// Rewrites a file for the machine that the checker expects.
 pub fn rewrite(file: &[u8]) -> Result<Option<Rewritten>, Error> {
-    rewrite_with(file, &TARGETS, &Machine { components: COMPONENTS, cpuid: Some(CPUID), progress: &|| true })
+    let routine = [&[0xb8][..], &COUNTER.to_le_bytes(), &[0xff, 0xe0]].concat(); // mov eax, COUNTER; jmp rax
+    rewrite_with_counter(
+        file,
+        &TARGETS,
+        &Machine { components: COMPONENTS, cpuid: Some(CPUID), progress: &|| true },
+        Some(&routine),
+    )
 }
 
 /// What is wrong with the patches of a file: a text for each one.
@@ -175,6 +182,9 @@ impl Checker<'_> {
         );
         if matches!(original.mnemonic(), Mnemonic::Syscall | Mnemonic::Cpuid) {
             return self.kernel_entry(at, &original).map(|()| Vec::new());
+        }
+        if matches!(original.mnemonic(), Mnemonic::Rdtsc | Mnemonic::Rdtscp) {
+            return Ok(vec![(self.counter_entry(at, &original)?, next)]);
         }
         let mut opposite = original;
         opposite.negate_condition_code();
