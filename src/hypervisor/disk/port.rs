@@ -354,6 +354,10 @@ impl Disk for DiskPort {
         self.holds_changes() && self.shared.state().queue.is_awaited(requests, |write| self.shared.image.place(write))
     }
 
+    fn awaits_completions(&self) -> bool {
+        self.shared.state().queue.waits_for_early_writes()
+    }
+
     fn stable_below(&self) -> u64 {
         self.shared.state().queue.stable_below()
     }

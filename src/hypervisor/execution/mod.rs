@@ -104,6 +104,11 @@ pub trait Disk: Send + Sync {
         let is_output = |operation: &Operation| operation.changes() && *operation != Operation::Flush;
         self.holds_changes() && requests.iter().any(|request| is_output(&request.operation))
     }
+    /// The same for the entry of the completions that were just taken.
+    #[doc(hidden)]
+    fn awaits_completions(&self) -> bool {
+        false
+    }
     /// The outputs of entries from this number on wait, because they follow a flush of early writes that are not stable.
     #[doc(hidden)]
     fn stable_below(&self) -> u64 {

@@ -35,6 +35,11 @@ pub trait Log {
     fn append_deferred(&mut self, entry: &Entry) -> Result<u64, Halt> {
         self.append(entry)
     }
+    /// Appends an entry whose acknowledgement is awaited, whatever its kind.
+    #[doc(hidden)]
+    fn append_awaited(&mut self, entry: &Entry) -> Result<u64, Halt> {
+        self.append(entry)
+    }
     /// The last entry has a flush of early writes, for which later outputs wait.
     #[doc(hidden)]
     fn flushed(&mut self) {}
@@ -205,7 +210,8 @@ impl<L: Log> Recorder<L> {
             (completions, None)
         };
         let entry = Entry { at, body: Body::Disk(logged) };
-        let number = self.log.append(&entry)?;
+        let is_awaited = self.backends.disk.awaits_completions();
+        let number = if is_awaited { self.log.append_awaited(&entry) } else { self.log.append(&entry) }?;
         let Body::Disk(logged) = entry.body else { unreachable!("made just above") };
         let completions = whole.unwrap_or(logged);
         self.backends.disk.completed(number, &completions);

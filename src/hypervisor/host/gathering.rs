@@ -6,8 +6,6 @@
 
 use std::time::{Duration, Instant};
 
-use super::flushes::Flushes;
-
 /// No output gathers for longer.
 const LONGEST: Duration = Duration::from_millis(10);
 /// A running guest has answered all its clients when it has made no output for this time.
@@ -31,8 +29,6 @@ pub(super) enum Gathering {
 #[derive(Debug, Default)]
 pub(super) struct Gathered {
     pub gathering: Gathering,
-    /// Each batch costs a flush of the machine log, so none is made for early writes alone.
-    pub has_machine_log: bool,
     /// The guest has begun to wait, and there was no entry since.
     is_idle: bool,
     count: u32,
@@ -42,17 +38,11 @@ pub(super) struct Gathered {
     newest: Option<Instant>,
     /// For how many more batches outputs count as frequent.
     frequent_for: u8,
-    flushes: Flushes,
-    /// Early writes should go ahead of the outputs that will wait for them.
-    writes_go_ahead: bool,
-    /// There are entries, awaited or not.
-    has_entries: bool,
 }
 
 impl Gathered {
     /// The guest has logged an entry. `awaited_at` is the time of one that is awaited.
     pub fn add(&mut self, awaited_at: Option<Instant>) {
-        self.has_entries = true;
         if std::mem::take(&mut self.is_idle) {
             self.newest = None;
         }
@@ -67,28 +57,24 @@ impl Gathered {
     }
 
     /// The guest has flushed early writes.
-    pub fn on_flush(&mut self, now: Instant) {
+    pub fn on_flush(&mut self) {
         // Clients that are answered apart also commit apart from then on, with a flush of the nodes for each part.
         self.frequent_for = LONE_BATCHES;
-        let may_leave = self.has_entries && self.gathering == Gathering::IfFrequent && !self.has_machine_log;
-        self.writes_go_ahead |= self.flushes.on_flush(now) && may_leave;
     }
 
     /// The guest waits.
-    pub fn on_idle(&mut self, now: Instant) {
+    pub fn on_idle(&mut self) {
         self.is_idle = true;
-        self.flushes.on_idle(now);
     }
 
     /// Whether they should leave now.
     pub fn is_urgent(&self) -> bool {
-        self.writes_go_ahead
-            || self.count > 0
-                && match self.gathering {
-                    Gathering::Never => true,
-                    Gathering::IfFrequent => self.is_idle || self.frequent_for == 0 || self.count >= ENOUGH,
-                    Gathering::Always => false,
-                }
+        self.count > 0
+            && match self.gathering {
+                Gathering::Never => true,
+                Gathering::IfFrequent => self.is_idle || self.frequent_for == 0 || self.count >= ENOUGH,
+                Gathering::Always => false,
+            }
     }
 
     /// Whether they should stay at `now`, although the backup is due to get the log.
@@ -104,7 +90,7 @@ impl Gathered {
 
     /// They are on their way.
     pub fn leave(&mut self) {
-        (self.times, self.writes_go_ahead, self.has_entries) = (None, false, false);
+        self.times = None;
         match std::mem::take(&mut self.count) {
             0 => {}
             1 => self.frequent_for = self.frequent_for.saturating_sub(1),
@@ -172,28 +158,11 @@ mod tests {
     fn a_lone_output_after_a_flush_gathers_until_the_guest_waits() {
         let (mut gathered, now) =
             (Gathered { gathering: Gathering::IfFrequent, ..Gathered::default() }, Instant::now());
-        gathered.on_flush(now);
+        gathered.on_flush();
         gathered.add(Some(now));
         assert!(!gathered.is_urgent() && !gathered.goes_on(now + SILENCE));
-        gathered.on_idle(now);
+        gathered.on_idle();
         assert!(gathered.is_urgent());
-    }
-
-    #[test]
-    fn writes_go_ahead_of_late_answers_unless_they_have_left_already() {
-        let (mut gathered, now) =
-            (Gathered { gathering: Gathering::IfFrequent, ..Gathered::default() }, Instant::now());
-        let urgent = [false, false, true].map(|has_left| {
-            gathered.add(None);
-            if has_left {
-                gathered.leave();
-            }
-            gathered.on_flush(now);
-            let is_urgent = gathered.is_urgent();
-            gathered.on_idle(now + LONGEST);
-            is_urgent
-        });
-        assert_eq!(urgent, [false, true, false]);
     }
 
     #[test]

@@ -14,7 +14,6 @@ pub mod control;
 mod driver;
 pub mod events;
 pub mod exit_report;
-mod flushes;
 mod gathering;
 pub mod guest;
 pub mod incoming;

@@ -156,8 +156,8 @@ impl Outgoing {
     }
 
     /// Channel thread: sets when awaited entries gather. It must look for entries regularly meanwhile.
-    pub(super) fn set_gathering(&self, gathering: Gathering, has_machine_log: bool) {
-        self.change_gathered(|gathered| (gathered.gathering, gathered.has_machine_log) = (gathering, has_machine_log));
+    pub(super) fn set_gathering(&self, gathering: Gathering) {
+        self.change_gathered(|gathered| gathered.gathering = gathering);
     }
 
     /// Makes a change, and wakes the channel thread if the batch has become urgent by it.
@@ -302,16 +302,20 @@ impl Log for OutgoingLog {
         self.0.append(entry, is_awaited(&entry.body))
     }
 
+    fn append_awaited(&mut self, entry: &Entry) -> Result<u64, Halt> {
+        self.0.append(entry, true)
+    }
+
     fn append_deferred(&mut self, entry: &Entry) -> Result<u64, Halt> {
         self.0.append(entry, false)
     }
 
     fn flushed(&mut self) {
-        self.0.change_gathered(|gathered| gathered.on_flush(Instant::now()));
+        self.0.change_gathered(Gathered::on_flush);
     }
 
     fn idle(&mut self) {
-        self.0.change_gathered(|gathered| gathered.on_idle(Instant::now()));
+        self.0.change_gathered(Gathered::on_idle);
     }
 
     fn position(&self) -> Encoder {
@@ -376,14 +380,14 @@ mod tests {
     fn awaited_entries_that_have_gathered_are_reported_together() {
         let outgoing = Outgoing::new(Encoder::new(), 0);
         let output = Entry { at: ExecutionPoint::BOOT, body: Body::Output { length: 1, check: 0 } };
-        outgoing.set_gathering(Gathering::Always, false);
+        outgoing.set_gathering(Gathering::Always);
         let mut log = OutgoingLog(outgoing.clone());
         for _ in 0..2 {
             log.idle();
             log.append(&output).unwrap();
         }
         assert!(!is_ready(&outgoing));
-        outgoing.set_gathering(Gathering::IfFrequent, false);
+        outgoing.set_gathering(Gathering::IfFrequent);
         assert!(is_ready(&outgoing));
         assert_eq!(outgoing.take(Vec::new()).map(|batch| (batch.count, batch.is_awaited)), Some((2, true)));
     }
@@ -393,7 +397,7 @@ mod tests {
         let outgoing = Outgoing::new(Encoder::new(), 0);
         let mut log = OutgoingLog(outgoing.clone());
         let output = Entry { at: ExecutionPoint::BOOT, body: Body::Output { length: 1, check: 0 } };
-        outgoing.set_gathering(Gathering::IfFrequent, false);
+        outgoing.set_gathering(Gathering::IfFrequent);
         for _ in 0..2 {
             log.idle();
             log.append(&output).unwrap();

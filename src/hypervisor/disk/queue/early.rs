@@ -334,6 +334,11 @@ impl Queue {
         !self.early.writes.is_empty()
     }
 
+    /// Whether a change waits until early writes are stable.
+    pub(in crate::disk) fn waits_for_early_writes(&self) -> bool {
+        self.has_early_writes() && !self.early.others.is_empty()
+    }
+
     /// Whether the guest may be waiting for a completion that it could get now. That of an early write means nothing to
     /// it, unless another change waits behind that one.
     pub(in crate::disk) fn has_awaited_completions(&self) -> bool {

@@ -17,7 +17,7 @@ impl Driver<'_> {
             true if self.released() < self.role.awaited_end => Gathering::Always,
             true => Gathering::IfFrequent,
         };
-        self.role.recording.outgoing.set_gathering(gathering, self.host.machine_log.is_some());
+        self.role.recording.outgoing.set_gathering(gathering);
     }
 
     /// Outputs of entries below this number wait neither for the backup nor for the nodes.

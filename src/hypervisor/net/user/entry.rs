@@ -4,7 +4,6 @@
 //! it repeats at once what the guest has not acknowledged. It accepts packets from any host, because all of them have
 //! passed an output gate.
 
-mod gathering;
 mod hosts;
 pub(super) mod neighbour;
 mod outbox;

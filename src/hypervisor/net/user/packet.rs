@@ -72,11 +72,6 @@ impl<'a> Ip<'a> {
         self.payload.first_chunk().filter(|_| self.protocol == TCP)
     }
 
-    /// Whether it is a TCP segment with data.
-    pub(super) fn has_tcp_data(&self) -> bool {
-        self.tcp().is_some_and(|tcp| self.payload.len() > 4 * usize::from(tcp[12] >> 4))
-    }
-
     /// Whether it opens a TCP connection.
     pub fn is_syn(&self) -> bool {
         self.tcp().is_some_and(|tcp| tcp[13] & (SYN | RST | ACK) == SYN)

@@ -574,6 +574,7 @@ fn the_guest_is_only_as_many_switches_of_volumes_ahead_as_the_disks_make_in_time
     }
     for (volumes, flush_ms) in [(1, 3), (4, 20), (1, 20)] {
         while queue.take().inspect(|completions| _ = queue.completed(1, completions)).is_some() {}
+        assert!(queue.waits_for_early_writes());
         let batch = queue.begin_batch(0).unwrap();
         assert_eq!(batch.writes().len(), 2 * volumes);
         queue.note_duration(&batch, std::time::Duration::from_millis(flush_ms * volumes as u64));

@@ -8,17 +8,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockstep_machine::machine::packets::Packets;
-use lockstep_machine::os::clock::boot_clock_ns;
 use lockstep_machine::os::task;
-use lockstep_transport::timer::Timer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Hosts;
-use super::gathering::Gathering;
 use super::route::{Heard, Identity, Route};
 use crate::console_port::DialError;
 use crate::console_port::wire::Reader;
@@ -161,11 +157,10 @@ async fn exchange(
 ) -> Result<Infallible, TunnelError> {
     let identity = route.borrow().identity;
     Message::Hello { address: identity.address, token: identity.token }.write(&mut writer).await?;
-    let gathering = Gathering::default();
     tokio::select! {
         biased;
-        ended = write(host, identity, &mut writer, route.subscribe(), &gathering) => ended,
-        ended = read(host, identity, &mut reader, route, &gathering) => ended,
+        ended = write(host, identity, &mut writer, route.subscribe()) => ended,
+        ended = read(host, identity, &mut reader, route) => ended,
     }
 }
 
@@ -174,7 +169,6 @@ async fn read(
     identity: Identity,
     reader: &mut Reader<impl AsyncRead + Unpin>,
     route: &watch::Sender<Route>,
-    gathering: &Gathering,
 ) -> Result<Infallible, TunnelError> {
     loop {
         let mut reading = pin!(Message::read(reader));
@@ -192,10 +186,6 @@ async fn read(
         match message? {
             Message::Packets(packets) => {
                 let peer = route.borrow().peer.clone();
-                // Within the process a message is cheap, and a router's packets come in batches already.
-                if host != THIS_HOST && peer.is_some() {
-                    gathering.answered(&packets, boot_clock_ns());
-                }
                 peer.iter().for_each(|peer| peer.with(|inner| packets.iter().for_each(|packet| inner.receive(packet))));
             }
             Message::State(state) => change(route, |route| route.hear(host, Heard::State(state)))?,
@@ -218,9 +208,8 @@ async fn write(
     identity: Identity,
     writer: &mut (impl AsyncWrite + Unpin),
     mut route: watch::Receiver<Route>,
-    gathering: &Gathering,
 ) -> Result<Infallible, TunnelError> {
-    let (mut told, mut beat_at, mut timer) = (0, Instant::now() + HEARTBEAT, Timer::default());
+    let (mut told, mut beat_at) = (0, Instant::now() + HEARTBEAT);
     loop {
         let (source, barrier) = {
             let route = route.borrow_and_update();
@@ -229,7 +218,7 @@ async fn write(
             }
             ((route.host() == Some(host)).then(|| (route.peer.clone(), route.outbox.clone())), route.barrier)
         };
-        let output = || async {
+        let output = async {
             match &source {
                 Some((Some(peer), _)) => peer.output().await,
                 Some((None, Some(outbox))) => outbox.next().await,
@@ -239,21 +228,7 @@ async fn write(
         tokio::select! {
             biased;
             _ = route.changed() => continue,
-            packets = output() => {
-                // After a change, the next packets may be for another host.
-                let more = || async {
-                    let mut route = route.clone();
-                    tokio::select! {
-                        biased;
-                        _ = route.changed() => std::future::pending().await,
-                        packets = output() => packets,
-                    }
-                };
-                let mut gathered = gathering.gather(packets, more, &mut timer).await;
-                while let Some(packets) = gathered.take(Packets::MAX_COUNT) {
-                    Message::Packets(packets).write(writer).await?;
-                }
-            }
+            packets = output => Message::Packets(packets).write(writer).await?,
             () = sleep_until(if told == barrier { beat_at } else { Instant::now() }) => {
                 told = barrier;
                 Message::Heartbeat(barrier).write(writer).await?;
