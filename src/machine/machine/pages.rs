@@ -366,6 +366,7 @@ impl Pages {
         }
         collector.logging = true;
         collector.retention.on_preemption(Instant::now());
+        self.inner.vm.log_exactly_until(Instant::now() + retention::PREEMPTIONS_EXPECTED);
         self.inner.collect(&mut collector)?;
         let written = collector.stretch.replace(Bitmap::default());
         drop(collector);

@@ -13,7 +13,7 @@ const READS_FOR_A_FAULT: usize = 32;
 const EMPTY_EVERY: Duration = Duration::from_millis(500);
 /// A preemption logs the pages that have stayed, so none stay for this long after one. Not for ever: any guest may be
 /// preempted once, when its host is slow.
-const PREEMPTIONS_EXPECTED: Duration = Duration::from_secs(5);
+pub(super) const PREEMPTIONS_EXPECTED: Duration = Duration::from_secs(5);
 
 /// What the digests and preemptions of one machine have shown.
 #[derive(Default)]

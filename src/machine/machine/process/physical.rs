@@ -186,7 +186,7 @@ impl Physical {
     }
 
     pub fn take_written_pages(&mut self) -> Vec<u64> {
-        self.storm = Storm::default();
+        self.storm.restart();
         self.written.as_mut().map(std::mem::take).unwrap_or_default()
     }
 

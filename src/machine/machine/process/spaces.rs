@@ -146,6 +146,11 @@ impl Spaces {
         })
     }
 
+    /// Opens no regions before this time.
+    pub fn log_exactly_until(&self, end: std::time::Instant) {
+        self.lock().memory.storm.suspended_until = Some(end);
+    }
+
     /// The host has written pages that may be page tables.
     pub fn forget_translations(&self) {
         self.lock().is_stale = true;

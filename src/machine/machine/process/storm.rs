@@ -21,6 +21,8 @@ pub struct Storm {
     /// When the current count began, and its faults.
     count: Option<(Instant, u32)>,
     until: Option<Instant>,
+    /// Nothing counts as a storm before this time. A preemption would have to log all opened pages.
+    pub suspended_until: Option<Instant>,
 }
 
 impl Storm {
@@ -32,7 +34,12 @@ impl Storm {
             // Open regions make faults rarer, although the guest goes on.
             self.until = Some(now + 2 * WINDOW);
         }
-        self.until.is_some_and(|until| now < until)
+        self.until.is_some_and(|until| now < until) && self.suspended_until.is_none_or(|until| now >= until)
+    }
+
+    /// The log is emptied, so even a guest that writes few pages faults again.
+    pub fn restart(&mut self) {
+        (self.count, self.until) = (None, None);
     }
 }
 
@@ -90,6 +97,8 @@ mod tests {
             let (mut storm, start) = (Storm::default(), Instant::now());
             assert_eq!((0..4 * FAULTS).any(|fault| storm.on_fault(start + fault * pause)), expected);
             assert!(!storm.on_fault(start + 20 * WINDOW));
+            storm.suspended_until = Some(start + 30 * WINDOW);
+            assert!(!(0..4 * FAULTS).any(|_| storm.on_fault(start + 20 * WINDOW)));
         }
     }
 

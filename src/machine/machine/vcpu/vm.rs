@@ -132,6 +132,13 @@ impl Vm {
         }
     }
 
+    /// No pages are [opened](Self::opened) before this time.
+    pub(in crate::machine) fn log_exactly_until(&self, end: std::time::Instant) {
+        if let Host::Process(spaces) = &self.host {
+            spaces.log_exactly_until(end);
+        }
+    }
+
     /// The pages that count as written without a fault, if the back end has such.
     pub(in crate::machine) fn opened(&self) -> Option<&Opened> {
         if let Host::Process(spaces) = &self.host { Some(&spaces.opened) } else { None }
