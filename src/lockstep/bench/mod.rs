@@ -33,6 +33,7 @@ mod protected;
 mod python;
 mod replay;
 pub mod report;
+mod stalls;
 pub mod statistics;
 mod transfer;
 mod volume;
@@ -104,6 +105,25 @@ pub const MEASUREMENTS: &[Measurement] = &[
                 and python3)",
         by_name_only: true,
         run: cluster::page::run,
+    },
+    Measurement {
+        name: cluster::applications::NAME,
+        about: "six large applications in that cluster, in a guest, and natively (only if named; needs root, wrk, \
+                sysbench, and the files of `scripts/campaign services`)",
+        by_name_only: true,
+        run: cluster::applications::run,
+    },
+    Measurement {
+        name: cluster::applications::LONGEST_WAIT,
+        about: "Home Assistant's slowest answer in ten minutes (only if named; needs the same)",
+        by_name_only: true,
+        run: cluster::applications::longest_wait,
+    },
+    Measurement {
+        name: stalls::NAME,
+        about: "`rdtsc`, a pass over a resting heap, and a first execution (only if named; needs gcc and nodejs)",
+        by_name_only: true,
+        run: stalls::run,
     },
     Measurement {
         name: compute::NAME,

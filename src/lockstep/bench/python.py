@@ -60,4 +60,4 @@ if len(sys.argv) > 1:
     while True:
         bodies(1000)
 for load, size in ((bodies, 5000), (flips, 8), (texts, 200)):
-    print(min(timeit.repeat(partial(load, size), "gc.enable()", repeat=20, number=1)))
+    print(*timeit.repeat(partial(load, size), "gc.enable()", repeat=20, number=1), sep="\n")

@@ -15,6 +15,8 @@ pub const NAME: &str = "python";
 
 const LOADS: &str = include_str!("python.py");
 pub const PYTHON: &str = "/usr/bin/python3";
+/// Of each load, in one run of the script.
+const ROUNDS: usize = 20;
 const NAMES: [&str; 3] = ["bodies that attract each other", "permutations of a list", "JSON, written and read"];
 
 /// Runs a command that prints one number on each line.
@@ -41,14 +43,20 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     }
     let mut rows = bench.rows();
     for (index, name) in NAMES.into_iter().enumerate() {
-        // A shared core has half its speed for seconds at a time, so a median would be of either speed by chance.
-        let of = |all: &[[f64; 3]]| 1e3 * all.iter().map(|sample| sample[index]).fold(f64::INFINITY, f64::min);
+        // A whole run includes periodic costs. The fastest round does not, but neither does it show the machine's noise.
+        let of = |all: &[[f64; 3 * ROUNDS]]| {
+            let runs = all.iter().map(|run| &run[index * ROUNDS..][..ROUNDS]);
+            let means = Vec::from_iter(runs.clone().map(|rounds| rounds.iter().sum::<f64>() / ROUNDS as f64));
+            [median(&means), runs.flatten().copied().fold(f64::INFINITY, f64::min)].map(|seconds| 1e3 * seconds)
+        };
         let (native, guest) = (of(&native), of(&guest));
-        rows.push(
-            Row::new(NAME, format!("{name}: guest / native"), native / guest, "")
+        rows.extend([
+            Row::new(NAME, format!("{name}: guest / native"), native[0] / guest[0], "")
                 .target(Target::AtLeast(0.9))
-                .note(format!("{guest:.1} ms and {native:.1} ms; the fastest round of {samples} runs")),
-        );
+                .note(format!("{:.1} ms and {:.1} ms a round; medians of {samples} runs", guest[0], native[0])),
+            Row::new(NAME, "  the same for the fastest round", native[1] / guest[1], "")
+                .note(format!("{:.1} ms and {:.1} ms", guest[1], native[1])),
+        ]);
     }
     bench.say(format!("{NAME}: lag"));
     let endless = format!("-- {PYTHON} {} endless", script.display());

@@ -4,6 +4,7 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -20,6 +21,7 @@ use super::{Bench, pause, soon};
 use crate::testbed::load::counting::{Account, Counting, check};
 use crate::testbed::load::redis::{Connection, Reply};
 use crate::testbed::pair::{Alone, Pair, Vm, hear};
+use crate::testbed::process::{Process, lockstep_at, program, with_program};
 use crate::testbed::site::{SERVER, Site, Visit, channel_address};
 use crate::testbed::{LOOK_EVERY, PATIENCE};
 
@@ -30,6 +32,9 @@ const FILLED_MIB: u64 = 96;
 const CLIENTS: usize = 8;
 /// The speed of a data centre's link. The virtual cable itself is as fast as memory.
 const LINK_GBIT: u32 = 10;
+
+/// The variable with the path of an earlier release, whose transfers are compared.
+const RELEASED: &str = "LOCKSTEP_RELEASED";
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     let site = Site::new(2, 0)?;
@@ -43,8 +48,32 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         }
         rows.extend(on_a_link(bench, &site, link, samples)?);
     }
+    if let Some(earlier) = std::env::var_os(RELEASED) {
+        rows.push(against(bench, &site, earlier.as_ref())?);
+    }
     rows.extend(switches(bench, &site)?);
     Ok(rows.into())
+}
+
+/// Compares the transfers of a guest at rest with those of an `earlier` program.
+fn against(bench: &Bench, site: &Site, earlier: &Path) -> anyhow::Result<Row> {
+    let mut rates = [Vec::new(), Vec::new()];
+    for _ in 0..5 {
+        for (program, rates) in [&*program(), earlier].into_iter().zip(&mut rates) {
+            bench.say(format!("{NAME}: {}", program.display()));
+            rates.push(rate_mb_s(&with_program(program, || bench.block_on(at_rest(site)))?));
+        }
+    }
+    let version = Process::start(RELEASED, lockstep_at(earlier, ["--version"]), None)?.succeeds()?;
+    let [own, earlier] = rates;
+    Ok(Row::new(NAME, format!("transfer / that of {}", version.trim()), median(&own) / median(&earlier), "")
+        .note(format!("MB/s, on a cable without limit: {own:.0?} against {earlier:.0?}")))
+}
+
+async fn at_rest(site: &Site) -> anyhow::Result<TransferStatus> {
+    let pair = filled(site).await?.join()?;
+    pair.primary.protected().await.with_context(|| pair.said())?;
+    pair.primary.status().await?.transfer.context("no transfer was seen")
 }
 
 /// The figures of one sample.
@@ -111,11 +140,7 @@ fn on_a_link(bench: &Bench, site: &Site, link: Option<u32>, samples: usize) -> a
 
 fn one(bench: &Bench, site: &Site) -> anyhow::Result<Sample> {
     let plain_mb_s = plain_copy(site)?;
-    let idle = bench.block_on(async {
-        let pair = filled(site).await?.join()?;
-        pair.primary.protected().await.with_context(|| pair.said())?;
-        pair.primary.status().await?.transfer.context("no transfer was seen")
-    })?;
+    let idle = bench.block_on(at_rest(site))?;
     let (loaded, before, during, pauses_ms) = bench.block_on(under_load(site))?;
     Ok(Sample { plain_mb_s, idle, loaded, before, during, pauses_ms })
 }

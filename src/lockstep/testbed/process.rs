@@ -24,8 +24,23 @@ use super::site::Namespace;
 /// Whether this process runs a command of `lockstep`, whatever its file is called.
 pub(crate) static IS_THE_PROGRAM: AtomicBool = AtomicBool::new(false);
 
+thread_local! {
+    static OTHER_PROGRAM: std::cell::RefCell<Option<PathBuf>> = const { std::cell::RefCell::new(None) };
+}
+
+/// Lets `work` start another [`program`] in this thread.
+pub(crate) fn with_program<T>(other: &Path, work: impl FnOnce() -> T) -> T {
+    let before = OTHER_PROGRAM.replace(Some(other.into()));
+    let result = work();
+    OTHER_PROGRAM.set(before);
+    result
+}
+
 /// The program `lockstep`. For a test, it is the one that Cargo has built beside the test's program.
 pub fn program() -> PathBuf {
+    if let Some(other) = OTHER_PROGRAM.with_borrow(Clone::clone) {
+        return other;
+    }
     // The kernel's name for this program also works where its path cannot be read.
     let Ok(this) = std::env::current_exe() else { return "/proc/self/exe".into() };
     match this.parent() {

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::servers::{Server, Service};
 use super::usage::Usage;
+use super::vm::newest_snapshot;
 use crate::bench::report::{Row, Target};
 use crate::bench::{Bench, pause};
 use crate::testbed::cluster::Cluster;
@@ -12,6 +13,9 @@ use crate::testbed::eventually;
 pub const NAME: &str = "cluster-idle";
 
 const VMS: usize = 10;
+const POSTGRES: &str = "vm-5432";
+/// The longest wait for the next snapshot of an idle VM.
+const MAX_PERIOD: Duration = Duration::from_secs(4 * 3600);
 
 /// What the hosts use in a second, on average over `seconds`, after they had `settle` seconds to come to rest.
 fn idle(bench: &Bench, cluster: &Cluster, what: &str, settle: u64, seconds: u64) -> anyhow::Result<Usage> {
@@ -25,22 +29,28 @@ fn idle(bench: &Bench, cluster: &Cluster, what: &str, settle: u64, seconds: u64)
     Ok(usage.per(took.as_secs_f64()))
 }
 
-/// Lets PostgreSQL compute, without writes, until its VM has stored its first snapshot. Returns the bytes of that.
-///
-/// It has all the memory that the boot has filled. Left alone, it would fall into the idle time on some processors.
-fn first_snapshot(cluster: &Cluster, server: &Server) -> anyhow::Result<u64> {
-    #[derive(serde::Deserialize)]
-    struct Snapshot {
-        entry: u64,
-        bytes: u64,
-    }
+/// Lets PostgreSQL compute, without writes, until its VM has stored a snapshot. Returns the bytes of that.
+fn force_snapshot(cluster: &Cluster, server: &Server) -> anyhow::Result<u64> {
+    let before = newest_snapshot(cluster, POSTGRES)?;
     let look = || {
-        server.ask(cluster, "select count(*) from (select generate_series(1, 5000000)) as numbers")?;
-        let history = cluster.lockstep(0, ["history", "vm-5432", "--json"])?.succeeds()?;
-        let snapshots = history.lines().map(serde_json::from_str).collect::<Result<Vec<Snapshot>, _>>()?;
-        Ok(snapshots.iter().find(|snapshot| snapshot.entry > 0).map(|snapshot| snapshot.bytes))
+        server.ask(cluster, "select count(*) from (select generate_series(1, 1000000)) as numbers")?;
+        Ok(newest_snapshot(cluster, POSTGRES)?.filter(|newest| Some(*newest) != before).map(|newest| newest.bytes))
     };
     eventually("the VM stores a snapshot", || look().transpose())?
+}
+
+/// What the hosts use in a second until the idle VM has stored its next snapshot, and how many seconds that takes.
+fn until_next_snapshot(bench: &Bench, cluster: &Cluster) -> anyhow::Result<(Usage, f64)> {
+    bench.say(format!("{NAME}: PostgreSQL, until its next snapshot"));
+    let (before, began) = (newest_snapshot(cluster, POSTGRES)?, Instant::now());
+    let (usage, seconds) = Usage::of(cluster, || {
+        while newest_snapshot(cluster, POSTGRES)? == before {
+            anyhow::ensure!(began.elapsed() < MAX_PERIOD, "the idle VM stores no snapshot");
+            bench.block_on(pause(Duration::from_secs(15)));
+        }
+        Ok(began.elapsed().as_secs_f64())
+    })?;
+    Ok((usage.per(seconds), seconds))
 }
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
@@ -53,14 +63,18 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
     rows.push(cpu("all hosts without a VM", empty, 3.0));
     let image = Service::Postgres.image(cluster)?;
     let server = Server::protected(cluster, Service::Postgres, &image, 5432, "")?;
-    let started = Instant::now();
-    let snapshot_mb = first_snapshot(cluster, &server)? as f64 / 1e6;
     // A new database is not idle in its first minutes, in which autovacuum visits its catalogues.
-    let settle = bench.size(0, 160_u64).saturating_sub(started.elapsed().as_secs()).max(15);
-    let postgres = idle(bench, cluster, "PostgreSQL", settle, bench.size(15, 120))?;
+    bench.block_on(pause(Duration::from_secs(bench.size(0, 140))));
+    // The first snapshot has all the memory that the boot has filled, and does not recur.
+    let snapshot_mb = force_snapshot(cluster, &server)? as f64 / 1e6;
+    let (postgres, period) = match bench.quick {
+        true => (idle(bench, cluster, "PostgreSQL", 15, 15)?, "without the snapshots that recur".into()),
+        false => until_next_snapshot(bench, cluster)
+            .map(|(usage, seconds)| (usage, format!("{seconds:.0} s, with one snapshot")))?,
+    };
     rows.push(cpu("  with an idle PostgreSQL", postgres, 10.0));
     drop(server);
-    cluster.lockstep(0, ["stop", "vm-5432"])?.succeeds()?;
+    cluster.lockstep(0, ["stop", POSTGRES])?.succeeds()?;
     for vm in 0..VMS {
         let protect = format!("protect idle-{vm} --memory 512 --root {image} -- /bin/sleep infinity");
         cluster.lockstep(0, protect.split(' '))?.succeeds()?;
@@ -71,7 +85,7 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         cpu("  with ten VMs that sleep", many, 30.0),
         Row::new(NAME, "to disks, with an idle PostgreSQL", postgres.written_bytes / 1e3, "kB/s")
             .target(Target::AtMost(50.0))
-            .note(format!("after a first snapshot of {snapshot_mb:.0} MB; without a VM {empty_kb:.0} kB/s")),
+            .note(format!("{period}, after a first one of {snapshot_mb:.0} MB; without a VM {empty_kb:.0} kB/s")),
     ]);
     Ok(rows.into())
 }

@@ -1,6 +1,7 @@
 //! Measures what the README tells users to type: a [cluster](crate::testbed::cluster) of three hosts, a VM with a volume,
 //! and `lockstep forward`.
 
+pub mod applications;
 pub mod idle;
 pub mod network;
 pub mod page;
@@ -8,3 +9,4 @@ pub mod restore;
 mod servers;
 pub mod speed;
 mod usage;
+mod vm;

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
-use serde_json::Value;
 
 use super::servers::{Server, Service, image_of};
+use super::vm;
 use crate::bench::Bench;
 use crate::bench::report::{Row, Target};
 use crate::bench::statistics::median;
-use crate::testbed::cluster::{Cluster, HOSTS, OPERATOR};
+use crate::testbed::cluster::{Cluster, OPERATOR};
 use crate::testbed::eventually;
 use crate::testbed::process::Process;
 
@@ -51,26 +51,9 @@ fn figure(client: Process) -> anyhow::Result<f64> {
     printed.lines().last().and_then(|line| line.parse().ok()).with_context(|| format!("the client printed {printed:?}"))
 }
 
-/// Waits until both VMs are protected, and returns the server's record.
-fn protected(cluster: &Cluster) -> anyhow::Result<Value> {
-    eventually("both VMs are protected", || {
-        let listed = cluster.lockstep(OPERATOR, ["vms", "--json"]).ok()?.succeeds().ok()?;
-        let vms: Vec<Value> = listed.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-        let are_protected = vms.iter().all(|vm| vm["condition"] == "protected");
-        vms.into_iter().find(|vm| are_protected && vm["name"] == SERVER)
-    })
-}
-
 /// The longest wait of a client while the process of the server's primary is killed, in ms.
 fn pause(cluster: &Cluster, place: Place) -> anyhow::Result<f64> {
-    let record = protected(cluster)?;
-    let runs_on = record["runs_on"].as_str().context("`vms` names no primary")?;
-    let is_primary = |pid: &nix::unistd::Pid| {
-        let words = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        words.contains(&format!("\0--name\0{SERVER}\0")) && words.contains(&format!("\0--host\0{runs_on}\0"))
-    };
-    let mut processes = HOSTS.into_iter().flat_map(|host| cluster.network(host).processes());
-    let primary = processes.find(is_primary).context("the primary has no process")?;
+    let primary = vm::replica(cluster, SERVER, &vm::protected(cluster, SERVER)?["runs_on"])?;
     let client = place.start(cluster, "pause", 3)?;
     eventually("the client is connected", || client.printed().contains("connected").then_some(()))?;
     std::thread::sleep(Duration::from_millis(500));

@@ -1,0 +1,93 @@
+//! Puts an application under load from the operator's computer, with wrk or sysbench.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+
+use crate::testbed::cluster::{Cluster, OPERATOR};
+use crate::testbed::process::Process;
+
+/// Lets wrk report in the words of sysbench.
+const REPORT: &str = r#"function done(all, latency)
+    local failed = all.errors.connect + all.errors.read + all.errors.write + all.errors.status + all.errors.timeout
+    print(string.format("total time: %f\ntotal number of events: %d\n99th percentile: %f\nmax: %f\nfailed: %d",
+        all.duration / 1e6, all.requests, latency:percentile(99) / 1e3, latency.max / 1e3, failed))
+end
+"#;
+
+/// What clients have seen.
+#[derive(Clone, Copy)]
+pub struct Sample {
+    /// Answers in a second.
+    pub rate: f64,
+    pub p99_ms: f64,
+    pub longest_ms: f64,
+}
+
+impl Sample {
+    /// Waits for the end of a [load](Clients::start).
+    pub fn of(load: Process) -> anyhow::Result<Self> {
+        let report = load.succeeds()?;
+        let figure = |label: &str| {
+            let text = report.lines().find_map(|line| line.trim().strip_prefix(label));
+            let number = text.and_then(|text| text.trim().trim_end_matches('s').parse::<f64>().ok());
+            number.with_context(|| format!("the clients report no `{label}`: {report}"))
+        };
+        let answers = figure("total number of events:")?;
+        ensure!(answers > 0.0 && !figure("failed:").is_ok_and(|count| count > 0.0), "requests have failed: {report}");
+        Ok(Sample {
+            rate: answers / figure("total time:")?,
+            p99_ms: figure("99th percentile:")?,
+            longest_ms: figure("max:")?,
+        })
+    }
+}
+
+/// The clients of one server.
+pub struct Clients<'a> {
+    pub cluster: &'a Cluster,
+    pub server: SocketAddr,
+    /// `None`: it is MySQL.
+    pub page: Option<&'a str>,
+}
+
+impl Clients<'_> {
+    /// Whether the server sends its page, or greets.
+    pub fn get_answer(&self) -> bool {
+        let ask = || {
+            let (mut stream, mut answer) = (TcpStream::connect_timeout(&self.server, Duration::from_secs(1))?, [0; 12]);
+            stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+            if let Some(page) = self.page {
+                stream.write_all(format!("GET {page} HTTP/1.1\r\nHost: {}\r\n\r\n", self.server).as_bytes())?;
+            }
+            stream.read_exact(&mut answer).map(|()| self.page.is_none() || answer.ends_with(b" 200"))
+        };
+        matches!(self.cluster.network(OPERATOR).within(ask), Ok(Ok(true)))
+    }
+
+    fn sysbench(&self, more: &str) -> anyhow::Result<Process> {
+        let (ip, port) = (self.server.ip(), self.server.port());
+        let words =
+            format!("sysbench oltp_read_write --mysql-host={ip} --mysql-port={port} --rand-type=uniform {more}");
+        self.cluster.start_on(OPERATOR, words.split(' '))
+    }
+
+    /// Fills a database.
+    pub fn prepare(&self) -> anyhow::Result<()> {
+        if self.page.is_none() { self.sysbench("prepare")?.succeeds().map(drop) } else { Ok(()) }
+    }
+
+    /// Starts so many. Those of a page may pause before each request.
+    pub fn start(&self, count: usize, seconds: u64, pause_ms: Option<u32>) -> anyhow::Result<Process> {
+        let Some(page) = self.page else {
+            return self.sysbench(&format!("--threads={count} --time={seconds} --percentile=99 run"));
+        };
+        let script = self.cluster.directory().join(format!("{}.lua", self.server.port())).display().to_string();
+        let pause = pause_ms.map(|ms| format!("function delay() return {ms} end")).unwrap_or_default();
+        std::fs::write(&script, [REPORT, &pause].concat())?;
+        let words = format!("wrk -t1 -c{count} -d{seconds} --timeout 60 http://{}{page} -s", self.server);
+        self.cluster.start_on(OPERATOR, words.split(' ').chain([&*script]))
+    }
+}

@@ -1,0 +1,46 @@
+//! Looks at the VMs of the cluster, as its operator would.
+
+use anyhow::Context;
+use nix::unistd::Pid;
+use serde_json::Value;
+
+use crate::testbed::cluster::{Cluster, HOSTS, OPERATOR};
+use crate::testbed::eventually;
+
+/// A line of `lockstep history`.
+#[derive(Clone, Copy, PartialEq, serde::Deserialize)]
+pub struct Snapshot {
+    pub entry: u64,
+    pub bytes: u64,
+}
+
+/// A VM's newest snapshot, apart from its boot.
+pub fn newest_snapshot(cluster: &Cluster, vm: &str) -> anyhow::Result<Option<Snapshot>> {
+    let history = cluster.lockstep(OPERATOR, ["history", vm, "--json"])?.succeeds()?;
+    let snapshots = history.lines().map(serde_json::from_str).collect::<Result<Vec<Snapshot>, _>>()?;
+    Ok(snapshots.into_iter().filter(|snapshot| snapshot.entry > 0).max_by_key(|snapshot| snapshot.entry))
+}
+
+/// Waits until all VMs are protected, and returns the record of one.
+pub fn protected(cluster: &Cluster, name: &str) -> anyhow::Result<Value> {
+    eventually("all VMs are protected", || {
+        let listed = cluster.lockstep(OPERATOR, ["vms", "--json"]).ok()?.succeeds().ok()?;
+        let vms: Vec<Value> = listed.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+        let are_protected = vms.iter().all(|vm| vm["condition"] == "protected");
+        vms.into_iter().find(|vm| are_protected && vm["name"] == name)
+    })
+}
+
+/// The process of a VM's replica on the `host` that its record names.
+pub fn replica(cluster: &Cluster, vm: &str, host: &Value) -> anyhow::Result<Pid> {
+    let host = host.as_str().context("`vms` names no host")?;
+    let is_it = |pid: &Pid| {
+        let words = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        words.contains(&format!("\0--name\0{vm}\0")) && words.contains(&format!("\0--host\0{host}\0"))
+    };
+    HOSTS
+        .into_iter()
+        .flat_map(|host| cluster.network(host).processes())
+        .find(is_it)
+        .context("the replica has no process")
+}
