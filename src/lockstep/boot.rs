@@ -43,7 +43,7 @@ pub fn boot(name: &str, launch: &Launch, disk: Option<&DiskPort>, unkept: Unkept
             let linux = linux_program(launch, root, disk, unkept)?;
             let command_line = linux_command_line(launch, &linux, kernel.is_none(), net.as_ref(), name_servers);
             anyhow::ensure!(
-                option_env!("LOCKSTEP_WITHOUT_LINUX").is_none(),
+                !cfg!(demo),
                 "this is the build of scripts/demo, which runs no Linux programs: cargo build --release"
             );
             let image = kernel.as_deref().map_or_else(|| Ok(guest::LINUX.to_vec()), read_image)?;

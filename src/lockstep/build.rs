@@ -21,16 +21,26 @@ const NOT_INHERITED: [&str; 9] = [
     "CARGO_MAKEFLAGS",
 ];
 
-/// Set by `scripts/demo`. The kernel for Linux programs takes a quarter of a first build.
-const WITHOUT_LINUX: &str = "LOCKSTEP_WITHOUT_LINUX";
+/// Set by `scripts/demo`, which needs neither the kernel for Linux programs nor the benchmarks.
+const DEMO_BUILD: &str = "LOCKSTEP_DEMO_BUILD";
 
 fn main() {
     let variable = |name: &str| env::var_os(name).unwrap_or_else(|| panic!("cargo sets {name}"));
     let guest = Path::new(&variable("CARGO_MANIFEST_DIR")).join("guest");
-    // All profiles use the same images, so they are built once for a target directory. This package's own directory is
-    // TARGET/PROFILE/build/PACKAGE/out.
+    println!("cargo::rerun-if-env-changed={DEMO_BUILD}");
+    let is_demo = env::var_os(DEMO_BUILD).is_some();
+    println!("cargo::rustc-check-cfg=cfg(demo)");
+    if is_demo {
+        println!("cargo::rustc-cfg=demo");
+    }
+    // All other builds use the same images, so they are built once for a target directory. This package's own
+    // directory is TARGET/PROFILE/build/PACKAGE/out.
     let out_dir = PathBuf::from(variable("OUT_DIR"));
-    let target_dir = out_dir.ancestors().nth(4).expect("OUT_DIR is below the target directory").join("guest");
+    let target_dir = out_dir
+        .ancestors()
+        .nth(if is_demo { 3 } else { 4 })
+        .expect("OUT_DIR is below the target directory")
+        .join("guest");
 
     // Ignore the `target` directory of a separate build of the guest.
     for source in guest.read_dir().expect("the guest's folder").map(|entry| entry.expect("an entry of it")) {
@@ -39,11 +49,9 @@ fn main() {
         }
     }
 
-    println!("cargo::rerun-if-env-changed={WITHOUT_LINUX}");
-    let has_linux = env::var_os(WITHOUT_LINUX).is_none();
     let mut cargo = Command::new(variable("CARGO"));
     cargo.current_dir(&guest);
-    cargo.args([if has_linux { "images" } else { "demo-image" }, "--target-dir"]).arg(&target_dir);
+    cargo.args([if is_demo { "demo-image" } else { "images" }, "--target-dir"]).arg(&target_dir);
     for name in NOT_INHERITED {
         cargo.env_remove(name);
     }
@@ -62,10 +70,7 @@ fn main() {
     let empty = out_dir.join("empty");
     std::fs::write(&empty, "").expect("OUT_DIR is writable");
     for (variable, image) in [("LOCKSTEP_LINUX_ELF", "lockstep-linux"), ("LOCKSTEP_STRESS_ELF", "lockstep-stress")] {
-        println!(
-            "cargo::rustc-env={variable}={}",
-            if has_linux { images.join(image) } else { empty.clone() }.display()
-        );
+        println!("cargo::rustc-env={variable}={}", if is_demo { empty.clone() } else { images.join(image) }.display());
     }
     // For the test that boots the guide's example.
     println!("cargo::rustc-env=LOCKSTEP_HELLO_ELF={}", images.join("hello").display());

@@ -33,11 +33,17 @@
 //! | [`cli`] | the command line; one file for each command |
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
+#![cfg_attr(demo, allow(dead_code, reason = "the benchmarks use it"))]
 
 #[macro_use(note)]
 extern crate lockstep_hypervisor;
 
+#[cfg(not(demo))]
 pub mod bench;
+#[cfg(demo)]
+mod bench {
+    pub mod statistics;
+}
 mod boot;
 pub mod cli;
 #[cfg(test)]

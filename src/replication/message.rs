@@ -281,7 +281,7 @@ impl Hello {
             cpu: me.cpu().into(),
             heartbeat_ns: settings.heartbeat_ns,
             timeout_ns: settings.timeout_ns,
-            method: if role == Role::Backup { crate::released::NEW_CHECKPOINTS } else { settings.method },
+            method: if role == Role::Backup { Self::NEW_CHECKPOINTS } else { settings.method },
             machine_log: settings.machine_log,
         }
     }

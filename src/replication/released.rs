@@ -8,8 +8,6 @@ use lockstep_transport::features::{Feature, Features};
 use crate::message::{Hello, Role};
 use crate::{Identity, Method};
 
-/// The mark of 0.4, as a backup's method. No user can choose it.
-pub(crate) const NEW_CHECKPOINTS: Method = Method::Checkpoint { every_ms: 1 };
 /// The mark of 0.5, in these bits of the process's number. If a random number of 0.4 has it, that backup refuses the
 /// state or the entry, and loses nothing.
 const EARLY_WRITES: u64 = 0x5e_a71d << 40;
@@ -26,10 +24,13 @@ impl Identity {
 }
 
 impl Hello {
+    /// The mark of 0.4, as a backup's method. No user can choose it.
+    pub(crate) const NEW_CHECKPOINTS: Method = Method::Checkpoint { every_ms: 1 };
+
     /// Whether the sender, as a backup with checkpoints, takes the changes of pages, and can take over in a switch. One
     /// of release 0.3 does not. A primary has become the backup by such a switch.
     pub fn knows_new_checkpoints(&self) -> bool {
-        self.role == Role::Primary || self.method == NEW_CHECKPOINTS
+        self.role == Role::Primary || self.method == Self::NEW_CHECKPOINTS
     }
 
     /// The features of a sender that announces none.

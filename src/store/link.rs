@@ -1,6 +1,8 @@
 //! A connection to a node that is made again whenever it is lost. What was sent shortly before, or while the node
 //! cannot be reached, is lost with it: the state machines repeat what still matters.
 
+mod released;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::io;
@@ -137,7 +139,7 @@ pub async fn new_copies(address: String) -> Option<BTreeMap<u64, NodeId>> {
 pub async fn features(address: String) -> Option<Features> {
     let mut stream = call(Some(address), Caller::Version).await.ok()?;
     let (version, announced, _) = read_extended::<String, String>(&mut stream).await.ok()?;
-    Some(announced.map_or_else(|| crate::released::features(&version), |names| Features::parse(&names)))
+    Some(announced.map_or_else(|| released::features(&version), |names| Features::parse(&names)))
 }
 
 /// How many clients of a volume are connected to a node. `None`: it does not say, like those of release 0.3.
@@ -229,7 +231,7 @@ async fn talk<T: Serialize, R: DeserializeOwned>(
 }
 
 #[doc(hidden)]
-pub use crate::released::in_link::*;
+pub use released::in_link::*;
 
 #[cfg(test)]
 mod tests {

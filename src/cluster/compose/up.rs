@@ -3,6 +3,7 @@
 
 #[doc(hidden)]
 pub mod one_off;
+mod released;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +27,7 @@ use super::{Stack, after_dependencies, check, group_of, lone, services_of, toget
 use crate::operations::networks;
 use crate::operations::orders::Managed;
 use crate::operations::protect::Mode;
-use crate::operations::update::{print_changes, update};
+use crate::operations::update::update;
 use crate::records::table::stop_timeouts;
 use crate::spec::mounts::NamedVolume;
 use crate::state::Vm;
@@ -96,29 +97,6 @@ fn anonymous_volumes(project: &Project, service: &Service, of_image: &[NamedVolu
     // The files may have given an anonymous volume's name to another.
     let is_own = |name: &&String| !project.volumes.values().any(|it| !it.is_anonymous && it.name == **name);
     written.chain(of_image.iter().map(|volume| &volume.name)).filter(is_own).cloned().collect()
-}
-
-/// Gives a running service its settings without a boot, if only the volumes for its image would need one. Release 0.4
-/// kept those directories in memory, so the boot would lose their data. Returns whether that is the case.
-async fn defer_image_volumes(stack: &Stack<'_>, settings: &Settings<'_>, vm: &Vm) -> anyhow::Result<bool> {
-    let Some(old) = vm.spec.as_ref().map(|spec| &spec.is) else { return Ok(false) };
-    let mounted = old.guest.clone().unwrap_or_default().program()?.mounts()?.named;
-    if settings.image_volumes.iter().all(|volume| mounted.contains(volume))
-        || settings.without_image_volumes().request(Mode::NextBoot)?.needs_boot(&stack.managed, old).await?
-    {
-        return Ok(false);
-    }
-    let (request, service) = (settings.request(Mode::NextBoot)?, &settings.service.name);
-    stack.managed.write(async |managed| request.write(managed).await).await?;
-    stack.managed.renewed().await?;
-    print_changes(&settings.vm, old, &stack.managed.specified(&settings.vm)?.0.is)?;
-    for NamedVolume { directory, .. } in &settings.image_volumes {
-        note!(
-            "warning: `{service}` has its image's VOLUME {directory} in memory. Its next boot loses those files, and \
-             gets a volume there. To save them: lockstep compose exec -T {service} tar -cC {directory} . >FILE"
-        );
-    }
-    Ok(true)
 }
 
 impl<'a> Plan<'a> {
@@ -548,7 +526,7 @@ impl<'a> Plan<'a> {
                 return Err(error);
             }
         } else {
-            if !defer_image_volumes(stack, settings, &before).await? {
+            if !released::defer_image_volumes(stack, settings, &before).await? {
                 awaited(update(stack.connect().await?, &settings.request(Mode::Update)?, grace, true).await?)?;
             }
             stack.managed.renewed().await?;

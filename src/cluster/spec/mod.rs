@@ -21,8 +21,11 @@ pub(crate) mod options;
 pub(crate) mod pod;
 pub mod program;
 pub mod protection;
+mod released;
 pub mod root_files;
 mod setting;
+
+pub(crate) use released::GATEWAY_LABEL;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -272,9 +275,6 @@ impl Default for Spec {
     }
 }
 
-/// The label of agents whose gateway carries out `internal` and `dns`, with its value.
-pub(crate) const GATEWAY_LABEL: (&str, &str) = ("lockstep-gateway", "0.5");
-
 impl Spec {
     fn boot_settings(&self) -> BootSettings {
         let Spec { guest, memory_mib, disk, net, heartbeat_ms, timeout_ms, method, log, .. } = self.clone();
@@ -296,19 +296,6 @@ impl Spec {
         let replaced = self.next_boot.is_some().then(|| Box::new(self.boot_settings()));
         let previous = replaced.filter(|replaced| replaced.guest.is_some()).or_else(|| self.previous.clone());
         Spec { previous, ..self.at_next_boot() }.with_gateway_label().fitted()
-    }
-
-    /// Keeps a VM with `internal` or `dns` from an agent of release 0.4 that comes back later. Its replicas would take
-    /// the guest over, and ignore both. That agent may choose the hosts itself, and only a required label binds it.
-    pub(crate) fn with_gateway_label(mut self) -> Spec {
-        let needs_it = |guest: &Guest| guest.program().is_ok_and(|it| it.is_internal || !it.name_servers.is_empty());
-        let (key, value) = GATEWAY_LABEL;
-        if self.guest.iter().chain(&self.at_next_boot().guest).any(needs_it) {
-            self.require.insert(key.into(), value.into());
-        } else {
-            self.require.remove(key);
-        }
-        self
     }
 
     /// The specification with the [previous](Self::previous) settings, if it has any.

@@ -33,10 +33,11 @@ pub(crate) fn explain(vm: &str, cause: Option<&SafeModeCause>) -> (String, Strin
 
 /// Warns once if a VM runs in safe mode.
 pub(crate) async fn warn(name: &str, vm: &Vm) {
-    if let Some(runner) = vm.runner()
+    let warned = || WARNED.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(runner) = vm.runner().filter(|_| !warned().contains(name))
         && let Ok((status, details)) = request::details(&runner.control, REPLICA_PATIENCE).await
         && status.safe_mode().is_some()
-        && WARNED.lock().unwrap_or_else(PoisonError::into_inner).insert(name.into())
+        && warned().insert(name.into())
     {
         let (cause, remedy) = explain(name, details.safe_mode.as_ref());
         note!("warning: `{name}` runs in safe mode, which is slower: {cause}. {remedy}");

@@ -8,6 +8,7 @@ pub mod agent;
 pub mod arbiter;
 mod args;
 pub mod backup;
+#[cfg(not(demo))]
 pub mod bench;
 mod completions;
 #[cfg(all(feature = "arbiter", feature = "store", feature = "tls"))]
@@ -177,6 +178,7 @@ enum Command {
     Image(image::ImageArgs),
     #[cfg(feature = "tls")]
     Keys(keys::KeysArgs),
+    #[cfg(not(demo))]
     Bench(bench::BenchArgs),
     Demo(demo::DemoArgs),
     Doctor(doctor::DoctorArgs),
@@ -189,7 +191,9 @@ impl Command {
         use Command::*;
         match self {
             Run(_) | Record(_) | Replay(_) | Debug(_) | Primary(_) | Backup(_) | Restore(_) => Guests::Runs,
-            Agent(_) | Bench(_) | Demo(_) => Guests::Runs,
+            Agent(_) | Demo(_) => Guests::Runs,
+            #[cfg(not(demo))]
+            Bench(_) => Guests::Runs,
             Doctor(_) => Guests::Checks,
             _ => Guests::Elsewhere,
         }
@@ -315,6 +319,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Image(args) => image::run(args),
         #[cfg(feature = "tls")]
         Command::Keys(args) => keys::run(args),
+        #[cfg(not(demo))]
         Command::Bench(args) => bench::run(args),
         Command::Doctor(args) => doctor::run(args),
         Command::Demo(args) => demo::run(args),

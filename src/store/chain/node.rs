@@ -283,6 +283,7 @@ impl Node {
 
     /// Another node has reported that it is full. Its next pong would say so too, but may come after more records than
     /// its headroom holds.
+    #[cfg(feature = "node")]
     pub(crate) fn on_full(&mut self, node: NodeId) {
         if self.config.member(node).is_some() {
             self.serving.on_full(node, true);

@@ -114,8 +114,8 @@ impl Inspect for InPod<'_> {
             } else if state == VmState::Unhealthy {
                 entry.status = "running".into();
             }
-            let Some((image, _)) = self.definition(&entry.service) else { continue };
-            (entry.image, entry.health) = (image, None);
+            let Some(container) = self.containers.iter().find(|it| it.name == entry.service) else { continue };
+            (entry.image, entry.health) = (container.image.clone().unwrap_or_default(), None);
             entry.ports = self.ports(&entry.ports, &entry.service);
             match answer.as_ref().map(|all| all.iter().find(|status| status.name == entry.service)) {
                 Ok(status) => status.into_iter().for_each(|status| entry.of_container(status)),

@@ -5,6 +5,7 @@ mod dropped;
 mod extract;
 mod links;
 mod pack;
+mod released;
 mod stream;
 
 use std::ffi::{OsStr, OsString};
@@ -12,12 +13,10 @@ use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::bail;
 use lockstep_abi::exec::{PAYLOAD_MAX, field};
 use lockstep_hypervisor::console::exec::client::Output;
-use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::output;
 use lockstep_hypervisor::process::runtime;
 use lockstep_machine::machine::interface::Stream;
@@ -80,19 +79,6 @@ fn name_of(path: &[u8]) -> Vec<u8> {
     last.filter(|name| !matches!(*name, b"." | b"..")).unwrap_or_default().to_vec()
 }
 
-/// Whether a host says that the guest's kernel is of release 0.5 or earlier, which name no version.
-async fn has_old_kernel(hosts: &Hosts) -> bool {
-    const TIMEOUT: Duration = Duration::from_secs(2);
-    for address in hosts.addresses().await.unwrap_or_default() {
-        if let Ok((status, details)) = request::details(&address, TIMEOUT).await
-            && status.guest != lockstep_hypervisor::status::GuestState::Starting
-        {
-            return details.kernel.is_none_or(|kernel| kernel.is_ours && kernel.version.is_none());
-        }
-    }
-    false
-}
-
 /// Runs `lockstep cp`.
 pub fn run(args: CpArgs) -> anyhow::Result<ExitCode> {
     args.copy.copy(&args.arbiter.hosts(&args.copy.in_guest()?.0)?, &Container::default())
@@ -116,7 +102,7 @@ impl CopyArgs {
         let ((from, source), (_, destination)) = (split(&self.source), split(&self.destination));
         let (name, keeps_owners, follows) = (name_of(source), self.archive, self.follow_link);
         let here = |path: &[u8]| (path != b"-").then(|| PathBuf::from(OsStr::from_bytes(path)));
-        let keeps = Keeps { owners: keeps_owners, extended: !runtime()?.block_on(has_old_kernel(hosts)) };
+        let keeps = Keeps { owners: keeps_owners, extended: !runtime()?.block_on(released::has_old_kernel(hosts)) };
         if !keeps.extended {
             note!(
                 "until this guest boots with release 0.6, a copy drops hard links and extended attributes, and is not flushed"
