@@ -231,7 +231,7 @@ async fn talk<T: Serialize, R: DeserializeOwned>(
 }
 
 #[doc(hidden)]
-pub use released::in_link::*;
+pub use crate::released::in_link::*;
 
 #[cfg(test)]
 mod tests {
