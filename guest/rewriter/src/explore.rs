@@ -196,9 +196,12 @@ impl Explorer<'_> {
     /// Tries what follows known code, which finds the cases of a `switch` and the handlers of exceptions. After a
     /// failure, it goes on at the next aligned address to which something points.
     fn sweep(&mut self, gap: &Function) -> Result<(), Error> {
+        /// A search for the end of all that is open would take quadratic time.
+        const MAX_PADDING: u64 = 4096;
         let mut at = gap.start;
         while let Some(start) = self.open.find(at..gap.end, true) {
-            let end = self.open.find(start..gap.end, false).unwrap_or(gap.end);
+            let limit = gap.end.min(start + MAX_PADDING);
+            let end = self.open.find(start..limit, false).unwrap_or(limit);
             let code = &self.image.code(start).unwrap_or_default()[..(end - start) as usize];
             let decoder = Decoder::with_ip(64, code, start, DecoderOptions::NONE).into_iter();
             let padding = decoder.take_while(|one| matches!(one.mnemonic(), Mnemonic::Nop | Mnemonic::Int3));
@@ -207,9 +210,15 @@ impl Explorer<'_> {
                 one.next_ip()
             });
             self.open.set(start..at, false);
-            while at < end && !self.follow(at)? {
-                let mut aligned = ((at + 1).next_multiple_of(16)..end).step_by(16);
-                at = aligned.find(|&address| self.targets.indirect.contains(address)).unwrap_or(end);
+            if at == end {
+                continue;
+            }
+            while at < gap.end && self.open.contains(at) && !self.follow(at)? {
+                let lead = |next: u64| {
+                    let known = self.open.find(at.max(next - 16)..gap.end.min(next), false);
+                    known.or((next < gap.end && self.targets.indirect.contains(next)).then_some(next))
+                };
+                at = ((at + 1).next_multiple_of(16)..gap.end + 16).step_by(16).find_map(lead).unwrap_or(gap.end);
             }
         }
         Ok(())

@@ -358,6 +358,20 @@ impl Pages {
         collector.stretch = collector.logging.then(Bitmap::default);
     }
 
+    /// vCPU thread: whether a preemption would log so many pages that the guest should run on. `until` belongs to the
+    /// stretch since the last execution point.
+    pub(super) fn defers_preemption(&self, until: &mut Option<Instant>) -> Result<bool, KvmError> {
+        if until.is_none() {
+            let mut collector = self.collector();
+            self.inner.collect_by(&mut collector, false)?;
+            let written = collector.stretch.as_ref().map(Bitmap::count);
+            drop(collector);
+            let pages = written.unwrap_or_else(|| self.used().count());
+            *until = Some(self.collector().retention.defer_preemption(pages, Instant::now()));
+        }
+        Ok(Some(Instant::now()) < *until)
+    }
+
     /// vCPU thread: the numbers of the pages written since the last execution point, and of some written before it.
     pub(super) fn take_for_preemption(&self) -> Result<Vec<u32>, KvmError> {
         let mut collector = self.collector();

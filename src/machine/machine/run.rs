@@ -360,6 +360,7 @@ impl Machine {
         let watched_vm = self.debug.is_some().then(|| self.vcpu.vm().clone());
         self.devices.preemption.is_preempted = false;
         let mut is_safe = self.begin_in_safe_mode(interface)?;
+        let mut deferred_until = None;
         loop {
             self.set_traps().map_err(failed("set breakpoints"))?;
             let exit = self.vcpu.run();
@@ -377,7 +378,7 @@ impl Machine {
             match exit {
                 Exit::Interrupted => {
                     interface.interrupted(self.at).inspect_err(|_| self.between_points = true)?;
-                    if interface.is_overdue() && self.preempt(interface, is_safe)? {
+                    if interface.is_overdue() && self.preempt(interface, is_safe, &mut deferred_until)? {
                         return Ok(None);
                     }
                     continue;

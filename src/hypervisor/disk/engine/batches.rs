@@ -3,7 +3,9 @@
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use lockstep_machine::os::clock::boot_clock_ns;
 
 use super::{Shared, State};
 use crate::disk::image::{Buffer, ImageError};
@@ -15,7 +17,7 @@ const RETRY: Duration = Duration::from_millis(200);
 impl Shared {
     /// Carries out a batch, and tells those who wait for it.
     pub(super) fn carry_out(&self, batch: &Batch, buffer: &mut Buffer) -> MutexGuard<'_, State> {
-        let (writes, began) = (batch.writes(), Instant::now());
+        let (writes, began_ns) = (batch.writes(), boot_clock_ns());
         let perform = || match batch.gated {
             Some(entry) => {
                 self.image.write_in_order(&writes, buffer, &|| self.may_change(entry)).map(|()| writes.len())
@@ -39,7 +41,9 @@ impl Shared {
                 let waited = self.progress.wait_timeout_while(state, RETRY, |state| !state.closing);
                 state = waited.unwrap_or_else(PoisonError::into_inner).0;
             }
-            Ok(_) if batch.gated.is_some() => state.queue.note_duration(batch, began.elapsed()),
+            Ok(_) if batch.gated.is_some() => {
+                state.queue.note_duration(batch, Duration::from_nanos(boot_clock_ns() - began_ns))
+            }
             Ok(_) | Err(_) => {}
         }
         let (stable, held_from) = (result.as_ref().ok().copied(), state.queue.stable_below());

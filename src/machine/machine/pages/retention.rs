@@ -14,6 +14,10 @@ const EMPTY_EVERY: Duration = Duration::from_millis(500);
 /// A preemption logs the pages that have stayed, so none stay for this long after one. Not for ever: any guest may be
 /// preempted once, when its host is slow.
 pub(super) const PREEMPTIONS_EXPECTED: Duration = Duration::from_secs(5);
+/// A preemption with up to so many pages is never deferred.
+const CHEAP_PAGES: usize = 4096;
+/// The least that a page of a preemption costs a cluster, which compresses, sends, stores and loads it.
+const PAGE_COST: Duration = Duration::from_micros(25);
 
 /// What the digests and preemptions of one machine have shown.
 #[derive(Default)]
@@ -22,13 +26,15 @@ pub(super) struct Retention {
     read_in_vain: Option<usize>,
     emptied: Option<Instant>,
     preempted: Option<Instant>,
+    deferred: Option<Instant>,
 }
 
 impl Retention {
     /// A digest begins. Returns whether it empties the log.
     pub fn before_digest(&mut self, now: Instant) -> bool {
         let is_within = |then: Option<Instant>, time| then.is_some_and(|then| now < then + time);
-        let has_too_many = self.read_in_vain.is_none() || is_within(self.preempted, PREEMPTIONS_EXPECTED);
+        let has_too_many =
+            self.read_in_vain.is_none() || is_within(self.preempted.max(self.deferred), PREEMPTIONS_EXPECTED);
         let empties = has_too_many && !is_within(self.emptied, EMPTY_EVERY);
         if empties {
             (self.read_in_vain, self.emptied) = (Some(0), Some(now));
@@ -40,6 +46,13 @@ impl Retention {
     pub fn after_digest(&mut self, read: usize, changed: usize) {
         let in_vain = self.read_in_vain.map(|before| before + read.saturating_sub(changed));
         self.read_in_vain = in_vain.filter(|&in_vain| in_vain < changed * READS_FOR_A_FAULT);
+    }
+
+    /// A preemption would log so many pages. Returns until when the guest may still reach an execution point by itself.
+    /// Most do so within milliseconds, and the wait at worst doubles the pause.
+    pub fn defer_preemption(&mut self, pages: usize, now: Instant) -> Instant {
+        self.deferred = Some(now);
+        now + PAGE_COST * pages.saturating_sub(CHEAP_PAGES) as u32
     }
 
     /// The guest is preempted, live or in a replay.
@@ -56,6 +69,16 @@ impl Retention {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_expensive_preemption_is_deferred_and_the_next_one_is_cheaper() {
+        let (mut retention, now) = (Retention::default(), Instant::now());
+        retention.before_digest(now);
+        assert!(!retention.before_digest(now + EMPTY_EVERY));
+        assert_eq!(retention.defer_preemption(1000, now), now);
+        assert!(retention.defer_preemption(100_000, now) > now + Duration::from_secs(1));
+        assert!(retention.before_digest(now + EMPTY_EVERY) && !retention.was_preempted());
+    }
 
     /// The times of the digests that empty the log, in ms, if each reads 100 pages.
     fn emptied(every_ms: usize, end_ms: u64, changed: usize, preemptions_ms: &[u64]) -> Vec<u64> {

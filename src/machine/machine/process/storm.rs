@@ -3,7 +3,7 @@
 //! In a storm, a few faults in a region *open* it: all its pages count as written, and fault no more. That is harmless
 //! for a digest, which reads them. But a transfer would never catch up, so copiers get only the pages that have changed.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -46,16 +46,16 @@ impl Storm {
 /// The pages that are in the log only because their region was opened, each with its hash at that time. A page is
 /// forgotten here as soon as a copier may have other contents of it. `None`: there is no copier.
 #[derive(Default)]
-pub struct Opened(Mutex<Option<HashMap<usize, u128>>>);
+pub struct Opened(Mutex<Option<BTreeMap<usize, u128>>>);
 
 impl Opened {
-    fn lock(&self) -> MutexGuard<'_, Option<HashMap<usize, u128>>> {
+    fn lock(&self) -> MutexGuard<'_, Option<BTreeMap<usize, u128>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Forgets all pages.
     pub fn reset(&self, has_copiers: bool) {
-        *self.lock() = has_copiers.then(HashMap::new);
+        *self.lock() = has_copiers.then(BTreeMap::new);
     }
 
     pub(super) fn insert(&self, page: usize, bytes: &[u8]) {
@@ -75,7 +75,7 @@ impl Opened {
 
     /// While the log keeps its pages: those that copiers do not need yet.
     pub(super) fn pages(&self) -> Vec<usize> {
-        self.lock().iter().flat_map(HashMap::keys).copied().collect()
+        self.lock().iter().flat_map(BTreeMap::keys).copied().collect()
     }
 
     /// When the log is emptied: forgets all pages, and returns those that have not changed.

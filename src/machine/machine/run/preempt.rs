@@ -21,9 +21,21 @@ pub(super) enum Next {
 
 impl Machine {
     /// Makes the place where a signal has interrupted the guest an execution point. Returns false if that is not
-    /// possible here: the guest runs on, and is interrupted again. `is_safe`: it runs in safe mode.
-    pub(super) fn preempt(&mut self, interface: &mut impl Outputs, is_safe: bool) -> Result<bool, Halt> {
+    /// possible here, or too expensive yet: the guest runs on, and is interrupted again.
+    /// `is_safe`: it runs in safe mode.
+    pub(super) fn preempt(
+        &mut self,
+        interface: &mut impl Outputs,
+        is_safe: bool,
+        deferred_until: &mut Option<std::time::Instant>,
+    ) -> Result<bool, Halt> {
         if self.revision < Revision::V5 || !self.devices.preemption.allows(self.vcpu.instruction_pointer()) {
+            return Ok(false);
+        }
+        if !is_safe
+            && interface.logs_preemptions()
+            && self.pages.defers_preemption(deferred_until).map_err(failed("preempt the guest"))?
+        {
             return Ok(false);
         }
         let vcpu = self.vcpu.state().map_err(failed("preempt the guest"))?;

@@ -31,6 +31,7 @@ mount -t sysfs -o ro sysfs sys
 mount -t tmpfs tmpfs dev
 cp -a /dev/null /dev/zero /dev/random /dev/urandom /dev/fd /dev/stdout /dev/stderr dev
 mkdir -m 1777 dev/shm
+: >.dockerenv
 echo "127.0.0.1 $(uname -n)" >>etc/hosts
 echo nameserver 127.0.0.1 >etc/resolv.conf
 exec taskset --cpu-list 0 chroot . sh -ec "$2""#;
