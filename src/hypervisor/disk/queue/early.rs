@@ -29,7 +29,7 @@ mod simulator_tests;
 /// Stands for the entry of completions between [`Queue::take`] and [`Queue::completed`]. No gate releases it.
 const NOT_LOGGED: u64 = u64::MAX;
 
-/// Each switch between volumes costs a flush in series, and all outputs wait for those before them. The switches among
+/// Each crossing to another volume costs a flush in series, for which later outputs wait. The crossings among
 /// the early writes may take this long.
 const MAX_BACKLOG: Duration = Duration::from_millis(10);
 
@@ -57,9 +57,9 @@ pub(super) struct Early {
     writes: VecDeque<u64>,
     bytes: usize,
     /// Those of them that go to another volume than the one before.
-    switches: VecDeque<u64>,
+    crossings: VecDeque<u64>,
     /// How many of these fit into [`MAX_BACKLOG`], at the speed of the last batch.
-    max_switches: usize,
+    max_crossings: usize,
     /// The other changes in flight, without flushes.
     others: BTreeSet<u64>,
     /// The entry of each flush that is not stable, with the id of the last write that it covers.
@@ -182,19 +182,19 @@ impl Queue {
     /// output, so that they share its round, unless the guest would have to wait for them.
     pub(in crate::disk) fn is_awaited(&mut self, requests: &Requests, place: impl Fn(&Operation) -> Place) -> bool {
         let (mut count, mut bytes, mut waits) = (0, 0, false);
-        let (mut volume, mut switches) = (self.last_volume(), 0);
+        let (mut volume, mut crossings) = (self.last_volume(), 0);
         for operation in requests.iter().map(|request| &request.operation) {
             let Some((at, length)) = operation.extent() else { continue };
             if !operation.changes() {
                 waits |= self.early.writes.iter().any(|number| self.items[number].overlaps((at, at + length)));
             } else if self.offers_early() && place(operation) == Place::Stored {
                 (count, bytes) = (count + 1, bytes + length as usize);
-                switches += usize::from(volume.replace(at / SLOT_BYTES).is_some_and(|last| last != at / SLOT_BYTES));
+                crossings += usize::from(volume.replace(at / SLOT_BYTES).is_some_and(|last| last != at / SLOT_BYTES));
             } else {
                 return true;
             }
         }
-        waits |= count > 0 && !(self.early.others.is_empty() && self.fits(count, bytes, switches));
+        waits |= count > 0 && !(self.early.others.is_empty() && self.fits(count, bytes, crossings));
         let before = if self.early.writes.is_empty() { (0, 0) } else { self.early.unawaited };
         let unawaited = (before.0 + count, before.1 + bytes);
         let is_awaited = waits || unawaited.0 > MAX_EARLY.0 / 4 || unawaited.1 > MAX_EARLY.1 / 4;
@@ -202,10 +202,10 @@ impl Queue {
         is_awaited
     }
 
-    fn fits(&self, count: usize, bytes: usize, switches: usize) -> bool {
+    fn fits(&self, count: usize, bytes: usize, crossings: usize) -> bool {
         self.early.writes.len() + count <= MAX_EARLY.0
             && self.early.bytes + bytes <= MAX_EARLY.1
-            && (switches == 0 || self.early.switches.len() + switches <= self.early.max_switches)
+            && (crossings == 0 || self.early.crossings.len() + crossings <= self.early.max_crossings)
     }
 
     /// That of the last early write.
@@ -213,14 +213,14 @@ impl Queue {
         self.items[self.early.writes.back()?].volume()
     }
 
-    fn is_switch(&self, item: &Item) -> bool {
+    fn is_crossing(&self, item: &Item) -> bool {
         self.last_volume().is_some_and(|last| Some(last) != item.volume())
     }
 
     /// A batch has taken this long.
     pub(in crate::disk) fn note_duration(&mut self, batch: &Batch, duration: Duration) {
         let flushes = batch.writes().chunk_by(|one, other| one.0 / SLOT_BYTES == other.0 / SLOT_BYTES).count();
-        self.early.max_switches = (flushes as f64 * MAX_BACKLOG.div_duration_f64(duration)) as usize;
+        self.early.max_crossings = (flushes as f64 * MAX_BACKLOG.div_duration_f64(duration)) as usize;
     }
 
     /// The write that may complete early now.
@@ -229,7 +229,7 @@ impl Queue {
         let item = &self.items[&number];
         let is_open_read = |other: &Item| other.is_read() && other.logged == Logged::Nothing;
         let may = item.timing == Timing::Eligible
-            && self.fits(1, item.bytes(), self.is_switch(item).into())
+            && self.fits(1, item.bytes(), self.is_crossing(item).into())
             && self.early.others.iter().all(|other| self.items[other].timing != Timing::Begun)
             && (item.blockers == 0
                 || !self
@@ -252,8 +252,8 @@ impl Queue {
     }
 
     fn make_early(&mut self, number: u64, entry: u64) {
-        if self.is_switch(&self.items[&number]) {
-            self.early.switches.push_back(number);
+        if self.is_crossing(&self.items[&number]) {
+            self.early.crossings.push_back(number);
         }
         let item = self.items.get_mut(&number).expect("every number has its item");
         (item.timing, item.entry) = (Timing::Early, entry);
@@ -302,7 +302,7 @@ impl Queue {
         if item.timing == Timing::Early {
             self.early.writes.retain(|other| *other != number);
             let first = self.early.writes.front().copied().unwrap_or(u64::MAX);
-            while self.early.switches.pop_front_if(|switch| *switch <= first).is_some() {}
+            while self.early.crossings.pop_front_if(|number| *number <= first).is_some() {}
             self.early.bytes -= item.bytes();
             self.early.stable_entry = NOT_LOGGED;
             self.note_stable(item.id);

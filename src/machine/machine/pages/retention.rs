@@ -18,6 +18,8 @@ pub(super) const PREEMPTIONS_EXPECTED: Duration = Duration::from_secs(5);
 const CHEAP_PAGES: usize = 4096;
 /// The least that a page of a preemption costs a cluster, which compresses, sends, stores and loads it.
 const PAGE_COST: Duration = Duration::from_micros(25);
+/// A loop that has run for this long will hardly end soon.
+const MAX_DEFERRAL: Duration = Duration::from_secs(2);
 
 /// What the digests and preemptions of one machine have shown.
 #[derive(Default)]
@@ -52,7 +54,7 @@ impl Retention {
     /// Most do so within milliseconds, and the wait at worst doubles the pause.
     pub fn defer_preemption(&mut self, pages: usize, now: Instant) -> Instant {
         self.deferred = Some(now);
-        now + PAGE_COST * pages.saturating_sub(CHEAP_PAGES) as u32
+        now + MAX_DEFERRAL.min(PAGE_COST * pages.saturating_sub(CHEAP_PAGES) as u32)
     }
 
     /// The guest is preempted, live or in a replay.
@@ -77,6 +79,7 @@ mod tests {
         assert!(!retention.before_digest(now + EMPTY_EVERY));
         assert_eq!(retention.defer_preemption(1000, now), now);
         assert!(retention.defer_preemption(100_000, now) > now + Duration::from_secs(1));
+        assert_eq!(retention.defer_preemption(10_000_000, now), now + MAX_DEFERRAL);
         assert!(retention.before_digest(now + EMPTY_EVERY) && !retention.was_preempted());
     }
 
