@@ -13,8 +13,8 @@ use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::erofs;
 use super::tree::{Data, Kind, Tree, naming};
+use super::{erofs, rewritten};
 
 /// If the cache has more bytes than this, the images that were not used for the longest time are deleted.
 const MOST_BYTES: u64 = 4 << 30;
@@ -40,33 +40,45 @@ pub(crate) fn create(directory: &Path) -> io::Result<()> {
 pub fn image(tree: &Tree) -> anyhow::Result<(PathBuf, bool)> {
     let directory = directory().context("nowhere to keep an image: neither XDG_CACHE_HOME nor HOME is set")?;
     create(&directory)?;
-    let path = directory.join(format!("{:032x}.img", key(tree)?));
+    let rewrites = rewritten::is_worthwhile(tree);
+    let rewriter = if rewrites { lockstep_rewriter::stored::VERSION } else { "" };
+    let path = directory.join(format!("{:032x}.img", key(tree, rewriter)?));
     // The modification time is the time of the last use.
     let now = TimeSpec::UTIME_NOW;
     if utimensat(AT_FDCWD, &path, &now, &now, UtimensatFlags::FollowSymlink).is_ok() {
         return Ok((path, false));
     }
-    write(tree, &path)?;
+    write_with(tree, &path, rewrites)?;
     tidy(&directory, |other| other == path);
     Ok((path, true))
 }
 
 /// Writes the image of `tree` atomically.
 pub fn write(tree: &Tree, out: &Path) -> anyhow::Result<()> {
+    write_with(tree, out, false)
+}
+
+/// The same, with or without its [`rewritten`] programs.
+#[doc(hidden)]
+pub fn write_with(tree: &Tree, out: &Path, rewrites: bool) -> anyhow::Result<()> {
     let place = out.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let cannot = || format!("cannot write {}", out.display());
     // The umask limits the permissions, as for other files.
     let permissions = fs::Permissions::from_mode(0o666);
     let mut file = tempfile::Builder::new().permissions(permissions).tempfile_in(place).with_context(cannot)?;
-    erofs::write(tree, file.as_file_mut()).with_context(cannot)?;
+    let places = erofs::write_and_locate(tree, file.as_file_mut()).with_context(cannot)?;
+    if rewrites {
+        rewritten::append(file.as_file_mut(), places).with_context(cannot)?;
+    }
     file.persist(out).with_context(cannot)?;
     Ok(())
 }
 
 /// A hash of what the image is made from: names, owners and permissions; for the host's files also size, inode and time
 /// of change.
-fn key(tree: &Tree) -> io::Result<u128> {
+fn key(tree: &Tree, rewriter: &str) -> io::Result<u128> {
     let (mut key, mut buffer) = (Xxh3::new(), vec![0; 1 << 16]);
+    key.update(rewriter.as_bytes());
     for (path, id) in tree.walk() {
         let node = tree.node(id);
         key.update(path.as_os_str().as_bytes());

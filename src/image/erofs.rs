@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::rc::Rc;
@@ -78,6 +79,11 @@ struct DirectoryEntry {
 
 /// Writes the tree to `out`, in whole blocks.
 pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
+    write_and_locate(tree, out).map(drop)
+}
+
+/// The same. Returns the places of the regular files.
+pub(crate) fn write_and_locate(tree: &Tree, out: impl Write) -> io::Result<Vec<Range<u64>>> {
     let mut out = BufWriter::with_capacity(1 << 20, out);
     let layout = Layout::of(tree)?;
     let count = layout.order.len() as u64;
@@ -156,7 +162,7 @@ pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
     }
     pad(&mut out, layout.inode_bytes)?;
 
-    let mut next = INODES_AT + inode_blocks;
+    let (mut next, mut files) = (INODES_AT + inode_blocks, Vec::new());
     for ((&id, &size), &place) in layout.order.iter().zip(&sizes).zip(&places) {
         if place < next {
             continue;
@@ -166,6 +172,7 @@ pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
             Kind::Directory(_) => out.write_all(&layout.directory(tree, id))?,
             Kind::Link(target) => out.write_all(target)?,
             Kind::File(data) => {
+                files.push(place * BLOCK..place * BLOCK + size);
                 let copied = io::copy(&mut data.open()?.1.take(size), &mut out)?;
                 if copied != size {
                     return Err(io::Error::other("a file became shorter while it was read"));
@@ -175,7 +182,7 @@ pub fn write(tree: &Tree, out: impl Write) -> io::Result<()> {
         }
         pad(&mut out, size)?;
     }
-    out.flush()
+    out.flush().map(|()| files)
 }
 
 /// The extended attributes that follow a node's inode.
@@ -311,6 +318,13 @@ pub enum ReadError {
     /// Its contents are not valid.
     #[error("the image is damaged")]
     Damaged,
+}
+
+/// An image without its [appendix](super::rewritten).
+#[doc(hidden)]
+pub fn file_system(contents: &[u8]) -> &[u8] {
+    let blocks = part::<Superblock>(contents, SUPERBLOCK as u64).ok().map(|superblock| superblock.blocks.get());
+    blocks.and_then(|blocks| contents.get(..blocks as usize * BLOCK as usize)).unwrap_or(contents)
 }
 
 /// Reads the files of an image. `contents` are the bytes of `file`.

@@ -21,6 +21,8 @@ pub mod program;
 pub mod reference;
 #[cfg(feature = "registry")]
 pub mod registry;
+#[doc(hidden)]
+pub mod rewritten;
 pub mod roots;
 pub mod scratch;
 pub mod store;

@@ -177,3 +177,32 @@ fn a_program_is_rewritten_in_eight_times_its_size() {
     let [_, reported] = run(&directory, LOCKSTEP, "run --root image --memory 272 -- /program");
     assert!(!reported.contains("rewrit"), "{reported}");
 }
+
+#[test]
+fn an_image_brings_its_rewritten_programs() {
+    let directory = tempfile::tempdir().unwrap();
+    // Each of 2,048 pages gets a patch.
+    let code = r#"#include <stdio.h>
+        #include <sys/sysinfo.h>
+        asm(".rept 2048; .cfi_startproc; 1: add $1000, %eax; jne 1b; ret; .cfi_endproc; .balign 4096, 0xcc; .endr");
+        extern unsigned char _init[], etext[];
+        int main(void) {
+            struct sysinfo info;
+            unsigned long hash = !__builtin_ia32_rdtsc();
+            for (unsigned char *at = _init; at < etext; at++) hash = 31 * hash + *at;
+            sysinfo(&info);
+            printf("%lu %lu", hash, info.freeram * info.mem_unit >> 20);
+        }"#;
+    support::linux::compiled_image(directory.path(), code);
+    run(&directory, LOCKSTEP, "image make --rewrite rewritten root");
+    let [plain, rewritten] = ["image", "rewritten"].map(|image| {
+        let [said, _] = run(&directory, LOCKSTEP, &format!("record --log {image}.log --root {image} -- /program"));
+        Vec::from_iter(said.split(' ').map(|number| number.trim().parse::<u64>().unwrap()))
+    });
+    assert_eq!(plain[0], rewritten[0], "the same patches");
+    assert!(rewritten[1] >= plain[1] + 7, "the patched pages take no memory: {plain:?} {rewritten:?}");
+    std::fs::remove_file(directory.path().join("image")).unwrap();
+    for log in ["image", "rewritten"] {
+        run(&directory, LOCKSTEP, &format!("replay {log}.log --root rewritten"));
+    }
+}

@@ -59,7 +59,7 @@ impl Files {
     pub fn of(group: &str) -> anyhow::Result<Files> {
         let files = Files::install(group)?;
         if !files.image.exists() {
-            output(process::lockstep(["image", "make"]).args([&files.image, &files.directory]))?;
+            output(process::lockstep(["image", "make", "--rewrite"]).args([&files.image, &files.directory]))?;
         }
         Ok(files)
     }

@@ -64,6 +64,8 @@ mod scan;
 mod sites;
 mod skim;
 mod state;
+#[doc(hidden)]
+pub mod stored;
 mod stubs;
 mod targets;
 #[cfg(test)]
@@ -141,6 +143,7 @@ pub struct Rewritten {
     /// Statistics of the sites.
     pub statistics: Statistics,
     origins: Origins,
+    relocations: stored::Relocations,
 }
 
 impl Rewritten {

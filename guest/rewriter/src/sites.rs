@@ -84,11 +84,11 @@ pub fn rewrite(
     if i32::try_from(stubs.next() - image.start()).is_err() {
         return Err(Error::Size);
     }
-    let Stubs { code, mut origins, .. } = stubs;
+    let Stubs { code, mut origins, relocations, .. } = stubs;
     patches.sort_unstable_by_key(|patch| patch.address);
     origins.entries.sort_unstable_by_key(|entry| entry.start);
     origins.covered.sort_unstable_by_key(|link| link.1);
-    Ok(Rewritten { patches, stubs_at, stubs: code, statistics, origins })
+    Ok(Rewritten { patches, stubs_at, stubs: code, statistics, origins, relocations })
 }
 
 impl<'a> Rewriter<'a> {
@@ -121,6 +121,7 @@ impl<'a> Rewriter<'a> {
         if let Some(routine) = self.counter.filter(|_| may_move && Trapped::decode_clock(one.bytes()).is_some()) {
             if self.counter_at.is_none() {
                 self.counter_at = Some(self.stubs.next());
+                self.stubs.relocations.counter = Some(self.stubs.code.len() as u32);
                 self.stubs.code.extend(routine);
             }
             // A path that skips the routine's safepoint needs the room for one of its own.

@@ -79,6 +79,7 @@ impl Stubs {
         }
         if let Save::Components = save {
             self.keeping_flags([0x81, 0xe2, components, 0, 0, 0]); // and edx, components
+            self.relocations.components.push((self.code.len() - RESTORE_FLAGS.len() - 4) as u32);
             self.code.extend([0x89, 0xd0, 0xba, 0, 0, 0, 0]); // mov eax, edx; mov edx, 0
         }
 

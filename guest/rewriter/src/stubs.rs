@@ -10,6 +10,7 @@
 use crate::liveness::Free;
 use crate::original::Original;
 use crate::origins::{Link, Origins};
+use crate::stored::{PLACEHOLDERS, Relocations};
 use crate::{Targets, Trapped, scratch};
 use alloc::vec::Vec;
 use iced_x86::{ConditionCode, FlowControl};
@@ -67,6 +68,7 @@ struct Pending {
 pub struct Stubs {
     pub code: Vec<u8>,
     pub origins: Origins,
+    pub relocations: Relocations,
     /// Address of the stubs.
     at: u64,
     pub targets: Targets,
@@ -75,7 +77,14 @@ pub struct Stubs {
 
 impl Stubs {
     pub fn new(at: u64, targets: Targets) -> Self {
-        Stubs { code: Vec::new(), origins: Origins::default(), at, targets, pending: Vec::new() }
+        Stubs {
+            code: Vec::new(),
+            origins: Origins::default(),
+            relocations: Relocations::default(),
+            at,
+            targets,
+            pending: Vec::new(),
+        }
     }
 
     /// Address of the next byte.
@@ -103,10 +112,18 @@ impl Stubs {
         self.origins.covered.push(self.link(origin));
     }
 
+    fn kernel_address(&mut self, address: u32) {
+        // A kernel has no memory to spare for this list.
+        if self.targets.limit == PLACEHOLDERS.limit {
+            self.relocations.addresses.push(self.code.len() as u32);
+        }
+        self.code.extend(address.to_le_bytes());
+    }
+
     /// Adds an instruction with a memory operand at an absolute address.
     fn absolute(&mut self, opcode: u8, register: u8, address: u32) {
         self.code.extend([0x48 | register >> 3 << 2, opcode, 0x04 | (register & 7) << 3, 0x25]);
-        self.code.extend(address.to_le_bytes());
+        self.kernel_address(address);
     }
 
     pub fn load(&mut self, register: u8, address: u32) {
@@ -193,7 +210,7 @@ impl Stubs {
         self.code.extend([0x48, 0x8d, 0x0d]); // lea rcx, [resume]
         self.distance(resume);
         self.code.extend([0x41, 0xbb]); // mov r11d, kernel
-        self.code.extend(self.targets.syscall.to_le_bytes());
+        self.kernel_address(self.targets.syscall);
         self.code.extend([0x41, 0xff, 0xe3]); // jmp r11
     }
 
@@ -203,7 +220,7 @@ impl Stubs {
         self.code.extend([0x48, 0x8d, 0x1d]); // lea rbx, [resume]
         self.distance(resume);
         self.code.push(0xba); // mov edx, entry
-        self.code.extend(entry.to_le_bytes());
+        self.kernel_address(entry);
         self.code.extend([0xff, 0xe2]); // jmp rdx
     }
 
@@ -242,7 +259,8 @@ impl Stubs {
         // A program may turn on the alignment check, and the slow path must never fault.
         self.pad(self.code.len().wrapping_neg() % 8);
         let preempt = self.next();
-        self.code.extend(u64::from(self.targets.preempt).to_le_bytes());
+        self.kernel_address(self.targets.preempt);
+        self.code.extend([0; 4]);
         let mut slow_paths = Vec::new();
         for means in Means::all() {
             slow_paths.push((means, self.next()));
@@ -273,13 +291,13 @@ impl Stubs {
         let place = scratch + scratch::PLACE;
         let clear = |stubs: &mut Stubs| {
             stubs.code.extend([0x48, 0xc7, 0x04, 0x25]); // mov qword ptr [place], 0
-            stubs.code.extend(place.to_le_bytes());
+            stubs.kernel_address(place);
             stubs.code.extend([0; 4]);
         };
         let (high, low) = (register >> 3, register & 7);
         self.itself(0x39, register); // cmp: sets the flags to a fixed state for the exit
         self.code.extend([0x67, 0xc7, 0x04, 0x25]); // mov dword ptr [doorbell], 1
-        self.code.extend(doorbell.to_le_bytes());
+        self.kernel_address(doorbell);
         self.code.extend(1u32.to_le_bytes());
         self.store(register, place);
         self.load(register, ticks);

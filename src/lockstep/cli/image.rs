@@ -57,6 +57,10 @@ enum ImageCommand {
         /// A directory, a tar archive (also with gzip or zstd), or a container image: an OCI layout or the output of `docker
         /// save`
         from: PathBuf,
+        /// Rewrite large programs now, so that they start sooner at each boot. The image grows, and differs between
+        /// releases
+        #[arg(long)]
+        rewrite: bool,
     },
     /// Show an image's size, digest and files, and the program that it starts
     Show {
@@ -79,9 +83,9 @@ pub fn run(args: ImageArgs) -> anyhow::Result<ExitCode> {
         }
         ImageCommand::List { json } => super::print(&list(json)?)?,
         ImageCommand::Remove { images } => images.iter().try_for_each(remove)?,
-        ImageCommand::Make { out, from } => {
+        ImageCommand::Make { out, from, rewrite } => {
             let place = out.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-            cache::write(&lockstep_image::files(&from, place)?, &out)?;
+            cache::write_with(&lockstep_image::files(&from, place)?, &out, rewrite)?;
         }
         ImageCommand::Show { image, files } => super::print(&show(&pulled_or_file(image), files)?)?,
     }

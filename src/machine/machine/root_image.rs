@@ -84,10 +84,7 @@ pub fn open(path: &Path) -> Result<RootImageId, RootImageError> {
     let bytes = file.metadata().map_err(read)?.len();
     let length = NonZero::new(bytes as usize).filter(|_| bytes.is_multiple_of(BLOCK));
     let length = length.ok_or_else(|| RootImageError::Format { path: path.into() })?;
-    // SAFETY: a new mapping of a file, which no other code uses.
-    let start = unsafe { mmap(None, length, ProtFlags::PROT_READ, MapFlags::MAP_PRIVATE, &file, 0) };
-    let mut image =
-        RootImage { start: start.map_err(|error| read(error.into()))?, id: RootImageId { bytes, digest: 0 }, file };
+    let mut image = RootImage::map(file, length).map_err(read)?;
     if image.contents()[SUPERBLOCK..][..4] != MAGIC {
         return Err(RootImageError::Format { path: path.into() });
     }
@@ -105,7 +102,12 @@ pub fn open(path: &Path) -> Result<RootImageId, RootImageError> {
 /// The image with this identity: an open one, or one from the index.
 pub fn find(id: RootImageId) -> Result<Arc<RootImage>, RootImageError> {
     let find_open = || {
-        let open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+        if !open.contains_key(&id.digest)
+            && let Some(image) = open.values().find_map(|image| image.without_appendix(id))
+        {
+            open.insert(id.digest, Arc::new(image));
+        }
         open.get(&id.digest).filter(|image| image.id == id).cloned()
     };
     if let Some(image) = find_open() {
@@ -116,6 +118,22 @@ pub fn find(id: RootImageId) -> Result<Arc<RootImage>, RootImageError> {
 }
 
 impl RootImage {
+    /// Its digest is left to the caller.
+    fn map(file: File, length: NonZero<usize>) -> io::Result<Self> {
+        // SAFETY: a new mapping of a file, which no other code uses.
+        let start = unsafe { mmap(None, length, ProtFlags::PROT_READ, MapFlags::MAP_PRIVATE, &file, 0) }?;
+        Ok(RootImage { start, id: RootImageId { bytes: length.get() as u64, digest: 0 }, file })
+    }
+
+    /// The image of the same files without rewritten programs, if that is the `wanted` one.
+    fn without_appendix(&self, wanted: RootImageId) -> Option<Self> {
+        let bytes = lockstep_image::erofs::file_system(self.contents());
+        (bytes.len() as u64 == wanted.bytes && xxh3_128(bytes) == wanted.digest).then_some(())?;
+        let mut image = Self::map(self.file.try_clone().ok()?, NonZero::new(bytes.len())?).ok()?;
+        image.id = wanted;
+        Some(image)
+    }
+
     /// Its identity.
     pub fn id(&self) -> RootImageId {
         self.id

@@ -7,6 +7,7 @@ use core::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use lockstep_abi::pv::{BASE, DOORBELL};
 use lockstep_abi::safepoint;
+use lockstep_rewriter::stored::COUNTER_BYTES;
 use lockstep_runtime::safepoint::LOCKSTEP_SAFEPOINT;
 use lockstep_runtime::time;
 
@@ -20,6 +21,7 @@ static LAST: AtomicU64 = AtomicU64::new(0);
 core::arch::global_asm!(
     include_str!("counter.s"),
     last = sym LAST,
+    bytes = const COUNTER_BYTES,
     step = const STEP,
     max_lead = const MAX_LEAD,
     told = sym clock::TOLD_NS,
@@ -33,15 +35,9 @@ core::arch::global_asm!(
 );
 
 unsafe extern "C" {
-    static counter_start: u8;
-    static counter_end: u8;
-}
-
-/// The code that a rewritten `rdtsc` jumps to.
-pub fn routine() -> &'static [u8] {
-    let (start, end) = (&raw const counter_start, &raw const counter_end);
-    // SAFETY: the labels enclose constant bytes.
-    unsafe { core::slice::from_raw_parts(start, end.addr() - start.addr()) }
+    /// The code that a rewritten `rdtsc` jumps to.
+    #[link_name = "counter_routine"]
+    pub safe static ROUTINE: [u8; COUNTER_BYTES];
 }
 
 /// Reads it. Each call returns more than the one before.

@@ -1,8 +1,8 @@
 // Like `counter::read`, for a rewritten `rdtsc`. The program continues at rdx, and keeps all but rax and rdx.
 // It runs as a copy among the stubs, so it has only absolute addresses.
 .pushsection .rodata
-.globl counter_start, counter_end
-counter_start:
+.globl counter_routine
+counter_routine:
     mov [safepoint_words], rdx
     lahf
     seto al
@@ -40,5 +40,5 @@ counter_start:
     mov eax, [{last}]
     mov edx, [{last} + 4]
     jmp [safepoint_words]
-counter_end:
+.org counter_routine + {bytes}, 0xcc
 .popsection

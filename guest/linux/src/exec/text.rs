@@ -1,5 +1,5 @@
 //! Rewrites programs' code when it is first mapped: system calls become jumps into the kernel, and loops get
-//! safepoints. All processes share the rewritten pages.
+//! safepoints. All processes share the rewritten pages. The root image may already have them.
 
 use alloc::borrow::Cow;
 use alloc::rc::Rc;
@@ -7,14 +7,16 @@ use alloc::vec::Vec;
 use core::cell::Cell;
 
 use lockstep_abi::{pv, safepoint as safepoint_page};
-use lockstep_rewriter::{Error, Machine, Origins, Rewritten, Targets, rewrite_with_counter, scratch};
+use lockstep_rewriter::stored::{Kernel, Record};
+use lockstep_rewriter::{Error, Origins, Rewritten, Targets, scratch};
 use lockstep_runtime::safepoint;
 
 use crate::arch::{cpu, entry};
 use crate::errno::{Answer, ENOEXEC, ENOMEM};
 use crate::exec::elf::Segment;
+use crate::fs::image::Image;
 use crate::memory::fault::Intent;
-use crate::memory::frames::{self, PAGE};
+use crate::memory::frames::{self, DIRECT_MAP, Frame, PAGE};
 use crate::memory::pages::{Pages, Source};
 use crate::memory::{self, Area, Backing, Code, Memory, Protection, Traits, heap};
 use crate::sched;
@@ -47,17 +49,22 @@ fn rewrite(bytes: &[u8], code_pages: u64) -> Answer<Result<Option<Rewritten>, Er
         }
         !is_starved.get()
     };
-    let (cpuid, counter) =
-        (u32::try_from(entry::cpuid_entry as *const () as u64).ok(), Some(super::counter::routine()));
-    let machine = Machine { components: cpu::get().components as u8, cpuid, progress: &progress };
-    let rewritten = progress().then(|| rewrite_with_counter(bytes, &targets(), &machine, counter));
+    let rewritten = progress().then(|| kernel().rewrite(bytes, &progress));
     rewritten.filter(|_| !is_starved.get()).ok_or(ENOMEM)
+}
+
+/// What the root image has for one of its files.
+fn stored(file: &[u8]) -> Option<Record<'static>> {
+    let (start, bytes) = frames::root_image()?;
+    let offset = file.as_ptr() as u64 - DIRECT_MAP - start;
+    Record::find(Image::new(start, bytes).appendix(), offset..offset + file.len() as u64)
 }
 
 impl Text {
     /// Rewrites the code of an ELF file of `size` bytes. `Ok(None)`: the file does not say what is code.
     pub fn new(file: &Rc<Pages>, size: u64, segments: &[Segment]) -> Answer<Result<Option<Self>, Error>> {
         let bytes = match file.as_slice(size) {
+            Some(bytes) if let Some(record) = stored(bytes) => return Ok(Ok(Some(Self::load(file, &record)?))),
             Some(bytes) => Cow::Borrowed(bytes),
             None => {
                 let mut bytes = Vec::new();
@@ -76,7 +83,7 @@ impl Text {
             Ok(Some(rewritten)) => rewritten,
             other => return Ok(other.map(|_| None)),
         };
-        let pages = Pages::new(Source::Pages(Rc::downgrade(file)));
+        let pages = Pages::new(Source::Pages(Rc::downgrade(file), None));
         for patch in &rewritten.patches {
             let offset = segments.iter().find_map(|s| s.offset_of(patch.address)).ok_or(ENOEXEC)?;
             let (start, end) = (offset - offset % PAGE, (offset + patch.bytes().len() as u64).next_multiple_of(PAGE));
@@ -88,6 +95,22 @@ impl Text {
         stubs.fill(0, &rewritten.stubs)?;
         stubs.derived(|| Ok(Origins::of(rewritten)))?;
         Ok(Ok(Some(Text { pages: Rc::new(pages), stubs: Rc::new(stubs), stubs_at, stubs_bytes })))
+    }
+
+    fn load(file: &Rc<Pages>, record: &Record) -> Answer<Self> {
+        let (stubs, stubs_bytes, kernel) = (Pages::new(Source::Zero), record.stubs_bytes() as u64, kernel());
+        let mut buffer = alloc::vec![0; 16 * PAGE as usize];
+        for at in (0..stubs_bytes).step_by(buffer.len()) {
+            safepoint();
+            buffer.truncate((stubs_bytes - at) as usize);
+            record.read_stubs(at as usize, &mut buffer, &kernel);
+            stubs.fill(at / PAGE, &buffer)?;
+        }
+        stubs.derived(|| record.origins().ok_or(ENOMEM))?;
+        let (first, frame) = (record.pages_at / PAGE, Frame(record.pages.as_ptr() as u64 - DIRECT_MAP));
+        let patched = Some((first..first + record.pages.len() as u64 / PAGE, frame));
+        let pages = Pages::new(Source::Pages(Rc::downgrade(file), patched));
+        Ok(Text { pages: Rc::new(pages), stubs: Rc::new(stubs), stubs_at: record.stubs_at, stubs_bytes })
     }
 
     /// The first address after the stubs, relative to the file's segments.
@@ -142,10 +165,10 @@ impl Text {
     }
 }
 
-fn targets() -> Targets {
+fn kernel() -> Kernel<'static> {
     let page = safepoint::page_address();
     let address = |place: u64| u32::try_from(place).expect("the kernel lies below 2 GiB");
-    Targets {
+    let targets = Targets {
         count: address(page + safepoint_page::COUNT),
         limit: address(page + safepoint_page::LIMIT),
         doorbell: address(pv::BASE + pv::DOORBELL),
@@ -154,7 +177,9 @@ fn targets() -> Targets {
         syscall: address(entry::system_call_entry as *const () as u64),
         preempt: address(entry::preempt_entry as *const () as u64),
         scratch: address(entry::safepoint_words_address()),
-    }
+    };
+    let cpuid = address(entry::cpuid_entry as *const () as u64);
+    Kernel { targets, cpuid, components: cpu::get().components as u8, counter: &super::counter::ROUTINE }
 }
 
 const _: () = assert!(scratch::RESUME == 24 && scratch::SIZE == 32, "entry.s says so");

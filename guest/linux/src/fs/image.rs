@@ -42,6 +42,11 @@ impl Image {
         (self.inode(top).mode & TYPE == mode::DIRECTORY).then_some(Image { top: Some(top), ..self })
     }
 
+    /// What follows the file system's blocks.
+    pub fn appendix(&self) -> &'static [u8] {
+        self.bytes.get((u64::from(self.u32(1024 + 36)) * PAGE) as usize..).unwrap_or_default()
+    }
+
     fn word<const N: usize>(&self, at: u64) -> [u8; N] {
         let at = at as usize;
         self.bytes.get(at..at + N).and_then(|bytes| bytes.try_into().ok()).expect("the root image is damaged")

@@ -21,8 +21,9 @@ pub enum Source {
     Zero,
     /// A file of the root image: its first frame, and its size in bytes. The rest of the last page is zero.
     Image(Frame, u64),
-    /// Another file's pages, with the contents they have at the first access. That file owns these pages.
-    Pages(Weak<Pages>),
+    /// Another file's pages, with the contents they have at the first access. That file owns these pages. A range
+    /// of them may instead come from the root image, from this frame on.
+    Pages(Weak<Pages>, Option<(Range<u64>, Frame)>),
     /// A file on a disk, and its size in bytes.
     Stored(Stored, u64),
 }
@@ -154,7 +155,7 @@ impl Pages {
         let bytes = match source {
             Source::Zero => 0,
             Source::Image(_, bytes) | Source::Stored(_, bytes) => bytes,
-            Source::Pages(_) => u64::MAX,
+            Source::Pages(..) => u64::MAX,
         };
         Pages {
             source,
@@ -248,7 +249,10 @@ impl Pages {
         let in_source = index * PAGE < self.from_source.get();
         match &self.source {
             Source::Image(start, _) if in_source => Ok(Some(Frame(start.0 + index * PAGE))),
-            Source::Pages(pages) => pages.upgrade().map_or(Ok(None), |pages| pages.find(index)),
+            Source::Pages(_, Some((range, first))) if range.contains(&index) => {
+                Ok(Some(Frame(first.0 + (index - range.start) * PAGE)))
+            }
+            Source::Pages(pages, _) => pages.upgrade().map_or(Ok(None), |pages| pages.find(index)),
             Source::Stored(..) if in_source => Err(ABSENT),
             _ => Ok(None),
         }
@@ -261,7 +265,10 @@ impl Pages {
         match &self.source {
             _ if cached.is_some() => Some(cached),
             Source::Image(start, _) if in_source => Some(Some(Frame(start.0 + index * PAGE))),
-            Source::Pages(_) => self.original()?.peek(index),
+            Source::Pages(_, Some((range, first))) if range.contains(&index) => {
+                Some(Some(Frame(first.0 + (index - range.start) * PAGE)))
+            }
+            Source::Pages(..) => self.original()?.peek(index),
             Source::Stored(..) if in_source => None,
             _ => Some(None),
         }
@@ -269,7 +276,7 @@ impl Pages {
 
     /// The file of which these pages are a changed copy.
     pub fn original(&self) -> Option<Rc<Pages>> {
-        if let Source::Pages(file) = &self.source { file.upgrade() } else { None }
+        if let Source::Pages(file, _) = &self.source { file.upgrade() } else { None }
     }
 
     /// Whether it is a file of the root image that has this size there, and was never written.
@@ -527,7 +534,7 @@ impl Pages {
     pub fn load(&self, pages: Range<u64>, waiting: Waiting) -> Answer<()> {
         match &self.source {
             Source::Stored(stored, _) => stored.store()?.load(pages, waiting),
-            Source::Pages(file) => file.upgrade().ok_or(ABSENT)?.load(pages, waiting),
+            Source::Pages(file, _) => file.upgrade().ok_or(ABSENT)?.load(pages, waiting),
             Source::Zero | Source::Image(..) => Ok(()),
         }
     }

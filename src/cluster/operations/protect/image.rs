@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 
 use lockstep_hypervisor::output::progress_bar;
+use lockstep_image::rewritten;
 use lockstep_image::roots::RootId;
 
 use super::{NamedRoot, Request, unchanged};
@@ -66,7 +67,10 @@ impl Request<'_> {
             if program.is_container && program.service.is_none() {
                 warn_of_data_in_memory(&files, &mounts, &covered)?;
             }
-            if !mounts.host.is_empty() {
+            // A VM that has the pulled image itself keeps it, since a new image would boot it again.
+            let has_it =
+                |file| RootId::of(file).ok() == earlier.guest.as_ref().and_then(|it| Some(it.image.as_ref()?.id));
+            if !mounts.host.is_empty() || (!is_file && rewritten::is_worthwhile(&files) && !has_it(&file)) {
                 file = with_host_files(files, &mounts, &covered)?;
             }
         }

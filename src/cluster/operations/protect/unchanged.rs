@@ -4,7 +4,9 @@
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use lockstep_image::erofs::file_system;
 use lockstep_image::tree::{Data, Kind, Tree};
+use lockstep_machine::machine::root_image;
 
 use super::bootable::root_here;
 use crate::spec::{Image, Spec};
@@ -55,8 +57,8 @@ pub(crate) fn first_difference(one: &Tree, other: &Tree) -> io::Result<Option<Pa
     Ok(theirs.next().map(|(path, _)| path))
 }
 
-/// The image of a Compose service's `earlier` specification, with its file, if the new one has the same files and is all
-/// that would boot the VM. An image that cannot be compared has changed.
+/// The image of an `earlier` specification, with its file, if the new one has the same files and is all that would boot
+/// the VM. Outside Compose, only their rewritten programs may differ. An image that cannot be compared has changed.
 pub(super) async fn earlier_image(
     view: &View,
     [earlier, wanted]: [&Spec; 2],
@@ -64,9 +66,14 @@ pub(super) async fn earlier_image(
     file: &Path,
 ) -> Option<(Image, PathBuf)> {
     let (guest, mut kept) = (earlier.guest.as_ref()?, wanted.clone());
-    guest.program().ok()?.service?;
+    let is_service = guest.program().ok()?.service.is_some();
     // This also lets the next comparison find the file on this computer.
-    lockstep_machine::machine::root_image::open(file).ok()?;
+    let open = |path: &Path| root_image::find(root_image::open(path).ok()?).ok();
+    let opened = (is_service || !new.is_file).then(|| open(file))??;
+    let new_files = file_system(opened.contents());
+    if !is_service && new_files.len() as u64 == new.id.bytes {
+        return None;
+    }
     let old = guest.image.clone().filter(|old| old.id != new.id && old.origin == new.origin)?;
     kept.guest.as_mut()?.image = Some(old.clone());
     if earlier.until_boot_of(&kept).next_boot.is_some() {
@@ -74,5 +81,9 @@ pub(super) async fn earlier_image(
     }
     let old_file = root_here(view, guest, old.id).await.ok()?;
     let files = |path| Some(lockstep_machine::image::open(path).ok()?.1);
-    first_difference(&files(&old_file)?, &files(file)?).ok()?.is_none().then_some((old, old_file))
+    let is_same = match is_service {
+        true => first_difference(&files(&old_file)?, &files(file)?).ok()?.is_none(),
+        false => file_system(open(&old_file)?.contents()) == new_files,
+    };
+    is_same.then_some((old, old_file))
 }

@@ -15,7 +15,7 @@ mod system;
 #[cfg(test)]
 mod tests;
 
-use iced_x86::{Decoder, DecoderError, DecoderOptions, Instruction};
+use iced_x86::{Decoder, DecoderError, DecoderOptions, EncodingKind, Instruction};
 
 use super::paging::Intent;
 use super::physical::Physical;
@@ -74,7 +74,7 @@ impl Decoded {
         if (*width, instruction.ip()) != (bitness, address) || !code.starts_with(&bytes[..instruction.len()]) {
             let mut decoder = Decoder::with_ip(bitness, code, address, DecoderOptions::NONE);
             let decoded = decoder.decode();
-            if decoded.is_invalid() {
+            if decoded.is_invalid() || decoded.encoding() != EncodingKind::Legacy {
                 return Err(decoder.last_error());
             }
             bytes[..code.len()].copy_from_slice(code);
