@@ -130,7 +130,7 @@ impl Stack {
         if self.ip.is_broadcast(to) && !options.broadcast {
             return Err(Error::Denied);
         }
-        Ok(Route { source: from.unwrap_or(route.source), ..route })
+        Ok(Route { source: from.map_or(route.source, |from| self.ip.source_for(from, &route)), ..route })
     }
 
     pub(crate) fn connect_datagrams(&mut self, id: Id, to: Endpoint) -> Result {
@@ -164,6 +164,7 @@ impl Stack {
         }
         let route = self.route_datagram(id, to.ip, envelope)?;
         self.ensure_port(id)?;
+        let source_port = self.translate_outgoing(id, to, &route);
         let socket = &mut self.sockets[id];
         socket.error.take().map_or(Ok(()), Err)?;
         if datagrams(socket)?.write_closed {
@@ -182,7 +183,7 @@ impl Stack {
             ..Header::icmp(route.source, to.ip)
         };
         let mtu = match (options.fragmenting, &self.ip.interface) {
-            (Fragmenting::Probe, Some(interface)) if route.hop != Hop::Loopback => interface.card.mtu,
+            (Fragmenting::Probe, Some(interface)) if route.hop != Hop::Loopback => self.ip.link_mtu(interface),
             _ => options.v6_mtu.filter(|_| !v4).map_or(route.mtu, |mtu| route.mtu.min(mtu.max(1280).into())),
         };
         if matches!(options.fragmenting, Fragmenting::Never | Fragmenting::Probe) && header.length() + length > mtu {
@@ -191,7 +192,7 @@ impl Stack {
         let mut payload = Vec::new();
         payload.try_reserve_exact(length).map_err(|_| Error::NoMemory)?;
         if socket.protocol == Protocol::Udp {
-            payload.extend([socket.local.port, to.port, length as u16, 0].iter().flat_map(|word| word.to_be_bytes()));
+            payload.extend([source_port, to.port, length as u16, 0].iter().flat_map(|word| word.to_be_bytes()));
         }
         payload.extend_from_slice(bytes);
         match socket.protocol {
@@ -325,8 +326,11 @@ impl Stack {
         };
         let ports = [udp.src_port(), udp.dst_port()];
         let (from, to) = (Endpoint { ip: header.from, port: ports[0] }, Endpoint { ip: header.to, port: ports[1] });
+        let target = self.translate_incoming(Protocol::Udp, to, from);
+        let (is_open, to) = (target.is_some(), target.unwrap_or(to));
+        let ports = [from.port, to.port];
         if arrival.to_many {
-            for id in self.receivers(Protocol::Udp, to, from, device).collect::<Vec<_>>() {
+            for id in self.receivers(Protocol::Udp, to, from, device).filter(|_| is_open).collect::<Vec<_>>() {
                 let socket = &mut self.sockets[id];
                 if !to.ip.is_multicast()
                     || socket.options.multicast_all
@@ -335,7 +339,7 @@ impl Stack {
                     self.enqueue(id, header, ports, &[udp.payload()], device);
                 }
             }
-        } else if let Some(id) = self.receiver(Protocol::Udp, to, from, device) {
+        } else if let Some(id) = self.receiver(Protocol::Udp, to, from, device).filter(|_| is_open) {
             self.enqueue(id, header, ports, &[udp.payload()], device);
         } else {
             self.ip.statistics.of(header.to).udp.no_ports += 1;

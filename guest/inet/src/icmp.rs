@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use crate::input::Arrival;
 use crate::ip::Ip;
 use crate::ip::packet::{self, Header, Packet, protocol};
+use crate::lan::is_inner;
 use crate::tcp::ADVICE;
 use crate::{Endpoint, Error, MILLISECOND, Stack};
 
@@ -114,7 +115,8 @@ impl Stack {
             self.receive_advice(header.from, header.to, message);
         } else if let Some((error, hard)) = meaning(v4, kind, code) {
             let Some((about, quoted)) = packet::parse_quoted(rest, v4) else { return };
-            if arrival.to_many || !self.ip.is_own(about.from) {
+            let is_forged = is_inner(about.from) && self.ip.crosses_lan(header.to, header.from);
+            if arrival.to_many || !self.ip.is_own(about.from) || is_forged {
                 return;
             }
             let port = |at: usize| u16::from_be_bytes([quoted[at], quoted[at + 1]]);

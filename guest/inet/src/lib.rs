@@ -19,6 +19,7 @@
 //! | `dialogues` | which clients are about to send their next request |
 //! | `icmp` | echo, and errors about packets |
 //! | `ip` | addresses, routes, neighbours, fragments, multicast, DHCP |
+//! | `lan` | a card on a LAN: its second address, and its open ports |
 //! | `statistics` | the counters of the protocols |
 //! | `buffer`, `secret`, `link`, `error` | queues of bytes; unpredictable numbers; the card; why calls fail |
 #![no_std]
@@ -34,6 +35,8 @@ mod error;
 mod icmp;
 mod input;
 mod ip;
+#[doc(hidden)]
+pub mod lan;
 mod link;
 mod options;
 mod ports;

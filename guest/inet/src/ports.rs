@@ -131,7 +131,7 @@ impl Stack {
             let socket = &self.sockets[id];
             let has_ports = matches!(protocol, Protocol::Tcp | Protocol::Udp);
             matches!(socket.role, Role::Listener(_) | Role::Datagrams(_))
-                && socket.covers(to.ip)
+                && (socket.covers(to.ip) || self.ip.alias(to.ip) == Some(socket.local.ip))
                 && socket.remote.is_none_or(|peer| peer.ip == from.ip && (peer.port == from.port || !has_ports))
                 && socket.options.device.is_none_or(|own| own == device)
         })

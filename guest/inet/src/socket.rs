@@ -100,6 +100,12 @@ pub(crate) struct Socket {
     pub chosen: Endpoint,
     /// Whether it is in the table of ports.
     pub bound: bool,
+    /// Whether the LAN reaches it without an open port.
+    pub is_exposed: bool,
+    /// The port of its listener, if its peer on the LAN knows another one.
+    pub listener_port: Option<u16>,
+    /// `None`: it answers keep-alive probes itself. Otherwise whether one waits to be [taken](Stack::take_probe).
+    pub is_probed: Option<bool>,
     pub options: Options,
     pub error: Option<Error>,
     pub owner: Owner,
@@ -123,6 +129,9 @@ impl Socket {
             remote: None,
             chosen: local,
             bound: false,
+            is_exposed: false,
+            listener_port: None,
+            is_probed: None,
             options,
             error: None,
             owner,
@@ -247,7 +256,7 @@ impl Stack {
             self.make_idle(id);
         }
         let socket = &mut self.sockets[id];
-        (socket.remote, socket.local.ip) = (None, socket.chosen.ip);
+        (socket.remote, socket.listener_port, socket.local.ip) = (None, None, socket.chosen.ip);
         if socket.chosen.port == 0 && !matches!(socket.protocol, Protocol::Raw(_)) {
             self.leave_port(id);
             self.sockets[id].local.port = 0;
@@ -312,7 +321,8 @@ impl Stack {
 
     /// A socket's own address.
     pub fn local(&self, id: Id) -> Endpoint {
-        self.sockets[id].local
+        let Socket { local, listener_port, .. } = self.sockets[id];
+        Endpoint { port: listener_port.unwrap_or(local.port), ..local }
     }
 
     /// The address of a socket's peer, even if the connection is not complete or has ended.

@@ -27,6 +27,7 @@ mod option {
     pub const MASK: u8 = 1;
     pub const ROUTER: u8 = 3;
     pub const NAME_SERVERS: u8 = 6;
+    pub const HOST_NAME: u8 = 12;
     pub const DOMAIN: u8 = 15;
     pub const REQUESTED_ADDRESS: u8 = 50;
     pub const LEASE_TIME: u8 = 51;
@@ -112,13 +113,14 @@ impl Ip {
         add(option::KIND, &[if matches!(phase, Phase::Discovering) { DISCOVER } else { REQUEST }]);
         add(option::CLIENT, &[&[1][..], &self.hardware()].concat());
         add(option::WANTED, &[option::MASK, option::ROUTER, option::NAME_SERVERS, option::DOMAIN]);
+        self.lan.iter().for_each(|lan| add(option::HOST_NAME, &lan.settings.name));
         if let Phase::Requesting { address, server } = phase {
             add(option::REQUESTED_ADDRESS, &address.octets());
             add(option::SERVER, &server.octets());
         }
         message.push(option::END);
         // Some servers ignore shorter messages.
-        message.resize(300, 0);
+        message.resize(message.len().max(300), 0);
         let mut udp = [CLIENT_PORT, SERVER_PORT, 8 + message.len() as u16, 0].map(u16::to_be_bytes).concat();
         udp.extend(message);
         let to = match phase {

@@ -86,7 +86,7 @@ impl Address {
         }
     }
 
-    fn is_neighbour(&self, ip: IpAddr) -> bool {
+    pub(crate) fn is_neighbour(&self, ip: IpAddr) -> bool {
         Address { ip, ..*self }.network() == self.network()
     }
 }
@@ -169,6 +169,7 @@ impl Ip {
             interface.addresses.insert(0, Address { ip: ip.into(), prefix: prefix.min(32), expires_ns: NEVER });
         }
         interface.gateway = gateway;
+        self.begin_to_announce();
     }
 
     /// Whether this is a unicast address of the machine.
@@ -176,7 +177,9 @@ impl Ip {
         if let (Some(neighbour), IpAddr::V4(v4)) = (self.only_neighbour, ip) {
             return !(v4 == neighbour || v4.is_unspecified() || v4.is_multicast() || self.is_broadcast(ip));
         }
-        ip.is_loopback() || self.interface.iter().flat_map(|interface| &interface.addresses).any(|own| own.ip == ip)
+        ip.is_loopback()
+            || self.lan.as_ref().is_some_and(|lan| lan.settings.inner == ip)
+            || self.interface.iter().flat_map(|interface| &interface.addresses).any(|own| own.ip == ip)
     }
 
     pub(crate) fn is_broadcast(&self, ip: IpAddr) -> bool {
@@ -190,6 +193,9 @@ impl Ip {
         }
         if self.is_own(to) {
             return Ok(Route { source: to, ..Route::loopback(to) });
+        }
+        if let Some(route) = self.inner_route(to) {
+            return Ok(route);
         }
         let interface = self.interface.as_ref().ok_or(Error::NetworkUnreachable)?;
         let (source, is_neighbour) = interface.source(to).ok_or(Error::NetworkUnreachable)?;
@@ -205,7 +211,11 @@ impl Ip {
             Hop::Neighbour(gateway.ok_or(Error::NetworkUnreachable)?)
         };
         let learned = self.path_mtus.get(&to).filter(|(_, until)| *until > self.now);
-        Ok(Route { source, hop, mtu: learned.map_or(interface.card.mtu, |(mtu, _)| *mtu) })
+        Ok(Route { source, hop, mtu: learned.map_or(self.link_mtu(interface), |(mtu, _)| *mtu) })
+    }
+
+    pub(crate) fn link_mtu(&self, interface: &Interface) -> usize {
+        self.lan.as_ref().map_or(interface.card.mtu, |lan| lan.settings.mtu)
     }
 
     /// Notes what a router has reported about the path to `to`.

@@ -36,6 +36,7 @@ pub(crate) struct Ip {
     pub interface: Option<Interface>,
     /// If set, every other IPv4 address is one of this machine.
     pub only_neighbour: Option<Ipv4Addr>,
+    pub lan: Option<crate::lan::Lan>,
     /// By [`Device`].
     pub counters: [Counters; 2],
     pub statistics: Statistics,
@@ -61,6 +62,7 @@ impl Ip {
             secret: Secret::new(key),
             interface: card.map(Interface::new),
             only_neighbour: None,
+            lan: None,
             counters: Default::default(),
             statistics: Statistics::default(),
             neighbours: Default::default(),
@@ -78,7 +80,7 @@ impl Ip {
     }
 
     /// Makes sure that [`expire`](Self::expire) runs at this time.
-    fn wake_at(&mut self, time: u64) {
+    pub fn wake_at(&mut self, time: u64) {
         self.deadline = self.deadline.min(time);
     }
 
@@ -89,5 +91,6 @@ impl Ip {
         self.expire_fragments();
         self.expire_discovery();
         self.expire_dhcp();
+        self.expire_lan();
     }
 }

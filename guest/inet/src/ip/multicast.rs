@@ -62,7 +62,7 @@ impl Ip {
     }
 
     /// Reports one group, or all of its version if it is unspecified.
-    pub(super) fn answer_query(&mut self, asked: IpAddr) {
+    pub(crate) fn answer_query(&mut self, asked: IpAddr) {
         let is_asked = |group: IpAddr| group == asked || asked.is_unspecified() && group.is_ipv4() == asked.is_ipv4();
         let groups = self.groups.0.keys().filter(|&&(group, device)| device == Device::Card && is_asked(group));
         for group in groups.map(|(group, _)| *group).collect::<Vec<_>>() {

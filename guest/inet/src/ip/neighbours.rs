@@ -11,7 +11,7 @@ use super::Ip;
 use super::output::{ETHERNET, EVERYBODY, Frame};
 use super::packet::{parse_v4, parse_v6};
 use crate::icmp::Reason;
-use crate::{MILLISECOND, SECOND};
+use crate::{MILLISECOND, SECOND, lan};
 
 /// How long an answer is trusted. The next packet after that still uses it, and asks again.
 const FRESH_NS: u64 = 60 * SECOND;
@@ -83,6 +83,9 @@ impl Neighbours {
 impl Ip {
     /// The hardware address of a neighbour. Asks for it if it is unknown or old.
     pub(super) fn resolve(&mut self, ip: IpAddr) -> Option<[u8; 6]> {
+        if self.lan.is_some() && ip == lan::GATEWAY {
+            return Some(lan::GATEWAY_HARDWARE);
+        }
         let neighbour = self.neighbours.entry(ip);
         let hardware = neighbour.hardware;
         if neighbour.fresh_until <= self.now && neighbour.requests == 0 {
@@ -134,6 +137,13 @@ impl Ip {
                     }
                 }
             }
+        }
+    }
+
+    /// Sends gratuitous ARP.
+    pub(crate) fn announce_address(&mut self) {
+        if let Some(IpAddr::V4(own)) = self.interface.as_ref().and_then(|interface| Some(interface.v4()?.ip)) {
+            self.send_arp(ArpOperation::Request, None, own);
         }
     }
 

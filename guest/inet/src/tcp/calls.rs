@@ -39,6 +39,7 @@ impl Stack {
         } else if !self.ip.is_own(local.ip) {
             return Err(Error::NetworkUnreachable);
         }
+        local.ip = self.ip.source_for(local.ip, &route);
         if local.port == 0 {
             let mut ports = candidates(self.ip.secret.random(), false);
             let free = ports.find(|&port| {

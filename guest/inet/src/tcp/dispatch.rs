@@ -186,7 +186,7 @@ impl Stack {
     fn receive_segment(&mut self, incoming: &Incoming) {
         if let Some(&id) = self.connections.get(&Tuple::new(incoming.local, incoming.remote)) {
             if !self.parts(id).0.yields_to(&incoming.segment) {
-                if !self.holds_back(id, incoming) {
+                if !self.holds_back(id, incoming) && !self.defers_probe(id, incoming) {
                     self.feed(id, incoming);
                 }
                 return;

@@ -64,7 +64,10 @@ impl Stack {
     pub(super) fn receive_new(&mut self, incoming: &Incoming) -> bool {
         let Incoming { local, remote, segment, device, .. } = *incoming;
         let (now, short, tuple) = (self.ip.now, self.memory.is_short(), Tuple::new(local, remote));
-        let Some(id) = self.receiver(Protocol::Tcp, local, remote, device) else { return false };
+        let target = self.translate_incoming(Protocol::Tcp, local, remote);
+        let Some(id) = target.and_then(|target| self.receiver(Protocol::Tcp, target, remote, device)) else {
+            return false;
+        };
         let Ok(listener) = self.listener(id) else { return false };
         // While the queue is full, the peer gets no answer and tries again.
         let full = listener.ready.len() > listener.backlog;
@@ -118,6 +121,7 @@ impl Stack {
         let Socket { v6, ref options, .. } = self.sockets[id];
         let mut socket = Socket::new(Protocol::Tcp, v6, options.clone(), Owner::Listener(id), Role::Idle);
         socket.local = incoming.local;
+        socket.listener_port = Some(self.sockets[id].local.port).filter(|port| *port != incoming.local.port);
         if first.is_some() {
             socket.options.defer_accept_s = 0;
         }

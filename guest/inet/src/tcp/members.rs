@@ -118,6 +118,9 @@ impl Stack {
         let is_router = self.members.is_some_and(|members| from == members.router);
         match Advice::parse(message).filter(|_| is_router) {
             Some(Advice::Check(peer)) => {
+                if peer.is_unspecified() {
+                    self.after_move();
+                }
                 let is_meant =
                     |&id: &Id| peer.is_unspecified() || self.sockets[id].remote.is_some_and(|remote| remote.ip == peer);
                 let meant: Vec<Id> = self.connections.values().copied().filter(is_meant).collect();

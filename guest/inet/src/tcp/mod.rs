@@ -18,6 +18,7 @@
 //! | `round_trip`, `congestion` | when to repeat, and how much to send |
 //! | `members` | peers that are VMs too, and may fail over or end |
 //! | `origin` | the client that a proxy names |
+//! | `probes` | keep-alive through a proxy |
 //! | `segment` | reads and writes headers |
 
 mod calls;
@@ -31,6 +32,7 @@ mod listener;
 mod members;
 mod origin;
 mod output;
+mod probes;
 mod receiver;
 mod round_trip;
 mod segment;

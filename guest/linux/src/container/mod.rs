@@ -13,6 +13,8 @@
 //! | `read_only=1` | its root cannot be changed |
 //! | `hostname=`, `neighbour=` | its name; other names of the machine |
 //! | `host=NAME=ADDRESS`, `domain=` | more entries of its `/etc/hosts`; its search domains, where `.` is none |
+//! | `all_ports=1` | the LAN reaches all its sockets |
+//! | `docker_socket=` | paths that lead to the host's Docker API |
 //! | `stdin=null` | its program's standard input is `/dev/null` |
 //! | `ulimit=RESOURCE:SOFT:HARD`, `sysctl=PATH:VALUE` | the limits of its processes; files in `/proc/sys` |
 //! | `stop=` | the number of its stop signal |
@@ -72,6 +74,7 @@ impl Container {
         }
         let root = tree::new(image, numbers, settings.number("shm"))?;
         let namespace = Namespace::new(user::text(&name.unwrap_or_default()), Some(Tree(root.clone())));
+        namespace.opens_all_ports.set(settings.first("all_ports").is_some());
         Ok(Rc::new(Container { settings, root, namespace, is_machine: numbers[0] == system::ROOT }))
     }
 
@@ -106,6 +109,11 @@ impl Container {
         for setting in settings.all("sysctl") {
             self.write_sysctl(fields(&setting))
                 .inspect_err(|_| report!("linux: cannot set {}", user::text(&setting)))?;
+        }
+        for path in settings.all("docker_socket") {
+            tree::make(root, &path, mode::SOCKET)
+                .and_then(|file| net::docker_socket::listen(&path, file))
+                .inspect_err(|_| report!("linux: cannot create the socket {}", user::text(&path)))?;
         }
         mounts.seal();
         Ok(())

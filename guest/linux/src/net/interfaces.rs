@@ -64,7 +64,7 @@ pub fn all() -> Vec<Interface> {
             kind: 1,
             flags: 0x1_1043, // up, broadcast, running, multicast, has a link
             hardware: interface.card.hardware,
-            mtu: interface.card.mtu as u32,
+            mtu: stack.lan().map_or(interface.card.mtu, |lan| lan.mtu) as u32,
             addresses: interface.addresses.clone(),
             counters: stack.counters(Device::Card),
         });

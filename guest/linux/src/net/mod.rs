@@ -6,8 +6,10 @@
 //! | `setup`, `shutdown` | the address and name servers at the start; the last packets at the end |
 //! | `socket`, `options` | what the sockets of all families have in common |
 //! | `internet`, `unix`, `netlink` | the families |
+//! | `docker_socket` | connects a container's `docker.sock` with the host |
 //! | `interfaces`, `names` | the devices as programs see them; the machine's name |
 
+pub mod docker_socket;
 pub mod interfaces;
 pub mod internet;
 pub mod names;

@@ -7,16 +7,18 @@ use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr};
 
 use linux_raw_sys::general::O_RDWR;
-use lockstep_inet::{Lease, Members};
+use lockstep_inet::{Lease, Members, Protocol, lan};
 use lockstep_runtime::single::Single;
 use lockstep_runtime::{Args, report};
 
 use super::names;
 use super::network::{self, call, inspect};
+use crate::container::settings::{fields, parse};
 use crate::errno::{self, Answer, EBUSY, EEXIST, EINVAL, ENOENT};
 use crate::fs::files::{Open, Regular};
 use crate::fs::{Context, Dentry, mode};
 use crate::memory::user;
+use crate::process::namespace;
 use crate::process::thread::Thread;
 use crate::{clock, paths, sched};
 
@@ -24,8 +26,7 @@ use crate::{clock, paths, sched};
 const DHCP_WAIT_S: u64 = 5;
 
 /// The addresses of lockstep's networks between VMs. A real network may use them too, but not with this router.
-const MEMBERS: Members =
-    Members { network: Ipv4Addr::new(198, 18, 128, 0), prefix: 17, router: Ipv4Addr::new(198, 18, 0, 1) };
+const MEMBERS: Members = Members { network: Ipv4Addr::new(198, 18, 128, 0), prefix: 17, router: lan::GATEWAY };
 
 /// The settings of the kernel's command line.
 #[derive(Clone, Default)]
@@ -38,13 +39,32 @@ struct Settings {
 
 static SETTINGS: Single<Option<Settings>> = Single::new(None);
 
+fn values(args: &Args, name: &'static str) -> impl Iterator<Item = &'static str> + use<> {
+    let settings = args.line().split_ascii_whitespace().take_while(|word| *word != "--");
+    settings.filter_map(move |word| word.strip_prefix(name))
+}
+
+/// Reads `inner=`, `lan_mtu=`, `lan_name=` and any number of `open=PROTOCOL:PORT:TARGET:COUNT`.
+fn lan_settings(args: &Args) -> Option<lan::Settings> {
+    let ports = values(args, "open=").filter_map(|range| {
+        let [protocol, numbers @ ..] = fields::<4>(range.as_bytes());
+        let [port, target, count] = numbers.map(parse::<u16>);
+        let protocol = if protocol == b"udp" { Protocol::Udp } else { Protocol::Tcp };
+        Some((port?..=u16::MAX).map(move |port| (protocol, port)).zip(target?..=u16::MAX).take(count?.into()))
+    });
+    let [inner, mtu, name] = ["inner=", "lan_mtu=", "lan_name="].map(|name| values(args, name).next());
+    Some(lan::Settings {
+        inner: inner?.parse().ok()?,
+        mtu: mtu?.parse().ok()?,
+        ports: ports.flatten().collect(),
+        name: name?.into(),
+    })
+}
+
 impl Settings {
     /// Reads `ip=`, `gw=` and any number of `dns=` and `search=`.
     fn new(args: &Args) -> Self {
-        let values = |name: &'static str| {
-            let settings = args.line().split_ascii_whitespace().take_while(|word| *word != "--");
-            settings.filter_map(move |word| word.strip_prefix(name))
-        };
+        let values = |name| values(args, name);
         Settings {
             address: values("ip=").next().filter(|address| *address != "dhcp"),
             gateway: values("gw=").next(),
@@ -63,6 +83,12 @@ impl Settings {
 /// Starts the stack and the card. Must be called before the scheduler polls them.
 pub fn init(args: &Args) {
     network::init();
+    if let Some(settings) = lan_settings(args) {
+        inspect(|stack| {
+            stack.join_lan(settings);
+            stack.set_members(MEMBERS);
+        });
+    }
     super::internet::SHOWS_CLIENTS.store(args.setting("clients").is_some(), core::sync::atomic::Ordering::Relaxed);
     *SETTINGS.borrow_mut() = Some(Settings::new(args));
 }
@@ -184,9 +210,12 @@ fn add_own_names(neighbours: &[Vec<u8>], hosts: &[Vec<u8>]) -> Answer<()> {
     };
     // Servers tell others the address of their name, so it is the card's if possible.
     let card = inspect(|stack| Some(stack.interface()?.v4()?.ip));
+    // The inner address never changes, and has no mapped ports.
+    let inner = inspect(|stack| Some(IpAddr::V4(stack.lan()?.inner)));
+    let card = if namespace::current().opens_all_ports.get() { card.or(inner) } else { inner.or(card) };
     let (address, host) = (card.unwrap_or(IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1))), names::HOST.get());
     let own = [&host].into_iter().chain(neighbours.iter().filter(|name| **name != host));
-    let own = own.map(|name| (address, user::text(name)));
+    let own = own.map(|name| (inner.filter(|_| *name != host).unwrap_or(address), user::text(name)));
     let missing =
         [(Ipv4Addr::LOCALHOST.into(), "localhost".into())].into_iter().chain(own).filter(|(_, name)| !has(name));
     let text: String = missing.map(|(ip, name)| format!("{ip}\t{name}\n")).chain([given.clone()]).collect();

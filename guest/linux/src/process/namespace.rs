@@ -23,6 +23,8 @@ pub struct Namespace {
     pub conflict: RefCell<Option<(u16, String)>>,
     /// Beyond this, its processes are the first to be killed for memory.
     pub memory_limit_mib: Cell<Option<u64>>,
+    /// Whether the LAN reaches all its sockets.
+    pub opens_all_ports: Cell<bool>,
     /// Set while it runs, if the machine has several containers.
     pub say: RefCell<Option<Weak<Say>>>,
     /// Its files last as long as its processes.
@@ -43,6 +45,7 @@ impl Namespace {
             domain_name,
             conflict,
             memory_limit_mib,
+            opens_all_ports: Cell::new(false),
             say,
             _files: files,
         })

@@ -30,7 +30,7 @@ use crate::errno::{
     EOPNOTSUPP, EPIPE, EPROTO, EPROTONOSUPPORT, ESOCKTNOSUPPORT, ETIMEDOUT, Errno,
 };
 use crate::fs::group_commit;
-use crate::process::credentials;
+use crate::process::{credentials, namespace};
 use crate::{clock, sched};
 
 /// Ports below this one need a privilege: `net.ipv4.ip_unprivileged_port_start`. As in a container, none does at first.
@@ -105,6 +105,9 @@ pub fn open(class: Class) -> Answer<Rc<dyn Protocol>> {
     let id =
         call(|stack| stack.open(protocol, v6).inspect(|&id| stack.set_options(id, |options| options.user = base.user)))
             .map_err(errno)?;
+    if namespace::current().opens_all_ports.get() {
+        inspect(|stack| stack.expose(id));
+    }
     Ok(Internet::new(base, id))
 }
 
@@ -225,12 +228,14 @@ impl Protocol for Internet {
         if stream && !connects {
             return Ok(Destination::Nowhere);
         }
-        Ok(Destination::Internet(match (address::family(bytes)?, self.family()) {
+        let to = match (address::family(bytes)?, self.family()) {
             (AF_UNSPEC, AF_INET) if !connects => address::read_as(AF_INET, bytes)?,
             (AF_UNSPEC, _) => return Ok(Destination::Nowhere),
             (AF_INET, AF_INET6) if !stream => address::read(AF_INET, bytes)?,
             (_, family) => address::read(family, bytes)?,
-        }))
+        };
+        // Only the containers that have the socket reach the API.
+        if to == super::docker_socket::API { Err(ECONNREFUSED) } else { Ok(Destination::Internet(to)) }
     }
 
     fn connect(&self, to: &Destination) -> Answer<()> {

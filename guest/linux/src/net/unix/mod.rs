@@ -19,6 +19,7 @@ use lockstep_runtime::single::Single;
 
 use self::inbox::{Inbox, Packet};
 use self::name::Name;
+pub(super) use self::name::bind_to_file;
 pub use self::rights::{MOST_RIGHTS, Rights};
 use super::internet::address::family;
 use super::options::USUAL_BUFFER;

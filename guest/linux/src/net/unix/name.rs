@@ -79,6 +79,14 @@ pub fn choose(socket: &Unix) -> Answer<Rc<Name>> {
         .ok_or(ENOSPC)
 }
 
+/// Gives a socket a file that exists. An earlier container may still have it, if it is in a volume.
+pub fn bind_to_file(socket: &Unix, path: &[u8], file: Rc<Dentry>) -> Answer<()> {
+    let earlier = BOUND.borrow_mut().remove(&key_of(&file));
+    drop(earlier);
+    socket.name.replace(Some(enter(socket, path, Some(file))?));
+    Ok(())
+}
+
 /// `bind`
 pub fn bind(socket: &Unix, address: &[u8]) -> Answer<()> {
     let (path, is_bound) = (path(address)?, || socket.name.borrow().is_some());
