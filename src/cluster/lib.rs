@@ -16,6 +16,7 @@
 //! | `membership` | how hosts join and leave, and the daemon that runs a host's arbiter and agent |
 //! | [`health`] | says what is wrong now, and what the next loss would stop |
 //! | `upgrade` | replaces the processes of an earlier version, one by one |
+//! | `docker_api` | answers at a service's `docker.sock` |
 //! | `compose` | runs the services of a Compose project as VMs |
 //! | `released` | keeps the paths of earlier releases working |
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic at a closed pipe: `output` does not")]
@@ -30,6 +31,9 @@ pub mod compose;
 #[cfg(all(test, feature = "arbiter", feature = "store", feature = "tls"))]
 #[path = "../../tests/support/damage.rs"]
 mod damage;
+#[cfg(feature = "arbiter")]
+#[doc(hidden)]
+pub mod docker_api;
 pub mod files;
 pub mod health;
 #[doc(hidden)]

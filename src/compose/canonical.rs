@@ -6,12 +6,12 @@ use std::path::Path;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::lan::{Macvlan, Subnet};
 use crate::model::Declared;
 use crate::relations::CONDITIONS;
 use crate::units::format_duration;
 use crate::{
-    FileMount, FileSource, Healthcheck, Port, Project, Protection, PullPolicy, Restart, Service, Test, VolumesFrom,
-    service,
+    FileMount, FileSource, Healthcheck, Port, Project, PullPolicy, Restart, Service, Test, VolumesFrom, service,
 };
 
 impl Project {
@@ -71,7 +71,16 @@ fn document(project: &Project) -> Document<'_> {
         }
     }
     for (key, network) in &project.networks {
-        let value = json!({ "name": network.name, "external": network.is_external, "internal": network.is_internal });
+        let mut value =
+            json!({ "name": network.name, "external": network.is_external, "internal": network.is_internal });
+        if let Some(Macvlan { parent, subnets }) = &network.macvlan {
+            let pool = |it: &Subnet| {
+                compact(json!({ "subnet": format!("{}/{}", it.network, it.prefix), "gateway": it.gateway }))
+            };
+            value["driver"] = "macvlan".into();
+            value["driver_opts"] = compact(json!({ "parent": parent }));
+            value["ipam"] = compact(json!({ "config": Vec::from_iter(subnets.iter().map(pool)) }));
+        }
         document.networks.insert(key, compact(value));
     }
     for (key, volume) in project.volumes.iter().filter(|(_, it)| !it.is_anonymous && it.host_directory.is_none()) {
@@ -100,9 +109,13 @@ fn service_value(project: &Project, service: &Service) -> Value {
         value["required"] = dependency.is_required.into();
         (name, value)
     });
-    let networks = service.networks.iter();
+    let networks = service.networks.iter().filter(|_| !service.is_in_host_mode);
     let networks = networks.map(|(key, aliases)| (key, (!aliases.is_empty()).then(|| json!({ "aliases": aliases }))));
     let network_mode = service.network_of.as_ref().map_or("none".into(), |other| format!("service:{other}"));
+    let network_mode =
+        if service.is_in_host_mode { Some("host".into()) } else { service.networks.is_empty().then_some(network_mode) };
+    let extra_hosts = service.extra_hosts.iter().map(|(name, address)| format!("{name}={address}"));
+    let extra_hosts = extra_hosts.chain(service.host_aliases.iter().map(|name| format!("{name}=host-gateway")));
     let mut value = compact(json!({
         "build": build,
         "configs": grants(service, "configs"),
@@ -112,11 +125,12 @@ fn service_value(project: &Project, service: &Service) -> Value {
         "dns_search": service.dns_search,
         "environment": service.environment,
         "expose": service.expose,
-        "extra_hosts": Vec::from_iter(service.extra_hosts.iter().map(|(name, address)| format!("{name}={address}"))),
+        "extra_hosts": Vec::from_iter(extra_hosts),
         "hostname": service.hostname,
         "image": (!has_default_image).then_some(&service.image),
+        "labels": service.labels,
         "mem_limit": service.memory_bytes.map(|bytes| bytes.to_string()),
-        "network_mode": service.networks.is_empty().then_some(network_mode),
+        "network_mode": network_mode,
         "networks": BTreeMap::from_iter(networks),
         "ports": Vec::from_iter(service.ports.iter().map(port)),
         "pull_policy": pull_policy(service.pull_policy),
@@ -130,7 +144,7 @@ fn service_value(project: &Project, service: &Service) -> Value {
         "volumes": volumes(project, service),
         "volumes_from": Vec::from_iter(service.volumes_from.iter().map(volumes_from)),
         "working_dir": service.working_dir,
-        "x-lockstep": protection(&service.protection),
+        "x-lockstep": protection(service),
     }));
     value.as_object_mut().expect("it is one").extend(kernel_keys(service));
     // These are kept even if they are empty.
@@ -208,6 +222,9 @@ fn volumes(project: &Project, service: &Service) -> Vec<Value> {
         ),
         _ => None,
     });
+    let socket =
+        |target| json!({ "type": "bind", "source": "/var/run/docker.sock", "target": target, "read_only": true });
+    let binds = binds.chain(service.docker_sockets.iter().map(socket));
     // In `tmpfs`, a colon would start the options.
     let tmpfs = service.tmpfs.iter().filter(|target| target.contains(':'));
     volumes.chain(binds).chain(tmpfs.map(|target| json!({ "type": "tmpfs", "target": target }))).map(compact).collect()
@@ -243,8 +260,9 @@ fn healthcheck(check: &Healthcheck) -> Value {
     }))
 }
 
-fn protection(protection: &Protection) -> Value {
+fn protection(Service { protection, address, .. }: &Service) -> Value {
     compact(json!({
+        "address": address.as_ref().map(ToString::to_string),
         "backups": protection.backups,
         "log_quorum": protection.log_quorum,
         "timeout": protection.timeout.map(format_duration),

@@ -25,6 +25,12 @@ pub(crate) fn parse(
     report: &Report,
 ) -> Result<(), Problem> {
     let text = text.replace("\r\n", "\n");
+    if text.trim_end().contains('\r') && !text.trim_end().contains('\n') {
+        report.warn_of_cause(Problem::new(
+            Some((file, 1)),
+            "its lines end in CR alone, so they count as one; save it with LF",
+        ));
+    }
     let (mut rest, mut line) = (text.as_str(), 1);
     while !rest.is_empty() {
         // No message quotes the line, which may hold a secret.

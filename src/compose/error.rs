@@ -84,6 +84,7 @@ fn one_line(text: &str) -> String {
 pub(crate) struct Report {
     errors: RefCell<BTreeSet<Problem>>,
     warnings: RefCell<BTreeSet<Problem>>,
+    causes: RefCell<BTreeSet<Problem>>,
     spent_bytes: Cell<usize>,
     suggestions: Cell<usize>,
 }
@@ -95,6 +96,12 @@ impl Report {
 
     pub fn warn(&self, problem: Problem) {
         add(&self.warnings, problem);
+    }
+
+    /// A warning that is also shown with a refusal, because it is the likely cause.
+    pub fn warn_of_cause(&self, problem: Problem) {
+        add(&self.causes, problem.clone());
+        self.warn(problem);
     }
 
     /// As [`suggestion`], but only for the first mistakes: each search compares with all names.
@@ -122,6 +129,7 @@ impl Report {
             Ok(_) => {}
             Err(problem) => errors.extend([problem]),
         }
+        errors.extend(self.causes.into_inner());
         Err(Error { problems: errors.into_iter().collect() })
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::error::{Problem, Report};
 use crate::node::{Node, Value};
+use crate::yaml::{NO_BREAK_ADVICE, has_misplaced_space};
 use crate::{paths, units};
 
 /// A value, with the keys that lead to it.
@@ -24,7 +25,8 @@ impl<'a> Field<'a> {
 
     pub fn problem(&self, message: impl Display) -> Problem {
         let separator = if self.path.is_empty() { "" } else { ": " };
-        self.node.problem(format!("{}{separator}{message}", self.path))
+        let advice = self.node.text().filter(|text| has_misplaced_space(text)).map(|_| format!("; {NO_BREAK_ADVICE}"));
+        self.node.problem(format!("{}{separator}{message}{}", self.path, advice.unwrap_or_default()))
     }
 
     pub fn refuse(&self, message: impl Display) {

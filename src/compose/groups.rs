@@ -59,7 +59,18 @@ fn ties(project: &Project, service: &Service) -> Vec<String> {
         [&service.name].into_iter().chain(&service.network_of).map(|name| format!("the network of `{name}`"));
     let mounts = [&service.name].into_iter().chain(service.volumes_from.iter().map(|from| &from.service));
     let vm = service.protection.vm.iter().map(|name| format!("`vm: {name}`"));
-    volumes.chain(networks).chain(mounts.map(|name| format!("the volumes of `{name}`"))).chain(vm).collect()
+    let address = service.address.as_ref().and_then(|address| match (address.ip, address.mac) {
+        (Some(ip), _) => Some(format!("the address {ip}")),
+        (None, Some(_)) => Some(format!("the address {address}")),
+        // In Docker, they reach each other at `localhost`.
+        (None, None) => service.is_in_host_mode.then(|| "`network_mode: host`".into()),
+    });
+    volumes
+        .chain(networks)
+        .chain(mounts.map(|name| format!("the volumes of `{name}`")))
+        .chain(vm)
+        .chain(address)
+        .collect()
 }
 
 /// `order`: all services, in the order of their starts. `permanent`: the same if no profile is active.
@@ -100,6 +111,16 @@ fn find(project: &Project, order: &[&Service], permanent: &[&Service]) -> Vec<Gr
 
 /// Refuses what only VMs of their own could give the members.
 fn check(members: &[&Service], refuse: &impl Fn(&str, &str, String)) {
+    let mut addressed = members.iter().filter_map(|member| Some((&member.name, member.address.as_ref()?)));
+    if let Some((first, address)) = addressed.next() {
+        for (name, own) in addressed.filter(|(_, own)| *own != address) {
+            refuse(
+                name,
+                "x-lockstep",
+                format!("its address is `{own}`, but it shares a VM with `{first}`, which has `{address}`"),
+            );
+        }
+    }
     let (mut ports, mut sysctls) = (BTreeMap::new(), BTreeMap::new());
     for Service { name, ports: own_ports, sysctls: own_sysctls, protection, .. } in members {
         for port in own_ports {

@@ -3,6 +3,7 @@
 use crate::field::Field;
 use crate::node::Value;
 use crate::table::{Row, TABLE, Verdict};
+use crate::yaml::{NO_BREAK_ADVICE, NO_BREAK_SPACE};
 
 /// Whether an enabled service needs the part that is checked. If not, only unknown keys are refused.
 #[derive(Clone, Copy, PartialEq)]
@@ -40,6 +41,8 @@ fn check_key(key: &str, field: &Field<'_>, place: &str, usage: Use) {
         Verdict::Supported if place.is_empty() => check(field, key, usage),
         Verdict::Supported => check(field, &format!("{place}.{key}"), usage),
         _ if usage == Use::Unused || is_empty(field) => {}
+        // Templates write these with variables that are not set.
+        _ if key == "driver_opts" && field.is_map() && field.entries().all(|(_, option)| is_empty(&option)) => {}
         Verdict::Warning => field.warn(format!("ignored: {text}")),
         Verdict::Only(values) if is_one_of(field, values) => field.warn("ignored: this value changes nothing"),
         Verdict::Only(values) => field.refuse(format!("only `{}` is supported: {text}", values.join("` or `"))),
@@ -50,7 +53,9 @@ fn check_key(key: &str, field: &Field<'_>, place: &str, usage: Use) {
 fn unknown(key: &str, field: &Field<'_>, place: &str) {
     let known = || rows(place).flat_map(Row::keys);
     let hint = || field.report.suggestion(key, known());
-    if place.ends_with("x-lockstep") {
+    if key.contains(NO_BREAK_SPACE) {
+        field.refuse(format!("unknown key; {NO_BREAK_ADVICE}"));
+    } else if place.ends_with("x-lockstep") {
         field.refuse(format!("unknown key; there are `{}`{}", Vec::from_iter(known()).join("`, `"), hint()));
     } else if key == "x-lockstep" {
         field.refuse("it belongs at the top level, in a service, or in a top-level volume");
@@ -67,7 +72,7 @@ fn unknown(key: &str, field: &Field<'_>, place: &str) {
 }
 
 /// An empty value asks for nothing.
-fn is_empty(field: &Field<'_>) -> bool {
+pub(crate) fn is_empty(field: &Field<'_>) -> bool {
     match &field.node.value {
         Value::Null => true,
         Value::Text(text) => text.is_empty(),

@@ -3,6 +3,7 @@
 //! `discover` finds the files, `assemble` makes one tree of them, and `project` reads that tree. `table` says what
 //! happens to each key. `canonical` writes a project.
 
+mod address;
 mod assemble;
 mod canonical;
 mod directories;
@@ -13,6 +14,7 @@ mod field;
 mod groups;
 mod interpolate;
 mod keys;
+mod lan;
 mod limits;
 mod merge;
 mod model;
@@ -35,6 +37,7 @@ mod units;
 mod words;
 mod yaml;
 
+pub use address::Address;
 pub use discover::has_files;
 pub use error::Error;
 use error::Report;

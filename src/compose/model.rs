@@ -5,6 +5,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::address::Address;
+use crate::lan::Macvlan;
 use crate::limits::{Sysctl, Ulimit};
 
 /// An application: services, with the networks and volumes that they use.
@@ -113,6 +115,23 @@ pub struct Service {
     pub dns_search: Vec<String>,
     /// More entries for its `/etc/hosts`.
     pub extra_hosts: BTreeSet<(String, IpAddr)>,
+    /// The names in its `extra_hosts` that stand for `host-gateway`.
+    #[doc(hidden)]
+    pub host_aliases: BTreeSet<String>,
+    /// The address that it asks for. The others in its VM are not open there.
+    #[doc(hidden)]
+    pub address: Option<Address>,
+    /// Whether more than its `ports` are open there.
+    #[doc(hidden)]
+    pub opens_all_ports: bool,
+    /// `network_mode: host`. It is then also in the network `default`.
+    pub(crate) is_in_host_mode: bool,
+    /// The paths at which it mounts `docker.sock`.
+    #[doc(hidden)]
+    pub docker_sockets: Vec<String>,
+    /// Its `labels`.
+    #[doc(hidden)]
+    pub labels: BTreeMap<String, String>,
     /// Its `x-lockstep`, with the defaults of the project's.
     pub protection: Protection,
 }
@@ -319,6 +338,7 @@ pub struct Network {
     pub is_external: bool,
     /// Whether it leads only to its members. A service needs another network to reach the outside.
     pub is_internal: bool,
+    pub(crate) macvlan: Option<Macvlan>,
 }
 
 /// A named volume.
@@ -345,6 +365,6 @@ impl Project {
     #[doc(hidden)]
     pub fn is_internal(&self, service: &Service) -> bool {
         let is_internal = |key| self.networks.get(key).is_some_and(|network| network.is_internal);
-        !service.networks.is_empty() && service.networks.keys().all(is_internal)
+        !service.networks.is_empty() && !service.is_in_host_mode && service.networks.keys().all(is_internal)
     }
 }

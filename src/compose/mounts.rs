@@ -47,6 +47,15 @@ pub(crate) fn read<'a>(field: &Field<'a>, service: &mut Service, resources: &mut
                 let subpath = item.section("volume").and_then(|volume| subpath(&volume.get("subpath")?));
                 service.volumes.extend(volume.map(|volume| VolumeMount { volume, target, read_only, subpath }));
             }
+            (Kind::Bind, Some(source)) if is_engine_socket(source) => {
+                match service.networks.is_empty() && service.network_of.is_none() {
+                    true => item.refuse("the Docker socket shows the services of its networks, but it has none"),
+                    false => {
+                        item.warn("the Docker socket is read-only: it lists services, and cannot change or enter them")
+                    }
+                }
+                service.docker_sockets.push(target);
+            }
             (Kind::Bind, Some(source)) => {
                 let Some(bind) = bind(item, &service.name, source, target, read_only) else { continue };
                 service.files.extend(copy(&bind));
@@ -79,6 +88,10 @@ pub(crate) fn read<'a>(field: &Field<'a>, service: &mut Service, resources: &mut
             });
         }
     }
+}
+
+fn is_engine_socket(path: &str) -> bool {
+    Path::new(path).file_name().is_some_and(|name| name == "docker.sock" || name == "podman.sock")
 }
 
 /// The last entry for each target. Only that one is checked, so an override file can replace a mount that is refused.
@@ -154,6 +167,10 @@ fn bind<'a>(field: Field<'a>, service: &str, written: &str, target: String, read
     let path = field.resolve(written)?;
     if path == Path::new("/dev/shm") && target == "/dev/shm" {
         field.warn("ignored: a VM has its own /dev/shm");
+        return None;
+    }
+    if [path.as_path(), target.as_ref()].iter().all(|it| ["/dev/random", "/dev/urandom"].map(Path::new).contains(it)) {
+        field.warn(format!("ignored: a VM has its own {target}, which never blocks"));
         return None;
     }
     let found = inspect(&field, &path)?;

@@ -40,13 +40,22 @@ pub(crate) fn search_domains(service: &Field<'_>) -> Vec<String> {
     items(service, "dns_search").filter_map(domain).filter(|domain| seen.insert(domain.clone())).collect()
 }
 
+fn host_alias<'a>(item: &Field<'a>) -> Option<&'a str> {
+    item.node.text()?.strip_suffix("host-gateway")?.strip_suffix(['=', ':']).filter(|name| is_key(name))
+}
+
+pub(crate) fn host_aliases(service: &Field<'_>) -> BTreeSet<String> {
+    let alias = |item: Field<'_>| {
+        let name = host_alias(&item)?;
+        item.warn(format!("`{name}` is whichever host runs the service, at its own address and never its loopback"));
+        Some(name.to_owned())
+    };
+    items(service, "extra_hosts").filter_map(alias).collect()
+}
+
 pub(crate) fn hosts(service: &Field<'_>) -> BTreeSet<(String, IpAddr)> {
     let mut hosts = BTreeSet::new();
-    for item in items(service, "extra_hosts") {
-        if item.node.text().is_some_and(|text| text.ends_with("host-gateway")) {
-            item.refuse("`host-gateway` is not supported, as a VM moves between hosts; write a host's address");
-            continue;
-        }
+    for item in items(service, "extra_hosts").filter(|item| host_alias(item).is_none()) {
         let entry = item.parse("`NAME=ADDRESS`", |text| {
             let (name, addresses) = text.split_once('=').or_else(|| text.split_once(':'))?;
             let entry = |text: &str| Some((name.to_owned(), address(text.trim())?)).filter(|_| is_key(name));

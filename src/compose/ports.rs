@@ -55,7 +55,11 @@ pub(crate) fn published(service: &Field<'_>) -> Vec<Port> {
 
 pub(crate) fn exposed(service: &Field<'_>) -> BTreeSet<String> {
     let valid = |text: &str| range(split_protocol(text)?.0).map(|_| text.to_owned());
-    service.list("expose").filter_map(|field| field.parse("`PORT[-PORT][/tcp|/udp]`", valid)).collect()
+    service
+        .list("expose")
+        .filter(|field| field.node.text() != Some(""))
+        .filter_map(|field| field.parse("`PORT[-PORT][/tcp|/udp]`", valid))
+        .collect()
 }
 
 fn short(field: &Field<'_>) -> Option<Mapping> {

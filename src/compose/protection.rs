@@ -8,7 +8,7 @@ use crate::relations::Names;
 pub(crate) fn read(owner: &Field<'_>, mut protection: Protection, names: &Names<'_>) -> Protection {
     let Some(field) = owner.section("x-lockstep") else { return protection };
     let backups = field.get("backups").and_then(|field| field.choice(&[("0", 0), ("1", 1)]));
-    let log_quorum = field.get("log_quorum").and_then(|field| field.parse("`W/N`, such as `2/3`", quorum));
+    let log_quorum = field.get("log_quorum").and_then(|field| field.parse("`W/N`, such as `2/3`, or `none`", quorum));
     protection.backups = backups.or(protection.backups);
     protection.log_quorum = log_quorum.or(protection.log_quorum);
     protection.timeout = field.get("timeout").and_then(|field| field.duration()).or(protection.timeout);
@@ -30,6 +30,9 @@ pub(crate) fn read(owner: &Field<'_>, mut protection: Protection, names: &Names<
 }
 
 fn quorum(text: &str) -> Option<String> {
+    if text == "none" {
+        return Some(text.into());
+    }
     let (written, nodes) = text.split_once('/')?;
     (1..=nodes.parse::<u32>().ok()?).contains(&written.parse().ok()?).then(|| text.to_owned())
 }

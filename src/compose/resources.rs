@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::field::{Field, is_key};
 use crate::keys::{self, Use};
 use crate::model::Declared;
-use crate::{FileSource, Network, Project, Volume, mounts};
+use crate::{FileSource, Network, Project, Volume, lan, mounts};
 
 /// What a secret or config holds, and the variable that it comes from.
 type Contents = (FileSource, Option<String>);
@@ -80,7 +80,7 @@ impl<'a> Resources<'a> {
         }
         let Some(field) = self.declaration("networks", key, user) else { return };
         let ((name, is_external), is_internal) = (self.identity(key, &field), field.flag("internal"));
-        self.networks.insert(key.to_owned(), Network { name, is_external, is_internal });
+        self.networks.insert(key.to_owned(), Network { name, is_external, is_internal, macvlan: lan::macvlan(&field) });
     }
 
     /// A network that need not be declared.

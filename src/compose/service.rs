@@ -6,7 +6,9 @@ use crate::dotenv::{self, Format};
 use crate::field::Field;
 use crate::interpolate::Variables;
 use crate::resources::Resources;
-use crate::{Build, Healthcheck, PullPolicy, Restart, Service, Test, limits, mounts, names, paths, ports, words};
+use crate::{
+    Build, Healthcheck, PullPolicy, Restart, Service, Test, keys, lan, limits, mounts, names, paths, ports, words,
+};
 
 /// All of a service but what refers to other services.
 pub(crate) fn read<'a>(project: &str, name: &str, field: &Field<'a>, resources: &mut Resources<'a>) -> Service {
@@ -49,9 +51,13 @@ pub(crate) fn read<'a>(project: &str, name: &str, field: &Field<'a>, resources: 
         dns: names::servers(field),
         dns_search: names::search_domains(field),
         extra_hosts: names::hosts(field),
+        host_aliases: names::host_aliases(field),
+        is_in_host_mode: field.get("network_mode").is_some_and(|mode| mode.node.text() == Some("host")),
+        labels: labels(field),
         ..Service::default()
     };
     mounts::read(field, &mut service, resources);
+    lan::read(field, &mut service, &resources.networks);
     let is_internal = |key| resources.networks.get(key).is_some_and(|network| network.is_internal);
     if let Some(ports) = field.get("ports").filter(|_| !service.ports.is_empty() && !service.networks.is_empty())
         && service.networks.keys().all(is_internal)
@@ -214,16 +220,18 @@ fn restart_policy(service: &Field<'_>) -> Option<Restart> {
     policy.get("condition").map_or(Some(Restart::Always), |condition| condition.choice(&conditions))
 }
 
-/// What a service that asks for the host's network should write instead.
-fn refuse_host_network(service: &Field<'_>, mode: &Field<'_>) {
-    let both = |port: String| format!("\"{}:{port}\"", port.split('/').next().unwrap_or_default());
-    let exposed = Vec::from_iter(ports::exposed(service).into_iter().map(both)).join(", ");
-    let advice = match exposed.as_str() {
-        _ if service.list("ports").next().is_some() => "its `ports` are then published".to_owned(),
-        "" => "write `ports: [\"PORT:PORT\"]` with each port that the program listens on".to_owned(),
-        exposed => format!("write `ports: [{exposed}]`"),
-    };
-    mode.refuse(format!("`host` is not supported, as a VM has its own network stack; remove it, and {advice}"));
+/// Invalid labels give only a warning, since most services run without them.
+fn labels(service: &Field<'_>) -> BTreeMap<String, String> {
+    let Some(all) = service.get("labels").filter(|all| !keys::is_empty(all)) else { return BTreeMap::new() };
+    let is_valid = all.is_map()
+        && all.entries().all(|(name, value)| {
+            !name.is_empty() && !name.contains(['=', '\0']) && (value.is_null() || value.node.text().is_some())
+        });
+    if !is_valid {
+        all.warn("ignored: expected a list of `NAME=VALUE`, or a mapping of names to strings");
+        return BTreeMap::new();
+    }
+    service.pairs("labels").into_iter().map(|(name, value)| (name, value.unwrap_or_default())).collect()
 }
 
 fn memory(service: &Field<'_>) -> Option<u64> {
@@ -245,14 +253,20 @@ fn networks(service: &Field<'_>, resources: &mut Resources<'_>) -> BTreeMap<Stri
         networks.insert(key.to_owned(), aliases.filter_map(|alias| alias.name()).collect());
     }
     match setting(service, "network_mode") {
-        Some(mode) if mode.node.text() == Some("host") => refuse_host_network(service, &mode),
+        Some(mode) if mode.node.text() == Some("host") && networks.is_empty() => {
+            mode.warn(
+                "it gets an address of its own on the LAN, and reaches other services by name, not at `localhost`",
+            );
+            resources.network("default", service);
+            networks.insert("default".to_owned(), Vec::new());
+        }
         Some(mode) if matches!(mode.node.text(), Some("bridge" | "default")) && networks.is_empty() => {
             resources.implicit_network("bridge", &mode);
             networks.insert("bridge".to_owned(), Vec::new());
         }
         Some(mode) if !networks.is_empty() => mode.refuse("it contradicts `networks`"),
         Some(mode) if !mode.text().is_some_and(|text| text == "none" || text.starts_with("service:")) => mode.refuse(
-            "only `none`, `bridge` and `service:NAME` are supported; remove it, and reach other services by their names",
+            "only `none`, `bridge`, `host` and `service:NAME` are supported; remove it, and reach services by name",
         ),
         Some(mode) if service.list("ports").next().is_some() => mode.refuse("it contradicts `ports`"),
         None if networks.is_empty() => {

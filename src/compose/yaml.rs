@@ -12,6 +12,17 @@ use crate::node::{Node, Origin, Tag, Value};
 
 /// All later passes recurse, so this bounds their stacks too.
 const MAX_DEPTH: usize = 64;
+/// Text that is copied from a web page often has it.
+pub(crate) const NO_BREAK_SPACE: char = '\u{a0}';
+pub(crate) const NO_BREAK_ADVICE: &str =
+    "YAML takes a no-break space (U+00A0) for a letter, so replace it with a space";
+
+/// Whether a line has one where YAML expects a space: in its indentation, or after its first key or dash.
+pub(crate) fn has_misplaced_space(line: &str) -> bool {
+    let line = line.trim_start_matches([' ', '-']);
+    let after_key = line.split_once(':').filter(|_| !line.starts_with('#')).map_or("", |(_, rest)| rest);
+    line.starts_with(NO_BREAK_SPACE) || after_key.starts_with(NO_BREAK_SPACE) || after_key.trim_matches(' ') == "\u{a0}"
+}
 
 fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
     // Docker Compose accepts a closing bracket in any column, and people rely on it.
@@ -34,6 +45,15 @@ fn with_spaces_before_comments<'a>(text: &'a str, report: &Report) -> Cow<'a, st
 
 /// The documents of a file that are not empty.
 pub(crate) fn parse(text: &str, origin: &Rc<Origin>, report: &Report) -> Result<Vec<Node>, Problem> {
+    // The parser stumbles only over a later line.
+    documents(text, origin, report).inspect_err(|_| {
+        if let Some(index) = text.lines().position(has_misplaced_space) {
+            report.refuse(Problem::new(Some((&origin.name, index + 1)), NO_BREAK_ADVICE));
+        }
+    })
+}
+
+fn documents(text: &str, origin: &Rc<Origin>, report: &Report) -> Result<Vec<Node>, Problem> {
     let text = with_spaces_before_comments(text, report);
     let mut builder = Builder { parser: parser(&text), origin, report, anchors: BTreeMap::new(), line: 1 };
     let mut documents = Vec::new();
@@ -126,6 +146,7 @@ impl<'a> Builder<'a> {
         let Some(tag) = event.tag() else { return Ok((Tag::Merge, false)) };
         match (tag.core_suffix(), tag.original().as_str()) {
             (Some(suffix), _) => Ok((Tag::Merge, suffix == "str")),
+            (None, "!!merge") => Ok((Tag::Merge, false)),
             (None, "!reset") => Ok((Tag::Reset, false)),
             (None, "!override") => Ok((Tag::Override, false)),
             (None, name) => Err(self.problem(format!(

@@ -24,7 +24,8 @@ use crate::guest;
 
 /// The boot of the VM `name`, whose launch has been [checked](Launch::check). `disk`: its disk, opened.
 pub fn boot(name: &str, launch: &Launch, disk: Option<&DiskPort>, unkept: Unkept) -> anyhow::Result<Boot> {
-    let net = launch.net()?;
+    let mut net = launch.net()?;
+    let lan = net.as_mut().map(|card| launch.claim_address(name, card)).transpose()?.unwrap_or_default();
     let name_servers = launch.card.as_ref().map_or(&[][..], Card::name_servers);
     let arguments = || launch.arguments.join(" ") + &addresses(net.as_ref(), name_servers);
     let (what, image, command_line, root) = match &launch.guest {
@@ -41,7 +42,7 @@ pub fn boot(name: &str, launch: &Launch, disk: Option<&DiskPort>, unkept: Unkept
         Guest::Elf(path) => (path.display().to_string(), read_image(path)?, arguments(), None),
         Guest::Linux { root, kernel } => {
             let linux = linux_program(launch, root, disk, unkept)?;
-            let command_line = linux_command_line(launch, &linux, kernel.is_none(), net.as_ref(), name_servers);
+            let command_line = linux_command_line(launch, &linux, kernel.is_none(), net.as_ref(), name_servers, &lan);
             anyhow::ensure!(
                 !cfg!(demo),
                 "this is the build of scripts/demo, which runs no Linux programs: cargo build --release"
@@ -101,6 +102,7 @@ fn linux_command_line(
     is_own_kernel: bool,
     net: Option<&NetSpec>,
     name_servers: &[IpAddr],
+    lan: &str,
 ) -> String {
     let mut addresses = addresses(net, name_servers);
     if name_servers.is_empty() && net.is_some_and(|net| net.backend == Backend::User) {
@@ -116,7 +118,7 @@ fn linux_command_line(
         note!("warning: another kernel or the previous machine does not report the health check");
     }
     let exec = if has_streams { " exec=1" } else { "" };
-    format!("hz=100{addresses}{eof}{exec} {}", linux.command_line)
+    format!("hz=100{addresses}{lan}{eof}{exec} {}", linux.command_line)
 }
 
 /// The CPUID of a launch on this host.

@@ -52,15 +52,16 @@ int main(void) {
     }
 }"#;
 
-fn relay() -> Vec<u8> {
+/// The program of this source in C.
+pub fn compiled(source: &str) -> Vec<u8> {
     let directory = tempfile::tempdir().unwrap();
-    std::fs::write(directory.path().join("relay.c"), RELAY).unwrap();
-    let built = std::process::Command::new("gcc").args(["-o", "relay", "relay.c"]).current_dir(&directory).status();
+    std::fs::write(directory.path().join("main.c"), source).unwrap();
+    let built = std::process::Command::new("gcc").args(["-o", "main", "main.c"]).current_dir(&directory).status();
     assert!(built.unwrap().success());
-    std::fs::read(directory.path().join("relay")).unwrap()
+    std::fs::read(directory.path().join("main")).unwrap()
 }
 
-fn vms(computers: &Computers) -> Option<Vec<Value>> {
+pub fn vms(computers: &Computers) -> Option<Vec<Value>> {
     let output = computers.start("you", "lockstep vms --json 2>/dev/null").ends().ok()?;
     Some(output.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect())
 }
@@ -104,7 +105,7 @@ impl Client {
 #[test]
 fn a_connection_between_services_survives_the_loss_of_each_host() {
     let registry = Registry::start();
-    let redis = Layer::default().programs(&["/usr/bin/redis-server"]).file("relay", relay()).gzip();
+    let redis = Layer::default().programs(&["/usr/bin/redis-server"]).file("relay", compiled(RELAY)).gzip();
     registry.push("redis:7", &Image::busybox(json!({ "Env": ["PATH=/usr/bin:/bin"] })).with(redis));
     let mut computers = Computers::cluster_in(Layout::Lan, &["a", "b", "c", "you"], 3);
     computers.reach_registry("you", &registry);

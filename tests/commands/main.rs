@@ -19,6 +19,7 @@ mod dokuwiki;
 mod gitea;
 mod guides;
 mod health;
+mod home;
 mod hosts;
 mod kernel_layers;
 mod layers;

@@ -11,7 +11,9 @@ use std::process::Command;
 const MACHINE: [&str; 14] =
     ["bash", "dirname", "env", "mktemp", "tee", "awk", "rm", "cat", "gcc", "unshare", "ip", "true", "sort", "wc"];
 /// Commands that are already installed. They do nothing here.
-const INSTALLED: [&str; 37] = [
+const INSTALLED: [&str; 39] = [
+    "curl",
+    "mosquitto_sub",
     "systemd-nspawn",
     "pgrep",
     "buildah",

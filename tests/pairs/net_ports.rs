@@ -320,6 +320,10 @@ fn a_cluster_opens_ports_on_every_host_and_moves_a_routed_address() {
         assert!(String::from_utf8_lossy(&said).contains(reason), "{}", String::from_utf8_lossy(&said));
     }
 
+    agents.does("network create shop").unwrap();
+    let member = guest.replace("--primary a --backup b", "--primary b --backup c --network shop");
+    agents.does(&format!("protect member --address 10.50.0.6,routed -p 10.50.0.6:80:6379 {member} {redis}")).unwrap();
+
     let _visit = Visit::to(&behind).unwrap();
     let routed: SocketAddr = "10.50.0.5:6379".parse().unwrap();
     eventually("the routed address answers", || Connection::open(routed).ok()?.ask(&["PING"]).ok());
@@ -338,7 +342,10 @@ fn a_cluster_opens_ports_on_every_host_and_moves_a_routed_address() {
     let calls = || std::fs::read_to_string(path("calls")).unwrap();
     eventually("the first host withdraws the address", || calls().contains("a db down").then_some(()));
     agents.sees("the switch", |view| agents.hosts_of(&view.vms["db"]).filter(|hosts| *hosts == ["b", "a"])).unwrap();
+    let mut member = eventually("the member's address answers", || Connection::open("10.50.0.6:80".parse().ok()?).ok());
+    member.expect(&["INCR", "n"], &Reply::Integer(1)).unwrap();
     agents.kill("b");
+    member.expect(&["INCR", "n"], &Reply::Integer(2)).unwrap();
     entered.swap(1, 2);
     crowd.goes_on(20);
     for (client, key) in entered.iter_mut().zip(["entered0", "entered2"]) {

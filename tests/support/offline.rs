@@ -6,19 +6,23 @@
 use lockstep::testbed::process::run;
 use nix::sched::{CloneFlags, unshare};
 
+thread_local!(static HAS_MOVED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
+
 /// Moves this thread into a network namespace with only a loopback device. The threads and processes that it starts
 /// afterwards share that. Each test has a thread of its own.
 pub fn go_offline() {
-    thread_local!(static HAS_MOVED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
     if !HAS_MOVED.replace(true) {
         unshare(CloneFlags::CLONE_NEWNET).expect("this test makes a network namespace and needs root");
         run("ip link set lo up").unwrap();
     }
 }
 
-/// Panics if this thread's network has a route to another machine.
+/// Panics if this thread's network may have a route to another machine.
 #[track_caller]
 pub fn assert_offline() {
     let routes = std::fs::read_to_string("/proc/thread-self/net/route").expect("/proc is mounted");
-    assert!(routes.lines().count() <= 1, "a guest could reach other machines: call `go_offline` first");
+    assert!(
+        HAS_MOVED.get() || routes.lines().count() <= 1,
+        "a guest could reach other machines: call `go_offline` first"
+    );
 }

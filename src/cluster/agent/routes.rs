@@ -17,7 +17,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::plug;
-use crate::spec::{Card, LinkKind};
 use crate::state::{View, Vm};
 
 /// How long the command may take.
@@ -50,11 +49,7 @@ struct Route {
 }
 
 fn routed_address(vm: &Vm) -> Option<Ipv4Addr> {
-    if let LinkKind::Routed(address) = vm.spec.as_ref()?.is.net.as_ref().map(Card::link)? {
-        Some(address)
-    } else {
-        None
-    }
+    vm.spec.as_ref()?.is.routed_address()
 }
 
 impl Routes {

@@ -17,6 +17,7 @@ use lockstep_arbiter::zookeeper::value::Value;
 use lockstep_hypervisor::console_port::wire::Command;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::host::events::{self, Event};
+use lockstep_hypervisor::net::lan::Interface;
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
 use lockstep_machine::os::task;
@@ -39,6 +40,7 @@ use crate::records::paths::Paths;
 use crate::records::placement::Placement;
 use crate::records::{Host, Replica, history};
 use crate::scheduling::features;
+use crate::scheduling::lan;
 use crate::scheduling::scheduler::{Act, Place, decide};
 use crate::scheduling::sick_disk::{self, Sickness};
 use crate::scheduling::times::Times;
@@ -311,7 +313,9 @@ impl Agent {
                 changed_at = Instant::now();
             }
             // Only a look shows that the uplink has failed.
-            let is_calm = changed_at.elapsed() > CALM_AFTER && self.settings.uplink.is_none();
+            let is_calm = changed_at.elapsed() > CALM_AFTER
+                && self.settings.uplink.is_none()
+                && lan::wanted(&self.last_view).is_empty();
             tokio::select! {
                 changed = self.views.changed() => if changed.is_err() { return Ok(()) },
                 () = pulse.tick(if is_calm { CALM_LOOK_EVERY } else { LOOK_EVERY }) => {}
@@ -479,6 +483,11 @@ impl Agent {
         host.unreachable = self.processes.closed_ports().into_iter().chain(self.routes.failures()).collect();
         host.uplink = self.settings.uplink.as_deref().map(plug::has_carrier);
         host.labels = self.settings.host.labels.clone();
+        for (label, address) in lan::wanted(view) {
+            let found =
+                Interface::check_privileges().and_then(|()| Interface::find(address.ip, address.parent.as_deref()));
+            host.labels.insert(label, lan::value(found));
+        }
         host.labels.extend(self.disk.sickness().map(|sickness| (sick_disk::LABEL.into(), sickness.to_string())));
         if let Some(stage) = self.stage {
             host.labels.insert(shutdown::LABEL.into(), stage.as_str().into());

@@ -45,7 +45,7 @@ impl Agent {
         spec: &Spec,
         view: &View,
     ) -> anyhow::Result<(Order, Option<Vec<u8>>)> {
-        let link = spec.net.as_ref().map(Card::link);
+        let link = spec.routed_address().map(LinkKind::Routed).or(spec.net.as_ref().map(Card::link));
         let tap = matches!(link, Some(LinkKind::Bridge | LinkKind::Routed(_))).then(|| plug::device_of(self.me(), vm));
         match (&tap, link, &self.settings.bridge) {
             (Some(device), Some(LinkKind::Routed(_)), _) => plug::plug_routed(device).await?,

@@ -61,6 +61,7 @@ impl Stack<'_> {
 
     pub(super) async fn remove(&self, vm: &str, grace: Duration) -> anyhow::Result<()> {
         lifecycle::remove(&mut self.connect().await?, vm, Some(grace)).await?;
+        self.update_listings(&[]).await?;
         Ok(print(&format!("{vm}: removed\n"))?)
     }
 

@@ -60,6 +60,9 @@ pub struct Listed {
     pub host: Option<String>,
     /// Its published ports, as `--publish` takes them.
     pub ports: Vec<String>,
+    /// The own address of its VM.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<std::net::Ipv4Addr>,
 }
 
 impl Stack<'_> {
@@ -93,6 +96,7 @@ impl Stack<'_> {
                 unreachable: unreachable(&seen.view, &name),
                 host: runner.map(|runner| runner.host.clone()),
                 ports: spec.publish.clone(),
+                address: seen.addresses.get(&name).copied(),
                 name,
             })
         };

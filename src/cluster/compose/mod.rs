@@ -17,6 +17,7 @@
 //! | `pod` | gives orders to the kernel of a VM with several services |
 //! | `pod_update` | gives such a VM its settings |
 //! | `host_files` | renews the copies of the host's files |
+//! | `labels` | lists the services for proxies |
 //! | `ports` | makes sure that published ports lead to the services |
 //! | `start` | starts and restarts the VMs that they have |
 //! | `conditions` | waits for what `depends_on` asks for |
@@ -36,6 +37,7 @@ mod identity;
 mod image_volumes;
 pub mod images;
 mod inventory;
+mod labels;
 mod life_cycle;
 pub mod listing;
 pub mod lone;

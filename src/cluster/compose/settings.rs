@@ -29,6 +29,8 @@ use super::{group_of, image_volumes, vm_name};
 use crate::launch_settings::{self, BootedBy, Card, Disk, Guest, Launch, MachineLog, Processor, Protection};
 use crate::operations::protect::{Change, Mode, NamedRoot, Request};
 use crate::operations::volumes;
+use crate::records::listings::Listing;
+use crate::spec::address::{OpenPorts, is_only_at};
 use crate::spec::boot::{DEFAULT_MIB, LEAST_MIB, Root, Unkept};
 use crate::spec::health_check::{HealthCheck, Nanoseconds};
 use crate::spec::mounts::{Directory, FileAccess, NamedVolume, Share, WrittenMount};
@@ -192,6 +194,8 @@ fn program_of(project: &Project, service: &Service) -> Program {
     let variable = |(name, value): (&String, &String)| Variable { name: name.clone(), value: Some(value.clone()) };
     let owner = network_owner(project, service);
     let extra_hosts = service.extra_hosts.union(&owner.extra_hosts);
+    let written =
+        Vec::from_iter(service.ports.iter().map(|port| published(port, port.published.unwrap_or(port.target))));
     Program {
         env: service.environment.iter().map(variable).collect(),
         workdir: service.working_dir.clone(),
@@ -211,6 +215,11 @@ fn program_of(project: &Project, service: &Service) -> Program {
         search_domains: if service.dns_search.is_empty() { owner } else { service }.dns_search.clone(),
         name_servers: service.dns.clone(),
         is_internal: project.is_internal(service),
+        address: service.address.clone(),
+        open_ports: service.address.as_ref().map(|address| OpenPorts::of(address, &written)).unwrap_or_default(),
+        opens_all_ports: owner.opens_all_ports,
+        host_aliases: service.host_aliases.union(&owner.host_aliases).cloned().collect(),
+        docker_sockets: service.docker_sockets.clone(),
         ..Program::default()
     }
 }
@@ -250,7 +259,7 @@ fn networks(project: &Project, service: &Service) -> anyhow::Result<Networks> {
 fn warn_of_missing_cluster(Service { name, protection: own, .. }: &Service) {
     for (key, is_set) in [
         ("backups", own.backups.is_some_and(|backups| backups > 0)),
-        ("log_quorum", own.log_quorum.is_some()),
+        ("log_quorum", own.log_quorum.as_ref().is_some_and(|quorum| quorum != "none")),
         ("timeout", own.timeout.is_some()),
         ("avoid", !own.avoid.is_empty()),
         ("require", !own.require.is_empty()),
@@ -259,6 +268,12 @@ fn warn_of_missing_cluster(Service { name, protection: own, .. }: &Service) {
             note!("warning: x-lockstep.{key} of `{name}` is ignored, because this machine is in no cluster");
         }
     }
+}
+
+/// Those of a service's ports that the hosts open.
+fn host_ports(service: &Service) -> impl Iterator<Item = &Port> {
+    let is_own = |port| service.address.as_ref().is_some_and(|address| is_only_at(address, &published(port, 1)));
+    service.ports.iter().filter(move |port| !is_own(port))
 }
 
 fn published(port: &Port, number: u16) -> Ports {
@@ -333,6 +348,28 @@ impl<'a> Settings<'a> {
         (self.launch.program.service, self.one_off_id) = (Some(label), Some(id));
     }
 
+    /// What the Docker API shows of it.
+    pub fn listing(&self, project: &Project) -> Listing {
+        let Service { name, container_name, image, labels, expose, ports, docker_sockets, .. } = self.service;
+        let published = ports.iter().map(|port| format!("{}/{}", port.target, if port.is_udp { "udp" } else { "tcp" }));
+        let exposed = self.config.exposed_ports.iter().flat_map(|ports| ports.keys()).chain(expose).cloned();
+        Listing {
+            project: project.name.clone(),
+            service: name.clone(),
+            name: container_name.clone().unwrap_or_else(|| format!("{}-{name}-1", project.name)),
+            image: image.clone(),
+            labels: labels.clone(),
+            networks: network_owner(project, self.service)
+                .networks
+                .keys()
+                .map(|key| project.networks[key].name.clone())
+                .collect(),
+            ports: exposed.chain(published).collect(),
+            has_health_check: self.has_health_check,
+            has_socket: !docker_sockets.is_empty(),
+        }
+    }
+
     /// The names of its networks.
     pub fn networks(&self) -> impl Iterator<Item = &String> {
         self.launch.card.iter().filter_map(Card::membership).flat_map(|membership| membership.networks.keys())
@@ -358,13 +395,13 @@ impl<'a> Settings<'a> {
 
     /// The ports that the service names a number for.
     pub fn fixed_ports(&self) -> impl Iterator<Item = Ports> {
-        self.service.ports.iter().filter_map(|port| Some(published(port, port.published?)))
+        host_ports(self.service).filter_map(|port| Some(published(port, port.published?)))
     }
 
     /// Gives its other ports the numbers that they had `before`, or free ones, and adds them to those that are `taken`.
     pub fn choose_ports(&mut self, before: &[Ports], taken: &mut Vec<Ports>) -> anyhow::Result<()> {
         let mut chosen: Vec<Ports> = self.fixed_ports().collect();
-        for port in self.service.ports.iter().filter(|port| port.published.is_none()) {
+        for port in host_ports(self.service).filter(|port| port.published.is_none()) {
             let is_among = |all: &[Ports], one: &Ports| all.iter().any(|other| other.collides_with(one));
             let opens_here = |number| match port.is_udp {
                 true => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, number)).is_ok(),

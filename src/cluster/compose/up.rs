@@ -188,6 +188,8 @@ impl<'a> Plan<'a> {
         }
         self.record_stop_timeouts(&stack).await?;
         let created = self.create(&stack).await?;
+        let changes = |it: &&Settings| created.contains(&it.vm) || self.options.recreates != Some(false);
+        stack.update_listings(&Vec::from_iter(self.services.iter().filter(changes))).await?;
         if self.options.skips_start {
             return Ok(stack);
         }

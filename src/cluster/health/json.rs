@@ -26,6 +26,7 @@ pub fn host_json(name: &str, host: &HostView) -> Value {
 pub fn assessed_vm_json(seen: &Observation, health: &Assessment, name: &str) -> Value {
     let (mut json, vm) = (vm_json(&seen.view, name, &seen.view.vms[name], &seen.figures), &health.vms[name]);
     json["state"] = json!(vm.state);
+    json["address"] = json!(seen.addresses.get(name));
     json["stopped"] = json!(vm.is_stopped);
     json["if_lost"] = json!(vm.if_lost);
     json["findings"] = json!(health.about(Subject::Vm(name.into())).collect::<Vec<_>>());

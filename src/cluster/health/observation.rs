@@ -22,9 +22,9 @@ use super::versions::four_letters;
 use super::{log_lag, safe_mode, services, snapshots};
 use crate::files;
 use crate::local_system::report::{DISK_PATIENCE, Daemon, HostReport};
-use crate::state::View;
 use crate::state::log_copies::NewCopies;
 use crate::state::replica_status::{self, Figures};
+use crate::state::{View, addresses};
 
 /// How long a replica or a storage node may take to answer.
 const PATIENCE: Duration = Duration::from_millis(1500);
@@ -55,6 +55,9 @@ pub struct Observation {
     pub(super) snapshots: BTreeMap<String, SnapshotStatus>,
     /// The services of shared VMs, by VM.
     pub(super) services: BTreeMap<String, Vec<ServiceStatus>>,
+    /// The own addresses of VMs.
+    #[doc(hidden)]
+    pub addresses: BTreeMap<String, std::net::Ipv4Addr>,
     /// The arbiters, by their addresses. Empty if only the replicas were asked.
     pub(super) arbiters: BTreeMap<String, ArbiterMode>,
     /// The storage nodes that answer.
@@ -91,14 +94,25 @@ impl Observation {
     /// Asks the replicas in `view`, and nobody else.
     pub async fn of_replicas(view: Arc<View>) -> Observation {
         let figures = replica_status::ask(&view, PATIENCE).await;
-        let (stalls, lagging, safe_modes, services, snapshots) = tokio::join!(
+        let (stalls, lagging, safe_modes, services, addresses, snapshots) = tokio::join!(
             progress::watch(&view, &figures, PATIENCE),
             log_lag::watch(&view, &figures, PATIENCE),
             safe_mode::ask(&view, &figures, PATIENCE),
             services::ask(&view, &figures, PATIENCE),
+            addresses::ask(&view, PATIENCE),
             snapshots::ask(&view, &figures, PATIENCE)
         );
-        Observation { view, figures, stalls, lagging, safe_modes, services, snapshots, ..Observation::default() }
+        Observation {
+            view,
+            figures,
+            stalls,
+            lagging,
+            safe_modes,
+            services,
+            addresses,
+            snapshots,
+            ..Observation::default()
+        }
     }
 
     /// Asks all processes. `view` has the records, or why they cannot be read. `ask_daemons` is called if the cluster

@@ -145,7 +145,7 @@ impl Unset {
             Unset::Cpu => launch.processor = Processor::Offered,
             Unset::Disk => launch.disk = None,
             Unset::Net => launch.card = None,
-            Unset::Publish => (launch.ports, spec.publish) = Default::default(),
+            Unset::Publish => (launch.ports, spec.publish, program.open_ports) = Default::default(),
             Unset::LogQuorum => launch.protection.get_or_insert_default().log = None,
             Unset::KeepLast => spec.keep = None,
             Unset::Primary => spec.primary = None,
@@ -255,6 +255,7 @@ impl Amendment {
     fn change_program(&self, launch: &mut Launch) -> anyhow::Result<()> {
         let (program, given) = (&mut launch.program, &self.program);
         let was_container = program.is_container;
+        program.opens_all_ports &= given.address.is_none() || program.service.is_some();
         program.change(given.clone())?;
         // The hosts get both files anew, and one that is not named may have changed.
         ensure!(

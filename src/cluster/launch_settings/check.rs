@@ -1,6 +1,6 @@
 //! Which settings of a launch go together. These checks read no file, and ask no other host.
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use lockstep_hypervisor::disk::spec::Format;
 use lockstep_replication::Method;
 
@@ -107,6 +107,13 @@ impl Launch {
             );
             let twice = self.ports[..index].iter().any(|other| other.collides_with(ports));
             ensure!(!twice, "--publish {ports}: this port is given twice");
+        }
+        if let Some(address) = &self.program.address {
+            let card = self.card.as_ref().context("--address needs a network card")?;
+            ensure!(matches!(card.link, Link::User | Link::Member(_)), "--address takes the place of --net: omit that");
+            ensure!(card.net()?.offloads, "--address needs a card with offloads: omit offload=off");
+            let has_parent = by == BootedBy::Agents && address.is_routed && address.parent.is_some();
+            ensure!(!has_parent, "a routed address is on no interface: omit parent=");
         }
         let Some(card) = &self.card else {
             ensure!(self.ports.is_empty(), "published ports need a network card: remove them with --unset publish");

@@ -7,6 +7,7 @@ use anyhow::{Context, ensure};
 use lockstep_machine::machine::cpu::Cpu;
 
 use super::{Guest, Launch, Link, Processor, Protection, Root};
+use crate::spec::address::Address;
 use crate::spec::{LinkKind, Spec};
 
 /// How a replica starts.
@@ -44,10 +45,17 @@ impl Handover<'_> {
             Start::Restore => Launch { protection: Some(Protection::of(self.spec)?), ..Launch::of_devices(self.spec)? },
             Start::Backup => Launch::of_devices(self.spec)?,
         };
-        if let (Some(card), Some(device)) = (&mut launch.card, self.tap) {
+        launch.program.address = self.address();
+        if let (Some(card), Some(device), None) = (&mut launch.card, self.tap, &launch.program.address) {
             card.link = Link::Tap(device.into());
         }
         Ok(launch)
+    }
+
+    /// The VM's own address. If it is routed, its parent is the TAP device.
+    fn address(&self) -> Option<Address> {
+        let address = self.spec.address()?;
+        Some(Address { parent: self.tap.map(String::from).or(address.parent), ..address })
     }
 
     fn boot(&self, shared: Option<Cpu>) -> anyhow::Result<Launch> {
@@ -85,6 +93,7 @@ impl Handover<'_> {
             let has_settings = boots && !card.settings.is_empty();
             add(&["--net", &if has_settings { format!("{link},{}", card.settings) } else { link }]);
         }
+        self.address().iter().for_each(|address| add(&["--address", &address.to_string()]));
         if let Some(root) = spec.guest.as_ref().and_then(|guest| guest.root.as_ref()) {
             add(&["--root", root]);
         }
@@ -103,7 +112,7 @@ impl Handover<'_> {
             None => add(&["--previous-machine"]),
         }
         spec.log.iter().for_each(|log| add(&["--log-quorum", &log.quorum]));
-        Ok([words, guest.options.clone(), vec!["--".into()], guest.arguments.clone()].concat())
+        Ok([words, guest.options_without_address(), vec!["--".into()], guest.arguments.clone()].concat())
     }
 }
 

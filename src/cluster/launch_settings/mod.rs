@@ -13,11 +13,13 @@
 //! | `encoding` | the encoding of a launch on its way to a replica |
 //! | `card`, `disk`, `protection` | its parts |
 //! | `network` | which card the options for networks and ports imply |
+//! | `address` | gives a guest its own address on this host |
 //! | `check` | which settings go together |
 //! | `record` | converts a launch to the words of a [`Spec`], and back |
 //! | `handover` | what an agent tells a replica |
 //! | `amendment` | the changes of `protect` and `update` |
 
+mod address;
 mod amendment;
 mod card;
 mod check;

@@ -1,10 +1,11 @@
 //! Which card `--net`, `--network`, `--publish` and a container image imply.
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use lockstep_hypervisor::net::user::membership::{Membership, Networks};
 use lockstep_hypervisor::net::user::publish::Ports;
 
-use super::{Card, Launch};
+use super::{Card, Launch, Link};
+use crate::spec::address::{Address, OpenPorts, is_only_at};
 
 /// The values of `--network`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,9 +38,14 @@ impl Launch {
     /// Gives the VM `vm` the card and the ports that `network` names or implies, and keeps the rest.
     pub fn connect(&mut self, vm: &str, network: Network) -> anyhow::Result<()> {
         let Network { card, choice, ports, is_for_container } = network;
+        if let Some(card) = card.as_ref().filter(|_| choice != NetworkChoice::Unnamed) {
+            self.join_with_routed(card)?;
+        }
+        let card = card.filter(|_| choice == NetworkChoice::Unnamed);
+        let needs_card = is_for_container || !ports.is_empty() || self.program.address.is_some();
         let card = card.or(self.card.take());
         self.card = match choice {
-            NetworkChoice::Unnamed => card.or_else(|| (is_for_container || !ports.is_empty()).then(Card::user)),
+            NetworkChoice::Unnamed => card.or_else(|| needs_card.then(Card::user)),
             NetworkChoice::Alone => card.filter(|card| card.membership().is_none()).or_else(|| Some(Card::user())),
             NetworkChoice::Member(networks) => Some(Card::member(Membership::new(vm, networks))),
             NetworkChoice::Offline => {
@@ -49,7 +55,25 @@ impl Launch {
         };
         if !ports.is_empty() {
             self.ports = ports;
+            self.program.open_ports.clear();
         }
+        match &self.program.address {
+            Some(address) if self.program.open_ports.is_empty() && self.program.containers.is_empty() => {
+                self.program.open_ports = OpenPorts::of(address, &self.ports);
+                self.ports.retain(|ports| !is_only_at(address, ports));
+            }
+            Some(_) => {}
+            None => (self.program.open_ports, self.program.opens_all_ports) = Default::default(),
+        }
+        Ok(())
+    }
+
+    /// Beside networks, the address of `--net routed=` becomes an `--address`. All its ports stay open.
+    fn join_with_routed(&mut self, card: &Card) -> anyhow::Result<()> {
+        let Link::Routed(ip) = card.link else { bail!("--network goes with no --net but routed=IP: use --address") };
+        ensure!(*card == Card::for_agents(&format!("routed={ip}"))?, "with --network, --net takes only routed=IP");
+        self.program.address = Some(Address { ip: Some(ip), is_routed: true, ..Address::default() });
+        self.program.opens_all_ports = true;
         Ok(())
     }
 }

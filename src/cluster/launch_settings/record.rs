@@ -42,7 +42,9 @@ impl Launch {
     pub(super) fn of_devices(spec: &Spec) -> anyhow::Result<Self> {
         let root = spec.guest.as_ref().and_then(|guest| guest.root.as_ref()).map(Into::into);
         let card = spec.net.as_ref().map(|card| Card::with_settings(link_of(card), "")).transpose()?;
-        Ok(Launch { disk: disk_of(spec)?, card, ..Launch::new(Guest::Booted { root }) })
+        let mut launch = Launch { disk: disk_of(spec)?, card, ..Launch::new(Guest::Booted { root }) };
+        launch.program.address = spec.address();
+        Ok(launch)
     }
 
     /// Writes it into a record. The digest of the root image stays, until the request chooses another.

@@ -16,8 +16,10 @@ use tokio::time::{Instant, timeout};
 use crate::records::Replica;
 use crate::records::placement::Placement;
 use crate::scheduling::advice::{advice, boot_command};
+use crate::scheduling::lan;
 use crate::scheduling::times::boots;
 use crate::spec::Spec;
+use crate::state::addresses;
 use crate::state::replica_status::REPLICA_PATIENCE;
 use crate::state::watcher::Following;
 use crate::state::writer::{Writer, Written};
@@ -203,6 +205,11 @@ impl Managed {
                     let is_down = vm.condition() == Condition::Down && vm.register.is_some() && !ended;
                     down = is_down.then(|| down.unwrap_or_else(Instant::now));
                     let is_sure = down.is_none_or(|since| since.elapsed() >= SURE_AFTER);
+                    let unbooted = vm.spec.as_ref().filter(|_| until == Until::AsSpecified && vm.runner().is_none());
+                    if let Some(why) = unbooted.and_then(|spec| lan::obstacle(&seen.view, &spec.is.at_next_boot())) {
+                        let what = format!("`{name}` cannot get its address: {why}");
+                        return Err(NotStarted { what, advice: "It boots as soon as it can".into() }.into());
+                    }
                     let has_arrived = arrived(vm, before, name, until, has_run)?;
                     running_since = vm.runner().map(|_| running_since.unwrap_or_else(Instant::now));
                     if let Some((runner, since)) = vm.runner().zip(running_since).filter(|_| !has_run) {
@@ -223,6 +230,9 @@ impl Managed {
                         safe_mode::warn(name, vm).await;
                     }
                     if has_arrived && !is_young {
+                        if boots && until == Until::AsSpecified && !self.is_quiet {
+                            addresses::announce(name, vm).await?;
+                        }
                         return Ok(ExitCode::SUCCESS);
                     }
                 }

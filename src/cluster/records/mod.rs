@@ -9,6 +9,7 @@
 //! ROOT/networks                the names of the networks between VMs (persistent; JSON; changed by compare-and-set)
 //! ROOT/stop-timeouts           the time that each VM gets when its host shuts down (the same)
 //! ROOT/directories             whose directory each of Compose's volumes keeps (the same)
+//! ROOT/listings                what the Docker API shows of Compose's services (the same)
 //! ROOT/hosts/HOST              a host whose agent runs (ephemeral; a JSON record)
 //! ROOT/reservations/HOST       changes with every placement on a host, so that two agents cannot place there at once
 //!                              without noticing (persistent)
@@ -25,11 +26,14 @@
 //! | [`placement`] | the hosts of a VM's replicas |
 //! | [`history`] | the events of a VM |
 //! | `table` | reads and changes a record with one row for each VM or volume |
+//! | `listings` | the labels, networks and ports of Compose's services |
 //! | [`publication`] | keeps a record in the ensemble while its process runs |
 //! | [`replica_entry`] | does so for a primary or a backup |
 
 mod documents;
 pub mod history;
+#[cfg(feature = "arbiter")]
+pub(crate) mod listings;
 pub mod paths;
 pub mod placement;
 pub mod publication;

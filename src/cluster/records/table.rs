@@ -5,13 +5,16 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use lockstep_arbiter::SharedValue;
 use lockstep_arbiter::zookeeper::Sessions;
 use lockstep_arbiter::zookeeper::value::Value;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
+
+/// Just below what an arbiter takes in one request.
+const MAX_BYTES: usize = 1_000_000;
 
 /// Rows of the type `V`, by keys of the type `K`.
 pub(crate) struct Table<K, V> {
@@ -42,6 +45,14 @@ where
         Ok(self.read_numbered().await?.1)
     }
 
+    /// The rows with their version, unless that is the `known` one. Only a change costs the arbiters a flush.
+    #[cfg(feature = "arbiter")]
+    pub async fn read_if_changed(&self, known: Option<u64>) -> anyhow::Result<Option<(u64, BTreeMap<K, V>)>> {
+        let value = self.value.clone();
+        let number = spawn_blocking(move || value.peek()).await?.map_err(|error| anyhow!(error))?;
+        Ok(if known == Some(number) { None } else { Some(self.read_numbered().await?) })
+    }
+
     /// `change` is called again if another writer was faster.
     pub async fn change(&self, change: impl Fn(&mut BTreeMap<K, V>)) -> anyhow::Result<()> {
         loop {
@@ -49,6 +60,7 @@ where
             let mut new = old.clone();
             change(&mut new);
             let (value, bytes) = (self.value.clone(), serde_json::to_vec(&new)?);
+            ensure!(bytes.len() <= MAX_BYTES, "the record `{}` would be longer than {MAX_BYTES} bytes", self.name);
             if new == old
                 || spawn_blocking(move || value.set(number + 1, &bytes)).await?.map_err(|error| anyhow!(error))?
             {

@@ -8,6 +8,7 @@ use lockstep_replication::ReleaseOn;
 
 use super::filter::{Fitting, Wanted};
 use super::times::{Times, boots, restart_pause_ns};
+use crate::records::Host;
 use crate::spec::Spec;
 use crate::state::{View, Vm};
 
@@ -76,7 +77,12 @@ pub fn advice(view: &View, name: &str) -> Option<String> {
 /// Why clients do not reach a VM through some hosts.
 pub(crate) fn unreachable(view: &View, name: &str) -> Option<String> {
     let agents = view.hosts.values().filter_map(|host| host.record.as_ref());
-    let reasons = agents.filter_map(|agent| Some(format!("on {}: {}", agent.name, agent.unreachable.get(name)?)));
+    let lacks_lan = |agent: &Host| {
+        let vm = view.vms.get(name).filter(|vm| vm.sides.iter().any(|replica| replica.host == agent.name))?;
+        super::lan::check(agent, None, &vm.spec.as_ref()?.is).err()
+    };
+    let reason = |agent: &Host| lacks_lan(agent).or_else(|| agent.unreachable.get(name).cloned());
+    let reasons = agents.filter_map(|agent| Some(format!("on {}: {}", agent.name, reason(agent)?)));
     reasons.reduce(|all, reason| format!("{all}; {reason}"))
 }
 

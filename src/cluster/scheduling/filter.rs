@@ -10,8 +10,8 @@ use lockstep_machine::stock::{self, StockError};
 use lockstep_replication::cpus_match;
 
 use super::features::{self, Feature};
-use super::sick_disk;
 use super::times::Times;
+use super::{lan, sick_disk};
 use crate::records::Host;
 use crate::records::placement::Why;
 use crate::spec::{Card, GATEWAY_LABEL, Guest, LinkKind, Spec};
@@ -259,9 +259,11 @@ impl<'a> Fitting<'a> {
         if link == Some(LinkKind::Bridge) && !agent.bridge {
             return Err(PlacementError::NoBridge);
         }
-        if matches!(link, Some(LinkKind::Routed(_))) && agent.routes != Some(true) {
+        if wanted.spec.routed_address().is_some() && agent.routes != Some(true) {
             return Err(PlacementError::NoRoutes);
         }
+        let other = wanted.other.and_then(|other| self.agent(other));
+        lan::check(agent, other, wanted.spec).map_err(|why| PlacementError::Out { why })?;
         if (link == Some(LinkKind::User) || !wanted.spec.publish.is_empty()) && lacks(Feature::PORTS) {
             return Err(PlacementError::NoPorts);
         }

@@ -235,14 +235,19 @@ impl<'a> Case<'a> {
         if self.escapes_broken_disk(replica, &protector) {
             return Some(replica);
         }
-        if self.spec.net.is_none() || !self.fitting.times.is_cut_off(&replica.host) {
+        let is_cut_off = self.has_lan(&replica.host) == Some(false)
+            || self.spec.net.is_some() && self.fitting.times.is_cut_off(&replica.host);
+        if !is_cut_off && self.has_lan(&protector) != Some(false) {
             return None;
         }
-        let reached = |host: &str| self.agent(host).is_some_and(|agent| agent.uplink == Some(true));
+        let reached = |host: &str| {
+            let links = [self.has_lan(host), self.agent(host).and_then(|agent| agent.uplink)];
+            links.contains(&Some(true)) && !links.contains(&Some(false))
+        };
         if reached(&protector) {
             return Some(replica);
         }
-        // Neither host reaches the guest's clients. Look for a third one that does.
+        // The backup's host does not reach the guest's clients. Look for a third one that does.
         let question = Wanted { vm: self.name, spec: self.spec, other: Some(&replica.host) };
         if let Some(third) = self.choose(&question, None).filter(|third| reached(third)) {
             self.replace_backup(&third, protector);
@@ -250,12 +255,19 @@ impl<'a> Case<'a> {
         None
     }
 
+    fn has_lan(&self, host: &str) -> Option<bool> {
+        super::lan::has_link(self.agent(host)?, self.spec)
+    }
+
     /// Whether the VM is to leave a host whose disk can block it, for a backup that has no such trouble.
     fn escapes_broken_disk(&self, replica: &Replica, protector: &str) -> bool {
         // The guest would stand still for a backup that does not reach the arbiters, and so has no record.
         let follows = side_on(self.vm, protector).is_some_and(|backup| backup.state == Phase::Following);
         let is_cut_off = self.spec.net.is_some() && self.agent(protector).is_some_and(|it| it.uplink == Some(false));
-        follows && !is_cut_off && self.fitting.times.has_better_disk(&replica.host, protector)
+        follows
+            && !is_cut_off
+            && self.has_lan(protector) != Some(false)
+            && self.fitting.times.has_better_disk(&replica.host, protector)
     }
 
     /// Replaces the backup that protects the VM by the one that an operator wants.

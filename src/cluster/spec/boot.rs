@@ -6,6 +6,7 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use lockstep_hypervisor::net::user::HOST;
 use lockstep_image::container::{self, Config};
 use lockstep_image::program::{ProgramError, USUAL_PATH, check};
 use lockstep_image::tree::Tree;
@@ -313,6 +314,9 @@ impl Program {
         }
         settings.extend(self.has_no_input.then(|| ("stdin", "null".into())));
         settings.extend(self.extra_hosts.iter().map(|host| ("host", host.clone())));
+        settings.extend(self.host_aliases.iter().map(|name| ("host", format!("{name}={HOST}"))));
+        settings.extend(self.opens_all_ports.then(|| ("all_ports", "1".into())));
+        settings.extend(self.docker_sockets.iter().map(|path| ("docker_socket", path.clone())));
         settings.extend(self.search_domains.iter().map(|domain| ("domain", domain.clone())));
         settings.extend(self.is_read_only.then(|| ("read_only", "1".into())));
         let is_replaced = covered.iter().any(|directory| directory == "/dev/shm");

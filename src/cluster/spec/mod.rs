@@ -10,8 +10,11 @@
 //! | `pod` | the same for a guest with several containers |
 //! | [`kernel`] | the same for a guest with a stock kernel |
 //! | [`protection`] | the quorum of a log, and which methods, logs and disks go together |
+//! | `address` | a VM's own address, and the ports that are open there |
 //! | `difference` | says how two specifications differ |
 
+#[doc(hidden)]
+pub mod address;
 pub mod boot;
 pub(crate) mod difference;
 pub mod health_check;

@@ -4,6 +4,7 @@
 use anyhow::Context;
 
 use super::Guest;
+use super::address::Address;
 use super::program::{Program, Variable};
 use super::setting::Setting;
 
@@ -31,6 +32,10 @@ pub(crate) fn take_variables(words: &mut Vec<String>) -> Vec<Variable> {
     let variables = split(words).filter_map(as_variable).collect();
     *words = split(words).filter(|option| as_variable(option).is_none()).flatten().cloned().collect();
     variables
+}
+
+fn as_address(option: &[String]) -> Option<Address> {
+    option[0].strip_prefix("--address=")?.parse().ok()
 }
 
 impl Program {
@@ -65,6 +70,16 @@ impl Program {
 }
 
 impl Guest {
+    /// Its `--address`. A replica needs that even if a later release has written other settings, so they are not read.
+    pub(crate) fn address(&self) -> Option<Address> {
+        split(&self.options).find_map(as_address)
+    }
+
+    /// The words of its other options.
+    pub(crate) fn options_without_address(&self) -> Vec<String> {
+        split(&self.options).filter(|option| as_address(option).is_none()).flatten().cloned().collect()
+    }
+
     /// The settings of its Linux program. Fails if a later release has written one that this one does not know.
     pub fn program(&self) -> anyhow::Result<Program> {
         Program::from_options(&self.options)

@@ -92,6 +92,8 @@ impl Program {
             "internal",
             "pod",
             "pod-started",
+            "address",
+            "open-port",
         ] {
             rest.unset(name);
         }

@@ -13,6 +13,7 @@ use anyhow::Context;
 pub use lockstep_compose::{Sysctl, Ulimit};
 use lockstep_machine::machine::system_calls::CallNames;
 
+use super::address::{Address, OpenPorts};
 use super::health_check::HealthCheck;
 use super::mounts::{self, Directory, FileAccess, Mounts, Share, WrittenMount};
 use super::setting::Setting;
@@ -77,6 +78,21 @@ pub struct Program {
     /// Whether the gateway lets none of its packets out.
     #[doc(hidden)]
     pub is_internal: bool,
+    /// Its VM's own address, beside user-mode networking.
+    #[doc(hidden)]
+    pub address: Option<Address>,
+    /// The ports that are open there. They follow from the published ones, but only a boot changes them.
+    #[doc(hidden)]
+    pub open_ports: Vec<OpenPorts>,
+    /// Whether all its sockets are open there too.
+    #[doc(hidden)]
+    pub opens_all_ports: bool,
+    /// The names in its `/etc/hosts` for whichever host runs it.
+    #[doc(hidden)]
+    pub host_aliases: Vec<String>,
+    /// The paths at which it has the read-only Docker API.
+    #[doc(hidden)]
+    pub docker_sockets: Vec<String>,
     /// If there are any, it is a pod, and they run in its place.
     #[doc(hidden)]
     pub containers: Vec<Container>,
@@ -146,6 +162,11 @@ impl Program {
             search_domains,
             name_servers,
             is_internal,
+            address,
+            open_ports,
+            opens_all_ports,
+            host_aliases,
+            docker_sockets,
             containers,
             started,
         } = self;
@@ -187,6 +208,11 @@ impl Program {
             Setting::dependent("internal", is_internal),
             Setting::dependent("pod", containers),
             Setting::dependent("pod-started", started),
+            Setting::shown("address", address),
+            Setting { is_dependent: true, ..Setting::shown("open-port", open_ports) },
+            Setting::dependent("all-ports", opens_all_ports),
+            Setting { is_dependent: true, ..Setting::shown("host-gateway", host_aliases) },
+            Setting { is_dependent: true, ..Setting::shown("docker-socket", docker_sockets) },
         ]
     }
 

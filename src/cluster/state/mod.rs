@@ -9,10 +9,12 @@
 //! | [`watcher`] | keeps the view up to date |
 //! | [`writer`] | writes what agents and operators decide |
 //! | [`replica_status`] | asks the replicas for what their records lack |
+//! | `addresses` | the VMs' own addresses, also those from DHCP |
 //! | `log_copies` | asks the storage nodes which copies of the machine logs they have |
 //! | [`consoles`] | finds a VM's console ports by its name, also after it has moved |
 //! | [`recovery`] | the state of a new cluster that one host makes of an old one |
 
+pub(crate) mod addresses;
 pub mod consoles;
 mod error;
 mod hosts_and_vms;

@@ -5,6 +5,7 @@ mod directories;
 mod files;
 #[path = "../tests/compose_oracle/fixture.rs"]
 mod fixture;
+mod lan;
 mod limits;
 mod manual;
 mod refusals;

@@ -37,7 +37,7 @@ fn invalid_keys_of_a_service_are_refused() {
         ("volumes: [{type: bind, source: new, target: /a, bind: {create_host_path: false}}]", "new does not exist"),
         ("volumes: ['/run:/run']", "has the host's sockets"),
         ("volumes: ['./new:/app:ro']", "new does not exist"),
-        ("volumes: ['./docker.sock:/s:ro']", "is a socket of the host"),
+        ("volumes: ['./docker.sock:/s:ro'], network_mode: none", "but it has none"),
         ("volumes: ['/dev/null:/n:ro']", "shows the host's kernel and devices"),
         ("volumes: ['data/x:/x']", "write `./data/x`"),
         ("volumes: [relative]", "must be an absolute path"),
@@ -50,8 +50,14 @@ fn invalid_keys_of_a_service_are_refused() {
         ("scale: 2", "a service is one VM"),
         ("deploy: {replicas: 3}", "a service is one VM"),
         ("deploy: 3", "expected a mapping"),
-        ("network_mode: host", "write `ports: [\"PORT:PORT\"]`"),
-        ("network_mode: host, expose: [80, 53/udp]", "write `ports: [\"53:53/udp\", \"80:80\"]`"),
+        ("network_mode: host, networks: [default]", "it contradicts `networks`"),
+        ("x-lockstep: {address: 192.168.1.256}", "is not the IPv4 address of a machine"),
+        ("x-lockstep: {address: 192.168.1.0/24}", "stands for a whole subnet"),
+        ("x-lockstep: {address: 198.18.0.9}", "which lockstep needs"),
+        ("x-lockstep: {address: 'dhcp,routed'}", "cannot come from DHCP"),
+        ("x-lockstep: {address: dhcp}, network_mode: none", "needs a network of its own"),
+        ("x-lockstep: {address: dhcp}, mac_address: '01:00:00:00:00:01'", "not a unicast MAC address"),
+        ("mac_address: '02:00:00:00:00:01'", "it needs an address on the LAN"),
         ("network_mode: 'service:b'", "there is no service `b`"),
         ("volumes_from: ['container:b']", "expected `SERVICE[:ro]`"),
         ("ulimits: {files: 1}", "`files` is none of `cpu`"),
@@ -61,10 +67,9 @@ fn invalid_keys_of_a_service_are_refused() {
         ("sysctls: {net.core.somaxconn: 65536}", "takes 0 to 65535"),
         ("volumes: [{type: volume, target: /a, volume: {subpath: ../b}}]", "without `..`"),
         ("dns: resolver", "expected an IP address"),
-        ("extra_hosts: ['a:host-gateway']", "`host-gateway` is not supported"),
         ("extra_hosts: ['a b=10.0.0.1']", "expected `NAME=ADDRESS`"),
         ("network_mode: none, ports: [80]", "contradicts `ports`"),
-        ("networks: {default: {ipv4_address: 10.0.0.2}}", "ipv4_address: not supported"),
+        ("networks: {default: {ipv4_address: 10.0.0.2}}", "with `driver: macvlan`"),
         ("platform: linux/arm64", "only `linux/amd64`"),
         ("build: 'https://example.org/a.git'", "a remote context"),
         ("pull_policy: build", "has no `build`"),
@@ -100,6 +105,7 @@ fn services_that_do_not_fit_together_are_refused() {
         grouped("ports: ['1:80']", "ports: ['2:80']"),
         "`b` and `a` share a VM, so only one can listen on port 80",
     );
+    assert_refused(grouped("x-lockstep: {address: 10.0.0.5}", "network_mode: host"), "but it shares a VM with");
     assert_refused(grouped("x-lockstep: {avoid: [b]}", ""), "it cannot avoid `b`");
     assert_refused(grouped("x-lockstep: {backups: 0}", "x-lockstep: {backups: 1}"), "`backups` differs in `a`");
     assert_refused(grouped("sysctls: [kernel.shmmni=1]", "sysctls: [kernel.shmmni=2]"), "has another `kernel.shmmni`");
@@ -130,6 +136,10 @@ fn what_is_not_carried_out_gives_one_warning() {
         ("tmpfs: '/t:size=1m'", "`size=1m` is ignored"),
         ("dns: [127.0.0.1, 10.0.0.1]", "127.0.0.1 is ignored"),
         ("volumes: ['/dev/shm:/dev/shm']", "a VM has its own /dev/shm"),
+        ("volumes: ['/dev/urandom:/dev/random:ro']", "a VM has its own /dev/random"),
+        ("volumes: ['/var/run/docker.sock:/var/run/docker.sock']", "the Docker socket is read-only"),
+        ("extra_hosts: ['a:host-gateway']", "never its loopback"),
+        ("network_mode: host", "an address of its own"),
         ("command: a && b", "ends before `&`"),
         ("environment: {VERSION: 1.10}", "quote it to keep it"),
         ("x-lockstp: {backups: 0}", "did you mean `x-lockstep`?"),
@@ -144,4 +154,19 @@ fn what_is_not_carried_out_gives_one_warning() {
 fn a_message_stays_on_its_line() {
     let error = with_keys("\"a\\nb\\e\": 1").unwrap_err();
     assert!(error.contains("a\\nb\\u{1b}") && !error.contains(char::is_control), "{error}");
+}
+
+#[test]
+fn invisible_characters_are_named() {
+    for rest in [
+        "image:\u{a0}x",
+        "image:\u{a0}x\n    user: a",
+        "image: x\n    user\u{a0}: a",
+        "image: x\n    ports:\u{a0}\n    - 1",
+    ] {
+        assert_refused(compose(&format!("services:\n  a:\n    {rest}\n")), "no-break space");
+    }
+    let fixture = Fixture::new("-- compose.yaml\nservices: {a: {image: '${B:?}'}}");
+    std::fs::write(fixture.directory.join(".env"), "A=1\rB=x\r").unwrap();
+    assert_refused(load(&fixture.source("")).map_err(|error| error.to_string()), "CR alone");
 }

@@ -369,6 +369,7 @@ fn answer_status(shared: &Shared, out: &mut Vec<u8>) {
         storing: shared.console.storing_status(),
         snapshots: shared.control.snapshot_status(),
         has_lost_writes: shared.control.has_lost_writes(),
+        address: shared.control.address(),
         services: if status.role == Role::Backup {
             Vec::new()
         } else {

@@ -31,6 +31,11 @@ pub trait ControlHandler: Send + Sync {
     fn has_lost_writes(&self) -> bool {
         false
     }
+    /// The guest's own address, if this host runs it.
+    #[doc(hidden)]
+    fn address(&self) -> Option<std::net::Ipv4Addr> {
+        None
+    }
     /// Executes `command` for the client `requester`.
     fn command(&self, command: Command, requester: &Requester) -> Result<Pending, ControlError>;
     /// Takes a snapshot for the client `requester`. Returns the frames of a log that starts from it. If the last one is

@@ -100,6 +100,9 @@ impl HostBackends {
         if boot.net.is_some_and(|net| net.offloads) && self.network.as_ref().is_some_and(|port| !port.has_offloads()) {
             return Err(HostError::NoOffloads);
         }
+        if self.network.as_ref().is_some_and(|port| port.lacks_address_of(boot)) {
+            return Err(crate::net::NetError::NeedsLink.into());
+        }
         Ok(self.network.as_ref().map_or(Ok(()), |port| port.configure(boot))?)
     }
 

@@ -423,6 +423,10 @@ impl ControlHandler for HostControl {
         self.snapshot_status.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    fn address(&self) -> Option<std::net::Ipv4Addr> {
+        self.network.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.address()
+    }
+
     fn has_lost_writes(&self) -> bool {
         self.has_lost_writes.load(SeqCst)
     }

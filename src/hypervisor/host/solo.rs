@@ -70,6 +70,9 @@ pub async fn run<L: Log + Send + 'static>(
     let (boot, pages) = (machine.boot().clone(), machine.pages());
     backends.console.configure(&boot);
     backends.network.as_ref().map_or(Ok(()), |port| port.configure(&boot))?;
+    if backends.network.as_ref().is_some_and(|port| port.lacks_address_of(&boot)) {
+        note!("warning: without --address, the guest is cut off from its LAN, and has only its published ports");
+    }
     control.set_network(backends.network.clone());
     let vm = VmHandle { boot, events: events.clone(), pages, console: backends.console.clone() };
     control.operate(vm.clone());

@@ -95,6 +95,11 @@ fn address(bytes: &[u8]) -> Option<[u8; 4]> {
     (address != [0; 4] && address[0] < 224 && address[0] != 127).then_some(address)
 }
 
+/// Adds the question whether any machine has this address.
+pub(super) fn push_probe(packets: &mut Packets, from: [u8; 6], address: std::net::Ipv4Addr) {
+    push(packets, ARP, 1, (from, [0; 4]), ([0; 6], address.octets()));
+}
+
 fn push(packets: &mut Packets, kind: [u8; 2], operation: u8, from: ([u8; 6], [u8; 4]), to: ([u8; 6], [u8; 4])) {
     packets.push_with(|bytes| {
         let begin = bytes.len();

@@ -59,6 +59,43 @@ impl AsRawFd for Handle {
     }
 }
 
+/// What a port needs of a [`Link`], whose methods these are. A [LAN](super::lan) has them too.
+pub(super) trait Medium: Send {
+    fn handle(&self) -> Handle;
+    fn receive(&mut self, packets: &mut Packets, most: usize) -> Result<bool, LinkError>;
+    fn send(&mut self, packets: &Packets, from: usize) -> Result<Sent, LinkError>;
+
+    fn set_offloads(&self, _: Offloads) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn is_within_a_packet(&self) -> bool {
+        false
+    }
+}
+
+impl Medium for Link {
+    fn handle(&self) -> Handle {
+        self.handle()
+    }
+
+    fn receive(&mut self, packets: &mut Packets, most: usize) -> Result<bool, LinkError> {
+        self.receive(packets, most)
+    }
+
+    fn send(&mut self, packets: &Packets, from: usize) -> Result<Sent, LinkError> {
+        self.send(packets, from)
+    }
+
+    fn set_offloads(&self, offloads: Offloads) -> io::Result<()> {
+        self.set_offloads(offloads)
+    }
+
+    fn is_within_a_packet(&self) -> bool {
+        self.is_within_a_packet()
+    }
+}
+
 /// An open link.
 pub enum Link {
     /// A TAP device, and a buffer for its longest frame.

@@ -13,10 +13,13 @@
 //! | [`forwarded`] | packets that the old host forwards after a switch-over |
 //! | [`announce`] | announces the guest's location by gratuitous ARP and RARP |
 //! | [`user`] | networking without privileges: published ports, outgoing connections, tunnels |
+//! | `lan` | an address on the hosts' LAN beside that |
 //! | [`pcap`] | captures of the packets |
 
 pub mod announce;
 pub mod forwarded;
+#[doc(hidden)]
+pub mod lan;
 pub mod link;
 pub mod pcap;
 pub mod port;
@@ -44,7 +47,9 @@ pub enum NetError {
     #[error("the guest has user-mode networking: use `--net user` here, too")]
     NeedsUser,
     /// The reverse.
-    #[error("the guest has the address of a real network: name this host's network device with --net")]
+    #[error(
+        "the guest has the address of a real network: name this host's network device with --net, or give the --address of its boot"
+    )]
     NeedsLink,
     /// The capture cannot be written.
     #[error("cannot write the capture {}", path.display())]

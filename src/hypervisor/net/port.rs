@@ -16,7 +16,7 @@
 
 use std::path::Path;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use lockstep_machine::machine::packets::{Offloads, Packets};
@@ -27,13 +27,18 @@ use tokio::sync::Notify;
 
 use super::NetError;
 use super::announce::Addresses;
+use super::lan::{Lan, LanLink};
+use super::link::LinkError;
 use super::pcap::Capture;
 use super::received::Received;
 use super::replayed::Replayed;
 use super::spec::Backend;
+use super::tap::TapError;
+use super::user::docker;
 use super::user::publish::Listener;
 use super::user::router::Directory;
 use super::user::service::Service;
+use super::user::setting;
 use super::user::switch::Switch;
 use super::wire::Wire;
 use crate::execution::{Disk, Network};
@@ -75,6 +80,11 @@ impl State {
     /// Whether the output of this entry may leave now.
     pub fn may_leave(&self, entry: u64) -> bool {
         self.live && self.held.gate.may_leave(entry, boot_clock_ns())
+    }
+
+    /// Whether this host runs the guest, and is sure that no other one does.
+    pub fn may_send(&self) -> bool {
+        self.live && self.held.gate.is_open(boot_clock_ns())
     }
 
     /// Takes the next output that may leave.
@@ -128,6 +138,7 @@ pub struct Port {
     room: Notify,
     pub(super) switch: Switch,
     pub(super) service: Service,
+    pub(super) lan: OnceLock<Arc<Lan>>,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -147,6 +158,7 @@ impl Port {
             room: Notify::new(),
             switch: Switch::new(*backend == Backend::User),
             service: Service::default(),
+            lan: OnceLock::new(),
         }))
     }
 
@@ -164,7 +176,36 @@ impl Port {
     pub fn configure(&self, boot: &Boot) -> Result<(), NetError> {
         let Some(card) = boot.net else { return Ok(()) };
         self.set_mac(card.mac);
+        if let Some(lan) = self.lan.get() {
+            setting(&boot.command_line, "inner=").ok_or(NetError::NeedsUser)?;
+            let fixed = setting(&boot.command_line, "ip=").and_then(|text| text.split('/').next()?.parse().ok());
+            let failure = |source| LinkError::Tap(TapError::Setup { name: "of --address".into(), source });
+            lan.adopt(card.mac, fixed).map_err(failure)?;
+        }
         self.switch.configure(card, &boot.command_line)
+    }
+
+    /// Adds the guest's own address to user-mode networking. Call this before [`configure`](Self::configure).
+    #[doc(hidden)]
+    pub fn attach(&self, lan: Lan) {
+        let lan = self.lan.get_or_init(|| Arc::new(lan)).clone();
+        self.wire().attach(Box::new(LanLink(lan, vec![0; Packets::MAX_PACKET].into())));
+    }
+
+    /// Whether this guest was booted with an address of its own, which this host cannot give it.
+    pub(crate) fn lacks_address_of(&self, boot: &Boot) -> bool {
+        setting(&boot.command_line, "inner=").is_some() && self.lan.get().is_none()
+    }
+
+    /// That address, if this host runs the guest.
+    pub(crate) fn address(&self) -> Option<std::net::Ipv4Addr> {
+        self.lan.get().filter(|_| self.state().live)?.address()
+    }
+
+    /// Sets what answers at the guest's `docker.sock`.
+    #[doc(hidden)]
+    pub fn set_docker_api(&self, server: docker::Server) {
+        _ = self.service.docker_api.set(server);
     }
 
     /// Tells tunnels the console port of the other host.
@@ -199,7 +240,7 @@ impl Port {
 
     /// Whether the link is a TAP device.
     pub fn has_tap(&self) -> bool {
-        self.wire().has_tap()
+        self.wire().has_tap() || self.lan.get().is_some()
     }
 
     /// Sets the MAC address of the card. It is announced as soon as this host is live, because a switch may still
@@ -243,6 +284,7 @@ impl Port {
             state.held.gate.go_live(protection);
         }
         self.switch.set_live(true);
+        self.lan.get().inspect(|lan| lan.has_changed());
         wire.begin_to_announce(self);
         self.send(&mut wire);
         drop(wire);
@@ -350,6 +392,7 @@ impl Port {
 
     fn leave_switch(&self) {
         self.switch.set_live(false);
+        self.lan.get().inspect(|lan| lan.has_changed());
         self.room.notify_waiters();
     }
 

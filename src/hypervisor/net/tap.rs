@@ -110,6 +110,16 @@ impl Tap {
             return Err(TapError::Name(named()));
         }
         if_nametoindex(name).map_err(|_| TapError::Absent(named()))?;
+        let tap = Self::attach(name)?;
+        if !is_up(name) {
+            tracing::warn!("the TAP device {name} is down and passes no packets: `ip link set {name} up`");
+        }
+        Ok(tap)
+    }
+
+    /// The same, but a missing device is created, and lasts until it is closed.
+    pub(super) fn attach(name: &str) -> Result<Self, TapError> {
+        let named = || name.to_owned();
         let file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(DEVICE);
         let file = file.map_err(TapError::NoDevice)?;
         let mut request = request_for(name);
@@ -127,9 +137,6 @@ impl Tap {
         unsafe { ioctl::set_header_size(file.as_raw_fd(), &(HEADER as libc::c_int)) }.map_err(setup)?;
         let tap = Tap { file: Arc::new(file), is_bulk: false };
         tap.set_offloads(Offloads::default()).map_err(|source| TapError::Setup { name: named(), source })?;
-        if !is_up(name) {
-            tracing::warn!("the TAP device {name} is down and passes no packets: `ip link set {name} up`");
-        }
         Ok(tap)
     }
 

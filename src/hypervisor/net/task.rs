@@ -32,6 +32,10 @@ impl Port {
     pub async fn run(self: Arc<Self>) {
         let all = async {
             let _running = self.service.start(&self)?;
+            if let Some(lan) = self.lan.get() {
+                let port = Arc::downgrade(&self);
+                lan.maintain(move || Some(port.upgrade()?.state().may_send()))?;
+            }
             tokio::select! {
                 result = self.transfer() => result,
                 never = self.switch.reset_abandoned(&self) => match never {},

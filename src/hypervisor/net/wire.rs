@@ -8,7 +8,7 @@ use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
 use tokio::time::Instant;
 
 use super::NetError;
-use super::link::{Handle, Link, LinkError, Sent};
+use super::link::{Handle, Link, LinkError, Medium, Sent};
 use super::pcap::Capture;
 use super::port::Port;
 use super::spec::Backend;
@@ -58,7 +58,7 @@ pub(super) enum Turn {
 /// The link of a port and its packets.
 pub(super) struct Wire {
     backend: Backend,
-    link: Option<Link>,
+    link: Option<Box<dyn Medium>>,
     /// How many times a link was opened.
     pub openings: u64,
     reopen_at: Option<Instant>,
@@ -81,7 +81,7 @@ impl Wire {
     pub fn open(backend: &Backend) -> Result<Self, NetError> {
         Ok(Wire {
             backend: backend.clone(),
-            link: (*backend != Backend::User).then(|| Link::open(backend)).transpose()?,
+            link: if *backend == Backend::User { None } else { Some(Box::new(Link::open(backend)?)) },
             openings: 1,
             reopen_at: None,
             incoming: Packets::new(),
@@ -96,6 +96,11 @@ impl Wire {
         })
     }
 
+    /// Gives user-mode networking a link too.
+    pub fn attach(&mut self, link: Box<dyn Medium>) {
+        self.link = Some(link);
+    }
+
     /// Whether the link supports checksum and segmentation offloads.
     pub fn has_offloads(&self) -> bool {
         !matches!(self.backend, Backend::Socket(_))
@@ -108,7 +113,7 @@ impl Wire {
 
     /// The file descriptor to wait for, if the link is open.
     pub fn handle(&self) -> Option<Handle> {
-        self.link.as_ref().map(Link::handle)
+        self.link.as_ref().map(|link| link.handle())
     }
 
     /// Whether the link is open.
@@ -156,7 +161,7 @@ impl Wire {
         match Link::open(&self.backend) {
             Ok(link) => {
                 tracing::info!("the network link is open again");
-                self.link = Some(link);
+                self.link = Some(Box::new(link));
                 self.set_offloads(self.offloads);
                 self.openings += 1;
                 self.reopen_at = None;
@@ -351,7 +356,7 @@ impl Wire {
     /// Closes the link if a packet was sent only in part. Otherwise the other end would take the next bytes for its
     /// rest.
     fn close_within_a_packet(&mut self) {
-        if self.link.as_ref().is_some_and(Link::is_within_a_packet) {
+        if self.link.as_ref().is_some_and(|link| link.is_within_a_packet()) {
             self.link = None;
             self.reopen_at = Some(Instant::now() + REOPEN_EVERY);
         }

@@ -27,6 +27,9 @@ pub struct Details {
     /// The services that share the VM, if this host runs it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<ServiceStatus>,
+    /// The guest's `--address` or its lease, if this host runs it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<std::net::Ipv4Addr>,
 }
 
 /// What keeps a host from shortening its machine log.

@@ -250,6 +250,12 @@ pub const MEASUREMENTS: &[Measurement] = &[
         run: net::loss::run,
     },
     Measurement {
+        name: net::lan::NAME,
+        about: "round trips and pauses at an address on the LAN, and through a bridge (only if named; needs root)",
+        by_name_only: true,
+        run: net::lan::run,
+    },
+    Measurement {
         name: net::encryption::NAME,
         about: "a protected server with TLS and in plain text (only if named; needs root and redis-server)",
         by_name_only: true,

@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command};
 use lockstep_cluster::launch_settings::{Card, Disk};
+use lockstep_cluster::spec::address::Address;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::host::exit_report::{ExitReport, scratch_log};
 use lockstep_hypervisor::host::pair::Start;
@@ -45,6 +46,9 @@ pub struct BackupArgs {
     /// addresses are those of the primary
     #[arg(long, value_name = "SPEC")]
     net: Option<Card>,
+    /// The --address with which the guest was booted. Its `parent=` may differ on this host
+    #[arg(long, value_name = "ADDRESS")]
+    address: Option<Address>,
     #[command(flatten)]
     publish: PublishArgs,
     /// Also write the packets that the guest's network card sends and receives on this host to this file, for Wireshark
@@ -105,7 +109,8 @@ pub fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn backup(args: BackupArgs) -> anyhow::Result<(ExitReport, ExitCode)> {
-    let of_options = || of_devices(args.root.clone(), args.disk.clone(), args.net.clone(), &args.publish);
+    let of_options =
+        || of_devices(args.root.clone(), args.disk.clone(), args.net.clone(), args.address.clone(), &args.publish);
     let launch = args.handed.launch_or(of_options)?;
     let keeping = args.pair.begin(disk_of(&launch), &args.keep, &args.name)?;
     let root = launch.guest.root_image().map(root_image::open).transpose()?;

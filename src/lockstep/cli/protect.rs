@@ -157,7 +157,7 @@ pub struct ProtectArgs {
     /// `program` (then the image's entry point runs), `entrypoint`, `env=NAME`, `env` (all variables), `workdir`,
     /// `user`, `hostname`, `stop-signal`, `health`, `volume=DIR`, `volume` (all), `tmpfs`, `strace`, `initrd`,
     /// `cpus`, `cpu`, `disk`, `net`, `publish`, `client-addresses`, `log-quorum`, `keep-last`, `primary`, `backup`,
-    /// `ulimit`, `sysctl`, `shm-size`, `read-only`, `avoid` or `require`.
+    /// `ulimit`, `sysctl`, `shm-size`, `read-only`, `address`, `avoid` or `require`.
     #[arg(long, value_name = "SETTING,…", value_delimiter = ',')]
     unset: Vec<Unset>,
     /// Boot the guest again after it has ended or was lost. You must be sure that none of its hosts still runs it
@@ -191,6 +191,10 @@ pub fn run(args: ProtectArgs) -> anyhow::Result<ExitCode> {
             "the VM's name must be 1 to {} bytes long, without `/`. It comes before the image",
             lockstep_arbiter::MAX_NAME
         );
+    }
+    if args.networks.is_given() && args.net.as_ref().is_some_and(|net| !net.starts_with("routed=")) {
+        note!("the argument '--network' cannot be used with '--net', unless that is routed=IP: use --address");
+        return Ok(ExitCode::from(super::USAGE));
     }
     let until = (!args.no_wait).then_some(Until::AsSpecified);
     let amending = args.amending()?;

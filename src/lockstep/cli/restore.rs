@@ -7,6 +7,7 @@ use anyhow::{Context, bail};
 use lockstep_arbiter::catalogue;
 use lockstep_arbiter::ensemble::despite_election;
 use lockstep_cluster::launch_settings::{Card, Disk, Launch};
+use lockstep_cluster::spec::address::Address;
 use lockstep_cluster::spec::protection;
 use lockstep_hypervisor::disk::open::Owner;
 use lockstep_hypervisor::execution::captures::When;
@@ -60,6 +61,9 @@ pub struct RestoreArgs {
     /// The link of the guest's network card: `user`, `tap=NAME` or `socket=PATH`. The addresses are those from before
     #[arg(long, value_name = "SPEC")]
     net: Option<Card>,
+    /// The --address with which the guest was booted. Its `parent=` may differ on this host
+    #[arg(long, value_name = "ADDRESS")]
+    address: Option<Address>,
     #[command(flatten)]
     publish: PublishArgs,
     /// Also write the packets that the guest's network card sends and receives to this file, for Wireshark (pcap)
@@ -96,7 +100,8 @@ pub struct RestoreArgs {
 
 /// Runs the host of a VM that is restored.
 pub fn run(args: RestoreArgs) -> anyhow::Result<ExitCode> {
-    let of_options = || of_devices(args.root.clone(), args.disk.clone(), args.net.clone(), &args.publish);
+    let of_options =
+        || of_devices(args.root.clone(), args.disk.clone(), args.net.clone(), args.address.clone(), &args.publish);
     let launch = args.handed.launch_or(of_options)?;
     let keeping = args.pair.begin(disk_of(&launch), &args.keep, &args.name)?;
     if let (Some(at), Some(name)) = (args.at, &args.copy) {

@@ -31,7 +31,12 @@ pub fn run(args: VmsArgs) -> anyhow::Result<ExitCode> {
     } else if health.vms.is_empty() {
         note!("no VMs are known to {}", args.cluster.arbiter);
     } else {
-        super::print(&format!("{}{}", assessed_vms_table(&seen.view, &seen.figures, &health), findings(&health)))?;
+        let addresses = String::from_iter(seen.addresses.iter().map(|(name, ip)| format!("{name}: at {ip}\n")));
+        super::print(&format!(
+            "{}{addresses}{}",
+            assessed_vms_table(&seen.view, &seen.figures, &health),
+            findings(&health)
+        ))?;
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -33,7 +33,7 @@ pub fn check<'a>(project: &Project, services: impl IntoIterator<Item = &'a Servi
         let name = &service.name;
         let checked = check_names(project, service).and(with_mounts(project, service));
         checked.and(check_limits(project, service)).with_context(|| format!("service `{name}`"))?;
-        for one in service.ports.iter().filter_map(|port| Some(published(port, port.published?))) {
+        for one in super::host_ports(service).filter_map(|port| Some(published(port, port.published?))) {
             if let Some((_, other)) = ports.iter().find(|(known, _)| known.collides_with(&one)) {
                 bail!("`{name}` publishes {one}, and so does `{other}`");
             }
@@ -106,7 +106,7 @@ fn least_record_bytes(project: &Project, vm: &str, members: &[&Service]) -> anyh
         for (network, aliases) in networks(project, service)? {
             joined.entry(network).or_default().extend(aliases);
         }
-        for port in &service.ports {
+        for port in super::host_ports(service) {
             publish.push(published(port, port.published.unwrap_or(FREE_PORTS.start)).to_string());
         }
     }

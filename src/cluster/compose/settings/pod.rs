@@ -62,7 +62,15 @@ fn container(project: &Project, member: &Settings, members: &[&Settings]) -> any
 
 /// A program without the settings that only a whole pod has.
 pub(super) fn contained(program: Program) -> Program {
-    Program { service: None, sees_clients: false, name_servers: Vec::new(), is_internal: false, ..program }
+    Program {
+        service: None,
+        sees_clients: false,
+        name_servers: Vec::new(),
+        is_internal: false,
+        address: None,
+        open_ports: Vec::new(),
+        ..program
+    }
 }
 
 /// Adds a container to a pod, which takes its variables.
@@ -82,6 +90,8 @@ fn inherit(container: &mut Container, member: &Settings, other: &Container, read
     let places =
         shares.iter().map(|share| share.directory.clone()).chain(program.tmpfs.iter().map(ToString::to_string));
     let taken = BTreeSet::from_iter(places.chain(program.volumes.iter().map(|files| files.mount().place().into())));
+    let is_new = |path: &&String| !taken.contains(*path) && !member.service.docker_sockets.contains(path);
+    program.docker_sockets.extend(other.program.docker_sockets.iter().filter(is_new).cloned());
     for share in other.shares.iter().filter(|share| !taken.contains(&share.directory)) {
         shares.push(Share { read_only: read_only || share.read_only, ..share.clone() });
     }
@@ -111,11 +121,13 @@ fn networks(project: &Project, members: &[&Settings]) -> Networks {
     all
 }
 
-/// A VM has one way out, and one list of name servers.
+/// A VM has one address, one way out, and one list of name servers.
 fn share_gateway(pod: &mut Program, members: &[&Settings]) {
     let connected = || members.iter().filter(|member| member.launch.card.is_some());
     let open = connected().find(|member| !member.launch.program.is_internal);
     let resolver = members.iter().find(|member| !member.service.dns.is_empty());
+    pod.address = members.iter().find_map(|member| member.service.address.clone());
+    pod.open_ports = members.iter().flat_map(|member| member.launch.program.open_ports.clone()).collect();
     pod.is_internal = open.is_none() && connected().next().is_some();
     pod.name_servers = resolver.map(|member| member.service.dns.clone()).unwrap_or_default();
     for Settings { service: Service { name, dns, .. }, launch, .. } in connected() {

@@ -300,6 +300,8 @@ impl<'a> OneOff<'a> {
             member.depends_on.values_mut().for_each(|dependency| dependency.condition = Condition::Started);
             (member.protection.vm, member.protection.avoid, member.network_of) = Default::default();
             member.restart = Restart::No;
+            // The address stays with the service's own VM.
+            (member.address, member.opens_all_ports) = Default::default();
             group.services.push(member.name.clone());
             project.services.insert(member.name.clone(), member);
         }

@@ -1,4 +1,4 @@
-//! Refuses what another VM has: a volume, a port or a routed address. And what an agent is too old for.
+//! Refuses what another VM has: a volume, a port or an address. And what an agent is too old for.
 
 use anyhow::{Context, bail, ensure};
 use lockstep_arbiter::uri::ArbiterUri;
@@ -7,7 +7,7 @@ use lockstep_store::catalogue::Known;
 use super::Request;
 use crate::operations::volumes::owners;
 use crate::scheduling::features;
-use crate::spec::{Card, LinkKind, Spec};
+use crate::spec::Spec;
 use crate::state::View;
 
 impl Request<'_> {
@@ -43,15 +43,19 @@ pub(super) fn check_releases(view: &View, spec: &Spec) -> anyhow::Result<()> {
     Ok(features::check_all(view, &features::needed_by(spec)?)?)
 }
 
-/// Refuses ports and a routed address that another VM has.
+/// Refuses ports and an address that another VM has.
 pub(super) fn check_network(view: &View, name: &str, spec: &Spec) -> anyhow::Result<()> {
     let others = view.vms.iter().filter(|(other, _)| *other != name);
     for (other, theirs) in others.filter_map(|(other, vm)| Some((other, &vm.spec.as_ref()?.is))) {
         if let Some(ports) = spec.ports().find(|ports| theirs.ports().any(|theirs| theirs.collides_with(ports))) {
             bail!("--publish {ports}: `{other}` has this port (lockstep protect {other} --unset publish)");
         }
-        if let link @ Some(LinkKind::Routed(address)) = spec.net.as_ref().map(Card::link) {
-            ensure!(theirs.net.as_ref().map(Card::link) != link, "`{other}` has the address {address}");
+        if let Some(address) = spec.fixed_address() {
+            let taken = [theirs.fixed_address(), theirs.at_next_boot().fixed_address()];
+            ensure!(!taken.contains(&Some(address)), "`{other}` has the address {address}");
+        }
+        if let Some(mac) = spec.address().and_then(|address| address.mac) {
+            ensure!(theirs.address().is_none_or(|theirs| theirs.mac != Some(mac)), "`{other}` has this MAC address");
         }
     }
     Ok(())

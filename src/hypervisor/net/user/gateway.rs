@@ -21,7 +21,7 @@ use super::packet::{self, Flow, ICMP, Ip, TCP, UDP};
 use super::peer::{Peer, Socket};
 use super::relay::{DESCRIPTORS, FLUSH_TIME, relay};
 use super::switch::{News, Plug, State};
-use super::{GATEWAY, GUEST, NAME_SERVERS, dhcp, names};
+use super::{GATEWAY, GUEST, HOST, NAME_SERVERS, dhcp, docker, names};
 
 /// The most connections at a time, of TCP and UDP together.
 const MOST: usize = 16384;
@@ -38,6 +38,17 @@ fn name_servers(text: &str) -> Vec<IpAddr> {
     text.lines().filter_map(address).collect()
 }
 
+/// This host's address on its default route, or else any that other machines reach too.
+fn host_address() -> Option<IpAddr> {
+    // This sends nothing. The address is reserved for documentation.
+    let socket = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+    let routed = socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).and_then(|()| socket.local_addr()).ok();
+    let all = nix::ifaddrs::getifaddrs().ok()?.filter_map(|entry| Some(entry.address?.as_sockaddr_in()?.ip().into()));
+    let is_public =
+        |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if !ip.is_loopback() && !ip.is_link_local() && !ip.is_unspecified());
+    routed.map(|own| own.ip()).into_iter().chain(all).find(is_public)
+}
+
 /// Where a connection to `remote` goes; `None`: it is refused. The host's loopback has its control ports, and
 /// link-local addresses give out a cloud machine's credentials.
 fn destination(remote: SocketAddrV4, outside: &Outside, resolv_conf: impl FnOnce() -> String) -> Option<SocketAddr> {
@@ -49,7 +60,11 @@ fn destination(remote: SocketAddrV4, outside: &Outside, resolv_conf: impl FnOnce
         let server = servers.get(index % servers.len().max(1)).copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
         return (remote.port() == DNS_PORT).then_some(SocketAddr::new(server, DNS_PORT));
     }
-    let is_special = matches!(ip.octets(), [0 | 127 | 224.., ..] | [169, 254, ..] | [198, 18, 0, 0..4]);
+    if ip == HOST {
+        return Some((host_address()?, remote.port()).into());
+    }
+    let is_special = matches!(ip.octets(), [0 | 127 | 224.., ..] | [169, 254, ..] | [198, 18, 0, 0..4])
+        || ip == *docker::ADDRESS.ip();
     (!is_special).then_some(remote.into())
 }
 
@@ -65,13 +80,14 @@ struct Session {
     open: BTreeSet<(u8, Flow)>,
     tasks: JoinSet<(u8, Flow)>,
     most: usize,
+    docker_api: Option<docker::Server>,
 }
 
 impl Session {
     fn new(guest: Ipv4Addr, mtu: u16, most: usize) -> std::io::Result<Self> {
         let peer = Peer::new(GATEWAY, guest, mtu)?;
         peer.with(|inner| inner.stack.stand_in_for_all_but(guest));
-        Ok(Session { peer, open: BTreeSet::new(), tasks: JoinSet::new(), most })
+        Ok(Session { peer, open: BTreeSet::new(), tasks: JoinSet::new(), most, docker_api: None })
     }
 
     /// Takes packets of the guest. Returns the answers to its questions about its neighbours and its own address.
@@ -109,9 +125,16 @@ impl Session {
         }
         let to = destination(flow.remote, outside, || std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
         let permit = DESCRIPTORS.clone().try_acquire_owned().ok().filter(|_| self.open.len() < self.most);
-        let (Some(to), Some(permit)) = (to, permit) else { return true };
+        let server = self.docker_api.clone().filter(|_| (ip.protocol, flow.remote) == (TCP, docker::ADDRESS));
+        let (Some(to), Some(permit)) = (to.or(server.as_ref().map(|_| flow.remote.into())), permit) else {
+            return true;
+        };
         let (peer, packet) = (self.peer.clone(), packet.to_vec());
-        let work = if ip.protocol == TCP {
+        let work = if let Some(serve) = server {
+            let Some(socket) = peer.connect(Protocol::Tcp, Some(flow.remote), flow.guest_port) else { return true };
+            peer.with(|inner| inner.receive(&packet));
+            serve(docker::Stream(socket))
+        } else if ip.protocol == TCP {
             task::any(connect(peer, flow, to, packet))
         } else {
             let Some(socket) = peer.connect(Protocol::Udp, Some(flow.remote), flow.guest_port) else { return true };
@@ -182,6 +205,7 @@ pub async fn run(plug: Plug, mut stop: watch::Receiver<()>) -> std::io::Result<(
         if current.is_some() && is_member(guest) {
             let _ = timeout(DIRECTORY_TIME, neighbours.wait_for(Option::is_some)).await;
         }
+        session.docker_api = plug.docker_api();
         let peer = session.peer.clone();
         let mut sending = pin!(async {
             loop {

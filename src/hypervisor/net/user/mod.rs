@@ -24,14 +24,19 @@
 //! | `advisor` | tells a member which neighbours are unreachable, or have ended |
 //! | `service` | the thread on which a VM's process runs its gateway, its router and its entry |
 //! | `peer`, `relay` | a stack that talks to the guest; copies between its sockets and those of the host |
+//! | `keep_alive` | passes the guest's keep-alive probes on |
+//! | `docker` | the connections from the guest's `docker.sock` |
 //! | `packet` | reads and writes headers |
 
 mod advisor;
 mod datagrams;
 mod dhcp;
+#[doc(hidden)]
+pub mod docker;
 pub mod entry;
 mod flows;
 mod gateway;
+mod keep_alive;
 pub mod membership;
 mod names;
 mod outside;
@@ -58,6 +63,9 @@ pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 /// These stand for the name servers of whichever host runs the guest.
 pub const NAME_SERVERS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(198, 18, 1, 1), Ipv4Addr::new(198, 18, 1, 2), Ipv4Addr::new(198, 18, 1, 3)];
+/// This stands for whichever host runs the guest: Docker's `host-gateway`.
+#[doc(hidden)]
+pub const HOST: Ipv4Addr = Ipv4Addr::new(198, 18, 1, 4);
 /// The first two bytes of an entry's address. The others are random.
 const ENTRIES: [u8; 2] = [198, 19];
 /// The MTU of the guest's card. No real link has to carry these packets, and each one costs time.
@@ -67,6 +75,11 @@ pub const MTU: u16 = 16384;
 pub fn search_domains() -> String {
     let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     names::search_domains(&text).iter().map(|domain| format!(" search={domain}")).collect()
+}
+
+/// The value after `name` among the settings of a guest's command line.
+pub(super) fn setting<'a>(command_line: &'a str, name: &str) -> Option<&'a str> {
+    command_line.split(' ').take_while(|word| *word != "--").find_map(|word| word.strip_prefix(name))
 }
 
 fn is_entry(address: Ipv4Addr) -> bool {

@@ -8,7 +8,7 @@ use lockstep_machine::machine::packets::{HEADER, Packets};
 use super::GATEWAY;
 
 /// The Ethernet address from which the guest gets all packets of the switch.
-pub const SWITCH_MAC: [u8; 6] = [0x52, 0x55, 198, 18, 0, 1];
+pub const SWITCH_MAC: [u8; 6] = lockstep_inet::lan::GATEWAY_HARDWARE;
 /// Where the IP header begins.
 pub const IP_AT: usize = HEADER + 14;
 

@@ -211,6 +211,11 @@ impl Socket {
         })
     }
 
+    /// Makes a call that does not wait.
+    pub fn with<T>(&self, action: impl FnOnce(&mut Stack, Id) -> T) -> T {
+        self.peer.with(|inner| action(&mut inner.stack, self.id))
+    }
+
     /// Closes it in order: the guest still gets what was sent. After the peer's [end](Peer::end), that may be only a
     /// part of the stream, so the reset stays.
     pub fn close(self) {

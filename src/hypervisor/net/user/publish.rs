@@ -131,6 +131,19 @@ impl Ports {
         Ports { ip, host: Some(host..=host), guest: guest..=guest, protocol }
     }
 
+    /// The address to which they are bound.
+    #[doc(hidden)]
+    pub fn ip(&self) -> Option<IpAddr> {
+        self.ip
+    }
+
+    /// Each port, with that of the guest. In place of any free port, it has the guest's number.
+    #[doc(hidden)]
+    pub fn pairs(&self) -> impl Iterator<Item = (Protocol, u16, u16)> {
+        let outer = self.host.clone().filter(|host| *host.start() != 0).unwrap_or(self.guest.clone());
+        outer.zip(self.guest.clone()).map(|(outer, guest)| (self.protocol, outer, guest))
+    }
+
     /// The same, with the guest's numbers if those of the host are not given.
     pub fn or_same_numbers(self) -> Self {
         if self.host.is_some() { self } else { self.with_same_numbers() }

@@ -16,10 +16,9 @@ use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
+use super::keep_alive;
 use super::peer::{Inner, Socket};
 
-/// Silence after which the host's kernel probes the other end. The guest's own probes end at the peer.
-const KEEP_ALIVE: Duration = Duration::from_secs(60);
 /// How long the last data of a guest may wait for their readers.
 pub const FLUSH_TIME: Duration = Duration::from_secs(5);
 
@@ -43,8 +42,16 @@ enum Broken {
 /// would pass a part of a stream off as the whole.
 pub async fn relay(socket: Socket, stream: TcpStream) {
     let resets = |resets: bool| setsockopt(&stream, sockopt::Linger, &linger { l_onoff: resets.into(), l_linger: 0 });
-    let prepared = stream.set_nodelay(true).and(lockstep_transport::keep_alive(&stream, KEEP_ALIVE));
-    if resets(true).is_ok() && prepared.is_ok() && both_ways(&socket, &stream).await.is_ok() {
+    let prepared = stream.set_nodelay(true).and(lockstep_transport::keep_alive(&stream, keep_alive::IDLE));
+    let copy = async || {
+        tokio::select! {
+            biased;
+            ended = both_ways(&socket, &stream) => ended,
+            never = keep_alive::forward_probes(&socket, &stream) => match never {},
+        }
+    };
+    let has_ended = resets(true).is_ok() && prepared.is_ok() && copy().await.is_ok();
+    if has_ended {
         let _ = resets(false);
         socket.close();
     }

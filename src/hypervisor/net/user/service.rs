@@ -2,7 +2,7 @@
 //! not wait.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use lockstep_machine::os::confinement::{ThreadKind, confine_thread};
 use lockstep_machine::os::task::Runtime;
@@ -20,6 +20,7 @@ use crate::net::port::{Port, lock};
 pub struct Service {
     listeners: Mutex<Vec<Listener>>,
     pub directory: Mutex<Option<Directory>>,
+    pub docker_api: OnceLock<super::docker::Server>,
     /// A change stops the thread, which then drops its receivers.
     stop: watch::Sender<()>,
 }

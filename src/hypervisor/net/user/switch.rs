@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bincode::{Decode, Encode};
+use lockstep_inet::Advice;
 use lockstep_machine::machine::packets::{HEADER, Offloads, Packets};
 use lockstep_machine::machine::snapshot::NicConfig;
 use tokio::sync::{Notify, watch};
@@ -91,6 +92,10 @@ struct Inner {
     abandoned: BTreeMap<Flow, u32>,
     /// The guest is a member of a network.
     is_member: bool,
+    /// It also has an address of its own, whose frames are for the link.
+    has_lan: bool,
+    /// It has yet to be told that this host has gone live.
+    has_moved: bool,
     outside: Arc<Outside>,
     /// The members' addresses to which it has sent something, live or in a replay.
     partners: BTreeSet<Ipv4Addr>,
@@ -100,7 +105,7 @@ struct Inner {
 
 /// The switch of a [`Port`].
 pub struct Switch {
-    /// There is no link, and the gateway gets all packets that no entry does.
+    /// The gateway gets all packets that neither an entry nor the LAN does.
     pub has_gateway: bool,
     inner: Mutex<Inner>,
     state: watch::Sender<State>,
@@ -128,12 +133,12 @@ impl Switch {
 
     /// Adopts the guest's card, and the addresses on its command line.
     pub fn configure(&self, card: NicConfig, command_line: &str) -> Result<(), NetError> {
-        let setting = |name: &str| {
-            command_line.split(' ').take_while(|word| *word != "--").find_map(|word| word.strip_prefix(name))
-        };
-        let fixed: Option<Ipv4Addr> = setting("ip=").and_then(|text| text.split('/').next()?.parse().ok());
+        let setting = |name| super::setting(command_line, name);
+        let has_lan = setting("inner=").is_some();
+        let fixed: Option<Ipv4Addr> =
+            setting("inner=").or(setting("ip=")).and_then(|text| text.split('/').next()?.parse().ok());
         // A real network may use the members' addresses too.
-        let is_member = fixed.is_some_and(is_member) && setting("gw=") == Some(&GATEWAY.to_string());
+        let is_member = fixed.is_some_and(is_member) && (has_lan || setting("gw=") == Some(&GATEWAY.to_string()));
         match (fixed == Some(GUEST) || is_member, self.has_gateway) {
             (true, false) => return Err(NetError::NeedsUser),
             (false, true) => return Err(NetError::NeedsLink),
@@ -142,7 +147,8 @@ impl Switch {
         let mut inner = lock(&self.inner);
         (inner.mac, inner.has_fixed_address, inner.is_member) = (card.mac, fixed.is_some(), is_member);
         inner.outside = Arc::new(Outside::of(command_line));
-        let lacks_route = fixed.is_some() && setting("gw=").is_none();
+        inner.has_lan = has_lan;
+        let lacks_route = fixed.is_some() && !has_lan && setting("gw=").is_none();
         self.change(|state| {
             (state.address, state.mtu, state.lacks_route) = (fixed.or(state.address), card.mtu, lacks_route)
         });
@@ -206,6 +212,7 @@ impl Switch {
         let inner = &mut *lock(&self.inner);
         if is_live && self.state.borrow().live.is_none() {
             inner.epoch += 1;
+            inner.has_moved = inner.has_lan;
             // Outgoing connections have ended with the gateway that had them. Entries get time to find this host.
             inner.abandoned = inner.flows.take(|remote| !is_entry(remote));
             inner.absent.values_mut().for_each(|since| *since = Instant::now());
@@ -215,6 +222,9 @@ impl Switch {
 
     /// Notes a packet of the guest. Returns the address of the plug that it is for; `None`: it is for the link.
     fn route(&self, inner: &mut Inner, packet: &[u8]) -> Option<Ipv4Addr> {
+        if inner.has_lan && packet[HEADER..HEADER + 6] != SWITCH_MAC {
+            return None;
+        }
         let Some(ip) = Ip::of(packet) else { return self.has_gateway.then_some(GATEWAY) };
         // No failover ends a connection between two members, so it is no flow to reset.
         if inner.is_member && is_member(ip.to) {
@@ -322,10 +332,13 @@ impl Switch {
         let _ = timeout(DRAIN_TIME, drained).await;
     }
 
-    /// The next resets for connections whose other end is gone.
+    /// The next resets for connections whose other end is gone. A guest on a LAN is first told that it has moved.
     fn resets(&self, now: Instant) -> Packets {
         let (inner, mut packets) = (&mut *lock(&self.inner), Packets::new());
         let State { live: Some(_), address: Some(guest), .. } = *self.state.borrow() else { return packets };
+        if std::mem::take(&mut inner.has_moved) {
+            packet::push_advice(&mut packets, guest, Advice::Check(Ipv4Addr::UNSPECIFIED));
+        }
         let gone: BTreeMap<_, _> = inner.absent.extract_if(.., |_, since| *since + ABSENCE <= now).collect();
         if !gone.is_empty() {
             inner.abandoned.append(&mut inner.flows.take(|remote| gone.contains_key(&remote)));
@@ -405,6 +418,11 @@ impl Plug {
     /// What else it may reach.
     pub(super) fn outside(&self) -> Arc<Outside> {
         lock(&self.port.switch.inner).outside.clone()
+    }
+
+    /// What answers at the guest's `docker.sock`, if it has one.
+    pub(super) fn docker_api(&self) -> Option<super::docker::Server> {
+        self.port.service.docker_api.get().filter(|_| self.outside().has_docker_socket).cloned()
     }
 
     /// The states for [`next`](Self::next).

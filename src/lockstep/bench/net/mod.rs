@@ -9,6 +9,7 @@
 pub mod clients;
 pub mod encryption;
 pub mod kills;
+pub(super) mod lan;
 pub mod loads;
 pub mod loss;
 pub mod redis;

@@ -22,7 +22,7 @@ const LACKING: [(&str, &str); 16] = [
     ("--mount --volumes-from --volume-driver", "use -v NAME:DIR, or -v /PATH:DIR:ro"),
     ("--init", "the program is the guest's first process: name an init of the image with --entrypoint"),
     ("--pids-limit --oom-kill-disable", "set limits in the entry script"),
-    ("--dns --ip --mac-address", "these are settings of --net"),
+    ("--dns --ip --mac-address", "these are settings of --net or --address"),
     ("--add-host --link", "put both VMs into a network (--network), or give the guest -v /PATH:/etc/hosts:ro"),
     ("-P --publish-all --expose", "name each port with -p"),
     ("-l --label --log-driver --log-opt --cidfile -a --attach", "it has nothing like it"),

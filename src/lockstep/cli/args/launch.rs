@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use lockstep_cluster::launch_settings::{Card, Disk, Guest, Launch, Network, Processor, Protection, Root};
+use lockstep_cluster::spec::address::Address;
 use lockstep_cluster::spec::program::Program;
 use lockstep_hypervisor::units;
 use lockstep_machine::machine::cpu::Cpu;
@@ -96,7 +97,7 @@ pub(in crate::cli) struct LaunchArgs {
     ///
     /// `offload=off`: no checksum and segmentation offloads. A backup can then use a socket although its primary uses a
     /// TAP device.
-    #[arg(long, value_name = "SPEC")]
+    #[arg(long, value_name = "SPEC", conflicts_with = "network")]
     net: Option<Card>,
     #[command(flatten)]
     publish: PublishArgs,
@@ -151,9 +152,9 @@ impl LaunchArgs {
     /// The same for a guest that goes on from a snapshot.
     pub fn launch_of_snapshot(&self) -> anyhow::Result<Launch> {
         let (program, root) = self.program_and_root()?;
-        // Its volumes and its root image must be named again, as they were at its boot.
+        // Its volumes, its address and its root image must be named again, as they were at its boot.
         let mut fixed = program.clone();
-        (fixed.volumes, fixed.is_container, fixed.host_files_in_root) = Default::default();
+        (fixed.volumes, fixed.address, fixed.is_container, fixed.host_files_in_root) = Default::default();
         let option = self.program.other_option().or(self.networks.is_member().then_some("network"));
         if let Some(option) = option.or(fixed.first_option()) {
             note!("warning: --{option} has no effect with --from: the snapshot has the program as it runs");
@@ -216,9 +217,11 @@ pub(in crate::cli) fn of_devices(
     root: Option<PathBuf>,
     disk: Option<Disk>,
     card: Option<Card>,
+    address: Option<Address>,
     publish: &PublishArgs,
 ) -> anyhow::Result<Launch> {
     let mut launch = Launch { disk, ..Launch::new(Guest::Booted { root }) };
+    launch.program.address = address;
     launch.connect("", Network { card, ports: publish.publish.clone(), ..Network::default() })?;
     Ok(launch)
 }

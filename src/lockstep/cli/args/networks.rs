@@ -20,7 +20,7 @@ fn choice(text: &str) -> Result<Choice, String> {
         "bridge" => return Ok(Choice::Bridge),
         "none" => return Ok(Choice::None),
         _ if text == "host" || text.starts_with("container:") => {
-            return Err("a guest has a network stack of its own: use bridge, none or the name of a network".into());
+            return Err("a guest has a network stack of its own: use bridge, none, a network, or --address dhcp".into());
         }
         _ if !text.contains('=') => (text, Vec::new()),
         _ => {
@@ -44,7 +44,7 @@ pub struct NetworkChoiceArgs {
     /// `name=NETWORK,alias=NAME` gives the VM another name in that network.
     ///
     /// `none`: give the IMAGE no network card. `bridge` is its default: the network without root, and without other VMs.
-    #[arg(long, value_name = "NETWORK", value_parser = choice, conflicts_with = "net")]
+    #[arg(long, value_name = "NETWORK", value_parser = choice)]
     #[arg(requires_if("none", IMAGE))]
     network: Vec<Choice>,
     /// Another name of the VM in its networks; may be given several times
@@ -54,6 +54,10 @@ pub struct NetworkChoiceArgs {
 }
 
 impl NetworkChoiceArgs {
+    pub(in crate::cli) fn is_given(&self) -> bool {
+        !self.network.is_empty()
+    }
+
     /// Whether the user wants no network card.
     pub fn is_offline(&self) -> bool {
         self.network.contains(&Choice::None)

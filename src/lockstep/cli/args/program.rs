@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use lockstep_cluster::spec::address::{Address, OpenPorts};
 use lockstep_cluster::spec::boot::{check_host_name, signal_number};
 use lockstep_cluster::spec::mounts::{Directory, FileAccess, WrittenMount};
 use lockstep_cluster::spec::program::{Program, Sysctl, Ulimit, Variable};
@@ -96,6 +97,26 @@ pub(in crate::cli) struct ProgramArgs {
     /// A client on the loopback of the computer that accepts it, as with `lockstep forward`, keeps such an address.
     #[arg(long)]
     client_addresses: bool,
+    /// Give the guest an address of its own on the hosts' LAN: `IP[/PREFIX]` or `dhcp`, then optional settings, separated
+    /// by commas. This needs root
+    ///
+    /// All connections through it survive a failover. Only the ports of --publish are open there, and the hosts'
+    /// firewalls do not apply. A port that is bound to this IP is open nowhere else.
+    ///
+    /// `parent=eth1`: the hosts' interface; by default that in the IP's subnet, or that of the default route.
+    ///
+    /// `gw=IP`: the router; by default the host's. `mac=02:…`: the Ethernet address.
+    ///
+    /// `routed`: for clouds and other networks that filter Ethernet addresses. The host that runs the guest is its
+    /// router (`lockstep agent --route-command`).
+    #[arg(long, value_name = "ADDRESS")]
+    address: Option<Address>,
+    /// Ports that are open at that address. Agents of other releases give this.
+    #[arg(long, hide = true)]
+    open_port: Vec<OpenPorts>,
+    /// All ports are open there.
+    #[arg(long, hide = true)]
+    all_ports: bool,
     /// The owner and the mode of a file of --volume. Agents of other releases give this for Compose.
     #[arg(long, hide = true)]
     file_access: Vec<FileAccess>,
@@ -120,6 +141,12 @@ pub(in crate::cli) struct ProgramArgs {
     /// All its networks are `internal`.
     #[arg(long, hide = true)]
     internal: bool,
+    /// One of its names for `host-gateway`.
+    #[arg(long, hide = true)]
+    host_gateway: Vec<String>,
+    /// A path at which it mounts `docker.sock`.
+    #[arg(long, hide = true)]
+    docker_socket: Vec<String>,
     /// A setting of one of several services.
     #[arg(long, hide = true)]
     pod: Vec<String>,
@@ -188,6 +215,11 @@ impl ProgramArgs {
             internal,
             pod,
             pod_started,
+            address,
+            open_port,
+            all_ports,
+            host_gateway,
+            docker_socket,
         } = self.clone();
         let mut program = Program::from_options(&Vec::from_iter(pod.iter().map(|setting| format!("--pod={setting}"))))?;
         program.env = [env_file::read(&env_file)?, env].concat();
@@ -219,6 +251,11 @@ impl ProgramArgs {
         program.name_servers = forward_dns;
         program.is_internal = internal;
         program.started = pod_started;
+        program.address = address;
+        program.open_ports = open_port;
+        program.opens_all_ports = all_ports;
+        program.host_aliases = host_gateway;
+        program.docker_sockets = docker_socket;
         Ok(program)
     }
 }

@@ -114,9 +114,11 @@ fn up(project: &Project, arbiter: Option<&ArbiterUri>, args: UpArgs) -> anyhow::
 
 fn table(all: &[Listed]) -> Table<6> {
     let mut table = Table::new(["NAME", "IMAGE", "SERVICE", "STATUS", "HOST", "PORTS"]);
-    for Listed { name, image, service, status, health, safe_mode, host, ports, .. } in all.iter().cloned() {
+    for Listed { name, image, service, status, health, safe_mode, host, mut ports, address, .. } in all.iter().cloned()
+    {
         let status = health.map_or_else(|| status.clone(), |health| format!("{status} ({health})"));
         let status = if safe_mode.is_some() { format!("{status}, safe mode") } else { status };
+        ports.extend(address.map(|ip| format!("at {ip}")));
         table.row([name, image, service, status, host.unwrap_or("-".into()), ports.join(", ")]);
     }
     table

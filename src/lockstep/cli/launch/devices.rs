@@ -52,7 +52,10 @@ pub fn open_link(net: &NetSpec, published: &[Ports], pcap: Option<&Path>) -> any
 
 /// The same for the card of a launch, whose guest has its Ethernet address already.
 pub fn open_port(launch: &Launch, pcap: Option<&Path>) -> anyhow::Result<Option<Arc<Port>>> {
-    launch.net()?.map(|net| open_link(&net, &launch.ports, pcap)).transpose()
+    let Some(net) = launch.net()? else { return Ok(None) };
+    let port = open_link(&net, &launch.ports, pcap)?;
+    launch.open_lan()?.into_iter().for_each(|lan| port.attach(lan));
+    Ok(Some(port))
 }
 
 /// The same for the VM `vm`, which boots.

@@ -120,6 +120,8 @@ impl PairArgs {
         let advice = format!("lockstep backup --name {vm} --arbiter {} --primary {}", self.arbiter, addresses[1]);
         if let (Some(port), Some(sessions)) = (&plugged.0, &sessions) {
             port.set_directory(lockstep_cluster::operations::networks::directory(vm, sessions.clone()));
+            #[cfg(feature = "arbiter")]
+            port.set_docker_api(lockstep_cluster::docker_api::server(vm, sessions.clone()));
         }
         let entry = sessions.map(|sessions| {
             let [control, channel] = addresses;

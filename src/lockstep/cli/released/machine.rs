@@ -67,7 +67,7 @@ impl MachineArgs {
 }
 
 fn with_card(net: &Option<NetSpec>, publish: &PublishArgs) -> anyhow::Result<Launch> {
-    of_devices(None, None, net.as_ref().map(|net| Card::of_net(net, Vec::new())).transpose()?, publish)
+    of_devices(None, None, net.as_ref().map(|net| Card::of_net(net, Vec::new())).transpose()?, None, publish)
 }
 
 #[doc(hidden)]

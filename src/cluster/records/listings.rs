@@ -1,0 +1,44 @@
+//! What the read-only Docker API shows of Compose's services. It is not in their specifications, so that a change of
+//! labels boots nothing, and the API never holds a secret.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use lockstep_arbiter::zookeeper::Sessions;
+use serde::{Deserialize, Serialize};
+
+use super::table::Table;
+
+/// One service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Listing {
+    pub project: String,
+    pub service: String,
+    /// The name that its container would have in Docker.
+    pub name: String,
+    pub image: String,
+    pub labels: BTreeMap<String, String>,
+    pub networks: BTreeSet<String>,
+    /// Each as `PORT[-PORT][/PROTOCOL]`.
+    pub ports: BTreeSet<String>,
+    pub has_health_check: bool,
+    /// Whether it mounts `docker.sock` itself.
+    pub has_socket: bool,
+}
+
+/// The services of one VM.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Row {
+    /// The `id` of its specification, which tells it from a later VM of its name.
+    pub id: Option<u32>,
+    /// When `up` has first seen it, in seconds since 1970.
+    pub created: u64,
+    pub services: Vec<Listing>,
+}
+
+/// All rows, by VM.
+pub(crate) fn table(sessions: &Arc<Sessions>) -> Table<String, Row> {
+    Table::open(sessions, "listings")
+}

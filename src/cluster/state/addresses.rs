@@ -1,0 +1,63 @@
+//! The VMs' own addresses. Only the replica that runs a VM knows its lease.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use lockstep_hypervisor::control::request;
+use lockstep_hypervisor::output::print;
+use tokio::time::{sleep, timeout};
+
+use super::replica_status::REPLICA_PATIENCE;
+use super::{View, Vm};
+use crate::spec::address::OpenPorts;
+use crate::spec::program::Program;
+
+/// How long a command waits for a lease.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+async fn of(vm: &Vm, timeout: Duration) -> Option<Ipv4Addr> {
+    match vm.spec.as_ref()?.is.address()?.ip {
+        Some(ip) => Some(ip),
+        None => request::details(&vm.runner()?.control, timeout).await.ok()?.1.address,
+    }
+}
+
+/// Those that are known, by VM.
+pub(crate) async fn ask(view: &View, timeout: Duration) -> BTreeMap<String, Ipv4Addr> {
+    let questions = view.vms.iter().map(async |(name, vm)| Some((name.clone(), of(vm, timeout).await?)));
+    futures_util::future::join_all(Vec::from_iter(questions)).await.into_iter().flatten().collect()
+}
+
+fn open_ports(program: &Program) -> String {
+    let whole = program
+        .containers
+        .iter()
+        .filter(|it| it.program.opens_all_ports)
+        .map(|it| format!("all ports of `{}`", it.name));
+    let whole = whole.chain(program.opens_all_ports.then(|| "all ports".into()));
+    let all = Vec::from_iter(whole.chain(program.open_ports.iter().map(OpenPorts::outer)));
+    if all.is_empty() { "no port".into() } else { all.join(", ") }
+}
+
+/// Tells the user the address of a VM that runs, and what is open there.
+pub(crate) async fn announce(name: &str, vm: &Vm) -> std::io::Result<()> {
+    let program = vm.runner().and(vm.spec.as_ref()).and_then(|spec| spec.is.guest.as_ref()?.program().ok());
+    let Some(program @ Program { address: Some(address), .. }) = &program else { return Ok(()) };
+    let lease = async {
+        loop {
+            match of(vm, REPLICA_PATIENCE).await {
+                Some(ip) => return ip,
+                None => sleep(POLL_INTERVAL).await,
+            }
+        }
+    };
+    let caution = if address.is_routed { "" } else { "; the hosts' firewalls do not apply there" };
+    let open = format!("with {} open{caution}", open_ports(program));
+    match timeout(LEASE_TIMEOUT, lease).await {
+        Ok(ip) => print(&format!("{name}: at {ip}, {open}\n"))?,
+        Err(_) => note!("warning: no DHCP server has answered `{name}` yet. It keeps asking for an address, {open}"),
+    }
+    Ok(())
+}
