@@ -1,6 +1,7 @@
 //! Which services share a VM, and whether their settings go together.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use crate::field::Field;
 use crate::{Condition, Group, Project, Protection, Service};
@@ -119,6 +120,17 @@ fn check(members: &[&Service], refuse: &impl Fn(&str, &str, String)) {
                 "x-lockstep",
                 format!("its address is `{own}`, but it shares a VM with `{first}`, which has `{address}`"),
             );
+        }
+    }
+    let mut open = BTreeMap::new();
+    for Service { name, address, ports, .. } in members {
+        let Some(address) = address else { continue };
+        let is_open = |ip: IpAddr| ip.is_unspecified() || address.ip.is_some_and(|own| own == ip);
+        for port in ports.iter().filter(|port| port.host_ip.is_none_or(is_open)) {
+            let outer = port.published.unwrap_or(port.target);
+            if open.insert((outer, port.is_udp), port.target).is_some_and(|other| other != port.target) {
+                refuse(name, "ports", format!("port {outer} of its address leads elsewhere already"));
+            }
         }
     }
     let (mut ports, mut sysctls) = (BTreeMap::new(), BTreeMap::new());

@@ -22,6 +22,13 @@ pub(crate) struct Subnet {
     pub gateway: Option<Ipv4Addr>,
 }
 
+impl Subnet {
+    /// As in Docker, the default is its first address.
+    fn router(&self) -> Ipv4Addr {
+        self.gateway.unwrap_or((self.network.to_bits() & !(u32::MAX >> self.prefix) | 1).into())
+    }
+}
+
 fn given<'a>(owner: &Field<'a>, key: &str) -> Option<Field<'a>> {
     owner.get(key).filter(|field| !is_empty(field))
 }
@@ -86,14 +93,14 @@ fn read_macvlan(network: &Field<'_>) -> Macvlan {
     macvlan
 }
 
-/// The address of a service with this entry in its `networks`.
-fn in_macvlan(macvlan: &Macvlan, entry: &Field<'_>) -> Address {
+/// The address of a service with this entry in its `networks`, and this IP in `x-lockstep`.
+fn in_macvlan(macvlan: &Macvlan, entry: &Field<'_>, own: Option<Ipv4Addr>) -> Address {
     let mut address = Address { parent: macvlan.parent.clone(), ..Address::default() };
     address.mac = parsed(given(entry, "mac_address").as_ref(), address::mac);
-    address.ip = parsed(given(entry, "ipv4_address").as_ref(), address::unicast);
+    address.ip = parsed(given(entry, "ipv4_address").as_ref(), address::unicast).or(own);
     if let Some(ip) = address.ip.filter(|_| !macvlan.subnets.is_empty()) {
         match macvlan.subnets.iter().find(|subnet| share_subnet(subnet.network, ip, subnet.prefix)) {
-            Some(subnet) => (address.prefix, address.gateway) = (Some(subnet.prefix), subnet.gateway),
+            Some(subnet) => (address.prefix, address.gateway) = (Some(subnet.prefix), Some(subnet.router())),
             None => entry.refuse(format!("{ip} is in no `subnet` of the network")),
         }
     }
@@ -116,7 +123,7 @@ fn of_networks(field: &Field<'_>, networks: &BTreeMap<String, Network>, service:
             continue;
         };
         let entry = entry.as_ref().unwrap_or(field);
-        if found.replace(in_macvlan(macvlan, entry)).is_some() {
+        if found.replace(in_macvlan(macvlan, entry, service.address.as_ref().and_then(|own| own.ip))).is_some() {
             entry.refuse("a service can be in only one `macvlan` network");
         }
     }
@@ -125,21 +132,24 @@ fn of_networks(field: &Field<'_>, networks: &BTreeMap<String, Network>, service:
 
 /// Gives a service its address. It has its networks and its ports already.
 pub(crate) fn read(field: &Field<'_>, service: &mut Service, networks: &BTreeMap<String, Network>) {
-    let (own, of_docker) =
-        (field.get("x-lockstep").and_then(|it| given(&it, "address")), of_networks(field, networks, service));
+    let own = field.get("x-lockstep").and_then(|it| given(&it, "address"));
+    service.address = parsed(own.as_ref(), str::parse);
+    let of_docker = of_networks(field, networks, service);
     service.opens_all_ports = of_docker.is_some();
-    service.address = parsed(own.as_ref(), str::parse).or(of_docker.clone());
+    service.address = service.address.take().or(of_docker.clone());
     let mac = given(field, "mac_address");
     let Some(address) = &mut service.address else {
         return mac
             .iter()
             .for_each(|mac| mac.refuse("it needs an address on the LAN (`x-lockstep.address`); remove it"));
     };
-    let Address { ip, parent, mac: of_network, .. } = of_docker.unwrap_or_default();
+    let Address { ip, prefix, gateway, parent, mac: of_network, .. } = of_docker.unwrap_or_default();
+    (address.prefix, address.gateway) = (address.prefix.or(prefix), address.gateway.or(gateway));
     address.mac = address.mac.or(of_network).or(parsed(mac.as_ref(), address::mac));
     address.parent = address.parent.take().or(parent);
     let mut joined = service.networks.keys().filter_map(|key| networks.get(key));
     match own {
+        Some(own) if address.is_routed && ip.is_some() => own.refuse("a routed address is in no `macvlan` network"),
         Some(own) if ip.is_some() && ip != address.ip => own.refuse("it contradicts `ipv4_address`"),
         Some(own) if joined.clone().all(|network| network.is_internal) => {
             own.refuse("the service needs a network of its own that is not `internal`")

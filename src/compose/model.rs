@@ -24,6 +24,9 @@ pub struct Project {
     pub services: BTreeMap<String, Service>,
     /// The services whose profiles are all inactive.
     pub disabled: BTreeSet<String>,
+    /// Those among them that have no replica instead. `up` removes their VMs.
+    #[doc(hidden)]
+    pub scaled_to_zero: BTreeSet<String>,
     /// The networks that enabled services use, by their keys in the file.
     pub networks: BTreeMap<String, Network>,
     /// The volumes that enabled services use, by their keys in the file.

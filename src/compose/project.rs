@@ -31,12 +31,18 @@ pub(crate) fn read(source: &Source, report: &Report) -> Result<Project, Problem>
         return Err(root.problem(format!("a project has at most {MAX_SERVICES} services")));
     }
     let active = active_profiles(source, files.variables.get("COMPOSE_PROFILES"), &declared, report);
-    let (enabled, disabled): (BTreeMap<_, _>, BTreeMap<_, _>) = declared.into_iter().partition(|(_, field)| {
+    let (mut enabled, mut disabled): (BTreeMap<_, _>, BTreeMap<_, _>) = declared.into_iter().partition(|(_, field)| {
         let profiles = profiles(field);
         profiles.is_empty() || active.contains("*") || !profiles.is_disjoint(&active)
     });
+    let mut scaled_to_zero = BTreeSet::new();
+    let is_named = |name: &str| source.services.iter().any(|named| named == name);
+    for (name, field) in enabled.extract_if(.., |name, field| service::is_scaled_to_zero(field) && !is_named(name)) {
+        scaled_to_zero.insert(name.to_owned());
+        disabled.insert(name, field);
+    }
     let (disabled_fields, disabled) = (&disabled, disabled.keys().map(|name| (*name).to_owned()).collect());
-    let names = Names { enabled: &enabled, disabled: &disabled };
+    let names = Names { enabled: &enabled, disabled: &disabled, scaled_to_zero: &scaled_to_zero };
 
     let defaults = protection::read(&root, Protection::default(), &names);
     let defaults_bytes = tree.get("x-lockstep").map_or(0, |node| node.bytes());
@@ -54,8 +60,17 @@ pub(crate) fn read(source: &Source, report: &Report) -> Result<Project, Problem>
     relations::read(&mut services, &names);
     check_together(&services, &enabled);
     let Resources { networks, volumes, .. } = resources;
-    let mut project =
-        Project { name, has_explicit_name, directory, services, disabled, networks, volumes, ..Project::default() };
+    let mut project = Project {
+        name,
+        has_explicit_name,
+        directory,
+        services,
+        disabled,
+        scaled_to_zero,
+        networks,
+        volumes,
+        ..Project::default()
+    };
     groups::read(&mut project, &enabled);
     Ok(project)
 }

@@ -9,6 +9,7 @@ use crate::{Condition, Dependency, Service, VolumesFrom};
 pub(crate) struct Names<'a> {
     pub enabled: &'a BTreeMap<&'a str, Field<'a>>,
     pub disabled: &'a BTreeSet<String>,
+    pub scaled_to_zero: &'a BTreeSet<String>,
 }
 
 impl Names<'_> {
@@ -24,7 +25,9 @@ impl Names<'_> {
     /// Whether a dependency is kept. An optional one on a disabled service is not.
     fn keeps(&self, name: &str, is_required: bool, user: &Field<'_>) -> bool {
         let is_enabled = self.is_enabled(name, user);
-        if is_enabled == Some(false) && is_required {
+        if self.scaled_to_zero.contains(name) && is_required {
+            user.refuse(format!("`{name}` has no replica"));
+        } else if is_enabled == Some(false) && is_required {
             user.refuse(format!(
                 "no profile of `{name}` is active; activate one, or depend on it with `required: false`"
             ));
@@ -90,7 +93,10 @@ fn depends_on(
             field.refuse(format!("`{name}` cannot become healthy, because its health check is disabled"));
         }
         let dependency = Dependency { condition, is_required, restarts: field.flag("restart") };
-        names.keeps(name, is_required, &field).then(|| (name.to_owned(), dependency))
+        // As in Docker, nobody waits for a service without replicas.
+        names
+            .keeps(name, is_required && !names.scaled_to_zero.contains(name), &field)
+            .then(|| (name.to_owned(), dependency))
     };
     service.map("depends_on").filter_map(dependency).collect()
 }

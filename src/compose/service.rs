@@ -82,13 +82,19 @@ fn check_replicas(service: &Field<'_>) {
     let replicas = service.section("deploy").and_then(|deploy| deploy.get("replicas"));
     for field in [service.get("scale"), replicas].into_iter().flatten() {
         match field.number::<u64>() {
-            Some(0) => field.refuse("a service is one VM; to leave it out, give it `profiles`"),
+            Some(0) => field.refuse("the command names this service, so it needs one replica"),
             Some(2..) => {
                 field.refuse("a service is one VM, which its backup protects; write a service for each replica")
             }
             Some(1) | None => {}
         }
     }
+}
+
+/// Whether it is to have no container.
+pub(crate) fn is_scaled_to_zero(service: &Field<'_>) -> bool {
+    let counts = [service.get("scale"), service.get("deploy").and_then(|deploy| deploy.get("replicas"))];
+    counts.iter().flatten().map(|count| count.node.text() == Some("0")).min().unwrap_or(false)
 }
 
 fn build(field: &Field<'_>) -> Option<Build> {

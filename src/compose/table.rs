@@ -85,7 +85,7 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         supported("mac_address", "that of its [address on the LAN](../guide/lan.md)"),
         supported("labels", "a proxy reads them through [`docker.sock`](#dockersock)"),
         supported("sysctls", "those that the guest has; a refusal lists them"),
-        supported("scale", "only 1"),
+        supported("scale", "1, or 0 to remove the service"),
         supported("profiles", "one must be active"),
         supported("extends", "starts from another service"),
         supported("deploy x-lockstep", "see their keys"),
@@ -168,7 +168,7 @@ pub(crate) const TABLE: &[(&[&str], &[Row])] = &[
         refused("ipv6_address link_local_ips driver_opts", NO_ADDRESSES),
     ]),
     (&["services.*.deploy"], &[
-        supported("replicas", "only 1"),
+        supported("replicas", "1, or 0 to remove the service"),
         supported("resources restart_policy", "see their keys"),
         only("mode", &["replicated"], "a service is one VM; remove it"),
         warning("endpoint_mode labels rollback_config update_config", "it is for Docker Swarm"),

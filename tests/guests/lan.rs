@@ -96,7 +96,8 @@ const CLOSED: Result<String, ErrorKind> = Err(ErrorKind::ConnectionRefused);
 #[test]
 fn only_the_published_ports_are_open_at_an_address() {
     let lan = Lan::new();
-    let options = "--address 10.9.0.50,mac=02:00:00:00:00:50 -p 8080:80 -p 127.0.0.1:8081:81 -p 10.9.0.50:5300:53/udp";
+    let options = "--address 10.9.0.50,mac=02:00:00:00:00:50 -p 8080:80 -p 127.0.0.1:8081:81 -p 10.9.0.50:5300:53/udp \
+                   -p 0.0.0.0:8082:80";
     let guest = python(options, SERVER);
     guest.hears("ready", |line| (line == "ready").then_some(())).unwrap();
     lan.device(|| {
@@ -106,6 +107,7 @@ fn only_the_published_ports_are_open_at_an_address() {
             assert!(answer.starts_with(&format!("80 {client}")), "{answer}");
             assert_eq!([80, 81, 82, 8081].map(|port| tcp(&format!("{address}:{port}"))), [CLOSED; 4]);
         }
+        assert_eq!([tcp("10.9.0.50:8082"), tcp(&format!("{ipv6}:8082"))], [Ok("80 10.9.0.1".into()), CLOSED]);
         for address in ["10.9.0.50", "10.9.0.255", "239.1.2.3"] {
             assert_eq!(udp(&format!("{address}:5300"), "10.9.0.50:5300").unwrap(), "53 10.9.0.1");
         }
@@ -128,6 +130,19 @@ fn only_the_published_ports_are_open_at_an_address() {
         ("dhcp,parent=lo", "no Ethernet interface"),
     ] {
         failed(busybox(address, "true"), why);
+    }
+}
+
+#[test]
+fn a_copy_does_not_take_the_address_of_its_original() {
+    let (_lan, directory) = (Lan::new(), tempfile::tempdir().unwrap());
+    let start = |words: &str| Process::lockstep("lockstep", None, words.split(' ')).unwrap();
+    let guest = start("run --detached --memory 272 --address 10.9.0.50 -p 7:7 -- busybox nc -ll -p 7 -e true");
+    let (control, snapshot) = (guest.control().unwrap(), directory.path().join("snapshot").display().to_string());
+    eventually("it answers", || tcp("10.9.0.50:7").ok());
+    start(&format!("snapshot {control} {snapshot}")).succeeds().unwrap();
+    for (address, why) in [("10.9.0.50", "is in use by"), ("10.9.0.51", "--address of its boot"), ("dhcp", "lease")] {
+        failed(start(&format!("run --from {snapshot} --address {address}")).output().unwrap(), why);
     }
 }
 
@@ -161,8 +176,11 @@ fn host_mode_opens_all_ports_of_one_service() {
     assert_eq!(user.gets("compose up -d").0.matches("nothing changes").count(), 2);
 
     let [open, _private] = ["0.0.0.0:70", "127.0.0.1:71"].map(|address| TcpListener::bind(address).unwrap());
-    assert_eq!(says(user, "web", "for port in 70 71; do nc outside $port -e true 2>&-; echo $?; done"), "0 1");
+    assert_eq!(says(user, "web", "for port in 70 71; do nc outside $port -e true 2>/dev/null; echo $?; done"), "0 1");
     assert_eq!(open.accept().unwrap().1.ip().to_string(), "10.9.0.11");
+
+    define(user, &[hub, db, "web: deploy: {replicas: 0}"]);
+    assert!(user.gets("compose up -d").0.contains("shop-web: removed"));
 }
 
 #[test]

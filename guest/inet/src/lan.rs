@@ -33,8 +33,8 @@ pub struct Settings {
     pub inner: Ipv4Addr,
     /// The MTU of the LAN. That of the card is for lockstep's networks.
     pub mtu: usize,
-    /// The ports that are open on the LAN, each with the port that it leads to.
-    pub ports: BTreeMap<(Protocol, u16), u16>,
+    /// The ports that are open on the LAN for IPv4 (true) or IPv6, each with the port that it leads to.
+    pub ports: BTreeMap<(Protocol, bool, u16), u16>,
     /// The host name for the DHCP server.
     pub name: Vec<u8>,
 }
@@ -156,7 +156,7 @@ impl Stack {
         let Some(lan) = self.ip.lan.as_mut().filter(|_| !is_inner(to.ip) && !to.ip.is_loopback()) else {
             return Some(to);
         };
-        let mapped = lan.settings.ports.get(&(protocol, to.port)).copied();
+        let mapped = lan.settings.ports.get(&(protocol, to.ip.is_ipv4(), to.port)).copied();
         // A port belongs to one container, so its sockets are all exposed, or none is.
         let mut sockets = self.ports.at(protocol, to.port).iter().map(|&id| &self.sockets[id]);
         let is_open = !crosses || sockets.any(|socket| socket.is_exposed || socket.remote == Some(from));
@@ -188,7 +188,9 @@ impl Stack {
             Hop::Broadcast | Hop::Multicast | Hop::Loopback => return own,
         };
         let outer = lan.flow((own, peer), now).unwrap_or(own);
-        if outer != own || !socket.is_exposed && lan.settings.ports.get(&(Protocol::Udp, own)) != Some(&own) {
+        if outer != own
+            || !socket.is_exposed && lan.settings.ports.get(&(Protocol::Udp, to.ip.is_ipv4(), own)) != Some(&own)
+        {
             lan.track((own, peer), outer, now);
         }
         outer

@@ -22,6 +22,7 @@
 //! | `input` | the standard input of a replica, which has its secrets |
 //! | [`process_table`] | the processes that the agent has started |
 //! | `images` | the root images of this host |
+//! | `lan` | says through which interfaces VMs can get their addresses |
 //! | `routes` | moves routed addresses to this host |
 //! | [`ingress`] | opens the published ports of all VMs on this host |
 //! | `presence` | publishes the host's record while the agent makes progress |
@@ -36,6 +37,7 @@ mod disk;
 mod images;
 pub mod ingress;
 mod input;
+mod lan;
 pub mod plug;
 mod presence;
 pub mod process_table;

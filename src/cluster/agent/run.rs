@@ -17,7 +17,6 @@ use lockstep_arbiter::zookeeper::value::Value;
 use lockstep_hypervisor::console_port::wire::Command;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::host::events::{self, Event};
-use lockstep_hypervisor::net::lan::Interface;
 use lockstep_hypervisor::output::wait::Wait;
 use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
 use lockstep_machine::os::task;
@@ -28,6 +27,7 @@ use tokio::time::Instant;
 
 use super::disk::Disk;
 use super::images::{Images, Root};
+use super::lan::Interfaces;
 use super::presence::Presence;
 use super::process_table::{ProcessTable, ProcessTableError, running_command};
 use super::reconciler::{Action, What, host_record, reconcile};
@@ -200,6 +200,7 @@ pub(super) struct Agent {
     images: Images,
     disk: Disk,
     routes: Routes,
+    interfaces: Interfaces,
     following: Following,
     views: watch::Receiver<ViewResult>,
     /// The host's record. It is published once no other agent uses the host's name.
@@ -253,6 +254,7 @@ impl Agent {
             processes,
             following,
             routes: Routes::default(),
+            interfaces: Interfaces::default(),
             disk,
             presence: None,
             prepared: false,
@@ -315,7 +317,7 @@ impl Agent {
             // Only a look shows that the uplink has failed.
             let is_calm = changed_at.elapsed() > CALM_AFTER
                 && self.settings.uplink.is_none()
-                && lan::wanted(&self.last_view).is_empty();
+                && lan::wanted(self.last_view.vms.values()).is_empty();
             tokio::select! {
                 changed = self.views.changed() => if changed.is_err() { return Ok(()) },
                 () = pulse.tick(if is_calm { CALM_LOOK_EVERY } else { LOOK_EVERY }) => {}
@@ -483,11 +485,7 @@ impl Agent {
         host.unreachable = self.processes.closed_ports().into_iter().chain(self.routes.failures()).collect();
         host.uplink = self.settings.uplink.as_deref().map(plug::has_carrier);
         host.labels = self.settings.host.labels.clone();
-        for (label, address) in lan::wanted(view) {
-            let found =
-                Interface::check_privileges().and_then(|()| Interface::find(address.ip, address.parent.as_deref()));
-            host.labels.insert(label, lan::value(found));
-        }
+        host.labels.extend(self.interfaces.labels(view, &self.processes.running()));
         host.labels.extend(self.disk.sickness().map(|sickness| (sick_disk::LABEL.into(), sickness.to_string())));
         if let Some(stage) = self.stage {
             host.labels.insert(shutdown::LABEL.into(), stage.as_str().into());

@@ -38,13 +38,13 @@ impl Stack<'_> {
         has_files && !self.project.services.contains_key(service)
     }
 
-    /// Whether this VM is an orphan that is to go. Warns of one that stays.
+    /// Whether this VM is an orphan that is to go, or is scaled to zero. Warns of an orphan that stays.
     pub(super) fn is_removed_orphan(&self, vm: &str, service: &str, removes_orphans: bool) -> bool {
         let is_orphan = self.is_left_out(service) && !self.project.disabled.contains(service);
         if is_orphan && !removes_orphans {
             note!("warning: the files no longer have the service of `{vm}`: --remove-orphans removes it");
         }
-        is_orphan && removes_orphans
+        is_orphan && removes_orphans || self.project.scaled_to_zero.contains(service)
     }
 
     pub(super) async fn stop_vm(&self, vm: &str, grace: Duration) -> anyhow::Result<()> {

@@ -38,8 +38,9 @@ impl Stack<'_> {
             all.extend(new.clone());
         };
         table.change(change).await?;
+        let before = rows.clone();
         change(&mut rows);
-        for (reader, project) in readers(&rows, &self.project.name).into_iter().filter(|_| !services.is_empty()) {
+        for (reader, project) in readers(&rows, &self.project.name).difference(&readers(&before, &self.project.name)) {
             note!("through its Docker socket, `{reader}` can read the labels of the project `{project}`");
         }
         Ok(())

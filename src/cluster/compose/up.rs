@@ -188,8 +188,9 @@ impl<'a> Plan<'a> {
         }
         self.record_stop_timeouts(&stack).await?;
         let created = self.create(&stack).await?;
-        let changes = |it: &&Settings| created.contains(&it.vm) || self.options.recreates != Some(false);
-        stack.update_listings(&Vec::from_iter(self.services.iter().filter(changes))).await?;
+        let changes = self.options.recreates != Some(false);
+        let is_current = |it: &&Settings| created.contains(&it.vm) || changes && self.options.skips_start;
+        stack.update_listings(&Vec::from_iter(self.services.iter().filter(is_current))).await?;
         if self.options.skips_start {
             return Ok(stack);
         }
@@ -206,15 +207,25 @@ impl<'a> Plan<'a> {
 
     async fn start_all(&self, stack: &Stack<'_>, pods: &[Pod<'_>], created: &BTreeSet<String>) -> anyhow::Result<()> {
         let (booted, names) = (Booted::default(), Vec::from_iter(self.services.iter().map(|it| &it.service.name)));
-        after_dependencies(self.project, &names, async |index| {
+        let started = Booted::default();
+        let result = after_dependencies(self.project, &names, async |index| {
             let (settings, is_new) = (&self.services[index], created.contains(&self.services[index].vm));
             if let Some(pod) = pods.iter().find(|pod| pod.settings.vm == settings.vm) {
-                return self.start_in_pod(stack, pod, settings.service, is_new, &booted).await;
+                self.start_in_pod(stack, pod, settings.service, is_new, &booted).await?;
+            } else {
+                stack.await_dependencies(settings.service, &self.wanted).await?;
+                self.start(stack, settings, is_new, &booted).await?;
             }
-            stack.await_dependencies(settings.service, &self.wanted).await?;
-            self.start(stack, settings, is_new, &booted).await
+            started.borrow_mut().insert(settings.service.name.clone());
+            Ok(())
         })
-        .await
+        .await;
+        // A VM that has gone back to its old version keeps its old labels.
+        let is_updated = |it: &&Settings| {
+            self.options.recreates != Some(false) && self.members(&it.vm).all(|name| started.borrow().contains(name))
+        };
+        let updated = Vec::from_iter(self.services.iter().filter(is_updated));
+        result.and(stack.update_listings(&updated).await)
     }
 
     /// A service that is not wanted starts only if it ran until a change booted its pod.
@@ -355,6 +366,10 @@ impl<'a> Plan<'a> {
                 (self.is_recreated(&self.services[index].service.name), &mut self.services[index]);
             if !settings.is_container() {
                 settings.keep_behaviour_of_0_4(stack, is_recreated).await?;
+                let Service { address, docker_sockets, host_aliases, .. } = settings.service;
+                if address.is_some() || !docker_sockets.is_empty() || !host_aliases.is_empty() {
+                    settings.request(Mode::Create)?.check_releases(&stack.managed)?;
+                }
             }
         }
         self.pods.clear();

@@ -26,6 +26,10 @@ fn default_mac(vm: &str, address: &Address) -> [u8; 6] {
     }
     let machine = || format!("{:?}{:?}", std::fs::read("/etc/machine-id").ok(), nix::unistd::gethostname().ok());
     let owner = roster::current().map_or_else(machine, |roster| roster.cluster.clone());
+    hashed_mac(&owner, vm)
+}
+
+pub(super) fn hashed_mac(owner: &str, vm: &str) -> [u8; 6] {
     let [a, b, c, d, e, ..] = xxh3_64(format!("{owner}/{vm}").as_bytes()).to_le_bytes();
     [0x56, a, b, c, d, e]
 }
@@ -55,10 +59,18 @@ impl Launch {
     /// Opens the devices for its address, if it has one.
     pub fn open_lan(&self) -> anyhow::Result<Option<Lan>> {
         let open = |address: &Address| match address.is_routed {
-            true => Lan::routed(device(address)?),
-            false => Lan::open(Interface::find(address.ip, address.parent.as_deref())?),
+            true => Lan::routed(address.ip, device(address)?),
+            false => Lan::open(address.ip, Interface::find(address.ip, address.parent.as_deref())?),
         };
         self.program.address.as_ref().map(open).transpose()
+    }
+
+    /// Fails if a guest that goes on from a snapshot could take its address from the original.
+    pub fn check_address_of_copy(&self) -> anyhow::Result<()> {
+        let Some(address) = self.program.address.as_ref().filter(|address| !address.is_routed) else { return Ok(()) };
+        let ip =
+            address.ip.context("the lease in a snapshot may be in use: write `--net user` in place of --address")?;
+        Interface::find(address.ip, address.parent.as_deref())?.check_free(ip)
     }
 
     /// Before the boot of `vm`: gives its card that address, and returns the kernel's other settings for it.

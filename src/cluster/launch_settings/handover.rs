@@ -54,7 +54,11 @@ impl Handover<'_> {
 
     /// The VM's own address. If it is routed, its parent is the TAP device.
     fn address(&self) -> Option<Address> {
-        let address = self.spec.address()?;
+        let mut address = self.spec.address()?;
+        if address.ip.is_none() && lockstep_transport::roster::current().is_none() {
+            // The default would depend on the host that boots it.
+            address.mac = address.mac.or(self.spec.id.map(|id| super::address::hashed_mac(&id.to_string(), self.vm)));
+        }
         Some(Address { parent: self.tap.map(String::from).or(address.parent), ..address })
     }
 

@@ -8,7 +8,7 @@ use lockstep_hypervisor::net::lan::{ALTERNATIVES, Interface};
 use crate::records::Host;
 use crate::spec::Spec;
 use crate::spec::address::Address;
-use crate::state::View;
+use crate::state::{View, Vm};
 
 const FAILURE: &str = "no: ";
 /// In place of the subnet, if the host has no address there.
@@ -23,9 +23,9 @@ fn label(Address { ip, parent, .. }: &Address) -> String {
     format!("lan-{}{parent}", ip.map_or("dhcp".into(), |ip| ip.to_string()))
 }
 
-/// The addresses that VMs have, or get at their next boots, by their labels.
-pub(crate) fn wanted(view: &View) -> BTreeMap<String, Address> {
-    let specs = view.vms.values().filter_map(|vm| Some(&vm.spec.as_ref()?.is));
+/// The addresses that these VMs have, or get at their next boots, by their labels.
+pub(crate) fn wanted<'a>(vms: impl Iterator<Item = &'a Vm>) -> BTreeMap<String, Address> {
+    let specs = vms.filter_map(|vm| Some(&vm.spec.as_ref()?.is));
     let all = specs.flat_map(|spec| [on_lan(spec), spec.next_boot.as_ref().and_then(|_| on_lan(&spec.at_next_boot()))]);
     all.flatten().map(|address| (label(&address), address)).collect()
 }

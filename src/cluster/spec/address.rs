@@ -13,6 +13,8 @@ use super::{Card, LinkKind, Spec};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OpenPorts {
     protocol: Protocol,
+    /// `4` or `6` after the protocol, if they are open for only that version of IP.
+    version: &'static str,
     port: u16,
     target: u16,
     count: u16,
@@ -22,14 +24,16 @@ impl OpenPorts {
     /// Those of these published ports. One that is bound to another address stays closed.
     pub fn of(address: &Address, published: &[Ports]) -> Vec<Self> {
         let is_open = |ports: &&Ports| ports.ip().is_none_or(|ip| ip.is_unspecified()) || is_only_at(address, ports);
-        let all = published.iter().filter(is_open).flat_map(Ports::pairs);
-        let mut all =
-            Vec::from_iter(all.map(|(protocol, port, target)| OpenPorts { protocol, port, target, count: 1 }));
+        let mut all = Vec::from_iter(published.iter().filter(is_open).flat_map(|ports| {
+            let version = ports.ip().map_or("", |ip| if ip.is_ipv4() { "4" } else { "6" });
+            ports.pairs().map(move |(protocol, port, target)| OpenPorts { protocol, version, port, target, count: 1 })
+        }));
         all.sort();
         all.dedup();
         all.dedup_by(|next, run| {
             let end = [run.port, run.target].map(|first| first.checked_add(run.count));
-            let continues = next.protocol == run.protocol && end == [next.port, next.target].map(Some);
+            let continues = (next.protocol, next.version) == (run.protocol, run.version)
+                && end == [next.port, next.target].map(Some);
             run.count += u16::from(continues);
             continues
         });
@@ -50,7 +54,7 @@ pub fn is_only_at(address: &Address, ports: &Ports) -> bool {
 
 impl fmt::Display for OpenPorts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}:{}", self.protocol, self.port, self.target, self.count)
+        write!(f, "{}{}:{}:{}:{}", self.protocol, self.version, self.port, self.target, self.count)
     }
 }
 
@@ -59,9 +63,12 @@ impl FromStr for OpenPorts {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (protocol, numbers) = text.split_once(':').unwrap_or_default();
-        let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|known| known.to_string() == protocol);
+        let version = ["4", "6"].into_iter().find(|version| protocol.ends_with(version)).unwrap_or_default();
+        let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|known| format!("{known}{version}") == protocol);
         match (protocol, &Vec::from_iter(numbers.split(':').map(str::parse))[..]) {
-            (Some(protocol), &[Ok(port), Ok(target), Ok(count)]) => Ok(OpenPorts { protocol, port, target, count }),
+            (Some(protocol), &[Ok(port), Ok(target), Ok(count)]) => {
+                Ok(OpenPorts { protocol, version, port, target, count })
+            }
             _ => Err("write PROTOCOL:PORT:TARGET:COUNT"),
         }
     }
@@ -97,7 +104,7 @@ mod tests {
             "8080:80 127.0.0.1:5432:5432 10.0.0.1:22:22 10.0.0.50:53:53/udp 7000-7002:9000-9002 7003:9003 443";
         let published = Vec::from_iter(written.split(' ').map(|text| text.parse().unwrap()));
         let open = OpenPorts::of(&"10.0.0.50".parse().unwrap(), &published);
-        let expected = ["tcp:443:443:1", "tcp:7000:9000:4", "tcp:8080:80:1", "udp:53:53:1"];
+        let expected = ["tcp:443:443:1", "tcp:7000:9000:4", "tcp:8080:80:1", "udp4:53:53:1"];
         assert_eq!(open, expected.map(|text| text.parse().unwrap()));
     }
 }

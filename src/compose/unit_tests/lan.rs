@@ -13,7 +13,7 @@ services:
   plain: *any
 networks:
   default: {ipam: {config: [subnet: 172.20.0.0/16]}, driver_opts: {}}
-  lan: {driver: macvlan, driver_opts: {parent: eth1}, ipam: {config: [{subnet: 10.0.0.0/24, gateway: 10.0.0.1}]}}
+  lan: {driver: macvlan, driver_opts: {parent: eth1}, ipam: {config: [{subnet: 10.0.0.0/24}]}}
 ";
 
 #[test]
@@ -37,4 +37,10 @@ fn a_macvlan_network_is_checked() {
     assert_refused(compose(&HOME.replace("10.0.0.6", "10.0.1.6")), "10.0.1.6 is in no `subnet`");
     assert_refused(compose(&HOME.replace("10.0.0.6", "10.0.0.1")), "is the gateway's address");
     assert_refused(compose(&HOME.replace("parent: eth1", "")), "needs its `parent`");
+}
+
+#[test]
+fn a_port_of_an_address_leads_to_one_service() {
+    let file = HOME.replace("labels:", "ports: ['10.0.0.5:1883:80'], labels:");
+    assert_refused(compose(&file), "port 1883 of its address leads elsewhere");
 }

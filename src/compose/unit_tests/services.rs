@@ -176,3 +176,11 @@ services:
         assert_eq!(read(&format!("{options}\n-- compose.yaml\n{file}")).unwrap().groups[0].services[0], "web");
     }
 }
+
+#[test]
+fn nobody_waits_for_a_service_without_replicas() {
+    let two = |keys| compose(&format!("services: {{a: {{image: x, {keys}}}, b: {{image: x, scale: 0}}}}"));
+    let project = two("depends_on: [b]").unwrap();
+    assert_eq!((project.services.len(), project.services["a"].depends_on.len()), (1, 0));
+    assert_refused(two("volumes_from: [b]"), "`b` has no replica");
+}

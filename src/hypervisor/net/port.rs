@@ -179,8 +179,11 @@ impl Port {
         if let Some(lan) = self.lan.get() {
             setting(&boot.command_line, "inner=").ok_or(NetError::NeedsUser)?;
             let fixed = setting(&boot.command_line, "ip=").and_then(|text| text.split('/').next()?.parse().ok());
+            if fixed != lan.fixed {
+                return Err(NetError::NeedsLink);
+            }
             let failure = |source| LinkError::Tap(TapError::Setup { name: "of --address".into(), source });
-            lan.adopt(card.mac, fixed).map_err(failure)?;
+            lan.adopt(card.mac).map_err(failure)?;
         }
         self.switch.configure(card, &boot.command_line)
     }

@@ -35,7 +35,9 @@ struct Home(Computers);
 impl Home {
     /// A cluster, with the guide's file on `you`.
     fn new(registry: &Registry) -> Self {
-        registry.push("eclipse-mosquitto:latest", &Image::mosquitto());
+        // The C library loads it when a bridge's thread ends.
+        let unwinder = Layer::default().of_host("/lib/x86_64-linux-gnu/libgcc_s.so.1".as_ref());
+        registry.push("eclipse-mosquitto:latest", &Image::mosquitto().with(unwinder.gzip()));
         let mut home = Home(Computers::cluster_in(Layout::Lan, &["a", "b", "c", "you"], 3));
         home.0.reach_registry("you", registry);
         let mut blocks = Page::read("docs/guide/lan.md").blocks.into_iter();

@@ -20,6 +20,8 @@ use crate::sched;
 /// Where the host serves it.
 pub const API: Endpoint = Endpoint { ip: IpAddr::V4(Ipv4Addr::new(198, 18, 1, 5)), port: 2375 };
 const BACKLOG: usize = 128;
+/// A host that has only just joined does not know an idle stream of events, so it could not reset that at a failover.
+const KEEP_IDLE_S: u16 = 10;
 
 type Socket = Rc<dyn Protocol>;
 
@@ -69,7 +71,7 @@ fn copy(from: &Socket, to: &Socket, buffer: &mut [u8]) -> Answer<()> {
 
 impl Relay {
     fn open(client: Socket) -> Option<Self> {
-        let server = internet::open(stream(AF_INET)).ok()?;
+        let server = internet::open_with_keep_alive(stream(AF_INET), KEEP_IDLE_S).ok()?;
         let is_connecting = server.connect(&Destination::Internet(API)) == Err(EINPROGRESS);
         is_connecting.then_some(Relay { client, server, is_half_closed: false })
     }

@@ -44,21 +44,20 @@ fn values(args: &Args, name: &'static str) -> impl Iterator<Item = &'static str>
     settings.filter_map(move |word| word.strip_prefix(name))
 }
 
-/// Reads `inner=`, `lan_mtu=`, `lan_name=` and any number of `open=PROTOCOL:PORT:TARGET:COUNT`.
+/// Reads `inner=`, `lan_mtu=`, `lan_name=` and any number of `open=PROTOCOL[4|6]:PORT:TARGET:COUNT`.
 fn lan_settings(args: &Args) -> Option<lan::Settings> {
-    let ports = values(args, "open=").filter_map(|range| {
-        let [protocol, numbers @ ..] = fields::<4>(range.as_bytes());
+    let mut ports = alloc::collections::BTreeMap::new();
+    for range in values(args, "open=") {
+        let [name, numbers @ ..] = fields::<4>(range.as_bytes());
         let [port, target, count] = numbers.map(parse::<u16>);
-        let protocol = if protocol == b"udp" { Protocol::Udp } else { Protocol::Tcp };
-        Some((port?..=u16::MAX).map(move |port| (protocol, port)).zip(target?..=u16::MAX).take(count?.into()))
-    });
+        let protocol = if name.starts_with(b"udp") { Protocol::Udp } else { Protocol::Tcp };
+        for is_v4 in [true, false].into_iter().filter(|&is_v4| !name.ends_with(if is_v4 { b"6" } else { b"4" })) {
+            let outer = (port?..=u16::MAX).map(|port| (protocol, is_v4, port));
+            ports.extend(outer.zip(target?..=u16::MAX).take(count?.into()));
+        }
+    }
     let [inner, mtu, name] = ["inner=", "lan_mtu=", "lan_name="].map(|name| values(args, name).next());
-    Some(lan::Settings {
-        inner: inner?.parse().ok()?,
-        mtu: mtu?.parse().ok()?,
-        ports: ports.flatten().collect(),
-        name: name?.into(),
-    })
+    Some(lan::Settings { inner: inner?.parse().ok()?, mtu: mtu?.parse().ok()?, ports, name: name?.into() })
 }
 
 impl Settings {

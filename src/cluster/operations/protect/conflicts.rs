@@ -52,7 +52,11 @@ pub(super) fn check_network(view: &View, name: &str, spec: &Spec) -> anyhow::Res
         }
         if let Some(address) = spec.fixed_address() {
             let taken = [theirs.fixed_address(), theirs.at_next_boot().fixed_address()];
-            ensure!(!taken.contains(&Some(address)), "`{other}` has the address {address}");
+            let setting = if theirs.address().is_none() && taken[0].is_some() { "net" } else { "address" };
+            ensure!(
+                !taken.contains(&Some(address)),
+                "`{other}` has the address {address} (lockstep update {other} --unset {setting})"
+            );
         }
         if let Some(mac) = spec.address().and_then(|address| address.mac) {
             ensure!(theirs.address().is_none_or(|theirs| theirs.mac != Some(mac)), "`{other}` has this MAC address");

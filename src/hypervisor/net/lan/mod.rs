@@ -48,6 +48,8 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The devices behind a guest's address.
 pub struct Lan {
+    /// `None`: the address comes from DHCP.
+    pub(super) fixed: Option<Ipv4Addr>,
     /// `None`: the address is routed.
     uplink: Option<(Interface, PacketSocket)>,
     tap: Tap,
@@ -73,35 +75,40 @@ fn any_readable<'a>(files: impl Iterator<Item = BorrowedFd<'a>>) -> io::Result<F
 
 impl Lan {
     /// Attaches to an interface of this host. This needs root.
-    pub fn open(interface: Interface) -> anyhow::Result<Self> {
+    pub fn open(fixed: Option<Ipv4Addr>, interface: Interface) -> anyhow::Result<Self> {
         interface.check_foreign_frames()?;
         let socket = PacketSocket::open(&interface.name)?;
         let tap_name = format!("lslan{}", std::process::id());
         let tap = Tap::attach(&tap_name)?;
         host_route::set_up(&tap_name, &interface).with_context(|| format!("cannot set up the device {tap_name}"))?;
-        Self::new(Some((interface, socket)), tap, tap_name)
+        Self::new(fixed, Some((interface, socket)), tap, tap_name)
     }
 
     /// Attaches to the TAP device of a routed address.
-    pub fn routed(device: &str) -> anyhow::Result<Self> {
-        Self::new(None, Tap::open(device)?, device.into())
+    pub fn routed(fixed: Option<Ipv4Addr>, device: &str) -> anyhow::Result<Self> {
+        Self::new(fixed, None, Tap::open(device)?, device.into())
     }
 
-    fn new(uplink: Option<(Interface, PacketSocket)>, tap: Tap, tap_name: String) -> anyhow::Result<Self> {
+    fn new(
+        fixed: Option<Ipv4Addr>,
+        uplink: Option<(Interface, PacketSocket)>,
+        tap: Tap,
+        tap_name: String,
+    ) -> anyhow::Result<Self> {
         // Only lockstep's own kernel has such an address, and it takes all offloads.
         tap.set_offloads(Offloads { guest_csum: true, guest_tso4: true })?;
         let readiness =
             any_readable(uplink.iter().map(|(_, socket)| socket.as_fd()).chain([tap.file().as_fd()]))?.into();
         let (filter, maintenance) = Default::default();
-        Ok(Lan { uplink, tap, tap_name, readiness, filter, maintenance })
+        Ok(Lan { fixed, uplink, tap, tap_name, readiness, filter, maintenance })
     }
 
-    /// Begins to pass the frames of this guest. `fixed`: its address, unless that comes from DHCP.
-    pub(super) fn adopt(&self, mac: [u8; 6], fixed: Option<Ipv4Addr>) -> io::Result<()> {
+    /// Begins to pass the frames of this guest.
+    pub(super) fn adopt(&self, mac: [u8; 6]) -> io::Result<()> {
         let mut filter = lock(&self.filter);
         if filter.as_ref().is_none_or(|filter| filter.mac != mac) {
             self.uplink.iter().try_for_each(|(_, socket)| socket.listen_as(mac))?;
-            *filter = Some(Filter::new(mac, fixed));
+            *filter = Some(Filter::new(mac, self.fixed));
         }
         Ok(())
     }

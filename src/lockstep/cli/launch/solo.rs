@@ -144,6 +144,7 @@ pub(in crate::cli) fn begin(
         }
         return Ok((AnyMachine::create(&boot, tracking)?, From::default()));
     };
+    vm.launch.check_address_of_copy()?;
     let in_file = || file.display().to_string();
     vm.launch.guest.root_image().map(root_image::open).transpose()?;
     let mut reader = LogReader::open(file)?;

@@ -86,6 +86,17 @@ type Begun = (Envelope, Vec<u8>);
 
 /// A new socket.
 pub fn open(class: Class) -> Answer<Rc<dyn Protocol>> {
+    Ok(create(class)?)
+}
+
+/// One that probes its peer after this many seconds of silence.
+pub(super) fn open_with_keep_alive(class: Class, idle_s: u16) -> Answer<Rc<dyn Protocol>> {
+    let socket = create(class)?;
+    inspect(|stack| stack.set_options(socket.id, |options| (options.keep_alive, options.keep_idle_s) = (true, idle_s)));
+    Ok(socket)
+}
+
+fn create(class: Class) -> Answer<Rc<Internet>> {
     let v6 = class.family == AF_INET6;
     let icmp = if v6 { SOL_ICMPV6 } else { ICMP };
     let (protocol, number) = match (class.kind, class.protocol) {
