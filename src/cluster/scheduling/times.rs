@@ -20,6 +20,10 @@ pub const PATIENCE_NS: u64 = 3_000_000_000;
 /// from a slow disk.
 const PATIENCE_PER_MIB_NS: u64 = 30_000_000;
 
+/// What each MiB of a large root image adds. Every replica reads its image first, and its host may have to fetch that.
+const IMAGE_PATIENCE_PER_MIB_NS: u64 = 20_000_000;
+const LARGE_IMAGE_MIB: u64 = 256;
+
 /// How many transfers to a host may fail.
 pub const MAX_FAILED_TRANSFERS: u32 = 3;
 
@@ -72,8 +76,8 @@ struct Placed {
     /// The stage at the last look.
     stage: Stage,
     failed_transfers: u32,
-    /// How long a boot may make no progress. `None`: the VM has run.
-    boot_patience_ns: Option<u64>,
+    /// The time limit for the next progress.
+    patience_ns: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,11 +140,17 @@ fn may_be_saving(vm: &Vm) -> bool {
         && vm.sides.iter().any(|replica| replica.role == Role::Retired)
 }
 
+fn patience_ns(vm: &Vm) -> u64 {
+    let specified = vm.spec.as_ref().and_then(|spec| Some(spec.is.guest.as_ref()?.image.as_ref()?.id));
+    let mib = specified.or_else(|| vm.runner()?.image).map_or(0, |image| image.bytes >> 20);
+    mib.saturating_sub(LARGE_IMAGE_MIB).saturating_mul(IMAGE_PATIENCE_PER_MIB_NS).saturating_add(PATIENCE_NS)
+}
+
 fn boot_patience_ns(vm: &Vm) -> u64 {
     let guest = vm.spec.as_ref().and_then(|spec| spec.is.guest.as_ref());
     let stock = guest.filter(|guest| guest.is_stock());
     let bytes = stock.and_then(|guest| guest.image.as_ref()).map_or(0, |image| image.id.bytes.min(MAX_FILE_BYTES));
-    PATIENCE_NS + (bytes >> 20) * PATIENCE_PER_MIB_NS
+    patience_ns(vm).max(PATIENCE_NS + (bytes >> 20) * PATIENCE_PER_MIB_NS)
 }
 
 fn stage(vm: &Vm) -> Stage {
@@ -173,7 +183,7 @@ impl Times {
                 since_ns: now_ns,
                 stage,
                 failed_transfers: 0,
-                boot_patience_ns: Some(boot_patience_ns(vm)),
+                patience_ns: boot_patience_ns(vm),
             };
             let placed = self.placed.entry(name.clone()).or_insert_with(fresh);
             if placed.number != placement.number {
@@ -185,7 +195,9 @@ impl Times {
                 placed.since_ns = now_ns;
             }
             placed.stage = stage;
-            placed.boot_patience_ns.take_if(|_| vm.runner().is_some());
+            if vm.runner().is_some() {
+                placed.patience_ns = patience_ns(vm);
+            }
             for entry in &placement.out {
                 let key = (name.clone(), entry.host.clone());
                 let since =
@@ -235,8 +247,7 @@ impl Times {
     pub fn is_late(&self, vm: &str) -> bool {
         self.placed.get(vm).is_some_and(|placed| {
             placed.failed_transfers >= MAX_FAILED_TRANSFERS
-                || (placed.stage != Stage::Settled
-                    && self.long(Some(&placed.since_ns), placed.boot_patience_ns.unwrap_or(PATIENCE_NS)))
+                || (placed.stage != Stage::Settled && self.long(Some(&placed.since_ns), placed.patience_ns))
         })
     }
 
@@ -308,9 +319,11 @@ mod tests {
     use crate::state::Versioned;
 
     #[test]
-    fn only_a_large_stock_kernel_gets_more_time_to_start() {
-        for (option, is_late_after_10_s) in [("--kernel=/vmlinuz", false), ("--container", true)] {
-            let image = Some(Image { id: RootId { bytes: 500 << 20, digest: 0 }, origin: None, is_file: false });
+    fn a_large_kernel_or_image_gets_more_time_to_start() {
+        for (option, mib, is_late_after_10_s) in
+            [("--kernel=/vmlinuz", 500, false), ("--container", 500, true), ("--container", 1000, false)]
+        {
+            let image = Some(Image { id: RootId { bytes: mib << 20, digest: 0 }, origin: None, is_file: false });
             let guest = Some(Guest { image, options: vec![option.into()], ..Guest::default() });
             let spec = Some(Versioned { is: Spec { guest, ..Spec::default() }, version: 0 });
             let (mut view, mut times) = (View::default(), Times::default());
