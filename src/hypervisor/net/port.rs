@@ -275,8 +275,8 @@ impl Port {
     }
 
     /// This host runs the machine now: it announces the guest's address and receives packets. Packets that arrived
-    /// earlier are discarded. Packets that the replayed guest has sent are sent again, unless they are known to have
-    /// [left](Self::left) the primary.
+    /// earlier are discarded, except recent TCP segments from a LAN. Packets that the replayed guest has sent are sent
+    /// again, unless they are known to have [left](Self::left) the primary.
     pub fn go_live(&self, protection: Protection) {
         let mut wire = self.wire();
         wire.discard();
@@ -288,6 +288,7 @@ impl Port {
         }
         self.switch.set_live(true);
         self.lan.get().inspect(|lan| lan.has_changed());
+        wire.deliver_flooded(self);
         wire.begin_to_announce(self);
         self.send(&mut wire);
         drop(wire);

@@ -8,6 +8,7 @@ use lockstep_machine::os::clock::{boot_clock_ns, wall_clock_ns};
 use tokio::time::Instant;
 
 use super::NetError;
+use super::lan::flooded::Flooded;
 use super::link::{Handle, Link, LinkError, Medium, Sent};
 use super::pcap::Capture;
 use super::port::Port;
@@ -63,6 +64,8 @@ pub(super) struct Wire {
     pub openings: u64,
     reopen_at: Option<Instant>,
     incoming: Packets,
+    /// Only a LAN has them.
+    flooded: Option<Flooded>,
     leaving: Option<Leaving>,
     /// The offloads that the guest accepts for received frames.
     offloads: Offloads,
@@ -85,6 +88,7 @@ impl Wire {
             openings: 1,
             reopen_at: None,
             incoming: Packets::new(),
+            flooded: None,
             leaving: None,
             offloads: Offloads::default(),
             full: false,
@@ -98,7 +102,7 @@ impl Wire {
 
     /// Gives user-mode networking a link too.
     pub fn attach(&mut self, link: Box<dyn Medium>) {
-        self.link = Some(link);
+        (self.link, self.flooded) = (Some(link), Some(Flooded::default()));
     }
 
     /// Whether the link supports checksum and segmentation offloads.
@@ -225,7 +229,21 @@ impl Wire {
                 Turn::Empty
             }
         };
+        if let Some(flooded) = &mut self.flooded
+            && !port.state().live
+        {
+            flooded.keep(&self.incoming, boot_clock_ns());
+        }
         (turn, Self::deliver(port, &mut self.incoming, &self.capture))
+    }
+
+    /// Gives the guest what this host has overheard before it went live.
+    pub fn deliver_flooded(&mut self, port: &Port) {
+        let Some(flooded) = &mut self.flooded else { return };
+        flooded.take(&mut self.incoming, boot_clock_ns());
+        if Self::deliver(port, &mut self.incoming, &self.capture) {
+            port.to_remind.notify_one();
+        }
     }
 
     /// Queues `packets` for the guest, which leaves them empty. Returns whether the guest must be reminded later.

@@ -14,9 +14,11 @@
 //! | `packet_socket` | sends and receives there, with the guest's Ethernet address |
 //! | `probe` | asks the LAN whether it carries such frames, and whether an address is free |
 //! | `filter` | which frames may pass |
+//! | `flooded` | keeps the segments that reach a backup just before its takeover |
 //! | `host_route` | lets the live host reach its own guest |
 
 mod filter;
+pub(super) mod flooded;
 mod host_route;
 mod interface;
 mod packet_socket;

@@ -72,17 +72,25 @@ async fn one(site: &Site, is_forwarded: bool) -> anyhow::Result<Vec<f64>> {
         Some(forward) => forward.address("is at")?.parse()?,
         None => SERVER,
     };
-    pauses(&pair, server, Signal::SIGKILL).await.with_context(|| pair.said())
+    let kill = || {
+        pair.primary.signal(Signal::SIGKILL);
+        Ok(())
+    };
+    pauses(&pair, server, kill).await.with_context(|| pair.said())
 }
 
-/// The same for a pair that runs, whose primary gets this signal.
-pub(super) async fn pauses(pair: &Pair, server: SocketAddr, signal: Signal) -> anyhow::Result<Vec<f64>> {
+/// The same for a pair that runs, whose primary is ended by `fail`.
+pub(super) async fn pauses(
+    pair: &Pair,
+    server: SocketAddr,
+    fail: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<Vec<f64>> {
     let mut counting = Counting::begin(server, CLIENTS);
     ensure!(soon("answers before the kill", counting.wait_for(ANSWERS)).await?, "all clients gave up before the kill");
     // A random phase between ticks, heartbeats and digests.
     pause(Duration::from_micros(getrandom::u64()? % 40_000)).await;
     let killed = Instant::now();
-    pair.primary.signal(signal);
+    fail()?;
     pair.backup.taken_over().await?;
     let live = Instant::now();
     let resumed = soon("answers after the kill", counting.wait_for(ANSWERS)).await;

@@ -11,7 +11,7 @@ use crate::bench::report::{Row, Target};
 use crate::bench::statistics::{largest, median};
 use crate::testbed::pair::{Host, Vm, hear, words};
 use crate::testbed::process;
-use crate::testbed::site::{GUEST, SERVER, Site, Visit, guests_address};
+use crate::testbed::site::{Cable, GUEST, SERVER, Site, Visit, guests_address};
 
 pub const NAME: &str = "net-lan";
 
@@ -30,32 +30,37 @@ fn on_lan(site: &Site) -> anyhow::Result<Vm> {
 }
 
 /// The median round trip in microseconds, and the clients' pauses in milliseconds.
-fn sample(bench: &Bench, is_on_lan: bool) -> anyhow::Result<(f64, Vec<f64>)> {
+fn sample(bench: &Bench, is_on_lan: bool, loses_link: bool) -> anyhow::Result<(f64, Vec<f64>)> {
     let site = Site::new(2, 0)?;
     let _visit = Visit::to(&site.client())?;
     let mut vm = if is_on_lan { on_lan(&site)? } else { Vm::on(&site, REDIS)? };
     vm.boots.splice(0..0, words(&format!("--timeout {TIMEOUT_MS}ms")));
     let pair = vm.pair()?;
+    let fail = || {
+        pair.primary.signal(Signal::SIGSTOP);
+        if loses_link { site.cut(Cable::Guests(0)) } else { Ok(()) }
+    };
     let measure = async {
         hear(&mut pair.console().await?, READY).await?;
         pair.primary.protected().await?;
         let round_trip = median(&loads::round_trips(bench.size(500, 2000))?);
-        anyhow::Ok((round_trip, kills::pauses(&pair, SERVER, Signal::SIGSTOP).await?))
+        anyhow::Ok((round_trip, kills::pauses(&pair, SERVER, fail).await?))
     };
     bench.block_on(measure).with_context(|| pair.said())
 }
 
 pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
-    let (samples, mut round_trips, mut pauses) = (bench.size(3, 9), [vec![], vec![]], [vec![], vec![]]);
+    let (samples, mut round_trips, mut pauses) =
+        (bench.size(3, 9), [const { Vec::new() }; 3], [const { Vec::new() }; 3]);
     for number in 1..=samples {
         bench.say(format!("{NAME}: {number} of {samples}"));
-        for (index, is_on_lan) in [true, false].into_iter().enumerate() {
-            let (round_trip, seen) = sample(bench, is_on_lan)?;
+        for (index, (is_on_lan, loses_link)) in [(true, false), (false, false), (true, true)].into_iter().enumerate() {
+            let (round_trip, seen) = sample(bench, is_on_lan, loses_link)?;
             round_trips[index].push(round_trip);
             pauses[index].extend(seen.iter().map(|pause| pause - TIMEOUT_MS));
         }
     }
-    let [lan, bridge] = round_trips.map(|all| median(&all));
+    let [lan, bridge, _] = round_trips.map(|all| median(&all));
     Ok(vec![
         Row::new(NAME, "round trip: address on the LAN / bridge", lan / bridge, "")
             .target(Target::AtMost(1.2))
@@ -63,5 +68,8 @@ pub fn run(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         Row::new(NAME, "pause seen by clients, beyond the time-out: median", median(&pauses[0]), "ms")
             .target(Target::AtMost(300.0))
             .note(format!("longest {:.0} ms; median with a bridge {:.0} ms", largest(&pauses[0]), median(&pauses[1]))),
+        Row::new(NAME, "  if the host's link goes down too", median(&pauses[2]), "ms")
+            .target(Target::AtMost(300.0))
+            .note(format!("longest {:.0} ms", largest(&pauses[2]))),
     ])
 }
