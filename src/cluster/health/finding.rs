@@ -120,6 +120,8 @@ pub enum Problem {
     CannotTakePart { reason: String },
     /// One of the services that share the VM should run, and does not.
     ServiceDown { service: String, end: String, is_restarting: bool },
+    /// The host that runs the VM has no link to the VM's clients.
+    RunnerCutOff { host: String },
 }
 
 impl Finding {
@@ -134,6 +136,7 @@ impl Finding {
             | NotRunning { .. }
             | RunnerSilent { .. }
             | RunnerOnSickDisk { .. }
+            | RunnerCutOff { .. }
             | Waits { .. }
             | Stalled { .. }
             | NoQuorum { .. }
@@ -246,6 +249,7 @@ impl fmt::Display for Problem {
             }
             CannotTakePart { reason } => f.write_str(reason),
             ArbiterIsolated => f.write_str("its arbiter is cut off from the others"),
+            RunnerCutOff { host } => write!(f, "its host {host} has no link to its clients: check the cable"),
             Unreachable { machines } => write!(f, "it does not reach {}: check the network", machines.join(", ")),
             ClockDiffers { seconds } => write!(f, "its clock differs from this computer's by {seconds} s"),
             Leaving { member } => {

@@ -126,6 +126,20 @@ fn a_healthy_cluster_has_no_findings_with_or_without_a_roster() {
 }
 
 #[test]
+fn a_host_without_a_link_to_the_vms_lan_is_not_counted_on() {
+    let without_link = |host: &str| {
+        after(|seen| {
+            let guest = crate::spec::Guest { options: vec!["--address=dhcp".into()], ..Default::default() };
+            vm(seen).spec.as_mut().unwrap().is.guest = Some(guest);
+            let agent = Arc::make_mut(&mut seen.view).hosts.get_mut(host).unwrap().record.as_mut().unwrap();
+            agent.labels.insert("lan-dhcp".into(), "no: eth1 has no link".into());
+        })
+    };
+    says(&without_link("a"), Severity::Outage, "its host a has no link");
+    assert_eq!(["b", "c"].map(|host| dispensable(&without_link(host))), ["bc", "abc"]);
+}
+
+#[test]
 fn two_hosts_that_do_not_reach_each_other_need_the_third() {
     let health = after(|seen| seen.daemons.get_mut("a").unwrap().report.unreachable.push("c".into()));
     says(&health, Severity::Risk, "a: it does not reach c");

@@ -18,6 +18,7 @@ use super::{safe_mode, services, snapshots};
 use crate::records::Replica;
 use crate::scheduling::advice::advice;
 use crate::scheduling::filter::{Fitting, Wanted};
+use crate::scheduling::lan;
 use crate::scheduling::times::Times;
 use crate::state::{Condition, Vm};
 
@@ -151,6 +152,14 @@ impl Case<'_> {
         self.seen.figures.get(&replica.control).is_some_and(Result::is_err)
     }
 
+    /// Whether this host reports that it has lost the VM's LAN, or its uplink.
+    fn is_cut_off(&self, host: &str) -> bool {
+        let agent = self.seen.view.hosts.get(host).and_then(|host| host.record.as_ref());
+        agent.zip(self.vm.spec.as_ref()).is_some_and(|(agent, spec)| {
+            lan::has_link(agent, &spec.is) == Some(false) || spec.is.net.is_some() && agent.uplink == Some(false)
+        })
+    }
+
     /// Whether its guest has ended, and the agents will not boot it again.
     fn has_ended(&self) -> bool {
         let Some(placement) = &self.vm.placement else { return false };
@@ -178,6 +187,7 @@ impl Case<'_> {
         let disk = status.and_then(|status| status.disk.as_ref());
         let stall = match self.waits(runner).or_else(|| disk?.trouble.clone()) {
             _ if self.is_silent(runner) => Some(Problem::RunnerSilent { host: host() }),
+            _ if self.is_cut_off(&runner.host) => Some(Problem::RunnerCutOff { host: host() }),
             Some(reason) => Some(Problem::Waits { reason }),
             None => self.seen.stalls.get(self.name).map(|stall| Problem::Stalled { stall: *stall }),
         };
@@ -210,7 +220,7 @@ impl Case<'_> {
         let follows = self.status(backup).is_none_or(|status| {
             status.role == Role::Backup && matches!(status.state, Phase::Following | Phase::HandedOver)
         });
-        let is_fit = follows && !self.is_silent(backup) && self.machines.is_sound(host);
+        let is_fit = follows && !self.is_silent(backup) && self.machines.is_sound(host) && !self.is_cut_off(host);
         self.no_failover(backup).or((!is_fit).then_some(unfit))
     }
 

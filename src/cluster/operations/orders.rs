@@ -298,7 +298,11 @@ fn arrived(vm: &Vm, before: &Vm, name: &str, until: Until, has_run: bool) -> any
                 return Err(failure(format!("`{name}` no longer runs: {end}"), advice));
             }
             (None, Some(error)) if !is_old => {
-                let advice = format!("The agents keep trying; to correct it: lockstep protect {name} …");
+                let program = vm.spec.as_ref().and_then(|spec| spec.is.guest.as_ref()?.program().ok());
+                let advice = match program.is_some_and(|program| program.service.is_some()) {
+                    true => "The agents keep trying; to correct it, edit the file and repeat `compose up`".into(),
+                    false => format!("The agents keep trying; to correct it: lockstep protect {name} …"),
+                };
                 return Err(failure(format!("`{name}` does not boot: {error}"), advice));
             }
             (None, _) => {}

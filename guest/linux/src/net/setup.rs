@@ -13,7 +13,6 @@ use lockstep_runtime::{Args, report};
 
 use super::names;
 use super::network::{self, call, inspect};
-use crate::container::settings::{fields, parse};
 use crate::errno::{self, Answer, EBUSY, EEXIST, EINVAL, ENOENT};
 use crate::fs::files::{Open, Regular};
 use crate::fs::{Context, Dentry, mode};
@@ -48,10 +47,11 @@ fn values(args: &Args, name: &'static str) -> impl Iterator<Item = &'static str>
 fn lan_settings(args: &Args) -> Option<lan::Settings> {
     let mut ports = alloc::collections::BTreeMap::new();
     for range in values(args, "open=") {
-        let [name, numbers @ ..] = fields::<4>(range.as_bytes());
-        let [port, target, count] = numbers.map(parse::<u16>);
-        let protocol = if name.starts_with(b"udp") { Protocol::Udp } else { Protocol::Tcp };
-        for is_v4 in [true, false].into_iter().filter(|&is_v4| !name.ends_with(if is_v4 { b"6" } else { b"4" })) {
+        let mut fields = range.split(':');
+        let name = fields.next()?;
+        let [port, target, count] = core::array::from_fn(|_| fields.next()?.parse::<u16>().ok());
+        let protocol = if name.starts_with("udp") { Protocol::Udp } else { Protocol::Tcp };
+        for is_v4 in [true, false].into_iter().filter(|&is_v4| !name.ends_with(if is_v4 { '6' } else { '4' })) {
             let outer = (port?..=u16::MAX).map(|port| (protocol, is_v4, port));
             ports.extend(outer.zip(target?..=u16::MAX).take(count?.into()));
         }
