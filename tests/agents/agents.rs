@@ -280,6 +280,21 @@ fn a_vm_that_is_lost_right_after_it_was_restored_is_restored_again() {
     assert_eq!((placed.restore, placed.asked, placed.primary.as_deref()), (Some(2), false, Some("a")));
 }
 
+#[test]
+fn a_vm_boots_on_a_host_that_has_a_partner() {
+    let host = |(name, cpu, capacity_mib): (&str, &str, u64)| Host {
+        name: name.into(),
+        cpu: cpu.into(),
+        capacity_mib,
+        ..Host::default()
+    };
+    let hosts = [("a", "rare kind", 1024), ("b", "one kind", 64), ("c", "one kind", 64)].map(host);
+    let spec = Spec { guest: Some(Guest { name: "kv".into(), ..Guest::default() }), backups: 1, ..Spec::default() };
+    let (mut world, mut random) = (World::new(&hosts, &[("vm".into(), spec)], InjectedBug::None), Random::new(1));
+    (0..QUIET).for_each(|_| world.turn(&mut random, 100));
+    world.is_settled().unwrap();
+}
+
 /// The pause after a crash doubles up to a limit, and a guest that has run for a minute starts again with the first.
 #[test]
 fn a_guest_that_keeps_crashing_waits_longer_each_time() {

@@ -287,8 +287,14 @@ impl<'a> Fitting<'a> {
         Ok(())
     }
 
-    /// The best host. `named` is preferred if it is suitable. Otherwise hosts with a working uplink come first, among
-    /// these the ones with a sound disk, and then the one with the most free memory.
+    /// Whether a primary on this host would wait for a backup in vain.
+    fn lacks_partner(&self, wanted: &Wanted, host: &str) -> bool {
+        let fits = |partner: &String| self.fits(&Wanted { other: Some(host), ..*wanted }, partner).is_ok();
+        wanted.other.is_none() && wanted.spec.backups > 0 && !self.view.hosts.keys().any(fits)
+    }
+
+    /// The best host. `named` is preferred if it is suitable. Otherwise hosts that can get a backup come first, among
+    /// these the ones with a working uplink, then those with a sound disk, and then the one with the most free memory.
     pub fn choose(&self, wanted: &Wanted, named: Option<&str>) -> Result<String, PlacementErrors> {
         if let Some(named) = named.filter(|named| self.fits(wanted, named).is_ok()) {
             return Ok(named.into());
@@ -302,7 +308,13 @@ impl<'a> Fitting<'a> {
                     let cut_off = wanted.spec.net.is_some() && agent.uplink == Some(false);
                     let taken: u64 = on_host(self.view, host).values().sum();
                     let is_sick = agent.labels.contains_key(sick_disk::LABEL);
-                    fitting.push((cut_off, is_sick, Reverse(agent.capacity_mib.saturating_sub(taken)), host));
+                    fitting.push((
+                        self.lacks_partner(wanted, host),
+                        cut_off,
+                        is_sick,
+                        Reverse(agent.capacity_mib.saturating_sub(taken)),
+                        host,
+                    ));
                 }
                 Err(reason) => reasons.0.push((host.clone(), reason)),
             }
