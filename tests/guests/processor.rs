@@ -190,6 +190,36 @@ fn programs_see_the_processor_that_was_asked_for() {
     }
 }
 
+/// Two generated functions ask for leaf 1, wherever a page ends in them. The bytes of `cpuid` follow them as data.
+const PROBES: &str = r#"
+#include <cpuid.h>
+#include <stdio.h>
+#include <string.h>
+#include <sys/mman.h>
+/* push rbx; mov eax, 1; cpuid; xor eax, ebx; pop rbx; ret */
+#define PROBE "\x53\xb8\1\0\0\0\x0f\xa2\x31\xd8\x5b\xc3"
+int main(void) {
+    unsigned a, b, c, d, others = 0, changed = 0;
+    __cpuid(1, a, b, c, d);
+    for (int before = 0; before < 30; before++) {
+        char *pages = mmap(0, 8192, 3, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+        char *code = memcpy(pages + 4096 - before, PROBE PROBE "\x0f\xa2", 26);
+        mprotect(pages, 8192, PROT_READ | PROT_EXEC);
+        for (int at = 0; at < 24; at += 12) others += ((unsigned (*)(void))(code + at))() != (a ^ b);
+        changed += code[24] != 0x0f;
+    }
+    printf("%u %u", changed, others);
+}"#;
+
+#[test]
+fn generated_code_sees_the_guests_processor() {
+    let directory = tempfile::tempdir().unwrap();
+    let (program, log) = (compiled(directory.path(), PROBES), directory.path().join("log"));
+    let said = recorded_and_replayed(&log, &program.each_ref().map(String::as_str));
+    // With hardware virtualisation, KVM answers from the boot's template.
+    assert!(said == "0 0" || !is_software() && said.starts_with("0 "), "{said}");
+}
+
 const SPINS: &str = r#"
 #include <signal.h>
 #include <unistd.h>

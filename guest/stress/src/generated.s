@@ -4,10 +4,13 @@
 .globl generated_start, generated_has_avx, generated_spin, generated_clobber, generated_clock, generated_end
 generated_start:
 
-// fn() -> bool. Asks the processor itself, as a JIT does: without hardware virtualisation, the host answers.
+// fn() -> bool. Asks the processor itself: without hardware virtualisation, the host answers. The indirect jump hides
+// the question from the kernel.
 generated_has_avx:
     push rbx
-    mov eax, 1
+    lea rax, [rip + 2f]
+    jmp rax
+2:  mov eax, 1
     cpuid
     pop rbx
     not ecx

@@ -1,8 +1,8 @@
 //! Code that programs generate at run time, such as Java or JavaScript. The rewriter has not seen it, so it may contain
 //! instructions whose results depend on the host. JIT compilers execute these only when they start, and only `cpuid`.
 //!
-//! On PVM, the others cannot be trapped. So each page is checked when it is first executed, and a find turns on the
-//! machine's safe mode. What a program writes to the page later is not checked: JIT compilers would pay for that.
+//! PVM cannot trap them. So each page is checked when it is first executed: `cpuid` is replaced, and any other one turns
+//! on the machine's safe mode. What a program writes to the page later is not checked: JIT compilers would pay for that.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -14,7 +14,8 @@ use lockstep_runtime::single::Single;
 use lockstep_runtime::{pv, report};
 
 use crate::clock;
-use crate::memory::frames::PAGE;
+use crate::memory::fault::Stale;
+use crate::memory::frames::{self, PAGE};
 use crate::memory::{self, user};
 use crate::process::thread;
 use crate::sched::{self, Timer};
@@ -125,5 +126,23 @@ pub fn check(rip: u64, address: u64) {
         }
         None => drop(blame(Evidence::Unseen, &format!("runs {what}"))),
     }
+    if area.is_private_memory() && unrewritten::reaches_cpuid(code, (rip - start) as usize) {
+        replace_cpuid(rip, address);
+    }
     memory.borrow().allow_execution(address);
+}
+
+/// Makes the code at `rip` see the guest's processor. It may continue in the page after that of `address`.
+fn replace_cpuid(rip: u64, address: u64) {
+    let (memory, page) = (memory::current(), address & !(PAGE - 1));
+    let area = memory.borrow().area_at(address).map_or(0..0, |(first, area)| first..area.end);
+    let has_next = area.contains(&(page + PAGE)) && memory.borrow().is_present(page + PAGE, false);
+    let (start, end) = (rip.min(page), page + if has_next { 2 * PAGE } else { PAGE });
+    // Half a patch would be worse than none.
+    let is_possible = area.contains(&start) && frames::has_room(16 * PAGE);
+    let Some(code) = user::input(start, (end - start) as usize).ok().filter(|_| is_possible) else { return };
+    for (offset, byte) in unrewritten::cpuid_patches(code, (rip - start) as usize) {
+        memory.borrow().patch(start + offset as u64, byte).expect("the page is mapped, and there is room");
+    }
+    Stale::Neighbours.flush(true);
 }

@@ -94,6 +94,11 @@ impl Area {
         Mapping { frame, access, execute: execute && !self.is_checked_at_fetch() }
     }
 
+    /// Whether no file and no other mapping has its bytes.
+    pub fn is_private_memory(&self) -> bool {
+        matches!(self.backing, Backing::Zero) && !self.shared
+    }
+
     /// Whether its pages are executable only after [`Memory::allow_execution`]. Other hosts than PVM trap what would
     /// not replay.
     pub fn is_checked_at_fetch(&self) -> bool {
@@ -135,6 +140,17 @@ impl Memory {
     pub fn allow_execution(&self, address: u64) {
         let page = address & !(PAGE - 1);
         self.map.change(page..page + PAGE, |_, old| Some(Mapping { execute: true, ..old }));
+    }
+
+    /// Changes a byte of a private, anonymous page that is mapped, whatever its rights. The caller flushes the TLB.
+    pub fn patch(&self, address: u64, byte: u8) -> Answer<()> {
+        let page = address & !(PAGE - 1);
+        let old = self.map.get(page).ok_or(EFAULT)?;
+        // Another process may share the old frame.
+        let frame = Frame::copy_of(old.frame).ok_or(ENOMEM)?;
+        // SAFETY: the offset is within the frame, which nothing else uses yet.
+        unsafe { frame.data().add((address - page) as usize).write(byte) };
+        self.map.set(page, Mapping { frame, ..old })
     }
 
     /// Maps the start of each file in a new address space, which saves its program a fault for each.
