@@ -64,6 +64,10 @@ fn commands_reach_only_the_named_service(kind: &str) {
     }
     user.gets("compose up -d");
     assert_eq!([says(user, "app", "cat /v/log"), says(user, "other", "cat /tmp/run")], ["unsynced start", "same"]);
+    // After a crash, its policy could have started it before `kill` was done.
+    let (vm, arbiter) = (field(user, "app", "Name"), crate::compose::arbiter(user));
+    let events = user.gets(&format!("events {} --arbiter {arbiter}", vm.as_str().unwrap())).0;
+    assert!(!events.contains("crashed"), "{events}");
 }
 
 fn conditions_and_policies_hold(kind: &str) {

@@ -119,14 +119,25 @@ impl Stack<'_> {
         self.warn_of_unsaved(rounds.iter().flatten()).await?;
         for round in rounds.iter().rev() {
             together(round.iter().map(async |(vm, service)| {
-                let life_cycle = self.life_cycle(vm)?;
-                life_cycle.stop(service, self.grace(service, grace), &services_in(&rounds)).await?;
-                let which = life_cycle.container(service).map(|name| format!("`{name}` is ")).unwrap_or_default();
-                Ok(print(&format!("{vm}: {which}stopped\n"))?)
+                self.stop_one(vm, service, self.grace(service, grace), &services_in(&rounds)).await
             }))
             .await?;
         }
         Ok(())
+    }
+
+    /// Stops one of `all` services that a command stops, and says so.
+    pub(super) async fn stop_one(
+        &self,
+        vm: &str,
+        service: &str,
+        grace: Duration,
+        all: &[&String],
+    ) -> anyhow::Result<()> {
+        let life_cycle = self.life_cycle(vm)?;
+        life_cycle.stop(service, grace, all).await?;
+        let which = life_cycle.container(service).map(|name| format!("`{name}` is ")).unwrap_or_default();
+        Ok(print(&format!("{vm}: {which}stopped\n"))?)
     }
 
     /// Removes services, and the networks that they leave empty.

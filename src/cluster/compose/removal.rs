@@ -20,7 +20,7 @@ impl Stack<'_> {
         together(listed.iter().map(async |Listed { name, service, .. }| {
             let life_cycle = self.life_cycle(name)?;
             if signal == SIGKILL {
-                return self.stop(std::slice::from_ref(service), Some(life_cycle.prepare_kill().await)).await;
+                return self.stop_one(name, service, life_cycle.prepare_kill().await, &[service]).await;
             }
             self.order(name, SIGNAL, life_cycle.container(service).unwrap_or(""), signal.unsigned_abs().into()).await?;
             Ok(print(&format!("{name}: `{service}` has got signal {signal}\n"))?)

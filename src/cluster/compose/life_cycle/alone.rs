@@ -6,17 +6,19 @@ use anyhow::bail;
 use async_trait::async_trait;
 use lockstep_abi::exec::pod::SIGNAL;
 use lockstep_compose::Condition;
+use lockstep_hypervisor::console_port::wire::Command;
+use lockstep_hypervisor::control::commands::ask;
 use lockstep_hypervisor::control::request;
 use lockstep_hypervisor::process::GRACE;
 use lockstep_hypervisor::status::Health;
-use nix::libc::SIGKILL;
+use nix::libc::{SIGKILL, SIGSTOP};
 use tokio::sync::OwnedMutexGuard;
 
 use super::{Inspect, LifeCycle, Listed, Program, Stack, Vm, VmState, check_vm};
 use crate::state::replica_status::REPLICA_PATIENCE;
 
-/// How long a guest may take to kill its program, before the whole VM is stopped.
-const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The grace period of a guest that does not kill its program. With none, its cache would not be written back.
+const LEAST_GRACE: Duration = Duration::from_millis(1);
 
 pub(super) struct Alone<'a> {
     pub stack: &'a Stack<'a>,
@@ -92,8 +94,15 @@ impl LifeCycle for Alone<'_> {
     }
 
     async fn prepare_kill(&self) -> Duration {
-        // The kernel writes its cache back only if it ends by itself.
-        let order = self.stack.order(self.vm, SIGNAL, "", SIGKILL.unsigned_abs().into());
-        if matches!(tokio::time::timeout(KILL_TIMEOUT, order).await, Ok(Ok(_))) { GRACE } else { Duration::ZERO }
+        let send = |signal: i32| self.stack.order(self.vm, SIGNAL, "", signal.unsigned_abs().into());
+        // Without the power button, agents would take the end for a crash, and boot the VM again. The program must not
+        // handle the stop signal that the button sends.
+        let kill = async {
+            let consoles = self.stack.managed.consoles(self.vm).await?;
+            send(SIGSTOP).await?;
+            ask(&consoles, Command::PowerButton, GRACE).await?;
+            send(SIGKILL).await
+        };
+        if matches!(tokio::time::timeout(GRACE, kill).await, Ok(Ok(_))) { GRACE } else { LEAST_GRACE }
     }
 }
