@@ -229,15 +229,16 @@ fn promised_room_is_there_after_another_volume_has_filled_the_node_and_then_the_
     let clerk = Clerk::start(&store, "");
     // Nothing tells the paused guest's host that the room is gone.
     clerk.operates("pause");
-    disk.fill();
+    disk.shrink();
     let other = format!("nbd://{}/other", store.nodes[0].address);
     let fill = format!("qemu-img bench -w -f raw --pattern 7 -s 1M -d 1 -c 1000 {other}");
     support::eventually("the node is full", || run(&fill).err().filter(|error| error.to_string().contains("No space")));
     // A read waits until the node has written all that it has accepted.
     run(&format!("qemu-img bench -f raw -c 1 {other}")).unwrap();
     clerk.operates("resume");
-    // The first batch is promised room, and its answer ends the promise.
-    clerk.console.type_bytes(b"third\n");
+    // The first batch is promised room, and its answer ends the promise. That must not come between the file's writes.
+    clerk.stores_without(&store, "third");
+    store.nodes[0].process.signal(Signal::SIGCONT);
     let answers = ["stored third", "lost third"];
     let answer = clerk.console.sees("an answer", |seen| answers.into_iter().find(|it| seen.text().contains(it)));
     assert_eq!(answer, "stored third");

@@ -37,6 +37,13 @@ impl SmallDisk {
         let bytes = space.blocks_available() * space.fragment_size() - (32 << 20);
         run(&format!("fallocate -l {bytes} {}/filler", self.0)).unwrap();
     }
+
+    /// The same at once, and for good. Filling can take longer than a promise of room holds.
+    pub fn shrink(&self) {
+        let space = nix::sys::statvfs::statvfs(Path::new(&self.0)).unwrap();
+        let bytes = (space.blocks() - space.blocks_free()) * space.fragment_size() + (32 << 20);
+        run(&format!("mount -o remount,size={bytes} {}", self.0)).unwrap();
+    }
 }
 
 impl Drop for SmallDisk {
